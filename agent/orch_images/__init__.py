@@ -1,5 +1,7 @@
-"""Images of a node: content by digest, layers unpacked once and shared, one upper layer per task.
+"""Image storage, registry access and builds for one node.
 
-`store.ImageStore` is the entrance; `snapshots.Snapshots` gives a task its writable layer.
-Plain blocking code, safe for several processes at once: the agent calls it from threads or workers.
+Content is addressed by digest. Layers are unpacked once and shared between images. Start with `store.ImageStore`;
+`layers.snapshots.Snapshots` gives each task its writable layer.
+
+All code is blocking and safe to use from several processes. The agent calls it from threads or worker processes.
 """

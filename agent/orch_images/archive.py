@@ -1,8 +1,9 @@
-"""Reads archives of images: `docker save` (manifest.json) and OCI image layouts (index.json), in a tar.
+"""Reads image archives in the `docker save` format (manifest.json) or the OCI image layout (index.json).
 
-Sources: OCI image specification, image-layout.md, image-index.md, manifest.md; docker's image tar format 1.2. The tar
-may come as a stream and compressed; it is then written aside first, as its table of contents comes last. Layers are
-checked by digest while they are unpacked into a folder of their own, and kept only when the digest is right.
+The archive may be a compressed stream with its table of contents at the end, so it is spooled to disk first. Each layer
+is unpacked into a staging directory and kept only if its digest matches.
+
+Sources: OCI image specification (image-layout.md, image-index.md, manifest.md); Docker image specification 1.2.
 """
 
 import json
@@ -25,7 +26,7 @@ from orch_images.tar.reader import TarEntryKind, TarStream
 _FULL_NAME = "io.containerd.image.name"
 _REF_NAME = "org.opencontainers.image.ref.name"
 _LINKS_MAX = 8
-#: In an archive for another node: digests of the manifest and indexes that registries know the image by.
+#: Lists the digests of the image's original manifest and indexes. Only archives sent between nodes have it.
 ORIGIN_MEMBER = "origin.json"
 ORIGIN_DOCUMENTS_MAX = 16
 
@@ -37,17 +38,17 @@ class LoadedImage:
     config_raw: bytes
     manifest_raw: bytes
     references: tuple[reference.Reference, ...]
-    #: What registries know it by, if another node sent it (`origin`).
+    #: The original manifest and indexes, if another node sent the image. See `origin`.
     documents: tuple[bytes, ...] = ()
 
 
 def load(
     source: BinaryIO | Path, layers: LayerStore, staging: Path, limits: ArchiveLimits, unpack_limits: UnpackLimits
 ) -> Iterator[LoadedImage]:
-    """Yield each image of an archive after its layers were checked and kept.
+    """Yields each image in an archive after verifying and storing its layers.
 
     Raises:
-        ArchiveRefused: the archive is malformed, hostile, too large, or has no image for this machine.
+        ArchiveRefused: the archive is malformed, unsafe or too large, or has no image for this platform.
     """
     if isinstance(source, Path):
         with source.open("rb") as file:
@@ -66,7 +67,7 @@ def load(
 @dataclass(frozen=True, slots=True)
 class _LayerBlob:
     member: str
-    #: Digest of the bytes as archived; None where only the config's diffID names the layer.
+    #: The digest of the archived bytes, or None if only the diff ID is known.
     digest: str | None
 
 
@@ -95,7 +96,7 @@ def _unpack(
     for blob, diff_id, chain_id in zip(image.layers, document.diff_ids, chains, strict=True):
         if layers.get(chain_id):
             continue
-        if blob.digest is not None and blob.digest != diff_id:  # else the diffID says the same, in one pass
+        if blob.digest is not None and blob.digest != diff_id:  # otherwise unpacking verifies the same digest
             members.check(blob.member, blob.digest)
         parents = chains[: chains.index(chain_id)]
         layers.unpack(
@@ -107,7 +108,7 @@ def _documents(members: "_Members") -> tuple[bytes, ...]:
     listed = _sequence(_json(members.document(ORIGIN_MEMBER), ORIGIN_MEMBER), ORIGIN_MEMBER)
     if len(listed) > ORIGIN_DOCUMENTS_MAX:
         raise LimitExceeded(
-            f"the archive names more than {ORIGIN_DOCUMENTS_MAX} manifests of an image; look at its node"
+            f"the archive lists more than {ORIGIN_DOCUMENTS_MAX} manifests for one image; check the node that sent it"
         )
     return tuple(members.blob(_text(digest, ORIGIN_MEMBER)) for digest in listed)
 
@@ -124,7 +125,7 @@ def _docker_images(members: "_Members") -> Iterator[_ArchivedImage]:
         config_raw = members.document(config_name)
         digest = _digest_in_name(config_name)
         if digest and digests.of_bytes(config_raw) != digest:
-            raise DigestMismatch(f"the archive's {config_name} does not have the digest of its name; copy it again")
+            raise DigestMismatch(f"the archive's {config_name} does not match its digest; copy it again")
         layers = tuple(
             _LayerBlob(name, _digest_in_name(name))
             for name in (_text(layer, "manifest.json: Layers[]") for layer in _sequence(item.get("Layers"), "Layers"))
@@ -134,7 +135,7 @@ def _docker_images(members: "_Members") -> Iterator[_ArchivedImage]:
 
 
 def _digest_in_name(name: str) -> str | None:
-    """The digest that a member's name promises: `blobs/sha256/HEX`, or `HEX.json` in older archives."""
+    """Returns the digest in a member name such as `blobs/sha256/HEX` or, in older archives, `HEX.json`."""
     leaf = name.removeprefix("blobs/sha256/").removesuffix(".json")
     is_hex = len(leaf) == 64 and all(character in "0123456789abcdef" for character in leaf)
     return f"sha256:{leaf}" if is_hex else None
@@ -146,8 +147,8 @@ def _digest_in_name(name: str) -> str | None:
 def _oci_images(members: "_Members") -> Iterator[_ArchivedImage]:
     if "index.json" not in members:
         raise ArchiveRefused(
-            "the archive has neither manifest.json nor index.json, so it holds no image; load takes what docker save "
-            "or an OCI tool wrote, orch image import takes the tar of a root file system"
+            "the archive has neither manifest.json nor index.json, so it contains no image; create it with "
+            "docker save or an OCI tool, or use orch image import for a root file system"
         )
     index = _mapping(_json(members.document("index.json"), "index.json"), "index.json")
     by_name: dict[tuple[reference.Reference, ...], list[manifests.Descriptor]] = {}
@@ -156,13 +157,15 @@ def _oci_images(members: "_Members") -> Iterator[_ArchivedImage]:
             by_name.setdefault(_names_of(descriptor), []).append(entry)
     found = False
     for names, entries in by_name.items():
-        # Entries of one name are the platforms of one image. Those without a name are separate images.
+        # Entries with the same name are the platforms of one image. Unnamed entries are separate images.
         for group in [entries] if names else [[entry] for entry in entries]:
             if image := _oci_image(members, manifests.ImageIndex(tuple(group)), names):
                 found = True
                 yield image
     if not found:
-        raise ArchiveRefused(f"the archive has no image for {parse_platform()}; make one for it, e.g. with --platform")
+        raise ArchiveRefused(
+            f"the archive has no image for {parse_platform()}; create one for that platform, e.g. with --platform"
+        )
 
 
 def _oci_image(
@@ -187,7 +190,7 @@ def _oci_image(
 
 
 def _names_of(descriptor: Mapping[str, Any]) -> tuple[reference.Reference, ...]:
-    """The image's name by its annotations; a bare word there is only a tag and names nothing."""
+    """Returns the image name from the annotations. A bare tag is ignored, because it has no repository."""
     annotations = _mapping(descriptor.get("annotations"), "annotations")
     full = annotations.get(_FULL_NAME) or annotations.get(_REF_NAME) or ""
     text = _text(full, "annotations")
@@ -218,11 +221,11 @@ class _Region:
 
 
 class _Members:
-    """The files of the outer tar by name, in a seekable file without compression."""
+    """Random access to the files of the outer tar, which are spooled to disk uncompressed."""
 
     def __init__(self, source: BinaryIO, staging: Path, limits: ArchiveLimits) -> None:
         self._limits = limits
-        # A nameless file: it vanishes with the process.
+        # An unnamed file leaves nothing behind if the process is killed.
         self._file = tempfile.TemporaryFile(dir=staging)  # noqa: SIM115 - closed by __exit__
         self._places: dict[str, tuple[int, int]] = {}
         self._links: dict[str, str] = {}
@@ -267,7 +270,7 @@ class _Members:
             if name not in self._links:
                 break
             name = self._links[name]
-        raise _malformed(f"it names the file {wanted[:200]!r}, which it does not hold")
+        raise _malformed(f"it refers to the missing file {wanted[:200]!r}")
 
     def document(self, name: str) -> bytes:
         region = self.open(name)
@@ -286,7 +289,7 @@ class _Members:
         name = "blobs/sha256/" + digests.hex_of(digest)
         if name in self._places and size is not None and self._places[name][1] != size:
             raise DigestMismatch(
-                f"the archive's {name} has another size than its descriptor says; copy the archive again"
+                f"the archive's {name} does not match the size in its descriptor; copy the archive again"
             )
         return name
 
@@ -294,7 +297,7 @@ class _Members:
         name = self.blob_name(digest, size)
         raw = self.document(name)
         if digests.of_bytes(raw) != digest:
-            raise DigestMismatch(f"the archive's {name} does not have the digest of its name; copy the archive again")
+            raise DigestMismatch(f"the archive's {name} does not match its digest; copy the archive again")
         return raw
 
     def check(self, name: str, digest: str) -> None:
@@ -302,11 +305,11 @@ class _Members:
         reader = HashingReader(self.open(name))
         reader.drain()
         if reader.digest() != digest:
-            raise DigestMismatch(f"the archive's {name} does not have the digest of its name; copy the archive again")
+            raise DigestMismatch(f"the archive's {name} does not match its digest; copy the archive again")
 
 
 def _joined(name: str, target: str) -> str:
-    """Where a link within the archive leads; used as a key of a table, never as a path."""
+    """Resolves a link inside the archive. The result is only a lookup key, never a file system path."""
     parts = [] if target.startswith("/") else name.split("/")[:-1]
     for part in target.split("/"):
         if part == "..":
@@ -320,7 +323,7 @@ def _reference(text: str) -> reference.Reference:
     try:
         return reference.parse(text)
     except InvalidReference as error:
-        raise _malformed(f"it names an image {text[:200]!r} ({error})") from error
+        raise _malformed(f"it contains the invalid image name {text[:200]!r} ({error})") from error
 
 
 def _json(raw: bytes, name: str) -> Any:
@@ -353,4 +356,4 @@ def _text(value: object, name: str) -> str:
 
 
 def _malformed(why: str) -> ArchiveRefused:
-    return ArchiveRefused(f"the archive of images is malformed: {why}; make or copy it again")
+    return ArchiveRefused(f"the image archive is malformed: {why}; create or copy it again")

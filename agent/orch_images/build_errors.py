@@ -1,41 +1,41 @@
-"""What can go wrong with a build.
+"""Build errors.
 
     BuildError
-    ├── DockerfileError     the Dockerfile is wrong; names file and line
-    ├── ContextError        the build's folder lacks something or leads outside of itself
-    ├── StageStopped        a stage ended early, as another one had failed; that one's error is shown
-    └── StepFailed          a command ended with another code than 0
+    ├── DockerfileError     the Dockerfile is invalid; includes the file and line
+    ├── ContextError        a source is missing or outside the build context
+    ├── StageStopped        a stage was cancelled because another one failed
+    └── StepFailed          a command exited with a non-zero code
 
 Each message says what failed, why, and what to do.
 """
 
 
 class BuildError(Exception):
-    """Base of all errors of builds; raised itself for a build that cannot begin."""
+    """The base class of build errors, also raised directly when no subclass applies."""
 
 
 class DockerfileError(BuildError):
-    """Raised for a Dockerfile that cannot be understood or asks for what orch does not do."""
+    """Raised for a Dockerfile that is invalid or uses an unsupported feature."""
 
     def __init__(self, message: str, *, file: str = "Dockerfile", line: int = 0) -> None:
-        """Say `message` with the place in front; `line` counts from 1."""
+        """Prefixes `message` with its location. `line` starts at 1."""
         super().__init__(f"{file}:{line}: {message}" if line else f"{file}: {message}")
         self.file = file
         self.line = line
 
 
 class ContextError(BuildError):
-    """Raised when a source of COPY or ADD is missing, ignored or outside of the build's folder."""
+    """Raised when a source of COPY or ADD is missing, ignored or outside the build context."""
 
 
 class StageStopped(BuildError):
-    """Raised within a build in stages that end early because another one has failed; never reaches a caller."""
+    """Raised internally in stages that are cancelled because another stage failed."""
 
 
 class StepFailed(BuildError):
     """Raised when RUN's command fails; carries its exit code."""
 
     def __init__(self, message: str, *, exit_code: int) -> None:
-        """Say `message`; `exit_code` is the command's."""
+        """Records the command's `exit_code`."""
         super().__init__(message)
         self.exit_code = exit_code

@@ -4,5 +4,5 @@ from datetime import UTC, datetime
 
 
 def timestamp() -> str:
-    """Now, in RFC 3339 with microseconds, UTC."""
+    """Returns the current UTC time for an image config, in RFC 3339 format with microseconds."""
     return datetime.now(UTC).strftime("%Y-%m-%dT%H:%M:%S.%fZ")

@@ -1,4 +1,4 @@
-"""Digests of content, and readers that compute them while the bytes pass."""
+"""Content digests, and a reader that hashes a stream."""
 
 import hashlib
 import re
@@ -11,10 +11,10 @@ CHUNK_BYTES = 1024 * 1024
 
 
 class ByteSource(Protocol):
-    """Anything that gives up to `size` bytes, and none at its end."""
+    """A readable stream of bytes."""
 
     def read(self, size: int, /) -> bytes:
-        """Up to `size` bytes; empty at the end."""
+        """Reads up to `size` bytes. The result is empty at the end of the stream."""
         ...
 
 
@@ -32,13 +32,13 @@ def hex_of(digest: str) -> str:
     match = _DIGEST.match(digest)
     if not match:
         raise ArchiveRefused(
-            f"{digest[:100]!r} is not a digest that orch can check; archives must use sha256: and 64 hexadecimal digits"
+            f"{digest[:100]!r} is not a supported digest; archives must use sha256: and 64 hexadecimal digits"
         )
     return match.group(1)
 
 
 def chain_ids(diff_ids: tuple[str, ...]) -> tuple[str, ...]:
-    """Names of the stacks of layers, lowest first (OCI image specification, config.md, Layer ChainID)."""
+    """Returns the chain ID of each layer, lowest first (OCI image specification, config.md, "Layer ChainID")."""
     chains: list[str] = []
     for diff_id in diff_ids:
         hex_of(diff_id)
@@ -47,7 +47,7 @@ def chain_ids(diff_ids: tuple[str, ...]) -> tuple[str, ...]:
 
 
 class HashingReader:
-    """Passes bytes through and hashes them; `digest()` after the end is the digest of all."""
+    """A reader that hashes all bytes that pass through it."""
 
     def __init__(self, source: ByteSource) -> None:
         self._source = source
@@ -55,7 +55,7 @@ class HashingReader:
         self.size_bytes = 0
 
     def read(self, size: int, /) -> bytes:
-        """Up to `size` bytes; empty at the end."""
+        """Reads up to `size` bytes. The result is empty at the end of the stream."""
         data = self._source.read(size)
         self._hash.update(data)
         self.size_bytes += len(data)

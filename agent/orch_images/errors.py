@@ -1,22 +1,22 @@
-"""What can go wrong with images.
+"""Image errors.
 
     ImageError
-    ├── InvalidReference    the caller's name of an image does not follow the grammar
-    ├── ImageNotFound       no image of that name or id is on this node
+    ├── InvalidReference    an image name does not follow the grammar
+    ├── ImageNotFound       this node has no image with that name or ID
     ├── ImageInUse          the image cannot be removed now
-    ├── NotPermitted        the caller's scope or the node's policy forbids it
-    ├── DiskFull            there is no room for it
-    ├── ArchiveRefused      an archive from outside is malformed, hostile or of an unknown kind
-    │   ├── DigestMismatch  its content is not what its digest promises
+    ├── NotPermitted        the caller's scope or the node's policy forbids the operation
+    ├── DiskFull            there is not enough disk space
+    ├── ArchiveRefused      an archive is malformed, unsafe or in an unknown format
+    │   ├── DigestMismatch  its content does not match its digest
     │   └── LimitExceeded   it is larger than this node accepts
-    └── StoreCorrupt        the store's own files are not as this program wrote them
+    └── StoreCorrupt        the store's own files are missing or damaged
 
 Each message says what failed, why, and what to do.
 """
 
 
 class ImageError(Exception):
-    """Base of all errors of images; raised by no one directly."""
+    """The base class of image errors."""
 
 
 class InvalidReference(ImageError):
@@ -36,15 +36,15 @@ class ImageInUse(ImageError):
 
 
 class DiskFull(ImageError):
-    """Raised before an image takes the last of the disk, which tasks and managers need."""
+    """Raised when an image would use the disk space reserved for tasks and managers."""
 
 
 class ArchiveRefused(ImageError):
-    """Raised while an archive is read: nothing of it has been used."""
+    """Raised when an archive is rejected while it is being read."""
 
 
 class DigestMismatch(ArchiveRefused):
-    """Raised when bytes do not hash to the digest they were named by."""
+    """Raised when content does not match its digest."""
 
 
 class LimitExceeded(ArchiveRefused):

@@ -1,7 +1,7 @@
-"""Writes archives of images: what `docker save` writes and an OCI image layout, in one tar.
+"""Writes image archives that are valid both as `docker save` output and as an OCI image layout.
 
-Layers stand in it without compression, under their diffIDs. The store keeps them unpacked, and writes again the very
-bytes that each digest names; a layer that an older orch pulled, without a record of its tar, is fetched once more.
+Layers are written uncompressed and named by diff ID. The store reproduces each layer's original tar byte for byte. A
+layer pulled by an older version of orch has no tar record and is downloaded again.
 """
 
 from __future__ import annotations
@@ -41,19 +41,19 @@ Write = Callable[[bytes], object]
 @dataclass(frozen=True, slots=True)
 class _Saved:
     image: ImageInfo
-    #: The name in the archive; empty: saved by its id.
+    #: The name in the archive; empty if the image was selected by ID.
     tag: str
 
 
 class Saving:
-    """Writes one archive.
+    """A writer of one image archive.
 
     Args:
-        store: has the images.
-        write: takes the archive in pieces.
-        leave_out: chain ids of layers that whoever reads has.
-        offline: refuse, at once, what a registry would have to be asked for.
-        settings: of registries; read when they are needed.
+        store: the store that holds the images.
+        write: receives the archive in chunks.
+        leave_out: the chain IDs of layers that the recipient already has.
+        offline: whether to fail early instead of downloading layers from a registry.
+        settings: the registry settings; loaded on demand by default.
     """
 
     def __init__(
@@ -73,12 +73,12 @@ class Saving:
         self._settings = settings
 
     def save(self, names: Sequence[str]) -> list[ImageInfo]:
-        """Write the archive of the named images; layers in common stand in it once.
+        """Writes an archive of the named images. Shared layers are written once.
 
         Raises:
-            ImageNotFound: one is not here, or only its registry can give it and `offline` was asked for.
-            DigestMismatch: a layer cannot be made again as it came.
-            RegistryError: a layer's registry refused.
+            ImageNotFound: an image is missing, or it needs a download and `offline` is set.
+            DigestMismatch: a layer cannot be reproduced.
+            RegistryError: downloading a layer failed.
         """
         with self._store.ingesting():
             found = [_Saved(image := self._store.resolve(name), _tag(name, image)) for name in names]
@@ -108,10 +108,13 @@ class Saving:
         for chain_id in image.chain_ids:
             layer = self._layer(chain_id)
             if self._must_fetch(layer) and chain_id not in self._leave_out:
-                raise ImageNotFound(f"the image is here, but came from {layer.origin.partition('@')[0]}: pull it there")
+                raise ImageNotFound(
+                    "this node cannot export the image without its registry; pull it from "
+                    f"{layer.origin.partition('@')[0]}"
+                )
 
     def _origins(self, image: ImageInfo) -> list[str]:
-        """Write what registries know the image by, for a node that shall know it by the same; returns the digests."""
+        """Writes the image's original manifest and indexes for the receiving node, and returns their digests."""
         raws = self._store.origins_raw(image)[:ORIGIN_DOCUMENTS_MAX]
         return [str(self._blob(digests.of_bytes(raw), raw, _MANIFEST_TYPE)["digest"]) for raw in raws]
 
@@ -137,13 +140,13 @@ class Saving:
         return bool(layer.origin) and not self._store.layers.is_recorded(layer.chain_id)
 
     def _layer(self, chain_id: str) -> Layer:
-        self._store.lower_dirs_of((chain_id,))  # says what to do if it is missing
+        self._store.lower_dirs_of((chain_id,))  # raises a helpful error if the layer is missing
         layer = self._store.layers.get(chain_id)
         assert layer is not None
         return layer
 
     def _packed(self, chain_id: str, diff_id: str) -> dict[str, object]:
-        """Write a layer unless it stands in the archive or is left out."""
+        """Writes a layer unless it is omitted or already in the archive, and returns its descriptor."""
         layer = self._layer(chain_id)
         if chain_id in self._leave_out or diff_id in self._written:
             return {"mediaType": _LAYER_TYPE, "digest": diff_id, "size": layer.size_bytes}
@@ -167,7 +170,7 @@ class Saving:
         return {"mediaType": _LAYER_TYPE, "digest": diff_id, "size": size_bytes}
 
     def _fetch(self, layer: Layer, take: Write) -> None:
-        """Bring a layer's archive once more from where it was pulled."""
+        """Downloads a layer again from the registry that it was pulled from."""
         origin = reference.parse(layer.origin)
         assert origin.digest is not None
         self._settings = self._settings or read_settings()
@@ -201,15 +204,15 @@ class Saving:
 
 
 def changed_layer(diff_id: str) -> DigestMismatch:
-    """For a layer whose bytes cannot be had any more: its files were changed, or came before records were kept."""
+    """Returns the error for a layer whose tar cannot be reproduced, because it was modified or has no tar record."""
     return DigestMismatch(
-        f"cannot write the layer {diff_id[:19]} as it came: its files, or the record of its archive, are not as they "
-        "were; remove the image from this node, and load, pull or build it again"
+        f"cannot reproduce the layer {diff_id[:19]}: its files or its tar record have changed; remove the "
+        "image from this node, and load, pull or build it again"
     )
 
 
 def _tag(name: str, image: ImageInfo) -> str:
-    """The name as it goes into the archive: one with a tag, or none where it was asked for by id or digest."""
+    """Returns the tag to record in the archive, or "" if the image was selected by ID or digest."""
     try:
         parsed = reference.parse(name)
     except InvalidReference:

@@ -1,4 +1,4 @@
-"""Files of the store: locked between processes, removed without following links."""
+"""File system helpers for the store: locks, free space checks and safe removal."""
 
 import contextlib
 import ctypes
@@ -11,9 +11,9 @@ from pathlib import Path
 
 from orch_images.errors import DiskFull
 
-#: Left free by images, or a hundredth of a smaller disk.
+#: Disk space that images must leave free, capped at 1% of the disk.
 RESERVE_BYTES = 512 * 1024 * 1024
-#: After how much that is written whoever unpacks looks again.
+#: Unpacking checks free space again after writing this much.
 ROOM_CHECK_BYTES = 128 * 1024 * 1024
 _BLOCK_BYTES = 512  # the unit of st_blocks, whatever the file system's own (stat(2))
 _libc = ctypes.CDLL(None, use_errno=True)
@@ -21,22 +21,23 @@ _libc.syncfs.argtypes = (ctypes.c_int,)
 
 
 def require_room(place: Path | int, wanted_bytes: int = 0) -> None:
-    """Have so much room on the file system of a path or descriptor, and a reserve for everybody else.
+    """Checks that `wanted_bytes` and the reserve fit on the file system of a path or file descriptor.
 
     Raises:
-        DiskFull: there is not.
+        DiskFull: there is not enough space.
     """
     found = os.statvfs(place)
     free_bytes = found.f_bavail * found.f_frsize
     if free_bytes - wanted_bytes < min(RESERVE_BYTES, found.f_blocks * found.f_frsize // 100):
         raise DiskFull(
-            f"no room for the image: it needs {max(wanted_bytes, 0) >> 20} MiB more, and the node's disk has "
-            f"{free_bytes >> 20} MiB left; make room (orch system df, orch image prune --all)"
+            f"not enough disk space for the image: it needs {max(wanted_bytes, 0) >> 20} MiB more, and the "
+            f"node's disk has {free_bytes >> 20} MiB left; free some space (orch system df, orch image prune "
+            "--all)"
         )
 
 
 def sync_tree(path: Path) -> None:
-    """Write everything on the file system of `path` to the disk: one call, where a tree has thousands of files."""
+    """Syncs the whole file system of `path`, which is faster than syncing thousands of files individually."""
     with _directory(path) as descriptor:
         if _libc.syncfs(descriptor) != 0:
             number = ctypes.get_errno()
@@ -45,7 +46,7 @@ def sync_tree(path: Path) -> None:
 
 @contextlib.contextmanager
 def locked(path: Path, *, shared: bool = False) -> Iterator[None]:
-    """Hold the lock file `path` against other processes and threads; held for short sections only."""
+    """Holds the lock file `path`, waiting for other processes and threads to release it."""
     with path.open("ab") as file:
         fcntl.flock(file, fcntl.LOCK_SH if shared else fcntl.LOCK_EX)
         yield
@@ -53,7 +54,7 @@ def locked(path: Path, *, shared: bool = False) -> Iterator[None]:
 
 @contextlib.contextmanager
 def locked_if_free(path: Path) -> Iterator[bool]:
-    """Try to hold the lock file alone, without waiting; tells whether it is held."""
+    """Tries to take an exclusive lock without blocking, and yields whether it succeeded."""
     with path.open("ab") as file:
         try:
             fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
@@ -64,11 +65,11 @@ def locked_if_free(path: Path) -> Iterator[bool]:
 
 
 def remove_tree(path: Path) -> None:
-    """Remove a file or a tree; links are removed, never followed, and a missing path is no error."""
+    """Removes a file or tree if it exists. Links are never followed."""
     while path.is_dir() and not path.is_symlink():
         try:
             shutil.rmtree(path)
-        except FileNotFoundError:  # somebody removes it as well: go on with what is left
+        except FileNotFoundError:  # another process is removing it too; retry with the rest
             continue
         except RecursionError:  # a container can nest directories without limit
             if subprocess.run(["/bin/rm", "-rf", "--", path], capture_output=True, check=False).returncode:
@@ -77,14 +78,14 @@ def remove_tree(path: Path) -> None:
 
 
 def tree_bytes(folder: Path) -> int:
-    """Blocks of all that is beneath a folder; a file with several names counts once."""
+    """Returns the disk space used by the files under a directory. Hard links count once."""
     seen: set[tuple[int, int]] = set()
     total_bytes = 0
     waiting = [os.fspath(folder)]
     while waiting:
         try:
             entries = list(os.scandir(waiting.pop()))
-        except OSError:  # it went meanwhile
+        except OSError:  # removed concurrently
             continue
         for entry in entries:
             try:

@@ -10,7 +10,7 @@ from orch_images.errors import InvalidReference
 from orch_images.model import ImageConfig
 from orch_model.platforms import ImagePlatform, normal_architecture
 
-#: Requests an image that every node of this architecture runs, whatever its CPU. Builds start from such images.
+#: Requests an image that runs on every CPU of this architecture. Builds use it for base images.
 PORTABLE = "local"
 #: The flags in /proc/cpuinfo that each variant adds (x86-64 psABI, "Micro-architecture levels"; Linux, elf_hwcaps.rst).
 _LEVELS = {

@@ -1,4 +1,4 @@
-"""The table of images and their names: one file, replaced as a whole."""
+"""The index of images and their names, stored in one file that is replaced atomically."""
 
 import json
 import time

@@ -1,4 +1,4 @@
-"""Bounds on what an archive from outside may ask of this node."""
+"""Resource limits for untrusted archives."""
 
 from dataclasses import dataclass
 
@@ -8,7 +8,7 @@ GIBIBYTE = 1024 * MEBIBYTE
 
 @dataclass(frozen=True, slots=True)
 class UnpackLimits:
-    """Bounds for one layer; the defaults are a generous multiple of the largest public images."""
+    """Limits for one layer. The defaults are several times what the largest public images need."""
 
     #: Entries of one layer. The largest public layers hold about 300,000; each entry costs an inode.
     entries: int = 1_000_000
@@ -31,7 +31,7 @@ class UnpackLimits:
 
 @dataclass(frozen=True, slots=True)
 class ArchiveLimits:
-    """Bounds for a whole archive of images."""
+    """Limits for a whole image archive."""
 
     #: Bytes of the outer tar after decompression.
     unpacked_bytes: int = 256 * GIBIBYTE
@@ -42,10 +42,10 @@ class ArchiveLimits:
     #: Images in one archive.
     images: int = 1_000
 
-    #: Layers of one image; the kernel's overlay takes 500 lower directories.
+    #: Layers of one image. overlayfs supports 500 lower directories.
     layers: int = 500
 
-    #: One JSON document (manifest, config, index), the distribution specification's advice for manifests.
+    #: One JSON document (manifest, config or index). The distribution specification suggests this for manifests.
     document_bytes: int = 4 * MEBIBYTE
 
     #: Indexes and manifests that are read to find the image for one platform.

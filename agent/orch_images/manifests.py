@@ -1,4 +1,4 @@
-"""Manifests and indexes of images, read with every bound checked.
+"""Parses and validates image manifests and indexes.
 
 Sources: OCI image specification 1.1, manifest.md and image-index.md; Docker's image manifest version 2, schema 2.
 """
@@ -35,12 +35,12 @@ _INDEX_ENTRIES = 1000
 
 @dataclass(frozen=True, slots=True)
 class Descriptor:
-    """Some content by its digest and size."""
+    """A reference to content by digest and size."""
 
     digest: str
     size_bytes: int
     media_type: str
-    #: Set for entries of an index that name one.
+    #: Set for index entries that specify a platform.
     platform: ImagePlatform | None = None
 
 
@@ -64,14 +64,14 @@ class NotAnImage(ArchiveRefused):
 
 
 def read(raw: bytes, media_type: str) -> Manifest | ImageIndex:
-    """Parse a manifest or an index.
+    """Parses a manifest or an index.
 
     Args:
         raw: the document.
-        media_type: as the registry named it; the document's own word counts first.
+        media_type: the type reported by the registry. The document's own mediaType takes precedence.
 
     Raises:
-        ArchiveRefused: it is malformed, or of an unknown kind.
+        ArchiveRefused: the document is malformed or has an unknown type.
     """
     try:
         document = json.loads(raw)
@@ -83,14 +83,14 @@ def read(raw: bytes, media_type: str) -> Manifest | ImageIndex:
     if kind in _GENERIC_TYPES:
         kind = _kind_by_shape(document)
     if "manifests" in document and ("layers" in document or "config" in document):
-        raise _malformed("it is a manifest and an index in one, which readers take for different images")
+        raise _malformed("it is both a manifest and an index, which is ambiguous")
     if kind in INDEX_TYPES:
         return _index(document)
     if kind in MANIFEST_TYPES:
         return _manifest(document)
     if str(kind).startswith(_SCHEMA_1) or document.get("schemaVersion") == 1:
-        raise ArchiveRefused("the image's manifest is of schema 1, which orch does not take; push the image again")
-    raise ArchiveRefused(f"the manifest is of the kind {str(kind)[:100]!r}; orch takes images of OCI and docker")
+        raise ArchiveRefused("the image's manifest uses schema 1, which orch does not support; push the image again")
+    raise ArchiveRefused(f"the manifest has the unsupported type {str(kind)[:100]!r}; use an OCI or Docker image")
 
 
 def ranked(entries: Sequence[Descriptor], accepted: Sequence[ImagePlatform]) -> list[Descriptor]:
@@ -155,7 +155,7 @@ def index_entry(value: object) -> Descriptor | None:
 
 
 def _kind_by_shape(document: Mapping[str, Any]) -> str:
-    """OCI documents need not say what they are."""
+    """Infers the media type from a document's fields, because OCI makes mediaType optional."""
     if document.get("schemaVersion", _SCHEMA_VERSION) != _SCHEMA_VERSION:
         return ""
     return INDEX_TYPES[0] if "manifests" in document else MANIFEST_TYPES[0] if "config" in document else ""
@@ -164,7 +164,7 @@ def _kind_by_shape(document: Mapping[str, Any]) -> str:
 def _index(document: Mapping[str, Any]) -> ImageIndex:
     entries = document.get("manifests")
     if not isinstance(entries, list) or len(entries) > _INDEX_ENTRIES:
-        raise _malformed(f"an index without a list of at most {_INDEX_ENTRIES} manifests")
+        raise _malformed(f"an index must have a list of at most {_INDEX_ENTRIES} manifests")
     return ImageIndex(tuple(filter(None, map(index_entry, entries))))
 
 
@@ -180,7 +180,7 @@ def _manifest(document: Mapping[str, Any]) -> Manifest:
     for layer in read_layers:
         is_archive = "tar" in layer.media_type or layer.media_type in _GENERIC_TYPES
         if not is_archive or layer.media_type.endswith("+encrypted"):
-            raise NotAnImage(f"the image has a layer of the kind {layer.media_type!r}, which orch does not unpack")
+            raise NotAnImage(f"the image has a layer of type {layer.media_type!r}, which orch does not unpack")
     config = _descriptor(document.get("config"), DEFAULT_ARCHIVE_LIMITS.document_bytes)
     if config.media_type not in _CONFIG_TYPES:
         raise NotAnImage(f"that is not an image: its media type is {config.media_type!r}; use another name or tag")
@@ -192,10 +192,10 @@ def _descriptor(value: object, at_most_bytes: int) -> Descriptor:
         raise _malformed("a descriptor is not an object")
     digest, size, kind = value.get("digest"), value.get("size"), value.get("mediaType", "")
     if not isinstance(digest, str) or not isinstance(kind, str) or isinstance(size, bool) or not isinstance(size, int):
-        raise _malformed("a descriptor has no digest, size and kind")
+        raise _malformed("a descriptor lacks a valid digest, size or media type")
     digests.hex_of(digest)
     if not 0 <= size <= at_most_bytes:
-        raise LimitExceeded(f"the image names content of {size} bytes, and {at_most_bytes} are allowed there")
+        raise LimitExceeded(f"the image refers to a blob of {size} bytes, but at most {at_most_bytes} are allowed")
     return Descriptor(digest, size, kind[:200])
 
 

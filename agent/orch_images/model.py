@@ -1,6 +1,6 @@
-"""What an image is, as values: its configuration and its place in the store.
+"""Value types for images, and the JSON encoding of their configuration.
 
-Source of the JSON form: OCI image specification, config.md; HEALTHCHECK and Shell as docker adds them.
+Source: OCI image specification, config.md, with Docker's Healthcheck and Shell extensions.
 """
 
 import json
@@ -18,7 +18,7 @@ _SURROGATE = re.compile(r"[\ud800-\udfff]")
 
 @dataclass(frozen=True, slots=True)
 class HealthCheck:
-    """An image's health check; None leaves a time at the default of who runs it."""
+    """An image's health check. Fields that are None use their defaults."""
 
     #: `("CMD", arg...)`, `("CMD-SHELL", line)`, or `("NONE",)` to switch an inherited check off.
     test: tuple[str, ...]
@@ -31,7 +31,7 @@ class HealthCheck:
 
 @dataclass(frozen=True, slots=True)
 class ImageConfig:
-    """What an image says about how to run it."""
+    """An image's default settings for containers."""
 
     env: tuple[str, ...] = ()
     entrypoint: tuple[str, ...] | None = None
@@ -48,7 +48,7 @@ class ImageConfig:
     os: str = "linux"
     variant: str = ""
     author: str = ""
-    #: Instructions for builds that begin from this image (docker's ONBUILD).
+    #: ONBUILD triggers, which run in builds that use this image as their base.
     on_build: tuple[str, ...] = ()
 
     @property
@@ -58,28 +58,28 @@ class ImageConfig:
 
     @property
     def command(self) -> tuple[str, ...]:
-        """The argument list a task runs when its service names none."""
+        """The command that a task runs unless its service overrides it."""
         return (self.entrypoint or ()) + (self.cmd or ())
 
 
 @dataclass(frozen=True, slots=True)
 class ImageInfo:
-    """One image of this node."""
+    """An image in the local store."""
 
     #: Digest of its config document, `sha256:...`.
     id: str
-    #: Names in the short form (`web:latest`), sorted; empty for an image that lost its name.
+    #: Sorted names in short form, such as `web:latest`; empty for an untagged image.
     references: tuple[str, ...]
     config: ImageConfig
     #: Digests of the uncompressed layers, lowest first.
     diff_ids: tuple[str, ...]
-    #: Names of the stacks of layers, lowest first: what layers are shared by.
+    #: The chain ID of each layer, lowest first. Images share layers with the same chain ID.
     chain_ids: tuple[str, ...]
     #: Bytes of the files in all its layers, shared ones included.
     size_bytes: int
     #: RFC 3339 time from the config; empty when it has none.
     created: str
-    #: Digest of the manifest it was loaded by; empty for images built or imported here.
+    #: The digest of its original manifest; empty for images built or imported on this node.
     manifest_digest: str = ""
 
 
@@ -95,7 +95,7 @@ class HistoryEntry:
 
 @dataclass(frozen=True, slots=True)
 class ConfigDocument:
-    """A config document read and checked."""
+    """A parsed and validated config document."""
 
     config: ImageConfig
     diff_ids: tuple[str, ...]
@@ -104,10 +104,10 @@ class ConfigDocument:
 
 
 def read_config(raw: bytes) -> ConfigDocument:
-    """Read a config document.
+    """Parses a config document.
 
     Raises:
-        ArchiveRefused: it is not JSON of the shape that the OCI specification gives.
+        ArchiveRefused: the document is not JSON or does not follow the OCI specification.
     """
     try:
         document = json.loads(raw.decode("utf-8-sig", "replace"))
@@ -246,7 +246,7 @@ class _Fields:
 
 
 class _Reader:
-    """Typed access to parsed JSON; every refusal names the path of the value."""
+    """Typed access to parsed JSON. Errors include the path of the invalid value."""
 
     def __init__(self, document: str) -> None:
         self._document = document

@@ -1,7 +1,8 @@
-"""By what a registry knows an image: its manifest, and the index that led to it, kept and passed on byte by byte.
+"""Links an image to its registry digests through its original manifest and indexes.
 
-A deploy pins `registry/name@sha256:…`. The digest names an index or a manifest, which names the image's config, which
-names its layers. Who gets an image from another node follows that chain, and needs to believe nobody.
+A deployment pins `registry/name@sha256:…`. That digest identifies an index or manifest, which identifies the config,
+which identifies the layers. A node that receives an image from a peer verifies this chain, so it need not trust the
+peer.
 """
 
 import contextlib
@@ -15,15 +16,15 @@ from orch_images.reference import Reference
 
 
 def leading_to(image_id: str, documents: Collection[bytes]) -> tuple[bytes, ...]:
-    """The documents that lead to an image, its manifest first; others are left out.
+    """Returns the documents that refer to an image directly or indirectly, manifest first.
 
     Raises:
-        ArchiveRefused: one is malformed.
+        ArchiveRefused: a document is malformed.
     """
     targets = {digests.of_bytes(raw): manifests.read(raw, "") for raw in documents}
     by_digest = {digests.of_bytes(raw): raw for raw in documents}
     found = [key for key, read in targets.items() if isinstance(read, Manifest) and read.config.digest == image_id]
-    for _ in documents:  # indexes may lie within indexes
+    for _ in documents:  # indexes can be nested
         found += [
             key
             for key, read in targets.items()
@@ -33,14 +34,16 @@ def leading_to(image_id: str, documents: Collection[bytes]) -> tuple[bytes, ...]
 
 
 def names(name: Reference, documents: Collection[bytes]) -> tuple[Reference, ...]:
-    """An image's names by the digests of the documents that lead to it, as `leading_to` gave them.
+    """Returns an image's digest references, given the documents from `leading_to`.
 
     Raises:
-        DigestMismatch: `name` has a digest that is none of theirs.
+        DigestMismatch: the digest in `name` matches none of the documents.
     """
     known = [digests.of_bytes(raw) for raw in documents]
     if name.digest and name.digest not in known:
-        raise DigestMismatch(f"what was sent for {name.familiar} is not what its digest names; look at that node")
+        raise DigestMismatch(
+            f"the image received for {name.familiar} does not match its digest; check the node that sent it"
+        )
     # Only the outermost index is valid for all platforms.
     listed = {digest for raw in documents for digest in _listed(raw)}
     named = [digest for digest in known if digest not in listed or (digest == name.digest != known[0])]

@@ -1,7 +1,7 @@
-"""Names of images: the grammar and the short forms people type.
+"""Parses and normalises image references.
 
-Source: the distribution specification's grammar of names and the rules by which docker shortens them:
-`x`, `x:latest`, `library/x` and `docker.io/library/x:latest` are one name.
+Sources: the distribution specification's name grammar and Docker's normalisation rules, under which `x`, `x:latest`,
+`library/x` and `docker.io/library/x:latest` are the same reference.
 """
 
 import re
@@ -37,17 +37,17 @@ class Reference:
 
     @property
     def canonical(self) -> str:
-        """The one spelling under which the store keeps it."""
+        """The fully qualified form, which the store uses as its key."""
         return self.name + self._suffix()
 
     @property
     def familiar(self) -> str:
-        """The spelling people type: without the default registry and namespace, with the tag."""
+        """The short form, with the tag but without the default registry and namespace."""
         return self.familiar_name + self._suffix()
 
     @property
     def familiar_name(self) -> str:
-        """The repository as people type it."""
+        """The short form of the repository name."""
         if self.registry != DEFAULT_REGISTRY:
             return self.name
         namespace, _, rest = self.repository.partition("/")
@@ -58,10 +58,10 @@ class Reference:
 
 
 def parse(text: str) -> Reference:
-    """Read a name in any of its forms and return it complete.
+    """Parses a reference and fills in the default registry, namespace and tag.
 
     Raises:
-        InvalidReference: naming the part that is wrong.
+        InvalidReference: the reference is malformed.
     """
     rest, at, digest = text.partition("@")
     if at and not _DIGEST.match(digest):
@@ -90,7 +90,7 @@ def parse(text: str) -> Reference:
 
 
 def _split_registry(path: str) -> tuple[str, str]:
-    """The first component is a registry if it could not be a repository: a dot, a port, or `localhost`."""
+    """Splits off the registry: a first component that is `localhost` or has a dot, port or capital letter."""
     first, slash, rest = path.partition("/")
     if slash and (first == "localhost" or any(mark in first for mark in ".:[") or first != first.lower()):
         return (DEFAULT_REGISTRY if first == "index.docker.io" else first), rest

@@ -1,4 +1,4 @@
-"""Makes an image from the tar of a root file system, such as debootstrap's."""
+"""Creates an image from a root file system archive, such as the output of debootstrap."""
 
 from collections.abc import Collection
 from pathlib import Path
@@ -17,11 +17,11 @@ DEFAULT_PATH = "PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bi
 def import_rootfs(
     tar: BinaryIO | Path, layers: LayerStore, limits: UnpackLimits, changes: Collection[str], platform: str
 ) -> ConfigDocument:
-    """Unpack the tar as the one layer of an image and return the image's config.
+    """Unpacks the tar as an image's only layer and returns the image's config.
 
     Raises:
-        ArchiveRefused: the tar is malformed, hostile or too large.
-        DockerfileError: a change is not one of the instructions that only set configuration.
+        ArchiveRefused: the tar is malformed, unsafe or too large.
+        DockerfileError: a change is not a configuration instruction.
         InvalidReference: the platform is not valid.
     """
     target = parse_platform(platform)

@@ -1,6 +1,6 @@
-"""The build cache's table: which layer a build step gave, by the digest of everything that went into the step.
+"""Maps the cache key of a build step to the layer that it produced.
 
-Part of the store, because its layers must outlive a build without being any image's.
+This is part of the store because cached layers must survive garbage collection even if no image uses them.
 """
 
 import contextlib
@@ -13,37 +13,37 @@ from pathlib import Path
 
 from orch_model.support.state_files import write_file
 
-#: Remembered steps; the least recently used go first, and their layers with them.
+#: Above this count, the least recently used steps are evicted along with their layers.
 STEPS_MAX = 1000
-#: Of the layers that no image has; the node looks each minute.
+#: The total for cached layers that no image uses. The agent enforces it once a minute.
 STEP_BYTES_MAX = 10 * 1024**3
 _KEY = re.compile(r"[0-9a-f]{64}\Z")
 
 
 @dataclass(frozen=True, slots=True)
 class CachedStep:
-    """What a step gave: the stack of layers after it, and the layer it added, if any."""
+    """The result of a step: the resulting chain ID and the added layer, if any."""
 
     chain_id: str
-    #: Empty if the step changed no file; the stack is then its parent's.
+    #: Empty if the step changed no files. `chain_id` is then that of its parent.
     diff_id: str
-    #: When it was done, RFC 3339; a build from the cache gives the same image, down to its times.
+    #: When the step ran, in RFC 3339 format. Cached builds reuse it to produce an identical image.
     created: str
 
 
 class StepCache:
-    """One small file for each step; safe for several processes, as files are replaced whole.
+    """An LRU cache with one file per step.
 
-    A build says that it uses its first step last (`used_ns`), and so on: the last steps of a build are forgotten before
-    the first, without which they are of no use.
+    Files are replaced atomically, so several processes can share it. A build passes decreasing `used_ns` values. Its
+    later steps are therefore evicted before the earlier steps that they depend on.
     """
 
     def __init__(self, root: Path) -> None:
-        """Keep the table in the existing folder `root`."""
+        """Stores entries in the existing directory `root`."""
         self._root = root
 
     def get(self, key: str, used_ns: int) -> CachedStep | None:
-        """What the step `key` gave, if it is remembered; notes that it is used."""
+        """Returns the cached step for `key`, if any, and marks it as used."""
         path = self._path(key)
         step = _read(path)
         if step:
@@ -51,7 +51,7 @@ class StepCache:
         return step
 
     def put(self, key: str, step: CachedStep, used_ns: int) -> None:
-        """Remember a step, forgetting the least recently used beyond the bound."""
+        """Stores a step and evicts the least recently used ones above the limit."""
         path = self._path(key)
         write_file(path, json.dumps(asdict(step)).encode(), durable=False)
         _note_use(path, used_ns)
@@ -59,11 +59,11 @@ class StepCache:
             old.unlink(missing_ok=True)
 
     def trim(self, size_of: Callable[[str], int], bytes_max: int = STEP_BYTES_MAX) -> None:
-        """Forget the least recently used until the layers of the others take no more than so many bytes.
+        """Evicts least recently used steps until the remaining layers fit into `bytes_max`.
 
         Args:
-            size_of: the bytes of a layer by its chain id; 0 for one that stays in any case.
-            bytes_max: how many.
+            size_of: returns a layer's size by chain ID, or 0 if evicting the step would not free it.
+            bytes_max: the size limit.
         """
         seen = {""}
         total = 0
@@ -76,14 +76,14 @@ class StepCache:
                 path.unlink(missing_ok=True)
 
     def records(self) -> Iterator[CachedStep]:
-        """All remembered steps."""
+        """Yields all cached steps."""
         for path in self._paths():
             step = _read(path)
             if step:
                 yield step
 
     def clear(self) -> int:
-        """Forget all steps; returns how many there were."""
+        """Removes all steps and returns how many there were."""
         paths = list(self._paths())
         for path in paths:
             path.unlink(missing_ok=True)
@@ -102,7 +102,7 @@ class StepCache:
 
 
 def _read(path: Path) -> CachedStep | None:
-    """A step's file; an unreadable one is as good as none, as the step can be done again."""
+    """Reads an entry. An unreadable one counts as a cache miss."""
     try:
         return CachedStep(**json.loads(path.read_bytes()))
     except (FileNotFoundError, ValueError, TypeError):

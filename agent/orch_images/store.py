@@ -1,21 +1,20 @@
-"""The images of a node: found by name or id, added, named, removed; layers shared between them.
+"""The node's image store, which looks up, adds, tags and removes images.
 
-On disk, below the store's root:
+Layout under the store's root:
 
-    blobs/sha256/HEX    config and manifest documents, by digest
-    layers/SHORT/       one unpacked layer: `diff/`, and `layer.json` with its whole chain id
-    images.json         the table of images and names; images.backup is a copy
-    cache/              the layer of each build step, by what went into the step (steps.py)
-    empty/              the layer of images that have none, as overlayfs needs one
-    staging/            work in progress, swept when nobody works
-    trash/              what is being deleted
+    blobs/sha256/HEX    configs, manifests and indexes, by digest
+    layers/SHORT/       one unpacked layer: `diff/`, and `layer.json` with its full chain ID
+    images.json         the index of images and names; images.backup is a copy
+    cache/              the results of build steps, by cache key (step_cache.py)
+    empty/              a placeholder for images without layers, because overlayfs needs one
+    staging/            work in progress, cleared when the store is idle
+    trash/              files waiting to be deleted
     lock, ingest.lock   see below
 
-Several processes may use one store. `lock` is held for each change of the table. `ingest.lock` is held shared while
-something is loaded, imported or built, and alone by whoever removes unreferenced layers and leftovers, so that a layer
-cannot vanish between its arrival and its image's entry in the table; if somebody works, removing waits for the next
-occasion. It is held while folders are renamed, not while their files are deleted, which takes minutes where there are
-millions. A crash leaves files in `staging/` and `trash/` only.
+Several processes may share a store. `lock` guards changes to the index. Pulls, loads, imports and builds hold
+`ingest.lock` shared, and garbage collection holds it exclusively, so a new layer cannot be removed before its image is
+registered. Garbage collection is skipped if the lock is busy. It holds the lock only to move directories to the trash,
+because deleting them can take minutes. A crash leaves files only in `staging/` and `trash/`.
 """
 
 import contextlib
@@ -55,7 +54,7 @@ _REPAIR = "pull, load or build the image again"
 
 @dataclass(frozen=True, slots=True)
 class RemovalResult:
-    """What `ImageStore.remove` did."""
+    """The result of `ImageStore.remove`."""
 
     untagged: tuple[str, ...]
     deleted_id: str | None
@@ -64,14 +63,14 @@ class RemovalResult:
 
 @dataclass(frozen=True, slots=True)
 class DiskUsage:
-    """Bytes of an image's files: those it has in common with other images, and those only it needs."""
+    """An image's size, split into layers shared with other images and layers unique to it."""
 
     shared_bytes: int
     unique_bytes: int
 
 
 class ImageStore:
-    """The entrance to a node's images; see the module's text for the layout and the locks."""
+    """The images of one node. Several processes may use the same store concurrently."""
 
     def __init__(
         self,
@@ -83,11 +82,11 @@ class ImageStore:
         archive_limits: ArchiveLimits = DEFAULT_ARCHIVE_LIMITS,
         scope: ImageScope = UNLIMITED,
     ) -> None:
-        """Open the store at `root`, making it if missing, and sweep what a crash left.
+        """Opens the store at `root`, creating it if necessary.
 
-        With `durable` an image that was reported survives a loss of power; without it the disk is not waited for.
-        Without `sweep` that is left to the caller's `collect_garbage`, for those in a hurry.
-        `scope` limits the names that loads, imports and builds may assign.
+        With `durable`, images are synced to disk before they are returned. With `sweep`, garbage is collected
+        immediately; otherwise the caller should call `collect_garbage` later. `scope` limits the names that loads,
+        imports and builds may assign.
         """
         self.scope = scope
         self.root = root
@@ -110,16 +109,16 @@ class ImageStore:
     # ---- finding --------------------------------------------------------------------------------
 
     def resolve(self, name_or_id: str) -> ImageInfo:
-        """The image of a name in any of its forms, of an id, or of an id's unique beginning (4 digits or more).
+        """Returns an image by name, ID or unique ID prefix of at least four digits.
 
         Raises:
-            ImageNotFound: with the nearest names, and how to get an image.
+            ImageNotFound: there is no such image. The message suggests similar names.
         """
         table = self._read_table()
         return self._info(table, self._find(table, name_or_id))
 
     def tagged_at_unix_ms(self, name: str) -> int:
-        """When a name was last assigned by a build, tag, load, import or pull; 0 if unknown."""
+        """Returns when a name was last assigned by a build, tag, load, import or pull, or 0 if unknown."""
         table = self._read_table()
         return table.tagged_at.get(self._canonical_in(table, name) or "", 0)
 
@@ -155,15 +154,15 @@ class ImageStore:
         return read_config(self._read_blob(image.id))
 
     def config_raw(self, image: ImageInfo) -> bytes:
-        """The image's configuration, byte by byte."""
+        """Returns the exact bytes of the image's config."""
         return self._read_blob(image.id)
 
     def manifest_raw(self, image: ImageInfo) -> bytes:
-        """The manifest that the image came with, byte by byte; empty: it was made here."""
+        """Returns the exact bytes of the image's original manifest. It is empty for an image created locally."""
         return self._read_blob(image.manifest_digest) if image.manifest_digest else b""
 
     def origins_raw(self, image: ImageInfo) -> tuple[bytes, ...]:
-        """What registries know the image by, as far as it is kept: its manifest, and indexes that led to it."""
+        """Returns the image's stored manifest and the indexes that refer to it."""
         known = {image.manifest_digest, *(name.partition("@")[2] for name in image.references)} - {""}
         known |= origin.nested_indexes(known, self.find_blob)
         return tuple(filter(None, map(self.find_blob, sorted(known))))
@@ -175,19 +174,19 @@ class ImageStore:
         return None
 
     def mark_used(self, image_id: str) -> None:
-        """Note that the image is used now: what was used the longest time ago goes first when the disk is full."""
+        """Marks the image as used. Garbage collection removes the least recently used images first."""
         with contextlib.suppress(FileNotFoundError):
             os.utime(self._blobs / digests.hex_of(image_id))
 
     def last_used_s(self, image_id: str) -> float:
-        """When the image came or was last used, Unix time; 0 if it is not here."""
+        """Returns the Unix time at which the image was added or last used, or 0 if it is missing."""
         try:
             return (self._blobs / digests.hex_of(image_id)).stat().st_mtime
         except FileNotFoundError:
             return 0.0
 
     def disk_usage(self) -> Mapping[str, DiskUsage]:
-        """Shared and own bytes of each image, by id."""
+        """Returns the shared and unique size of each image, by ID."""
         table = self._read_table()
         users: dict[str, int] = {}
         for entry in table.images.values():
@@ -203,7 +202,7 @@ class ImageStore:
         }
 
     def step_layers(self) -> Mapping[str, int]:
-        """Bytes of the layers that only the build cache has, by chain id."""
+        """Returns the size in bytes of each layer that only the build cache uses, by chain ID."""
         of_images = {chain for entry in self._read_table().images.values() for chain in entry.chain_ids}
         of_steps = {step.chain_id for step in self.steps.records() if step.chain_id} - of_images
         return {chain: layer.size_bytes for chain in of_steps if (layer := self.layers.get(chain))}
@@ -218,12 +217,12 @@ class ImageStore:
         return names
 
     def load(self, source: BinaryIO | Path) -> tuple[ImageInfo, ...]:
-        """Load every image of a `docker save` archive or OCI layout in a tar (plain, gzip, xz, bzip2, zstd).
+        """Loads all images from a `docker save` or OCI archive (plain, gzip, xz, bzip2 or zstd).
 
-        An image becomes visible only when all its digests were checked; images before a bad one stay loaded.
+        Each image becomes visible once its digests are verified. If one fails, earlier images stay loaded.
 
         Raises:
-            ArchiveRefused: the archive is malformed, hostile or too large.
+            ArchiveRefused: the archive is malformed, unsafe or too large.
         """
         with self.ingesting():
             found = archive.load(source, self.layers, self._staging, self._archive_limits, self._unpack_limits)
@@ -237,20 +236,19 @@ class ImageStore:
         return infos
 
     def accept(self, source: Path, wanted: str, name: str, tagged_at_unix_ms: int = 0) -> ImageInfo:
-        """Take in the one image that was asked for from an archive that another node made; layers may be left out.
+        """Loads one requested image from another node's archive, which may omit layers that this node has.
 
-        It gets the name `name` and no other, whatever the archive says, and in its repository the digests that lead to
-        it.
+        Names in the archive are ignored. The image gets only `name` and its verified digest references.
 
         Args:
             source: the archive.
-            wanted: the image's id, or its name in a registry with a digest.
-            name: as people wrote it; empty for no name.
-            tagged_at_unix_ms: when the name was assigned on the other node. A later assignment here is kept.
+            wanted: the image's ID, or a registry reference with a digest.
+            name: the name to assign, or "" for none.
+            tagged_at_unix_ms: when the name was assigned on the other node. A later local assignment is kept.
 
         Raises:
-            ArchiveRefused: the archive is malformed, hostile or too large, or has another image.
-            InvalidReference: the name is not one.
+            ArchiveRefused: the archive is malformed, unsafe or too large, or contains a different image.
+            InvalidReference: the name is malformed.
         """
         parsed = reference.parse(name) if name else None
         pinned = reference.parse(wanted) if "@" in wanted else None
@@ -259,7 +257,9 @@ class ImageStore:
             images = list(found)
             ids = [digests.of_bytes(image.config_raw) for image in images]
             if len(ids) != 1 or (pinned is None and ids != [wanted]):
-                raise DigestMismatch(f"what was sent for {name} is not the image {wanted[:19]}; look at that node")
+                raise DigestMismatch(
+                    f"the archive received for {name} is not the image {wanted[:19]}; check the node that sent it"
+                )
             if parsed is None:
                 return self.register(images[0].config_raw)
             documents = origin.leading_to(ids[0], images[0].documents)
@@ -277,14 +277,14 @@ class ImageStore:
     def import_rootfs(
         self, tar: BinaryIO | Path, name: str | None, *, changes: Collection[str] = (), platform: str = ""
     ) -> ImageInfo:
-        """Make an image of one layer from the tar of a root file system (plain, gzip, xz, bzip2, zstd).
+        """Creates a single-layer image from a root file system archive (plain, gzip, xz, bzip2 or zstd).
 
-        `changes` are Dockerfile lines such as `CMD ["sh"]`, `ENV A=1` that set the image's configuration.
-        `platform` is OS/ARCH[/VARIANT]; the default is this node's.
+        `changes` are Dockerfile lines such as `ENV A=1` that set the image's configuration. `platform` is
+        OS/ARCH[/VARIANT]; the default is this node's.
 
         Raises:
-            ArchiveRefused: the tar is malformed, hostile or too large.
-            InvalidReference: the name is not one.
+            ArchiveRefused: the tar is malformed, unsafe or too large.
+            InvalidReference: the name is malformed.
         """
         names = self.permitted((reference.parse(name),) if name else ())
         with self.ingesting():
@@ -302,17 +302,17 @@ class ImageStore:
         indexes: Collection[bytes] = (),
         tagged_at_unix_ms: int | None = None,
     ) -> ImageInfo:
-        """Add an image whose layers are in the store; the caller is within `ingesting()`.
+        """Registers an image whose layers are already stored. Call this inside `ingesting()`.
 
         Args:
-            config_raw: its config document.
-            references: its names.
-            manifest_raw: the manifest it came by, if it did.
-            indexes: those that led to the manifest; each is kept as long as a name has its digest.
-            tagged_at_unix_ms: for a copy from another node, when its names were assigned there; None means now.
+            config_raw: the config document.
+            references: the names to assign.
+            manifest_raw: the original manifest, if any.
+            indexes: the indexes that refer to the manifest. They are kept while a name refers to them.
+            tagged_at_unix_ms: when the names were assigned on the node that sent the image; None means now.
 
         Raises:
-            StoreCorrupt: a layer is not in the store.
+            StoreCorrupt: a layer is missing.
         """
         document = read_config(config_raw)
         chains = digests.chain_ids(document.diff_ids)
@@ -331,7 +331,7 @@ class ImageStore:
         entry = IndexEntry(image_id, chains, size_bytes, manifest_digest)
         with files.locked(self.root / "lock"):
             table = self._read_table()
-            if self.scope.prefix:  # others find and push the image by its present manifest
+            if self.scope.prefix:  # other users rely on the image's existing manifest
                 entry = table.images.get(image_id, entry)
             names = tuple(ref.canonical for ref in references)
             at_ms = table.next_tag_time(names) if tagged_at_unix_ms is None else tagged_at_unix_ms
@@ -341,17 +341,19 @@ class ImageStore:
         return self._info(table, entry)
 
     def tag(self, source: str, target: str, tagged_at_unix_ms: int = 0) -> ImageInfo:
-        """Give an image a further name; a name that pointed elsewhere moves.
+        """Adds a name to an image, moving it from another image if necessary.
 
         `tagged_at_unix_ms` is the time to record for the name; 0 means now.
 
         Raises:
-            ImageNotFound: there is no image `source`.
-            InvalidReference: `target` is not a name, or has a digest.
+            ImageNotFound: the image `source` does not exist.
+            InvalidReference: `target` is malformed or contains a digest.
         """
         new = reference.parse(target)
         if new.digest:
-            raise InvalidReference(f"cannot tag as {target!r}: a digest is computed, not given; leave out the @ part")
+            raise InvalidReference(
+                f"cannot tag as {target!r}: the name must not contain a digest; leave out the @ part"
+            )
         with files.locked(self.root / "lock"):
             table = self._read_table()
             entry = self._find(table, source)
@@ -363,14 +365,14 @@ class ImageStore:
     # ---- removing -------------------------------------------------------------------------------
 
     def remove(self, name_or_id: str, *, in_use: Collection[str], force: bool = False) -> RemovalResult:
-        """Remove a name; with the last one, the image and the layers that nothing else needs.
+        """Removes a name.
 
-        `in_use` are the ids of images that tasks run from. They are never deleted; with `force` such an image only
-        loses its name. An id of an image with several names needs `force` too.
+        Removing the last name also deletes the image and its unshared layers. Images whose IDs are in `in_use` are
+        never deleted, but `force` untags them. Removing an image by ID also requires `force` if it has several names.
 
         Raises:
             ImageNotFound: there is no such image.
-            ImageInUse: tasks or several names hold it, and `force` was not given.
+            ImageInUse: the image is in use or has several names, and `force` is not set.
         """
         with files.locked(self.root / "lock"):
             table = self._read_table()
@@ -396,9 +398,9 @@ class ImageStore:
         return RemovalResult(_familiar(going), entry.id if deleted else None, freed_bytes)
 
     def collect_garbage(self) -> int:
-        """Remove leftovers and layers that neither an image nor the build cache needs; returns freed bytes.
+        """Removes temporary files and unreferenced layers, and returns the bytes freed.
 
-        Does nothing (and returns 0) while a process loads, imports or builds: the end of that work collects.
+        Returns 0 while another job is adding an image. That job collects garbage when it finishes.
         """
         with files.locked_if_free(self.root / "ingest.lock") as alone:
             freed_bytes = self._discard() if alone else 0
@@ -409,8 +411,8 @@ class ImageStore:
         return freed_bytes
 
     def _discard(self) -> int:
-        """Move leftovers and what nothing needs to the trash; returns the bytes of layers."""
-        with files.locked(self.root / "lock"):  # else a table that is just being written would be taken for a leftover
+        """Moves temporary files and unreferenced layers to the trash, and returns the layers' size in bytes."""
+        with files.locked(self.root / "lock"):  # protects the temporary file of an index that is being written
             table = self._read_table()
             asides = [path for folder in (self.root, self._blobs, self.root / "cache") for path in folder.glob(".*")]
             for leftover in (*self._staging.iterdir(), *asides):
@@ -429,11 +431,11 @@ class ImageStore:
 
     @contextlib.contextmanager
     def ingesting(self) -> Iterator[None]:
-        """Keep layers from being collected while an image is being made; many may work at once."""
+        """Blocks garbage collection while an image is being added. Several processes may hold this at once."""
         with files.locked(self.root / "ingest.lock", shared=True):
             yield
 
-    # ---- inside ---------------------------------------------------------------------------------
+    # ---- helpers --------------------------------------------------------------------------------
 
     def _read_table(self) -> Index:
         return index.read(self._table, self._rebuild_table)
@@ -457,13 +459,13 @@ class ImageStore:
         if len(matches) == 1:
             return matches[0]
         if matches:
-            raise ImageNotFound(f"{name_or_id!r} begins the ids of {len(matches)} images; write more digits of the id")
+            raise ImageNotFound(f"{name_or_id!r} matches the IDs of {len(matches)} images; use more digits of the ID")
         known = _familiar(tuple(table.references))
         near = difflib.get_close_matches(name_or_id, known, _SUGGESTIONS, 0.6)
         hint = f"did you mean {' or '.join(near)}? Otherwise " if near else ""
         raise ImageNotFound(
-            f"no image {name_or_id!r} on this node; {hint}get it by "
-            "orch image pull, orch image load, orch image import or orch image build"
+            f"no image {name_or_id!r} on this node; {hint}get it with orch image pull, orch image load, orch "
+            "image import or orch image build"
         )
 
     @staticmethod
@@ -519,7 +521,7 @@ class ImageStore:
             raise ImageDamaged(f"{path} is missing; {_REPAIR}") from None
         if digests.of_bytes(raw) != digest:
             report_damage(path, f"its image is unusable; {_REPAIR}")
-            raise ImageDamaged(f"{path} is damaged: its content has another digest; {_REPAIR}")
+            raise ImageDamaged(f"{path} is damaged: its content does not match its digest; {_REPAIR}")
         return raw
 
     def _write_blob(self, raw: bytes) -> str:
@@ -533,7 +535,7 @@ class ImageStore:
 
 
 def _going_with(name: str, names: Collection[str]) -> tuple[str, ...]:
-    """A name, and with the last tag of its repository the digests that a registry knew it by."""
+    """Returns the references to remove for `name`. A repository's last tag takes its digest references with it."""
     repository = reference.parse(name).name
     alike = [other for other in names if other != name and reference.parse(other).name == repository]
     return (name,) if any("@" not in other for other in alike) else (name, *alike)

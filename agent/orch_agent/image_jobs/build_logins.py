@@ -1,6 +1,6 @@
-"""The cluster's logins for the base images of builds: asked of the manager when a build comes to need one.
+"""Serves the cluster's registry credentials to builds that pull a base image.
 
-The process that builds has no way to a manager. It asks here, on a socket that root alone may use.
+A build process has no connection to a manager, so it requests credentials from the agent over a root-only socket.
 """
 
 from __future__ import annotations
@@ -26,12 +26,12 @@ ASK_WAIT_S = 5.0
 
 
 class BuildLogins:
-    """Answers the processes that build on this node.
+    """A server that fetches registry credentials from a manager for this node's builds.
 
     Args:
-        node_id: this node.
-        socket: where they ask.
-        channel: gives the way to the manager; None while there is none.
+        node_id: this node's ID.
+        socket: the path to listen on.
+        channel: returns the channel to a manager, or None while disconnected.
     """
 
     def __init__(self, node_id: str, socket: Path, channel: Callable[[], grpc.aio.Channel | None]) -> None:
@@ -40,7 +40,11 @@ class BuildLogins:
         self._channel = channel
 
     async def run(self) -> None:
-        """Answers until cancelled: an image's name on a line, then the login as JSON, empty if there is none."""
+        """Serves requests until cancelled.
+
+        A request is one line with an image name. The response is a JSON object, which is empty if the cluster has no
+        credentials for the image.
+        """
         with servers.unix_listener(self._socket, mode=0o600) as listener:
             try:
                 async with await asyncio.start_unix_server(self._answer, sock=listener) as server:

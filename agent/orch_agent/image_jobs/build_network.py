@@ -1,6 +1,7 @@
-"""The network of one build, made by the node's network process like that of a stack with a single task.
+"""The private network of a build.
 
-It has outbound access and DNS. The node's loopback, other networks and the cloud metadata address are out of reach.
+The network process creates it like the network of a single-task stack. It has outbound access and DNS. The node's
+loopback, other networks and the cloud metadata address are unreachable.
 """
 
 from __future__ import annotations
@@ -23,7 +24,7 @@ from orch_network.errors import NetworkError
 from orch_network.protocol import Network, Task, TaskAddress
 
 _Result = TypeVar("_Result")
-#: From the benchmarking range (RFC 2544). All builds can use the same, because each router translates addresses.
+#: From the benchmarking range (RFC 2544). All builds can share this subnet, because each router uses NAT.
 _SUBNET, _GATEWAY, _ADDRESS = "198.19.255.248/29", "198.19.255.249", "198.19.255.250"
 _RESOLV_CONF = Path("/etc/resolv.conf")
 

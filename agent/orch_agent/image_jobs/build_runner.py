@@ -1,8 +1,7 @@
-"""Executes RUN in a container of the node's own runtime.
+"""Runs the RUN steps of a build in the node's container runtime.
 
-The confinement is that of tasks: default capabilities, masked paths. Files for resolv.conf and
-hosts are mounted, so that names resolve; the empty files and folders that mounts need as targets are taken out of the
-layer afterwards, if the image did not have them.
+Steps are confined like tasks, with the default capabilities and masked paths. /etc/resolv.conf and /etc/hosts are
+mounted for name resolution. Mount points that the image did not contain are removed from the layer afterwards.
 """
 
 import contextlib
@@ -31,9 +30,9 @@ from orch_runtime.errors import RuntimeFailure, RuntimeUnavailable
 from orch_runtime.plan import OverlayRootfs, Plan
 from orch_runtime.protocol import STATUS_EXITED, ContainerState
 
-#: The longest a command may take; compilations take minutes.
+#: Generous, because compiling can take many minutes.
 RUN_TIMEOUT_S = 3600.0
-#: A longer line of output is cut in pieces, as docker's logs do.
+#: Longer output lines are split, as in Docker's logs.
 LINE_BYTES_MAX = 16 * 1024
 _RECONNECT_S = 10.0
 _HOST_FILES = ("/etc/resolv.conf", "/etc/hosts")
@@ -43,21 +42,21 @@ _STOP_POLL_S = 0.25
 
 
 class RuntimeStepRunner:
-    """Runs steps by the runtime that listens on a socket; several builds may share one."""
+    """A `StepRunner` backed by the runtime's supervisor. Several builds may share one instance."""
 
     def __init__(
         self, socket_path: str, *, timeout_s: float = RUN_TIMEOUT_S, layer_bytes: int = defaults.BUILD_STEP_BYTES
     ) -> None:
-        """Use the runtime at `socket_path`; a command may take `timeout_s` and write `layer_bytes`."""
+        """Uses the runtime at `socket_path`. Each command may run for `timeout_s` and write `layer_bytes`."""
         self._socket_path = socket_path
         self._timeout_s = timeout_s
         self._layer_bytes = layer_bytes
 
     def run(self, command: StepCommand, output: Output) -> int:
-        """Run to the end and return the exit code (128 + n for a signal).
+        """Runs a command and returns its exit code, which is 128 + n for signal n.
 
         Raises:
-            BuildError: the runtime is away, the command could not be started, or it took too long.
+            BuildError: the runtime is unavailable, or the command failed to start or timed out.
         """
         deadline = time.monotonic() + self._timeout_s
         container_id = step_containers.new_id()
@@ -72,9 +71,9 @@ class RuntimeStepRunner:
             is_drained = self._follow(read_fd, output, deadline, command.stop, limit)
             ended = is_drained and self._exit(container_id, deadline, limit)
             if command.stop is not None and command.stop.is_set():
-                raise BuildError("the command was ended, as another step of the build had failed")
+                raise BuildError("the command was cancelled because another build step failed")
             if not ended:
-                raise BuildError(f"the command was stopped after {self._timeout_s:g} s; split it, or make it quicker")
+                raise BuildError(f"the command was stopped after {self._timeout_s:g} s; split it into shorter steps")
             return _exit_code(ended)
         except (RuntimeFailure, KernelError) as error:
             raise BuildError(f"the command could not be run: {error}") from error
@@ -87,9 +86,9 @@ class RuntimeStepRunner:
     def _follow(
         descriptor: int, output: Output, deadline: float, stop: threading.Event | None, limit: LayerLimit
     ) -> bool:
-        """Pass on lines until every process has closed its end; False if that is not in time, or `stop` is set."""
+        """Forwards output lines until end of file. Returns False on timeout or if `stop` is set."""
         pending = b""
-        readable = select.poll()  # select() itself knows no descriptor above 1023
+        readable = select.poll()  # select() cannot handle file descriptors above 1023
         readable.register(descriptor, select.POLLIN)
         while True:
             left_s = deadline - time.monotonic()
@@ -107,13 +106,13 @@ class RuntimeStepRunner:
             if not data and pending:
                 lines.append(pending)
             for line in lines:
-                # A progress bar redraws its line: only its last state is worth a line of ours.
+                # Progress bars redraw their line. Keep only the final state.
                 output(line.decode("utf-8", "replace").rstrip("\r").rpartition("\r")[2])
             if not data:
                 return True
 
     def _exit(self, container_id: str, deadline: float, limit: LayerLimit) -> ContainerState | None:
-        """Wait for the exit; a command may have closed its output long before. None if it is not in time."""
+        """Waits for the command to exit, which may be long after it closed its output. Returns None on timeout."""
         wait_s, most_s = _POLL_S
         unavailable_since: float | None = None
         while time.monotonic() < deadline:
@@ -135,7 +134,7 @@ class RuntimeStepRunner:
         return None
 
     def _forget(self, container_id: str) -> None:
-        # If the runtime is away or never had it, there is nothing to forget; the node finds what is left.
+        # If the runtime is unavailable, the agent removes the abandoned container later.
         with contextlib.suppress(RuntimeFailure, KernelError), RuntimeClient(self._socket_path) as client:
             client.delete(container_id, force=True)
 
@@ -194,7 +193,7 @@ def _limit(value: int) -> int:
 
 
 def _host_file(path: str, command: StepCommand) -> dict[str, object]:
-    """The host's own file, or for names of the build's own a longer one beside the step."""
+    """Returns the bind mount for /etc/hosts or /etc/resolv.conf: the host's file or a build-specific version."""
     source, settings, folder = Path(path).resolve(), command.settings, Path(command.work_dir).parent
     if path == "/etc/resolv.conf" and command.network:
         source = folder / "resolv.conf"
@@ -221,14 +220,16 @@ def _mount_entry(mount: StepMount) -> dict[str, object]:
 
 def _exit_code(state: ContainerState) -> int:
     if not state.exit_known:
-        raise BuildError("the command ended, but its exit code was lost as the runtime died with it; build again")
+        raise BuildError("the command's exit code was lost because the runtime crashed; build again")
     if state.oom_killed and state.exit_code != 0:
-        raise BuildError("the command was killed for want of memory; give the node more, or let the step use less")
+        raise BuildError(
+            "the command ran out of memory and was killed; add memory to the node, or make the step use less"
+        )
     return state.exit_code
 
 
 def _remove_mount_targets(command: StepCommand) -> None:
-    """Take what mounting made out of the layer: empty files and folders, and folders copied up to hold them."""
+    """Removes empty mount points from the layer, along with the parent directories copied up for them."""
     below, upper = MergedTree(command.lower_dirs), MergedTree((command.upper_dir,))
     for named in _mount_targets(command):
         try:
@@ -240,9 +241,9 @@ def _remove_mount_targets(command: StepCommand) -> None:
         if created is None or created.path != path:  # the command may have replaced a parent with a link
             continue
         target, status = Path(created.source), created.status
-        with contextlib.suppress(OSError):  # no longer empty: then it is the command's own
+        with contextlib.suppress(OSError):  # not empty, so the command wrote to it
             if stat.S_ISDIR(status.st_mode):
-                # A folder that is below as well was only copied up to hold a target, if it is still the same.
+                # A directory that matches its lower copy was only copied up to hold a mount point.
                 if known is None or _same_folder(status, known.status):
                     target.rmdir()
             elif known is None and stat.S_ISREG(status.st_mode) and status.st_size == 0:

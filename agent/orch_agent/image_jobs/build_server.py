@@ -1,7 +1,7 @@
-"""Where builds are asked for: a unix socket of this node, and relays from elsewhere.
+"""Accepts build requests on a local Unix socket and through relays.
 
-The socket stands beside the manager's and has the same owner and mode: who may use the one may use the other. A client
-of this host speaks to the process that builds without anybody in between.
+The socket is next to the manager's and has the same owner and mode, so the same users can access both. A local client
+talks directly to the build process.
 """
 
 from __future__ import annotations
@@ -37,18 +37,18 @@ _Stream = grpc.aio.StreamStreamCall[dispatcher.RelayUp, dispatcher.RelayDown]
 
 
 class BuildServer:
-    """Hands builds to the process that does them.
+    """A server that passes build requests to image workers.
 
     Args:
-        workers: do the work.
-        images: folder of the image store.
-        runtime_socket: for the steps of a build.
-        network_socket: for the network of a build.
+        workers: the pool that runs the builds.
+        images: the image store's directory.
+        runtime_socket: the socket of the runtime that runs build steps.
+        network_socket: the control socket of the network process.
         host_gateway: the address at which steps reach this node.
-        socket: where clients of this host ask.
-        logins_socket: where builds ask for the cluster's logins.
+        socket: the path to listen on.
+        logins_socket: the socket that serves the cluster's registry credentials.
         policy: returns the node's current policy.
-        overlay_port: returns the overlay's current UDP port; 0 for the default.
+        overlay_port: returns the overlay's current UDP port, or 0 for the default.
     """
 
     def __init__(
@@ -87,7 +87,7 @@ class BuildServer:
         }
 
     async def run(self) -> None:
-        """Takes connections of this host until cancelled."""
+        """Accepts local connections until cancelled."""
         with servers.unix_listener(self._socket, group=SOCKET_GROUP) as listener:
             try:
                 while True:
@@ -104,10 +104,10 @@ class BuildServer:
         try:
             await self._workers.hand_over(connection, self._order)
         except OSError as error:
-            log.warning("build.refused", why=str(error))  # the client sees its connection end
+            log.warning("build.refused", why=str(error))  # the client sees its connection close
 
     async def serve(self, stream: _Stream, scope: Mapping[str, str]) -> None:
-        """Passes the bytes of a build's conversation between a relay and the process that builds."""
+        """Forwards a build session between a relay and a build process."""
         async with self._workers.worker({**self._order, **scope}) as worker:
 
             async def pass_on() -> None:
@@ -116,7 +116,7 @@ class BuildServer:
                         break
                     worker.writer.write(message.input.data)
                     await worker.writer.drain()
-                worker.writer.write_eof()  # the client has gone: the build ends
+                worker.writer.write_eof()  # the client disconnected, so cancel the build
 
             passing = asyncio.create_task(pass_on(), name="build-input")
             try:

@@ -1,4 +1,4 @@
-"""A build as its client asks for it: the conversation of `orch_model.build.session`, from the node's side."""
+"""The node's side of the build protocol defined in `orch_model.build.session`."""
 
 import contextlib
 import threading
@@ -23,14 +23,14 @@ from orch_model.image_scope import UNLIMITED, ImageScope
 
 @dataclass(frozen=True, slots=True)
 class BuildEnvironment:
-    """What a build needs of its node."""
+    """The node resources and policy that a build runs with."""
 
     #: The image store's folder.
     images: Path
     runtime_socket: Path
-    #: Whether the node's policy allows steps without walls.
+    #: Whether the node's policy allows unconfined steps.
     allows_privileged: bool = False
-    #: Where the cluster's logins for registries are asked for.
+    #: The socket that serves the cluster's registry credentials.
     logins_socket: Path | None = None
     allows_host_network: bool = False
     network: BuildNetwork | None = None
@@ -39,11 +39,11 @@ class BuildEnvironment:
 
 
 def serve(session: BuildSession, place: BuildEnvironment, end: Callable[[], None]) -> None:
-    """Build what the client wishes, and tell it what becomes of it; `end` is called when it goes away meanwhile.
+    """Runs the client's build and reports progress and the result. Calls `cancel` if the client disconnects.
 
     Raises:
-        BuildError, ImageError: it cannot be built.
-        SessionBroken: the client went away, or says what it may not.
+        BuildError, ImageError: the build failed.
+        SessionBroken: the client disconnected or violated the protocol.
     """
     wish = Wish(session.expect(protocol.REQUEST))
     store = ImageStore(place.images, sweep=False, scope=place.scope)
@@ -64,18 +64,18 @@ def serve(session: BuildSession, place: BuildEnvironment, end: Callable[[], None
         image = _build(client, wish, place, store, _Given(folders, agents))
         is_over.set()
         client.send_json(protocol.RESULT, {"id": image})
-    # The client need not wait for the rest.
+    # Clean up after sending the result, so that the client does not have to wait.
     store.collect_garbage()
     contexts.prune()
 
 
 def _scoped(listing: ContextListing, scope: ImageScope) -> ContextListing:
-    """The client names the owner of a cached context, so a limited user could otherwise read or replace any."""
+    """Adds the scope to the client-supplied owner, so that a limited user cannot access other users' contexts."""
     return replace(listing, owner=f"\0{scope.prefix}\0{listing.owner}") if scope.prefix and listing.owner else listing
 
 
 class _Client:
-    """Speaks to the client from several threads."""
+    """A thread-safe sender of frames to the client."""
 
     def __init__(self, session: BuildSession) -> None:
         self._session = session
@@ -92,7 +92,7 @@ class _Client:
 
 @dataclass(frozen=True, slots=True)
 class _Given:
-    """What of the client's a build may reach: its folders by name, the build's own by the empty one, and its agents."""
+    """The build contexts and SSH agents that the client provides. The main context has the empty name."""
 
     folders: Mapping[str, ContextFolder]
     agents: SshAgents
@@ -145,7 +145,7 @@ def _build(client: _Client, wish: Wish, place: BuildEnvironment, store: ImageSto
 def _receive(
     session: BuildSession, name: str, listing: ContextListing, store: BuildContextStore, held: contextlib.ExitStack
 ) -> ContextFolder:
-    """One of the build's folders, after the client has sent what was missing of it."""
+    """Requests the missing files of a build context from the client and returns the updated context."""
     received = held.enter_context(store.opened(folder_key(listing.owner, listing.folder) if listing.owner else ""))
     needed = received.compare(listing.entries)
     session.send_json(protocol.NEED, [name, needed])
@@ -154,12 +154,12 @@ def _receive(
         while True:
             kind, part = session.receive()
             if kind not in (protocol.PART, protocol.LAST):
-                raise SessionBroken(f"the client sends {kind!r} where a file belongs")
+                raise SessionBroken(f"expected file content from the client, got a {kind!r} frame")
             yield part
             if kind == protocol.LAST:
                 return
 
-    described = f"the folder {name}" if name else "the build's folder"
+    described = f"the build context {name}" if name else "the build context"
     return received.receive(needed, content, f"{described} {listing.folder or '(none was given)'}")
 
 

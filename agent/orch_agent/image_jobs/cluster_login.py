@@ -1,4 +1,4 @@
-"""Asks the node's daemon for the cluster's login for a base image (`orch_agent.image_jobs.build_logins`)."""
+"""Fetches the cluster's registry credentials from the daemon, without importing gRPC into the build process."""
 
 import json
 import socket
@@ -11,11 +11,11 @@ _WAIT_S = 15.0
 
 
 def cluster_login(asked: Path | None, image: str) -> Login | None:
-    """The cluster's login for an image's registry; None where it has none, or the daemon does not answer.
+    """Returns the cluster's credentials for an image, or None if there are none or the daemon does not respond.
 
     Args:
-        asked: the daemon's socket; None: there is no cluster.
-        image: as the Dockerfile names it.
+        asked: the daemon's socket, or None outside a cluster.
+        image: the image name from the Dockerfile.
     """
     if asked is None:
         return None
@@ -26,5 +26,5 @@ def cluster_login(asked: Path | None, image: str) -> Login | None:
             connection.sendall(image.encode() + b"\n")
             with connection.makefile("rb") as answers:
                 return read_wish(json.loads(answers.readline()))
-    except (OSError, ValueError):  # the node's own logins are left
+    except (OSError, ValueError):  # fall back to the node's own credentials
         return None

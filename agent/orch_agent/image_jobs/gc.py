@@ -1,8 +1,10 @@
-"""Images that nothing wants any more go: when the disk is nearly full, or when somebody says so.
+"""Garbage collection of unused images, on request or when the disk is nearly full.
 
-The node decides what is old, a manager what is still wanted: what tasks run, what services would run, and what they
-would go back to. Without a manager nothing goes. Above the high mark images without a name go first, then the build
-cache, then the images that were used the longest time ago, until the low mark is reached.
+The node picks candidates by age. A manager then reports which of them are still needed by a task or by a service's
+current or previous spec. No image is removed while the managers are unreachable.
+
+Above the high watermark, the collector removes untagged images, then the build cache, then the least recently used
+images, until disk usage falls to the low watermark.
 """
 
 from __future__ import annotations
@@ -28,24 +30,24 @@ from orch_rpc.errors import from_status
 log = logs.get("images")
 CHECK_PERIOD_S = 60.0
 ASK_WAIT_S = 10.0
-#: An image that came or was used a moment ago may be meant for a task that is only just being prepared.
+#: A recently added or used image may belong to a task that is still being prepared.
 YOUNG_S = 600.0
 OFF = "off"
 
 
 @dataclass(frozen=True, slots=True)
 class WaterMarks:
-    """Use of the file system of images, in per cent: above `high` images are removed until it is at `low`."""
+    """Disk usage thresholds in per cent. Collection starts above `high` and stops at `low`."""
 
     high: float
     low: float
 
     @classmethod
     def read(cls, text: str) -> WaterMarks | None:
-        """Marks such as ``85,80``; None for ``off``.
+        """Parses a value such as ``85,80``. Returns None for ``off``.
 
         Raises:
-            ValueError: the text is neither.
+            ValueError: the text is invalid.
         """
         if text == OFF:
             return None
@@ -60,26 +62,26 @@ class WaterMarks:
 
 @dataclass(frozen=True, slots=True)
 class DiskUse:
-    """A file system: bytes in use, and bytes that could be (root's reserve is neither, as in df)."""
+    """The usage and capacity of a file system. As in df, blocks reserved for root are excluded."""
 
     used_bytes: int
     size_bytes: int
 
     @classmethod
     def of(cls, path: Path) -> DiskUse:
-        """That which holds `path`."""
+        """Measures the file system that contains `path`."""
         found = os.statvfs(path)
         used = (found.f_blocks - found.f_bfree) * found.f_frsize
         return cls(used, used + found.f_bavail * found.f_frsize)
 
     def above(self, per_cent: float) -> int:
-        """Bytes in use beyond a share; at or below 0 there are none."""
+        """Returns the bytes used above a percentage. The result is negative if usage is lower."""
         return self.used_bytes - int(self.size_bytes * per_cent / 100)
 
 
 @dataclass(frozen=True, slots=True)
 class Collected:
-    """What went."""
+    """The result of one garbage collection run."""
 
     untagged: tuple[str, ...]
     deleted: tuple[str, ...]
@@ -87,21 +89,21 @@ class Collected:
 
 
 class CollectionRefused(ImageError):  # noqa: N818 -- it says it all
-    """Raised when no manager says what is wanted."""
+    """Raised when no manager can confirm which images are still needed."""
 
 
 class ImageCollection:
-    """Removes images of this node.
+    """The garbage collector for this node's images and build cache.
 
     Args:
-        node_id: this node.
-        images: its images.
-        in_use: ids of images that tasks run.
-        channel: gives the way to the manager; None while there is none.
-        marks: when to begin by itself; None: never.
-        secrets_folder: where builds hold their secrets.
+        node_id: this node's ID.
+        images: the image store.
+        in_use: returns the IDs of the images that local tasks use.
+        channel: returns the channel to a manager, or None while disconnected.
+        marks: the thresholds for automatic collection; None disables it.
+        secrets_folder: the directory in which builds store their secrets.
         disk_use: measures the file system.
-        now_s: Unix time.
+        now_s: returns the Unix time.
     """
 
     def __init__(
@@ -125,13 +127,13 @@ class ImageCollection:
         self._now_s = now_s
         self._cache = BuildCache(images, secrets_folder)
         self._one_at_a_time = asyncio.Lock()
-        #: Since the start of the process, by itself and when told.
+        #: The total freed by automatic and requested runs since the process started.
         self.freed_bytes = 0
-        #: What the removal that is under way has done, for people.
-        self.so_far = "looks at what is wanted"
+        #: A human-readable description of the current run's progress.
+        self.so_far = "looking for unused images"
 
     async def run(self) -> None:
-        """Keeps the build cache within its bounds and the disk below the high mark, until cancelled."""
+        """Keeps the build cache within its limits and disk usage below the high watermark until cancelled."""
         while True:
             try:
                 await self.trim()
@@ -142,14 +144,14 @@ class ImageCollection:
                 await asyncio.sleep(CHECK_PERIOD_S)
 
     async def trim(self) -> None:
-        """Removes what killed works left, and of the build cache what is beyond its bounds."""
+        """Trims the build cache to its limits and removes the leftovers of killed jobs."""
         self.freed_bytes += await asyncio.to_thread(self._cache.trim)
 
     async def check(self) -> Collected | None:
-        """Makes room if the disk is above the high mark; what went, or None.
+        """Collects garbage if disk usage is above the high watermark. Returns None otherwise.
 
         Raises:
-            ImageError: it cannot.
+            ImageError: collection failed.
         """
         if self._marks is None:
             return None
@@ -168,34 +170,34 @@ class ImageCollection:
         return collected
 
     async def prune(self, *, named: bool) -> Collected:
-        """Removes what nothing wants, whatever the disk has left: images without a name, or also those with one.
+        """Removes unused images regardless of disk usage. Tagged images are included only if `named` is set.
 
         Raises:
-            ImageError: it cannot.
+            ImageError: collection failed.
         """
         return await self._collect(named=named, youngest_s=0.0, enough=lambda: False)
 
     async def prune_build_cache(self) -> Collected:
-        """Removes what builds left for the next ones, and no image."""
+        """Clears the build cache without removing any image."""
         async with self._one_at_a_time:
-            self.so_far = "removes the build cache"
+            self.so_far = "removing the build cache"
             freed_bytes = await asyncio.to_thread(self._cache.clear)
         self.freed_bytes += freed_bytes
         return Collected((), (), freed_bytes)
 
     async def _collect(self, *, named: bool, youngest_s: float, enough: Callable[[], bool]) -> Collected:
         async with self._one_at_a_time:
-            self.so_far = "looks at what is wanted"
+            self.so_far = "looking for unused images"
             candidates = await asyncio.to_thread(self._candidates, named=named, youngest_s=youngest_s)
             wanted = await self._wanted(candidates)
             going = [image for image in candidates if image.id not in wanted]
-            self.so_far = f"removes {len(going)} images"
+            self.so_far = f"removing {len(going)} images"
             collected = await asyncio.to_thread(self._remove, going, youngest_s, enough, cache=named)
         self.freed_bytes += collected.freed_bytes
         return collected
 
     def _candidates(self, *, named: bool, youngest_s: float) -> list[ImageInfo]:
-        """Old enough images that no task here runs: those without a name first, then the longest unused."""
+        """Returns the unused images that are old enough: untagged ones first, then the least recently used."""
         in_use = set(self._in_use())
         last_used = {image.id: self._images.last_used_s(image.id) for image in self._images.list()}
         oldest_s = self._now_s() - youngest_s
@@ -209,12 +211,12 @@ class ImageCollection:
         return sorted(chosen, key=lambda image: (bool(image.references), last_used.get(image.id, 0.0)))
 
     async def _wanted(self, candidates: Sequence[ImageInfo]) -> set[str]:
-        """Ids of those that a service wants, says the manager."""
+        """Returns the IDs of the candidates that services still need, according to a manager."""
         if not candidates:
             return set()
         channel = self._channel()
         if channel is None:
-            raise CollectionRefused("images stay: no manager can say now which are wanted")
+            raise CollectionRefused("cannot remove images: no manager is available to confirm that they are unused")
         wanted: set[str] = set()
         for start in range(0, len(candidates), defaults.WANTED_IMAGES_MAX):
             request = dispatcher.WantedImagesRequest(
@@ -225,7 +227,9 @@ class ImageCollection:
                 answer = await dispatcher_pb2_grpc.RelayStub(channel).WantedImages(request, timeout=ASK_WAIT_S)
             except grpc.aio.AioRpcError as error:
                 why = str(from_status(error.code(), error.details() or "")).replace("\n", ": ")
-                raise CollectionRefused(f"images stay: no manager says which are wanted ({why})") from error
+                raise CollectionRefused(
+                    f"cannot remove images: no manager confirmed that they are unused ({why})"
+                ) from error
             wanted |= set(answer.ids)
         return wanted
 
@@ -245,7 +249,7 @@ class ImageCollection:
                 if enough():
                     break
             if self._images.last_used_s(image.id) > self._now_s() - youngest_s:
-                continue  # a task has begun to use it meanwhile
+                continue  # a task has started using it since it was selected
             try:
                 removal = self._images.remove(image.id, in_use=self._in_use(), force=True)
             except (ImageNotFound, ImageInUse):

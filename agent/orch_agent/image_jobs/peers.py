@@ -1,8 +1,7 @@
-"""Images from other nodes: what no registry has, as it was built here, or what its registry does not give now.
+"""Fetches images from other nodes, for locally built images and when a registry is unavailable.
 
-An image is asked for by its id, the digest of its configuration, which names each layer's digest, or by the digest that
-a registry knows it by, which leads to that: whatever arrives is checked against it, and takes no other name than the
-one that was asked for.
+An image is requested by its ID or by its registry digest. Both cover the config and every layer, so the received
+archive is fully verified. The image gets only the requested name, whatever names the archive contains.
 """
 
 from __future__ import annotations
@@ -27,7 +26,7 @@ from orch_proto import node_pb2 as calls
 from orch_rpc.errors import from_status
 
 log = logs.get("images")
-#: Images fetched at once.
+#: The maximum number of concurrent fetches.
 MAX_FETCHES = 3
 FETCH_TIMEOUT_S = 3600.0
 MAX_ARCHIVE_BYTES = 64 << 30
@@ -35,18 +34,18 @@ _READ_BYTES = defaults.RELAY_CHUNK_BYTES
 
 
 class FetchFailed(ImageError):  # noqa: N818 -- it says it all
-    """Raised when no other node gave the image."""
+    """Raised when no other node could provide the image."""
 
 
 class ImagePeers:
-    """Fetches images for this node.
+    """A downloader of images from other nodes.
 
     Args:
-        node_id: this node.
-        images: the node's images.
-        workers: take archives in, each in a process of its own.
-        scratch: folder for what is on its way.
-        channel: gives the way to the manager; None while there is none.
+        node_id: this node's ID.
+        images: the image store.
+        workers: the pool that loads the received archives.
+        scratch: the directory for downloads in progress.
+        channel: returns the channel to a manager, or None while disconnected.
     """
 
     def __init__(
@@ -68,14 +67,14 @@ class ImagePeers:
         self._slots = asyncio.Semaphore(MAX_FETCHES)
 
     async def fetch(self, reference: str, image_id: str) -> None:
-        """Return when the image is here. It goes on for others, and for next time, when the caller gives up.
+        """Waits until the image is on this node. The download continues even if the caller is cancelled.
 
         Args:
-            reference: the name that it gets.
-            image_id: ``sha256:…``, or its name in a registry with a digest.
+            reference: the name to give the image.
+            image_id: an image ID, or a registry reference with a digest.
 
         Raises:
-            FetchFailed: it could not be had.
+            FetchFailed: the image could not be fetched.
         """
         fetching = self._under_way.get(image_id)
         if fetching is None:
@@ -90,7 +89,7 @@ class ImagePeers:
         self._under_way.pop(image_id, None)
         self.transfers.pop(image_id, None)
         if not done.cancelled():
-            done.exception()  # every caller may have gone
+            done.exception()  # mark it as retrieved, because all callers may have been cancelled
 
     async def _fetch(self, reference: str, image_id: str) -> None:
         what = f"cannot fetch {reference} from another node"
@@ -108,7 +107,7 @@ class ImagePeers:
     async def _fetch_and_take(self, reference: str, image_id: str) -> None:
         channel = self._channel()
         if channel is None:
-            raise RelayFailed("UNAVAILABLE", "there is no manager now; it is tried again")
+            raise RelayFailed("UNAVAILABLE", "no manager is available; the download will be retried")
         started_s = asyncio.get_running_loop().time()
         request = dispatcher.FetchImageRequest(
             node_id=self._node_id,
@@ -117,7 +116,7 @@ class ImagePeers:
             chains_here=await asyncio.to_thread(self._images.layers.chain_ids, defaults.FETCH_CHAINS_MAX),
         )
         self._scratch.mkdir(mode=0o700, parents=True, exist_ok=True)
-        # The process gets ready while the archive comes.
+        # Start the worker now, so that its startup overlaps with the download.
         async with self._workers.worker() as worker:
             with tempfile.NamedTemporaryFile(dir=self._scratch, prefix="fetch-") as file:
                 received = 0
@@ -152,9 +151,9 @@ class ImagePeers:
 
 @asynccontextmanager
 async def archive_pipe(scratch: Path) -> AsyncIterator[tuple[str, asyncio.StreamReader]]:
-    """A pipe for an image worker's archive: the path it writes to, and the end to read from.
+    """Creates a FIFO for an image worker's archive, and yields its path and a reader.
 
-    The reader waits until somebody writes, and ends when the writer does.
+    The reader blocks until the worker writes, and reaches end of file when the worker closes the FIFO.
     """
     with tempfile.TemporaryDirectory(dir=scratch, prefix="save-") as folder:
         path = f"{folder}/archive"
@@ -172,6 +171,6 @@ async def archive_pipe(scratch: Path) -> AsyncIterator[tuple[str, asyncio.Stream
 
 
 async def pieces(reader: asyncio.StreamReader) -> AsyncIterator[bytes]:
-    """What a reader gives, in pieces that a frame holds."""
+    """Yields a reader's data in chunks that fit into a relay frame."""
     while data := await reader.read(_READ_BYTES):
         yield data

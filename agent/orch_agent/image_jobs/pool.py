@@ -1,4 +1,4 @@
-"""The process that does the heavy work on images: started when needed, kept for a while."""
+"""Starts the fork server for image jobs on demand and stops it when it is idle."""
 
 from __future__ import annotations
 
@@ -14,23 +14,23 @@ from dataclasses import dataclass
 from orch_agent.errors import RelayFailed
 from orch_proto.node_pb2 import ImageTransfer
 
-#: How long the process waits for the next work (it holds some 20 MiB meanwhile).
+#: How long an idle fork server stays alive. It uses about 20 MiB.
 KEPT_S = 120.0
-#: How long a work that is ended early may take: the worker's own bound, and some.
+#: How long to wait for a cancelled job to exit: the worker's own timeout plus a margin.
 END_WAIT_S = 10.0
 MAX_LINE_BYTES = 1 << 20
 
 
 @dataclass(frozen=True, slots=True)
 class ImageWorker:
-    """The daemon's end of a connection to a process that does one piece of work."""
+    """The daemon's connection to a process that runs one job."""
 
     reader: asyncio.StreamReader
     writer: asyncio.StreamWriter
 
 
 class ImageWorkers:
-    """Hands work to the process. It ends by itself when this one does, and so do the works."""
+    """A source of worker processes for image jobs. The fork server and its workers exit when the daemon does."""
 
     def __init__(self) -> None:
         self._process: asyncio.subprocess.Process | None = None
@@ -40,10 +40,10 @@ class ImageWorkers:
 
     @asynccontextmanager
     async def worker(self, order: Mapping[str, str] | None = None) -> AsyncIterator[ImageWorker]:
-        """An image worker for one piece of work; ended, if it has not, when the block is left.
+        """Yields a worker for one job, and cancels the job if it is still running when the block exits.
 
         Args:
-            order: for a build, what it needs of the node.
+            order: the node's settings, for build jobs only.
         """
         ours, theirs = socket.socketpair()
         with theirs:
@@ -54,7 +54,7 @@ class ImageWorkers:
             yield ImageWorker(reader, writer)
         finally:
             with contextlib.suppress(OSError):
-                writer.write_eof()  # it removes what it made halfway, and ends
+                writer.write_eof()  # the worker cleans up its partial results and exits
             with contextlib.suppress(TimeoutError, OSError):
                 async with asyncio.timeout(END_WAIT_S):
                     while await reader.read(MAX_LINE_BYTES):
@@ -62,7 +62,7 @@ class ImageWorkers:
             writer.close()
 
     async def hand_over(self, connection: socket.socket, order: Mapping[str, str]) -> None:
-        """Have the work done that comes on a connection; the caller's copy of it may be closed."""
+        """Passes a connection to a new worker. The caller may close its own copy afterwards."""
         message = json.dumps(dict(order)).encode()
         async with self._starting:
             control = self._control
@@ -77,7 +77,7 @@ class ImageWorkers:
             self._keep()
 
     async def close(self) -> None:
-        """End the process and wait until it has; works go on to their own end."""
+        """Stops the fork server and waits for it to exit. Running jobs continue."""
         process = self._process
         self._forget()
         if process is not None:
@@ -114,10 +114,10 @@ class ImageWorkers:
 
 
 async def events_of(worker: ImageWorker, wish: dict[str, object]) -> AsyncIterator[dict[str, object]]:
-    """Gives an image worker its work, and its events until it has ended.
+    """Sends a job to a worker and yields its events until it exits.
 
     Raises:
-        RelayFailed: it ended without a result.
+        RelayFailed: the worker exited without a result.
     """
     worker.writer.write(json.dumps(wish).encode() + b"\n")
     final = False
@@ -126,7 +126,7 @@ async def events_of(worker: ImageWorker, wish: dict[str, object]) -> AsyncIterat
         final = final or "images" in event or "error" in event
         yield event
     if not final:
-        raise RelayFailed("INTERNAL", "the image worker ended without a result; see the node's log")
+        raise RelayFailed("INTERNAL", "the image worker exited without a result; see the node's log")
 
 
 def transfer_of(event: Mapping[str, object]) -> ImageTransfer:

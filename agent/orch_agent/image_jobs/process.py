@@ -1,14 +1,13 @@
-"""Does the heavy work on images apart from the daemon: pull, push, load, save, import, build.
+"""The fork server that runs image jobs outside the daemon: pull, push, load, save, import and build.
 
-A process that has everything imported waits for work and forks for each piece, which costs a few milliseconds where a
-new interpreter costs hundreds. It is single-threaded, and its standard input is a socket on which `ImageWorkers` hands
-over a connection for each work:
+The server is single-threaded, imports everything once and forks for each job. A fork takes a few milliseconds, whereas
+a new interpreter takes hundreds. Standard input is a socket over which `ImageWorkers` passes one connection per job:
 
-- for a build the client's own, or one that a relay serves: the conversation is that of `orch_model.build.session`;
-- for the rest the daemon's: one line of JSON comes, and events go back as lines of JSON, ``{"progress": …}`` and
-  ``{"transfer": …}`` any number of times, then ``{"images": [ids]}`` or ``{"error": …, "code": …}``.
+- For a build, it leads to the client or a relay and uses the protocol in `orch_model.build.session`.
+- For other jobs, it leads to the daemon, which sends one line of JSON. The worker responds with JSON lines: any number
+  of ``{"progress": …}`` and ``{"transfer": …}``, then ``{"images": [ids]}`` or ``{"error": …, "code": …}``.
 
-A work whose connection is closed by the other side ends itself, and removes what it made halfway.
+If the peer closes the connection, the worker cleans up its partial results and exits.
 """
 
 from __future__ import annotations
@@ -43,9 +42,9 @@ from orch_model.build import session as protocol
 from orch_model.build.session import BuildSession, SessionBroken
 from orch_model.image_scope import ImageScope
 
-#: Works at once; more are refused.
+#: New builds are rejected while this many jobs are running.
 MAX_AT_ONCE = 64
-#: How long a work that is ended early may take to remove what it made halfway.
+#: How long a cancelled job may spend cleaning up.
 END_WAIT_S = 5.0
 #: How long a client may stay silent while a build waits for its files.
 SILENCE_S = 300.0
@@ -53,14 +52,14 @@ ORDER_BYTES_MAX = 65536
 
 
 def stop(_number: int, _frame: FrameType | None) -> None:
-    """Takes SIGTERM: what was made halfway is removed on the way out."""
-    # What comes twice must not interrupt the removing.
+    """Handles SIGTERM by raising SystemExit, so that cleanup code runs."""
+    # A second signal must not interrupt the cleanup.
     signal.signal(signal.SIGTERM, signal.SIG_IGN)
     sys.exit(143)
 
 
 def end_now() -> None:
-    """End this process in good order, from any thread; with force when that takes too long."""
+    """Terminates this process from any thread: gracefully at first, and forcibly after a timeout."""
     os.kill(os.getpid(), signal.SIGTERM)
     time.sleep(END_WAIT_S)
     os._exit(137)
@@ -86,16 +85,16 @@ def _code_of(error: Exception) -> str:
             return "FAILED_PRECONDITION"
 
 
-# ---- all but builds --------------------------------------------------------------------------------
+# ---- jobs other than builds ------------------------------------------------------------------------
 
 
 def work(connection: socket.socket) -> None:
-    """Do the work that is asked for on a connection, and tell what becomes of it."""
+    """Reads a job from the connection, runs it and reports its progress and result."""
     with connection.makefile("rb") as lines, connection.makefile("w", encoding="utf-8") as answers:
         writing = threading.Lock()  # layers are downloaded in threads
 
         def say(**event: object) -> None:
-            with writing, contextlib.suppress(BrokenPipeError):  # who has gone is noticed below
+            with writing, contextlib.suppress(BrokenPipeError):  # the thread below handles disconnects
                 answers.write(json.dumps(event) + "\n")
                 answers.flush()
 
@@ -149,19 +148,19 @@ def _work(wish: dict[str, Any], progress: Any, on_transfer: OnTransfer) -> list[
                 )
             ]
         case other:
-            raise ImageError(f"this node does not know the work {other!r}; upgrade it")
+            raise ImageError(f"this node does not support the image job {other!r}; upgrade it")
 
 
 # ---- builds ----------------------------------------------------------------------------------------
 
 
 def build(connection: socket.socket, place: build_service.BuildEnvironment, *, is_crowded: bool = False) -> None:
-    """Build for the client at the other end."""
+    """Runs a build for the connected client."""
     session = BuildSession(connection)
     session.set_timeout(SILENCE_S)
     try:
         if is_crowded:
-            why = f"the node does {MAX_AT_ONCE} works on images already; try again when some have ended"
+            why = f"the node is already running {MAX_AT_ONCE} image jobs; try again when some have finished"
             session.send_json(protocol.FAILURE, {"code": "RESOURCE_EXHAUSTED", "message": why})
         else:
             build_service.serve(session, place, end_now)
@@ -172,7 +171,7 @@ def build(connection: socket.socket, place: build_service.BuildEnvironment, *, i
             session.send_json(protocol.FAILURE, {"code": _code_of(error), "message": str(error)})
 
 
-# ---- the process that waits ------------------------------------------------------------------------
+# ---- fork server -----------------------------------------------------------------------------------
 
 
 class _Children:
@@ -180,20 +179,20 @@ class _Children:
         self.pids: set[int] = set()
 
     def reap(self, _number: int, _frame: FrameType | None) -> None:
-        """Take note of those that have ended."""
+        """Reaps the workers that have exited."""
         with contextlib.suppress(ChildProcessError):
             while (pid := os.waitpid(-1, os.WNOHANG)[0]) != 0:
                 self.pids.discard(pid)
 
 
 def main() -> None:
-    """Fork for each work that comes, until the daemon closes its end."""
+    """Forks a worker for each job until the daemon closes the control socket."""
     control = socket.socket(fileno=os.dup(0))
     with Path(os.devnull).open("rb") as null:
         os.dup2(null.fileno(), 0)
     children = _Children()
     signal.signal(signal.SIGCHLD, children.reap)
-    gc.freeze()  # the children's collections leave the shared pages alone
+    gc.freeze()  # stops the workers' garbage collectors from dirtying shared pages
     while True:
         order, descriptors, _, _ = socket.recv_fds(control, ORDER_BYTES_MAX, 1)
         if not order:
@@ -233,7 +232,7 @@ def _child(order: dict[str, str], connection: socket.socket, *, is_crowded: bool
         sys.excepthook(*sys.exc_info())
     finally:
         sys.stderr.flush()
-        # The parent's clean-up at exit is not this process's.
+        # Skip the exit handlers inherited from the parent.
         os._exit(status)
 
 

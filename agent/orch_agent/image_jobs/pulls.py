@@ -1,4 +1,4 @@
-"""Images that tasks need and this node has not: each is pulled once, however many tasks wait for it."""
+"""Pulls the images that tasks need. Tasks that wait for the same image share one pull."""
 
 from __future__ import annotations
 
@@ -13,21 +13,21 @@ from orch_model.support import logs
 from orch_proto import node_pb2 as calls
 
 log = logs.get("images")
-#: Images pulled at once; each fetches up to three layers at a time.
+#: The maximum number of concurrent pulls. Each downloads up to three layers at a time.
 MAX_PULLS = 3
 PULL_TIMEOUT_S = 3600.0
 
 
 class PullFailed(ImageError):  # noqa: N818 -- it says it all
-    """Raised when an image could not be had; the message is the worker's."""
+    """Raised when an image could not be pulled."""
 
 
 class ImagePulls:
-    """Pulls for the tasks of this node.
+    """The pulls in progress for this node's tasks.
 
     Args:
-        workers: do it, each in a process of its own.
-        root: folder of the image store.
+        workers: the pool that runs the pulls.
+        root: the image store's directory.
     """
 
     def __init__(self, workers: ImageWorkers, root: Path) -> None:
@@ -39,13 +39,13 @@ class ImagePulls:
         self._slots = asyncio.Semaphore(MAX_PULLS)
 
     async def pull(self, reference: str, login: calls.RegistryLogin | None = None, platform: str = "") -> None:
-        """Return when the image is here. It goes on for others, and for next time, when the caller gives up.
+        """Waits until the image is on this node.
 
-        With `login` the registry is shown that, else what this node has for it. `platform` selects the image
-        of an index; the default is the best one for this node.
+        The pull continues even if the caller is cancelled. `login` overrides the node's own credentials. `platform`
+        selects an image from an index; the default is the best match for this node.
 
         Raises:
-            PullFailed: it could not be had.
+            PullFailed: the image could not be pulled.
         """
         pulling = self._under_way.get((reference, platform))
         if pulling is None:
@@ -60,7 +60,7 @@ class ImagePulls:
         self._under_way.pop((reference, platform), None)
         self.transfers.pop(reference, None)
         if not done.cancelled():
-            done.exception()  # every caller may have gone
+            done.exception()  # mark it as retrieved, because all callers may have been cancelled
 
     async def _pull(self, reference: str, login: calls.RegistryLogin | None, platform: str) -> None:
         wish: dict[str, object] = {

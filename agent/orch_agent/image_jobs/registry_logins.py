@@ -1,4 +1,4 @@
-"""Logins for registries that the cluster gives this node: held in memory, passed to image workers on their input."""
+"""Registry credentials assigned to this node. They stay in memory and reach image workers over a socket."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from orch_proto import objects_pb2 as objects
 
 
 def login_of(image: str, stack_id: str, secrets: Iterable[objects.Secret]) -> calls.RegistryLogin | None:
-    """The login for an image's registry among what is assigned: the stack's own before the cluster's."""
+    """Returns the assigned credentials for an image's registry, preferring the stack's to the cluster's."""
     registry = registry_of(image)
     fitting = [secret for secret in secrets if secret.spec.registry == registry and _serves(secret, stack_id)]
     fitting.sort(key=lambda secret: (bool(secret.stack_id), secret.meta.version_index))
@@ -24,7 +24,7 @@ def _serves(secret: objects.Secret, stack_id: str) -> bool:
 
 
 def as_wish(login: calls.RegistryLogin | None) -> dict[str, str]:
-    """A login in the words of an image worker; empty for none."""
+    """Encodes credentials for an image worker. None becomes an empty dictionary."""
     if login is None or not login.registry:
         return {}
     return {
@@ -36,7 +36,7 @@ def as_wish(login: calls.RegistryLogin | None) -> dict[str, str]:
 
 
 def read_wish(wish: Mapping[str, str]) -> Login | None:
-    """The login in an image worker's words."""
+    """Decodes the result of `as_wish`."""
     if not wish:
         return None
     return Login(wish["registry"], Credentials(wish["username"], wish["password"], wish["identity_token"]))

@@ -1,4 +1,4 @@
-"""Builds images from Dockerfiles: parse, plan the stages, run each step over the layers below, remember its layer.
+"""Builds images from Dockerfiles.
 
-`builder.Builder` is the entrance. Plain blocking code; the agent calls it from a thread or a worker process.
+Start with `builder.Builder`. All code is blocking, so the agent calls it from a thread or a worker process.
 """

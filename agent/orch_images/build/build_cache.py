@@ -1,7 +1,6 @@
-"""What builds leave on a node for the next ones: bounded, measured, removed.
+"""Measures, trims and clears the build cache.
 
-These are the layers of steps, the folders of `RUN --mount=type=cache`, and the clients' folders; and what killed builds
-left of theirs.
+The cache consists of step layers, `RUN --mount=type=cache` directories and uploaded build contexts.
 """
 
 from dataclasses import dataclass
@@ -13,13 +12,13 @@ from orch_images.build.contexts import BuildContextStore
 from orch_images.step_cache import STEP_BYTES_MAX
 from orch_images.store import ImageStore
 
-#: A bound in bytes that empty folders exceed as well.
+#: A size limit that even empty directories exceed.
 _NONE = -1
 
 
 @dataclass(frozen=True, slots=True)
 class BuildCacheUsage:
-    """How many things there are, how many a build uses now, and their bytes."""
+    """The number and size of cache entries, in total and in use."""
 
     total: int
     active: int
@@ -28,11 +27,11 @@ class BuildCacheUsage:
 
 
 class BuildCache:
-    """The caches of one image store; safe while builds run.
+    """The build cache of one image store. It is safe to use while builds are running.
 
     Args:
-        images: the store.
-        secrets_folder: where builds hold their secrets.
+        images: the image store.
+        secrets_folder: the directory in which builds store their secrets.
     """
 
     def __init__(self, images: ImageStore, secrets_folder: Path | None = None) -> None:
@@ -42,7 +41,7 @@ class BuildCache:
         self._contexts = BuildContextStore.of(images.root)
 
     def usage(self) -> BuildCacheUsage:
-        """Measure all of them."""
+        """Measures all parts of the cache."""
         mounts = self._mounts.usage()
         contexts = self._contexts.sizes_bytes()
         in_use = [mount.size_bytes for mount in mounts if mount.in_use]
@@ -56,13 +55,13 @@ class BuildCache:
         )
 
     def trim(self) -> int:
-        """Remove what was used the longest time ago beyond the bounds, and what killed builds left; the bytes freed."""
+        """Evicts least recently used entries above the limits, removes leftovers, and returns the bytes freed."""
         if self._secrets_folder is not None:
             secret_files.sweep(self._secrets_folder)
         return self._trim_steps(STEP_BYTES_MAX) + self._mounts.trim() + self._contexts.prune()
 
     def clear(self) -> int:
-        """Remove all that no build uses now; the bytes freed."""
+        """Removes every entry that is not in use and returns the bytes freed."""
         self._images.steps.clear()
         return self._images.collect_garbage() + self._mounts.trim(_NONE) + self._contexts.prune(_NONE)
 

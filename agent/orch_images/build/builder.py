@@ -1,16 +1,15 @@
-"""Builds an image from a Dockerfile, step by step, remembering the layer of each step.
+"""Builds an image from a Dockerfile and caches the layer of each step.
 
-**The cache.** A step's layer is found again by a key: the digest of the stack of layers below and of everything that
-went into the step.
+A step's cache key is a digest of its parent's chain ID and its inputs:
 
-- RUN: the argument list, the environment (ENV and the declared build arguments), the user, the working folder, the
-  content of what --mount binds, and where caches and secrets stand (not what they hold);
-- COPY, ADD: the destination, the owner and mode asked for, and the digest of the sources: their names, kinds, modes,
-  owners and contents, but not their times;
-- WORKDIR, where it makes a folder: the path.
+- RUN: the arguments, environment (ENV and declared build arguments), user, working directory, the content of bind
+  mounts, and the targets (but not the content) of cache and secret mounts.
+- COPY and ADD: the destination, the requested owner and mode, and the sources' names, types, modes, owners and content.
+  Timestamps are ignored.
+- WORKDIR, if it creates a directory: the path and owner.
 
-So a change of one copied file repeats that COPY and what follows it, and nothing before. Instructions that only set
-configuration cost nothing and are not remembered. The table is part of the image store (`orch_images.step_cache`).
+Changing a copied file therefore reruns only that COPY and the steps after it. Instructions that only change the
+configuration are not cached. The cache index is in `orch_images.step_cache`.
 """
 
 from collections.abc import Mapping, Sequence
@@ -43,7 +42,7 @@ _NOT_LITERAL = frozenset("$\"'\\")
 
 
 class Builder:
-    """Builds into one image store; several builds may run at once."""
+    """An image builder for one store. Several builds may run concurrently."""
 
     def __init__(
         self,
@@ -53,10 +52,13 @@ class Builder:
         fetch_image: FetchImage | None = None,
         secrets_folder: Path | None = None,
     ) -> None:
-        """Keep images in `store`; RUN is executed by `runner`.
+        """Creates a builder.
 
-        `fetch_image` brings base images that are not in the store; without it they are an error. `secrets_folder` is
-        on a tmpfs (by default /dev/shm) and holds what RUN --mount=type=secret mounts while a step runs.
+        Args:
+            store: receives the built images.
+            runner: executes RUN steps.
+            fetch_image: pulls missing base images. Without it, a missing image is an error.
+            secrets_folder: a directory on a tmpfs for secret mounts; /dev/shm by default.
         """
         self._store = store
         self._runner = runner
@@ -85,33 +87,33 @@ class Builder:
         pull: bool = False,
         progress: Progress = lambda _event: None,
     ) -> ImageInfo:
-        """Build a Dockerfile and name the image `tag` and `tags`.
+        """Builds a Dockerfile and tags the resulting image.
 
         Args:
-            context: The folder that COPY and ADD read.
-            dockerfile: The text with the instructions.
-            file: Its name, for errors.
-            tag: The image's name; None leaves it with its id alone.
-            tags: Further names.
-            build_args: Values for ARG; SOURCE_DATE_EPOCH makes the image reproducible.
-            labels: Labels of the image, over those of the Dockerfile.
-            target: The stage to stop at; the last one by default.
-            platform: The target platform; empty for this node's own.
-            run: What all RUN have in common.
-            named: Folders and images that `FROM` and `from=` mean by these names, before all others.
-            secrets: What RUN --mount=type=secret mounts, by id.
-            agents: What RUN --mount=type=ssh mounts.
-            no_cache: Do every step again.
-            no_cache_stages: Do every step of these stages again.
-            cache_from: Images, here or to be had, whose steps need not be done again.
-            pull: Ask for images even if they are here.
-            progress: Told of each thing that happens, one at a time, from several threads.
+            context: the directory that COPY and ADD read from.
+            dockerfile: the text of the Dockerfile.
+            file: the Dockerfile's name, for error messages.
+            tag: the image's name, if any.
+            tags: additional names.
+            build_args: values for ARG. SOURCE_DATE_EPOCH makes the image reproducible.
+            labels: image labels, which override those in the Dockerfile.
+            target: the stage to build; the last one by default.
+            platform: the target platform; this node's by default.
+            run: settings for all RUN steps.
+            named: named contexts (directories or images), which take precedence in `FROM` and `from=`.
+            secrets: the content of secret mounts, by ID.
+            agents: the SSH agents for `RUN --mount=type=ssh`.
+            no_cache: whether to ignore the cache.
+            no_cache_stages: stages that ignore the cache.
+            cache_from: local or remote images whose layers may be reused.
+            pull: whether to pull images even if they exist locally.
+            progress: receives build events, one at a time but from several threads.
 
         Raises:
-            DockerfileError: the Dockerfile is wrong; nothing has been built.
-            ContextError: a source of COPY or ADD is not there.
-            StepFailed: a command of RUN failed.
-            BuildError: something else stands in the way, e.g. an image that is not on this node.
+            DockerfileError: the Dockerfile is invalid.
+            ContextError: a source of COPY or ADD is missing.
+            StepFailed: a RUN command failed.
+            BuildError: the build failed for another reason, such as a missing base image.
         """
         names = tuple(reference.parse(name) for name in (*((tag,) if tag else ()), *tags))
         self._store.permitted(names)
@@ -127,7 +129,7 @@ class Builder:
         _check_values(plan.dockerfile, needed)
         log = StepLog(progress)
         for name in sorted(given.keys() - plan.consumed_args - stages.PREDEFINED_ARGS - {reproducible.EPOCH_ARG}):
-            log.tell_warning(f"the build argument {name} is used by no ARG")
+            log.tell_warning(f"the build argument {name} is not declared by any ARG")
         opening = secret_files.opened(secrets or {}, self._secrets_folder, sockets=bool(agents))
         with self._store.ingesting(), opening as files_of_secrets:
             scratch = self._store.layers.stage()
@@ -160,16 +162,16 @@ class Builder:
         return info
 
     def _learn_steps(self, job: Job, name: str) -> None:
-        """Take an image's word for its steps, in this build alone; that one is not to be had is no error."""
+        """Uses an image's history as a cache source for this build only. An unavailable image causes a warning."""
         try:
             image = job.image(name)
         except ImageError as error:
-            job.log.tell_warning(f"the image {name} gives no cache: {error}")
+            job.log.tell_warning(f"cannot use the image {name} as a cache source: {error}")
             return
         job.learned_steps.update(steps_of(self._store.document(image).history, image.diff_ids, image.chain_ids))
 
     def _export(self, job: Job, state: StageState, labels: Mapping[str, str], names: Sequence[Reference]) -> ImageInfo:
-        """Make the last stage an image."""
+        """Registers the final stage as an image."""
         step = job.log.begin("exporting to image")
         config = replace(state.config, labels={**state.config.labels, **labels})
         if job.platform:  # as in BuildKit, also if the last stage starts from another platform
@@ -189,10 +191,10 @@ class Builder:
 
 
 def _check_values(dockerfile: Dockerfile, needed: Sequence[stages.Stage]) -> None:
-    """Refuse values that no variable and no image can make right, before the first step costs any time.
+    """Validates literal values up front, so that a typo fails the build before any step runs.
 
     Raises:
-        DockerfileError: there is one.
+        DockerfileError: a value is invalid.
     """
     for item in (item for stage in needed for item in stage.instructions):
         fail = partial(dockerfile.error, item.line)

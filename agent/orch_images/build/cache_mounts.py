@@ -1,9 +1,10 @@
-"""Folders that `RUN --mount=type=cache` keeps between builds, apart from images and from the layer cache.
+"""Persistent directories for `RUN --mount=type=cache`.
 
-Each id has a folder of its own below `build-mounts/` of the image store, with `data`, which is mounted, and for
-`sharing=private` further ones (`data-1`, ...) where several steps use it at once. Whoever uses one holds its lock file
-shared (`locked` and `private`: alone), so that a folder in use is never removed. The kernel gives locks back when their
-holder is killed.
+Each cache ID has a directory under `build-mounts/` in the image store. Steps mount its `data` subdirectory. With
+`sharing=private`, concurrent steps get further ones (`data-1` and so on).
+
+A step holds a lock file so that its cache cannot be removed. The lock is exclusive for `locked` and `private` caches
+and shared otherwise. The kernel releases it if the build is killed.
 """
 
 import contextlib
@@ -21,54 +22,54 @@ from orch_images import files
 from orch_images.build_errors import BuildError
 from orch_images.dockerfile.mount_specs import MountSpec
 
-#: Remembered caches; the least recently used go first.
+#: The least recently used caches are evicted above this count.
 CACHES_MAX = 100
-#: Of all caches together; the node looks each minute, as measuring would hold up builds.
+#: The total for all caches. The agent enforces it once a minute, because measuring would slow builds down.
 BYTES_MAX = 10 * 1024**3
 #: Steps that may use one private cache at once.
 PRIVATE_MAX = 16
-#: The longest a step waits for a locked cache: as long as a command may take.
+#: How long a step waits for a locked cache. This matches the timeout of a RUN command.
 WAIT_S = 3600.0
 _POLL_S = 0.05
 
 
 @dataclass(frozen=True, slots=True)
 class CacheUsage:
-    """What one cache takes up."""
+    """The size of one cache, and whether a step is using it."""
 
     size_bytes: int
     in_use: bool
 
 
 class CacheMounts:
-    """The caches of one image store; safe for several processes."""
+    """The cache mounts of one image store. Several processes may use them concurrently."""
 
     def __init__(self, root: Path) -> None:
-        """Keep them below `root`, made when first needed."""
+        """Stores caches under `root`, which is created on first use."""
         self._root = root
 
     @classmethod
     def of(cls, images: Path) -> Self:
-        """Those of the image store at a folder."""
+        """Returns the cache mounts of the image store in the directory `images`."""
         return cls(images / "build-mounts")
 
     @contextlib.contextmanager
     def use(self, spec: MountSpec, fill: Callable[[Path], None], stop: threading.Event) -> Iterator[Path]:
-        """The folder to mount, for the time of a step; `fill` gives a new one its first content.
+        """Locks a cache and yields the directory to mount. `fill` populates a new cache.
 
         Raises:
-            BuildError: a locked cache was not free in time, or the build was stopped.
+            BuildError: waiting for a locked cache timed out, or the build was cancelled.
         """
         folder = self._root / hashlib.sha256(spec.id.encode("utf-8", "surrogateescape")).hexdigest()[:32]
         with contextlib.ExitStack() as held:
             name = ""
-            while not name or not folder.exists():  # else it was removed before we held it
+            while not name or not folder.exists():
                 folder.mkdir(parents=True, exist_ok=True, mode=0o700)
                 os.utime(folder)
                 with contextlib.suppress(FileNotFoundError):
                     name = self._hold(spec, folder, held, stop)
             data = folder / name
-            # Two builds may come at once: the first that gets the lock for making fills it, aside, and renames.
+            # If two builds race, the first to take this lock fills a temporary directory and renames it.
             with files.locked(folder / "making.lock"):
                 if not data.exists():
                     aside = folder / f".{name}"
@@ -97,17 +98,17 @@ class CacheMounts:
             except BlockingIOError:
                 if stop.wait(_POLL_S) or time.monotonic() > deadline:
                     raise BuildError(
-                        f"the cache {spec.id} was not free; another build holds it, wait for that one"
+                        f"the cache {spec.id} is locked by another build; wait for that build to finish"
                     ) from None
             else:
                 return "data"
 
     def usage(self) -> list[CacheUsage]:
-        """What each cache takes up, the last used first. Only what was used since the last time is measured anew."""
+        """Returns the usage of each cache, most recently used first."""
         return [_measure(folder) for folder in self._folders()]
 
     def trim(self, bytes_max: int = BYTES_MAX) -> int:
-        """Remove those that were used the longest time ago until all take no more than so many bytes; those freed."""
+        """Evicts least recently used caches until the rest fit into `bytes_max`. Returns the bytes freed."""
         freed = kept = 0
         for folder in self._folders():
             size_bytes = _measure(folder).size_bytes
@@ -127,12 +128,12 @@ class CacheMounts:
 
 @contextlib.contextmanager
 def _alone(folder: Path) -> Iterator[bool]:
-    """Whether no step uses a cache; none begins to meanwhile."""
+    """Tries to take all locks of a cache and yields whether it succeeded."""
     with contextlib.ExitStack() as held:
         try:
             locks = [held.enter_context(files.locked_if_free(path)) for path in sorted(folder.glob("*.lock"))]
         except FileNotFoundError:
-            locks = []  # it was removed just now
+            locks = []  # removed concurrently
         yield bool(locks) and all(locks)
 
 
@@ -144,7 +145,7 @@ def _remove_if_free(folder: Path) -> bool:
 
 
 def _measure(folder: Path) -> CacheUsage:
-    """The bytes of a cache, noted beside it for as long as nobody uses it."""
+    """Measures a cache. The size is saved in a file and reused until the cache is used again."""
     note = folder / "bytes"
     used_at = _used_at(folder)
     with _alone(folder) as is_free, contextlib.suppress(FileNotFoundError, ValueError):
@@ -156,7 +157,7 @@ def _measure(folder: Path) -> CacheUsage:
     with _alone(folder) as is_free, contextlib.suppress(FileNotFoundError):
         if is_free:
             note.write_text(f"{size_bytes} {used_at}")
-            os.utime(folder, ns=(used_at, used_at))  # the note is no use
+            os.utime(folder, ns=(used_at, used_at))  # saving the size does not count as a use
     return CacheUsage(size_bytes, in_use=not is_free)
 
 

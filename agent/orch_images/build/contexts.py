@@ -1,9 +1,11 @@
-"""The folders that builds read, kept on the node between builds: a client sends only what has changed since.
+"""Caches build contexts on the node, so that clients only upload changed files.
 
-Each folder of a client has one here, by a key that needs a secret of that client: `tree/` with the files, and
-`index.json` with the client's own listing of them (for a file its size, inode and times) and their digests. An entry
-that reads as it did is taken to be the same file, as git does. While the tree is changed there is no index: what a kill
-leaves is sent anew. The index holds for the boot that wrote it, as nothing waits for the disk.
+A context is stored under a key derived from a client secret. `tree/` holds the files. `index.json` holds their digests
+and the client's listing, with each file's size, inode and timestamps. As in git, a file whose entry is unchanged is
+assumed to have the same content.
+
+The index is removed while the tree is updated, so an interrupted upload starts over. Nothing is synced to disk, so the
+index is only valid until the next reboot.
 """
 
 import contextlib
@@ -23,55 +25,55 @@ from orch_images.build_errors import BuildError
 from orch_model.build.session import CONTEXT_BYTES_MAX, ENTRIES_MAX
 from orch_model.support.state_files import write_file
 
-#: Folders that are kept; the least recently used go first.
+#: The least recently used contexts are evicted above this count.
 FOLDERS_MAX = 50
-#: Their files together; a folder in use is never removed.
+#: The total for all contexts. A context in use is never evicted.
 KEPT_BYTES_MAX = 4 * 1024**3
 _KEY = re.compile(r"[0-9a-f]{64}\Z")
 _LOCK, _INDEX, _SIZE, _TREE = "lock", "index.json", "bytes", "tree"
 _PATH_CHARACTERS_MAX = 4096
 _TIME_NS_MAX = 1 << 63
 
-#: Path, mode and time of change in ns; then a link's target; or a file's size, time of status change in ns (0: too new
-#: to be told from a later change) and inode.
+#: Path, mode and mtime in nanoseconds. A link adds its target. A file adds its size, ctime in nanoseconds and inode. A
+#: ctime of 0 means that the file is too new for a later change to be detected.
 Entry = Sequence[Any]
-#: Gives the content of the entry at a position, once for each that was asked for and in their order.
+#: Yields the content of the entry at an index. It is called once per requested entry, in order.
 Receive = Callable[[int], Iterator[bytes]]
 
 
 @dataclass(frozen=True, slots=True)
 class ContextFolder:
-    """A folder as a build reads it."""
+    """A build context that is ready to be read."""
 
     path: Path
     #: SHA-256 of each file, by its path, where known.
     digests: Mapping[str, str] = field(default_factory=dict)
-    described: str = "the build's folder"
+    described: str = "the build context"
 
 
 def folder_key(owner: str, path: str) -> str:
-    """Names a client's folder; `owner` is a secret, so that nobody else gets at what is kept of it."""
+    """Returns the cache key of a client's directory. `owner` is a secret, so other clients cannot derive the key."""
     return hashlib.sha256(f"{owner}\0{path}".encode("utf-8", "surrogateescape")).hexdigest()
 
 
 class BuildContextStore:
-    """The kept folders below one folder; safe for several processes."""
+    """The cached build contexts of a node. Several processes may use them concurrently."""
 
     def __init__(self, root: Path) -> None:
-        """Keep them below `root`, made when first needed."""
+        """Stores contexts under `root`, which is created on first use."""
         self._root = root
 
     @classmethod
     def of(cls, images: Path) -> Self:
-        """Those of the image store at a folder."""
+        """Returns the contexts of the image store in the directory `images`."""
         return cls(images / "build-contexts")
 
     @contextlib.contextmanager
     def opened(self, key: str) -> Iterator["ReceivedContext"]:
-        """The folder of a key, for the time of a build; one for this once if another build has it, or without a key."""
+        """Locks and yields the context for `key`. Yields a temporary one if the key is empty or in use."""
         self._root.mkdir(parents=True, exist_ok=True, mode=0o700)
         with contextlib.ExitStack() as held:
-            # Nothing is removed between its making and its lock.
+            # Keep `prune` from removing the directory before it is locked.
             with files.locked(self._root / _LOCK, shared=True):
                 folder = self._root / key
                 lasting = bool(key) and self._hold(folder, held)
@@ -88,7 +90,7 @@ class BuildContextStore:
         return held.enter_context(files.locked_if_free(folder / _LOCK))
 
     def prune(self, most_bytes: int = KEPT_BYTES_MAX) -> int:
-        """Remove what has not been used for longest beyond the bounds, and what killed builds left; the bytes freed."""
+        """Evicts least recently used contexts above the limits, and incomplete ones. Returns the bytes freed."""
         if not self._root.exists():
             return 0
         with files.locked_if_free(self._root / _LOCK) as alone:
@@ -109,7 +111,7 @@ class BuildContextStore:
         return freed
 
     def sizes_bytes(self) -> list[int]:
-        """What each kept folder takes up."""
+        """Returns the size of each cached context."""
         return [_size(folder) or 0 for folder in self._folders()]
 
     def _folders(self) -> list[Path]:
@@ -119,10 +121,10 @@ class BuildContextStore:
 
 
 class ReceivedContext:
-    """One kept folder while a build has it."""
+    """A cached context that is locked by a build."""
 
     def __init__(self, folder: Path) -> None:
-        """Work on `folder`, whose lock is held."""
+        """Wraps `folder`. The caller must hold its lock."""
         self._folder = folder
         self._tree = folder / _TREE
         self._old: dict[str, Entry] = {}
@@ -131,10 +133,10 @@ class ReceivedContext:
         self._changed = True
 
     def compare(self, entries: object) -> list[int]:
-        """Take a client's listing; the positions of the files that it has to send.
+        """Compares a client's listing with the cache and returns the indexes of the files to upload.
 
         Raises:
-            BuildError: the listing is malformed, or too large.
+            BuildError: the listing is malformed or too large.
         """
         known = self._read_index()
         if known and known["entries"] == entries:
@@ -151,12 +153,12 @@ class ReceivedContext:
         ]
 
     def receive(self, needed: Sequence[int], content: Receive, described: str) -> ContextFolder:
-        """Bring the tree to what the listing says; `content` gives the files that `compare` asked for.
+        """Updates the tree to match the listing.
 
-        Errors call it as `described`.
+        `content` provides the files that `compare` selected. `described` names the context in error messages.
 
         Raises:
-            BuildError: there is more content than a build's folder may have.
+            BuildError: the content exceeds the size limit for a context.
         """
         if self._changed or needed:
             (self._folder / _INDEX).unlink(missing_ok=True)
@@ -174,7 +176,7 @@ class ReceivedContext:
         return ContextFolder(self._tree, self._digests, described)
 
     def _reshape(self) -> None:
-        """Remove what is gone or has become of another kind, and make folders and links."""
+        """Removes entries that were deleted or changed type, and creates directories and links."""
         if not self._old:
             files.remove_tree(self._tree)
         self._tree.mkdir(exist_ok=True)
@@ -217,30 +219,30 @@ class ReceivedContext:
 
 
 def _checked(entries: object) -> list[Entry]:
-    """A client's listing, each folder before its content and nothing outside.
+    """Validates a listing: directories must precede their content, and no path may leave the context.
 
     Raises:
-        BuildError: it is malformed, or too large.
+        BuildError: the listing is malformed or too large.
     """
     if not isinstance(entries, list) or len(entries) > ENTRIES_MAX:
-        raise BuildError(f"the build's folder is no listing of at most {ENTRIES_MAX} entries")
+        raise BuildError(f"the build context listing must be a list of at most {ENTRIES_MAX} entries")
     folders = {""}
     seen = set(folders)
     total = 0
     for entry in entries:
         if not _is_entry(entry):
-            raise BuildError(f"the listing of the build's folder holds {str(entry)[:200]}, which is no entry")
+            raise BuildError(f"the build context listing has an invalid entry: {str(entry)[:200]}")
         path, mode = entry[0], entry[1]
         parent, _, name = path.rpartition("/")
         if path in seen or path[:1] == "/" or parent not in folders or name in ("", ".", "..") or "\0" in path:
-            raise BuildError(f"the listing of the build's folder holds {path[:200]!r} where it cannot be")
+            raise BuildError(f"the build context listing has an invalid or misplaced path: {path[:200]!r}")
         seen.add(path)
         if stat.S_ISDIR(mode):
             folders.add(path)
         elif stat.S_ISREG(mode):
             total += entry[3]
     if total > CONTEXT_BYTES_MAX:
-        raise BuildError(f"the build's folder has more than {CONTEXT_BYTES_MAX >> 30} GiB; use a .dockerignore")
+        raise BuildError(f"the build context has more than {CONTEXT_BYTES_MAX >> 30} GiB; use a .dockerignore")
     return entries
 
 
@@ -263,7 +265,7 @@ def _is_number(*values: object) -> bool:
 
 
 def _write(path: Path, parts: Iterator[bytes], room: int) -> tuple[str, int]:
-    """Write a new file in the place of whatever is there; its digest and size."""
+    """Replaces `path` with a new file and returns its digest and size."""
     path.unlink(missing_ok=True)
     total = hashlib.sha256()
     size = 0
@@ -272,7 +274,7 @@ def _write(path: Path, parts: Iterator[bytes], room: int) -> tuple[str, int]:
         for part in parts:
             size += len(part)
             if size > room:
-                raise BuildError(f"the build's folder has more than {CONTEXT_BYTES_MAX >> 30} GiB; use a .dockerignore")
+                raise BuildError(f"the build context has more than {CONTEXT_BYTES_MAX >> 30} GiB; use a .dockerignore")
             total.update(part)
             file.write(part)
     return total.hexdigest(), size
@@ -283,7 +285,7 @@ def _boot() -> str:
 
 
 def _size(folder: Path) -> int | None:
-    """What a folder's files take up; None for one that a killed build left."""
+    """Returns the size of a context in bytes, or None if its upload never finished."""
     try:
         return int((folder / _SIZE).read_text())
     except (FileNotFoundError, ValueError):

@@ -1,4 +1,4 @@
-"""Prepares COPY and ADD: what is copied from where, and what the layer cache knows the step by."""
+"""Prepares COPY and ADD steps by resolving their sources and computing their cache keys."""
 
 import contextlib
 import posixpath
@@ -23,12 +23,12 @@ from orch_images.limits import DEFAULT_UNPACK_LIMITS
 
 
 def prepare(job: Job, stage: Stage, state: StageState, item: Instruction) -> PreparedStep:
-    """The step of a COPY or ADD; sources are found and digested now, files of the web fetched.
+    """Prepares a COPY or ADD step. Sources are located, downloaded and hashed immediately.
 
     Raises:
-        DockerfileError: an option is wrong.
+        DockerfileError: an option is invalid.
         ContextError: a source is missing.
-        BuildError: something cannot be fetched.
+        BuildError: a download failed.
     """
     words = item.args if item.json_form else tuple(job.expanded(state, item, word) for word in item.args)
     origin = job.origin(job.expanded(state, item, item.flags.get("from", "")), stage)
@@ -55,7 +55,7 @@ def prepare(job: Job, stage: Stage, state: StageState, item: Instruction) -> Pre
             raise job.plan.dockerfile.error(item.line, why)
         job.log.tell_warning(f"{job.plan.dockerfile.file}:{item.line}: {item.keyword} finds nothing to copy")
     if checksums == [] and item.flags.get("checksum"):
-        raise job.plan.dockerfile.error(item.line, "ADD --checksum is for sources of the web; leave it out")
+        raise job.plan.dockerfile.error(item.line, "ADD --checksum applies only to HTTP sources; remove it")
     plan = copying.CopyPlan(
         tree,
         tuple(found),
@@ -78,7 +78,7 @@ def prepare(job: Job, stage: Stage, state: StageState, item: Instruction) -> Pre
 
 
 def _local(tree: SourceTree, word: str, item: Instruction) -> tuple[Source, ...]:
-    """What a path or pattern names; with --parents under its path from the pivot `/./` on."""
+    """Returns the sources that match a path or pattern. With --parents, they keep their path after `/./`."""
     found = tree.find(word, deep=bool(item.flags.get("parents")))
     unpack = item.keyword == "ADD" and item.flags.get("unpack") != ""
     if not item.flags.get("parents"):
@@ -116,7 +116,7 @@ def _cloned(job: Job, item: Instruction, word: str) -> Source:
     node = tree.lookup(f"/{source.directory}")
     if node is None or not node.is_directory:
         raise job.plan.dockerfile.error(
-            item.line, f"ADD {word}: there is no folder {source.directory} in the repository"
+            item.line, f"ADD {word}: there is no directory {source.directory} in the repository"
         )
     return Source(node, "", "")
 
@@ -130,14 +130,14 @@ def _fetched(job: Job, item: Instruction, url: str, destination: str) -> tuple[S
     name = fetching.file_name(url)
     if not name and destination.endswith("/"):
         raise job.plan.dockerfile.error(
-            item.line, f"ADD {url}: the address names no file; write the file's name into the destination"
+            item.line, f"ADD {url}: the URL has no file name; add a file name to the destination"
         )
     path, digest = job.run.download(lambda: fetching.fetch(url, job.scratch, checksum=checksum))
     return replace(_alone(path, name or path.name), unpack=bool(item.flags.get("unpack"))), digest
 
 
 def _alone(path: Path, name: str) -> Source:
-    """A file made for this build as a source."""
+    """Wraps a downloaded or generated file as a source."""
     node = MergedTree((str(path.parent),)).lookup(f"/{path.name}", follow=False)
     assert node is not None
     return Source(node, name, name)
@@ -161,6 +161,6 @@ def _attributes(job: Job, state: StageState, item: Instruction) -> Attributes:
         text = job.expanded(state, item, item.flags["chmod"])
         read = modes.read_mode(text)
         if read is None:
-            raise job.plan.dockerfile.error(item.line, f"--chmod={text} is no mode; write 755 or u=rwX,go=rX")
+            raise job.plan.dockerfile.error(item.line, f"--chmod={text} is not a valid mode; write 755 or u=rwX,go=rX")
         mode = read.apply if isinstance(read, modes.ModeChange) else read
     return Attributes(uid, gid, mode)

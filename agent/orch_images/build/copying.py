@@ -1,7 +1,7 @@
-"""COPY and ADD: where each source lands, and how it is written into the step's layer.
+"""Writes the sources of COPY and ADD into a step's layer.
 
-Source: docker's Dockerfile reference, COPY and ADD, "Copying files and directories", "Destination", and ADD's
-"Adding local tar archives".
+Source: Dockerfile reference, COPY and ADD ("Copying files and directories", "Destination", "Adding local tar
+archives").
 """
 
 import stat
@@ -28,19 +28,19 @@ class CopyPlan:
 
     tree: SourceTree
     sources: tuple[Source, ...]
-    #: Absolute; with a slash at its end if it must be a folder.
+    #: An absolute path. A trailing slash means that it must be a directory.
     destination: str
     attributes: Attributes
-    #: --parents: sources keep the folders of their path, all below the destination.
+    #: Whether sources keep their parent directories under the destination (--parents).
     parents: bool = False
 
 
 def run(plan: CopyPlan, writer: LayerWriter, limits: UnpackLimits) -> None:
-    """Write the sources into the layer.
+    """Writes the sources into the layer.
 
     Raises:
-        ContextError: a source cannot go where it should.
-        ArchiveRefused: an archive that ADD unpacks is hostile or damaged.
+        ContextError: a source cannot be written to its destination.
+        ArchiveRefused: an archive that ADD unpacks is unsafe or damaged.
     """
     try:
         into_folder = _goes_into_folder(plan, writer)
@@ -51,7 +51,7 @@ def run(plan: CopyPlan, writer: LayerWriter, limits: UnpackLimits) -> None:
                 _unpack(plan, source, writer, limits)
             else:
                 target = plan.destination.rstrip("/")
-                # A link that is named itself is written through; one that a file meets in a folder is replaced.
+                # A link is followed if it is the destination itself, and replaced if it is inside the destination.
                 path = f"{target}/{source.name}" if into_folder else writer.tree.resolve(target)
                 writer.copy(source.node, path, plan.attributes)
     except PathProblem as error:
@@ -59,10 +59,10 @@ def run(plan: CopyPlan, writer: LayerWriter, limits: UnpackLimits) -> None:
 
 
 def owner(text: str, tree: MergedTree) -> tuple[int, int]:
-    """The ids of `--chown=user:group`, names looked up in the image's own /etc/passwd and /etc/group.
+    """Resolves `--chown=user:group` to a UID and GID, using the image's /etc/passwd and /etc/group.
 
     Raises:
-        ContextError: a name is not in the image.
+        ContextError: the image has no such user or group.
     """
     user, colon, group = text.partition(":")
     uid, primary = _account(tree, "/etc/passwd", user)
@@ -71,7 +71,7 @@ def owner(text: str, tree: MergedTree) -> tuple[int, int]:
 
 
 def is_archive(path: str) -> bool:
-    """Whether a file is a tar, compressed or not, judged by its first header; an empty tar is none."""
+    """Returns whether a file is a non-empty, possibly compressed tar archive, judging by its first header."""
     limits = UnpackLimits(entries=1_000_000)
     try:
         with Path(path).open("rb") as file:
@@ -88,8 +88,8 @@ def _goes_into_folder(plan: CopyPlan, writer: LayerWriter) -> bool:
         return True
     if len(plan.sources) > 1:
         raise ContextError(
-            f"{len(plan.sources)} sources cannot become the one file {plan.destination!r}; "
-            "end the destination with a slash to make it a folder"
+            f"cannot copy {len(plan.sources)} sources to the single file {plan.destination!r}; end the "
+            "destination with a slash to make it a directory"
         )
     return False
 
@@ -112,7 +112,7 @@ def _unpack(plan: CopyPlan, source: Source, writer: LayerWriter, limits: UnpackL
 
 
 def _account(tree: MergedTree, file: str, name: str) -> tuple[int, int]:
-    """The id of a name and its primary group; a number stands for itself (and its group)."""
+    """Returns an account's ID and primary group. A numeric name is used as both."""
     if is_decimal(name) and len(name) < 11:
         return int(name), int(name)
     try:

@@ -1,4 +1,4 @@
-"""What a build tells while it runs; the command line makes lines of it that people read."""
+"""Progress events of a build, which the CLI renders for the user."""
 
 import enum
 from collections.abc import Callable
@@ -6,7 +6,7 @@ from dataclasses import dataclass
 
 
 class EventKind(enum.Enum):
-    """What happened."""
+    """The type of a build event."""
 
     BEGUN = "begun"
     CACHED = "cached"
@@ -19,13 +19,13 @@ class EventKind(enum.Enum):
 
 @dataclass(frozen=True, slots=True)
 class BuildEvent:
-    """One thing that happened to one step."""
+    """A progress event."""
 
     kind: EventKind
-    #: Counts from 1 over the whole build; 0 for what concerns no step.
+    #: Steps are numbered from 1 across all stages. 0 means the build as a whole.
     step: int
     text: str = ""
-    #: Since the step began.
+    #: The time since the step started.
     elapsed_s: float = 0.0
 
 

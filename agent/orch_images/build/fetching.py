@@ -1,7 +1,7 @@
-"""ADD of a URL: fetched to a file, bounded, checked against --checksum.
+"""Downloads URLs for ADD, with a size limit and checksum verification.
 
-Source: docker's Dockerfile reference, ADD: a file of mode 0600, dated as the server says; named by the URL's path where
-the destination is a folder.
+Source: Dockerfile reference, ADD. The file gets mode 0600 and the server's modification time. If the destination is a
+directory, the file name comes from the URL's path.
 """
 
 import email.utils
@@ -25,7 +25,7 @@ _CHUNK_BYTES = 1024 * 1024
 _CHECKSUM = re.compile(r"sha256:[0-9a-f]{64}\Z")
 
 
-# No handlers for files and ftp: a redirect leads to the web or nowhere.
+# The file and FTP handlers are omitted, so that redirects can only lead to HTTP or HTTPS.
 _HANDLERS = (
     urllib.request.ProxyHandler,
     urllib.request.UnknownHandler,
@@ -38,7 +38,7 @@ _HANDLERS = (
 
 
 def is_remote(word: str) -> bool:
-    """Whether a source of ADD is a file of the web."""
+    """Returns whether a source of ADD is an HTTP or HTTPS URL."""
     return word.lower().startswith(("http://", "https://"))
 
 
@@ -48,16 +48,16 @@ def is_checksum(text: str) -> bool:
 
 
 def file_name(url: str) -> str:
-    """The name a fetched file has in a folder; empty if the URL has none."""
+    """Returns the file name in a URL, or "" if it has none."""
     name = urllib.parse.unquote(posixpath.basename(urllib.parse.urlsplit(url).path))
     return "" if name in (".", "..") or "/" in name or "\0" in name else name
 
 
 def fetch(url: str, folder: Path, *, checksum: str) -> tuple[Path, str]:
-    """Fetch `url` into a new file in `folder`; returns it with its digest.
+    """Downloads `url` to a new file in `folder` and returns its path and digest.
 
     Raises:
-        BuildError: it cannot be fetched, is too large, or has another digest than `checksum` (if that is not empty).
+        BuildError: the download failed, is too large, or does not match a non-empty `checksum`.
     """
     opener = urllib.request.OpenerDirector()
     for handler in _HANDLERS:
@@ -80,7 +80,7 @@ def fetch(url: str, folder: Path, *, checksum: str) -> tuple[Path, str]:
         target.unlink(missing_ok=True)
         if isinstance(error, urllib.error.HTTPError):
             error.close()
-        raise BuildError(f"ADD {url}: it cannot be fetched: {error}; check the address and the network") from error
+        raise BuildError(f"ADD {url}: download failed: {error}; check the URL and the network") from error
     if expected.isdecimal() and int(expected) != received:
         raise BuildError(f"ADD {url}: {received} of {expected} bytes arrived; build again")
     digest = f"sha256:{total.hexdigest()}"

@@ -1,6 +1,6 @@
-"""ADD of a git repository: fetched by the node's own `git`, without history.
+"""Fetches git repositories for ADD, as shallow clones with the node's `git`.
 
-Source: docker's Dockerfile reference, ADD, "Adding files from a Git repository": `URL[#REF[:FOLDER]]`.
+Source: Dockerfile reference, ADD, "Adding files from a Git repository": `URL[#REF[:DIRECTORY]]`.
 """
 
 import os
@@ -13,7 +13,7 @@ from orch_images.build_errors import BuildError
 from orch_model.build.git_checkout import GitError, GitSource, check_out, parse
 
 _GIT = re.compile(r"(?:git@[^:/]+:|ssh://|git://).+|https?://[^?#]+\.git(?:#.*)?\Z")
-#: Nothing of the node's own settings, no question, no program that a repository names, no file of this host.
+#: Isolates git from the node's configuration and disables prompts.
 _SETTINGS = {
     "GIT_CONFIG_NOSYSTEM": "1",
     "GIT_CONFIG_GLOBAL": os.devnull,
@@ -30,10 +30,10 @@ def is_git(word: str) -> bool:
 
 
 def read(word: str) -> GitSource:
-    """The parts of a source.
+    """Parses a git source.
 
     Raises:
-        BuildError: the reference or the folder cannot be one.
+        BuildError: the ref or subdirectory is invalid.
     """
     try:
         return parse(word)
@@ -42,15 +42,15 @@ def read(word: str) -> GitSource:
 
 
 def fetch(source: GitSource, scratch: Path, *, keep_git: bool, agent: Path | None = None) -> Path:
-    """Fetch a repository's files into a new folder below `scratch`; with `keep_git` also `.git`.
+    """Checks out a repository into a new directory under `scratch` and returns that directory.
 
-    `agent` is the socket of an ssh agent, for repositories behind ssh.
+    `keep_git` preserves `.git`. `agent` is the socket of an SSH agent to authenticate with.
 
     Raises:
-        BuildError: there is no `git` on this node, or it fails.
+        BuildError: git is not installed, or it failed.
     """
     if shutil.which("git") is None:
-        raise BuildError(f"ADD {source.url}: this node has no git; install it there, or clone into the build's folder")
+        raise BuildError(f"ADD {source.url}: this node has no git; install it there, or clone into the build context")
     target = scratch / secrets.token_hex(8)
     target.mkdir()
     environment = {"PATH": os.environ.get("PATH", os.defpath), "HOME": str(scratch), **_SETTINGS}

@@ -1,4 +1,4 @@
-"""One build while it runs: what its steps share."""
+"""State shared by the steps of a running build."""
 
 import contextlib
 import itertools
@@ -28,34 +28,34 @@ from orch_images.selection import select
 from orch_images.step_cache import CachedStep
 from orch_images.store import ImageStore
 
-#: Brings an image to this node by its name and platform, or raises ImageError. May return another local name.
+#: Pulls an image by name and platform, or raises ImageError. May return a different local name.
 FetchImage = Callable[[str, str], str | None]
 
 
 @dataclass(frozen=True, slots=True)
 class PreparedStep:
-    """A step that changes files, ready to be looked up or done."""
+    """A step that changes files, ready for a cache lookup or for execution."""
 
     key: Mapping[str, object]
-    #: Writes into a step's folder `diff`, above the given lower folders; may tell lines of output.
+    #: Writes to `diff` in the step's directory, given the lower directories and a callback for output.
     write: Callable[[Path, tuple[str, ...], Output], None]
-    #: Whether files are dated as on the client, which differs from one to the next.
+    #: Whether the files carry the client's timestamps, which differ between clients.
     has_client_times: bool = False
 
 
 @dataclass(frozen=True, slots=True)
 class SourceLocation:
-    """Where COPY --from or a mount reads: the build's folder, a stage or an image."""
+    """The source of a COPY or mount: a build context, a stage or an image."""
 
     tree: SourceTree
-    #: The stack of layers that is read; None for the build's folder, or a stage without any.
+    #: The source's chain ID. It is None for a build context and empty if there are no layers.
     chain_id: str | None
     is_context: bool
 
 
 @dataclass(slots=True)
 class Job:
-    """What the steps of one build share; used by several threads."""
+    """The state of one build, shared between its threads."""
 
     store: ImageStore
     runner: StepRunner
@@ -65,35 +65,35 @@ class Job:
     log: StepLog
     secrets: SecretFiles
     caches: CacheMounts
-    #: A folder of the store's staging area, for what is fetched or written aside.
+    #: A staging directory for downloads and temporary files.
     scratch: Path
     agents: SshAgents
-    #: What the caller gave a name of its own: folders, and images by their names.
+    #: Named contexts: each is a directory or an image name.
     named: Mapping[str, ContextFolder | str] = field(default_factory=dict)
     no_cache: bool = False
-    #: Stages whose steps are all done again.
+    #: Stages that ignore the cache.
     no_cache_stages: frozenset[str] = frozenset()
-    #: Ask for images even if they are here.
+    #: Whether to pull images even if they exist locally.
     pull: bool = False
     #: The target platform; empty for this node's own.
     platform: str = ""
     run: RunSettings = field(default_factory=RunSettings)
-    #: What images say that were named as caches, by the keys of the layer cache.
+    #: Steps from the --cache-from images, by cache key.
     learned_steps: dict[str, CachedStep] = field(default_factory=dict)
     epoch_s: int | None = None
     fetch_image: FetchImage | None = None
     stop: threading.Event = field(default_factory=threading.Event)
     finished: dict[int, StageState] = field(default_factory=dict)
-    #: When each step is noted as used in the cache: see there.
+    #: Decreasing last-used times for the steps, so that `StepCache` evicts later steps first.
     uses_ns: Iterator[int] = field(default_factory=lambda: itertools.count(time.time_ns(), -1))
     _fetching: threading.Lock = field(default_factory=threading.Lock)
     _pulled: dict[tuple[str, str], str] = field(default_factory=dict)
 
     def expanded(self, state: StageState, item: Instruction, word: str) -> str:
-        """A word with its variables replaced.
+        """Expands the variables in a word.
 
         Raises:
-            DockerfileError: it is malformed.
+            DockerfileError: the word is malformed.
         """
         try:
             return expand(word, state.variables, escape=self.plan.dockerfile.escape)
@@ -105,13 +105,11 @@ class Job:
         return self.store.lower_dirs_of(state.chain_ids)
 
     def image(self, name: str, platform: str = "") -> ImageInfo:
-        """An image of this node, brought here first if it is not and that is possible.
-
-        `platform` overrides the platform of the build.
+        """Returns a local image, pulling it first if necessary. `platform` overrides the build's platform.
 
         Raises:
-            ImageNotFound: it is not here, and nothing can bring it.
-            ImageError: it cannot be brought.
+            ImageNotFound: the image is missing and this build cannot pull.
+            ImageError: the pull failed.
         """
         platform = platform or self.platform or PORTABLE
         with self._fetching:
@@ -119,7 +117,9 @@ class Job:
                 try:
                     return select(self.store, name, platform)
                 except ImageNotFound as error:
-                    raise ImageNotFound(f"{error} (a build takes base images from this node; it pulls none)") from error
+                    raise ImageNotFound(
+                        f"{error} (this build uses only local base images and does not pull)"
+                    ) from error
             if not self.pull or (name, platform) in self._pulled:
                 with contextlib.suppress(ImageNotFound):
                     return select(self.store, self._pulled.get((name, platform), name), platform, best_only=True)
@@ -133,7 +133,7 @@ class Job:
             return select(self.store, local_name, platform)
 
     def _local_substitute(self, name: str, pull_error: ImageError) -> ImageInfo:
-        """Use a local image of another platform with a warning, as BuildKit does; without one, raise the error."""
+        """Falls back to a local image for another platform with a warning, like BuildKit, or raises `pull_error`."""
         try:
             image = self.store.resolve(name)
         except ImageNotFound:
@@ -142,11 +142,11 @@ class Job:
         return image
 
     def origin(self, name: str, stage: Stage) -> SourceLocation:
-        """What `from=name` means within a stage; empty is the build's folder.
+        """Resolves `from=name` within a stage. An empty name means the build context.
 
         Raises:
-            ImageError: it is an image that is not here.
-            BuildError: it is a stage that this build did not make.
+            ImageError: the image is unavailable.
+            BuildError: the named stage has not been built.
         """
         if not name:
             return SourceLocation(self.context, None, is_context=True)

@@ -1,4 +1,4 @@
-"""Numbers the steps of a build and tells of them; stages that are built side by side share one numbering."""
+"""Numbers build steps and reports their progress. Parallel stages share one sequence of numbers."""
 
 import threading
 import time
@@ -7,28 +7,28 @@ from orch_images.build.events import BuildEvent, EventKind, Progress
 
 
 class StepProgress:
-    """One step that has begun."""
+    """The progress reporter of one running step."""
 
     def __init__(self, log: "StepLog", number: int) -> None:
-        """Belong to `log` under `number`."""
+        """Starts timing step `number` of `log`."""
         self._log = log
         self._number = number
         self._begun_s = time.monotonic()
 
     def cached(self) -> None:
-        """Tell that the layer cache had it."""
+        """Reports a cache hit."""
         self._tell(EventKind.CACHED)
 
     def output(self, line: str) -> None:
-        """Tell a line of a command's output."""
+        """Reports one line of command output."""
         self._tell(EventKind.OUTPUT, line)
 
     def done(self) -> None:
-        """Tell that it ended well."""
+        """Reports that the step succeeded."""
         self._tell(EventKind.DONE)
 
     def failed(self, text: str) -> None:
-        """Tell why it ended badly."""
+        """Reports that the step failed, and why."""
         self._tell(EventKind.FAILED, text)
 
     def _tell(self, kind: EventKind, text: str = "") -> None:
@@ -36,16 +36,16 @@ class StepProgress:
 
 
 class StepLog:
-    """Where steps begin; calls the build's progress for one event at a time."""
+    """The progress reporter of a whole build. It serialises calls to the callback."""
 
     def __init__(self, progress: Progress) -> None:
-        """Tell `progress`."""
+        """Sends events to `progress`."""
         self._progress = progress
         self._number = 0
         self._lock = threading.Lock()
 
     def begin(self, text: str) -> StepProgress:
-        """Give the next number to a step and tell its text."""
+        """Assigns the next number to a step and reports that it has started."""
         with self._lock:
             self._number += 1
             step = StepProgress(self, self._number)
@@ -53,10 +53,10 @@ class StepLog:
         return step
 
     def tell_warning(self, text: str) -> None:
-        """Tell of something that stops nothing."""
+        """Reports a warning."""
         self.tell(BuildEvent(EventKind.WARNING, 0, text))
 
     def tell(self, event: BuildEvent) -> None:
-        """Tell an event, never two at once."""
+        """Sends an event to the callback."""
         with self._lock:
             self._progress(event)

@@ -1,6 +1,6 @@
-"""SOURCE_DATE_EPOCH: the same sources give the same image, whenever and wherever it is built.
+"""Reproducible builds with SOURCE_DATE_EPOCH: later timestamps are clamped to its value.
 
-Source: reproducible-builds.org, SOURCE_DATE_EPOCH; BuildKit's docs/build-repro.md: later times become that one.
+Sources: the SOURCE_DATE_EPOCH specification at reproducible-builds.org; BuildKit's docs/build-repro.md.
 """
 
 import os
@@ -10,7 +10,7 @@ from pathlib import Path
 from orch_images.build_errors import BuildError
 
 EPOCH_ARG = "SOURCE_DATE_EPOCH"
-_LATEST_S = 253_402_300_799  # the last second of the year 9999, beyond which RFC 3339 has no form
+_LATEST_S = 253_402_300_799  # the end of the year 9999, the latest time that RFC 3339 can express
 
 
 def epoch_s(text: str) -> int | None:
@@ -27,12 +27,12 @@ def epoch_s(text: str) -> int | None:
 
 
 def rfc3339(seconds: int) -> str:
-    """The time as image configs write it."""
+    """Formats a Unix time for an image config."""
     return datetime.fromtimestamp(seconds, UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
 
 
 def set_times(tree: Path, seconds: int, *, all_of_them: bool) -> None:
-    """Set the time of everything in a step's folder to `seconds`, or only of what is later."""
+    """Clamps the timestamps in a tree to `seconds`. With `all_of_them`, earlier timestamps are overwritten too."""
     most_ns = seconds * 1_000_000_000
     for folder, folders, names in os.walk(tree):
         for name in (*folders, *names):

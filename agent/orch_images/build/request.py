@@ -1,4 +1,4 @@
-"""A client's wish for a build, as it came over the wire: every value is checked before it is used."""
+"""Validates the build request that a client sends."""
 
 import base64
 import binascii
@@ -19,7 +19,7 @@ _NUMBER_MAX = (1 << 63) - 1
 
 @dataclass(frozen=True, slots=True)
 class ContextListing:
-    """A folder of the client: whose, its path there, and what is in it."""
+    """A client's directory: its owner, its path on the client, and its entries."""
 
     owner: str
     folder: str
@@ -27,44 +27,47 @@ class ContextListing:
 
 
 class Wish:
-    """What is absent is empty; what is of another kind is refused.
+    """Typed access to a build request. Missing fields read as empty, and fields of the wrong type raise BuildError.
 
     Args:
-        values: the JSON of the wish.
+        values: the decoded JSON request.
 
     Raises:
-        BuildError: by each method too.
+        BuildError: the client uses a different protocol version.
     """
 
     def __init__(self, values: object) -> None:
         if not isinstance(values, dict) or values.get("version") != protocol.VERSION:
-            raise BuildError("the client speaks another version of builds than this node; use orch of one version")
+            raise BuildError(
+                "the client uses a different version of the build protocol than this node; use matching versions "
+                "of orch"
+            )
         self._values: dict[str, Any] = values
 
     def text(self, name: str) -> str:
-        """A text."""
+        """Returns a string field."""
         return _text(self._values, name)
 
     def truth(self, name: str) -> bool:
-        """Whether something is so."""
+        """Returns a boolean field."""
         return self._values.get(name) is True
 
     def table(self, name: str) -> dict[str, Any]:
-        """Values by name."""
+        """Returns an object field."""
         value = self._values.get(name, {})
         if not isinstance(value, dict):
             raise _malformed(name)
         return value
 
     def texts(self, name: str) -> tuple[str, ...]:
-        """Several texts."""
+        """Returns a field that is a list of strings."""
         value = self._values.get(name, [])
         if not isinstance(value, list) or not all(isinstance(item, str) for item in value):
             raise _malformed(name)
         return tuple(value)
 
     def pairs(self, name: str) -> dict[str, str]:
-        """Texts by name."""
+        """Returns a field that maps strings to strings."""
         value = self.table(name)
         if not all(isinstance(item, str) for item in value.values()):
             raise _malformed(name)
@@ -78,7 +81,7 @@ class Wish:
             raise _malformed("secrets") from error
 
     def listing(self, name: str) -> ContextListing:
-        """The build's folder, or a further one by its name."""
+        """Returns the listing of a named context, or of the main context if `name` is empty."""
         listing = self.table("folders").get(name) if name else self.table("context")
         if not isinstance(listing, dict):
             raise _malformed("folders")
@@ -87,7 +90,7 @@ class Wish:
     def run_settings(
         self, *, is_privileged_allowed: bool, is_host_network_allowed: bool = False, network: BuildNetwork | None = None
     ) -> RunSettings:
-        """What all RUN have in common."""
+        """Returns the settings for all RUN steps."""
         gateway = network.host_gateway if network and self.text("network") != "host" else "127.0.0.1"
         hosts = {
             name: gateway if address == "host-gateway" else address for name, address in self.pairs("hosts").items()
@@ -96,9 +99,11 @@ class Wish:
             try:
                 ipaddress.ip_address(address)
             except ValueError as error:
-                raise BuildError(f"the host {name} has no address but {address!r}; write NAME:ADDRESS") from error
+                raise BuildError(
+                    f"{address!r} is not a valid address for the host {name}; write NAME:ADDRESS"
+                ) from error
             if not _HOST_NAME.match(name):
-                raise BuildError(f"{name!r} is no host's name; write NAME:ADDRESS")
+                raise BuildError(f"{name!r} is not a valid host name; write NAME:ADDRESS")
         shm_bytes = self._values.get("shm_bytes")
         if shm_bytes is not None and not (type(shm_bytes) is int and 0 < shm_bytes <= _NUMBER_MAX):
             raise _malformed("shm_bytes")
@@ -115,7 +120,7 @@ class Wish:
 
 def _limits(name: str, pair: object) -> tuple[int, int]:
     if name not in ULIMITS:
-        raise BuildError(f"{name} is no resource limit; known are {', '.join(sorted(ULIMITS))}")
+        raise BuildError(f"{name} is not a valid resource limit; choose one of {', '.join(sorted(ULIMITS))}")
     if not isinstance(pair, list) or len(pair) != 2 or not all(type(value) is int and value >= -1 for value in pair):
         raise BuildError(f"the resource limit {name} is malformed; write {name}=SOFT or {name}=SOFT:HARD")
     soft, hard = pair
@@ -132,4 +137,6 @@ def _text(values: dict[str, Any], name: str) -> str:
 
 
 def _malformed(name: str) -> BuildError:
-    return BuildError(f"{name} of the client's wish is malformed; are client and node of one version?")
+    return BuildError(
+        f"the field {name} of the build request is malformed; check that the client and the node have the same version"
+    )

@@ -1,4 +1,4 @@
-"""Prepares RUN: its command, its mounts, and what the layer cache knows the step by."""
+"""Prepares RUN steps: the command, its mounts and its cache key."""
 
 import contextlib
 import os
@@ -25,17 +25,17 @@ from orch_images.layers.merged import Attributes, LayerWriter
 from orch_images.rootfs import DEFAULT_PATH
 
 NETWORKS = ("default", "host", "none")
-#: Where heredocs that name their own interpreter stand (as in BuildKit).
+#: Heredocs with a shebang line are mounted here, as in BuildKit.
 _SCRIPTS = "/dev/pipes"
 
 
 def prepare(job: Job, stage: Stage, state: StageState, item: Instruction) -> PreparedStep:
-    """The step of a RUN.
+    """Prepares a RUN step.
 
     Raises:
-        DockerfileError: an option is wrong.
+        DockerfileError: an option is invalid.
         ContextError: the source of a bind mount is missing.
-        BuildError: a required secret was not given.
+        BuildError: a required secret was not provided.
     """
 
     def fail(message: str) -> DockerfileError:
@@ -78,8 +78,8 @@ def prepare(job: Job, stage: Stage, state: StageState, item: Instruction) -> Pre
             code = job.runner.run(command, output)
         if code != 0:
             raise StepFailed(
-                f"{job.plan.dockerfile.file}:{item.line}: {item.text}: the command ended with exit code {code}; "
-                "its output above says why",
+                f"{job.plan.dockerfile.file}:{item.line}: {item.text}: the command failed with exit code "
+                f"{code}; see its output above",
                 exit_code=code,
             )
 
@@ -108,14 +108,14 @@ def _is_insecure(job: Job, item: Instruction, fail: mount_specs.Fail) -> bool:
         raise fail(f"RUN --security={security} is unknown; choose sandbox or insecure")
     if security == "insecure" and not job.run.may_be_insecure:
         raise fail(
-            "RUN --security=insecure is granted to no build unasked; build with --allow security.insecure, "
-            "on a node whose orchd runs with --allow privileged, as a user without a stack prefix"
+            "RUN --security=insecure is not allowed by default; build with --allow security.insecure, on a "
+            "node whose orchd runs with --allow privileged, as a user without a stack prefix"
         ) from NotPermitted()
     return security == "insecure"
 
 
 def _environment(job: Job, state: StageState, specs: Sequence[MountSpec]) -> tuple[tuple[str, ...], list[str]]:
-    """The command's environment, and the part of it that the cache's key holds: no proxies, no secrets."""
+    """Returns the command's environment, and a copy for the cache key without proxies and secrets."""
     predefined = {name: value for name, value in job.build_args.items() if name in stages.PREDEFINED_ARGS}
     env = {**predefined, **state.variables}
     env.setdefault("PATH", DEFAULT_PATH.partition("=")[2])
@@ -131,7 +131,7 @@ def _environment(job: Job, state: StageState, specs: Sequence[MountSpec]) -> tup
 
 
 def _command(state: StageState, item: Instruction) -> tuple[tuple[str, ...], str]:
-    """The argument list, and the text of a script that names its own interpreter (else empty)."""
+    """Returns the arguments and, for a heredoc with a shebang line, the script's text."""
     if not item.heredocs:
         return metadata.command_of(state.config, item), ""
     shell = state.config.shell or metadata.DEFAULT_SHELL
@@ -153,12 +153,12 @@ def _bound(job: Job, stage: Stage, spec: MountSpec) -> tuple[SourceLocation, Sou
     origin = job.origin(spec.origin, stage)
     found = origin.tree.find(posixpath.normpath(spec.source).lstrip("/") or ".")
     if len(found) != 1:
-        raise BuildError(f"--mount: source={spec.source} names {len(found)} things; name one file or folder")
+        raise BuildError(f"--mount: source={spec.source} matches {len(found)} paths; specify one file or directory")
     return origin, found[0]
 
 
 def _key(spec: MountSpec, bound: tuple[SourceLocation, Source] | None) -> list[object]:
-    """What the result depends on: the content of binds; of caches and secrets only where they stand (as BuildKit)."""
+    """Returns a mount's part of the cache key. As in BuildKit, only bind mounts contribute their content."""
     content: object = ""
     if bound:
         origin, source = bound
@@ -170,7 +170,7 @@ def _key(spec: MountSpec, bound: tuple[SourceLocation, Source] | None) -> list[o
 
 @dataclass(frozen=True, slots=True)
 class _Mounter:
-    """Makes the mounts of one step for the time of `held`."""
+    """A factory for the mounts of one step. They stay valid until `held` is closed."""
 
     job: Job
     stage: Stage
@@ -179,7 +179,7 @@ class _Mounter:
     fail: mount_specs.Fail
 
     def mount(self, spec: MountSpec, bound: tuple[SourceLocation, Source] | None) -> StepMount | None:
-        """The mount; None for an optional secret that was not given, or one that is only a variable."""
+        """Prepares a mount. Returns None for a missing optional secret or agent, or a secret without a target."""
         match spec.kind:
             case "bind":
                 assert bound is not None
@@ -201,7 +201,7 @@ class _Mounter:
                 return self._agent(spec)
 
     def _fill(self, spec: MountSpec, target: Path) -> None:
-        """The first content of a cache."""
+        """Populates a new cache."""
         if spec.origin:
             origin, source = _bound(self.job, self.stage, spec)
             _copy_tree(origin, source, target, link=False)
@@ -209,7 +209,7 @@ class _Mounter:
     def _agent(self, spec: MountSpec) -> StepMount | None:
         if not self.job.agents.has(spec.id):
             if spec.required:
-                raise self.fail(f"RUN needs the ssh agent {spec.id}; give it by --ssh {spec.id}")
+                raise self.fail(f"RUN needs the ssh agent {spec.id}; pass it with --ssh {spec.id}")
             self.job.log.tell_warning(f"the ssh agent {spec.id} was not given; the step runs without it")
             return None
         mode = 0o600 if spec.mode is None else spec.mode
@@ -219,7 +219,7 @@ class _Mounter:
     def _secret(self, spec: MountSpec) -> StepMount | None:
         if self.job.secrets.content(spec.id) is None:
             if spec.required:
-                raise self.fail(f"RUN needs the secret {spec.id}; give it by --secret id={spec.id},src=FILE")
+                raise self.fail(f"RUN needs the secret {spec.id}; pass it with --secret id={spec.id},src=FILE")
             self.job.log.tell_warning(f"the secret {spec.id} was not given; the step runs without it")
             return None
         if not spec.target:
@@ -228,7 +228,7 @@ class _Mounter:
 
 
 def _bind_source(origin: SourceLocation, source: Source, folder: Path, *, read_only: bool) -> str:
-    """What is mounted: the thing itself where it stands in one folder and is only read, else a copy beside the step."""
+    """Returns the host path to bind. Sources that are writable or span several layers are copied first."""
     node = source.node
     if read_only and not node.is_directory:
         return node.source
@@ -246,7 +246,7 @@ def _bind_source(origin: SourceLocation, source: Source, folder: Path, *, read_o
 
 
 def _copy_tree(origin: SourceLocation, source: Source, target: Path, *, link: bool) -> None:
-    """Put what a folder holds into `target`; with `link` the files are the same ones, for reading only."""
+    """Copies a directory's content into `target`. With `link`, files are hard-linked and must not be modified."""
     writer = LayerWriter(str(target), ())
     status = source.node.status
     target.chmod(stat.S_IMODE(status.st_mode))

@@ -1,4 +1,4 @@
-"""Who executes RUN: the promise the builder relies on."""
+"""The interface through which the builder executes RUN steps."""
 
 import threading
 from collections.abc import Callable, Mapping
@@ -8,17 +8,17 @@ from typing import Protocol, TypeVar
 from orch_images.errors import NotPermitted
 
 _Result = TypeVar("_Result")
-#: Takes one line of the command's output, without its line feed.
+#: Receives one line of the command's output, without the newline.
 Output = Callable[[str], None]
 
 
 @dataclass(frozen=True, slots=True)
 class StepMount:
-    """Something mounted into the command's root file system for its time only."""
+    """A mount that exists only while the command runs."""
 
     #: Absolute, within the container.
     target: str
-    #: A file or folder of the host; empty for a tmpfs.
+    #: A path on the host; empty for a tmpfs.
     source: str
     read_only: bool
     #: For a tmpfs: `size=...` and `mode=...`.
@@ -50,24 +50,24 @@ class BuildNetwork(Protocol):
 
 @dataclass(frozen=True, slots=True)
 class RunSettings:
-    """What all RUN of a build have in common."""
+    """Settings that apply to all RUN steps of a build."""
 
-    #: Where a step does not say: default, host or none.
+    #: The mode for steps without --network: default, host or none.
     network: str = "default"
     #: Addresses by name, for /etc/hosts.
     hosts: Mapping[str, str] = field(default_factory=dict)
     #: Size of /dev/shm.
     shm_bytes: int | None = None
-    #: Soft and hard limits by name (nofile); negative: none.
+    #: Soft and hard limits by name, such as nofile. Negative values mean unlimited.
     ulimits: Mapping[str, tuple[int, int]] = field(default_factory=dict)
     #: Whether --security=insecure is granted, by the client and the node.
     may_be_insecure: bool = False
-    #: What the mode `default` means. Without one it means the host's network.
+    #: The network for the mode `default`. If None, steps use the host's network.
     own_network: BuildNetwork | None = None
     may_use_host_network: bool = True
 
     def network_for(self, mode: str) -> BuildNetwork | None:
-        """Returns the build's own network if a mode means that, else None.
+        """Returns the build's own network if `mode` selects it, and None otherwise.
 
         Raises:
             NotPermitted: the mode is `host`, and this build may not use it.
@@ -98,23 +98,23 @@ class StepCommand:
     working_dir: str
     user: str
     mounts: tuple[StepMount, ...] = ()
-    #: False: `network`, or without that an empty network.
+    #: If False, the command joins `network`, or has no connectivity if that is None.
     host_network: bool = True
     settings: RunSettings = RunSettings()
-    #: With all capabilities and devices of the node.
+    #: Whether the command gets all capabilities and all of the node's devices.
     is_insecure: bool = False
-    #: Set when the build has failed elsewhere: the command is then ended.
+    #: Set to cancel the command when another step fails.
     stop: threading.Event | None = None
     network: BuildNetwork | None = None
 
 
 class StepRunner(Protocol):
-    """Runs commands of a build; called from several threads at once."""
+    """An executor of build commands. Implementations must be thread-safe."""
 
     def run(self, command: StepCommand, output: Output) -> int:
-        """Run to the end and return the exit code (128 + n for a signal); files it wrote are in `upper_dir`.
+        """Runs a command and returns its exit code (128 + n for signal n). Its changes are left in `upper_dir`.
 
         Raises:
-            BuildError: the command could not be started, or was ended by `stop`.
+            BuildError: the command failed to start or was cancelled through `stop`.
         """
         ...

@@ -1,7 +1,7 @@
-"""Secrets of a build as files, for the time of a step, on a tmpfs.
+"""Exposes build secrets as files on a tmpfs while a step runs.
 
-A build that is killed leaves its folder behind; the next one or the node removes it, told by the lock that nobody holds
-any more.
+A build locks its directory. If the build is killed, the next build or the agent finds the directory unlocked and
+removes it.
 """
 
 import contextlib
@@ -15,7 +15,7 @@ from orch_images import files
 from orch_images.build_errors import BuildError
 from orch_images.dockerfile.mount_specs import MountSpec
 
-#: As the cluster's own secrets (docker's limit).
+#: The same limit as for cluster secrets and in Docker.
 SECRET_BYTES_MAX = 500 * 1024
 DEFAULT_FOLDER = Path("/dev/shm")  # noqa: S108 - a tmpfs, and the folder made there is private
 _PREFIX = "orch-build-secrets-"
@@ -25,22 +25,22 @@ class SecretFiles:
     """The secrets that one build was given."""
 
     def __init__(self, contents: Mapping[str, bytes], folder: Path) -> None:
-        """Hand out `contents` by id; files stand below the folder that `opened` made."""
+        """Holds `contents` by secret ID. Files are created in `folder`."""
         self._contents = contents
         self._folder = folder
 
     @property
     def folder(self) -> Path:
-        """Where sockets may stand that only this build's steps shall see."""
+        """The build's private directory, which also holds its SSH agent sockets."""
         return self._folder
 
     def content(self, name: str) -> bytes | None:
-        """A secret by its id; None if the build was not given it."""
+        """Returns a secret by ID, or None if it was not provided."""
         return self._contents.get(name)
 
     @contextlib.contextmanager
     def file(self, spec: MountSpec) -> Iterator[Path]:
-        """A file with the secret that `spec` names, with its owner and mode; removed afterwards."""
+        """Yields a temporary file with the secret, owner and mode that `spec` requests."""
         self._folder.mkdir(exist_ok=True)
         path = self._folder / secrets.token_hex(8)
         descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
@@ -56,14 +56,16 @@ class SecretFiles:
 
 @contextlib.contextmanager
 def opened(contents: Mapping[str, bytes], parent: Path | None, *, sockets: bool = False) -> Iterator[SecretFiles]:
-    """The secrets of a build, with a private folder below `parent`, a tmpfs; with `sockets` also if there are none.
+    """Yields a build's secrets, backed by a private directory under the tmpfs `parent`.
+
+    The directory is created only if there are secrets or `sockets` is set.
 
     Raises:
         BuildError: a secret is too large.
     """
     for name, content in contents.items():
         if len(content) > SECRET_BYTES_MAX:
-            raise BuildError(f"the secret {name} has more than {SECRET_BYTES_MAX} bytes; give a smaller one")
+            raise BuildError(f"the secret {name} has more than {SECRET_BYTES_MAX} bytes; use a smaller one")
     if not contents and not sockets:
         yield SecretFiles({}, Path())
         return
@@ -81,9 +83,9 @@ def opened(contents: Mapping[str, bytes], parent: Path | None, *, sockets: bool 
 
 
 def sweep(parent: Path) -> None:
-    """Remove what killed builds left below a folder."""
+    """Removes the secret directories that killed builds left under `parent`."""
     for folder in parent.glob(f"{_PREFIX}*"):
-        with contextlib.suppress(OSError):  # its owner may be removing it, or hold it
+        with contextlib.suppress(OSError):  # still locked, or being removed by its build
             descriptor = os.open(folder, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW | os.O_CLOEXEC)
             try:
                 fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)

@@ -1,4 +1,4 @@
-"""What COPY and ADD read: the build's folder, or the files of an earlier stage or image; found, filtered, digested."""
+"""Finds, filters and hashes the sources of COPY and ADD in a build context, stage or image."""
 
 import hashlib
 import json
@@ -17,14 +17,14 @@ _CHUNK_BYTES = 1024 * 1024
 
 @dataclass(frozen=True, slots=True)
 class Source:
-    """One thing to copy: a file, or a folder with what is below it."""
+    """A file or directory tree to copy."""
 
     node: Node
-    #: Its own name, which it keeps when it is copied into a folder.
+    #: The name that it gets when copied into a directory.
     name: str
-    #: As it was named or matched, from the tree's root, without links resolved.
+    #: The matched path relative to the tree's root, with links unresolved.
     path: str = ""
-    #: ADD's habit: an archive is unpacked.
+    #: Whether to unpack it if it is an archive, as ADD does.
     unpack: bool = False
 
 
@@ -40,10 +40,14 @@ class SourceTree:
         digests: Mapping[str, str] | None = None,
         excluded: IgnoreRules | None = None,
     ) -> None:
-        """Read from `tree`; `described` names it in errors.
+        """Wraps a tree.
 
-        `digests` are those of the files below `folder` on the host (with a slash at its end), where they are known.
-        `excluded` leaves something out, by the path relative to each copied folder.
+        Args:
+            tree: the files to read.
+            described: the tree's name in error messages.
+            folder: the host directory that `digests` is relative to, with a trailing slash.
+            digests: known file digests, by path.
+            excluded: patterns to skip, relative to each copied directory.
         """
         self._tree = tree
         self._described = described
@@ -52,7 +56,7 @@ class SourceTree:
         self._excluded = excluded
 
     def excluding(self, patterns: Sequence[str]) -> "SourceTree":
-        """The same tree for one COPY with `--exclude`.
+        """Returns a view of the tree with `--exclude` patterns applied.
 
         Raises:
             ContextError: a pattern is malformed.
@@ -66,16 +70,17 @@ class SourceTree:
         )
 
     def find(self, path: str, *, deep: bool = False) -> tuple[Source, ...]:
-        """The sources that a path or pattern names, sorted; with `deep` `**` stands for any number of folders.
+        """Returns the sorted sources that match a path or pattern.
 
-        A pattern may match nothing (`COPY package.json yarn.lock* ./`).
+        With `deep`, `**` matches any number of directories. A pattern may match nothing, as in `COPY package.json
+        yarn.lock* ./`.
 
         Raises:
-            ContextError: a path without wildcards names nothing.
+            ContextError: a path without wildcards does not exist.
         """
         parts = [part for part in path.split("/") if part not in ("", ".")]
         if ".." in parts:
-            raise ContextError(f"{path!r} leads out of {self._described}; copy only from within it")
+            raise ContextError(f"{path!r} is outside {self._described}; copy only from within it")
         try:
             found = self._matches(parts, deep=deep) if has_wildcard(path) else self._exact(parts)
         except (PatternError, PathProblem) as error:
@@ -89,13 +94,13 @@ class SourceTree:
             )
         elif not found and not has_wildcard(path):
             raise ContextError(
-                f"{path!r} does not exist in {self._described}, or is left out by .dockerignore; "
-                "check the path, which is relative to it"
+                f"{path!r} does not exist in {self._described}, or is excluded by .dockerignore; check the "
+                "path, which is relative to it"
             )
         return found
 
     def below(self, folder: Node) -> Iterator[tuple[str, Node]]:
-        """Everything below a folder with its path relative to it."""
+        """Yields each descendant of a directory with its relative path."""
         pending = list(reversed(self._tree.children(folder)))
         start = len(folder.path.rstrip("/")) + 1
         while pending:
@@ -114,7 +119,7 @@ class SourceTree:
         return (Source(node, parts[-1] if parts else "", "/".join(parts)),)
 
     def _at_any_depth(self, folder: Node) -> Iterator[Node]:
-        """A folder and all that is below it; links are not followed."""
+        """Yields a directory and its descendants without following links."""
         pending = [folder]
         while pending:
             node = pending.pop()
@@ -153,13 +158,13 @@ class SourceTree:
 
 
 def context_tree(context: ContextFolder) -> SourceTree:
-    """A folder that the client sent, as a source."""
+    """Returns the source tree of a build context."""
     tree = MergedTree((str(context.path),))
     return SourceTree(tree, described=context.described, folder=f"{context.path}/", digests=context.digests)
 
 
 def digest(tree: SourceTree, sources: Iterable[Source], attributes: Attributes) -> str:
-    """The digest of what would be copied: names, kinds, modes, owners, contents; not times."""
+    """Hashes the names, types, modes, owners and content of the sources. Timestamps are ignored."""
     total = hashlib.sha256()
     for source in sources:
         total.update(_record(tree, source.name, source.node, attributes))

@@ -1,7 +1,7 @@
-"""`RUN --mount=type=ssh`: a socket in the step behind which the client's ssh agent answers.
+"""SSH agent forwarding for `RUN --mount=type=ssh`.
 
-The keys stay where they are: each connection that a step makes travels in the build's own conversation to the client,
-which connects it to its agent (`orch_model.build.session`, AGENT_OPEN and what follows).
+Keys never leave the client. Each connection from a step is tunnelled through the build session, and the client connects
+it to its agent. See AGENT_OPEN in `orch_model.build.session`.
 """
 
 import contextlib
@@ -14,7 +14,7 @@ from pathlib import Path
 
 from orch_model.build import session as protocol
 
-#: The id of the agent that is meant where none is named.
+#: The agent ID used when a mount specifies none.
 DEFAULT_AGENT = "default"
 #: Connections to agents that one build may have open.
 CONNECTIONS_MAX = 32
@@ -28,7 +28,7 @@ class SshAgents:
     """The agents that a client offers a build, by their ids."""
 
     def __init__(self, ids: Collection[str], send: Send) -> None:
-        """Offer `ids`; `send` takes a frame's kind and content for the client, from any thread."""
+        """Forwards the agents in `ids`. `send` takes a frame's kind and content, and must be thread-safe."""
         self._ids = frozenset(ids)
         self._send = send
         self._lock = threading.Lock()
@@ -36,7 +36,7 @@ class SshAgents:
         self._last = 0
 
     def __bool__(self) -> bool:
-        """Whether there is any."""
+        """Returns whether the client offers any agent."""
         return bool(self._ids)
 
     def has(self, name: str) -> bool:
@@ -45,8 +45,8 @@ class SshAgents:
 
     @contextlib.contextmanager
     def listening(self, name: str, folder: Path, *, uid: int, gid: int, mode: int) -> Iterator[Path]:
-        """A socket below `folder` behind which the agent `name` answers; removed afterwards."""
-        path = folder / secrets.token_hex(4)  # a socket's path is short
+        """Yields a temporary socket in `folder` that forwards to the agent `name`."""
+        path = folder / secrets.token_hex(4)  # socket paths have a low length limit
         with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as listener:
             try:
                 listener.bind(str(path))
@@ -82,7 +82,7 @@ class SshAgents:
         self._close(number)
 
     def received(self, kind: bytes, content: bytes) -> None:
-        """Take a frame of the client about one of its agents' connections; one that is over is no error."""
+        """Handles an agent frame from the client. Frames for closed connections are ignored."""
         number, data = content[:_NUMBER_BYTES], content[_NUMBER_BYTES:]
         connection = self._connections.get(number)
         if connection is None:

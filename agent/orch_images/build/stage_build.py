@@ -1,4 +1,4 @@
-"""Builds stages: each instruction in turn, each step from the cache or anew, independent stages side by side."""
+"""Executes the stages of a build. Steps use the cache where possible, and independent stages run in parallel."""
 
 import concurrent.futures
 import contextlib
@@ -31,14 +31,14 @@ from orch_images.rootfs import DEFAULT_PATH
 from orch_images.step_cache import CachedStep
 from orch_model.platforms import can_run
 
-#: Stages that are built at once.
+#: The maximum number of stages built concurrently.
 SIDE_BY_SIDE_MAX = 4
 _KEY_VERSION = 3
 _STEP_KEYWORDS = ("RUN", "COPY", "ADD", "WORKDIR")
 
 
 def build_stages(job: Job, needed: Sequence[Stage]) -> StageState:
-    """Build the stages, given in their order, and return the last one's state; the first failure ends the others.
+    """Builds the stages and returns the last one's state. The first failure cancels the other stages.
 
     Raises:
         BuildError: a step failed.
@@ -49,7 +49,7 @@ def build_stages(job: Job, needed: Sequence[Stage]) -> StageState:
 
     def one(stage: Stage) -> StageState:
         try:
-            # What a stage needs comes before it in the order, so it runs or has run: this wait ends.
+            # Dependencies were submitted earlier, so they are running or finished and this cannot deadlock.
             for index in sorted(job.plan.sources(stage)):
                 job.finished[index] = futures[index].result()
             return _StageBuild(job, stage).run()
@@ -74,7 +74,7 @@ def build_stages(job: Job, needed: Sequence[Stage]) -> StageState:
 
 @dataclass(frozen=True, slots=True)
 class _Position:
-    """Where a step stands, for the progress: `[build 2/4] `."""
+    """A step's position in the progress output, such as `[build 2/4]`."""
 
     label: str
     number: int
@@ -85,7 +85,7 @@ class _Position:
 
 
 class _StageBuild:
-    """One stage while it is built."""
+    """The execution of one stage."""
 
     def __init__(self, job: Job, stage: Stage) -> None:
         self._job = job
@@ -93,7 +93,7 @@ class _StageBuild:
         self._label = f"{stage.label} " if len(job.plan.stages) > 1 else ""
 
     def run(self) -> StageState:
-        """Do all instructions, those that the base image asks for first."""
+        """Executes the base image's ONBUILD triggers and then the stage's instructions."""
         stage = self._stage
         own = sum(item.keyword in _STEP_KEYWORDS for item in stage.instructions)
         told = self._job.log.begin(f"{_Position(self._label, 1, 1 + own)} {stage.text}")
@@ -104,7 +104,7 @@ class _StageBuild:
         number = 1
         for item in (*triggers, *stage.instructions):
             if self._job.stop.is_set():
-                raise StageStopped("another step of the build had failed")
+                raise StageStopped("another build step failed")
             if item.keyword in _STEP_KEYWORDS:
                 number += 1
                 told = self._job.log.begin(f"{_Position(self._label, number, total)} {item.text}")
@@ -117,7 +117,7 @@ class _StageBuild:
 
     @contextlib.contextmanager
     def _failing(self, told: Told | None, line: int) -> Iterator[None]:
-        """Put the Dockerfile's line before errors that do not name it, and tell the progress."""
+        """Adds the Dockerfile line to errors that lack it, and reports the step as failed."""
         try:
             yield
         except (BuildError, ImageError) as error:
@@ -133,7 +133,7 @@ class _StageBuild:
             raise final from error
 
     def _base(self) -> tuple[StageState, tuple[Instruction, ...]]:
-        """What the stage begins from, and the instructions that ONBUILD left there."""
+        """Returns the stage's initial state and the ONBUILD triggers of its base."""
         base = self._stage.base
         platform = parse_platform(self._stage.platform or self._job.platform)
         empty = ImageConfig(env=(DEFAULT_PATH,), architecture=platform.architecture, variant=platform.variant)
@@ -155,7 +155,7 @@ class _StageBuild:
         triggers = parser.parse_triggers(state.config.on_build, image=base) if state.config.on_build else ()
         return replace(state, config=replace(state.config, on_build=())), triggers
 
-    # ---- instructions that set something --------------------------------------------------------
+    # ---- configuration instructions -------------------------------------------------------------
 
     def _setting(self, state: StageState, item: Instruction) -> StageState:
         plan = self._job.plan
@@ -248,7 +248,7 @@ class _StageBuild:
             return state, None
         owner = (0, 0)
         if state.config.user:
-            # It belongs to the user of what follows, as BuildKit has it; to root if the image does not know them.
+            # As in BuildKit, the current USER owns the directory. Root does if the image has no such user.
             with contextlib.suppress(ContextError):
                 owner = copying.owner(state.config.user, tree)
 
@@ -259,7 +259,7 @@ class _StageBuild:
 
 
 def _like(upper: Path, lower: str) -> None:
-    """Give the step's folder the owner and mode of the root below: overlayfs shows the upper one's."""
+    """Copies the lower root's owner and mode to the upper directory, because overlayfs shows the upper one's."""
     status = Path(lower).stat()
     upper.chmod(status.st_mode & 0o7777)
     os.chown(upper, status.st_uid, status.st_gid)

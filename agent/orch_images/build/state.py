@@ -1,4 +1,4 @@
-"""What a stage has become after each of its instructions."""
+"""The state of a build stage between instructions."""
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
@@ -6,7 +6,7 @@ from dataclasses import dataclass, field, replace
 from orch_images.model import HistoryEntry, ImageConfig
 from orch_images.step_cache import CachedStep
 
-#: What history says of each entry, and behind it the key of a step.
+#: The comment of each history entry. Entries for steps append their cache key.
 COMMENT = "orch image build"
 KEY_CHARACTERS = 64
 
@@ -19,34 +19,34 @@ class StageState:
     diff_ids: tuple[str, ...] = ()
     chain_ids: tuple[str, ...] = ()
     history: tuple[HistoryEntry, ...] = ()
-    #: Build arguments declared in this stage so far, less those that an ENV after them has set.
+    #: Build arguments declared so far in this stage, except those that a later ENV overrode.
     args: Mapping[str, str] = field(default_factory=dict)
-    #: When the last step that changed files was done, RFC 3339.
+    #: When the last file-changing step ran, in RFC 3339 format.
     created: str = ""
-    #: Whether CMD was given in this stage: an inherited one ends with ENTRYPOINT.
+    #: Whether this stage has set CMD. ENTRYPOINT resets only an inherited CMD.
     sets_cmd: bool = False
 
     @property
     def parent_chain(self) -> str | None:
-        """The stack of layers so far, None for no layer."""
+        """The chain ID of the top layer, or None if there are no layers."""
         return self.chain_ids[-1] if self.chain_ids else None
 
     @property
     def environment(self) -> Mapping[str, str]:
-        """The variables that ENV set, or the base image."""
+        """The variables set by ENV or inherited from the base image."""
         return dict(item.partition("=")[::2] for item in self.config.env)
 
     @property
     def variables(self) -> Mapping[str, str]:
-        """What words of instructions and commands see: the environment, and over it arguments declared since."""
+        """The variables visible to instructions: the environment, overridden by arguments declared later."""
         return {**self.environment, **self.args}
 
     def with_history(self, text: str) -> "StageState":
-        """The state with a line of history for an instruction that changed no file."""
+        """Returns the state with a history entry for an instruction that changed no files."""
         return replace(self, history=(*self.history, _entry(text, self.created, empty_layer=True)))
 
     def with_step(self, step: CachedStep, text: str, key: str) -> "StageState":
-        """The state with a step's layer on top (if it gave one) and a line of history that names its key."""
+        """Returns the state with a step's layer, if any, and a history entry that records its cache key."""
         history = (*self.history, _entry(text, step.created, empty_layer=not step.diff_id, key=key))
         if not step.diff_id:
             return replace(self, history=history, created=step.created)
@@ -67,7 +67,7 @@ def _entry(text: str, created: str, *, empty_layer: bool, key: str = "") -> Hist
 def steps_of(
     history: Sequence[HistoryEntry], diff_ids: Sequence[str], chain_ids: Sequence[str]
 ) -> dict[str, CachedStep]:
-    """The steps that made an image, by their keys in the layer cache, as far as its history names them."""
+    """Returns the steps recorded in an image's history, by cache key."""
     found: dict[str, CachedStep] = {}
     layers = iter(zip(diff_ids, chain_ids, strict=True))
     diff_id = chain_id = ""

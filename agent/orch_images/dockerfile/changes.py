@@ -1,4 +1,4 @@
-"""Instructions that set an imported image's configuration, given one by one."""
+"""Applies the `--change` instructions of `orch image import` to an image configuration."""
 
 from collections.abc import Collection, Mapping
 from dataclasses import replace
@@ -31,7 +31,7 @@ def apply_changes(config: ImageConfig, lines: Collection[str]) -> ImageConfig:
             except ExpansionError as error:
                 raise fail(f"WORKDIR: {error}") from error
             if not path.startswith("/"):
-                raise fail(f"WORKDIR {path} is not absolute; write it from the root, such as /app")
+                raise fail(f"WORKDIR {path} is not absolute; use a path such as /app")
             config = replace(config, working_dir=path)
         elif instruction.keyword in metadata.KEYWORDS:
             config = metadata.apply(config, instruction, variables, escape="\\", fail=fail)

@@ -1,9 +1,12 @@
-"""Variables and quotes in the words of a Dockerfile.
+"""Variable expansion and quote removal for Dockerfile words.
 
-Source: docker's Dockerfile reference, section Environment replacement: `$a`, `${a}`, `${a:-w}`, `${a:+w}`, `${a:?w}`
-and the same without the colon (where an empty value counts as set); `${a#p}`, `${a##p}`, `${a%p}`, `${a%%p}`,
-`${a/p/w}`, `${a//p/w}` with the shell's patterns `*` and `?`; no replacement in single quotes; the escape character
-before `$` or a quote takes its meaning away.
+Supported forms (Dockerfile reference, "Environment replacement"):
+
+- `$a` and `${a}`.
+- `${a:-w}`, `${a:+w}` and `${a:?w}`. Without the colon, an empty value counts as set.
+- `${a#p}`, `${a##p}`, `${a%p}`, `${a%%p}`, `${a/p/w}` and `${a//p/w}`, with the shell wildcards `*` and `?`.
+
+Nothing is expanded in single quotes. The escape character makes a following `$` or quote literal.
 """
 
 import re
@@ -18,32 +21,32 @@ _EDITED_CHARACTERS_MAX = 4096
 
 
 class ExpansionError(ValueError):
-    """Raised for a malformed or refused replacement; the parser adds file and line."""
+    """Raised for an invalid substitution. The caller adds the file and line."""
 
 
 def expand(word: str, variables: Mapping[str, str], *, escape: str = "\\") -> str:
-    """Replace the variables of a word and take its quotes away.
+    """Expands the variables in a word and removes its quotes.
 
     Raises:
-        ExpansionError: a brace or quote is open, an operator unknown, a `:?` variable missing, or the result too long.
+        ExpansionError: the syntax is invalid, a `:?` variable is unset, or the result is too long.
     """
     return _Expander(word, variables, escape).run()
 
 
 def expand_text(text: str, variables: Mapping[str, str], *, escape: str = "\\") -> str:
-    """Replace the variables of a heredoc's body; quotes are ordinary there, and an escaped dollar is a dollar.
+    """Expands the variables in a heredoc body, where quotes have no special meaning.
 
     Raises:
-        ExpansionError: a brace is open, an operator unknown, or the result too long.
+        ExpansionError: the syntax is invalid, or the result is too long.
     """
     return _Expander(text, variables, escape, quotes=False).run()
 
 
 def split_words(text: str, *, escape: str = "\\") -> tuple[str, ...]:
-    """Split at blanks outside of quotes (as docker, also within braces), keeping quotes and escapes for `expand`.
+    """Splits text at unquoted whitespace, even inside braces, as Docker does. Quotes and escapes are preserved.
 
     Raises:
-        ExpansionError: a quote is open.
+        ExpansionError: a quote is not closed.
     """
     words: list[str] = []
     current = ""
@@ -178,7 +181,7 @@ class _Expander:
         return self._chosen(name, operator, word, colon=colon)
 
     def _operand(self, name: str, ends: str) -> str:
-        """The word up to one of `ends`, which is left standing."""
+        """Expands the text up to one of the characters in `ends`, without consuming that character."""
         inner = _Expander(self._text, self._variables, self._escape, self._depth + 1, quotes=self._quotes)
         inner._at = self._at
         word = inner._until(lambda: self._text[inner._at] in ends)
@@ -188,7 +191,7 @@ class _Expander:
         return word
 
     def _edited(self, name: str, operator: str) -> str:
-        """`${name#pattern}` and its like: the value without a match at one end, or with matches replaced."""
+        """Evaluates the pattern operators `#`, `%` and `/`."""
         twice = self._text[self._at + 1 : self._at + 2] == operator
         self._at += 1 + twice
         value = self._variables.get(name, "")
@@ -219,15 +222,17 @@ class _Expander:
         if is_set:
             return value or ""
         if operator == "?":
-            raise ExpansionError(f"the variable {name} is not set{': ' + word if word else ''}; pass it by --build-arg")
+            raise ExpansionError(
+                f"the variable {name} is not set{': ' + word if word else ''}; pass it with --build-arg"
+            )
         return word
 
 
 def _without(value: str, pattern: str, *, at_end: bool, longest: bool) -> str:
     """The value without the shortest or longest match of a shell pattern at its beginning or end."""
     if len(value) > _EDITED_CHARACTERS_MAX:
-        raise ExpansionError(f"a value to be cut is longer than {_EDITED_CHARACTERS_MAX} characters")
-    if at_end:  # a pattern at the end is the mirrored one at the beginning
+        raise ExpansionError(f"a value to be trimmed is longer than {_EDITED_CHARACTERS_MAX} characters")
+    if at_end:  # matching a suffix is matching a prefix of the reversed strings
         return _without(value[::-1], pattern[::-1], at_end=False, longest=longest)[::-1]
     match = shell_regex(pattern, longest=longest).match(value)
     return value[match.end() :] if match else value

@@ -1,6 +1,6 @@
-"""From a Dockerfile's text to logical lines: directives, comments, continued lines, heredocs.
+"""Splits a Dockerfile into logical lines, handling directives, comments, continuations and heredocs.
 
-Source: docker's Dockerfile reference, sections Format, Parser directives, Escape, Here-documents.
+Source: Dockerfile reference, "Format", "Parser directives", "Escape" and "Here-documents".
 """
 
 import re
@@ -20,7 +20,7 @@ class Heredoc:
 
     name: str
     body: str
-    #: Whether variables are replaced: not if the name was quoted.
+    #: Whether variables are expanded. Quoting the name disables expansion.
     expand: bool
 
 
@@ -28,7 +28,7 @@ class Heredoc:
 class LogicalLine:
     """One instruction with its continuations joined."""
 
-    #: Line where it begins, from 1.
+    #: The number of its first line, starting at 1.
     number: int
     text: str
     heredocs: tuple[Heredoc, ...] = ()
@@ -43,10 +43,10 @@ class Lexed:
 
 
 def lex(text: str, *, file: str = "Dockerfile") -> Lexed:
-    """Split a Dockerfile into its instructions.
+    """Splits a Dockerfile into its instructions.
 
     Raises:
-        DockerfileError: an unknown escape character, a heredoc without its end, a file that is too large.
+        DockerfileError: the escape character is invalid, a heredoc is not terminated, or the file is too large.
     """
     if len(text) > DOCKERFILE_BYTES_MAX:
         raise DockerfileError(f"it has more than {DOCKERFILE_BYTES_MAX} characters; is this a Dockerfile?", file=file)
@@ -93,7 +93,7 @@ class _Lines:
         return lines
 
     def _joined(self, line: str) -> str:
-        """A line with those that continue it; what is said of continuation stands at the end of the last one."""
+        """Joins a line with its continuation lines."""
         parts: list[str] = []
         while match := self._continued.search(line):
             parts.append(line[: match.start()])
@@ -126,5 +126,5 @@ class _Lines:
                 return Heredoc(name, "".join(f"{part}\n" for part in body), expand=not quote)
             body.append(line)
         raise DockerfileError(
-            f"the heredoc {name} has no end; add a line with {name} alone", file=self._file, line=number
+            f"the heredoc {name} is not terminated; add a line containing only {name}", file=self._file, line=number
         )

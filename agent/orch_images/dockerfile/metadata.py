@@ -1,4 +1,4 @@
-"""Instructions that change an image's configuration and no file."""
+"""Instructions that change an image's configuration but not its files."""
 
 import re
 from collections.abc import Callable, Mapping
@@ -13,7 +13,7 @@ from orch_runtime.errors import InvalidConfig
 from orch_runtime.signals import signal_number
 
 DEFAULT_SHELL = ("/bin/sh", "-c")
-#: All variables of an image, and all labels; the kernel takes no larger environment.
+#: Limits the total size of the environment, which the kernel restricts, and separately that of the labels.
 SETTINGS_CHARACTERS_MAX = 1024 * 1024
 _PORT = re.compile(r"(\d{1,5})(?:-(\d{1,5}))?(?:/(tcp|udp|sctp))?\Z", re.IGNORECASE)
 _DURATION = re.compile(r"(?:\d+(?:\.\d+)?(?:ns|us|ms|s|m|h))+\Z")
@@ -32,10 +32,10 @@ Fail = Callable[[str], DockerfileError]
 def apply(
     config: ImageConfig, instruction: Instruction, variables: Mapping[str, str], *, escape: str, fail: Fail
 ) -> ImageConfig:
-    """The configuration after one instruction of those in `KEYWORDS`; `fail` makes an error at its line.
+    """Applies one of the instructions in `KEYWORDS`. `fail` creates an error for the instruction's line.
 
     Raises:
-        DockerfileError: a value is wrong.
+        DockerfileError: a value is invalid.
     """
 
     def word(text: str) -> str:
@@ -48,10 +48,10 @@ def apply(
 
 
 def check(instruction: Instruction, *, escape: str, fail: Fail) -> None:
-    """Refuse before anything is built what is wrong whatever the variables and the image are.
+    """Validates an instruction that contains no variables, which is possible before the build starts.
 
     Raises:
-        DockerfileError: a value is wrong.
+        DockerfileError: a value is invalid.
     """
     if instruction.keyword in KEYWORDS and "$" not in instruction.text:
         apply(ImageConfig(), instruction, {}, escape=escape, fail=fail)
@@ -70,7 +70,7 @@ def env_value(config: ImageConfig, name: str) -> str | None:
 
 
 def with_env(config: ImageConfig, pairs: Mapping[str, str]) -> ImageConfig:
-    """The configuration with variables set; those that were there keep their place."""
+    """Returns the configuration with variables set. Existing variables keep their position."""
     env = dict(item.partition("=")[::2] for item in config.env)
     env.update(pairs)
     return replace(config, env=tuple(f"{key}={value}" for key, value in env.items()))
@@ -87,14 +87,14 @@ def _label(config: ImageConfig, instruction: Instruction, word: _Word, fail: Fai
 
 
 def _pairs(instruction: Instruction, word: _Word, fail: Fail, have: int) -> dict[str, str]:
-    """The pairs of an ENV or LABEL; with the characters that the image has, they are bounded."""
+    """Expands the pairs of an ENV or LABEL. The `have` characters already in the image count towards the limit."""
     pairs: dict[str, str] = {}
     for key, value in zip(instruction.args[::2], instruction.args[1::2], strict=True):
         name, text = word(key), word(value)
         pairs[name] = text
         have += len(name) + len(text)
         if have > SETTINGS_CHARACTERS_MAX:
-            raise fail(f"all {instruction.keyword} of the image have more than {SETTINGS_CHARACTERS_MAX} characters")
+            raise fail(f"the image's {instruction.keyword} values total more than {SETTINGS_CHARACTERS_MAX} characters")
     return pairs
 
 
@@ -115,7 +115,7 @@ def _expose(config: ImageConfig, instruction: Instruction, word: _Word, fail: Fa
 def _volume(config: ImageConfig, instruction: Instruction, word: _Word, fail: Fail) -> ImageConfig:
     paths = {arg if instruction.json_form else word(arg) for arg in instruction.args}
     if not all(paths):
-        raise fail("VOLUME: a path is empty; write the folder's path")
+        raise fail("VOLUME: a path is empty; specify a directory")
     return replace(config, volumes=tuple(sorted({*config.volumes, *paths})))
 
 
@@ -124,7 +124,7 @@ def _cmd(config: ImageConfig, instruction: Instruction, _word: _Word, _fail: Fai
 
 
 def _entrypoint(config: ImageConfig, instruction: Instruction, _word: _Word, _fail: Fail) -> ImageConfig:
-    # Docker: setting ENTRYPOINT takes away a CMD that came with the base image. The builder marks such a CMD.
+    # As in Docker, ENTRYPOINT also resets an inherited CMD. The builder does that, because it knows the CMD's origin.
     return replace(config, entrypoint=command_of(config, instruction))
 
 
@@ -149,7 +149,7 @@ def _user(config: ImageConfig, instruction: Instruction, word: _Word, fail: Fail
 def _stop_signal(config: ImageConfig, instruction: Instruction, word: _Word, fail: Fail) -> ImageConfig:
     signal = word(instruction.args[0])
     try:
-        is_signal = signal_number(signal) > 0  # 0 is known to kill(2), and stops nothing
+        is_signal = signal_number(signal) > 0  # kill(2) accepts 0, but it stops nothing
     except InvalidConfig:
         is_signal = False
     if not is_signal:
@@ -182,7 +182,7 @@ def _healthcheck(config: ImageConfig, instruction: Instruction, _word: _Word, fa
 
 
 def duration_s(text: str, flag: str, fail: Fail) -> float:
-    """A duration such as 1m30s in seconds."""
+    """Parses a duration such as 1m30s into seconds."""
     if not _DURATION.match(text):
         raise fail(f"HEALTHCHECK --{flag}={text} is not a duration; write 30s, 1m30s or 500ms")
     return sum(float(number) * _UNIT_S[unit] for number, unit in _DURATION_PART.findall(text))

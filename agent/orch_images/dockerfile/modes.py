@@ -1,6 +1,6 @@
-"""What `--chmod` makes of a file's mode: an octal number, or changes as chmod(1) reads them.
+"""Parses `--chmod` values: an octal mode, or symbolic changes as in chmod(1).
 
-Source: POSIX, chmod, "Extended description"; docker's Dockerfile reference, COPY --chmod.
+Sources: POSIX chmod, "Extended description"; Dockerfile reference, COPY --chmod.
 """
 
 import re
@@ -18,13 +18,13 @@ TEXT_MAX = 200
 
 @dataclass(frozen=True, slots=True)
 class ModeChange:
-    """Changes of a mode, each `(whose bits, + - or =, what)`."""
+    """A symbolic mode. Each action is a tuple of bit mask, operator and permission letters."""
 
     text: str
     actions: tuple[tuple[int, str, str], ...]
 
     def apply(self, mode: int) -> int:
-        """The permission bits after the changes; `mode` tells by its kind whether it is a folder."""
+        """Returns the changed permission bits. `mode` must include the file type."""
         result = stat.S_IMODE(mode)
         for mask, operator, what in self.actions:
             bits = self._bits(what, result, is_folder=stat.S_ISDIR(mode)) & mask
@@ -49,7 +49,7 @@ class ModeChange:
 
 
 def read_mode(text: str) -> int | ModeChange | None:
-    """The mode that `--chmod` names, or the changes; None if it is neither."""
+    """Parses an octal or symbolic mode. Returns None if the text is invalid."""
     if _OCTAL.match(text):
         return int(text, 8)
     if len(text) > TEXT_MAX:

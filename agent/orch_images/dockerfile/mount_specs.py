@@ -1,6 +1,6 @@
-"""The options of `RUN --mount`, checked.
+"""Parses and validates `RUN --mount` options.
 
-Source: docker's Dockerfile reference, RUN --mount.
+Source: Dockerfile reference, RUN --mount.
 """
 
 import csv
@@ -34,7 +34,7 @@ class MountSpec:
     #: Absolute; empty for a secret that is only an environment variable.
     target: str
     source: str = "/"
-    #: A stage or image; empty for the build's folder.
+    #: A stage or image; empty for the build context.
     origin: str = ""
     id: str = ""
     sharing: str = "shared"
@@ -48,7 +48,7 @@ class MountSpec:
 
 
 def origins(instruction: Instruction) -> tuple[str, ...]:
-    """What the mounts of a RUN name by `from=`, before anything else is known: the stages it depends on."""
+    """Returns the unexpanded `from=` values of a RUN's mounts, which determine the stages that it depends on."""
     found = []
     for text in instruction.repeated.get("mount", ()):
         for field in _fields(text):
@@ -61,14 +61,14 @@ def origins(instruction: Instruction) -> tuple[str, ...]:
 def read(
     instruction: Instruction, working_dir: str, expanded: Callable[[str], str], fail: Fail
 ) -> tuple[MountSpec, ...]:
-    """All mounts of a RUN; `expanded` replaces variables, `fail` makes an error at the instruction's line.
+    """Parses a RUN's mounts. `expanded` expands variables, and `fail` creates an error for the instruction's line.
 
     Raises:
-        DockerfileError: an option is unknown or wrong.
+        DockerfileError: an option is unknown or invalid.
     """
     texts = instruction.repeated.get("mount", ())
     if len(texts) > MOUNTS_MAX:
-        raise fail(f"RUN has {len(texts)} mounts; {MOUNTS_MAX} are the most")
+        raise fail(f"RUN has {len(texts)} mounts; the limit is {MOUNTS_MAX}")
     return tuple(_read_one(expanded(text), working_dir, fail) for text in texts)
 
 
@@ -76,7 +76,7 @@ def _read_one(text: str, working_dir: str, fail: Fail) -> MountSpec:
     options = _options(text, fail)
     kind = options.get("type", "bind")
     if kind not in _KEYS:
-        raise fail(f"--mount=type={kind} is not a kind of mount; known are {', '.join(sorted(_KEYS))}")
+        raise fail(f"--mount=type={kind} is not a valid mount type; choose one of {', '.join(sorted(_KEYS))}")
     unknown = sorted(options.keys() - _KEYS[kind])
     if unknown:
         raise fail(f"--mount=type={kind} has no option {unknown[0]}; it takes {', '.join(sorted(_KEYS[kind]))}")
@@ -94,7 +94,7 @@ def _read_one(text: str, working_dir: str, fail: Fail) -> MountSpec:
     if target:
         target = posixpath.normpath(posixpath.join("/", working_dir, target)).replace("//", "/")
         if target == "/":
-            raise fail("--mount target=/ would hide the whole image; mount into a folder")
+            raise fail("--mount target=/ would hide the whole image; choose a subdirectory")
     return MountSpec(
         kind=kind,
         target=target,

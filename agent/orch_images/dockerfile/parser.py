@@ -1,6 +1,6 @@
-"""From logical lines to instructions, each checked for its form; variables are replaced later, when they are known.
+"""Parses logical lines into instructions and checks their syntax. Variables are expanded later, during the build.
 
-Source: docker's Dockerfile reference, one section for each instruction.
+Source: Dockerfile reference.
 """
 
 import difflib
@@ -22,7 +22,7 @@ _FLAGS: Mapping[str, frozenset[str]] = {
 }
 _REPEATED = frozenset({"mount", "exclude"})
 INSTRUCTIONS_MAX = 10_000
-#: Of one instruction.
+#: Per instruction.
 _OPTIONS_MAX = 200
 _SWITCHES = frozenset({"link", "parents", "unpack", "keep-git-dir"})
 _TRUTH = {"true": "true", "1": "true", "false": "", "0": ""}
@@ -30,7 +30,7 @@ _NOT_IN_ONBUILD = ("ONBUILD", "FROM", "MAINTAINER")
 _SINGLE = ("STOPSIGNAL", "USER", "WORKDIR", "MAINTAINER")
 _COMMANDS = ("RUN", "CMD", "ENTRYPOINT", "SHELL")
 _PAIRS = ("ENV", "LABEL")
-#: Their words are divided at every blank, quoted or not (as BuildKit does); a list in JSON is the way out.
+#: As in BuildKit, these split at all whitespace, even in quotes. Arguments with spaces need the JSON form.
 _SPLIT_AT_BLANKS = frozenset({"EXPOSE", "VOLUME", "COPY", "ADD", "FROM"})
 _WORDS = ("EXPOSE", "VOLUME", "ARG", "COPY", "ADD", "FROM")
 INSTRUCTIONS = frozenset({*_SINGLE, *_COMMANDS, *_PAIRS, *_WORDS, "HEALTHCHECK", "ONBUILD"})
@@ -46,9 +46,9 @@ class Instruction:
 
     keyword: str
     line: int
-    #: The whole instruction on one line, as people see it in progress and history.
+    #: The whole instruction on one line, for progress output and history.
     text: str
-    #: Words; for ENV and LABEL keys and values in turn; for a command in shell form one line.
+    #: The words. ENV and LABEL alternate keys and values; a shell-form command is a single item.
     args: tuple[str, ...]
     json_form: bool = False
     #: Options given once; a switch is `true` or empty.
@@ -72,10 +72,10 @@ class Dockerfile:
 
 
 def parse(text: str, *, file: str = "Dockerfile") -> Dockerfile:
-    """Parse a whole Dockerfile.
+    """Parses a whole Dockerfile.
 
     Raises:
-        DockerfileError: naming file and line, and the nearest known word for an unknown one.
+        DockerfileError: the syntax is invalid. The message includes the file and line.
     """
     lexed = lex(text, file=file)
     if len(lexed.lines) > INSTRUCTIONS_MAX:
@@ -83,18 +83,20 @@ def parse(text: str, *, file: str = "Dockerfile") -> Dockerfile:
         raise DockerfileError(f"there are more than {INSTRUCTIONS_MAX} instructions", file=file, line=line)
     instructions = tuple(_Parser(line, lexed.escape, file).instruction() for line in lexed.lines)
     if not instructions:
-        raise DockerfileError("it has no instruction; begin with FROM", file=file)
+        raise DockerfileError("it has no instructions; start with FROM", file=file)
     first = next((item for item in instructions if item.keyword != "ARG"), instructions[0])
     if first.keyword != "FROM":
-        raise DockerfileError(f"{first.keyword} stands before the first FROM; only ARG may", file=file, line=first.line)
+        raise DockerfileError(
+            f"{first.keyword} appears before the first FROM; only ARG is allowed there", file=file, line=first.line
+        )
     return Dockerfile(file, instructions, lexed.escape)
 
 
 def parse_triggers(lines: tuple[str, ...], *, image: str) -> tuple[Instruction, ...]:
-    """Parse what ONBUILD kept in an image, for a build that begins from it.
+    """Parses the ONBUILD triggers of a base image.
 
     Raises:
-        DockerfileError: naming the image, and the trigger's number as the line.
+        DockerfileError: a trigger is invalid. The image and the trigger's number serve as the file and line.
     """
     file = f"ONBUILD of {image}"
     return tuple(
@@ -105,7 +107,7 @@ def parse_triggers(lines: tuple[str, ...], *, image: str) -> tuple[Instruction, 
 
 
 def parse_changes(lines: tuple[str, ...]) -> tuple[Instruction, ...]:
-    """Parse single instructions, as `orch image import --change` takes them."""
+    """Parses the individual instructions passed to `orch image import --change`."""
     return tuple(
         _Parser(LogicalLine(number, line.strip()), "\\", "--change").instruction()
         for number, line in enumerate(lines, start=1)
@@ -114,7 +116,7 @@ def parse_changes(lines: tuple[str, ...]) -> tuple[Instruction, ...]:
 
 
 def json_list(text: str) -> tuple[str, ...] | None:
-    """The strings of a list in JSON, or None for anything else: as docker, that is then the shell form."""
+    """Parses a JSON list of strings. Returns None for anything else, which Docker treats as the shell form."""
     if not text.startswith("["):
         return None
     try:
@@ -127,7 +129,7 @@ def json_list(text: str) -> tuple[str, ...] | None:
 
 
 def _is_other_list(text: str) -> bool:
-    """Whether a text is a list in JSON, though not one of strings."""
+    """Returns whether the text is a JSON list, whatever its items are."""
     if not text.startswith("["):
         return False
     try:
@@ -199,7 +201,7 @@ class _Parser:
     def _json(self) -> tuple[str, ...] | None:
         values = json_list(self._rest)
         if values is None and _is_other_list(self._rest):
-            raise self._error(f"{self._keyword}: a list in JSON must hold strings only; put quotes around each item")
+            raise self._error(f"{self._keyword}: a JSON list must contain strings only; put quotes around each item")
         return values
 
     def _args(self, keyword: str) -> tuple[str, ...]:
@@ -217,7 +219,7 @@ class _Parser:
 
     def _pairs(self, keyword: str, words: tuple[str, ...]) -> tuple[str, ...]:
         if "=" not in words[0]:
-            # The old form: the first blank ends the key, the rest of the line is the value.
+            # The legacy form: the first word is the key, and the rest of the line is the value.
             key, _, value = self._rest.replace("\t", " ").partition(" ")
             if not value.strip():
                 raise self._error(f"{keyword} {key} has no value; write {keyword} {key}=...")
@@ -226,17 +228,17 @@ class _Parser:
         for word in words:
             key, equals, value = word.partition("=")
             if not equals or not key:
-                raise self._error(f"{keyword}: {word!r} is not key=value; quote values that contain blanks")
+                raise self._error(f"{keyword}: {word!r} is not key=value; quote values that contain spaces")
             pairs += [key, value]
         return tuple(pairs)
 
     def _check(self, keyword: str, args: tuple[str, ...], *, json_form: bool) -> None:
         if keyword == _JSON_ONLY_SHELL and (not json_form or not args):
-            raise self._error('SHELL needs a list in JSON: SHELL ["/bin/sh", "-c"]')
+            raise self._error('SHELL needs a JSON list: SHELL ["/bin/sh", "-c"]')
         if keyword == "RUN" and json_form and not args:
             raise self._error('RUN has an empty list; write RUN ["program", "argument"]')
         if keyword in ("COPY", "ADD") and len(args) < 2:
-            raise self._error(f"{keyword} needs one source or more, and a destination")
+            raise self._error(f"{keyword} needs at least one source and a destination")
         if keyword == "FROM" and not (len(args) == 1 or (len(args) == 3 and args[1].upper() == "AS")):
             raise self._error("FROM takes an image, and optionally AS with a name")
         if keyword == "ONBUILD":
@@ -245,7 +247,7 @@ class _Parser:
     def _check_trigger(self, text: str) -> None:
         word = text.split(None, 1)[0].upper()
         if word in _NOT_IN_ONBUILD:
-            raise self._error(f"ONBUILD {word} is not allowed; docker refuses it too")
+            raise self._error(f"ONBUILD {word} is not allowed; remove the line")
         _Parser(replace(self._line, text=text), self._escape, self._file).instruction()
 
     def _error(self, message: str) -> DockerfileError:
@@ -254,12 +256,12 @@ class _Parser:
 
 def _unknown(word: str, keyword: str) -> str:
     near = difflib.get_close_matches(keyword, INSTRUCTIONS, 1, 0.6)
-    hint = f"did you mean {near[0]}?" if near else f"known are {', '.join(sorted(INSTRUCTIONS))}"
+    hint = f"did you mean {near[0]}?" if near else f"choose one of {', '.join(sorted(INSTRUCTIONS))}"
     return f"unknown instruction {word[:50]!r}; {hint}"
 
 
 def _option(text: str) -> tuple[str, str]:
-    """The first word, which quotes may hold together and a backslash may protect, and what follows it."""
+    """Splits off the first word, honouring quotes and backslashes, and returns it with the remaining text."""
     word: list[str] = []
     quote = ""
     characters = iter(enumerate(text))

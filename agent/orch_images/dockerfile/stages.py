@@ -1,4 +1,4 @@
-"""The stages of a Dockerfile: what each begins from, which ones a target needs, which arguments they see."""
+"""Splits a Dockerfile into stages and resolves their bases, dependencies and build arguments."""
 
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
@@ -13,7 +13,7 @@ from orch_model.support.text import is_decimal
 
 SCRATCH = "scratch"
 STAGES_MAX = 500
-#: Of one stage.
+#: Per stage.
 ARGS_MAX = 1000
 _PROXY_ARGS = ("HTTP_PROXY", "HTTPS_PROXY", "FTP_PROXY", "NO_PROXY", "ALL_PROXY")
 #: Build arguments that need no ARG (docker's reference, Predefined ARGs).
@@ -22,12 +22,12 @@ PREDEFINED_ARGS = frozenset({*_PROXY_ARGS, *(name.lower() for name in _PROXY_ARG
 
 @dataclass(frozen=True, slots=True)
 class Stage:
-    """One FROM with what follows it."""
+    """A FROM instruction and the instructions that follow it."""
 
     index: int
-    #: As given by AS, in lower case; empty without.
+    #: The lower-case name after AS, or empty.
     name: str
-    #: A stage's number as `#2`, `scratch`, `@` with what the caller gave that name, or the name of an image.
+    #: An earlier stage, a named context, an image name or `scratch`.
     base: str
     line: int
     text: str
@@ -37,20 +37,20 @@ class Stage:
 
     @property
     def label(self) -> str:
-        """How progress names it."""
+        """The stage's name in progress output."""
         return self.name or f"stage-{self.index}"
 
 
 @dataclass(frozen=True, slots=True)
 class BuildPlan:
-    """All stages, and the global arguments that stages may take over by ARG."""
+    """All stages of a Dockerfile, and the global arguments that they can import with ARG."""
 
     dockerfile: Dockerfile
     stages: tuple[Stage, ...]
     global_args: Mapping[str, str]
-    #: Build arguments that some ARG takes.
+    #: The names declared by any ARG.
     consumed_args: frozenset[str]
-    #: Names that the caller has given another meaning: folders and images, before stages and images of that name.
+    #: Named contexts. They take precedence over stages and images with the same name.
     named: frozenset[str] = frozenset()
 
     def find(self, name: str) -> Stage | None:
@@ -65,7 +65,7 @@ class BuildPlan:
         return None
 
     def needed(self, target: str | None) -> tuple[Stage, ...]:
-        """The stages that `target` (the last one if None) is made from, in order, itself at the end.
+        """Returns `target` (by default the last stage) preceded by its dependencies, in build order.
 
         Raises:
             DockerfileError: there is no such stage.
@@ -81,7 +81,7 @@ class BuildPlan:
         return tuple(stage for stage in self.stages if stage.index in wanted)
 
     def sources(self, stage: Stage) -> set[int]:
-        """The numbers of the stages that a stage takes something from."""
+        """Returns the indexes of the stages that `stage` directly depends on."""
         found = {int(stage.base[1:])} if stage.base.startswith("#") else set()
         for instruction in stage.instructions:
             for name in (instruction.flags.get("from", ""), *mount_specs.origins(instruction)):
@@ -91,7 +91,7 @@ class BuildPlan:
         return found
 
     def earlier(self, name: str, stage: Stage) -> Stage | None:
-        """The stage that `COPY --from=name` within `stage` means, or None if it means an image."""
+        """Returns the earlier stage that `from=name` refers to, or None if it refers to an image or context."""
         if not name or name.lower() in self.named:
             return None
         return self._find(name, self.stages[: stage.index])
@@ -111,7 +111,7 @@ def platform_args(target: str) -> dict[str, str]:
 
 
 def platform_problem(platform: str) -> str:
-    """Why a value of `--platform` is invalid; empty if it is valid."""
+    """Returns why a `--platform` value is invalid, or "" if it is valid."""
     try:
         parse_platform(platform)
     except InvalidReference as error:
@@ -122,10 +122,10 @@ def platform_problem(platform: str) -> str:
 def plan(
     dockerfile: Dockerfile, build_args: Mapping[str, str], named: Collection[str] = (), platform: str = ""
 ) -> BuildPlan:
-    """Divide a Dockerfile into stages and replace the variables of each FROM; for `named` see `BuildPlan`.
+    """Splits a Dockerfile into stages and expands the variables in each FROM. `named` lists the named contexts.
 
     Raises:
-        DockerfileError: a FROM is wrong.
+        DockerfileError: a FROM instruction is invalid.
     """
     global_args: dict[str, str] = platform_args(platform)
     stages: list[Stage] = []
@@ -136,7 +136,7 @@ def plan(
         position += 1
     while position < len(items):
         if len(stages) == STAGES_MAX:
-            raise dockerfile.error(items[position].line, f"there are more than {STAGES_MAX} stages; divide the file")
+            raise dockerfile.error(items[position].line, f"there are more than {STAGES_MAX} stages; split the file")
         end = position + 1
         while end < len(items) and items[end].keyword != "FROM":
             end += 1
@@ -156,9 +156,10 @@ def declare_args(
     *,
     environment: Mapping[str, str] | None = None,
 ) -> None:
-    """Add what an ARG declares to `args`: the caller's value, else its default, else the global one of that name.
+    """Adds the arguments that an ARG declares to `args`.
 
-    A default may name variables of `environment` and, over them, arguments before it.
+    A value comes from `build_args`, the default or `global_args`, in that order. A default may refer to `environment`
+    and to earlier arguments, which take precedence.
 
     Raises:
         DockerfileError: a name or default is malformed.
@@ -199,10 +200,10 @@ def _stage(
     if problem := platform_problem(platform):
         raise dockerfile.error(first.line, f"FROM --platform: {problem}")
     if not base:
-        raise dockerfile.error(first.line, f"FROM {first.args[0]} names no image; give the ARG a value")
+        raise dockerfile.error(first.line, f"FROM {first.args[0]} expands to an empty image name; give the ARG a value")
     name = first.args[2].lower() if len(first.args) == 3 else ""
     if name and (not name[0].isalpha() or not name.replace("-", "a").replace("_", "a").replace(".", "a").isalnum()):
-        raise dockerfile.error(first.line, f"FROM ... AS {name}: a stage's name begins with a letter; rename it")
+        raise dockerfile.error(first.line, f"FROM ... AS {name}: a stage name must start with a letter; rename it")
     if base.lower() in named:
         return Stage(len(earlier), name, f"@{base.lower()}", first.line, first.text, rest, platform)
     for stage in reversed(earlier):

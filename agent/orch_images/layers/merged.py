@@ -1,9 +1,10 @@
-"""Looks at stacked layers as overlayfs would show them, without mounting anything; and writes into the topmost.
+"""Reads and writes a stack of layers with overlayfs semantics, without mounting it.
 
-COPY between build stages, ownership by name, and the first content of volumes need to read an image's files. A mount
-for that would leak when the process is killed. Links are resolved within the stack, never on the host: a folder of a
-layer is entered only after it was found to be a real folder there (overlayfs documentation, sections Upper and Lower,
-whiteouts and opaque directories).
+COPY between stages, user name lookups and volume initialisation all read an image's files. A mount would leak if the
+process were killed. Links are resolved inside the stack, never on the host: a path component is entered only after it
+has been confirmed to be a real directory.
+
+Source: overlayfs documentation, "Upper and Lower" and "whiteouts and opaque directories".
 """
 
 import contextlib
@@ -17,25 +18,25 @@ from orch_images.errors import ArchiveRefused, ImageError
 from orch_images.layers import xattrs
 from orch_images.layers.safe_path import OPAQUE_XATTR, Beneath, is_whiteout
 
-_LINKS_MAX = 40  # as the kernel's own bound on links in one path
+_LINKS_MAX = 40  # the kernel's limit on links in one path
 #: Components of all link targets in one path. Each costs a lookup, for every entry of an archive.
 _LINK_STEPS_MAX = 512
 
 
 class PathProblem(ImageError):  # noqa: N818 - named for the condition, as the tree in errors.py
-    """Raised for a path within the stack that loops, or leads through something that is no folder."""
+    """Raised for a path that contains a link loop or passes through a non-directory."""
 
 
 @dataclass(frozen=True, slots=True)
 class Node:
-    """One file or folder of the stack, as it appears from above."""
+    """A file or directory in the merged view."""
 
-    #: Within the stack, from the root, without links: `/` or `/a/b`.
+    #: The absolute path in the merged view, with links resolved.
     path: str
     status: os.stat_result
-    #: Where the topmost copy lies on the host.
+    #: The host path of the topmost copy.
     source: str
-    #: For a folder, those on the host whose content is merged, topmost first.
+    #: For a directory, the host directories that are merged into it, topmost first.
     folders: tuple[str, ...] = ()
 
     @property
@@ -58,7 +59,7 @@ class MergedTree:
     """A stack of layer folders, topmost first."""
 
     def __init__(self, layers: Sequence[str]) -> None:
-        """Look at `layers`, each an absolute path of a folder on the host."""
+        """Stacks `layers`, which are absolute paths of host directories."""
         self._layers = tuple(layers)
 
     def root(self) -> Node:
@@ -66,19 +67,19 @@ class MergedTree:
         return Node("/", os.lstat(self._layers[0]), self._layers[0], self._layers)
 
     def lookup(self, path: str, *, follow: bool = True) -> Node | None:
-        """What stands at `path`; links on the way are followed, a link at the end if `follow`.
+        """Returns the node at `path`, or None. A link in the last component is followed only if `follow` is set.
 
         Raises:
-            PathProblem: there are too many links, or a file stands where a folder is needed.
+            PathProblem: there are too many links, or a parent is not a directory.
         """
         node, missing = self._walk(path, follow=follow)
         return None if missing else node
 
     def resolve(self, path: str) -> str:
-        """The path without links; parts that do not exist stay as they are.
+        """Resolves the links in a path. Missing components are left unchanged.
 
         Raises:
-            PathProblem: as `lookup`.
+            PathProblem: there are too many links, or a parent is not a directory.
         """
         node, missing = self._walk(path, follow=True)
         return "/".join((node.path.rstrip("/"), *missing)) or "/"
@@ -93,7 +94,7 @@ class MergedTree:
         return tuple(node for node in found if node)
 
     def walk(self, top: Node) -> Iterator[Node]:
-        """Everything below a folder (not itself), parents first, sorted by name in each folder."""
+        """Yields the descendants of a directory, parents first and siblings sorted by name."""
         pending = list(reversed(self.children(top)))
         while pending:
             node = pending.pop()
@@ -138,7 +139,7 @@ class MergedTree:
 
     @staticmethod
     def child(folder: Node, name: str) -> Node | None:
-        """What a folder has under a name; a link is itself."""
+        """Returns a directory's child without following links, or None if it does not exist."""
         path = f"{folder.path.rstrip('/')}/{name}"
         top: os.stat_result | None = None
         merged: list[str] = []
@@ -163,29 +164,29 @@ class MergedTree:
 
 @dataclass(frozen=True, slots=True)
 class Attributes:
-    """What a copied file gets instead of its source's; None keeps the source's."""
+    """Overrides for the attributes of a copied file. None keeps the source's value."""
 
     uid: int | None = None
     gid: int | None = None
-    #: The permission bits, or what makes them of a file's mode.
+    #: The permission bits, or a function that derives them from the source's mode.
     mode: int | Callable[[int], int] | None = None
 
     def mode_of(self, mode: int) -> int:
-        """The permission bits of a copy, for its source's whole mode."""
+        """Returns the permission bits of a copy, given the source's full mode."""
         if self.mode is None:
             return stat.S_IMODE(mode)
         return self.mode if isinstance(self.mode, int) else self.mode(mode)
 
 
 class LayerWriter:
-    """Writes into an upper folder so that it changes the stack as a program in the container would."""
+    """A writer that changes an upper directory as overlayfs would for a process in the container."""
 
     def __init__(self, upper: str, lower: Sequence[str]) -> None:
         """Write into `upper`, an existing folder above `lower` (topmost first)."""
         self._upper = upper
         self.tree = MergedTree((upper, *lower))
-        #: The last folder that something was put into, as it was named: a folder's files come one after the other. It
-        #: stays true, as a link on the way there is only replaced by putting something into another folder.
+        #: Caches the last parent directory, because siblings are copied consecutively. It cannot go stale: replacing a
+        #: link in its path means writing to another directory, which replaces this entry.
         self._last: tuple[str, Node] | None = None
 
     def forget_paths(self) -> None:
@@ -193,25 +194,25 @@ class LayerWriter:
         self._last = None
 
     def make_directory(self, path: str, attributes: Attributes) -> str:
-        """Make a folder and its missing parents (mode 0755 unless told); returns its path without links.
+        """Creates a directory and its missing parents, with mode 0755 by default, and returns its resolved path.
 
         Raises:
-            PathProblem: a file stands in the way.
+            PathProblem: a component is not a directory.
         """
         resolved = self.tree.resolve(path)
         node = self.tree.lookup(resolved)
         if node and not node.is_directory:
-            raise PathProblem(f"{path} is a file, where a folder is needed; choose another destination")
+            raise PathProblem(f"{path} is a file, but a directory is needed; choose another destination")
         parts = [part for part in resolved.split("/") if part]
         for depth in range(1, len(parts) + 1):
             self._materialise("/" + "/".join(parts[:depth]), attributes)
         return resolved
 
     def copy(self, node: Node, path: str, attributes: Attributes) -> None:
-        """Put a copy of a file, link or folder's own entry at `path`; a folder there is merged with.
+        """Copies a file, link or directory (without its children) to `path`. Directories are merged.
 
         Raises:
-            PathProblem: a folder would replace a file, or a file a folder.
+            PathProblem: a directory would replace a file, or vice versa.
         """
         if node.is_special:
             return
@@ -219,22 +220,22 @@ class LayerWriter:
         if node.is_directory:
             present = self.tree.lookup(path)
             if present and not present.is_directory:
-                raise PathProblem(f"{path} is a file, and a folder is to be copied there; choose another destination")
+                raise PathProblem(f"{path} is a file and cannot be replaced by a directory; choose another destination")
             target = self.make_directory(path, Attributes())
             copy_attributes(self._upper + target, node, attributes)
             return
         if present and present.is_directory:
-            raise PathProblem(f"{path} is a folder, and a file is to be copied there; choose another destination")
+            raise PathProblem(f"{path} is a directory and cannot be replaced by a file; choose another destination")
         target = self._upper + path
         self._clear(target)
         _create_copy(node, target)
         copy_attributes(target, node, attributes)
 
     def write_file(self, path: str, content: bytes, attributes: Attributes) -> None:
-        """Write a file of the given content (mode 0644 unless told), replacing a file at `path`."""
+        """Creates or replaces the file at `path`, with mode 0644 by default."""
         path, present = self._place(path, attributes)
         if present and present.is_directory:
-            raise PathProblem(f"{path} is a folder, and a file is to be written there; choose another destination")
+            raise PathProblem(f"{path} is a directory and cannot be replaced by a file; choose another destination")
         target = self._upper + path
         self._clear(target)
         descriptor = os.open(target, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_NOFOLLOW | os.O_CLOEXEC, 0o600)
@@ -244,29 +245,29 @@ class LayerWriter:
             os.fchmod(file.fileno(), attributes.mode_of(stat.S_IFREG | 0o644))
 
     def _place(self, path: str, attributes: Attributes) -> tuple[str, Node | None]:
-        """Make the folder that `path` is in; returns the path without links before its last part, and what is there."""
+        """Creates the parent of `path`. Returns the path with its parent resolved, and any existing node there."""
         folder, _, name = path.rpartition("/")
         if self._last is None or self._last[0] != folder:
             parent = self.make_directory(folder or "/", Attributes(uid=attributes.uid, gid=attributes.gid))
             node = self.tree.lookup(parent)
-            assert node is not None, "it was just made"
+            assert node is not None, "it was just created"
             self._last = (folder, node)
         parent_node = self._last[1]
         return f"{parent_node.path.rstrip('/')}/{name}", self.tree.child(parent_node, name)
 
     @staticmethod
     def _clear(target: str) -> None:
-        """Make room for a file of the upper layer."""
+        """Removes a file from the upper layer if it exists."""
         with contextlib.suppress(FileNotFoundError):
             os.unlink(target)  # noqa: PTH108 - paths here are strings beneath the upper folder throughout
 
     def _materialise(self, path: str, attributes: Attributes) -> None:
-        """Make sure that the folder `path`, free of links, exists in the upper layer, like its lower self if any."""
+        """Creates the resolved directory `path` in the upper layer, with the attributes of its lower copy if any."""
         target = self._upper + path
         node = self.tree.lookup(path, follow=False)
         if node and node.source == target:
             return
-        hides = os.path.lexists(target)  # a whiteout: what was below stays deleted
+        hides = os.path.lexists(target)  # a whiteout: the lower content must stay hidden
         if hides:
             os.unlink(target)  # noqa: PTH108
         os.mkdir(target, 0o755)  # noqa: PTH102

@@ -1,7 +1,7 @@
-"""Turns a layer's directory into its tar: always the same bytes for the same tree, overlayfs's marks written as OCI's.
+"""Packs a layer directory into a deterministic tar, converting overlayfs whiteouts to OCI whiteouts.
 
-Entries are sorted; times are whole seconds; names of users are left out. The digest of these bytes is the layer's
-diffID, and pushing or saving an image writes them again.
+Entries are sorted, timestamps are whole seconds, and user names are omitted. The tar's digest is the layer's diff ID,
+so pushing or saving the image must produce the same bytes.
 """
 
 import os
@@ -23,7 +23,7 @@ _END_BYTES = 1024
 
 @dataclass(frozen=True, slots=True)
 class Written:
-    """What a layer's tar holds."""
+    """The entry count and size of a packed layer."""
 
     entries: int
     #: Bytes of the files, hard links counted once.
@@ -72,7 +72,7 @@ def _walk(root: str) -> Iterator[tuple[str, str, os.stat_result]]:
         name, path = pending.pop()
         status = os.lstat(path)
         if stat.S_ISSOCK(status.st_mode):
-            continue  # a socket means nothing without its process, and tar has no kind for it
+            continue  # tar cannot represent sockets
         if name:
             yield path, name, status
         if stat.S_ISDIR(status.st_mode):
@@ -132,7 +132,9 @@ def _content(path: str, size: int, write: Callable[[bytes], object]) -> None:
         while left:
             data = os.read(descriptor, min(CHUNK_BYTES, left))
             if not data:
-                raise StoreCorrupt(f"{path} became shorter while it was read; nothing else may write into a layer")
+                raise StoreCorrupt(
+                    f"{path} was truncated while it was being read; make sure that nothing else writes to the layer"
+                )
             write(data)
             left -= len(data)
     finally:

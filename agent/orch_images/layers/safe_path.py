@@ -1,4 +1,4 @@
-"""Directories reached strictly beneath a root: by descriptors, component by component, never through a link."""
+"""Opens directories under a root one component at a time, using file descriptors and never following links."""
 
 import errno
 import os
@@ -10,9 +10,9 @@ from orch_kernel.user_namespace import in_user_namespace
 
 _OPEN_DIRECTORY = os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW | os.O_CLOEXEC
 _CACHED_DIRECTORIES = 32
-#: Where overlayfs keeps its marks: root of a user namespace may not write attributes of the host's root.
+#: The prefix of overlayfs's extended attributes. Root in a user namespace cannot write `trusted.*`.
 OVERLAY_PREFIX = "user.overlay." if in_user_namespace() else "trusted.overlay."
-#: Overlayfs's mark on a folder that hides what is below it.
+#: Marks a directory that hides the content of lower layers.
 OPAQUE_XATTR = f"{OVERLAY_PREFIX}opaque"
 
 
@@ -24,12 +24,14 @@ def split_path(path: str, *, depth_max: int) -> tuple[str, ...]:
     """
     parts = tuple(part for part in os.path.normpath(f"/{path}").split("/") if part)
     if len(parts) > depth_max:
-        raise ArchiveRefused(f"the archive's path {path[:200]!r} is deeper than {depth_max} folders; make it flatter")
+        raise ArchiveRefused(
+            f"the archive's path {path[:200]!r} is deeper than {depth_max} directories; reduce its depth"
+        )
     return parts
 
 
 class Beneath:
-    """Opens directories beneath a root and keeps the latest ones open, as archives list neighbours together."""
+    """A root that paths cannot escape. Recently used directories stay open, because archives group siblings."""
 
     def __init__(self, root: str) -> None:
         self._root_fd = os.open(root, _OPEN_DIRECTORY)
@@ -49,10 +51,12 @@ class Beneath:
         self.close()
 
     def directory(self, parts: tuple[str, ...], *, create: bool) -> int:
-        """A descriptor of the directory `parts`, valid until the next call; missing ones are made with mode 0755.
+        """Returns a file descriptor for the directory `parts`, valid until the next call.
+
+        With `create`, missing directories are created with mode 0755.
 
         Raises:
-            ArchiveRefused: a component is not a directory (a link is not followed), or is missing without `create`.
+            ArchiveRefused: a component is a link or another non-directory, or is missing and `create` is not set.
         """
         if not parts:
             return self._root_fd
@@ -113,11 +117,11 @@ class Beneath:
 
 
 def is_whiteout(status: os.stat_result) -> bool:
-    """Whether a file is overlayfs's mark for "deleted here": a character device 0:0."""
+    """Returns whether a file is an overlayfs whiteout, which is a character device 0:0."""
     return stat.S_ISCHR(status.st_mode) and status.st_rdev == 0
 
 
 def _refused(parts: tuple[str, ...], index: int, why: str) -> ArchiveRefused:
     path = "/".join(parts)[:200]
     where = "/".join(parts[: index + 1])[:200]
-    return ArchiveRefused(f"the archive's entry {path!r} cannot be placed: {where!r} {why}; make the archive again")
+    return ArchiveRefused(f"cannot create the archive's entry {path!r}: {where!r} {why}; create the archive again")

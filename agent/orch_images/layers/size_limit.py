@@ -17,7 +17,7 @@ CHECK_INTERVAL_S = 1.0
 DEPTH_MAX = 256
 _MEASURE_INTERVAL_S = 60.0
 _BLOCK_BYTES = 512  # the unit of st_blocks (stat(2))
-_ENTRY_BYTES = 4096  # the least that a file counts, so that empty files cannot use unlimited inodes
+_ENTRY_BYTES = 4096  # the minimum charge per file, so that empty files cannot exhaust inodes
 
 
 class _TooDeepError(Exception):
@@ -44,7 +44,7 @@ class LayerLimit:
         """
         try:
             disk = os.statvfs(self._upper)
-        except OSError:  # the container has ended
+        except OSError:  # the container has exited
             return ""
         free_bytes = disk.f_bfree * disk.f_frsize + disk.f_ffree * _ENTRY_BYTES
         self._room_bytes -= max(self._free_bytes - free_bytes, 0)
@@ -114,5 +114,5 @@ def _file_links(pid: int) -> Iterator[Path]:
 def _entries(folder: Path) -> list[Path]:
     try:
         return [] if folder.is_symlink() else list(folder.iterdir())
-    except OSError:  # the process has ended
+    except OSError:  # the process has exited
         return []

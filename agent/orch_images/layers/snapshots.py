@@ -1,7 +1,7 @@
-"""Writable layers of tasks: two folders for overlayfs, made with a task and gone with it.
+"""The writable layers of tasks, each with an upper and a work directory for overlayfs.
 
-Removing renames the folders at once and deletes their files in the background, so that a task's removal does not wait
-for the disk. The trash is a folder, not a queue in memory: what a crash leaves there is deleted after the next start.
+A removed layer is renamed into a trash directory and deleted in the background, so removing a task does not wait for
+the disk. Anything left in the trash after a crash is deleted on the next start.
 """
 
 import contextlib
@@ -18,27 +18,27 @@ _TASK_ID = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.-]{0,127}\Z")
 
 
 class Snapshots:
-    """The writable layers beneath one folder; used by one process at a time."""
+    """The writable layers under one directory. Only one process may use them at a time."""
 
     def __init__(self, root: Path) -> None:
-        """Open the folder `root`, making it if missing."""
+        """Opens `root`, creating it if necessary."""
         self._tasks = root / "tasks"
         self._trash = root / "trash"
         for folder in (self._tasks, self._trash):
             folder.mkdir(parents=True, exist_ok=True, mode=0o700)
         self._wake = threading.Condition()
         self._closing = False
-        self._pending = True  # what a former process left
+        self._pending = True  # a previous process may have left trash
         self._worker = threading.Thread(target=self._empty_trash, name="snapshot-trash", daemon=True)
         self._worker.start()
 
     def prepare(self, task_id: str, mount_point: Path | None = None) -> tuple[str, str]:
-        """The task's upper and work folders for an overlay, made if missing; asking again gives the same.
+        """Returns the task's upper and work directories, creating them if necessary.
 
-        They are made below `mount_point` if the task has a file system of its own.
+        They are placed under `mount_point` if the task has its own file system.
 
         Raises:
-            ValueError: the id could not be a folder's name.
+            ValueError: the ID is not a valid directory name.
         """
         folder = mount_point or self._folder(task_id)
         folder.mkdir(exist_ok=True, mode=0o700)
@@ -57,7 +57,7 @@ class Snapshots:
         return self._folder(task_id) / "layer.ext4"
 
     def remove(self, task_id: str) -> None:
-        """Remove a task's writable layer; a task without one is no error. Nothing may be mounted from it."""
+        """Removes a task's writable layer if it exists. The layer must not be mounted."""
         with contextlib.suppress(FileNotFoundError):
             self._folder(task_id).rename(self._trash / f"{task_id}.{secrets.token_hex(4)}")
         with self._wake:
@@ -73,11 +73,11 @@ class Snapshots:
         return gone
 
     def folders(self) -> tuple[Path, ...]:
-        """The folders of all tasks that have one, named by their ids."""
+        """Returns the directory of every task. Each is named after the task's ID."""
         return tuple(self._tasks.iterdir())
 
     def wait_deleted(self, timeout_s: float) -> bool:
-        """Wait until the trash is empty; False if it is not in time."""
+        """Waits until the trash is empty. Returns False on timeout."""
         with self._wake:
             return self._wake.wait_for(lambda: not self._pending, timeout_s)
 
@@ -91,7 +91,7 @@ class Snapshots:
     def _folder(self, task_id: str) -> Path:
         if not _TASK_ID.match(task_id):
             raise ValueError(
-                f"{task_id[:100]!r} is not an id of a task: use letters, digits, dots, dashes, underscores"
+                f"{task_id[:100]!r} is not a valid task ID: use letters, digits, dots, dashes and underscores"
             )
         return self._tasks / task_id
 

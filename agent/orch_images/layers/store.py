@@ -1,7 +1,7 @@
-"""Layers of a node: each unpacked once, under the name of the stack it completes, and never changed again.
+"""Stores unpacked, immutable layers by chain ID.
 
-A layer's folder is named by the first characters of its chain id, because overlayfs wants the folders of all layers
-in one page of options; the whole chain id stands in its `layer.json` and is compared.
+Directory names use a shortened chain ID, because the paths of all layers must fit into one page of overlayfs mount
+options. The full chain ID is stored in `layer.json` and checked on every lookup.
 """
 
 import base64
@@ -28,7 +28,7 @@ from orch_images.tar.reader import TarStream
 from orch_model.support.logs import report_damage
 from orch_model.support.state_files import sync_directory, write_file
 
-_FOLDER_NAME_CHARACTERS = 13  # 65 bits in base 32; a clash is detected, not assumed away
+_FOLDER_NAME_CHARACTERS = 13  # 65 bits in base 32; `get` detects collisions
 _DESCRIPTION = "layer.json"
 _TREE = "diff"
 
@@ -41,16 +41,16 @@ class Layer:
     diff_id: str
     entries: int
     size_bytes: int
-    #: Where its archive came from, `registry/repository@digest`; empty: not from a registry.
+    #: The blob that it was pulled from, as `registry/repository@digest`; empty if it was not pulled.
     origin: str = ""
-    #: Size of that archive.
+    #: The size of that blob.
     origin_bytes: int = 0
-    #: Its media type.
+    #: The media type of that blob.
     origin_type: str = ""
 
 
 class LayerStore:
-    """The unpacked layers beneath one folder; callers hold the ingest lock while they add."""
+    """The unpacked layers under one directory. Callers must hold the ingest lock while adding layers."""
 
     def __init__(self, root: Path, staging: Path, *, durable: bool, repack: bool = False) -> None:
         """Keep layers in `root`; `staging` is a folder on the same file system, swept by the owner.
@@ -64,7 +64,7 @@ class LayerStore:
         self._durable = durable
 
     def stage(self) -> Path:
-        """A new empty folder in the staging area."""
+        """Creates and returns an empty staging directory."""
         folder = self._staging / secrets.token_hex(8)
         folder.mkdir()
         return folder
@@ -74,10 +74,10 @@ class LayerStore:
         return self._folder(chain_id) / _TREE
 
     def get(self, chain_id: str) -> Layer | None:
-        """The layer that completes the stack `chain_id`, or None if it is missing or its description is damaged.
+        """Returns a layer by chain ID, or None if it is missing or its metadata is damaged.
 
         Raises:
-            StoreCorrupt: its description speaks of another stack.
+            StoreCorrupt: the directory belongs to a different chain ID.
         """
         path = self._folder(chain_id) / _DESCRIPTION
         try:
@@ -92,7 +92,7 @@ class LayerStore:
         return layer
 
     def chain_ids(self, most: int) -> list[str]:
-        """The chain ids of the layers that are here, at most so many; what is unreadable or just going is left out."""
+        """Returns up to `most` stored chain IDs, skipping layers that are unreadable or being removed."""
         found: list[str] = []
         with os.scandir(self._root) as entries:
             for entry in entries:
@@ -114,13 +114,14 @@ class LayerStore:
         parents: Sequence[str] = (),
         origin: tuple[str, int, str] = ("", 0, ""),
     ) -> Layer:
-        """Unpack a layer's archive, compressed or not, check it and keep it; for `origin` see `Layer`.
+        """Unpacks, verifies and stores a layer archive, which may be compressed.
 
-        `parents` are the chain ids of the layers below it, lowest first. They must be in the store.
+        Nothing is stored on failure. `parents` are the chain IDs of the stored layers below it, lowest first. `origin`
+        holds the three origin fields of `Layer`.
 
         Raises:
-            DigestMismatch: the archive is not the layer `diff_id`; nothing is kept.
-            ArchiveRefused: it is malformed or hostile; nothing is kept.
+            DigestMismatch: the archive does not match `diff_id`.
+            ArchiveRefused: the archive is malformed or unsafe.
         """
         present = self.get(chain_id)
         if present:
@@ -138,22 +139,22 @@ class LayerStore:
                 recorder.finish()
             if hashing.digest() != diff_id:
                 raise DigestMismatch(
-                    f"the archive's layer {diff_id} has the content of {hashing.digest()}; "
-                    "copy or make the archive again"
+                    f"the archive's layer {diff_id} actually has the digest {hashing.digest()}; copy or "
+                    "create the archive again"
                 )
             return self._keep(stage, Layer(chain_id, diff_id, unpacked.entries, unpacked.size_bytes, *origin))
         finally:
             files.remove_tree(stage)
 
     def is_recorded(self, chain_id: str) -> bool:
-        """Whether a layer came in a tar whose every byte can be written again."""
+        """Returns whether the layer has a record from which its original tar can be reproduced."""
         return is_recorded(self._folder(chain_id))
 
     def write(self, chain_id: str, write: Callable[[bytes], object]) -> None:
-        """Send a layer's tar to `write`, in pieces: as it came, or, where no tar came, as orch packs it.
+        """Streams a layer's tar to `write`: the original if it was recorded, and a newly packed one otherwise.
 
         Raises:
-            StoreCorrupt: what the store has of it is damaged.
+            StoreCorrupt: the stored layer is damaged.
         """
         if self.is_recorded(chain_id):
             write_recorded(self._folder(chain_id), self.tree(chain_id), write)
@@ -161,10 +162,10 @@ class LayerStore:
             write_layer(str(self.tree(chain_id)), write)
 
     def unpack_rootfs(self, source: ByteSource, *, limits: UnpackLimits) -> Layer:
-        """Unpack a root file system's tar as a lowest layer; its digest is found on the way.
+        """Unpacks a root file system archive as a base layer and computes its digest.
 
         Raises:
-            ArchiveRefused: it is malformed, cut off, empty or hostile; nothing is kept.
+            ArchiveRefused: the archive is malformed, truncated, empty or unsafe. Nothing is stored.
         """
         stage = self.stage()
         try:
@@ -174,10 +175,9 @@ class LayerStore:
             hashing.drain()
             if not unpacked.entries:
                 raise ArchiveRefused(
-                    "the archive of the root file system is empty; make it again, e.g. by tar -C DIR -c ."
+                    "the root file system archive is empty; create it again, e.g. with tar -C DIR -c ."
                 )
-            # The digest of the tar that we would write of it, not of the one that came: so it can be pushed, saved and
-            # given to other nodes, for which the files are packed again.
+            # Hash the repacked tar instead of the input, because pushing, saving and sending the layer all repack it.
             packed = hashlib.sha256()
             write_layer(str(tree), packed.update)
             diff_id = f"sha256:{packed.hexdigest()}"
@@ -189,9 +189,9 @@ class LayerStore:
             files.remove_tree(stage)
 
     def adopt(self, tree: Path, parent_chain: str | None, parents: Sequence[str] = ()) -> Layer:
-        """Make a step's written folder a layer: it is moved, not copied; its digest is that of its tar.
+        """Moves a build step's output into the store as a layer.
 
-        `tree` must be in a folder made by `stage`, and is gone afterwards. `parents` is as for `unpack`.
+        `tree` must be inside a directory from `stage` and no longer exists afterwards. See `unpack` for `parents`.
         """
         digest = hashlib.sha256()
         written = write_layer(str(tree), digest.update)
@@ -220,9 +220,9 @@ class LayerStore:
             return self.unpack(tar, diff_id=diff_id, chain_id=chain_id, parents=parents, limits=DEFAULT_UNPACK_LIMITS)
 
     def discard_unreferenced(self, referenced: Collection[str], trash: Path) -> int:
-        """Move every layer whose chain id is not in `referenced` to the folder `trash`; returns the bytes of its files.
+        """Moves all layers that are not in `referenced` to `trash`, and returns their total size in bytes.
 
-        The caller holds the ingest lock alone, so that no layer is removed between its arrival and its image's.
+        The caller must hold the ingest lock exclusively, so that new layers survive until their image is registered.
         """
         kept = {self._folder(chain_id).name for chain_id in referenced}
         freed_bytes = 0
@@ -232,7 +232,7 @@ class LayerStore:
             try:
                 freed_bytes += Layer(**json.loads((folder / _DESCRIPTION).read_bytes())).size_bytes
             except (OSError, ValueError, TypeError):
-                freed_bytes += 0  # a folder without a description is debris: its size is unknown
+                freed_bytes += 0  # the size is unknown without metadata
             folder.rename(trash / secrets.token_hex(8))
         return freed_bytes
 
@@ -248,7 +248,7 @@ class LayerStore:
         try:
             stage.rename(folder)
         except OSError:
-            # Another process was faster with the same layer; what stands there is complete, as it arrived by rename.
+            # Another process stored the same layer first. Its copy is complete, because renaming is atomic.
             if not (folder / _TREE).is_dir():
                 raise
             if self.get(layer.chain_id) is None:

@@ -1,12 +1,12 @@
-"""What a layer's tar was besides the contents of its files, so that its very bytes can be written again.
+"""Records everything in a layer's tar except file content, so that the tar can be reproduced byte for byte.
 
-The store keeps layers unpacked, and tools differ in how they write headers, order, padding and ends. All that stands,
-compressed, in a file beside the unpacked ones, with a mark wherever a file's content belongs. A file that a later entry
-of the same tar replaced is kept aside, as its content is part of the bytes too.
+The store keeps layers unpacked, and tar writers differ in headers, ordering, padding and trailers. The record holds
+those bytes, with references to the unpacked files. A file that a later entry overwrites is preserved separately,
+because its content is part of the tar too.
 
-Form: gzip of frames. Each is the lengths of its three parts (`_FRAME`), bytes as they came, the path of a file
-below the layer's folder, and how many bytes that file contributes; without a path it contributes none. A sparse file
-has one frame per extent: its path is followed by a NUL and the extent's offset in decimal.
+The record is a gzipped sequence of frames. Each has a header with three lengths (`_FRAME`), raw tar bytes, and a path
+inside the layer. The third length is the number of bytes to read from that path, or 0 if the path is empty. A sparse
+file has one frame per extent, with a NUL and the decimal offset appended to the path.
 """
 
 import bisect
@@ -23,23 +23,23 @@ from orch_images.digests import CHUNK_BYTES
 from orch_images.errors import ArchiveRefused, StoreCorrupt
 from orch_images.layers.safe_path import Beneath
 
-#: A larger record is given up: the layer can be used, and not be written again. A million entries need some 50 MiB.
+#: A larger record is dropped, leaving the layer usable but not reproducible. A million entries need about 50 MiB.
 RECORD_BYTES_MAX = 256 * 1024 * 1024
 _RECORD = "tar.record"
 _REPLACED = "replaced"
 _FRAME = struct.Struct(">IHQ")
 _RAW_BYTES = 64 * 1024
 _GZIP_WINDOW = 31  # zlib: 15 bits, and a gzip header
-_LEVEL = 1  # headers repeat themselves: the highest level saves a fifth more and takes several times as long
+_LEVEL = 1  # headers are repetitive: level 9 saves only 20% more and is several times slower
 
 Write = Callable[[bytes], object]
 
 
 class TarRecorder:
-    """Writes the record of one tar while it is unpacked; see `tarstream` and `extract` for who tells it what."""
+    """A writer of one tar record. `TarStream` and `Extractor` feed it during unpacking."""
 
     def __init__(self, folder: Path, at_most_bytes: int = RECORD_BYTES_MAX) -> None:
-        """Keep the record in the layer's own folder, beside its files."""
+        """Creates the record in the layer's directory."""
         self._path = folder / _RECORD
         self._replaced = folder / _REPLACED
         self._file = self._path.open("xb")
@@ -49,7 +49,7 @@ class TarRecorder:
         self._contents = 0
 
     def raw(self, data: bytes) -> None:
-        """Bytes of the tar that are no file's content."""
+        """Records tar bytes that are not file content."""
         self._raw += data
         while len(self._raw) >= _RAW_BYTES:
             self._frame(bytes(self._raw[:_RAW_BYTES]), b"", 0)
@@ -64,16 +64,16 @@ class TarRecorder:
             self._contents += 1
 
     def keep_replaced(self, parent: int, name: str, parts: tuple[str, ...]) -> None:
-        """Move a file out of the way of a later entry of the same name."""
+        """Preserves a file that a later entry with the same name is about to replace."""
         self._replaced.mkdir(mode=0o700, exist_ok=True)
         aside = self._replaced / f"{_key(os.fsencode('/'.join(parts)))}.{self._contents}"
-        if aside.exists():  # no content was written since: this one is a link, and what matters is aside already
+        if aside.exists():  # no content was written since, so this is a link and the original is already preserved
             os.unlink(name, dir_fd=parent)
         else:
             os.rename(name, aside, src_dir_fd=parent)
 
     def finish(self) -> None:
-        """End the record; one that became too large is removed."""
+        """Completes the record, or removes it if it grew too large."""
         self._frame(bytes(self._raw), b"", 0)
         self._write(self._squeeze.flush())
         self._file.close()
@@ -82,7 +82,7 @@ class TarRecorder:
             files.remove_tree(self._replaced)
 
     def close(self) -> None:
-        """Let go of the file, whatever has become of it."""
+        """Closes the file, whether or not the record is complete."""
         self._file.close()
 
     def _frame(self, raw: bytes, path: bytes, size_bytes: int) -> None:
@@ -100,10 +100,10 @@ def is_recorded(folder: Path) -> bool:
 
 
 def write_recorded(folder: Path, tree: Path, write: Write) -> None:
-    """Send the tar that a layer came in to `write`, in pieces; who gets it checks the digest.
+    """Streams a layer's original tar to `write`. The caller must verify the digest.
 
     Raises:
-        StoreCorrupt: the record or a file is not as it was left.
+        StoreCorrupt: the record or one of the files has changed.
     """
     replaced = _replaced_files(folder / _REPLACED)
     contents = 0
@@ -116,7 +116,7 @@ def write_recorded(folder: Path, tree: Path, write: Write) -> None:
                     continue
                 key = _key(path)
                 moments = replaced.get(key, ())
-                # What was moved away after this content had been written is what it was written to.
+                # If the file was replaced later, its content is in the first copy preserved after this frame.
                 place = bisect.bisect_right(moments, contents)
                 if place < len(moments):
                     descriptor = os.open(folder / _REPLACED / f"{key}.{moments[place]}", os.O_RDONLY | os.O_CLOEXEC)
@@ -130,7 +130,7 @@ def write_recorded(folder: Path, tree: Path, write: Write) -> None:
                 contents += 1
     except (zlib.error, gzip.BadGzipFile, EOFError, FileNotFoundError, ArchiveRefused) as error:
         raise StoreCorrupt(
-            f"the layer in {folder} cannot be written as it came ({error}); remove its image and get it again"
+            f"cannot reproduce the layer in {folder} ({error}); remove its image and pull or load it again"
         ) from error
 
 
@@ -140,7 +140,7 @@ def _frames(path: Path) -> Iterator[tuple[bytes, bytes, int]]:
         def take(size: int) -> bytes:
             data = file.read(size)
             if len(data) < size:
-                raise EOFError("its record ends early")
+                raise EOFError("its record is truncated")
             return data
 
         while begin := file.read(1):
@@ -162,7 +162,7 @@ def _pass_on(read: Callable[[int], bytes | None], size_bytes: int, write: Write)
     while left:
         data = read(min(CHUNK_BYTES, left))
         if not data:
-            raise EOFError("a file is shorter than it was")
+            raise EOFError("a file is truncated")
         write(data)
         left -= len(data)
 

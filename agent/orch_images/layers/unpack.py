@@ -1,10 +1,10 @@
-"""Unpacks a tar stream into a directory that it cannot leave.
+"""Unpacks a tar stream into a directory, without letting any entry escape it.
 
-The rules are containerd's; docs/images.md lists them. Symbolic links and `..` are resolved as if the directory were
-the root. Confinement does not depend on that resolution: the resolved path is opened component by component without
+The rules are containerd's; docs/images.md lists them. Symbolic links and `..` are resolved as if the directory were the
+root. Confinement does not depend on that resolution: the resolved path is opened component by component without
 following links (`Beneath`), and files are created exclusively.
 
-With `whiteouts`, the markers of OCI layers (image specification, layer.md) become those of overlayfs. Device nodes are
+With `whiteouts`, OCI whiteouts (image specification, layer.md) are converted to overlayfs whiteouts. Device nodes are
 skipped, because a task gets its devices from the runtime.
 """
 
@@ -37,21 +37,21 @@ _Parts = tuple[str, ...]
 
 @dataclass(frozen=True, slots=True)
 class Unpacked:
-    """What an extraction wrote."""
+    """The entry count and size of an unpacked archive."""
 
     entries: int
     size_bytes: int
 
 
 class Extractor:
-    """Writes the entries of one archive beneath one directory.
+    """An extractor of one archive into one directory.
 
     Args:
         target: an existing directory that nothing else writes to.
-        limits: bounds for paths.
+        limits: the limits for paths.
         whiteouts: whether the archive is a layer.
         lower: the directories that overlayfs will stack below `target`, topmost first. They are only read.
-        recorder: is told where the content of each file is in the archive.
+        recorder: records where the content of each file is in the archive.
     """
 
     def __init__(
@@ -167,7 +167,7 @@ class Extractor:
             self._directories[parts] = below.status.st_mtime_ns
 
     def _clear(self, beneath: Beneath, parts: _Parts) -> int:
-        """Remove an earlier entry with everything in it, and return the descriptor of its parent."""
+        """Removes an earlier entry recursively and returns the file descriptor of its parent."""
         name = parts[-1]
         parent = beneath.directory(parts[:-1], create=False)
         present = _status(parent, name)
@@ -260,7 +260,7 @@ class Extractor:
             self._delete(beneath, parts)
 
     def _delete(self, beneath: Beneath, parts: _Parts) -> None:
-        """Remove a path from this layer, and hide it in lower layers."""
+        """Removes a path from this layer and hides it in lower layers."""
         parent = self._clear(beneath, parts)
         if self._visible(parts):
             _make_whiteout(parent, parts[-1])
@@ -274,7 +274,7 @@ class Extractor:
             return
         hidden = name.removeprefix(WHITEOUT_PREFIX)
         if hidden in ("", ".", ".."):
-            raise ArchiveRefused(f"the layer has the malformed whiteout {name[:200]!r}; make the image again")
+            raise ArchiveRefused(f"the layer has the malformed whiteout {name[:200]!r}; rebuild the image")
         present = _status(parent, hidden)
         if present is None:
             _make_whiteout(parent, hidden)
@@ -283,7 +283,7 @@ class Extractor:
             os.setxattr(beneath.directory((*parts[:-1], hidden), create=False), OPAQUE_XATTR, b"y")
 
     def _remove_aufs_directories(self, beneath: Beneath) -> None:
-        """Remove `.wh..wh.plnk` and its like. They are unpacked first, because hard links point into them."""
+        """Removes AUFS directories such as `.wh..wh.plnk`. They were unpacked because hard links point into them."""
         for parts in [parts for parts in self._directories if parts and parts[-1].startswith(_AUFS_PREFIX)]:
             if parts in self._directories:
                 self._clear(beneath, parts)
@@ -297,7 +297,7 @@ def _status(parent: int, name: str) -> os.stat_result | None:
 
 
 def _set_metadata(descriptor: int, entry: TarEntry) -> None:
-    """Set the owner first: changing it clears setuid bits and capabilities."""
+    """Sets the owner, mode and attributes. The owner is first, because chown clears setuid bits and capabilities."""
     try:
         os.fchown(descriptor, entry.uid, entry.gid)
     except OSError as error:
@@ -324,10 +324,10 @@ def _make_link_or_fifo(parent: int, name: str, entry: TarEntry) -> None:
 
 
 def _check_link(entry: TarEntry) -> None:
-    """Refuse what symlink(2) cannot create."""
+    """Rejects links that symlink(2) cannot create."""
     length = len(os.fsencode(entry.target))
     if not length or length > _LINK_BYTES_MAX or "\0" in entry.target:
-        why = "leads nowhere" if not length else f"has a target of {length} bytes, or a NUL in it"
+        why = "has an empty target" if not length else f"has a target of {length} bytes, or a NUL in it"
         raise ArchiveRefused(f"the archive's link {entry.name[:200]!r} {why}; make the archive again")
 
 

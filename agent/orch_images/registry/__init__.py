@@ -1,1 +1,1 @@
-"""Registries: where images come from. Speaks the OCI distribution specification, and Docker's before it."""
+"""Pulls and pushes images using the OCI distribution protocol and its Docker predecessor."""

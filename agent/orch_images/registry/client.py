@@ -1,7 +1,6 @@
-"""The conversation with registries: who may, what a name means, and content by digest.
+"""A blocking, thread-safe client for the registry API.
 
-Sources: OCI distribution specification 1.1 (pull, push), and Docker's token authentication (distribution's
-spec/auth/token.md and oauth.md). Blocking; one client serves several threads.
+Source: OCI distribution specification 1.1, "Pull" and "Push".
 """
 
 import base64
@@ -35,7 +34,7 @@ from orch_images.registry.settings import RegistryEndpoint, Settings
 from orch_proto.version import VERSION
 
 CONNECT_TIMEOUT_S = 10.0
-#: Silence until a connection counts as broken.
+#: A connection that is silent for this long counts as broken.
 READ_TIMEOUT_S = 30.0
 T = TypeVar("T")
 _REDIRECTS = 10
@@ -53,7 +52,7 @@ _HTTP_REDIRECTS = (301, 302, 303, 307, 308)
 
 @dataclass(frozen=True, slots=True)
 class Document:
-    """A manifest or index as the registry gave it, its digest computed here."""
+    """A manifest or index as received from the registry, with its locally computed digest."""
 
     raw: bytes
     media_type: str
@@ -61,14 +60,14 @@ class Document:
 
 
 class RegistryClient:
-    """Asks one registry, by its mirrors first, about one repository.
+    """A client for one repository. It tries the registry's mirrors before the registry itself.
 
     Args:
-        name: of the image; its registry and repository are what is asked.
-        settings: of this node.
-        find_credentials: for the name of a registry.
-        pushes: whether it is written to, which mirrors are not for.
-        patience: with a registry that has no time now; none without it.
+        name: the image reference that selects the registry and repository.
+        settings: this node's registry settings.
+        find_credentials: returns the credentials for a registry host.
+        pushes: whether to request write access and skip mirrors.
+        patience: the retry policy for a busy registry. By default, requests are not retried.
     """
 
     def __init__(
@@ -87,24 +86,24 @@ class RegistryClient:
         self._actions = "pull,push" if pushes else "pull"
         self._find_credentials = find_credentials
         self._pools: dict[tuple[bool, str, HttpProxy | None], urllib3.PoolManager] = {}
-        #: Another repository that a token must let us read, to take a blob from it.
+        #: The source repository of a blob mount, which tokens must also allow reading.
         self._mounts_from = ""
-        #: What is sent as Authorization, by endpoint.
+        #: The Authorization header, by endpoint.
         self._authorization: dict[str, str] = {}
         #: The last Bearer challenge, by endpoint. Harbor offers only Basic when it rejects a token.
         self._bearer: dict[str, challenges.Challenge] = {}
         self._lock = threading.Lock()
 
     def close(self) -> None:
-        """End the connections."""
+        """Closes all connections."""
         for pool in self._pools.values():
             pool.clear()
 
     def check(self) -> None:
-        """Have the registry itself say that it speaks with us.
+        """Checks that the registry itself accepts the credentials.
 
         Raises:
-            RegistryError: it does not.
+            RegistryError: the registry is unreachable or denies access.
         """
 
         def ask(endpoint: RegistryEndpoint) -> None:
@@ -113,11 +112,11 @@ class RegistryClient:
         self._each(ask, self._endpoints[self._mirrors :])
 
     def manifest(self, wanted: str) -> Document:
-        """The manifest or index of a tag or digest; a digest is checked.
+        """Fetches a manifest or index by tag or digest.
 
         Raises:
-            RegistryError: see its kinds.
-            DigestMismatch: the content is not what was asked for.
+            RegistryError: the request failed.
+            DigestMismatch: the content does not match the requested digest.
         """
         limit_bytes = DEFAULT_ARCHIVE_LIMITS.document_bytes
         raw, headers = self._each(
@@ -126,26 +125,26 @@ class RegistryClient:
         digest = digests.of_bytes(raw)
         if wanted.startswith("sha256:") and digest != wanted:
             raise DigestMismatch(
-                f"the registry {self._name.registry} gave other content than {wanted} for {self._name.name}; "
-                "nothing of it is used; look after that registry, or its mirror"
+                f"the registry {self._name.registry} returned content that does not match {wanted} for "
+                f"{self._name.name}; it was discarded; check the registry and its mirrors"
             )
         return Document(raw, headers.get("Content-Type", ""), digest)
 
     def document(self, wanted: manifests.Descriptor) -> bytes:
-        """A small blob whole, its digest checked."""
+        """Fetches a small blob into memory and verifies its digest and size."""
         raw, _ = self._each(lambda endpoint: self._read(endpoint, f"blobs/{wanted.digest}", wanted.size_bytes, {}))
         if digests.of_bytes(raw) != wanted.digest or len(raw) != wanted.size_bytes:
             raise DigestMismatch(
-                f"the registry {self._name.registry} gave other content than {wanted.digest}, or of another size; "
-                "push the image again"
+                f"the registry {self._name.registry} returned content that does not match {wanted.digest} or "
+                "its size; push the image again"
             )
         return raw
 
     def blob(self, wanted: manifests.Descriptor, offset: int) -> tuple[urllib3.BaseHTTPResponse, bool]:
-        """A large blob as a stream that the caller closes, from an offset on if the registry can do that.
+        """Opens a blob as a stream, starting at `offset` if the registry supports ranges.
 
         Returns:
-            The answer, and whether it begins at the offset; else it begins at the start.
+            The response, which the caller must close, and whether it starts at `offset` instead of 0.
         """
         headers = {"Range": f"bytes={offset}-"} if offset else {}
         answer = self._each(lambda endpoint: self._ask(endpoint, f"blobs/{wanted.digest}", headers, may_end=True))
@@ -165,7 +164,7 @@ class RegistryClient:
         return self._each(ask)
 
     def mount_blob(self, digest: str, repository: str) -> bool:
-        """Have a blob that another repository of the registry has; whether the registry does that."""
+        """Mounts a blob from another repository of the same registry, and returns whether that succeeded."""
 
         def ask(endpoint: RegistryEndpoint) -> bool:
             query = urlencode({"mount": digest, "from": repository})
@@ -186,7 +185,9 @@ class RegistryClient:
             let_go(answer)
             place = urljoin(begin, answer.headers.get("Location", ""))
             if endpoint.url.startswith("https:") and not place.startswith("https:"):
-                raise RegistryError(f"the registry {self._name.registry} wants an upload without TLS; will not send it")
+                raise RegistryError(
+                    f"the registry {self._name.registry} returned an upload URL without TLS; refusing to use it"
+                )
             url = f"{place}{'&' if '?' in place else '?'}{urlencode({'digest': digest})}"
             headers = {"Content-Type": "application/octet-stream", "Content-Length": str(size_bytes)}
             let_go(self._exchange(endpoint, "PUT", url, headers, _HTTP_STORED, body=content))
@@ -194,7 +195,7 @@ class RegistryClient:
         self._each(ask)
 
     def push_manifest(self, tag: str, raw: bytes, media_type: str) -> None:
-        """Have a tag mean a manifest whose blobs are all there."""
+        """Uploads a manifest under a tag. Its blobs must already be in the repository."""
 
         def ask(endpoint: RegistryEndpoint) -> None:
             url = f"{endpoint.url}/v2/{self._name.repository}/manifests/{tag}"
@@ -206,7 +207,7 @@ class RegistryClient:
     # ---- endpoints ---------------------------------------------------------------------------------
 
     def _each(self, ask: Callable[[RegistryEndpoint], T], endpoints: Collection[RegistryEndpoint] = ()) -> T:
-        """Ask one endpoint after the other, of all or some, until one has an answer; wait for a busy one."""
+        """Tries the endpoints in order until one succeeds, and retries while the registry is busy."""
         while True:
             try:
                 return self._one_of(ask, endpoints or self._endpoints)
@@ -223,7 +224,7 @@ class RegistryClient:
             except (urllib3.exceptions.HTTPError, ssl.SSLError, OSError) as error:
                 failures.append(reasons.explain(endpoint.url, error))
             except RegistryError as error:
-                refused = error  # the word of the last one, the registry itself, counts
+                refused = error  # report the last error, which comes from the registry rather than a mirror
         if refused is not None:
             raise refused
         raise RegistryUnreachable(f"cannot reach the registry {self._name.registry}: {'; '.join(failures)}")
@@ -240,10 +241,7 @@ class RegistryClient:
     def _ask(
         self, endpoint: RegistryEndpoint, path: str, headers: Mapping[str, str], *, may_end: bool = False
     ) -> urllib3.BaseHTTPResponse:
-        """One GET; the answer is a success.
-
-        With `may_end` a body that ends early is an end, not an error: what came of it counts.
-        """
+        """Sends a GET and returns the successful response. With `may_end`, a truncated body is not an error."""
         url = f"{endpoint.url}/v2/{self._name.repository}/{path}"
         return self._exchange(endpoint, "GET", url, headers, (_HTTP_OK, _HTTP_PARTIAL), may_end=may_end)
 
@@ -258,7 +256,7 @@ class RegistryClient:
         body: bytes | BinaryIO | None = None,
         may_end: bool = False,
     ) -> urllib3.BaseHTTPResponse:
-        """One request, authenticated when the registry asks for it; the answer has one of the `good` statuses."""
+        """Sends a request, authenticating if challenged. Raises unless the status is in `good`."""
         sent = self._authorization.get(endpoint.url, "")
         answer, by = self._send(endpoint, method, url, {**headers, **_proof(sent)}, body=body, may_end=may_end)
         if answer.status == _HTTP_UNAUTHORIZED and _is_same_host(by, endpoint.url):
@@ -295,10 +293,10 @@ class RegistryClient:
         body: bytes | BinaryIO | None,
         may_end: bool,
     ) -> tuple[urllib3.BaseHTTPResponse, str]:
-        """One request, a GET following redirects; what proves who we are goes to the registry's own host alone.
+        """Sends a request, following redirects for GET and HEAD. Credentials go only to the endpoint's own host.
 
         Returns:
-            The answer, and the address that gave it.
+            The response and its final URL.
         """
         own = urlsplit(url)
         for _ in range(_REDIRECTS):
@@ -313,7 +311,7 @@ class RegistryClient:
                 body=body,
                 headers=sent,
                 preload_content=False,
-                decode_content=False,  # a small answer could become an endless one
+                decode_content=False,  # protects against compression bombs
                 redirect=False,
                 retries=False,
                 enforce_content_length=not may_end,
@@ -324,9 +322,10 @@ class RegistryClient:
             url = urljoin(url, answer.headers.get("Location", ""))
             if own.scheme == "https" and urlsplit(url).scheme != "https":
                 raise RegistryError(
-                    f"the registry {self._name.registry} sends us to {urlsplit(url).netloc!r} without TLS; will not go"
+                    f"the registry {self._name.registry} redirects to {urlsplit(url).netloc!r} without TLS; "
+                    "refusing to follow"
                 )
-        raise RegistryError(f"the registry {self._name.registry} sends us round in circles; look after it")
+        raise RegistryError(f"the registry {self._name.registry} sent too many redirects; check the registry")
 
     def _pool(self, endpoint: RegistryEndpoint, url: str) -> urllib3.PoolManager:
         proxy = proxy_for(url, os.environ)
@@ -335,7 +334,7 @@ class RegistryClient:
             if key not in self._pools:
                 context = ssl.create_default_context(cafile=endpoint.ca or None)
                 if not endpoint.verify:
-                    # Whoever wrote `insecure` knows; the warning would stand in every log line.
+                    # The administrator chose `insecure`, and the warning would flood the log.
                     urllib3.disable_warnings(urllib3.exceptions.InsecureRequestWarning)
                     context.check_hostname = False
                     context.verify_mode = ssl.CERT_NONE
@@ -350,17 +349,15 @@ class RegistryClient:
                     )
             return self._pools[key]
 
-    # ---- who we are --------------------------------------------------------------------------------
-
     def _authenticate(
         self, endpoint: RegistryEndpoint, offered: Collection[challenges.Challenge], *, stale: str
     ) -> str:
-        """Answer a registry's question who asks; returns the header to send.
+        """Responds to an authentication challenge and returns the Authorization header to send.
 
         Args:
-            endpoint: who asks.
+            endpoint: the endpoint that sent the challenges.
             offered: its challenges. Bearer is preferred to Basic.
-            stale: what was refused; another thread may have something newer by now.
+            stale: the rejected header. Another thread may already have replaced it.
         """
         with self._lock:
             known = self._authorization.get(endpoint.url, "")
@@ -385,11 +382,11 @@ class RegistryClient:
         allowed = ("https",) if endpoint.verify and endpoint.url.startswith("https:") else ("https", "http")
         if urlsplit(realm).scheme not in allowed:
             raise RegistryError(
-                f"the registry {self._name.registry} names {realm[:200]!r} to get a token; will not ask"
+                f"the registry {self._name.registry} specifies the unsafe token URL {realm[:200]!r}; refusing to use it"
             )
         scopes = [f"repository:{self._name.repository}:{self._actions}"] if self._name.repository else []
         scopes += [f"repository:{self._mounts_from}:pull"] if self._mounts_from else []
-        # A proxy may know the repository by another name, which only its challenge tells.
+        # A proxy may use another name for the repository, which appears only in its challenge.
         if self._name.repository:
             scopes += [scope for scope in challenge.get("scope", "").split() if scope not in scopes]
         fields = [("service", challenge["service"])] if challenge.get("service") else []
@@ -418,8 +415,8 @@ class RegistryClient:
         try:
             if answer.status in _HTTP_REDIRECTS:
                 raise RegistryError(
-                    f"{urlsplit(realm).netloc} sends us elsewhere for a token for {self._name.name}; will not go, as a "
-                    "password would go along; look after that registry"
+                    f"{urlsplit(realm).netloc} redirected the token request for {self._name.name}; refusing "
+                    "to forward credentials; check the registry"
                 )
             if answer.status != _HTTP_OK:
                 raise self._refusal(answer, has_credentials=credentials is not None)
@@ -430,7 +427,7 @@ class RegistryClient:
         finally:
             let_go(answer)
         if not isinstance(token, str) or not token.isprintable() or not token.isascii():
-            raise RegistryError(f"{urlsplit(realm).netloc} gave no token for {self._name.name}; try again later")
+            raise RegistryError(f"{urlsplit(realm).netloc} returned no token for {self._name.name}; try again later")
         return token
 
     def _refusal(self, answer: urllib3.BaseHTTPResponse, *, has_credentials: bool) -> RegistryError:
@@ -439,53 +436,53 @@ class RegistryClient:
         said = _what_it_says(answer)
         if answer.status == _HTTP_NOT_FOUND:
             return NotInRegistry(
-                f"no such image: the registry {self._name.registry} has no {self._name.familiar}{said}; "
-                "look at name and tag"
+                f"no such image: the registry {self._name.registry} has no {self._name.familiar}{said}; check "
+                "the name and tag"
             )
         after_s = retry_after_s(answer.headers.get("Retry-After", ""))
         if answer.status == _HTTP_TOO_MANY:
             return RegistryBusy(
-                f"the registry {self._name.registry} takes no more requests from here for now{said}; "
+                f"the registry {self._name.registry} is rate limiting this node{said}; "
                 f"{f'wait {after_s:g} s' if after_s else 'wait'}, log in, or use a mirror",
                 after_s,
             )
         if answer.status in _HTTP_BUSY:
             return RegistryBusy(
-                f"the registry {self._name.registry} has no time now ({answer.status}){said}; try again later", after_s
+                f"the registry {self._name.registry} is busy ({answer.status}){said}; try again later", after_s
             )
-        advice = "try again later" if answer.status >= _HTTP_SERVER_ERROR else "look after that registry"
-        return RegistryError(f"the registry {self._name.registry} answered {answer.status}{said}; {advice}")
+        advice = "try again later" if answer.status >= _HTTP_SERVER_ERROR else "check the registry"
+        return RegistryError(f"the registry {self._name.registry} returned HTTP {answer.status}{said}; {advice}")
 
     def _no_access(self, *, has_credentials: bool) -> RegistryError:
         verb = "read" if self._actions == "pull" else "write"
         log_in = f"orch login --cluster {self._name.registry}, or docker login on the node"
         if not self._name.repository:
-            return RegistryDenied(f"the registry {self._name.registry} does not take this name and password; try again")
+            return RegistryDenied(f"the registry {self._name.registry} rejected the user name or password; try again")
         if has_credentials:
             return RegistryDenied(
-                f"the registry {self._name.registry} does not let the login that it was shown {verb} "
-                f"{self._name.familiar}; log in with one that may ({log_in}), or correct the name"
+                f"the registry {self._name.registry} denied {verb} access to {self._name.familiar}; log in as "
+                f"a user who has access ({log_in}), or correct the name"
             )
         if verb == "write":
             return RegistryDenied(
-                f"the registry {self._name.registry} lets nobody write {self._name.familiar} without a login; "
-                f"log in first ({log_in})"
+                f"the registry {self._name.registry} requires a login to push {self._name.familiar}; log in "
+                f"first ({log_in})"
             )
         return NotInRegistry(
-            f"no such image: the registry {self._name.registry} shows no {self._name.familiar} to those who have not "
-            f"logged in; correct the name, or log in ({log_in})"
+            f"no such image: {self._name.familiar} does not exist in the registry {self._name.registry} or "
+            f"requires a login; correct the name, or log in ({log_in})"
         )
 
 
 def _bounded(answer: urllib3.BaseHTTPResponse, limit_bytes: int, what: str) -> bytes:
     raw = b"".join(steadily(answer, limit_bytes + 1))
     if len(raw) > limit_bytes:
-        raise LimitExceeded(f"{what} has more than {limit_bytes} bytes; look after that registry")
+        raise LimitExceeded(f"{what} has more than {limit_bytes} bytes; check the registry")
     return raw
 
 
 def _is_same_host(url: str, other: str) -> bool:
-    """Whether what is said to one is said to the other: scheme, host and port."""
+    """Returns whether two URLs have the same scheme, host and port."""
     return _origin(url) == _origin(other)
 
 
@@ -508,7 +505,7 @@ def _basic(credentials: Credentials) -> str:
 
 
 def _what_it_says(answer: urllib3.BaseHTTPResponse) -> str:
-    """The first message of an error document, in brackets; empty when it is none."""
+    """Returns the first message of an error response in parentheses, or "" if there is none."""
     try:
         document: Any = json.loads(b"".join(steadily(answer, _ERROR_BYTES)))
         message = str(document["errors"][0]["message"])[:200]

@@ -1,4 +1,4 @@
-"""By which name and password this node speaks with a registry: the cluster's, or its own (`docker_logins`)."""
+"""Selects registry credentials: the cluster's, or those in the node's Docker configuration."""
 
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -13,22 +13,22 @@ __all__ = ["Credentials", "Login", "find", "preferring"]
 
 @dataclass(frozen=True, slots=True)
 class Login:
-    """What the cluster has for a registry."""
+    """The cluster's credentials for one registry."""
 
     registry: str
     credentials: Credentials
 
 
 def preferring(login: Login | None) -> Callable[[str], Credentials | None]:
-    """Finds credentials: the cluster's for its registry, this node's own for others."""
+    """Returns a lookup function that uses `login` for its registry and the node's credentials for all others."""
     return lambda registry: login.credentials if login and login.registry == registry else find(registry)
 
 
 def find(registry: str, path: Path | None = None) -> Credentials | None:
-    """What this node has for a registry; None: nothing.
+    """Returns this node's credentials for a registry, or None.
 
     Raises:
-        SettingsInvalid: the file, or the helper it names, is unusable.
+        SettingsInvalid: the configuration file or its credential helper is unusable.
     """
     try:
         return docker_credentials.find(registry, path)

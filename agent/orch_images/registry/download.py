@@ -1,8 +1,8 @@
-"""Blobs on their way to this node: resumed where they broke off, kept until their layer is unpacked.
+"""Resumable blob downloads.
 
-A blob is written to `downloads/HEX.part` below the store. What a broken connection, a kill or a loss of power leaves
-there is gone on with next time; it is never used before the digest of the whole was checked. Files that nobody has
-touched for a day are removed at the next pull.
+A blob is written to `downloads/HEX.part` in the store and kept until its layer is unpacked. An interrupted download
+resumes with a Range request. The file is used only after its full digest has been verified. Each pull removes partial
+files that are more than a day old.
 """
 
 import contextlib
@@ -26,22 +26,22 @@ from orch_images.registry.errors import RegistryUnreachable
 from orch_images.registry.pace import TooSlow, steadily
 from orch_model.support.text import is_decimal
 
-#: Connections in a row that break off without bringing a byte.
+#: A download fails after this many consecutive attempts without progress.
 ATTEMPTS = 5
 _PAUSE_FIRST_S = 0.2
 _STALE_S = 24 * 3600.0
 
 
 class PullStopped(ImageError):  # noqa: N818 -- it says it all
-    """The pull that wanted the blob has ended."""
+    """Raised in a download whose pull has been cancelled."""
 
 
 class Downloads:
-    """The folder of blobs under way; several processes may use it at once.
+    """The directory of partial downloads. Several processes may use it concurrently.
 
     Args:
-        folder: on the store's file system.
-        stop: set when nobody wants them any more.
+        folder: a directory on the store's file system.
+        stop: cancels the downloads when set.
     """
 
     def __init__(self, folder: Path, stop: threading.Event) -> None:
@@ -50,7 +50,7 @@ class Downloads:
         folder.mkdir(mode=0o700, exist_ok=True)
 
     def sweep(self) -> None:
-        """Remove what was left behind long ago."""
+        """Removes stale partial downloads."""
         now_s = time.time()
         for path in self._folder.iterdir():
             with contextlib.suppress(FileNotFoundError), path.open("rb") as file:
@@ -71,31 +71,31 @@ class Downloads:
     def fetched(
         self, client: RegistryClient, wanted: Descriptor, progress: Callable[[int], None]
     ) -> Iterator[BinaryIO]:
-        """The blob, whole and checked, from its beginning; its file is removed at the end if all went well.
+        """Downloads and verifies a blob, and yields its file. The file is removed if the block succeeds.
 
         Args:
-            client: where it is.
-            wanted: what it is.
-            progress: receives the size of each piece; negative when bytes are discarded.
+            client: the client for the blob's repository.
+            wanted: the blob to download.
+            progress: receives the size of each chunk, or a negative count when bytes are discarded.
 
         Raises:
-            RegistryError: it cannot be had. What there is of it stays for next time.
-            DigestMismatch: it is not what it should be; nothing of it stays.
+            RegistryError: the download failed. The partial file is kept for the next attempt.
+            DigestMismatch: the content does not match its digest. The file is removed.
         """
         path = self._path(wanted)
         with self._locked(path) as file:
             goes_on = path.stat().st_size > 0
             digest = self._complete(client, wanted, file, progress)
             if digest != wanted.digest and goes_on:
-                # What was here may have been damaged, as by a loss of power; the registry is not blamed for that.
+                # The partial file may have been damaged locally, for example by a power failure. Start over once.
                 file.truncate(0)
                 progress(-wanted.size_bytes)
                 digest = self._complete(client, wanted, file, progress)
             if digest != wanted.digest:
                 path.unlink(missing_ok=True)
                 raise DigestMismatch(
-                    f"what the registry gave as {wanted.digest} has the digest {digest}; "
-                    "nothing of it is used; look after that registry, or its mirror"
+                    f"the blob {wanted.digest} from the registry has the digest {digest}; it was discarded; "
+                    "check the registry and its mirrors"
                 )
             file.seek(0)
             yield file
@@ -103,7 +103,7 @@ class Downloads:
 
     @contextlib.contextmanager
     def _locked(self, path: Path) -> Iterator[BinaryIO]:
-        """The file, ours alone. Another that has just finished it removed it: then it is a new one."""
+        """Opens and locks a partial file. Retries if another pull holds it or has just removed it."""
         while not self._stop.is_set():
             with os.fdopen(os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600), "r+b") as file:
                 if not _try_lock(file):
@@ -122,7 +122,7 @@ class Downloads:
         file: BinaryIO,
         progress: Callable[[int], None],
     ) -> str:
-        """Fetch what is missing of a blob; the digest of the whole."""
+        """Downloads the rest of a blob and returns the digest of the whole file."""
         file.seek(0)
         hashing = hashlib.sha256()
         have = 0
@@ -151,15 +151,16 @@ class Downloads:
                         progress(len(data))
                 finally:
                     answer.close()
-                why: object = "the connection ended early"
+                why: object = "the connection closed early"
             except (urllib3.exceptions.HTTPError, ConnectionError, TimeoutError, TooSlow) as error:
                 why = error
             if have < wanted.size_bytes:
                 failures = 0 if have > before and not isinstance(why, TooSlow) else failures + 1
                 if failures >= ATTEMPTS:
                     raise RegistryUnreachable(
-                        f"cannot get {wanted.digest[:19]}: {' '.join(str(why).split())[:200]}, {failures} times in a "
-                        f"row after {have} of {wanted.size_bytes} bytes; what is there is kept, try again later"
+                        f"cannot download {wanted.digest[:19]}: {' '.join(str(why).split())[:200]}, "
+                        f"{failures} times in a row after {have} of {wanted.size_bytes} bytes; try again "
+                        "later to resume the download"
                     )
                 self._stop.wait(_PAUSE_FIRST_S * 2**failures)
         file.truncate(wanted.size_bytes)
@@ -168,12 +169,12 @@ class Downloads:
 
 
 def _check_length(answer: urllib3.BaseHTTPResponse, wanted: Descriptor, offset: int) -> None:
-    """A blob that cannot have the size its manifest says is refused at once, not asked for again and again."""
+    """Rejects a response whose length contradicts the manifest, because retrying would not help."""
     length = answer.headers.get("Content-Length", "")
     if is_decimal(length) and offset + int(length) != wanted.size_bytes:
         raise DigestMismatch(
-            f"the registry has {offset + int(length)} bytes as {wanted.digest[:19]}, where the image's manifest says "
-            f"{wanted.size_bytes}; push the image again"
+            f"the registry reports {offset + int(length)} bytes for {wanted.digest[:19]}, but the image's "
+            f"manifest says {wanted.size_bytes}; push the image again"
         )
 
 

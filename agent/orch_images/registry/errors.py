@@ -1,23 +1,22 @@
-"""What can go wrong with registries.
+"""Registry errors, which all derive from `ImageError`.
 
-ImageError
-└── RegistryError           base; the registry, or the way to it, refused
-├── NotInRegistry       it has no such image, or shows it to nobody without a name and password
-├── RegistryDenied      the name and password are wrong, or not enough
-├── RegistryBusy        it has no time now
-├── RegistryUnreachable no connection, or it broke off again and again
-└── SettingsInvalid     a file on this node about registries cannot be used
+RegistryError
+├── NotInRegistry       the image does not exist or requires a login
+├── RegistryDenied      the credentials are wrong or insufficient
+├── RegistryBusy        the registry is overloaded or rate limiting
+├── RegistryUnreachable the connection failed or kept breaking
+└── SettingsInvalid     the node's registry configuration is invalid
 """
 
 from orch_images.errors import ImageError
 
 
 class RegistryError(ImageError):
-    """Base; also raised for answers that no registry should give."""
+    """The base class of registry errors, also raised directly for unexpected responses."""
 
 
 class NotInRegistry(RegistryError):
-    """Raised for 404, and for a refusal without credentials, which is what registries say of what is not there."""
+    """Raised for 404 and for denied anonymous reads, which is how many registries report a missing image."""
 
 
 class RegistryDenied(RegistryError):
@@ -29,7 +28,7 @@ class RegistryBusy(RegistryError):
 
     def __init__(self, message: str, retry_after_s: float) -> None:
         super().__init__(message)
-        #: When to come back, if the registry says so; else 0.
+        #: The delay that the registry requested, or 0.
         self.retry_after_s = retry_after_s
 
 

@@ -1,7 +1,7 @@
-"""How long registries are waited for.
+"""Handles slow and busy registries.
 
-One that answers in drops is given up: by how little comes in a while, not by how long all of it takes. One that has no
-time now is asked again, when it says, as long as that is soon.
+A transfer is aborted when its rate is too low, regardless of its total duration. Requests to a busy registry are
+retried after the delay that it asks for, within an overall time limit.
 """
 
 import contextlib
@@ -17,11 +17,11 @@ from orch_images.digests import CHUNK_BYTES
 from orch_images.registry.errors import RegistryBusy
 
 WINDOW_S = 60.0
-#: In each window; a line of 10 kbit/s brings more.
+#: The minimum per window, which even a 10 kbit/s link exceeds.
 LEAST_BYTES = 64 * 1024
 
 
-#: How long one pull or push waits in all for a registry that has no time.
+#: The total time that one pull or push waits for a busy registry.
 BUSY_WAIT_S = 120.0
 _BUSY_FIRST_S = 1.0
 _REST_BYTES = 64 * 1024
@@ -29,16 +29,16 @@ _SECONDS_DIGITS = 10
 
 
 class TooSlow(OSError):  # noqa: N818 -- it says it all
-    """Raised where less than `LEAST_BYTES` came in a window."""
+    """Raised when fewer than `LEAST_BYTES` arrive in one window."""
 
 
 def steadily(
     answer: urllib3.BaseHTTPResponse, at_most_bytes: int, now_s: Callable[[], float] = time.monotonic
 ) -> Iterator[bytes]:
-    """The body of an answer, in pieces as they come, until its end or so many bytes.
+    """Yields up to `at_most_bytes` of a response body as it arrives.
 
     Raises:
-        TooSlow: it comes in drops.
+        TooSlow: the transfer rate is too low.
     """
     left, came, since_s = at_most_bytes, 0, now_s()
     while left and (data := answer.read1(min(CHUNK_BYTES, left))):
@@ -47,12 +47,12 @@ def steadily(
         yield data
         if now_s() - since_s >= WINDOW_S:
             if came < LEAST_BYTES:
-                raise TooSlow(f"no more than {came} bytes came in {WINDOW_S:g} s")
+                raise TooSlow(f"only {came} bytes arrived in {WINDOW_S:g} s")
             came, since_s = 0, now_s()
 
 
 def let_go(answer: urllib3.BaseHTTPResponse) -> None:
-    """Have done with an answer: its connection is used again, unless the registry goes on and on."""
+    """Drains a response so that its connection can be reused, or closes it if too much data remains."""
     came = 0
     with contextlib.suppress(urllib3.exceptions.HTTPError, OSError):
         for data in steadily(answer, _REST_BYTES):
@@ -64,7 +64,7 @@ def let_go(answer: urllib3.BaseHTTPResponse) -> None:
 
 
 def retry_after_s(header: str) -> float:
-    """When a registry wants to be asked again, by its Retry-After (RFC 9110, 10.2.3); 0: it does not say."""
+    """Parses a Retry-After header (RFC 9110, 10.2.3) into seconds. Returns 0 if it is missing or invalid."""
     if header.isdecimal() and len(header) < _SECONDS_DIGITS:
         return float(header)
     try:
@@ -74,12 +74,12 @@ def retry_after_s(header: str) -> float:
 
 
 class Patience:
-    """Waits for registries that have no time, within a bound for all waits together.
+    """Exponential backoff for a busy registry, with a limit on the total delay.
 
     Args:
-        limit_s: that bound; 0: not at all.
-        stop: ends a wait.
-        tell: is told of each.
+        limit_s: the maximum total delay; 0 disables retries.
+        stop: interrupts a delay when set.
+        tell: receives a progress message before each delay.
     """
 
     def __init__(
@@ -94,11 +94,11 @@ class Patience:
         self._tell = tell
 
     def wait(self, busy: RegistryBusy) -> bool:
-        """Wait as long as the registry wants, or a little longer each time; False if that is too long."""
+        """Waits before a retry, honouring Retry-After. Returns False if the limit is exceeded or `stop` is set."""
         wait_s = busy.retry_after_s or self._next_s
         if wait_s > self._left_s:
             return False
         self._left_s -= wait_s
         self._next_s *= 2
-        self._tell(f"the registry has no time now; it is asked again in {wait_s:g} s")
+        self._tell(f"the registry is busy; retrying in {wait_s:g} s")
         return not self._stop.wait(wait_s)

@@ -1,7 +1,7 @@
-"""Pulling: from a name to an image in the store.
+"""Pulls an image from a registry into the store.
 
-The image becomes visible when all of it is there and checked: manifest and config by digest, each layer by the digest
-of its archive and, unpacked, by that in the config.
+The image becomes visible only when it is complete and verified. The manifest and config are checked against their
+digests, and each layer against both its blob digest and its diff ID.
 """
 
 import threading
@@ -27,19 +27,19 @@ from orch_images.registry.pace import BUSY_WAIT_S, Patience
 from orch_images.registry.settings import Settings, read_settings
 from orch_images.store import ImageStore
 
-#: Blobs fetched at once, as docker does.
+#: The number of concurrent blob downloads, as in Docker.
 PARALLEL = 3
 Progress = Callable[[str], None]
-#: A download that is open, and its file.
+#: The entered context manager of a download, and its file.
 _Entered = tuple[AbstractContextManager[BinaryIO], BinaryIO]
 
 
 def resolve(name: str, settings: Settings | None = None, login: Login | None = None) -> str:
-    """The name with the digest that the registry has for it now: what a deploy pins.
+    """Resolves a name to its current digest reference, which a deployment pins.
 
     Raises:
-        InvalidReference: it is no name.
-        RegistryError: the registry does not say.
+        InvalidReference: the name is malformed.
+        RegistryError: the request failed.
     """
     wanted = reference.parse(name)
     client = RegistryClient(wanted, settings or read_settings(), credentials.preferring(login))
@@ -51,10 +51,10 @@ def resolve(name: str, settings: Settings | None = None, login: Login | None = N
 
 
 def check_login(login: Login, settings: Settings | None = None) -> None:
-    """Have a registry say whether it takes a login.
+    """Verifies credentials with their registry.
 
     Raises:
-        RegistryError: it does not, or cannot be asked.
+        RegistryError: the registry rejected them or is unreachable.
     """
     name = Reference(login.registry, "", None)
     client = RegistryClient(name, settings or read_settings(), credentials.preferring(login))
@@ -74,15 +74,15 @@ def pull(
     on_transfer: OnTransfer | None = None,
     platform: str = "",
 ) -> ImageInfo:
-    """Fetch what a name means in its registry, as far as it is not here, and keep it under that name.
+    """Pulls an image and stores it under `name`, downloading only the missing layers.
 
-    With `login` the registry is shown that, else what this node has for it. `on_transfer` receives byte counts.
-    `platform` selects the image of an index; the default is the best one that this node runs.
+    `login` overrides the node's own credentials. `on_transfer` receives byte counts. `platform` selects an image from
+    an index; the default is the best match for this node.
 
     Raises:
-        InvalidReference: it is no name.
-        RegistryError: the registry, or the way to it, refused.
-        ArchiveRefused: what came is malformed, hostile, or not for this machine.
+        InvalidReference: the name is malformed.
+        RegistryError: a request failed.
+        ArchiveRefused: the image is malformed, unsafe or for another platform.
     """
     wanted = reference.parse(name)
     stop = threading.Event()
@@ -124,7 +124,7 @@ class _Choice:
 
 
 def _choose(client: RegistryClient, named: Document, platform: str) -> _Choice:
-    """Find the best image for a platform, starting at the manifest or index that a name means."""
+    """Finds the best image for a platform, starting from the top-level manifest or index."""
     accepted = accepted_platforms(platform)
     indexes: dict[bytes, manifests.ImageIndex] = {}
 
@@ -162,7 +162,7 @@ def name_to_pull(store: ImageStore, name: str, login: Login | None) -> str:
 
 
 def _names(wanted: Reference, named: Document) -> tuple[Reference, ...]:
-    """The digest that the registry knows it by, which a deploy pins, and its tag. An index's is not its manifest's."""
+    """Returns the references to register: the top-level digest, which a deployment pins, and the tag if any."""
     by_digest = replace(wanted, tag=None, digest=named.digest)
     return (by_digest, wanted) if wanted.digest is None else (by_digest,)
 
@@ -175,7 +175,7 @@ def _present(store: ImageStore, wanted: Reference, manifest_raw: bytes) -> bool:
 
 
 class _Layers:
-    """Brings the layers that are missing: fetched side by side, unpacked in order."""
+    """A puller that downloads missing layers in parallel and unpacks them in order."""
 
     def __init__(
         self,
@@ -197,7 +197,7 @@ class _Layers:
         self._on_transfer = on_transfer
 
     def bring(self, manifest: Manifest, config_raw: bytes) -> None:
-        """Have all layers of an image in the store."""
+        """Adds an image's missing layers to the store."""
         document = read_config(config_raw)
         if len(document.diff_ids) != len(manifest.layers):
             raise ArchiveRefused(
@@ -223,7 +223,7 @@ class _Layers:
             cleanup.callback(self._stop.set)
             first_of: dict[str, str] = {}
             for layer, _, chain_id in missing:
-                # The same archive twice is fetched twice, one after the other: the first removes its file.
+                # A repeated blob is downloaded again later, because unpacking the first copy removes its file.
                 first_of.setdefault(layer.digest, chain_id)
                 under_way.append(pool.submit(self._enter, layer, meter) if first_of[layer.digest] == chain_id else None)
             for place, (layer, diff_id, chain_id) in enumerate(missing):
@@ -249,7 +249,7 @@ class _Layers:
 
 
 def _abandon(under_way: list[Future[_Entered] | None]) -> None:
-    """Let go of what was fetched and is not wanted any more; its bytes stay for next time."""
+    """Closes downloads that will not be unpacked. Their files are kept for the next pull."""
     for fetching in under_way:
         if fetching is not None and not fetching.cancelled() and fetching.exception() is None:
             stopped = PullStopped("the pull was stopped")

@@ -1,8 +1,7 @@
-"""Pushing: an image of the store under a name of a registry.
+"""Pushes an image from the store to a registry.
 
-The store keeps layers unpacked, and writes again the very bytes of their tars. Compressed anew they are other bytes
-than a registry had: so what was pulled is taken from where it was, within the registry if it is the same one, as long
-as it can be had there, and the image keeps its manifest's digest.
+The store can reproduce a layer's tar, but compressing it again gives a different blob digest. Pulled layers are
+therefore mounted or copied from their original repository where possible, which preserves the manifest's digest.
 """
 
 import hashlib
@@ -33,7 +32,7 @@ from orch_images.store import ImageStore
 
 _CONFIG_TYPE = "application/vnd.oci.image.config.v1+json"
 _LAYER_TYPE = "application/vnd.oci.image.layer.v1.tar+gzip"
-_GZIP_WINDOW = 31  # zlib: 15 bits of window, and a gzip header, which it writes without a time
+_GZIP_WINDOW = 31  # zlib: a 15-bit window and a gzip header without a timestamp
 _LEVEL = 6
 
 
@@ -46,17 +45,17 @@ def push(
     *,
     on_transfer: OnTransfer | None = None,
 ) -> ImageInfo:
-    """Upload an image under its own name, as far as the registry has not got it; for `login` see `pull`.
+    """Pushes an image, skipping blobs that the registry has. `login` overrides the node's own credentials.
 
     Raises:
-        InvalidReference: the name has a digest, which nobody can choose.
-        ImageNotFound: there is no such image here.
-        RegistryError: the registry, or the way to it, refused.
-        DigestMismatch: a layer cannot be made again as it came.
+        InvalidReference: the name contains a digest.
+        ImageNotFound: this node has no such image.
+        RegistryError: a request failed.
+        DigestMismatch: a layer cannot be reproduced.
     """
     target = reference.parse(name)
     if target.digest or target.tag is None:
-        raise InvalidReference(f"cannot push {name!r}: a digest is computed, not given; push a name with a tag")
+        raise InvalidReference(f"cannot push {name!r}: the name must not contain a digest; push a name with a tag")
     image = store.resolve(name)
     settings = settings or read_settings()
     patience = Patience(BUSY_WAIT_S, tell=progress)
@@ -76,7 +75,7 @@ def push(
 
 @dataclass(frozen=True, slots=True)
 class _Packed:
-    """A layer's archive in a nameless file."""
+    """A compressed layer in a temporary file."""
 
     file: BinaryIO
     digest: str
@@ -103,8 +102,8 @@ class _Pushing:
         self._on_transfer = on_transfer
 
     def bring(self, image: ImageInfo) -> tuple[bytes, str]:
-        """Have all blobs of an image in the registry; returns the manifest to name, and its kind."""
-        # First, as a registry that we cannot reach or write to then says so before layers are packed, which takes long.
+        """Uploads an image's missing blobs, and returns its manifest and the manifest's media type."""
+        # Push the config first, so that connection and permission errors appear before the slow packing of layers.
         config_raw = self._store.config_raw(image)
         if not self._client.has_blob(image.id):
             self._client.push_blob(image.id, config_raw, len(config_raw))
@@ -127,7 +126,7 @@ class _Pushing:
         return json.dumps(manifest, separators=(",", ":")).encode(), MANIFEST_TYPES[0]
 
     def _original(self, image: ImageInfo) -> tuple[bytes, Manifest] | None:
-        """The manifest that the image came with, if it came with one."""
+        """Returns the image's original manifest, raw and parsed, or None if it has none."""
         raw = self._store.manifest_raw(image)
         found = manifests.read(raw, "") if raw else None
         return (raw, found) if isinstance(found, Manifest) else None
@@ -153,7 +152,7 @@ class _Pushing:
         return described
 
     def _from_origin(self, layer: Layer, short: str) -> Descriptor | None:
-        """A layer that was pulled: the registry takes it from where it was, or it is fetched from there once more."""
+        """Mounts or copies a pulled layer from its original repository. Returns None if it is unavailable there."""
         origin = reference.parse(layer.origin)
         assert origin.digest is not None
         described = Descriptor(origin.digest, layer.origin_bytes, layer.origin_type)
@@ -169,7 +168,7 @@ class _Pushing:
             with downloads.fetched(source, described, lambda _bytes: None) as file:
                 self._upload(described, file, short)
         except RegistryError as error:
-            self._progress(f"{short}: cannot be had from {origin.name} any more ({error})")
+            self._progress(f"{short}: no longer available from {origin.name} ({error})")
             return None
         finally:
             source.close()

@@ -1,16 +1,16 @@
-"""Why a registry could not be spoken with, in the words of people, and what to do about it."""
+"""Turns connection errors into messages that explain the cause and the fix."""
 
 import ssl
 
 import urllib3
 
 SETTINGS = "/etc/orch/registries.yml on the node"
-#: What OpenSSL calls an answer in plain text, by version.
+#: The errors that different OpenSSL versions report for a plain-text response.
 _PLAIN_TEXT = ("WRONG_VERSION_NUMBER", "RECORD_LAYER_FAILURE", "PACKET_LENGTH_TOO_LONG", "HTTP_REQUEST")
 
 
 def explain(url: str, error: BaseException) -> str:
-    """What an error of a connection to `url` means: what stands in the way, and the remedy."""
+    """Returns why a connection to `url` failed, and what to do about it."""
     host = url.partition("://")[2]
     if isinstance(error, urllib3.exceptions.ProxyError):
         return (
@@ -20,17 +20,14 @@ def explain(url: str, error: BaseException) -> str:
     inner = error.args[0] if isinstance(error, urllib3.exceptions.SSLError) and error.args else error
     if isinstance(inner, ssl.SSLCertVerificationError):
         return (
-            f"{host} has a certificate that this node does not trust ({inner.verify_message}): "
-            f"name the authority that signed it (ca: FILE) in {SETTINGS}"
+            f"{host} has a certificate that this node does not trust ({inner.verify_message}): add its "
+            f"certificate authority (ca: FILE) in {SETTINGS}"
         )
     if isinstance(inner, ssl.SSLError) and inner.reason in _PLAIN_TEXT:
-        return (
-            f"{host} speaks plain HTTP where TLS is wanted: if that is meant, call it insecure (insecure: true) in "
-            f"{SETTINGS}"
-        )
+        return f"{host} uses plain HTTP instead of TLS: if that is intended, allow it (insecure: true) in {SETTINGS}"
     if isinstance(error, urllib3.exceptions.NameResolutionError):
-        return f"no address is known for {host}: look at the registry's name, and at DNS on the node"
-    return f"{host}, {_summary(error)}: look at its address, and at the network of the node"
+        return f"cannot resolve {host}: check the registry's name and the node's DNS settings"
+    return f"{host}, {_summary(error)}: check its address and the node's network"
 
 
 def _summary(error: BaseException) -> str:

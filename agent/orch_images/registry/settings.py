@@ -1,13 +1,13 @@
-"""What this node's administrator says about registries: mirrors, own certificate authorities, which are insecure.
+"""The node's registry configuration: mirrors, certificate authorities and insecure registries.
 
-One YAML file, `/etc/orch/registries.yml` unless `ORCH_REGISTRIES_FILE` names another; none is fine:
+It is read from the optional file `/etc/orch/registries.yml`, or from the path in `ORCH_REGISTRIES_FILE`:
 
     docker.io:
       mirrors: [https://mirror.example.com]
     registry.example.com:5000:
       ca: /etc/orch/example-ca.pem
     old.example.com:
-      insecure: true      # TLS without checking it, and plain HTTP where there is no TLS
+      insecure: true      # skip certificate verification and allow plain HTTP
 """
 
 import ipaddress
@@ -26,27 +26,27 @@ DEFAULT_FILE = Path("/etc/orch/registries.yml")
 FILE_VARIABLE = "ORCH_REGISTRIES_FILE"
 _FILE_BYTES = 1024 * 1024
 _KEYS = {"mirrors", "insecure", "ca"}
-#: The host behind the name that people write.
+#: Registries whose API host differs from their name.
 _HOSTS = {DEFAULT_REGISTRY: "registry-1.docker.io"}
 
 
 @dataclass(frozen=True, slots=True)
 class RegistryEndpoint:
-    """One place to ask for the images of a registry."""
+    """A URL that serves a registry's images: the registry itself or a mirror."""
 
-    #: Scheme, host and perhaps a path; without a slash at the end.
+    #: The scheme, host and optional path, without a trailing slash.
     url: str
     #: Whether its certificate is checked.
     verify: bool = True
-    #: File of the authorities to check it by; the system's without.
+    #: The path of a CA bundle; empty for the system's.
     ca: str = ""
-    #: Whose credentials are meant for it; empty for a mirror of another host.
+    #: The registry name under which its credentials are looked up.
     registry: str = ""
 
 
 @dataclass(frozen=True, slots=True)
 class RegistrySettings:
-    """What is said about one registry."""
+    """The settings for one registry."""
 
     mirrors: tuple[str, ...] = ()
     insecure: bool = False
@@ -55,14 +55,14 @@ class RegistrySettings:
 
 @dataclass(frozen=True, slots=True)
 class Settings:
-    """The whole file."""
+    """The settings for all registries."""
 
     registries: Mapping[str, RegistrySettings] = field(default_factory=dict)
 
     def endpoints(self, registry: str, *, with_mirrors: bool = True) -> tuple[RegistryEndpoint, ...]:
-        """Where to ask for a registry's images, best first: its mirrors, then itself.
+        """Returns the endpoints to try in order: the mirrors, then the registry itself.
 
-        A registry on this machine's loopback may speak plain HTTP, as with Docker.
+        As in Docker, a registry on loopback may use plain HTTP.
         """
         said = self.registries.get(registry, RegistrySettings())
         found: list[RegistryEndpoint] = []
@@ -79,10 +79,10 @@ class Settings:
 
 
 def read_settings(path: Path | None = None) -> Settings:
-    """Read the file; a missing one says nothing.
+    """Reads the configuration file. A missing file yields the defaults.
 
     Raises:
-        SettingsInvalid: it is not what the head of this module shows.
+        SettingsInvalid: the file is unreadable or invalid.
     """
     path = path or Path(os.environ.get(FILE_VARIABLE) or DEFAULT_FILE)
     try:
@@ -94,23 +94,23 @@ def read_settings(path: Path | None = None) -> Settings:
     except FileNotFoundError:
         return Settings()
     except (OSError, yaml.YAMLError, RecursionError) as error:
-        raise SettingsInvalid(f"cannot use {path}: {' '.join(str(error).split())}; mend the file") from error
+        raise SettingsInvalid(f"cannot use {path}: {' '.join(str(error).split())}; fix the file") from error
     if document is None:
         return Settings()
     if not isinstance(document, dict):
-        raise _invalid(path, "it is not a table of registries")
+        raise _invalid(path, "it is not a mapping of registries")
     return Settings({_host(path, name): _registry(path, name, value) for name, value in document.items()})
 
 
 def _host(path: Path, name: object) -> str:
     if not isinstance(name, str) or "/" in name or not name:
-        raise _invalid(path, f"{name!r} is not the name of a registry, as in registry.example.com:5000")
+        raise _invalid(path, f"{name!r} is not a valid registry name such as registry.example.com:5000")
     return name
 
 
 def _registry(path: Path, name: str, value: object) -> RegistrySettings:
     if not isinstance(value, dict) or not set(value) <= _KEYS:
-        raise _invalid(path, f"{name} may have the keys {', '.join(sorted(_KEYS))} and no other")
+        raise _invalid(path, f"{name} may only have the keys {', '.join(sorted(_KEYS))}")
     mirrors, insecure, authority = value.get("mirrors", []), value.get("insecure", False), value.get("ca", "")
     urls = isinstance(mirrors, list) and all(
         isinstance(url, str) and urlsplit(url).scheme in ("https", "http") and urlsplit(url).netloc for url in mirrors
@@ -118,12 +118,12 @@ def _registry(path: Path, name: str, value: object) -> RegistrySettings:
     if not urls:
         raise _invalid(path, f"mirrors of {name} is not a list of https:// addresses")
     if not isinstance(insecure, bool) or not isinstance(authority, str):
-        raise _invalid(path, f"{name}: insecure is true or false, ca the name of a file")
+        raise _invalid(path, f"{name}: insecure must be true or false, and ca must be a file name")
     return RegistrySettings(tuple(mirrors), insecure, authority)
 
 
 def _invalid(path: Path, why: str) -> SettingsInvalid:
-    return SettingsInvalid(f"cannot use {path}: {why}; mend the file")
+    return SettingsInvalid(f"cannot use {path}: {why}; fix the file")
 
 
 def is_loopback(registry: str) -> bool:

@@ -1,4 +1,4 @@
-"""Decompression of archives: the kind is told by the first bytes, never by a name."""
+"""Decompresses archives. The format is detected from magic bytes, never from a file name."""
 
 import bz2
 import gzip
@@ -109,7 +109,7 @@ class _Guarded:
 
 
 class _Prefixed(io.RawIOBase):
-    """Gives back the bytes that were read to tell the kind, then the rest."""
+    """A reader that replays the magic bytes before continuing with the source."""
 
     def __init__(self, prefix: bytes, source: ByteSource) -> None:
         super().__init__()
@@ -135,12 +135,12 @@ class _Prefixed(io.RawIOBase):
 
 
 def opened(source: ByteSource) -> tuple[str, ByteSource]:
-    """Tell the compression by the first bytes and return its name and the decompressed stream.
+    """Detects the compression format and returns its name and the decompressed stream.
 
-    Names are `none`, `gzip`, `xz`, `bzip2` and `zstd`. Reading may raise `ArchiveRefused` for damaged data.
+    The name is `none`, `gzip`, `xz`, `bzip2` or `zstd`. Reading damaged data raises `ArchiveRefused`.
 
     Raises:
-        ArchiveRefused: the data is compressed by zstd and no module for it is installed.
+        ArchiveRefused: the data uses zstd, and the zstandard module is not installed.
     """
     magic = b""
     while len(magic) < _MAGIC_BYTES:
@@ -161,8 +161,8 @@ def opened(source: ByteSource) -> tuple[str, ByteSource]:
     if _ZSTD.match(magic):
         if _zstandard is None:
             raise ArchiveRefused(
-                "the archive is compressed by zstd, and Python's zstandard module is not installed; "
-                "install it (pip install zstandard) or compress the archive by gzip"
+                "the archive is compressed with zstd, and Python's zstandard module is not installed; "
+                "install it (pip install zstandard) or compress the archive with gzip"
             )
         reader = _zstandard.ZstdDecompressor(max_window_size=ZSTD_WINDOW_BYTES).stream_reader(
             whole, read_across_frames=True

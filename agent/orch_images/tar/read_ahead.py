@@ -1,4 +1,4 @@
-"""Reads a source in a thread of its own, so that unpacking and decompressing take a processor each."""
+"""Reads a stream in a background thread, so that decompression and unpacking run in parallel."""
 
 import queue
 import threading
@@ -12,10 +12,7 @@ _POLL_S: Final = 0.05
 
 
 class ReadAhead:
-    """The bytes of a source, some of them read before they are asked for; nobody else may read it meanwhile.
-
-    After the block nothing reads the source any more.
-    """
+    """A prefetching reader. It needs exclusive access to the source until its `with` block exits."""
 
     def __init__(self, source: ByteSource) -> None:
         self._source = source
@@ -36,7 +33,7 @@ class ReadAhead:
         self._thread.join()
 
     def read(self, size: int, /) -> bytes:
-        """Up to `size` bytes; empty at the end. What reading the source raises comes here, in its place."""
+        """Reads up to `size` bytes. An error from the source is raised after the data that preceded it."""
         if not self._piece and not self._is_over:
             found = self._pieces.get()
             if isinstance(found, BaseException):

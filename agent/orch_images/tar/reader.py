@@ -1,7 +1,8 @@
-"""A streaming reader of tar archives: ustar, GNU long names, pax, sparse files; nothing is trusted.
+"""A streaming reader for untrusted tar archives, with support for ustar, GNU long names, pax and sparse files.
 
-Sources: POSIX.1-2017 pax (ustar and extended headers), the GNU tar manual (long names, base-256 numbers).
-Own code because layers need the digest in the same pass and an extraction that `tarfile` cannot promise.
+`tarfile` is not used because layers need single-pass hashing and stricter extraction guarantees.
+
+Sources: POSIX.1-2017 pax (ustar and extended headers); the GNU tar manual (long names, base-256 numbers).
 """
 
 import enum
@@ -25,7 +26,7 @@ _ZERO_BLOCK = bytes(BLOCK_BYTES)
 
 
 class TarEntryKind(enum.Enum):
-    """What an entry of an archive is."""
+    """The type of an archive entry."""
 
     FILE = "file"
     HARD_LINK = "hard link"
@@ -143,7 +144,7 @@ class TarStream:
                 done += len(data)
 
     def read(self, size: int, /) -> bytes:
-        """Up to `size` bytes of the current entry's stored content, without holes; empty at its end."""
+        """Reads up to `size` bytes of the current entry, skipping holes. The result is empty at the entry's end."""
         if self._content_left == 0 or size == 0:
             return b""
         if self._position == len(self._buffer):
@@ -170,12 +171,12 @@ class TarStream:
         self._bytes += size
         if self._bytes > self._limits.unpacked_bytes:
             raise LimitExceeded(
-                f"the archive unpacks to more than {self._limits.unpacked_bytes} bytes, "
-                "which this node does not accept; if it is no compression bomb, split it into smaller layers or images"
+                f"the archive unpacks to more than {self._limits.unpacked_bytes} bytes, which this node does "
+                "not accept; unless it is a compression bomb, split it into smaller layers or images"
             )
 
     def _exactly(self, size: int) -> bytes:
-        """`size` bytes, or fewer only at the end of the stream."""
+        """Reads exactly `size` bytes, or fewer at the end of the stream."""
         parts = []
         while size:
             if self._position == len(self._buffer):
@@ -329,7 +330,7 @@ def _check_sum(block: bytes) -> None:
 
 
 def _number(raw: bytes, what: str) -> int:
-    """An octal field, or GNU's base-256 form when the first bit is set."""
+    """Parses an octal field, or GNU's base-256 form if the first bit is set."""
     if raw[0] & 0x80:
         value = int.from_bytes(bytes([raw[0] & 0x7F]) + raw[1:], "big")
         if raw[0] & 0x40:
@@ -352,7 +353,7 @@ def _gnu_map(raw: bytes) -> list[int]:
 
 
 def _pax_records(body: bytes) -> dict[str, bytes]:
-    """The records of an extended header: a length, a space, key=value, a line feed."""
+    """Parses the records of an extended header. Each is a length, a space, key=value and a newline."""
     records: dict[str, bytes] = {}
     sparse_map: list[bytes] = []
     while body:
@@ -363,7 +364,7 @@ def _pax_records(body: bytes) -> dict[str, bytes]:
         record = body[len(digits) + 1 : length]
         key, equals, value = record.partition(b"=")
         if length > len(body) or not record.endswith(b"\n") or not equals or not key:
-            raise _malformed("a pax record is cut off")
+            raise _malformed("a pax record is truncated")
         records[_decode(key)] = value[:-1]
         if key in (b"GNU.sparse.offset", b"GNU.sparse.numbytes"):  # format 0.0 repeats these keys
             sparse_map.append(value[:-1])
