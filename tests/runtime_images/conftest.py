@@ -23,7 +23,7 @@ def _is_static(program: str) -> bool:
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Say why these tests cannot run here, if they cannot."""
+    """Skips these tests with a reason if this machine cannot run them."""
     reason = ""
     if os.geteuid() != 0:
         reason = "containers need root"
@@ -35,7 +35,7 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
 
 
 def _mounts(folder: Path) -> list[str]:
-    """The mounts that mention a folder of these tests; others on this machine come and go as they like."""
+    """Returns the mounts under these tests' directories, ignoring unrelated mounts."""
     return [line for line in Path("/proc/self/mounts").read_text().splitlines() if str(folder) in line]
 
 
@@ -45,7 +45,7 @@ def _cgroups(name: str) -> list[str]:
 
 @pytest.fixture(scope="session")
 def runtime_socket(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
-    """A runtime of its own for these tests; afterwards no mount and no cgroup of it is left."""
+    """A dedicated runtime. Teardown checks that it leaves no mounts or cgroups."""
     root = str(tmp_path_factory.mktemp("runtime"))
     cgroup = f"orch-test-images-{os.getpid()}"
     ensure_keeper(root, f"/{cgroup}")
@@ -82,7 +82,7 @@ def _wait_gone(pid: int) -> None:
 
 
 def _remove_cgroup(folder: Path) -> None:
-    """The runtime keeps its parent group for its next start; these tests have none."""
+    """Removes the parent cgroup, which the runtime keeps for its next start."""
     for child in sorted((path for path in folder.rglob("*") if path.is_dir()), key=lambda path: -len(path.parts)):
         child.rmdir()
     folder.rmdir()
@@ -90,19 +90,19 @@ def _remove_cgroup(folder: Path) -> None:
 
 @pytest.fixture
 def store(tmp_path: Path) -> ImageStore:
-    """An empty store that does not wait for the disk."""
+    """An empty store that does not sync to disk."""
     return ImageStore(tmp_path / "images", durable=False)
 
 
 @pytest.fixture
 def builder(store: ImageStore, runtime_socket: str) -> FolderBuilder:
-    """A builder whose RUN runs in real containers."""
+    """A builder that runs steps in real containers."""
     return FolderBuilder(store, RuntimeStepRunner(runtime_socket, timeout_s=40))
 
 
 @pytest.fixture
 def context(tmp_path: Path) -> Callable[..., Path]:
-    """Makes a build's folder with busybox and a Dockerfile that begins with a shell in an otherwise empty image."""
+    """A factory for build contexts whose Dockerfile starts from an image containing only busybox."""
     numbers = itertools.count()
 
     def make(dockerfile: str, **contents: str) -> Path:

@@ -1,7 +1,6 @@
-"""Everything that images and containers go through on a node, again and again, until somebody kills this process.
+"""Repeats the whole image and container life cycle until this process is killed.
 
-Arguments: a folder for images, writable layers and secrets, the runtime's socket, a name in a registry, an archive, a
-folder to build, and a seed.
+Arguments: a state directory, the runtime's socket, a registry reference, an archive, a build context and a random seed.
 """
 
 import random
@@ -20,7 +19,7 @@ from orch_images.store import ImageStore
 
 
 def build(root: Path, runner: RuntimeStepRunner, context: Path) -> None:
-    """Build a folder, from the cache at times."""
+    """Builds a context, sometimes with the cache."""
     builder = Builder(ImageStore(root / "images", durable=False), runner, secrets_folder=root / "secrets")
     dockerfile = (context / "Dockerfile").read_text()
     no_cache = random.Random().random() < 0.5
@@ -28,7 +27,7 @@ def build(root: Path, runner: RuntimeStepRunner, context: Path) -> None:
 
 
 def main() -> None:
-    """Begins at a random place of the circle; each stage prints its name before it begins."""
+    """Starts at a random stage of the cycle and prints each stage's name before running it."""
     folder, socket, name, archive, context, seed = sys.argv[1:]
     root = Path(folder)
     store = ImageStore(root / "images", durable=False)

@@ -43,10 +43,10 @@ def cached(events: list[BuildEvent]) -> list[int]:
     return [event.step for event in events if event.kind is EventKind.CACHED]
 
 
-def test_a_cache_outlives_builds_and_is_in_no_layer(
+def test_cache_mount_persists_outside_layers(
     builder: FolderBuilder, store: ImageStore, context: Context
 ) -> None:
-    """What a step writes into a cache is there in the next, with the owner and mode asked for, and in no image."""
+    """A cache keeps its content between builds, has the requested owner and mode, and is not part of the image."""
     run = (
         "RUN --mount=type=cache,target=/cache,uid=7,mode=0711 stat -c '%u %a' /cache > /stat; "
         "echo $ROUND >> /cache/rounds; cat /cache/rounds > /seen\n"
@@ -57,10 +57,10 @@ def test_a_cache_outlives_builds_and_is_in_no_layer(
     assert "/cache" not in paths(store, info)
 
 
-def test_binds_show_the_context_a_stage_and_files_without_keeping_them(
+def test_bind_mounts(
     builder: FolderBuilder, store: ImageStore, context: Context
 ) -> None:
-    """A bind shows the build's folder, a stage (deletions heeded) or one file; writes into it are lost or refused."""
+    """A bind mount exposes the context, a stage or a file. Writes to it are discarded or rejected."""
     folder = context(
         """RUN mkdir /d && echo 1 > /d/gone && echo 2 > /d/kept
 RUN rm /d/gone && echo 3 > /d/new
@@ -84,8 +84,8 @@ RUN --mount=target=/src --mount=type=bind,from=0,source=/d,target=/d,rw --mount=
     assert text(store, builder.build_folder(folder), "/read") == "other\n3\n"
 
 
-def test_a_tmpfs_is_empty_and_bounded(builder: FolderBuilder, store: ImageStore, context: Context) -> None:
-    """A tmpfs mount hides what the image has there, is as large as asked, and leaves nothing."""
+def test_tmpfs_is_empty_and_limited(builder: FolderBuilder, store: ImageStore, context: Context) -> None:
+    """A tmpfs mount hides the image's content, has the requested size, and leaves nothing behind."""
     info = builder.build_folder(
         context(
             "RUN mkdir /t && echo kept > /t/f\n"
@@ -97,10 +97,10 @@ def test_a_tmpfs_is_empty_and_bounded(builder: FolderBuilder, store: ImageStore,
     assert text(store, info, "/t/f") == "kept\n"
 
 
-def test_secrets_are_in_the_step_and_nowhere_else(
+def test_secrets_are_visible_only_to_their_step(
     builder: FolderBuilder, store: ImageStore, context: Context, tmp_path: Path
 ) -> None:
-    """A secret is a file or variable of its step; no layer, config, cache or file of the node holds it afterwards."""
+    """A step sees a secret as a file or variable. No layer, config, cache or host file retains it."""
     dockerfile = (
         "RUN --mount=type=secret,id=token,uid=5,mode=0440 stat -c '%u %a' /run/secrets/token > /stat; "
         "md5sum < /run/secrets/token > /sum\n"
@@ -123,8 +123,8 @@ def test_secrets_are_in_the_step_and_nowhere_else(
         builder.build_folder(context("RUN --mount=type=secret,id=must,required true\n"))
 
 
-def test_without_network_there_is_none(builder: FolderBuilder, store: ImageStore, context: Context) -> None:
-    """RUN --network=none sees no link but loopback; the build's option is the default of all RUN."""
+def test_network_none_has_only_loopback(builder: FolderBuilder, store: ImageStore, context: Context) -> None:
+    """RUN --network=none sees only loopback. The build's option sets the default for all steps."""
     show = "ls /sys/class/net > /links"
     info = builder.build_folder(context(f"RUN --network=none {show}\n"))
     assert text(store, info, "/links") == "lo\n"
@@ -140,15 +140,15 @@ def test_without_network_there_is_none(builder: FolderBuilder, store: ImageStore
     assert sorted(text(store, builder.build_folder(context(f"RUN --network=host {show}\n")), "/links").split()) == here
 
 
-def test_a_heredoc_may_name_its_interpreter(builder: FolderBuilder, store: ImageStore, context: Context) -> None:
-    """A heredoc that begins with #! is run by that program."""
+def test_heredoc_with_shebang(builder: FolderBuilder, store: ImageStore, context: Context) -> None:
+    """A heredoc that starts with #! is run by that interpreter."""
     info = builder.build_folder(context('RUN <<EOF\n#!/bin/awk -f\nBEGIN { print 6 * 7 > "/answer" }\nEOF\n'))
     assert text(store, info, "/answer") == "42\n"
     assert "/dev" not in paths(store, info)
 
 
-def test_a_failing_stage_ends_the_others(builder: FolderBuilder, store: ImageStore, context: Context) -> None:
-    """When one of the stages built side by side fails, the commands of the others are ended; its error is told."""
+def test_failing_stage_cancels_the_others(builder: FolderBuilder, store: ImageStore, context: Context) -> None:
+    """When a stage fails, parallel stages are cancelled and the original error is reported."""
     folder = context(
         """FROM 0 AS base
 FROM scratch AS slow
@@ -169,8 +169,8 @@ COPY --from=bad /bin /b
     assert list((store.root / "staging").iterdir()) == []
 
 
-def test_independent_stages_run_side_by_side(builder: FolderBuilder, store: ImageStore, context: Context) -> None:
-    """Two stages that need nothing of each other run at once: each waits for what the other writes into a cache."""
+def test_independent_stages_run_in_parallel(builder: FolderBuilder, store: ImageStore, context: Context) -> None:
+    """Two independent stages can each wait for a file that the other writes to a cache."""
     wait = (
         "RUN --mount=type=cache,id=meet,target=/m echo x > /m/{0}; "
         "for i in $(seq 200); do test -e /m/{1} && exit 0; sleep 0.1; done; exit 1\n"
@@ -182,10 +182,10 @@ def test_independent_stages_run_side_by_side(builder: FolderBuilder, store: Imag
     assert paths(store, info) == {"/a", "/b"}
 
 
-def test_steps_have_the_builds_hosts_limits_and_memory(
+def test_steps_use_hosts_ulimits_and_shm_size(
     builder: FolderBuilder, store: ImageStore, context: Context
 ) -> None:
-    """Names in /etc/hosts, resource limits and the size of /dev/shm are those that the build was given."""
+    """The build's extra hosts, resource limits and /dev/shm size apply to its steps."""
     run = RunSettings(hosts={"db": "10.9.8.7"}, shm_bytes=1 << 20, ulimits={"nofile": (99, 100)})
     show = (
         "RUN grep 10.9.8.7 /etc/hosts > /out; ulimit -n >> /out; df -k /dev/shm | tail -1 | awk '{print $2}' >> /out\n"
@@ -194,8 +194,8 @@ def test_steps_have_the_builds_hosts_limits_and_memory(
     assert text(store, info, "/out") == "10.9.8.7\tdb\n99\n1024\n"
 
 
-def test_steps_without_walls_are_granted(builder: FolderBuilder, store: ImageStore, context: Context) -> None:
-    """--security=insecure gives a step what privileged tasks have, if client and node grant it; else it is refused."""
+def test_insecure_steps_need_permission(builder: FolderBuilder, store: ImageStore, context: Context) -> None:
+    """--security=insecure makes a step privileged only if both the client and the node allow it."""
     show = "RUN --security=insecure grep CapEff /proc/self/status > /out; mount -t tmpfs x /tmp && umount /tmp\n"
     with pytest.raises(BuildError, match=r"Dockerfile:4: .*--allow security\.insecure"):
         builder.build_folder(context(f"RUN mkdir /tmp\n{show}".replace("RUN mkdir /tmp\n", "")))
@@ -205,10 +205,10 @@ def test_steps_without_walls_are_granted(builder: FolderBuilder, store: ImageSto
 
 
 @pytest.mark.skipif(shutil.which("ssh-agent") is None, reason="needs ssh-agent")
-def test_a_step_speaks_to_the_clients_ssh_agent(
+def test_ssh_agent_is_forwarded(
     tmp_path: Path, store: ImageStore, runtime_socket: str, context: Context, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """RUN --mount=type=ssh has a socket behind which the client's agent answers; the image keeps nothing of it."""
+    """RUN --mount=type=ssh connects to the client's agent and leaves no trace in the image."""
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
     agent = tmp_path / "agent"
     folder = context("COPY programs /\nRUN --mount=type=ssh,required ssh-add -l > /answer; test $? = 1\n")
@@ -239,8 +239,8 @@ def test_a_step_speaks_to_the_clients_ssh_agent(
     assert "/run" not in paths(store, info)
 
 
-def test_wrong_mounts_name_their_line(builder: FolderBuilder, context: Context) -> None:
-    """A mount that cannot be is refused with file, line and what to do, before anything is built."""
+def test_invalid_mounts_report_their_line(builder: FolderBuilder, context: Context) -> None:
+    """An invalid mount is rejected up front with the file, the line and advice."""
     for options, message in {
         "type=nfs,target=/a": "is not a kind of mount",
         "type=cache": "needs target=",

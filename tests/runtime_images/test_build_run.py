@@ -28,7 +28,7 @@ def content(store: ImageStore, info: ImageInfo, path: str) -> str:
 
 
 def outputs(events: list[BuildEvent]) -> list[str]:
-    """What commands wrote; the step that makes the image speaks too."""
+    """Returns the output lines of commands."""
     exporting = {event.step for event in events if event.text == "exporting to image"}
     return [event.text for event in events if event.kind is EventKind.OUTPUT and event.step not in exporting]
 
@@ -62,8 +62,8 @@ END
     assert content(store, info, "/own/heredoc") == "first\n"
 
 
-def test_output_is_told_line_by_line(builder: FolderBuilder, context: Context) -> None:
-    """Both streams of RUN reach the progress as lines, long ones cut, the last one without a line feed too."""
+def test_output_is_reported_line_by_line(builder: FolderBuilder, context: Context) -> None:
+    """Both streams are reported as lines. Long lines are split, and a final partial line is included."""
     events: list[BuildEvent] = []
     folder = context(
         "RUN echo one; echo two >&2; printf 'three\\rfour\\n'; head -c 40000 /dev/zero | tr '\\0' x; printf end\n"
@@ -79,7 +79,7 @@ def test_output_is_told_line_by_line(builder: FolderBuilder, context: Context) -
 def test_a_failing_command_names_its_line_and_leaves_no_image(
     builder: FolderBuilder, store: ImageStore, context: Context
 ) -> None:
-    """A step that ends with another code than 0 fails the build with file, line and code, and makes no image."""
+    """A non-zero exit code fails the build with the file, line and code, and creates no image."""
     events: list[BuildEvent] = []
     folder = context("RUN true\nRUN echo why >&2; exit 7\nRUN echo never\n")
     with pytest.raises(StepFailed, match=r"Dockerfile:5: .*exit code 7") as caught:
@@ -91,13 +91,13 @@ def test_a_failing_command_names_its_line_and_leaves_no_image(
 
 
 def test_a_missing_program_is_explained(builder: FolderBuilder, context: Context) -> None:
-    """A program that the image does not have is an error that names it."""
+    """The error names the program that is missing from the image."""
     with pytest.raises(BuildError, match="/no/such/program"):
         builder.build_folder(context('RUN ["/no/such/program"]\n'))
 
 
 def test_a_command_that_takes_too_long_is_stopped(store: ImageStore, runtime_socket: str, context: Context) -> None:
-    """A step beyond its time is killed, also when it has closed its output, and nothing of it runs on."""
+    """A step that times out is killed completely, even if it has closed its output."""
     builder = FolderBuilder(store, RuntimeStepRunner(runtime_socket, timeout_s=1))
     for command in ("sleep 1000", "exec >/dev/null 2>&1; sleep 1000"):
         with pytest.raises(BuildError, match="was stopped after 1 s"):
@@ -113,10 +113,10 @@ def test_a_command_that_writes_too_much_is_stopped(store: ImageStore, runtime_so
         builder.build_folder(context("RUN head -c 30000000 /dev/urandom > /big; sleep 1000\n"))
 
 
-def test_a_layer_holds_what_the_command_changed_and_nothing_else(
+def test_layer_contains_only_the_commands_changes(
     builder: FolderBuilder, store: ImageStore, context: Context
 ) -> None:
-    """Targets of the container's own mounts are not in the image; deletions are, and an idle step adds no layer."""
+    """A layer includes deletions but not mount points. A step that changes nothing adds no layer."""
     info = builder.build_folder(context("RUN echo x > /f\nRUN rm /f\nRUN true\n"))
     layers = [sorted(path.name for path in Path(lower).iterdir()) for lower in store.lower_dirs(info)]
     assert layers == [["f"], ["f"], ["bin"], ["bin"]]
@@ -126,10 +126,10 @@ def test_a_layer_holds_what_the_command_changed_and_nothing_else(
     assert [entry.empty_layer for entry in document.history] == [False, False, False, False, True]
 
 
-def test_steps_are_repeated_only_from_the_first_change_on(
+def test_rebuild_starts_at_the_first_change(
     builder: FolderBuilder, store: ImageStore, context: Context
 ) -> None:
-    """Building again takes every step from the cache and gives the same image; a change repeats what follows it."""
+    """An unchanged build is fully cached and gives the same image. A change reruns the steps after it."""
     folder = context("COPY a /a\nRUN echo from-a > /1\nCOPY b /b\nRUN cat /b > /2\n", a="a", b="b")
 
     def build(**options: bool) -> tuple[str, list[int]]:
@@ -167,10 +167,10 @@ builder.build(ContextFolder(folder), (folder / "Dockerfile").read_text(), tag="t
 """
 
 
-def test_a_killed_build_leaves_a_container_known_as_abandoned(
+def test_killed_build_leaves_an_abandoned_container(
     tmp_path: Path, runtime_socket: str, context: Context
 ) -> None:
-    """After kill -9 of a build its container counts as abandoned, the store opens clean, and the cache serves."""
+    """After SIGKILL, the build's container counts as abandoned, and the store and cache still work."""
     folder = context("RUN echo started; sleep 1000\n")
     command = [sys.executable, "-c", BUILD, str(tmp_path / "images"), runtime_socket, str(folder)]
     with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as process:
@@ -189,10 +189,10 @@ def test_a_killed_build_leaves_a_container_known_as_abandoned(
     assert [event.step for event in events if event.kind is EventKind.CACHED] == [2, 3]
 
 
-def test_a_build_survives_the_death_of_the_supervisor(
+def test_build_survives_a_supervisor_crash(
     builder: FolderBuilder, runtime_socket: str, context: Context
 ) -> None:
-    """The runtime's supervisor may be killed during RUN: the step goes on and its output and exit code arrive."""
+    """If the supervisor is killed during RUN, the step continues and reports its output and exit code."""
     lines: list[str] = []
 
     def progress(event: BuildEvent) -> None:

@@ -38,15 +38,15 @@ def answered(port: int, path: str) -> str | None:
         connection.close()
 
 
-def test_hello_is_built_serves_its_name_is_healthy_and_stops_when_told(
+def test_hello_example(
     tmp_path: Path, store: ImageStore, builder: FolderBuilder, runtime_socket: str
 ) -> None:
-    """The hello example works: page, health check as its user, a stop by SIGTERM."""
+    """The example builds, serves its page, passes its health check and stops on SIGTERM."""
     image = builder.build_folder(HELLO, tag="hello-web:1", named={"host": ContextFolder(Path("/usr"))})
     with socket.socket() as probe:
         probe.bind(("127.0.0.1", 0))
         port = probe.getsockname()[1]
-    serve = (HELLO / "serve").read_text().replace("8080", str(port))  # the port is the host's own in this test
+    serve = (HELLO / "serve").read_text().replace("8080", str(port))  # this test uses the host's network
     assert image.config.user == "65534:65534"
     config = default_config(
         args=["/bin/sh", "-c", serve], env=image.config.env, hostname="hello-task", host_network=True

@@ -1,4 +1,4 @@
-"""Kill -9 anywhere in the life of images and containers, with a real registry and the real runtime."""
+"""Sends SIGKILL at random points of the image life cycle, with a real registry and runtime."""
 
 import hashlib
 import os
@@ -29,7 +29,7 @@ from unit.images.registries import DOCKER_REGISTRY, RealRegistry, image
 LIFE = Path(__file__).with_name("image_life.py")
 LONGEST_S = 0.5
 DEADLINE_S = 30.0
-#: In one of so many cases the runtime's supervisor is killed as well.
+#: The supervisor is also killed in one of this many runs.
 SUPERVISOR_TOO = 4
 DOCKERFILE = """
 RUN --mount=type=cache,target=/c,sharing=locked --mount=type=secret,id=s echo $$ > /c/f; seq 2000 > /out
@@ -42,7 +42,7 @@ COPY --from=0 /bin/busybox /bin/busybox
 
 
 def image_layers(busybox: str) -> list[bytes]:
-    """A base that runs, and content that takes a moment."""
+    """Returns a runnable base layer and a layer that is slow to unpack."""
     chance = random.Random(11)
     files = [entry(f"data/{number}", chance.randbytes(20_000), uname="somebody") for number in range(100)]
     return [
@@ -52,7 +52,7 @@ def image_layers(busybox: str) -> list[bytes]:
 
 
 def check_whole(store: ImageStore) -> None:
-    """What is there is there byte by byte, and nothing else is."""
+    """Checks that every stored image is complete and that there are no leftovers."""
     needed = {chain_id for one in store.list() for chain_id in one.chain_ids}
     needed |= {step.chain_id for step in store.steps.records() if step.chain_id}
     assert set(store.layers.chain_ids(1000)) <= needed
@@ -67,7 +67,7 @@ def check_whole(store: ImageStore) -> None:
 
 
 def connected(socket: str) -> RuntimeClient:
-    """The runtime, once the keeper has started its supervisor again."""
+    """Connects to the runtime once the keeper has restarted its supervisor."""
     until_s = time.monotonic() + DEADLINE_S
     while True:
         try:
@@ -78,7 +78,7 @@ def connected(socket: str) -> RuntimeClient:
 
 
 def next_pass(root: Path, socket: str) -> None:
-    """What a node does by itself after its next start and each minute; then nothing is left of what was killed."""
+    """Runs the node's startup and periodic cleanup, and checks that the killed job left nothing."""
     with connected(socket) as client:
         for state in client.list():
             assert step_containers.is_abandoned(state.id)
@@ -97,7 +97,7 @@ def next_pass(root: Path, socket: str) -> None:
 
 @pytest.mark.skipif(DOCKER_REGISTRY is None, reason="needs docker-registry")
 @pytest.mark.parametrize("kills", [10, pytest.param(200, marks=[pytest.mark.long, pytest.mark.timeout(1800)])])
-def test_the_next_pass_finds_nothing_half(
+def test_cleanup_leaves_only_complete_images(
     tmp_path: Path,
     runtime_socket: str,
     busybox: str,
@@ -106,7 +106,7 @@ def test_the_next_pass_finds_nothing_half(
     *,
     kills: int,
 ) -> None:
-    """Pull, load, build, run, remove, each killed at random: the next pass leaves whole images and nothing else."""
+    """After a pull, load, build, run or removal is killed, cleanup leaves only complete images."""
     monkeypatch.setenv("DOCKER_CONFIG", str(tmp_path / "docker"))
     layers = image_layers(busybox)
     archive = tmp_path / "archive.tar"
@@ -139,4 +139,4 @@ def test_the_next_pass_finds_nothing_half(
     builder = FolderBuilder(store, RuntimeStepRunner(runtime_socket), secrets_folder=root / "secrets")
     image_built = builder.build_folder(built, secrets={"s": b"geheim"})
     assert (Path(store.lower_dirs(image_built)[1]) / "out").read_text().endswith("\n2000\n")
-    print("killed in", dict(killed_in))  # of a long run: each stage has had its share
+    print("killed in", dict(killed_in))  # a long run must have interrupted every stage

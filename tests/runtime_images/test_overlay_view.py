@@ -12,7 +12,7 @@ from orch_images.layers.unpack import Extractor
 from orch_images.limits import UnpackLimits
 from orch_images.tar.reader import TarStream
 
-# Changes a mounted overlay at random and prints what it then shows; the mounts are gone with the namespace.
+# Modifies a mounted overlay and prints its content. The mounts disappear with the namespace.
 SCRIPT = r"""
 set -e
 # Since util-linux 2.39, mount prefers a system call that limits an option to 256 bytes.
@@ -26,7 +26,7 @@ NAMES = ("a", "b", "c", "d")
 
 
 def random_commands(chance: random.Random, count: int) -> str:
-    """Shell commands that make, replace, delete and link files and folders; those that make no sense just fail."""
+    """Returns random shell commands that create, replace, delete and link paths. Some of them may fail."""
 
     def path() -> str:
         return "/".join(chance.choice(NAMES) for _ in range(chance.randint(1, 3)))
@@ -66,8 +66,8 @@ def as_seen(tree: MergedTree) -> list[str]:
 
 
 @pytest.mark.parametrize("seed", range(6))
-def test_stacked_layers_look_as_the_kernel_shows_them(tmp_path: Path, seed: int) -> None:
-    """After random changes in several layers, the view without mounts is what an overlay mount shows."""
+def test_merged_tree_matches_overlayfs(tmp_path: Path, seed: int) -> None:
+    """After random changes in several layers, MergedTree shows the same files as an overlay mount."""
     chance = random.Random(seed)
     lower = [str(tmp_path / "base")]
     (tmp_path / "base").mkdir()
@@ -82,8 +82,8 @@ def test_stacked_layers_look_as_the_kernel_shows_them(tmp_path: Path, seed: int)
 
 
 @pytest.mark.parametrize("seed", range(4))
-def test_layers_that_we_adopt_are_unpacked_to_the_same_view(tmp_path: Path, seed: int) -> None:
-    """A step's layer, packed as a tar and unpacked on another node, shows the same image."""
+def test_adopted_layers_round_trip(tmp_path: Path, seed: int) -> None:
+    """A step's layer shows the same files after it is packed and unpacked in another store."""
     chance = random.Random(100 + seed)
     base = tmp_path / "base"
     base.mkdir()
@@ -104,8 +104,8 @@ def test_layers_that_we_adopt_are_unpacked_to_the_same_view(tmp_path: Path, seed
         assert as_seen(MergedTree(there)) == as_seen(MergedTree(here)), f"seed {seed}, layer {number}"
 
 
-def test_a_layer_written_without_a_mount_is_seen_by_the_kernel(tmp_path: Path) -> None:
-    """What COPY writes is what a container then sees, also over deleted and linked folders."""
+def test_layer_writer_output_is_valid_for_overlayfs(tmp_path: Path) -> None:
+    """A container sees what COPY wrote, even in deleted and linked directories."""
     (tmp_path / "base/usr/lib").mkdir(parents=True)
     (tmp_path / "base/lib").symlink_to("usr/lib")
     (tmp_path / "base/gone").mkdir()

@@ -1,4 +1,4 @@
-"""Containers of one image cost one image."""
+"""Containers share the disk space of their image."""
 
 import random
 import threading
@@ -23,10 +23,10 @@ CONTAINERS = 10
 
 
 @pytest.mark.parametrize("image_mebibytes", [30, pytest.param(1000, marks=pytest.mark.long)])
-def test_ten_containers_take_next_to_nothing(
+def test_ten_containers_use_little_disk_space(
     tmp_path: Path, store: ImageStore, runtime_socket: str, busybox: str, image_mebibytes: int
 ) -> None:
-    """All run at once, read what the image has, and write a little of their own: under 20 MB in all, and told so."""
+    """Ten containers that read the image and write a little use, and are reported to use, under 20 MB."""
     part = random.Random(5).randbytes(10 * MEBIBYTE)
     archive = tmp_path / "rootfs.tar"
     data = (entry(f"data/{number}", part) for number in range(image_mebibytes // 10))

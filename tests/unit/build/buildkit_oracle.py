@@ -1,6 +1,6 @@
-"""BuildKit's own Dockerfile parser, which the PyPI package `dockerfile` wraps, in a process of its own.
+"""Runs BuildKit's Dockerfile parser, wrapped by the `dockerfile` package, in a separate process.
 
-The wrapper corrupts the memory of the interpreter after some tens of thousands of calls: a new process comes before.
+The wrapper corrupts memory after tens of thousands of calls, so the process is replaced regularly.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ def _parse(text: str) -> list[Command]:
 
 
 class Oracle:
-    """Parses; see the module."""
+    """A client of the parser process."""
 
     def __init__(self, pool: ProcessPoolExecutor) -> None:
         self._pool = pool
@@ -46,7 +46,7 @@ class Oracle:
 
 @contextmanager
 def oracle() -> Iterator[Oracle]:
-    """An oracle with its process."""
+    """Yields an oracle and stops its process afterwards."""
     context = multiprocessing.get_context("spawn")
     with ProcessPoolExecutor(1, mp_context=context, max_tasks_per_child=_CALLS_PER_PROCESS) as pool:
         yield Oracle(pool)

@@ -1,4 +1,4 @@
-"""What builds leave for the next ones: within bounds, removed when told, and never under a build's feet."""
+"""The build cache respects its limits and never removes entries that are in use."""
 
 import subprocess
 import threading
@@ -19,12 +19,12 @@ from orch_images.store import ImageStore
 
 @pytest.fixture
 def store(tmp_path: Path) -> ImageStore:
-    """An empty store that does not wait for the disk."""
+    """An empty store that does not sync to disk."""
     return ImageStore(tmp_path / "images", durable=False)
 
 
 def a_step(store: ImageStore, number: int, used_ns: int, *, parent: str | None = None) -> str:
-    """A remembered step whose layer has 100 bytes; the layer's chain id."""
+    """Caches a step with a 100-byte layer and returns its chain ID."""
     stage = store.layers.stage()
     (stage / "tree").mkdir()
     (stage / "tree" / "file").write_bytes(f"{number:100}".encode())
@@ -34,8 +34,8 @@ def a_step(store: ImageStore, number: int, used_ns: int, *, parent: str | None =
     return layer.chain_id
 
 
-def test_steps_are_forgotten_by_bytes_the_last_of_a_build_first(store: ImageStore) -> None:
-    """Of 250 bytes those of two steps stay: of the last build the first, as the second is of no use without it."""
+def test_later_steps_are_evicted_first(store: ImageStore) -> None:
+    """A 250-byte limit keeps two steps. Within a build, earlier steps are kept because later ones need them."""
     old = a_step(store, 1, 10)
     first = a_step(store, 2, 20)
     second = a_step(store, 3, 19, parent=first)
@@ -48,7 +48,7 @@ def test_steps_are_forgotten_by_bytes_the_last_of_a_build_first(store: ImageStor
 
 
 def test_layers_of_images_do_not_count(store: ImageStore) -> None:
-    """They stay in any case, so that forgetting their steps would free nothing."""
+    """Evicting a step whose layer belongs to an image would free nothing."""
     chain_id = a_step(store, 1, 10)
     diff_id = next(store.steps.records()).diff_id
     with store.ingesting():
@@ -58,8 +58,8 @@ def test_layers_of_images_do_not_count(store: ImageStore) -> None:
     assert store.layers.chain_ids(9) == [chain_id]
 
 
-def test_clearing_takes_every_kind_and_nothing_in_use(store: ImageStore) -> None:
-    """Steps, caches of RUN and clients' folders; what a build has at that moment stays."""
+def test_clear_removes_all_unused_entries(store: ImageStore) -> None:
+    """Steps, cache mounts and contexts are removed unless a build is using them."""
     a_step(store, 1, 10)
     cache, contexts = BuildCache(store), BuildContextStore.of(store.root)
     spec = MountSpec(kind="cache", target="/c", id="c")
@@ -71,8 +71,8 @@ def test_clearing_takes_every_kind_and_nothing_in_use(store: ImageStore) -> None
     assert cache.usage().total == 0
 
 
-def test_what_killed_builds_left_goes_with_the_next_look(store: ImageStore, tmp_path: Path) -> None:
-    """Secrets of a build that goes on stay."""
+def test_trim_removes_leftovers_of_killed_builds(store: ImageStore, tmp_path: Path) -> None:
+    """Abandoned secrets are removed, and those of a running build are kept."""
     left = tmp_path / "orch-build-secrets-left"
     left.mkdir()
     (left / "s").write_text("geheim")
@@ -84,8 +84,8 @@ def test_what_killed_builds_left_goes_with_the_next_look(store: ImageStore, tmp_
         assert held.exists()
 
 
-def test_a_container_tells_whether_its_build_goes_on() -> None:
-    """By the process that builds, not by one that has got its number since."""
+def test_container_id_identifies_its_build_process() -> None:
+    """A reused PID does not make an abandoned container look active."""
     ours = step_containers.new_id()
     assert step_containers.is_in_use(ours)
     assert not step_containers.is_abandoned(ours)

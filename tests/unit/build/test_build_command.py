@@ -1,4 +1,4 @@
-"""`orch build` and `build:` of stack files: what reaches the node."""
+"""The requests that `orch build` and the `build:` key of stack files produce."""
 
 import argparse
 import io
@@ -16,7 +16,7 @@ from unit.compose.loading import load, problems
 
 
 def wish(*words: str) -> Build:
-    """What the words ask for; read quickly or by argparse, it is the same."""
+    """Parses the arguments and checks that the fast parser agrees with argparse."""
     parser = argparse.ArgumentParser()
     configure(parser)
     parsed = parser.parse_intermixed_args(words)
@@ -27,7 +27,7 @@ def wish(*words: str) -> Build:
 
 
 def test_without_a_path_the_current_folder_is_built(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """`orch build` alone builds the Dockerfile here, without a name; several -t give several names."""
+    """Without arguments, the local Dockerfile is built untagged. Each -t adds a name."""
     monkeypatch.chdir(tmp_path)
     assert (wish().context, wish().image) == (str(tmp_path), "")
     build = wish("-t", "a:1", "x", "--tag=b:2", "--network", "none", "--platform", "linux/amd64", "--no-cache")
@@ -44,13 +44,13 @@ def test_without_a_path_the_current_folder_is_built(tmp_path: Path, monkeypatch:
 @pytest.mark.parametrize(
     "words", ["--help", "-h", "--what", "-t", "-t -q", "--network mine", "a b", "-q=1", "--quiet=1", "-t=x", "-ta:1"]
 )
-def test_what_is_not_plain_is_left_to_argparse(words: str) -> None:
-    """Help, mistakes and rare forms are not read quickly, so that argparse has its say."""
+def test_unusual_arguments_fall_back_to_argparse(words: str) -> None:
+    """The fast parser leaves help, errors and rare forms to argparse."""
     assert parse_fast(words.split()) is None
 
 
-def test_a_dockerfile_may_lie_outside_and_be_standard_input(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """--file may name a Dockerfile anywhere, from the working folder or else from the build's, or standard input."""
+def test_dockerfile_from_any_path_or_stdin(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """--file accepts standard input, or a path relative to the working directory or the context."""
     (tmp_path / "context/in").mkdir(parents=True)
     (tmp_path / "My.Dockerfile").write_text("FROM one\n")
     (tmp_path / "context/in/Dockerfile").write_text("FROM two\n")
@@ -75,7 +75,7 @@ def test_a_dockerfile_may_lie_outside_and_be_standard_input(tmp_path: Path, monk
 
 
 def test_rare_options_are_read(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Hosts, limits, caches, contexts and grants are told as the node wants them; what is malformed is refused."""
+    """Hosts, limits, caches, contexts and entitlements are parsed, and malformed values are rejected."""
     build = wish(
         *("--add-host", "db:10.0.0.1", "--shm-size", "1m", "--ulimit", "nofile=1:2", "--ulimit", "nproc=3"),
         *("--cache-from", "type=registry,ref=a:1", "--no-cache-filter", "one,two", "--allow", "security.insecure"),
@@ -107,7 +107,7 @@ def test_rare_options_are_read(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def test_secrets_come_from_files_and_variables(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """--secret takes src= and env=, else the variable or file of its id; no secret shows when the wish is printed."""
+    """--secret reads src=, env=, or the variable or file named by its ID. Printing the request hides secrets."""
     (tmp_path / "f").write_bytes(b"from-file")
     monkeypatch.setenv("TOKEN", "from-env")
     monkeypatch.chdir(tmp_path)
@@ -119,15 +119,15 @@ def test_secrets_come_from_files_and_variables(tmp_path: Path, monkeypatch: pyte
             wish("--secret", words)
 
 
-def test_the_clients_date_makes_a_build_reproducible(monkeypatch: pytest.MonkeyPatch) -> None:
-    """SOURCE_DATE_EPOCH of the environment is passed on as a build argument, as docker buildx does."""
+def test_source_date_epoch_is_forwarded(monkeypatch: pytest.MonkeyPatch) -> None:
+    """As in docker buildx, SOURCE_DATE_EPOCH in the environment becomes a build argument."""
     monkeypatch.setenv("SOURCE_DATE_EPOCH", "1700000000")
     assert wish().options["build_args"] == {"SOURCE_DATE_EPOCH": "1700000000"}
     assert wish("--build-arg", "SOURCE_DATE_EPOCH=5").options["build_args"] == {"SOURCE_DATE_EPOCH": "5"}
 
 
-def test_a_stack_file_gives_builds_all_that_the_command_line_does() -> None:
-    """Each key of `build:` arrives; secrets are the contents of the stack's own, by id."""
+def test_stack_file_supports_all_build_options() -> None:
+    """Every key of `build:` reaches the request, including the content of the stack's secrets."""
     text = """
 services:
   a:
@@ -171,8 +171,8 @@ secrets: {one: {environment: TOKEN}}
     }
 
 
-def test_a_build_comes_after_those_that_it_uses() -> None:
-    """Of services' builds those come first whose images others name by additional_contexts; a circle is no hang."""
+def test_builds_are_ordered_by_dependency() -> None:
+    """A service is built after those in its additional_contexts. A cycle does not cause a hang."""
     wanted = [Build("/", image=name, named={"x": f"docker-image://{uses}"}) for name, uses in ("ab", "bc", "cd", "ee")]
     assert [build.image for build in sort_builds(wanted)] == ["c", "b", "a", "e"]
 
@@ -187,8 +187,8 @@ def test_a_build_comes_after_those_that_it_uses() -> None:
         ("{context: ., entitlements: [all]}", "is no entitlement"),
     ],
 )
-def test_what_a_build_cannot_have_is_told(build: str, message: str) -> None:
-    """Secrets, contexts and entitlements that a build cannot have are errors of the file."""
+def test_invalid_build_options_are_reported(build: str, message: str) -> None:
+    """Unusable secrets, contexts and entitlements are reported as errors in the stack file."""
     found = problems(f"services: {{a: {{build: {build}}}}}\nsecrets: {{ext: {{external: true}}}}\n")
     assert message in found[0]
 

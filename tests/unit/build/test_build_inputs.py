@@ -42,7 +42,7 @@ def test_git_contexts_are_checked_out(tmp_path: Path, serving_git: str, monkeypa
 
 @pytest.mark.skipif(shutil.which("ssh-agent") is None, reason="needs OpenSSH")
 def test_a_key_file_is_served_by_a_temporary_agent(tmp_path: Path) -> None:
-    """The key is needed only for building, and its agent ends with the build."""
+    """The key is needed only for building, and its agent exits with the build."""
     build = build_of(f"{{ssh: {{deploy: {tmp_path}/key}}}}")
     with pytest.raises(CliError, match="deploy="), local_inputs(build):
         pass

@@ -1,4 +1,4 @@
-"""Hostile Dockerfiles and patterns: refused with a reason or read, in time and memory that grow with their length."""
+"""Hostile Dockerfiles and patterns are parsed or rejected in linear time and memory."""
 
 from collections.abc import Callable
 
@@ -25,14 +25,14 @@ LONG = "x" * 4096
         "${a:+" * 21 + "x" + "}" * 21,
     ],
 )
-def test_no_variable_grows_without_bound(word: str) -> None:
-    """A replacement that would need gigabytes is refused before they are taken."""
+def test_expansion_size_is_limited(word: str) -> None:
+    """An expansion to gigabytes is rejected before the memory is allocated."""
     with pytest.raises(ExpansionError, match=r"longer than|nested deeper"):
         expand(word, {"a": LONG})
 
 
 def _applied(text: str) -> None:
-    """Takes over the settings of all instructions, as a build does."""
+    """Applies all configuration instructions, as a build does."""
     plan = stages.plan(parse(text), {})
     config = ImageConfig()
     for item in plan.stages[0].instructions:
@@ -54,8 +54,8 @@ def _applied(text: str) -> None:
         ("FROM a\n" + "ENV a=x$a$a\n" * 30, "longer than"),
     ],
 )
-def test_no_dockerfile_asks_for_more_than_there_is(text: str, message: str) -> None:
-    """Of instructions, options, stages and settings there are no more than anybody writes, and the error has a line."""
+def test_dockerfile_limits(text: str, message: str) -> None:
+    """Too many instructions, options, stages or settings cause an error with a line number."""
     with pytest.raises(DockerfileError, match=message):
         _applied(text)
 
@@ -69,8 +69,8 @@ def test_no_dockerfile_asks_for_more_than_there_is(text: str, message: str) -> N
         "FROM a\nCMD " + "[" * 500_000,
     ],
 )
-def test_long_files_are_read_in_one_go(text: str) -> None:
-    """The time to read a file grows with its length, not with its square."""
+def test_long_files_parse_in_linear_time(text: str) -> None:
+    """Parsing time is not quadratic in the file's length."""
     assert len(parse(text).instructions) == 2
 
 
@@ -81,14 +81,14 @@ def test_long_files_are_read_in_one_go(text: str) -> None:
         lambda: IgnoreRules(f"name{number}" for number in range(200_000)),
     ],
 )
-def test_no_ignore_file_makes_every_file_cost_a_second(make: Callable[[], IgnoreRules]) -> None:
-    """Lines that are tried for each file are few; names, which are looked up, may be many."""
+def test_ignore_patterns_are_limited(make: Callable[[], IgnoreRules]) -> None:
+    """The number of wildcard patterns is limited. Literal names are cheap, so there may be many."""
     with pytest.raises(PatternError, match="more than"):
         make()
 
 
-def test_names_and_patterns_of_an_ignore_file_decide_in_their_order() -> None:
-    """The last line that matches wins, whether it is a name or a pattern, for a path or a folder above it."""
+def test_ignore_rules_apply_in_order() -> None:
+    """The last name or pattern that matches a path or one of its parents wins."""
     rules = IgnoreRules(["a", "!a/*.md", "a/b.md", "!a/c", "**/d"])
     kept = [path for path in ("a", "a/x", "a/x.md", "a/b.md", "a/c", "a/c/e", "a/c/d", "b") if not rules.ignores(path)]
     assert kept == ["a/x.md", "a/c", "a/c/e", "b"]

@@ -1,4 +1,4 @@
-"""A build as client and node talk of it: what is sent of a folder, and what the node keeps."""
+"""Build sessions between client and node: context upload and caching."""
 
 import json
 import os
@@ -28,7 +28,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.skipif(os.geteuid() != 0, reason="la
 
 
 class CountingSession(BuildSession):
-    """Knows which files were sent."""
+    """A session that records which files were sent."""
 
     def __init__(self, connection: socket.socket) -> None:
         super().__init__(connection)
@@ -41,7 +41,7 @@ class CountingSession(BuildSession):
 
 
 class Node:
-    """A node that builds, and a client's folder."""
+    """A build node together with a client's context directory."""
 
     def __init__(self, folder: Path) -> None:
         self.place = BuildEnvironment(folder / "images", folder / "runtime.sock")
@@ -98,7 +98,7 @@ class Node:
 
 @pytest.fixture
 def node(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Node]:
-    """A node without images; every file counts as old enough to be known again."""
+    """A node without images. All files count as old enough for their timestamps to be trusted."""
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
     monkeypatch.setattr("orch_cli.build.listing._RECENT_CHANGE_NS", -(10**12))
     return Node(tmp_path)
@@ -107,8 +107,8 @@ def node(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Node]:
 ALL = "FROM scratch\nCOPY . /\n"
 
 
-def test_only_what_has_changed_is_sent_again(node: Node) -> None:
-    """A second build sends nothing; a changed file is sent alone; what went or is of another kind is so there."""
+def test_only_changed_files_are_uploaded(node: Node) -> None:
+    """Later builds upload only modified files, and reflect deletions and type changes."""
     node.write(a="A", d__b="B", d__c="C", e="E")
     (node.folder / "link").symlink_to("a")
     (node.folder / "d").chmod(0o711)
@@ -130,7 +130,7 @@ def test_only_what_has_changed_is_sent_again(node: Node) -> None:
 
 
 def test_a_file_that_changed_just_now_is_sent_again(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A file may change twice within one tick of the clock: while it is that new, its times prove nothing."""
+    """A file can change twice within one clock tick, so recent timestamps cannot be trusted."""
     monkeypatch.setattr("orch_cli.build.listing._RECENT_CHANGE_NS", 10**12)
     node.write(a="A")
     node.build(ALL)
@@ -138,8 +138,8 @@ def test_a_file_that_changed_just_now_is_sent_again(node: Node, monkeypatch: pyt
     assert node.sent == [b"A"]
 
 
-def test_what_a_killed_build_left_is_not_trusted(node: Node) -> None:
-    """A folder whose sending broke off, and one of an earlier boot, are sent anew as a whole."""
+def test_stale_context_is_uploaded_again(node: Node) -> None:
+    """A context is uploaded in full after an interrupted upload or a reboot."""
     node.write(a="A", b="B")
     node.build(ALL)
     [kept] = [path for path in (node.place.images / "build-contexts").iterdir() if path.is_dir()]
@@ -153,8 +153,8 @@ def test_what_a_killed_build_left_is_not_trusted(node: Node) -> None:
     assert sorted(node.sent) == [b"A", b"B"]
 
 
-def test_dockerignore_leaves_out(node: Node) -> None:
-    """What .dockerignore names is not sent, but for its exceptions; the one beside another Dockerfile goes first."""
+def test_dockerignore_excludes_files(node: Node) -> None:
+    """Ignored files are not uploaded. Exceptions apply, and a Dockerfile-specific ignore file takes precedence."""
     node.write(keep="k", drop__a="a", drop__b="b", log="x", drop__deep__c="c")
     (node.folder / ".dockerignore").write_text("log\ndrop\n!drop/b\n!drop/deep/c\n.dockerignore\n")
     assert node.build(ALL) == ["/drop/b", "/drop/deep/c", "/keep"]
@@ -173,7 +173,7 @@ def test_dockerignore_leaves_out(node: Node) -> None:
 
 
 def test_files_keep_their_times_unless_a_date_is_given(node: Node) -> None:
-    """Copied files are as old as on the client; with SOURCE_DATE_EPOCH the same sources give the same image."""
+    """Copied files keep the client's timestamps. With SOURCE_DATE_EPOCH, equal sources give equal images."""
     images = []
     for changed_s in (1_000_000_000, 1_100_000_000):
         node.write(a="A")
@@ -187,16 +187,16 @@ def test_files_keep_their_times_unless_a_date_is_given(node: Node) -> None:
     assert images[0] == images[1]
 
 
-def test_a_build_may_have_no_folder(node: Node) -> None:
-    """A Dockerfile alone is enough for what copies nothing of the client's; what does is refused."""
+def test_build_without_context(node: Node) -> None:
+    """A Dockerfile alone is enough unless it copies from the context."""
     assert node.build("FROM scratch\nCOPY <<EOF /made\nx\nEOF\n", no_folder=True) == ["/made"]
     with pytest.raises(CliError) as caught:
         node.build("FROM scratch\nCOPY no-such /\n", no_folder=True)
     assert "'no-such' does not exist in the build's folder (none was given)" in caught.value.why
 
 
-def test_further_folders_and_images_have_names(node: Node, tmp_path: Path) -> None:
-    """--build-context gives folders and images names for FROM, COPY --from, before stages and images of those names."""
+def test_named_contexts(node: Node, tmp_path: Path) -> None:
+    """--build-context names directories and images, which take precedence in FROM and COPY --from."""
     (tmp_path / "other").mkdir()
     (tmp_path / "other/o").write_text("O")
     (tmp_path / "other/p").write_text("P")
@@ -214,8 +214,8 @@ def test_further_folders_and_images_have_names(node: Node, tmp_path: Path) -> No
     assert node.sent == []
 
 
-def test_an_image_is_a_cache_for_a_node_that_did_not_build_it(node: Node) -> None:
-    """With cache_from the steps of an image are not done again, but only in the build that names it."""
+def test_cache_from_reuses_layers(node: Node) -> None:
+    """cache_from reuses an image's steps, but only in the build that specifies it."""
     node.write(a="A", b="B")
     dockerfile = "FROM scratch AS one\nCOPY a /\nFROM one AS two\nWORKDIR /w\nCOPY b .\n"
     node.build(dockerfile, image="made:1")
@@ -230,8 +230,8 @@ def test_an_image_is_a_cache_for_a_node_that_did_not_build_it(node: Node) -> Non
     assert cached() == 1
 
 
-def test_the_least_recently_used_folders_go(tmp_path: Path) -> None:
-    """Beyond the bound kept folders are removed, never one that a build has; without a key nothing is kept."""
+def test_least_recently_used_contexts_are_evicted(tmp_path: Path) -> None:
+    """Contexts above the limit are removed unless in use. A context without a key is not cached."""
     store = BuildContextStore(tmp_path)
     keys = [folder_key("me", str(number)) for number in range(3)]
     for number, key in enumerate([*keys, ""]):
@@ -268,13 +268,13 @@ def test_the_least_recently_used_folders_go(tmp_path: Path) -> None:
     ],
 )
 def test_a_hostile_listing_is_refused(tmp_path: Path, entries: object) -> None:
-    """A listing that leads out of its folder, through a link, or is no listing, changes nothing on the node."""
+    """A listing that is malformed, escapes the context or passes through a link changes nothing on the node."""
     with BuildContextStore(tmp_path).opened("") as received, pytest.raises(BuildError, match="the build's folder"):
         received.compare(entries)
 
 
-def test_a_stranger_is_told_and_a_broken_stream_ends() -> None:
-    """What is no frame, too long a frame and the end of the stream are errors, not waits."""
+def test_protocol_violations_raise_errors() -> None:
+    """Invalid frames, oversized frames and a closed stream cause errors instead of hangs."""
     for data in (b"", b"W\0\0", b"W\xff\xff\xff\xff", b"W\0\0\0\2{]", b"E\0\0\0\2{}"):
         ours, theirs = socket.socketpair()
         with ours, theirs:

@@ -21,14 +21,14 @@ pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="layers hold owners: n
 
 
 class NoRunner:
-    """These builds have no RUN: those that have are tried in tests/runtime_images."""
+    """A runner that must not be called. tests/runtime_images covers RUN."""
 
     def run(self, command: StepCommand, output: Output) -> int:
         raise AssertionError(f"{command} was run, {output} waits")
 
 
 class Project:
-    """A build's folder and a store."""
+    """A build context and a store."""
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder / "context"
@@ -71,7 +71,7 @@ def project(tmp_path: Path) -> Project:
 
 
 def test_configuration_of_every_instruction(project: Project) -> None:
-    """All instructions that set configuration arrive in the image, with variables replaced."""
+    """Every configuration instruction affects the image, with its variables expanded."""
     info = project.build(
         """ARG BASE=scratch
 FROM ${BASE}
@@ -114,16 +114,16 @@ ENTRYPOINT ["/entry"]
     assert project.node(info, "/srv/deep").is_directory
 
 
-def test_an_entrypoint_ends_an_inherited_command(project: Project) -> None:
-    """CMD of the base image does not survive a new ENTRYPOINT; one of the same stage does."""
+def test_entrypoint_resets_inherited_cmd(project: Project) -> None:
+    """ENTRYPOINT resets the base image's CMD, but not one set in the same stage."""
     project.build('FROM scratch\nCMD ["base"]\n', tag="base")
     assert project.build('FROM base\nENTRYPOINT ["e"]\n').config.command == ("e",)
     assert project.build('FROM base\nCMD ["c"]\nENTRYPOINT ["e"]\n').config.command == ("e", "c")
     assert project.build("FROM base\nENV A=1\n").config.command == ("base",)
 
 
-def test_where_sources_land(project: Project) -> None:
-    """Files and folders land where docker's reference says, for each form of the destination."""
+def test_copy_destinations(project: Project) -> None:
+    """Each form of destination behaves as the Dockerfile reference describes."""
     project.write(a="A", b="B", d__x="X", d__e__y="Y")
     info = project.build(
         """FROM scratch
@@ -156,14 +156,14 @@ COPY ./a /./x/../norm
 
 
 def test_wildcards_choose_sources(project: Project) -> None:
-    """Stars and brackets match within a folder, a match of a folder copies its content."""
+    """Wildcards match within one directory. A matched directory has its content copied."""
     project.write(a1="1", a2="2", b1="3", d1__f="4", d2__g="5")
     info = project.build("FROM scratch\nCOPY a? /a/\nCOPY d[1-2] /d/\nCOPY d*/g /g\n")
     assert project.paths(info) == ["/a/a1", "/a/a2", "/d/f", "/d/g", "/g"]
 
 
 def test_owners_and_modes(project: Project) -> None:
-    """Files belong to root unless --chown says otherwise, by number or by a name of the image; --chmod sets modes."""
+    """Files belong to root unless --chown gives an ID or a name from the image. --chmod sets modes."""
     project.write(a="A", passwd="app:x:7:8::/:/bin/sh\n", group="staff:x:50:\n")
     os.chown(project.folder / "a", 1234, 1234)
     (project.folder / "a").chmod(0o640)
@@ -190,8 +190,8 @@ COPY --chown=9 --chmod=0711 a /number
         project.build("FROM scratch\nCOPY passwd /etc/\nCOPY --chown=nobody a /a\n")
 
 
-def test_links_in_the_context_stay_links_and_never_lead_out(project: Project) -> None:
-    """Links within a copied folder are copied as links; a link named as source is followed within the folder only."""
+def test_links_cannot_escape_the_context(project: Project) -> None:
+    """Links inside a directory are copied as links. A link used as a source resolves within the context."""
     project.write(d__f="inside", etc__passwd="mine")
     (project.folder / "d/link").symlink_to("f")
     (project.folder / "d/out").symlink_to("/etc/passwd")
@@ -203,16 +203,16 @@ def test_links_in_the_context_stay_links_and_never_lead_out(project: Project) ->
     assert (project.text(info, "/host"), project.text(info, "/out")) == ("mine", "mine")
 
 
-def test_a_destination_may_be_a_link_of_the_image(project: Project) -> None:
-    """A file copied into a linked folder of the image lands in the folder that the link names, within the image."""
+def test_destination_may_be_a_link(project: Project) -> None:
+    """A link in the destination path is resolved inside the image."""
     project.write(a="A", d__usr__keep="")
     (project.folder / "d/lib").symlink_to("/usr")
     info = project.build("FROM scratch\nCOPY d /\nCOPY a /lib/a\nCOPY a /lib/\n")
     assert project.paths(info) == ["/lib", "/usr/a", "/usr/keep"]
 
 
-def test_stages_hand_on_files(project: Project) -> None:
-    """COPY --from takes files of an earlier stage or an image, with their owners; unneeded stages are not built."""
+def test_copy_from_stage_or_image(project: Project) -> None:
+    """COPY --from preserves owners, and unneeded stages are not built."""
     project.write(a="A")
     project.build("FROM scratch\nCOPY --chown=5:6 a /from-image\n", tag="other:1")
     dockerfile = """FROM scratch AS one
@@ -235,8 +235,8 @@ COPY --from=other:1 /from-image /
         project.build(dockerfile, target="tow")
 
 
-def test_the_cache_follows_content_not_times(project: Project) -> None:
-    """A step is repeated when a name, mode or content of its sources changes, or a step before it; not for a time."""
+def test_cache_depends_on_content_not_timestamps(project: Project) -> None:
+    """A step reruns if an earlier step or a source's name, mode or content changes, but not for a timestamp."""
     project.write(a="A", b="B")
     dockerfile = "FROM scratch\nCOPY a /a\nCOPY b /b\nWORKDIR /w\n"
     first = project.build(dockerfile)
@@ -253,8 +253,8 @@ def test_the_cache_follows_content_not_times(project: Project) -> None:
     assert project.cached() == []
 
 
-def test_the_cache_outlives_images_and_is_no_trap(project: Project) -> None:
-    """Removing an image keeps the cache; clearing the cache frees its layers, and building works again."""
+def test_cache_outlives_images_and_can_be_cleared(project: Project) -> None:
+    """Removing an image keeps the cache. Clearing the cache frees its layers, and builds still work."""
     project.write(a="A")
     dockerfile = "FROM scratch\nCOPY a /a\n"
     info = project.build(dockerfile, tag="t")
@@ -342,8 +342,8 @@ def test_add_of_a_hostile_archive_is_refused(project: Project) -> None:
         ("FROM --platform=linux/vax scratch", "not a valid Linux platform"),
     ],
 )
-def test_each_mistake_names_its_line_and_keeps_no_image(project: Project, dockerfile: str, message: str) -> None:
-    """A build that cannot be done says why, with file and line, and leaves no image."""
+def test_errors_report_their_line_and_leave_no_image(project: Project, dockerfile: str, message: str) -> None:
+    """A failed build reports the cause, file and line, and creates no image."""
     project.write(a="A", b="B")
     with pytest.raises(BuildError) as caught:
         project.build(dockerfile, tag="t")
@@ -353,22 +353,22 @@ def test_each_mistake_names_its_line_and_keeps_no_image(project: Project, docker
 
 @pytest.mark.parametrize("last", ["EXPOSE abc", "HEALTHCHECK --interval=3 CMD x", "RUN --mount=type=cach x"])
 def test_a_wrong_value_is_found_before_the_first_step(project: Project, last: str) -> None:
-    """Nobody waits for the steps above it in vain."""
+    """The user does not have to wait for earlier steps to see the error."""
     project.write(a="A")
     with pytest.raises(BuildError, match="Dockerfile:3: "):
         project.build(f"FROM scratch\nCOPY a /\n{last}\n")
     assert not project.events
 
 
-def test_unused_build_arguments_are_told(project: Project) -> None:
-    """A build argument that no ARG takes gives a warning; one that docker predefines does not."""
+def test_unused_build_arguments_cause_a_warning(project: Project) -> None:
+    """An undeclared build argument causes a warning, unless Docker predefines it."""
     project.build("FROM scratch\nARG A\n", build_args={"A": "1", "B": "2", "HTTP_PROXY": "p"})
     warnings = [event.text for event in project.events if event.kind is EventKind.WARNING]
     assert warnings == ["the build argument B is used by no ARG"]
 
 
-def test_many_builds_at_once_share_a_store(project: Project) -> None:
-    """Builds that run at the same time in one store do not disturb each other."""
+def test_concurrent_builds_share_a_store(project: Project) -> None:
+    """Concurrent builds in one store do not interfere with each other."""
     project.write(a="A")
     (project.folder / "Dockerfile").write_text("FROM scratch\nARG N\nCOPY a /$N\nCOPY a /same\n")
     build: Callable[[int], ImageInfo] = lambda n: FolderBuilder(project.store, NoRunner()).build_folder(  # noqa: E731

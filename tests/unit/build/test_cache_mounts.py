@@ -1,4 +1,4 @@
-"""Caches of RUN --mount=type=cache stay within bounds, and none goes while a step uses it."""
+"""Cache mounts stay within their limits and are never removed while in use."""
 
 import contextlib
 import os
@@ -37,8 +37,8 @@ def sizes(caches: CacheMounts) -> list[int]:
     return [round(one.size_bytes / MEBIBYTE) for one in caches.usage()]
 
 
-def test_the_longest_unused_go_until_the_rest_fits(caches: CacheMounts) -> None:
-    """The last used first; measured again only after a use."""
+def test_least_recently_used_caches_are_evicted(caches: CacheMounts) -> None:
+    """Recently used caches are kept, and a cache is measured again only after it is used."""
     for number, size in enumerate((1, 2, 3), start=1):
         fill(caches, str(number), size * MEBIBYTE, 1_000_000 + number)
     assert sizes(caches) == [3, 2, 1] == sizes(caches)
@@ -51,8 +51,8 @@ def test_the_longest_unused_go_until_the_rest_fits(caches: CacheMounts) -> None:
 
 
 @pytest.mark.parametrize("sharing", ["shared", "private", "locked"])
-def test_what_a_step_uses_stays(caches: CacheMounts, sharing: str) -> None:
-    """However small the bound; it goes when the step is over."""
+def test_cache_in_use_is_kept(caches: CacheMounts, sharing: str) -> None:
+    """A cache is evicted only after its step finishes, however low the limit is."""
     with used(caches, "held", sharing=sharing) as folder:
         (folder / "file").write_bytes(b"x" * MEBIBYTE)
         assert caches.trim(0) == 0

@@ -29,14 +29,14 @@ pytestmark = [pytest.mark.slow, pytest.mark.skipif(os.geteuid() != 0, reason="la
 
 
 class NoRunner:
-    """These builds have no RUN."""
+    """A runner that must not be called."""
 
     def run(self, command: StepCommand, output: Output) -> int:
         raise AssertionError(f"{command} was run, {output} waits")
 
 
 class Project:
-    """A build's folder and a store."""
+    """A build context and a store."""
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder / "context"
@@ -79,7 +79,7 @@ def project(tmp_path: Path) -> Project:
 
 
 def test_heredocs_become_files(project: Project) -> None:
-    """COPY of heredocs writes files, with variables unless the word is quoted; quotes and escapes stay as they are."""
+    """COPY writes heredocs to files, expanding variables unless the name is quoted. Quotes are preserved."""
     info = project.build(
         """FROM scratch
 ENV A=value
@@ -100,8 +100,8 @@ EOF
     assert project.node(info, "/named").status.st_mode & 0o777 == 0o644
 
 
-def test_exclude_leaves_out_and_parents_keeps_folders(project: Project) -> None:
-    """--exclude leaves out by pattern, also from the cache's key; --parents keeps paths, from the pivot on."""
+def test_exclude_and_parents(project: Project) -> None:
+    """--exclude omits files from the layer and the cache key. --parents preserves paths after the pivot."""
     project.write("a/x.md", "a/y.txt", "a/deep/z.md", "a/deep/w.txt", "b/v.txt")
     dockerfile = """FROM scratch
 COPY --exclude=*.md --exclude=**/z.md a /one/
@@ -161,7 +161,7 @@ def _serving(contents: dict[str, bytes]) -> Iterator[str]:
 def test_add_fetches_git_repositories(
     project: Project, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, serving_git: str
 ) -> None:
-    """ADD of a repository gives the files of a branch, tag or commit, or of a folder in it; history only if asked."""
+    """ADD checks out a branch, tag, commit or subdirectory. It keeps .git only on request."""
     monkeypatch.setenv("NO_PROXY", "127.0.0.1")
     repository = tmp_path / "made"
     git = ["git", "-C", str(repository), "-c", "user.name=a", "-c", "user.email=a@b.c"]
@@ -197,8 +197,8 @@ def test_add_fetches_git_repositories(
         project.build(f"FROM scratch\nADD {url} /\n")
 
 
-def test_modes_change_as_by_chmod(project: Project) -> None:
-    """--chmod takes what chmod takes: here X makes folders and programs executable, and nothing else."""
+def test_symbolic_chmod(project: Project) -> None:
+    """--chmod accepts symbolic modes. X makes only directories and programs executable."""
     project.write("d/f", "d/program")
     (project.folder / "d/f").chmod(0o600)
     (project.folder / "d/program").chmod(0o700)
@@ -213,10 +213,10 @@ def test_modes_change_as_by_chmod(project: Project) -> None:
     st.integers(0, 0o7777),
     st.sampled_from(["file", "folder"]),
 )
-def test_every_mode_is_what_chmod_makes(
+def test_symbolic_modes_match_chmod(
     tmp_path_factory: pytest.TempPathFactory, clauses: list[str], mode: int, kind: str
 ) -> None:
-    """For any change and mode the answer is that of the system's chmod."""
+    """Every symbolic mode gives the same result as the system's chmod."""
     path = tmp_path_factory.getbasetemp() / f"chmod-{kind}"
     path.mkdir(exist_ok=True) if kind == "folder" else path.touch()
     path.chmod(mode)
@@ -228,7 +228,7 @@ def test_every_mode_is_what_chmod_makes(
 
 
 def test_parents_takes_files_at_any_depth(project: Project) -> None:
-    """With --parents `**` stands for any number of folders; without it for one name, as in docker."""
+    """As in Docker, `**` matches any number of directories with --parents, and one name without it."""
     project.write("a.py", "src/b.py", "src/x/y/c.py", "src/x/d.txt", "other/e.py")
     info = project.build(
         "FROM scratch\nCOPY --parents **/*.py /all/\nCOPY --parents ./src/./x/** /x/\nCOPY **/b.py /one\n"
@@ -239,8 +239,8 @@ def test_parents_takes_files_at_any_depth(project: Project) -> None:
     ]
 
 
-def test_add_fetches_from_the_web(project: Project, monkeypatch: pytest.MonkeyPatch) -> None:
-    """ADD of an address gives a file of mode 0600 dated by the server, unpacked if asked; its content is the key."""
+def test_add_downloads_urls(project: Project, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A download gets mode 0600 and the server's timestamp, is unpacked on request, and is cached by content."""
     monkeypatch.setenv("NO_PROXY", "127.0.0.1")
     contents = {"/dir/f%20x?q=1": b"text", "/t.tgz": _tar()}
     with _serving(contents) as site:
@@ -279,7 +279,7 @@ def test_add_can_leave_an_archive_as_it_is(project: Project) -> None:
 
 
 def test_add_keeps_the_owners_within_an_archive(project: Project) -> None:
-    """--chown is for the folder that an archive is unpacked to, and not for what comes out of it (as BuildKit)."""
+    """As in BuildKit, --chown applies to the destination directory but not to the unpacked files."""
     with tarfile.open(project.folder / "a.tar", "w") as archive:
         member = tarfile.TarInfo("f")
         member.uid, member.gid = 7, 8
@@ -289,8 +289,8 @@ def test_add_keeps_the_owners_within_an_archive(project: Project) -> None:
     assert owners == {"/d": (1, 2), "/d/f": (7, 8)}
 
 
-def test_a_link_that_is_the_destination_is_written_through(project: Project) -> None:
-    """COPY of a file onto a link to a file changes that file; a link that it meets in a folder is replaced."""
+def test_destination_link_is_followed(project: Project) -> None:
+    """COPY follows a link that is the destination, but replaces a link inside the destination directory."""
     project.write("new", "old/file")
     (project.folder / "new").write_text("new")
     (project.folder / "old/file").write_text("old")
@@ -306,7 +306,7 @@ def test_a_link_that_is_the_destination_is_written_through(project: Project) -> 
 
 
 def test_a_pattern_may_match_nothing(project: Project) -> None:
-    """`COPY package.json yarn.lock* ./` builds with and without the lock file; a plain name must be there."""
+    """`COPY package.json yarn.lock* ./` works without the lock file, but a literal name must exist."""
     project.write("package.json")
     dockerfile = "FROM scratch\nCOPY package.json yarn.lock* /app/\nCOPY nothing* /\n"
     assert project.paths(project.build(dockerfile)) == ["/app/package.json"]
@@ -317,7 +317,7 @@ def test_a_pattern_may_match_nothing(project: Project) -> None:
 
 
 def test_a_working_folder_belongs_to_the_user(project: Project) -> None:
-    """WORKDIR after USER makes a folder that this user can write into; what is there already stays as it is."""
+    """WORKDIR after USER creates a directory owned by that user, and leaves existing ones unchanged."""
     passwd = "COPY <<EOF /etc/passwd\napp:x:5:6::/:/bin/sh\nEOF\n"
     text = (
         f"FROM scratch\n{passwd}WORKDIR /root\nUSER app\nWORKDIR /root/x\nUSER 7:8\nWORKDIR y\nUSER who\nWORKDIR /z\n"
@@ -332,15 +332,15 @@ def test_a_working_folder_belongs_to_the_user(project: Project) -> None:
 
 
 def test_the_last_of_arg_and_env_wins(project: Project) -> None:
-    """An ARG after an ENV of its name hides it from what follows, and the other way round; the image has ENV."""
+    """The later of an ARG and an ENV with the same name applies. Only the ENV value is stored in the image."""
     text = "FROM scratch\nENV a=env\nLABEL one=$a\nARG a=arg\nLABEL two=$a\nARG a\nENV b=$a a=env2\nLABEL three=$a\n"
     config = project.build(text).config
     assert config.labels == {"one": "env", "two": "arg", "three": "env2"}
     assert {"a=env2", "b=arg"} <= {*config.env}
 
 
-def test_onbuild_waits_for_the_next_image(project: Project) -> None:
-    """ONBUILD does nothing in its own image, comes first in one built from it, once, and errors name the trigger."""
+def test_onbuild_runs_in_derived_images(project: Project) -> None:
+    """ONBUILD triggers run once, at the start of a derived build. Errors identify the trigger."""
     project.write("f")
     base = project.build(
         "FROM scratch\nONBUILD ARG NAME=g\nONBUILD COPY f /$NAME\nONBUILD COPY <<EOF /h\nONBUILD text\nEOF\n"
@@ -361,8 +361,8 @@ def test_onbuild_waits_for_the_next_image(project: Project) -> None:
     assert project.paths(staged) == ["/from-stage"]
 
 
-def test_the_source_date_makes_images_equal(tmp_path: Path) -> None:
-    """With SOURCE_DATE_EPOCH two stores make the same image at any time, nothing in it later than that date."""
+def test_source_date_epoch_makes_builds_reproducible(tmp_path: Path) -> None:
+    """Two stores build the same image, with no timestamp later than SOURCE_DATE_EPOCH."""
     ids = []
     for name, dated_s in (("one", 2_000_000_000), ("two", 2_000_000_500)):
         (tmp_path / name).mkdir()
@@ -385,7 +385,7 @@ def test_the_source_date_makes_images_equal(tmp_path: Path) -> None:
 
 
 def test_labels_names_and_platform_of_the_caller(project: Project) -> None:
-    """Labels of the caller win over the Dockerfile's, every name is given at once, a Windows target is refused."""
+    """The caller's labels override the Dockerfile's, all tags are assigned, and a Windows target is rejected."""
     info = project.build("FROM scratch\nLABEL a=1 b=2\n", tag="x:1", tags=["y:2"], labels={"a": "9"})
     assert dict(info.config.labels) == {"a": "9", "b": "2"}
     assert info.references == ("x:1", "y:2")
@@ -396,7 +396,7 @@ def test_labels_names_and_platform_of_the_caller(project: Project) -> None:
 
 
 def test_an_absent_base_image_is_fetched_once(project: Project, tmp_path: Path) -> None:
-    """Where something can bring images, FROM and COPY --from bring what is absent, each name once."""
+    """FROM and COPY --from pull each missing image once."""
     project.write("f")
     asked: list[str] = []
 

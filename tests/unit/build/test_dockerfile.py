@@ -16,14 +16,14 @@ def only(text: str) -> Instruction:
 
 
 def test_comments_continuations_and_blank_lines_are_joined() -> None:
-    """Comments and blank lines may stand between continued lines; the line number is that of the beginning."""
+    """Continued lines may contain comments and blank lines. An instruction has the number of its first line."""
     item = only("  run a \\\n# comment\n\n  # another\n  && b \\  \n  && c\n")
     assert (item.keyword, item.line, item.args) == ("RUN", 2, ("a   && b   && c",))
     assert item.text == "run a && b && c"
 
 
-def test_a_hash_within_a_line_is_no_comment() -> None:
-    """Only a line that begins with a hash is a comment."""
+def test_inline_hash_is_not_a_comment() -> None:
+    """Only a line that starts with a hash is a comment."""
     assert only("RUN echo '# here' # there").args == ("echo '# here' # there",)
 
 
@@ -34,13 +34,13 @@ def test_the_escape_directive_changes_the_continuation() -> None:
 
 
 def test_directives_count_only_at_the_top() -> None:
-    """After the first line that is none, a directive is a comment."""
+    """A directive after any other kind of line is just a comment."""
     items = parse("# syntax=docker/dockerfile:1\n# note\n# escape=`\nFROM scratch\nRUN a \\\n  b").instructions
     assert items[1].args == ("a   b",)
 
 
-def test_carriage_returns_and_byte_order_marks_are_forgiven() -> None:
-    """Files from Windows parse as others."""
+def test_carriage_returns_and_byte_order_marks_are_accepted() -> None:
+    """Files written on Windows parse normally."""
     assert only("\ufeffRUN a\r\n".removeprefix("\ufeff")).args == ("a",)
     assert parse("\ufeffFROM scratch\r\nRUN a \\\r\n b\r\n").instructions[1].args == ("a  b",)
 
@@ -64,26 +64,26 @@ def test_carriage_returns_and_byte_order_marks_are_forgiven() -> None:
         ("MAINTAINER some one", ("some one",), False),
     ],
 )
-def test_each_form_of_arguments(text: str, args: tuple[str, ...], *, json_form: bool) -> None:
-    """JSON lists, words, key-value pairs and the old ENV form are told apart as docker does."""
+def test_argument_forms(text: str, args: tuple[str, ...], *, json_form: bool) -> None:
+    """JSON lists, words, key-value pairs and the legacy ENV form are distinguished as in Docker."""
     item = only(text)
     assert (item.args, item.json_form) == (args, json_form)
 
 
-def test_flags_are_taken_off_the_front() -> None:
-    """Flags before the arguments are kept apart from them, also over continued lines."""
+def test_flags_are_separated_from_arguments() -> None:
+    """Leading flags are parsed separately, even across continued lines."""
     item = only("COPY --from=0 --chown=a:b \\\n  --chmod=644 x y")
     assert (dict(item.flags), item.args) == ({"from": "0", "chown": "a:b", "chmod": "644"}, ("x", "y"))
 
 
-def test_quotes_hold_a_flag_together() -> None:
-    """Blanks within quotes are part of a flag's value, which has no quotes any more, as BuildKit reads it."""
+def test_quoted_flag_values() -> None:
+    """As in BuildKit, a quoted flag value keeps its spaces and loses its quotes."""
     item = only("COPY --from='a b' --chown=\"c\" x y")
     assert (dict(item.flags), item.args) == ({"from": "a b", "chown": "c"}, ("x", "y"))
 
 
-def test_heredocs_end_at_their_word() -> None:
-    """A heredoc's lines are its body and no instructions; with a dash its tabs go; quotes stop replacement."""
+def test_heredocs_end_at_their_delimiter() -> None:
+    """A heredoc body is not parsed. A dash strips its tabs, and quotes disable expansion."""
     items = parse(
         "FROM scratch\nRUN <<EOF\nCMD x\n# kept\nEOF\nRUN cat <<-'END' > f\n\ta\n\tEND\nUSER u\n"
     ).instructions
@@ -93,8 +93,8 @@ def test_heredocs_end_at_their_word() -> None:
     assert items[3].line == 9
 
 
-def test_a_shift_in_shell_arithmetic_is_no_heredoc() -> None:
-    """`<<` between numbers, or without a word after it, begins no heredoc."""
+def test_shift_operator_is_not_a_heredoc() -> None:
+    """`<<` between numbers or without a following word does not start a heredoc."""
     assert only("RUN echo $((1 << 3)) $((1<<3))").heredocs == ()
 
 
@@ -127,8 +127,8 @@ def test_a_shift_in_shell_arithmetic_is_no_heredoc() -> None:
         ("ARG A=1", "ARG stands before the first FROM"),
     ],
 )
-def test_what_is_wrong_is_named_with_file_and_line(text: str, message: str) -> None:
-    """Each mistake gives one message with file, line and what to do."""
+def test_errors_include_file_and_line(text: str, message: str) -> None:
+    """Each mistake produces one message with the file, the line and advice."""
     with pytest.raises(DockerfileError) as caught:
         parse(text)
     assert message in str(caught.value)
@@ -145,7 +145,7 @@ def test_what_is_wrong_is_named_with_file_and_line(text: str, message: str) -> N
     )
 )
 def test_any_text_is_parsed_or_refused(lines: list[tuple[str, str]]) -> None:
-    """Whatever a file holds, parsing ends with instructions or with a DockerfileError."""
+    """Any input produces either instructions or a DockerfileError."""
     text = "\n".join(f"{keyword} {rest}" for keyword, rest in [("FROM", "scratch"), *lines])
     found: tuple[Instruction, ...] = ()
     with contextlib.suppress(DockerfileError):

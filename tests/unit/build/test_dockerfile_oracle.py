@@ -1,4 +1,4 @@
-"""The Dockerfile parser against BuildKit's own."""
+"""Compares the Dockerfile parser with BuildKit's."""
 
 import contextlib
 import importlib.util
@@ -80,19 +80,19 @@ def _compare(buildkit: Oracle, text: str) -> None:
     if ours is None:
         return
     if any(_is_no_health_check(item) for item in ours.instructions):
-        return  # refused when it is applied, where BuildKit's parser may stumble over what follows its unknown word
+        return  # we reject this when applying it, whereas BuildKit's parser may already fail here
     theirs = buildkit.parse(text)
     assert [item.keyword for item in ours.instructions] == [command.cmd.upper() for command in theirs]
     for item, command in zip(ours.instructions, theirs, strict=True):
         assert item.line == command.start_line
-        if item.keyword != "HEALTHCHECK":  # its form is read when it is applied
+        if item.keyword != "HEALTHCHECK":  # its syntax is checked when it is applied
             assert item.json_form == command.json
         flags = {flag.removeprefix("--").partition("=")[0] for flag in command.flags}
         assert flags == {*item.flags, *item.repeated}
         if item.json_form or item.keyword in _COMPARED:
             assert _blanks_joined(item.args) == _blanks_joined(command.value)
         if item.keyword in ("ENV", "LABEL"):
-            # BuildKit's parser gives key, value and the sign between them, or an empty word for the old form.
+            # BuildKit's parser returns the key, the value and the separator, which is empty in the legacy form.
             assert _pairs(item.args) == _pairs(command.value)
 
 
@@ -105,14 +105,14 @@ def _pairs(words: Sequence[str]) -> list[str]:
 
 
 def _blanks_joined(words: Sequence[str]) -> list[str]:
-    """Words, with runs of blanks as one: what stands around a continued line is a matter of taste."""
+    """Collapses whitespace, because the parsers treat it differently around continuations."""
     return [" ".join(word.split()) for word in words]
 
 
 @settings(max_examples=400, deadline=None)
 @given(_FILE)
-def test_what_is_accepted_means_what_buildkit_reads(buildkit: Oracle, parts: tuple[str, list[str]]) -> None:
-    """A file that is accepted has the same instructions, lines, flags, forms and words for BuildKit's parser."""
+def test_parser_agrees_with_buildkit(buildkit: Oracle, parts: tuple[str, list[str]]) -> None:
+    """BuildKit finds the same instructions, lines, flags, forms and words in every file that we accept."""
     head, lines = parts
     _compare(buildkit, head + "\n".join(["FROM scratch", *lines]) + "\n")
 
@@ -124,7 +124,7 @@ def test_what_is_accepted_means_what_buildkit_reads(buildkit: Oracle, parts: tup
 def test_a_hundred_thousand_files_are_read_or_refused(
     buildkit: Oracle, parts: tuple[str, list[str]], noise: str
 ) -> None:
-    """Whatever a file holds, parsing ends with instructions or a DockerfileError; BuildKit reads what is accepted."""
+    """Any input is rejected with a DockerfileError or parsed as BuildKit parses it."""
     head, lines = parts
     text = head + "\n".join(["FROM scratch", *lines]) + "\n"
     _compare(buildkit, text)

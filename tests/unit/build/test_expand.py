@@ -37,8 +37,8 @@ VARIABLES = {"a": "1", "long_name": "x y", "empty": "", "path": "/bin"}
         ("${a:?needed}", "1"),
     ],
 )
-def test_variables_and_quotes_as_docker_documents(word: str, value: str) -> None:
-    """Replacement, defaults, alternatives, escapes and quotes follow docker's reference."""
+def test_expansion_follows_the_reference(word: str, value: str) -> None:
+    """Variables, defaults, alternatives, escapes and quotes follow the Dockerfile reference."""
     assert expand(word, VARIABLES) == value
 
 
@@ -57,7 +57,7 @@ def test_variables_and_quotes_as_docker_documents(word: str, value: str) -> None
     ],
 )
 def test_malformed_words_are_refused(word: str, message: str) -> None:
-    """What cannot be replaced is an error that says so."""
+    """An invalid substitution raises a descriptive error."""
     with pytest.raises(ExpansionError) as caught:
         expand(word, VARIABLES)
     assert message in str(caught.value)
@@ -69,14 +69,14 @@ def test_another_escape_character() -> None:
 
 
 def test_words_are_split_outside_of_quotes() -> None:
-    """Blanks in quotes and escaped blanks do not split."""
+    """Quoted and escaped spaces do not split words."""
     assert split_words("a 'b c'  d\\ e \"f g\"h") == ("a", "'b c'", "d\\ e", '"f g"h')
 
 
 @settings(max_examples=300, deadline=None)
 @given(st.text(st.sampled_from("ab${}:-+?'\"\\ /"), max_size=40))
-def test_any_word_is_replaced_or_refused(word: str) -> None:
-    """No word leads to another error, and a word without marks stays as it is."""
+def test_any_word_is_expanded_or_rejected(word: str) -> None:
+    """Expansion raises only ExpansionError, and leaves words without special characters unchanged."""
     try:
         value = expand(word, VARIABLES)
     except ExpansionError:

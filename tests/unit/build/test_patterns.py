@@ -33,7 +33,7 @@ from orch_model.build.file_patterns import IgnoreRules, PatternError, component_
     ],
 )
 def test_the_last_matching_line_decides(lines: list[str], ignored: list[str], kept: list[str]) -> None:
-    """Lines of a .dockerignore match as docker's reference says, for files and all that is below a folder."""
+    """.dockerignore patterns match files and directory contents as Docker documents."""
     rules = IgnoreRules(lines)
     assert [path for path in ignored if not rules.ignores(path)] == []
     assert [path for path in kept if rules.ignores(path)] == []
@@ -48,16 +48,16 @@ def test_malformed_patterns_are_refused(pattern: str) -> None:
 
 @settings(max_examples=200, deadline=None)
 @given(st.text("abc*?", max_size=8), st.text("abc", max_size=8))
-def test_stars_and_question_marks_match_as_in_other_matchers(pattern: str, name: str) -> None:
-    """For patterns of stars and question marks the answer is that of the standard library's matcher."""
+def test_wildcards_agree_with_fnmatch(pattern: str, name: str) -> None:
+    """Patterns with `*` and `?` match the same names as in the standard library."""
     assert bool(component_regex(pattern).match(name)) == fnmatch.fnmatchcase(name, pattern)
 
 
 @pytest.mark.parametrize(
     "pattern", ["*a" * 100 + "b", "**/a*" * 100 + "/c", "**/a/**/a/**/a/**/b" * 20, "[a]*" * 500 + "b", "a**b**c**d"]
 )
-def test_no_pattern_runs_without_end(pattern: str) -> None:
-    """However many stars a pattern has, the time for a name is bounded: other matchers try all ways to divide it."""
+def test_patterns_do_not_backtrack_exponentially(pattern: str) -> None:
+    """Matching stays fast however many stars a pattern has."""
     rules = IgnoreRules([pattern])
     for path in ("a" * 4000, "a/" * 2000, "a/a" * 1300):
         assert not rules.ignores(path)

@@ -1,4 +1,4 @@
-"""Makes archives for tests: tars entry by entry, `docker save` archives, OCI layouts."""
+"""Builders for test archives: plain tars, `docker save` archives and OCI layouts."""
 
 import gzip
 import hashlib
@@ -60,7 +60,7 @@ def config_of(layers: Iterable[bytes], **inner: Any) -> bytes:
 
 
 def docker_save(*images: tuple[list[bytes], list[str]], config: bytes | None = None) -> bytes:
-    """An archive as docker 20 writes it: each image is its layers' tars and its names."""
+    """Returns an archive in Docker 20's format. Each image is given as its layer tars and its names."""
     files: dict[str, bytes] = {}
     manifest = []
     for layers, names in images:
@@ -86,7 +86,7 @@ def oci_layout(
     spoil: bool = False,
     platforms: tuple[str, ...] = (),
 ) -> bytes:
-    """An OCI image layout; `nested` puts an index of platforms between; `spoil` changes a byte of the last layer."""
+    """Returns an OCI image layout. `nested` adds a platform index, and `spoil` corrupts the last layer."""
     files: dict[str, bytes] = {"oci-layout": b'{"imageLayoutVersion":"1.0.0"}'}
 
     def blob(raw: bytes, media_type: str, **more: Any) -> dict[str, Any]:

@@ -15,5 +15,5 @@ def without_proxy(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.fixture
 def store(tmp_path: Path) -> ImageStore:
-    """An empty store that does not wait for the disk."""
+    """An empty store that does not sync to disk."""
     return ImageStore(tmp_path / "images", durable=False)

@@ -1,4 +1,4 @@
-"""Registries for tests, on loopback: Debian's docker-registry, and one of our own that misbehaves on request."""
+"""Test registries on loopback: Debian's docker-registry, and a fake with injectable faults."""
 
 import base64
 import gzip
@@ -30,7 +30,7 @@ _USER_BCRYPT = "$2b$04$abcdefghijklmnopqrstuu2r9OfJnfCsdneAXAGHnS4UpFFP8WIrW"
 
 @dataclass
 class Content:
-    """What an image consists of, as a registry keeps it."""
+    """The manifest and blobs of an image."""
 
     manifest: bytes
     media_type: str
@@ -45,7 +45,7 @@ def image(
     kind: str = OCI_MANIFEST,
     config: bytes | None = None,
 ) -> Content:
-    """An image of these layers' tars."""
+    """Returns an image with the given layer tars."""
     docker = kind == DOCKER_MANIFEST
     layer_kind = "application/vnd." + ("docker.image.rootfs.diff.tar.gzip" if docker else "oci.image.layer.v1.tar+gzip")
     blobs: dict[str, bytes] = {}
@@ -66,7 +66,7 @@ def image(
 
 
 def index(content: Content, *others: str, ours: bool = True) -> bytes:
-    """An index with an image for this machine among those for others."""
+    """Returns a multi-platform index that includes an image for this machine."""
     entries = [
         {
             "mediaType": content.media_type,
@@ -89,12 +89,12 @@ def index(content: Content, *others: str, ours: bool = True) -> bytes:
 
 
 class RealRegistry:
-    """Debian's docker-registry, a process of its own.
+    """A docker-registry process.
 
     Args:
-        folder: for its state.
-        tls: certificate and key, if it shall speak TLS.
-        wants_login: whether it serves `USER` alone.
+        folder: the directory for its state.
+        tls: the certificate and key, to enable TLS.
+        wants_login: whether it requires the credentials of `USER`.
     """
 
     def __init__(self, folder: Path, tls: tuple[Path, Path] | None = None, *, wants_login: bool = False) -> None:
@@ -119,7 +119,7 @@ class RealRegistry:
         return f"{'https' if self._tls else 'http'}://{self.host}"
 
     def start(self) -> None:
-        """Run it; return when it answers. The first time another process may take the port before it does."""
+        """Starts the registry and waits until it responds. The first start retries if the port is taken."""
         ports = [self._port] if self._port else [free_ports() for _ in range(PORTS_TRIED)]
         if not any(self._start_at(port) for port in ports):
             raise AssertionError(f"docker-registry ends at once: {(self._folder / 'registry.log').read_text()}")
@@ -148,11 +148,11 @@ class RealRegistry:
                 assert time.monotonic() < until_s, "the registry does not come up"
                 time.sleep(0.02)
             else:
-                return self._process.poll() is None  # else another's answered
+                return self._process.poll() is None  # otherwise another process responded
         return False
 
     def stop(self) -> None:
-        """End it; what it has stays."""
+        """Stops the registry and keeps its data."""
         if self._process is not None:
             self._process.kill()
             self._process.wait()
@@ -187,41 +187,41 @@ class RealRegistry:
 
 
 class _QuietServer(ThreadingHTTPServer):
-    """Says nothing of clients that were killed or broke off, as tests have them do."""
+    """A server that does not log the disconnects that tests cause on purpose."""
 
     def handle_error(self, _request: Any, _client_address: Any) -> None:
         pass
 
 
 class BadRegistry:
-    """Serves what it is given, by the specification, except for what it is told to do wrong."""
+    """A fake registry that follows the specification, except for the faults that a test enables."""
 
     def __init__(self) -> None:
         self.manifests: dict[str, tuple[bytes, str]] = {}
         self.blobs: dict[str, bytes] = {}
-        #: Bytes after which each answer with a blob breaks off; 0: never.
+        #: Blob responses are truncated after this many bytes; 0 disables this.
         self.break_after = 0
-        #: Whether it can begin in the middle.
+        #: Whether it supports Range requests.
         self.with_ranges = True
-        #: Name and password that it wants; anonymous callers get a token too when `anonymous`.
+        #: The required user name and password. With `anonymous`, clients without them also get a token.
         self.user: tuple[str, str] | None = None
         self.anonymous = False
         #: Its WWW-Authenticate headers; REALM stands for the URL of its token server.
         self.challenges = ['Bearer realm="REALM",service="test"']
         #: Where it redirects requests for a token.
         self.token_at = ""
-        #: Another registry's address that it sends callers to for blobs.
+        #: The address of another registry that blob requests are redirected to.
         self.blobs_at = ""
-        #: Between two pieces of a blob.
+        #: The delay between chunks of a blob.
         self.pause_s = 0.0
-        #: What it answers to everything, if not 0, with `headers`; only so many times if `refusals` is not 0.
+        #: If non-zero, the status of every response, sent with `headers`. A non-zero `refusals` limits how often.
         self.status = 0
         self.refusals = 0
         self.headers: dict[str, str] = {}
-        #: Its answers whose status is this have a body without end.
+        #: Responses with this status have an infinite body.
         self.endless = 0
         self.served_bytes = 0
-        #: What was asked: path and headers.
+        #: The path and headers of each request received.
         self.seen: list[tuple[str, dict[str, str]]] = []
         registry = self
 
@@ -251,7 +251,7 @@ class BadRegistry:
         self._server.server_close()
 
     def put(self, name: str, content: Content, raw: bytes | None = None, media_type: str = "") -> str:
-        """Have an image under a tag; `raw` is an index that leads to it."""
+        """Publishes an image under a tag. `raw` is an index that refers to it."""
         self.blobs.update(content.blobs)
         self.manifests[digest(content.manifest)] = (content.manifest, content.media_type)
         top = (raw, media_type) if raw is not None else (content.manifest, content.media_type)
@@ -259,7 +259,7 @@ class BadRegistry:
         return digest(top[0])
 
     def serve(self, handler: BaseHTTPRequestHandler) -> None:
-        """Answer one request."""
+        """Handles one request."""
         path = handler.path
         self.seen.append((path, dict(handler.headers.items())))
         if path.startswith("/token"):
@@ -323,7 +323,7 @@ class BadRegistry:
         if status != self.endless:
             handler.send_header("Content-Length", str(len(raw)))
         handler.end_headers()
-        while status == self.endless:  # until the other side has enough
+        while status == self.endless:  # until the client disconnects
             handler.wfile.write(b" " * 65536)
         if handler.command != "HEAD":
             handler.wfile.write(raw)

@@ -1,4 +1,4 @@
-"""Archives and manifests made wrong at random: taken or refused, and nothing is touched outside of the folder."""
+"""Randomly corrupted archives are unpacked or rejected without touching anything outside the target."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ SECRET = b"what was there before"
 
 @pytest.fixture(scope="module")
 def place() -> Iterator[Path]:
-    """A folder in memory, with something outside of where archives go."""
+    """A directory on a tmpfs, with a decoy outside the extraction target."""
     memory = Path("/dev/shm")
     with tempfile.TemporaryDirectory(prefix="orch-fuzz-", dir=memory if memory.is_dir() else None) as folder:
         outside = Path(folder) / "outside"
@@ -48,7 +48,7 @@ def place() -> Iterator[Path]:
 
 
 def archive(entries: list[tuple[str, bytes, str, bytes, int]], form: int, seed: int) -> bytes:
-    """A tar of these entries; one in two with some bytes flipped, cut off, or both."""
+    """Returns a tar of the entries. Half of the results are corrupted, truncated or both."""
     buffer = io.BytesIO()
     with tarfile.open(fileobj=buffer, mode="w", format=form) as tar:
         for name, kind, target, content, mode in entries:
@@ -70,13 +70,13 @@ def archive(entries: list[tuple[str, bytes, str, bytes, int]], form: int, seed: 
 
 
 def extract(place: Path, raw: bytes) -> None:
-    """Extract; what is outside of the folder is as it was, whatever became of the archive."""
+    """Extracts an archive and checks that nothing outside the target has changed."""
     root = place / "root"
     root.mkdir()
     try:
         Extractor(str(root), _LIMITS, whiteouts=True).extract(TarStream(io.BytesIO(raw), _LIMITS))
     except ImageError:
-        pass  # refused, in words
+        pass  # a clean rejection
     finally:
         assert {path.name for path in place.iterdir()} == {"outside", "root"}
         assert [path.name for path in (place / "outside").iterdir()] == ["secret"]
@@ -87,8 +87,8 @@ def extract(place: Path, raw: bytes) -> None:
 
 @settings(max_examples=300, deadline=None, suppress_health_check=[HealthCheck.too_slow])
 @given(_ARCHIVES)
-def test_archives_at_random(place: Path, found: tuple[list[tuple[str, bytes, str, bytes, int]], int, int]) -> None:
-    """Names that climb, links that lead out, broken headers: nothing is written outside, nothing crashes."""
+def test_random_archives(place: Path, found: tuple[list[tuple[str, bytes, str, bytes, int]], int, int]) -> None:
+    """Path traversal, escaping links and broken headers cause no crash and no write outside the target."""
     extract(place, archive(*found))
 
 
@@ -99,5 +99,5 @@ def test_archives_at_random(place: Path, found: tuple[list[tuple[str, bytes, str
 def test_a_hundred_thousand_archives(
     place: Path, found: tuple[list[tuple[str, bytes, str, bytes, int]], int, int]
 ) -> None:
-    """The same, 100,000 times."""
+    """None of 100,000 random archives causes a crash or a write outside the target."""
     extract(place, archive(*found))

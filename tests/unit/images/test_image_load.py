@@ -28,7 +28,7 @@ TOP = tar(entry("etc/conf", b"conf"), entry("bin/.wh.tool"))
 
 
 class Pipe(io.RawIOBase):
-    """A stream that cannot seek, as an upload is."""
+    """A non-seekable stream, like an upload."""
 
     def __init__(self, raw: bytes) -> None:
         super().__init__()
@@ -65,7 +65,7 @@ def test_docker_archives_load_from_streams_in_every_compression(store: ImageStor
 @pytest.mark.parametrize("nested", [False, True])
 @pytest.mark.parametrize("compress", [False, True])
 def test_oci_layouts_load(store: ImageStore, *, nested: bool, compress: bool) -> None:
-    """An OCI layout loads, with compressed layers or not, and of an index of platforms the one for this machine."""
+    """An OCI layout loads with or without compressed layers. This machine's platform is chosen from an index."""
     raw = oci_layout([BASE, TOP], "host:5000/app:2", nested=nested, compress=compress, platforms=("s390x", "riscv64"))
     (info,) = store.load(io.BytesIO(raw))
     assert info.references == ("host:5000/app:2",)
@@ -84,14 +84,14 @@ def test_an_archive_of_several_images_shares_their_layers(store: ImageStore) -> 
 
 
 def test_loading_again_changes_nothing(store: ImageStore) -> None:
-    """The same archive loaded twice is one image."""
+    """Loading the same archive twice results in one image."""
     raw = docker_save(([BASE], ["web"]))
     assert store.load(io.BytesIO(raw)) == store.load(io.BytesIO(raw))
     assert len(store.list()) == 1
 
 
-def test_a_changed_byte_of_a_layer_is_noticed(store: ImageStore) -> None:
-    """A layer whose digest is not the promised one is refused, and nothing of the image stays."""
+def test_corrupt_layer_is_rejected(store: ImageStore) -> None:
+    """A layer that does not match its digest is rejected, and nothing of the image is kept."""
     with pytest.raises(DigestMismatch):
         store.load(io.BytesIO(oci_layout([BASE, TOP], "web:1", compress=False, spoil=True)))
     store.collect_garbage()
@@ -99,8 +99,8 @@ def test_a_changed_byte_of_a_layer_is_noticed(store: ImageStore) -> None:
 
 
 @pytest.mark.parametrize("as_docker", [False, True])
-def test_a_name_that_promises_another_digest_is_noticed(store: ImageStore, *, as_docker: bool) -> None:
-    """Any file below blobs/sha256 with other content than its name says, manifest, config or layer: refused."""
+def test_blob_must_match_its_name(store: ImageStore, *, as_docker: bool) -> None:
+    """A manifest, config or layer under blobs/sha256 must match the digest in its name."""
     whole = io.BytesIO()
     layers = [tar(entry("a", b"a")), tar(entry("b", b"b" * 2000))]
     store.load(io.BytesIO(oci_layout(layers, "docker.io/library/web:1")))
@@ -112,7 +112,7 @@ def test_a_name_that_promises_another_digest_is_noticed(store: ImageStore, *, as
     for number, name in enumerate(promising):
         raw = members[name]
         if as_docker and b"layers" in raw:
-            continue  # the other form's manifest, which is not read then
+            continue  # the other format's manifest, which is never read
         changed = {**members, name: bytes([raw[0] ^ 1]) + raw[1:]}
         fresh = ImageStore(store.root / f"fresh{number}", durable=False)
         with pytest.raises(ArchiveRefused):
@@ -120,8 +120,8 @@ def test_a_name_that_promises_another_digest_is_noticed(store: ImageStore, *, as
         assert fresh.list() == ()
 
 
-def test_a_layer_that_the_config_does_not_name_is_refused(store: ImageStore) -> None:
-    """The config's diffIDs decide: a `docker save` archive with another layer in it is refused."""
+def test_layer_must_match_its_diff_id(store: ImageStore) -> None:
+    """A `docker save` archive is rejected if a layer does not match the config's diff ID."""
     with pytest.raises(DigestMismatch):
         store.load(io.BytesIO(docker_save(([TOP], ["web"]), config=config_of([BASE]))))
     store.collect_garbage()
@@ -152,8 +152,8 @@ def test_a_layer_that_the_config_does_not_name_is_refused(store: ImageStore) -> 
         gzip.compress(docker_save(([BASE], ["web"])))[:200],
     ],
 )
-def test_what_is_no_image_is_refused_and_leaves_nothing(store: ImageStore, raw: bytes) -> None:
-    """A malformed or hostile archive gives one clear refusal and leaves no file."""
+def test_invalid_archive_leaves_nothing(store: ImageStore, raw: bytes) -> None:
+    """A malformed or hostile archive causes one clear error and leaves no files."""
     with pytest.raises(ArchiveRefused):
         store.load(io.BytesIO(raw))
     store.collect_garbage()
@@ -161,7 +161,7 @@ def test_what_is_no_image_is_refused_and_leaves_nothing(store: ImageStore, raw: 
 
 
 def test_a_compression_bomb_is_stopped(tmp_path: Path) -> None:
-    """A layer that unpacks to more than the bound is refused after the bound, not after the whole."""
+    """Unpacking stops as soon as a layer exceeds the limit."""
     store = ImageStore(tmp_path / "images", durable=False, unpack_limits=UnpackLimits(unpacked_bytes=4 * 2**20))
     bomb = tar(entry("zeros", bytes(32 * 2**20)))
     with pytest.raises(LimitExceeded, match="unpacks to more than 4194304 bytes"):
@@ -181,8 +181,8 @@ print("loaded", flush=True)
 """
 
 
-def test_a_killed_loader_leaves_no_half_layer(tmp_path: Path) -> None:
-    """After kill -9 at any moment the store opens, has whole images or none, loads again, and keeps no leftover."""
+def test_killed_load_leaves_no_partial_layer(tmp_path: Path) -> None:
+    """After SIGKILL at any point, the store has only complete images and no leftovers, and loading works."""
     layers = [tar(*(entry(f"d{n}/f{k}", os.urandom(500)) for k in range(300))) for n in range(3)]
     archive = tmp_path / "archive.tar"
     archive.write_bytes(docker_save((layers, ["web:1"])))
@@ -210,8 +210,8 @@ def test_a_killed_loader_leaves_no_half_layer(tmp_path: Path) -> None:
     assert store.load(archive)[0].references == ("web:1",)
 
 
-def test_processes_may_load_at_once(tmp_path: Path) -> None:
-    """Several processes that load the same archive all succeed and make one image."""
+def test_concurrent_loads(tmp_path: Path) -> None:
+    """Processes that load the same archive concurrently all succeed and create one image."""
     archive = tmp_path / "archive.tar"
     archive.write_bytes(docker_save(([BASE, TOP], ["web:1"])))
     command = [sys.executable, "-c", LOADER, str(tmp_path / "images"), str(archive)]
@@ -222,8 +222,8 @@ def test_processes_may_load_at_once(tmp_path: Path) -> None:
     assert len(store.lower_dirs(store.list()[0])) == 2
 
 
-def test_an_image_that_is_not_here_is_explained(store: ImageStore) -> None:
-    """An unknown name gets the nearest known ones and the ways to get an image."""
+def test_missing_image_error_has_suggestions(store: ImageStore) -> None:
+    """The error suggests similar names and ways to get the image."""
     store.load(io.BytesIO(docker_save(([BASE], ["hello-web:1"]))))
     with pytest.raises(ImageNotFound, match=r"did you mean hello-web:1.*orch image load"):
         store.resolve("hello-wbe:1")

@@ -12,7 +12,7 @@ HEX = "a" * 64
     "text", ["web", "web:latest", "library/web", "docker.io/web", "docker.io/library/web:latest", "index.docker.io/web"]
 )
 def test_one_image_has_one_canonical_name(text: str) -> None:
-    """All the forms in which people write a name of the default registry are the same name."""
+    """All spellings of a name in the default registry are equivalent."""
     parsed = reference.parse(text)
     assert parsed.canonical == "docker.io/library/web:latest"
     assert parsed.familiar == "web:latest"
@@ -31,8 +31,8 @@ def test_one_image_has_one_canonical_name(text: str) -> None:
         ("a__b/c-d.e", "docker.io/a__b/c-d.e:latest", "a__b/c-d.e:latest"),
     ],
 )
-def test_names_are_completed_and_shortened_as_docker_does(text: str, canonical: str, familiar: str) -> None:
-    """Registry, namespace and tag are completed by docker's rules, and the short form leads back."""
+def test_names_are_normalised_like_docker(text: str, canonical: str, familiar: str) -> None:
+    """Defaults follow Docker's rules, and the short form parses to the same reference."""
     parsed = reference.parse(text)
     assert (parsed.canonical, parsed.familiar) == (canonical, familiar)
     assert reference.parse(familiar) == parsed
@@ -57,15 +57,15 @@ def test_names_are_completed_and_shortened_as_docker_does(text: str, canonical: 
         "we b",
     ],
 )
-def test_what_is_no_name_is_refused_with_a_remedy(text: str) -> None:
-    """A malformed name is refused, naming it and saying what to write."""
+def test_invalid_name_is_rejected_with_advice(text: str) -> None:
+    """The error quotes the malformed name and says what to write instead."""
     with pytest.raises(InvalidReference, match=r"invalid image reference .*;"):
         reference.parse(text)
 
 
 @given(st.text(max_size=80))
 def test_any_text_is_a_name_or_refused(text: str) -> None:
-    """Parsing never fails in another way, and a name survives being written and read."""
+    """Parsing raises only InvalidReference, and valid names round-trip."""
     try:
         parsed = reference.parse(text)
     except InvalidReference:

@@ -22,7 +22,7 @@ from unit.images.registries import BadRegistry, image
 
 
 def test_only_stack_names_are_in_scope() -> None:
-    """Registry names that happen to start with the prefix are not, nor are digests and names that others use."""
+    """The scope excludes digests, other users' names, and registry names that merely start with the prefix."""
     scope = ImageScope("red", ("red_used",))
     for name in ("red_web", "red-2_web:1", "docker.io/library/red_web:1"):
         assert scope.refusal(name) is None
@@ -42,7 +42,7 @@ def test_layer_holds_only_what_its_digest_covers(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("compress", [gzip.compress, lzma.compress, zstandard.compress])
 def test_compression_bomb_is_stopped(compress: Callable[[bytes], bytes], monkeypatch: pytest.MonkeyPatch) -> None:
-    """Beyond the allowance the ratio decides, not the size."""
+    """Above the allowance, the limit applies to the compression ratio."""
     monkeypatch.setattr(compression, "EXPANSION_ALLOWANCE_BYTES", 1024)
 
     def round_trip(data: bytes) -> bytes:

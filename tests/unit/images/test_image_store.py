@@ -17,7 +17,7 @@ ROOTFS = tar(folder("./"), folder("./etc"), entry("./etc/hostname", b"x"))
 
 
 def test_a_root_file_system_becomes_an_image(store: ImageStore) -> None:
-    """An imported tar is an image of one layer, with the configuration its changes give."""
+    """An imported tar becomes a single-layer image with the requested configuration changes."""
     changes = [
         'CMD ["/bin/app", "-v"]',
         "ENV A=1 B='x y'",
@@ -51,24 +51,24 @@ def test_a_change_that_is_not_configuration_is_refused(store: ImageStore, change
 
 
 @pytest.mark.parametrize("raw", [b"", bytes(1024), ROOTFS[:700], b"x" * 5000])
-def test_an_import_of_no_or_half_a_tar_is_refused(store: ImageStore, raw: bytes) -> None:
-    """An empty, cut off or foreign file is no root file system."""
+def test_import_rejects_invalid_archives(store: ImageStore, raw: bytes) -> None:
+    """Empty, truncated and non-tar files are rejected."""
     with pytest.raises(ArchiveRefused):
         store.import_rootfs(io.BytesIO(raw), "base")
     store.collect_garbage()
     assert list((store.root / "layers").iterdir()) == []
 
 
-def test_a_config_survives_being_written_and_read(store: ImageStore) -> None:
-    """Writing and reading a config is without loss, so that an image's id is stable."""
+def test_config_round_trips(store: ImageStore) -> None:
+    """Encoding and decoding a config is lossless, so image IDs are stable."""
     document = store.document(store.import_rootfs(io.BytesIO(ROOTFS), "base", changes=["CMD a", "VOLUME /v"]))
     raw = write_config(document)
     assert read_config(raw) == document
     assert write_config(read_config(raw)) == raw
 
 
-def test_names_move_and_images_go_with_their_last_name(store: ImageStore) -> None:
-    """Removing a name keeps the image while another name is left; with the last one, its files go too."""
+def test_image_is_deleted_with_its_last_name(store: ImageStore) -> None:
+    """An image's files are deleted only when its last name is removed."""
     info = store.import_rootfs(io.BytesIO(ROOTFS), "a")
     store.tag("a", "b:2")
     first = store.remove("a", in_use=())
@@ -82,7 +82,7 @@ def test_names_move_and_images_go_with_their_last_name(store: ImageStore) -> Non
 
 
 def test_an_image_in_use_keeps_its_files(store: ImageStore) -> None:
-    """An image that a task runs from is not removed; with force it loses its name only."""
+    """An image that a task uses is not removed. Forcing only untags it."""
     info = store.import_rootfs(io.BytesIO(ROOTFS), "a")
     with pytest.raises(ImageInUse, match="used by a task"):
         store.remove("a", in_use=(info.id,))
@@ -107,8 +107,8 @@ def test_a_tag_with_a_digest_is_refused(store: ImageStore) -> None:
         store.tag("a", "b@sha256:" + "0" * 64)
 
 
-def test_layers_in_work_are_not_collected(store: ImageStore) -> None:
-    """While something is loaded or built, no layer is removed; afterwards what nothing needs is."""
+def test_layers_are_not_collected_during_ingest(store: ImageStore) -> None:
+    """Unreferenced layers are removed only after all loads and builds have finished."""
     store.import_rootfs(io.BytesIO(ROOTFS), "a")
     with store.ingesting():
         assert store.remove("a", in_use=()).freed_bytes == 0
@@ -117,8 +117,8 @@ def test_layers_in_work_are_not_collected(store: ImageStore) -> None:
     assert list((store.root / "layers").iterdir()) == []
 
 
-def test_damage_is_named(store: ImageStore) -> None:
-    """A damaged or missing file of the store is an error that names it, not a crash or a wrong image."""
+def test_damaged_file_is_reported(store: ImageStore) -> None:
+    """A damaged or missing file causes an error that names it."""
     info = store.import_rootfs(io.BytesIO(ROOTFS), "a")
     blob = store.root / "blobs/sha256" / info.id[7:]
     blob.write_bytes(blob.read_bytes() + b" ")
@@ -129,16 +129,16 @@ def test_damage_is_named(store: ImageStore) -> None:
         store.list()
 
 
-def test_a_missing_layer_is_named(store: ImageStore) -> None:
-    """An image whose layer was taken away is not started with less."""
+def test_missing_layer_is_reported(store: ImageStore) -> None:
+    """An image with a missing layer cannot be used."""
     info = store.import_rootfs(io.BytesIO(ROOTFS), "a")
     shutil.rmtree(next((store.root / "layers").iterdir()))
     with pytest.raises(StoreCorrupt, match="is missing"):
         store.lower_dirs(info)
 
 
-def test_ten_tasks_of_one_image_cost_no_copy(tmp_path: Path, store: ImageStore) -> None:
-    """Tasks share their image's layers: ten of them add empty folders and nothing else."""
+def test_tasks_share_image_layers(tmp_path: Path, store: ImageStore) -> None:
+    """Ten tasks with the same image add only empty directories."""
     big = tar(entry("big", os.urandom(4 * 2**20)))
     (info,) = store.load(io.BytesIO(docker_save(([big], ["web"]))))
     snapshots = Snapshots(tmp_path / "snapshots")
@@ -152,8 +152,8 @@ def test_ten_tasks_of_one_image_cost_no_copy(tmp_path: Path, store: ImageStore) 
     snapshots.close()
 
 
-def test_a_snapshot_is_prepared_once_and_removed_at_once(tmp_path: Path) -> None:
-    """Preparing again gives the same folders; removing makes them vanish at once, and their files soon."""
+def test_snapshot_life_cycle(tmp_path: Path) -> None:
+    """Preparing is idempotent. Removal is immediate, and files are deleted in the background."""
     snapshots = Snapshots(tmp_path)
     upper, _ = snapshots.prepare("t1")
     Path(upper, "f").write_text("x")
@@ -171,7 +171,7 @@ def test_a_snapshot_is_prepared_once_and_removed_at_once(tmp_path: Path) -> None
 
 
 def test_snapshots_of_dead_tasks_are_swept(tmp_path: Path) -> None:
-    """After a crash, what no living task owns is removed, with what the crash left in the trash."""
+    """After a crash, orphaned snapshots and leftover trash are removed."""
     first = Snapshots(tmp_path)
     for name in ("a", "b", "c"):
         first.prepare(name)
@@ -187,7 +187,7 @@ def test_snapshots_of_dead_tasks_are_swept(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("task_id", ["", ".", "..", "a/b", "../x", "a\0", "x" * 200])
 def test_a_task_id_cannot_leave_the_folder(tmp_path: Path, task_id: str) -> None:
-    """An id that is no plain name is refused."""
+    """An ID that is not a plain file name is rejected."""
     snapshots = Snapshots(tmp_path)
     with pytest.raises(ValueError, match="not an id of a task"):
         snapshots.prepare(task_id)

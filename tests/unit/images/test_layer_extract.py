@@ -30,8 +30,8 @@ def is_whiteout(path: Path) -> bool:
     return stat.S_ISCHR(status.st_mode) and status.st_rdev == 0
 
 
-def test_owners_modes_times_and_attributes_arrive(tmp_path: Path) -> None:
-    """A file has the owner, the mode with setuid, the time and the attributes of its entry, whatever the umask."""
+def test_metadata_is_preserved(tmp_path: Path) -> None:
+    """A file gets its entry's owner, mode (including setuid), time and attributes, regardless of the umask."""
     old = os.umask(0o077)
     try:
         root = unpack(
@@ -85,7 +85,7 @@ REFUSED = ("hard link", "whiteout", "file as a folder", "deep", "link loop")
 
 @pytest.mark.parametrize("name", HOSTILE)
 def test_nothing_leaves_the_root(tmp_path: Path, name: str) -> None:
-    """Whatever an archive says, nothing outside of its folder is written, linked or read."""
+    """No archive can write, link or read anything outside the target directory."""
     outside = tmp_path / "outside"
     outside.mkdir()
     (outside / "secret").write_text("secret")
@@ -107,8 +107,8 @@ def test_absolute_names_are_taken_from_the_root_of_the_archive(tmp_path: Path) -
     assert (unpack(tmp_path / "root", entry("/etc/x", b"y")) / "etc/x").read_bytes() == b"y"
 
 
-def test_the_last_of_duplicates_counts(tmp_path: Path) -> None:
-    """A later entry of the same name replaces the earlier one; a link is replaced, not written through."""
+def test_last_duplicate_wins(tmp_path: Path) -> None:
+    """A later entry replaces an earlier one with the same name. Links are replaced, not followed."""
     outside = tmp_path / "victim"
     outside.write_text("untouched")
     root = unpack(
@@ -120,13 +120,13 @@ def test_the_last_of_duplicates_counts(tmp_path: Path) -> None:
 
 
 def test_hard_links_are_one_file(tmp_path: Path) -> None:
-    """A hard link within the archive is one, also across folders."""
+    """Hard links share an inode, even across directories."""
     root = unpack(tmp_path / "root", entry("a/b/f", b"x"), hardlink("c/g", "a/b/f"))
     assert (root / "a/b/f").stat().st_ino == (root / "c/g").stat().st_ino
 
 
-def test_whiteouts_become_overlayfs_marks(tmp_path: Path) -> None:
-    """`.wh.x` becomes a device 0:0, `.wh..wh..opq` the opaque attribute; what the layer itself brings stays."""
+def test_whiteouts_are_converted_for_overlayfs(tmp_path: Path) -> None:
+    """`.wh.x` becomes a 0:0 device and `.wh..wh..opq` the opaque attribute. The layer's own files remain."""
     root = unpack(
         tmp_path / "root",
         entry("d/.wh.gone"),
@@ -152,13 +152,13 @@ def test_whiteouts_become_overlayfs_marks(tmp_path: Path) -> None:
 
 
 def test_in_a_root_file_system_whiteout_names_are_ordinary(tmp_path: Path) -> None:
-    """What is not a layer has no whiteouts: the names are kept as they are."""
+    """Whiteout names have no special meaning in an archive that is not a layer."""
     root = unpack(tmp_path / "root", entry(".wh.x", b"y"), whiteouts=False)
     assert (root / ".wh.x").read_bytes() == b"y"
 
 
 def test_labels_of_other_hosts_are_dropped(tmp_path: Path) -> None:
-    """Security labels other than capabilities mean nothing here and are left out."""
+    """Security attributes other than capabilities are host-specific and are dropped."""
     headers = {"SCHILY.xattr.security.selinux": "system_u", "SCHILY.xattr.security.ima": "x"}
     root = unpack(tmp_path / "root", entry("f", b"", pax_headers=headers))
     assert os.listxattr(root / "f") == []
@@ -173,7 +173,7 @@ def test_no_descriptor_stays_open(tmp_path: Path) -> None:
     assert len(list(Path("/proc/self/fd").iterdir())) == before
 
 
-def test_a_link_that_leads_nowhere_is_refused(tmp_path: Path) -> None:
-    """symlink(2) would fail on it; found by fuzzing."""
+def test_empty_link_target_is_rejected(tmp_path: Path) -> None:
+    """symlink(2) would fail on an empty target."""
     with pytest.raises(ArchiveRefused, match="the archive's link 'a' leads nowhere"):
         unpack(tmp_path, symlink("a", ""))

@@ -34,7 +34,7 @@ def test_links_and_holes_do_not_count(tmp_path: Path) -> None:
 
 
 def test_empty_files_count(tmp_path: Path) -> None:
-    """The limit bounds inodes too."""
+    """The limit also restricts the number of inodes."""
     for number in range(300):
         (tmp_path / str(number)).touch()
     assert "limit of 1 MiB" in _violation(tmp_path)

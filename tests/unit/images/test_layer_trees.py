@@ -30,7 +30,7 @@ def whiteout(path: Path) -> None:
 
 
 def make_tree(root: Path, seed: int) -> None:
-    """A tree with everything that a layer can hold, the same for the same seed, made in another order each time."""
+    """Creates a tree with every kind of entry. The seed determines its content, but not the creation order."""
     chance = random.Random(seed)
     names = [f"{chance.choice('abcdé')}{n}" for n in range(12)]
     (root / "d" / ("n" * 150)).mkdir(parents=True)
@@ -79,7 +79,7 @@ def test_equal_trees_give_equal_tars(tmp_path: Path) -> None:
 
 
 def test_a_layer_survives_being_packed_and_unpacked(tmp_path: Path) -> None:
-    """Owners, modes, times, links, attributes, whiteouts and opaque folders come back from a layer's tar."""
+    """Packing and unpacking preserves owners, modes, times, links, attributes, whiteouts and opaque directories."""
     source, target = tmp_path / "source", tmp_path / "target"
     source.mkdir()
     target.mkdir()
@@ -90,7 +90,7 @@ def test_a_layer_survives_being_packed_and_unpacked(tmp_path: Path) -> None:
 
 
 def test_another_reader_understands_the_tar(tmp_path: Path) -> None:
-    """The tar is one for other programs, with whiteouts in their OCI form."""
+    """Other programs can read the tar, and its whiteouts use the OCI form."""
     make_tree(tmp_path, seed=2)
     with tarfile.open(fileobj=io.BytesIO(written(tmp_path))) as archive:
         members = {member.name: member for member in archive}
@@ -102,7 +102,7 @@ def test_another_reader_understands_the_tar(tmp_path: Path) -> None:
 
 
 def test_features_that_a_tar_cannot_hold_are_refused(tmp_path: Path) -> None:
-    """A layer written with overlayfs's redirects is refused, as its tar would be another tree."""
+    """A layer with overlayfs redirects is rejected, because its tar would describe a different tree."""
     (tmp_path / "d").mkdir()
     os.setxattr(tmp_path / "d", "trusted.overlay.redirect", b"/x")
     with pytest.raises(StoreCorrupt, match="redirect_dir=off"):
@@ -114,7 +114,7 @@ def test_features_that_a_tar_cannot_hold_are_refused(tmp_path: Path) -> None:
 
 @pytest.fixture
 def layers(tmp_path: Path) -> tuple[Path, Path]:
-    """Two layers, topmost first, with links that would lead out of them on the host."""
+    """Two layers, topmost first, with links that would escape if resolved on the host."""
     top, low = tmp_path / "top", tmp_path / "low"
     for layer in (top, low):
         (layer / "etc").mkdir(parents=True)
@@ -143,8 +143,8 @@ def content(tree: MergedTree, path: str) -> str | None:
     return Path(node.source).read_text() if node else None
 
 
-def test_layers_are_seen_from_above_and_links_stay_within(layers: tuple[Path, Path]) -> None:
-    """The merged view hides what was deleted, and links lead from the stack's root, never to the host's."""
+def test_merged_view_applies_whiteouts_and_confines_links(layers: tuple[Path, Path]) -> None:
+    """The merged view hides deleted files and resolves links against its own root."""
     tree = MergedTree([str(layer) for layer in layers])
     assert content(tree, "/etc/passwd") == "low"
     assert content(tree, "/etc/gone") is None
@@ -161,8 +161,8 @@ def test_layers_are_seen_from_above_and_links_stay_within(layers: tuple[Path, Pa
         tree.lookup("/was/inner")
 
 
-def test_writing_follows_links_of_the_stack_and_copies_folders_up(layers: tuple[Path, Path], tmp_path: Path) -> None:
-    """A file written through a linked folder lands where the link points, in folders like the ones below."""
+def test_writer_follows_links_and_copies_up(layers: tuple[Path, Path], tmp_path: Path) -> None:
+    """Writing through a link creates the file at its target, in directories copied up from below."""
     low = layers[1]
     (low / "usr/lib").chmod(0o711)
     os.chown(low / "usr", 5, 6)

@@ -1,4 +1,4 @@
-"""Reading in a thread of its own."""
+"""Prefetching from a stream in a background thread."""
 
 import io
 import threading
@@ -10,8 +10,8 @@ from orch_images.errors import ArchiveRefused
 from orch_images.tar.read_ahead import ReadAhead
 
 
-def test_what_is_read_is_what_the_source_has() -> None:
-    """In pieces of any size, to its end and no further."""
+def test_data_is_passed_through_unchanged() -> None:
+    """Reads of any size return exactly the source's content."""
     content = bytes(range(256)) * 20_000
     hashing = HashingReader(io.BytesIO(content))
     with ReadAhead(hashing) as ahead:
@@ -21,8 +21,8 @@ def test_what_is_read_is_what_the_source_has() -> None:
     assert hashing.digest() == of_bytes(content)
 
 
-def test_a_failure_comes_where_it_is_read() -> None:
-    """After the bytes before it."""
+def test_errors_are_raised_in_order() -> None:
+    """An error is raised after the data that preceded it."""
 
     class Damaged:
         pieces = iter([b"good"])
@@ -39,7 +39,7 @@ def test_a_failure_comes_where_it_is_read() -> None:
 
 
 def test_nothing_is_read_after_the_block() -> None:
-    """Who gives up in the middle of an endless source leaves no thread behind."""
+    """Leaving the block stops the thread, even if the source is infinite."""
 
     class Endless:
         def read(self, size: int, /) -> bytes:

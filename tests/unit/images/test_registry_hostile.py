@@ -1,4 +1,4 @@
-"""Registries that are broken, busy or hostile: bounded in every way, and told apart in the words of people."""
+"""Broken, busy and hostile registries cause clear errors and cannot exhaust time or memory."""
 
 import gzip
 import json
@@ -32,7 +32,7 @@ LAYERS = [tar(entry("noise", random.Random(7).randbytes(100_000)))]
 
 @pytest.fixture(autouse=True)
 def no_login(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """No credentials."""
+    """Hides the developer's credentials."""
     monkeypatch.setenv("DOCKER_CONFIG", str(tmp_path / "docker"))
 
 
@@ -44,24 +44,24 @@ def bad() -> Iterator[BadRegistry]:
 
 
 def pulled(store: ImageStore, name: str, settings: Settings | None = None) -> list[str]:
-    """Pull; what it said."""
+    """Pulls an image and returns the progress lines."""
     said: list[str] = []
     pull(store, name, said.append, settings or Settings())
     return said
 
 
 @pytest.mark.parametrize("status", [429, 502, 503, 504])
-def test_a_busy_registry_is_asked_again(
+def test_busy_registry_is_retried(
     store: ImageStore, bad: BadRegistry, monkeypatch: pytest.MonkeyPatch, status: int
 ) -> None:
-    """It refuses three times, then has time: the pull goes through and has said what it waited for."""
+    """The pull succeeds after three busy responses and reports each retry."""
     monkeypatch.setattr(pace, "_BUSY_FIRST_S", 0.001)
     bad.status, bad.refusals = status, 3
     assert sum("has no time now" in line for line in pulled(store, f"{bad.host}/web:1")) == 3
 
 
-def test_a_registry_that_wants_too_long_a_wait_is_given_up_at_once(store: ImageStore, bad: BadRegistry) -> None:
-    """When to come back stands in the message; nonsense there is as good as nothing."""
+def test_long_retry_after_fails_immediately(store: ImageStore, bad: BadRegistry) -> None:
+    """The error includes the requested delay. An invalid Retry-After header is ignored."""
     bad.status, bad.headers = 429, {"Retry-After": "3600"}
     with pytest.raises(RegistryBusy, match=r"takes no more requests .*wait 3600 s"):
         pulled(store, f"{bad.host}/web:1")
@@ -72,13 +72,13 @@ def test_a_registry_that_wants_too_long_a_wait_is_given_up_at_once(store: ImageS
         assert pace.retry_after_s(nonsense) == 0
 
 
-def test_patience_ends() -> None:
-    """What the registry says counts; else each wait is longer; all together have a bound, and a stop ends them."""
+def test_backoff_is_limited() -> None:
+    """Backoff honours Retry-After, otherwise grows, has a total limit, and can be interrupted."""
     told: list[str] = []
     stop = threading.Event()
     patience = Patience(3 * pace._BUSY_FIRST_S + 0.01, stop, told.append)
     assert patience.wait(RegistryBusy("", 0.01))
-    stop.set()  # from here on nothing is waited for
+    stop.set()  # later waits return immediately
     assert not patience.wait(RegistryBusy("", 0))
     assert [line.rpartition("in ")[2] for line in told] == ["0.01 s", f"{2 * pace._BUSY_FIRST_S:g} s"]
     assert not patience.wait(RegistryBusy("", 0)), "more than is left"
@@ -86,10 +86,10 @@ def test_patience_ends() -> None:
 
 
 @pytest.mark.parametrize(("status", "error"), [(200, LimitExceeded), (401, NotInRegistry), (307, RegistryError)])
-def test_an_answer_without_end_is_cut_off(
+def test_infinite_response_is_aborted(
     store: ImageStore, bad: BadRegistry, status: int, error: type[Exception]
 ) -> None:
-    """A manifest, a refusal, a redirect: no more of it is read than such an answer may have."""
+    """The client reads only a limited amount of a manifest, error or redirect response."""
     bad.endless, bad.headers = status, {"Location": "/v2/"}
     bad.status = status if status != 200 else 0
     with pytest.raises(error):
@@ -105,10 +105,10 @@ def test_redirect_loop_of_a_token_server_ends(store: ImageStore, bad: BadRegistr
 
 
 @pytest.mark.parametrize("squeeze", [gzip.compress, zstandard.ZstdCompressor().compress])
-def test_a_small_layer_that_becomes_a_large_one_is_refused(
+def test_compression_bomb_is_rejected(
     store: ImageStore, bad: BadRegistry, monkeypatch: pytest.MonkeyPatch, squeeze: Callable[[bytes], bytes]
 ) -> None:
-    """By what has been unpacked, not by what the manifest says; nothing of it stays."""
+    """The limit applies to the unpacked size, not the manifest's, and nothing is kept."""
     monkeypatch.setattr(pulling, "DEFAULT_UNPACK_LIMITS", UnpackLimits(unpacked_bytes=1 << 20))
     content = image([tar(entry("zeros", bytes(8 << 20)))], squeeze=squeeze)
     assert sum(len(raw) for raw in content.blobs.values()) < 20_000
@@ -119,16 +119,16 @@ def test_a_small_layer_that_becomes_a_large_one_is_refused(
     assert [path for name in ("layers", "staging") for path in (store.root / name).iterdir()] == []
 
 
-def test_an_answer_that_is_compressed_on_its_way_is_not_unpacked(store: ImageStore, bad: BadRegistry) -> None:
-    """Nobody asked for that, and a few bytes could become gigabytes."""
+def test_compressed_manifest_is_not_decoded(store: ImageStore, bad: BadRegistry) -> None:
+    """Unrequested compression is ignored, because a few bytes could expand to gigabytes."""
     content = image(LAYERS)
     bad.put("1", Content(gzip.compress(content.manifest), content.media_type, content.blobs))
     with pytest.raises(ArchiveRefused, match="not JSON"):
         pulled(store, f"{bad.host}/web:1")
 
 
-def test_what_is_damaged_here_is_not_the_registrys_fault(store: ImageStore, bad: BadRegistry) -> None:
-    """A loss of power left zeros in a download that had been broken off: it is fetched anew."""
+def test_corrupt_partial_download_is_restarted(store: ImageStore, bad: BadRegistry) -> None:
+    """A partial file that a power failure filled with zeros is downloaded again."""
     downloads = store.root / "downloads"
     downloads.mkdir()
     layer = json.loads(image(LAYERS).manifest)["layers"][0]["digest"]
@@ -137,8 +137,8 @@ def test_what_is_damaged_here_is_not_the_registrys_fault(store: ImageStore, bad:
     assert list(downloads.iterdir()) == []
 
 
-def test_what_stands_in_the_way_is_named(store: ImageStore, bad: BadRegistry) -> None:
-    """Plain HTTP where TLS is wanted, a host without an address, a port where nobody listens: each with its remedy."""
+def test_connection_errors_are_explained(store: ImageStore, bad: BadRegistry) -> None:
+    """Plain HTTP, an unknown host and a closed port each produce specific advice."""
     said = {
         f"https://{bad.host}": r"speaks plain HTTP .*\(insecure: true\)",
         "https://nowhere.invalid": r"no address is known for nowhere.invalid: .*DNS",
@@ -150,8 +150,8 @@ def test_what_stands_in_the_way_is_named(store: ImageStore, bad: BadRegistry) ->
             pulled(store, "a.invalid/web:1", asked)
 
 
-def test_a_registry_that_says_nothing_is_given_up(store: ImageStore, monkeypatch: pytest.MonkeyPatch) -> None:
-    """It takes the connection and never answers."""
+def test_silent_registry_times_out(store: ImageStore, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A pull fails if the registry accepts the connection but never responds."""
     monkeypatch.setattr(client, "READ_TIMEOUT_S", 0.05)
     with socket.create_server(("127.0.0.1", 0)) as silent:
         mirror = f"http://127.0.0.1:{silent.getsockname()[1]}"

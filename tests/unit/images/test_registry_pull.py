@@ -1,4 +1,4 @@
-"""Pulling images: from a real registry, and from one that does everything wrong."""
+"""Pulling images from a real registry and from a faulty one."""
 
 import base64
 import ipaddress
@@ -48,19 +48,19 @@ def layers(*, size_bytes: int = 200_000) -> list[bytes]:
 
 
 def pulled(store: ImageStore, name: str, settings_: Settings = NONE) -> list[str]:
-    """Pull; what it said."""
+    """Pulls an image and returns the progress lines."""
     said: list[str] = []
     pull(store, name, said.append, settings_)
     return said
 
 
 def content_of(store: ImageStore, name: str, path: str) -> bytes:
-    """A file of an image, from its uppermost layer."""
+    """Reads a file from an image's top layer."""
     return (Path(store.lower_dirs(store.resolve(name))[0]) / path).read_bytes()
 
 
 def assert_nothing_half(store: ImageStore) -> None:
-    """No image, no layer that is not whole, nothing under way but bytes to go on from."""
+    """Checks that a failed pull left nothing except resumable downloads."""
     assert store.list() == ()
     assert all((layer / "layer.json").is_file() for layer in (store.root / "layers").iterdir())
     assert not any((store.root / "staging").iterdir())
@@ -68,7 +68,7 @@ def assert_nothing_half(store: ImageStore) -> None:
 
 @pytest.fixture(autouse=True)
 def no_login(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    """No credentials but those that a test writes into this file."""
+    """Returns the only credentials file in effect, which starts out missing."""
     monkeypatch.setenv("DOCKER_CONFIG", str(tmp_path / "docker"))
     (tmp_path / "docker").mkdir()
     monkeypatch.setattr(download, "_PAUSE_FIRST_S", 0.001)
@@ -86,8 +86,8 @@ def bad() -> Iterator[BadRegistry]:
 
 
 @needs_registry
-def test_an_image_comes_by_tag_and_by_digest_and_comes_once(store: ImageStore, tmp_path: Path) -> None:
-    """Both names lead to the same image; what is here is not fetched again; the pinned name is found in the store."""
+def test_pull_by_tag_and_digest(store: ImageStore, tmp_path: Path) -> None:
+    """Both references give the same image, nothing is downloaded twice, and the digest resolves locally."""
     with RealRegistry(tmp_path) as registry:
         pushed = registry.push("team/web", "1", image(layers(), kind=DOCKER_MANIFEST))
         name = f"{registry.host}/team/web"
@@ -103,8 +103,8 @@ def test_an_image_comes_by_tag_and_by_digest_and_comes_once(store: ImageStore, t
 
 
 @needs_registry
-def test_an_index_gives_the_image_of_this_machine(store: ImageStore, tmp_path: Path) -> None:
-    """The index's digest pins it; a layer may be compressed by zstd."""
+def test_pull_selects_this_platform_from_an_index(store: ImageStore, tmp_path: Path) -> None:
+    """The image is pinned by the index's digest, and zstd layers are supported."""
     with RealRegistry(tmp_path) as registry:
         content = image(layers(), squeeze=lambda raw: zstandard.ZstdCompressor().compress(raw))
         registry.push("web", "ours", content)
@@ -115,12 +115,12 @@ def test_an_index_gives_the_image_of_this_machine(store: ImageStore, tmp_path: P
 
 @needs_registry
 @pytest.mark.filterwarnings("ignore::urllib3.exceptions.InsecureRequestWarning")
-def test_tls_is_checked_by_the_authority_that_the_settings_name(store: ImageStore, tmp_path: Path) -> None:
-    """A registry with a certificate of its own authority is refused without a word about it, and taken with one."""
+def test_tls_uses_the_configured_ca(store: ImageStore, tmp_path: Path) -> None:
+    """A registry with a private CA is trusted only if the settings specify that CA."""
     certificate, key = own_certificate(tmp_path)
     with RealRegistry(tmp_path, (certificate, key)) as registry:
         registry.push("web", "1", image(layers()))
-        # By this name it is no registry of this machine, and so must prove itself.
+        # This name does not count as loopback, so the certificate is verified.
         mirror = Settings({"example.test": RegistrySettings(mirrors=(registry.url,))})
         host = registry.host
         with pytest.raises(RegistryUnreachable, match="does not trust"):
@@ -134,7 +134,7 @@ def test_tls_is_checked_by_the_authority_that_the_settings_name(store: ImageStor
 
 
 def own_certificate(folder_: Path) -> tuple[Path, Path]:
-    """A certificate for localhost that signs itself."""
+    """Creates a self-signed certificate for localhost."""
     key = ec.generate_private_key(ec.SECP256R1())
     name = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, "localhost")])
     names = x509.SubjectAlternativeName([x509.DNSName("localhost"), x509.IPAddress(ipaddress.ip_address("127.0.0.1"))])
@@ -154,11 +154,11 @@ def own_certificate(folder_: Path) -> tuple[Path, Path]:
     return paths
 
 
-# ---- what goes wrong --------------------------------------------------------------------------------
+# ---- failures ---------------------------------------------------------------------------------------
 
 
-def test_what_breaks_off_is_gone_on_with(store: ImageStore, bad: BadRegistry) -> None:
-    """Each connection breaks after 50 kB: no byte of the blobs is sent twice."""
+def test_interrupted_download_resumes(store: ImageStore, bad: BadRegistry) -> None:
+    """No byte is downloaded twice although every connection breaks after 50 kB."""
     content = image(layers())
     bad.put("1", content)
     bad.break_after = 50_000
@@ -169,8 +169,8 @@ def test_what_breaks_off_is_gone_on_with(store: ImageStore, bad: BadRegistry) ->
     assert not any((store.root / "downloads").iterdir())
 
 
-def test_a_registry_without_ranges_is_asked_from_the_start(store: ImageStore, bad: BadRegistry) -> None:
-    """What broke off begins anew, and comes whole once the connection holds."""
+def test_download_restarts_without_range_support(store: ImageStore, bad: BadRegistry) -> None:
+    """An interrupted download starts over, and completes once the connection is stable."""
     bad.put("1", image(layers()))
     bad.with_ranges, bad.break_after = False, 50_000
     with pytest.raises(RegistryUnreachable, match="what is there is kept"):
@@ -181,8 +181,8 @@ def test_a_registry_without_ranges_is_asked_from_the_start(store: ImageStore, ba
     assert content_of(store, f"{bad.host}/web:1", "etc/name") == b"second"
 
 
-def test_other_content_than_was_promised_is_never_used(tmp_path: Path, bad: BadRegistry) -> None:
-    """A changed byte of a layer, of the config, or of a manifest by digest refuses the image; nothing of it stays."""
+def test_digest_mismatch_is_rejected(tmp_path: Path, bad: BadRegistry) -> None:
+    """One changed byte in a layer, config or pinned manifest fails the pull, and nothing is kept."""
     content = image(layers())
     for name in [*content.blobs, digest(content.manifest)]:
         store = ImageStore(tmp_path / name, durable=False)
@@ -198,8 +198,8 @@ def test_other_content_than_was_promised_is_never_used(tmp_path: Path, bad: BadR
 
 
 @pytest.mark.parametrize("change", [-1, 1])
-def test_content_of_another_size_than_promised_is_refused(tmp_path: Path, bad: BadRegistry, change: int) -> None:
-    """Config or layer, one byte more or less: told at once, however right the digest."""
+def test_size_mismatch_is_rejected(tmp_path: Path, bad: BadRegistry, change: int) -> None:
+    """A config or layer whose size is off by one is rejected immediately, even if its digest matches."""
     content = image(layers())
     document = json.loads(content.manifest)
     for part in (document["config"], document["layers"][1]):
@@ -222,10 +222,10 @@ def test_content_of_another_size_than_promised_is_refused(tmp_path: Path, bad: B
         ({"layers": {"mediaType": "application/vnd.in-toto+json"}}, "does not unpack"),
     ],
 )
-def test_what_only_looks_like_an_image_is_refused(
+def test_non_images_are_rejected(
     store: ImageStore, bad: BadRegistry, change: dict[str, Any], message: str
 ) -> None:
-    """Documents of two meanings, other content than images, encrypted layers."""
+    """Ambiguous documents, artifacts and encrypted layers are rejected."""
     content = image(layers())
     document = json.loads(content.manifest)
     for key, value in change.items():
@@ -239,8 +239,8 @@ def test_what_only_looks_like_an_image_is_refused(
     assert_nothing_half(store)
 
 
-def test_addresses_in_a_manifest_are_never_asked(store: ImageStore, bad: BadRegistry) -> None:
-    """A layer's `urls` could lead into the node's own network."""
+def test_layer_urls_are_ignored(store: ImageStore, bad: BadRegistry) -> None:
+    """A layer's `urls` are never requested, because they could point into the node's network."""
     content = image(layers())
     document = json.loads(content.manifest)
     with BadRegistry() as other:
@@ -252,10 +252,10 @@ def test_addresses_in_a_manifest_are_never_asked(store: ImageStore, bad: BadRegi
         assert other.seen == []
 
 
-def test_a_registry_that_answers_in_drops_is_given_up(
+def test_slow_download_is_aborted(
     store: ImageStore, bad: BadRegistry, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """By how little comes in a while, though something always does; what came is kept."""
+    """A download below the minimum rate fails, and its partial file is kept."""
     monkeypatch.setattr(pace, "WINDOW_S", 0.5)
     monkeypatch.setattr(pace, "LEAST_BYTES", 1 << 30)
     bad.put("1", image(layers()))
@@ -266,10 +266,10 @@ def test_a_registry_that_answers_in_drops_is_given_up(
     assert any((store.root / "downloads").iterdir())
 
 
-def test_an_image_that_would_fill_the_disk_is_refused_before_it_comes(
+def test_disk_space_is_checked_before_download(
     store: ImageStore, bad: BadRegistry, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The message says what it needs and how to make room."""
+    """The error says how much space is needed and how to free some."""
     monkeypatch.setattr(os, "statvfs", lambda _place: SmallDisk())
     bad.put("1", image(layers()))
     with pytest.raises(DiskFull, match="orch image prune"):
@@ -283,8 +283,8 @@ class SmallDisk:
     f_frsize, f_blocks, f_bavail = 1, 10_000_000, 100_001
 
 
-def test_an_image_for_other_machines_is_refused_by_name(store: ImageStore, bad: BadRegistry) -> None:
-    """The message says for which it is."""
+def test_foreign_platform_is_rejected(store: ImageStore, bad: BadRegistry) -> None:
+    """The error lists the image's platforms."""
     content = image(layers())
     bad.put("1", content, index(content, "riscv64", "mips", ours=False), OCI_INDEX)
     with pytest.raises(ArchiveRefused, match="linux/riscv64, linux/mips"):
@@ -293,8 +293,8 @@ def test_an_image_for_other_machines_is_refused_by_name(store: ImageStore, bad: 
     pulled(store, f"{bad.host}/web:2")
 
 
-def test_a_layer_whose_content_is_not_the_configs_is_refused(store: ImageStore, bad: BadRegistry) -> None:
-    """The archive has the digest of the manifest, and unpacked another than the config says."""
+def test_diff_id_mismatch_is_rejected(store: ImageStore, bad: BadRegistry) -> None:
+    """A layer that matches the manifest but not the config's diff ID is rejected."""
     first, second = layers()
     bad.put("1", image([first, second], config=config_of([second, first])))
     with pytest.raises(DigestMismatch):
@@ -302,8 +302,8 @@ def test_a_layer_whose_content_is_not_the_configs_is_refused(store: ImageStore, 
     assert_nothing_half(store)
 
 
-def test_a_registry_that_wants_a_login_gets_the_nodes(store: ImageStore, bad: BadRegistry, no_login: Path) -> None:
-    """Without a login, with a wrong one, with the right one: the first two say what to do."""
+def test_pull_uses_the_nodes_credentials(store: ImageStore, bad: BadRegistry, no_login: Path) -> None:
+    """Correct credentials work. Missing or wrong ones cause an error with advice."""
     bad.put("1", image(layers()))
     bad.user = ("ann", "secret")
     name = f"{bad.host}/web:1"
@@ -321,15 +321,15 @@ def write_login(path: Path, host: str, pair: str) -> None:
     path.write_text(json.dumps({"auths": {host: {"auth": base64.b64encode(pair.encode()).decode()}}}))
 
 
-def test_a_public_image_of_a_registry_with_tokens_needs_no_login(store: ImageStore, bad: BadRegistry) -> None:
-    """An anonymous token is asked for, as public registries want it."""
+def test_public_image_uses_an_anonymous_token(store: ImageStore, bad: BadRegistry) -> None:
+    """The client requests an anonymous token, as public registries require."""
     bad.put("1", image(layers()))
     bad.user, bad.anonymous = ("ann", "secret"), True
     pulled(store, f"{bad.host}/web:1")
 
 
-def test_a_login_is_not_shown_to_where_a_registry_sends_us(store: ImageStore, bad: BadRegistry) -> None:
-    """Blobs that another host serves are asked for without what proves who we are."""
+def test_redirect_drops_the_authorization_header(store: ImageStore, bad: BadRegistry) -> None:
+    """Blob requests that are redirected to another host carry no credentials."""
     content = image(layers())
     with BadRegistry() as other:
         other.blobs.update(content.blobs)
@@ -340,10 +340,10 @@ def test_a_login_is_not_shown_to_where_a_registry_sends_us(store: ImageStore, ba
         assert all("Authorization" not in headers for _, headers in other.seen)
 
 
-def test_a_login_is_not_given_to_whom_a_registry_sends_us_to(
+def test_redirect_target_cannot_request_credentials(
     store: ImageStore, bad: BadRegistry, no_login: Path
 ) -> None:
-    """The other host asks who we are, and names a place to send the password to: the login is not sent there."""
+    """The password is not sent to a token server named by a redirect target."""
     content = image(layers())
     with BadRegistry() as other:
         other.blobs.update(content.blobs)
@@ -357,8 +357,8 @@ def test_a_login_is_not_given_to_whom_a_registry_sends_us_to(
         assert not any("account=" in path or "Authorization" in headers for path, headers in other.seen)
 
 
-def test_mirrors_are_asked_first_and_the_registry_when_they_fail(store: ImageStore, bad: BadRegistry) -> None:
-    """A mirror that has it is enough; one that fails, or has it not, costs nothing but time."""
+def test_mirrors_are_tried_first(store: ImageStore, bad: BadRegistry) -> None:
+    """A mirror that has the image is enough. Otherwise the pull falls back to the registry."""
     bad.put("1", image(layers()))
     with BadRegistry() as broken:
         broken.status = 500
@@ -369,8 +369,8 @@ def test_mirrors_are_asked_first_and_the_registry_when_they_fail(store: ImageSto
         pulled(store, "nowhere.invalid/web:1", only)
 
 
-def test_what_is_not_there_is_told_in_the_words_of_swarm(store: ImageStore, bad: BadRegistry) -> None:
-    """No such tag, a registry that is busy, and none at all are three different sentences."""
+def test_pull_errors_are_distinct(store: ImageStore, bad: BadRegistry) -> None:
+    """A missing tag, a busy registry and an unreachable registry produce different messages."""
     with pytest.raises(NotInRegistry, match=r"no such image: .*web:9 \(manifest unknown\)"):
         pulled(store, f"{bad.host}/web:9")
     bad.status = 429
@@ -391,8 +391,8 @@ image_worker.work(socket.socket(fileno=0))
 
 
 @pytest.mark.parametrize("stop", [signal.SIGKILL, signal.SIGTERM])
-def test_a_pull_that_is_killed_leaves_nothing_half(tmp_path: Path, bad: BadRegistry, stop: signal.Signals) -> None:
-    """Killed at five points, the next pull goes on with what is there and gives the whole image."""
+def test_killed_pull_resumes(tmp_path: Path, bad: BadRegistry, stop: signal.Signals) -> None:
+    """After a pull is killed at any of five points, the next one resumes and completes."""
     store = ImageStore(tmp_path / "images", durable=False)
     content = image(layers(size_bytes=800_000))
     bad.put("1", content)
@@ -406,7 +406,7 @@ def test_a_pull_that_is_killed_leaves_nothing_half(tmp_path: Path, bad: BadRegis
             theirs.close()
             wish = {"work": "pull", "root": str(store.root), "reference": name, "login": {}}
             ours.sendall(json.dumps(wish).encode() + b"\n")
-            assert b"progress" in events.readline()  # it has begun
+            assert b"progress" in events.readline()  # the pull has started
             time.sleep(moments.uniform(0, 0.15))
             worker.send_signal(stop)
             events.read()
@@ -433,8 +433,8 @@ def some_manifest() -> Content:
 
 @settings(max_examples=300, deadline=None)
 @given(st.dictionaries(_KEYS, JSON), st.sampled_from(["", *manifests.MANIFEST_TYPES, *manifests.INDEX_TYPES]))
-def test_no_manifest_does_more_than_be_refused(change: dict[str, object], kind: str) -> None:
-    """Whatever a registry sends as a manifest is read, or refused as malformed."""
+def test_any_manifest_is_parsed_or_rejected(change: dict[str, object], kind: str) -> None:
+    """Any manifest is either parsed or rejected as malformed."""
     read_manifest(change, kind)
 
 
@@ -443,7 +443,7 @@ def test_no_manifest_does_more_than_be_refused(change: dict[str, object], kind: 
 @settings(max_examples=100_000, deadline=None)
 @given(st.dictionaries(_KEYS, JSON), st.sampled_from(["", *manifests.MANIFEST_TYPES, *manifests.INDEX_TYPES]))
 def test_a_hundred_thousand_manifests(change: dict[str, object], kind: str) -> None:
-    """The same, 100,000 times."""
+    """Each of 100,000 random manifests is either parsed or rejected as malformed."""
     read_manifest(change, kind)
 
 

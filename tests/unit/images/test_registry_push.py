@@ -1,4 +1,4 @@
-"""Pushing images: to a real registry, and what is refused."""
+"""Pushing images to a real registry."""
 
 from pathlib import Path
 
@@ -24,19 +24,19 @@ needs_registry = pytest.mark.skipif(DOCKER_REGISTRY is None, reason="needs docke
 
 @pytest.fixture(autouse=True)
 def no_login(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """No credentials of whoever runs the tests."""
+    """Hides the developer's credentials."""
     monkeypatch.setenv("DOCKER_CONFIG", str(tmp_path / "docker"))
 
 
 def pushed(store: ImageStore, name: str) -> list[str]:
-    """Push; what it said."""
+    """Pushes an image and returns the progress lines."""
     said: list[str] = []
     push(store, name, said.append, NONE)
     return said
 
 
 def made_here(store: ImageStore, name: str) -> str:
-    """An image whose layer the store itself has packed, as that of a build; returns its id."""
+    """Creates an image with a locally packed layer, as a build does, and returns its ID."""
     stage = store.layers.stage()
     tree = stage / "tree"
     tree.mkdir()
@@ -49,8 +49,8 @@ def made_here(store: ImageStore, name: str) -> str:
 
 
 @needs_registry
-def test_an_image_made_here_is_the_same_wherever_it_is_pulled(store: ImageStore, tmp_path: Path) -> None:
-    """Its id is the same there; pushed again, nothing is sent; under another name neither."""
+def test_local_image_round_trips(store: ImageStore, tmp_path: Path) -> None:
+    """The pulled image has the same ID. Pushing it again, under any tag, uploads no layers."""
     with RealRegistry(tmp_path) as registry:
         name = f"{registry.host}/team/made:1"
         made = made_here(store, name)
@@ -65,8 +65,8 @@ def test_an_image_made_here_is_the_same_wherever_it_is_pulled(store: ImageStore,
 
 
 @needs_registry
-def test_a_pulled_image_is_pushed_as_it_came(store: ImageStore, tmp_path: Path) -> None:
-    """Under a new tag of its repository: the manifest is the one it came with, so its digest stays."""
+def test_pulled_image_keeps_its_digest(store: ImageStore, tmp_path: Path) -> None:
+    """Pushing under a new tag in the same repository reuses the original manifest."""
     with RealRegistry(tmp_path) as registry:
         content = image([tar(folder("etc"), entry("etc/name", b"x", uname="someone"))])
         came = registry.push("web", "1", content)
@@ -77,8 +77,8 @@ def test_a_pulled_image_is_pushed_as_it_came(store: ImageStore, tmp_path: Path) 
 
 @needs_registry
 @pytest.mark.parametrize("same", [True, False])
-def test_a_pulled_layer_is_pushed_from_where_it_was(store: ImageStore, tmp_path: Path, *, same: bool) -> None:
-    """To another repository it is mounted, to another registry copied: the bytes are those it came in."""
+def test_pulled_layer_is_mounted_or_copied(store: ImageStore, tmp_path: Path, *, same: bool) -> None:
+    """The original blob is mounted within a registry and copied between registries."""
     (tmp_path / "one").mkdir()
     (tmp_path / "two").mkdir()
     with RealRegistry(tmp_path / "one") as one, RealRegistry(tmp_path / "two") as two:
@@ -95,8 +95,8 @@ def test_a_pulled_layer_is_pushed_from_where_it_was(store: ImageStore, tmp_path:
 
 
 @needs_registry
-def test_a_loaded_image_is_pushed_as_it_came(store: ImageStore, tmp_path: Path) -> None:
-    """The archive of another tool had names of users, which no file has; who pulls it gets the same image."""
+def test_loaded_image_keeps_its_layers(store: ImageStore, tmp_path: Path) -> None:
+    """An image from another tool round-trips, although its tar has user names that files cannot store."""
     store.load(_archive(tmp_path, [tar(folder("etc"), entry("etc/name", b"x", uname="someone"))], "web:1"))
     with RealRegistry(tmp_path) as registry:
         name = f"{registry.host}/web:1"
@@ -112,8 +112,8 @@ def _archive(tmp_path: Path, layers: list[bytes], name: str) -> Path:
     return path
 
 
-def test_who_may_not_write_is_told_so(store: ImageStore) -> None:
-    """Without a login, a registry that wants one refuses; what to do stands in the message."""
+def test_push_without_credentials_is_denied(store: ImageStore) -> None:
+    """The error tells the user to log in."""
     with BadRegistry() as registry:
         registry.user = ("ann", "secret")
         made_here(store, f"{registry.host}/web:1")
@@ -121,10 +121,10 @@ def test_who_may_not_write_is_told_so(store: ImageStore) -> None:
             pushed(store, f"{registry.host}/web:1")
 
 
-def test_a_registry_that_cannot_be_reached_is_told_before_layers_are_packed(
+def test_unreachable_registry_fails_before_packing(
     store: ImageStore, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Nobody waits for an image's compression to hear of a wrong port."""
+    """A wrong port is reported without waiting for compression."""
 
     def never(*_: object) -> None:
         pytest.fail("a layer was packed")
@@ -135,8 +135,8 @@ def test_a_registry_that_cannot_be_reached_is_told_before_layers_are_packed(
         pushed(store, "127.0.0.1:1/web:1")
 
 
-def test_what_is_not_here_or_has_a_digest_is_not_pushed(store: ImageStore) -> None:
-    """Both are told before anything is sent."""
+def test_missing_image_and_digest_reference_are_rejected(store: ImageStore) -> None:
+    """Both errors are reported before anything is uploaded."""
     with pytest.raises(ImageNotFound):
         pushed(store, "localhost:1/absent:1")
     with pytest.raises(InvalidReference, match="push a name with a tag"):

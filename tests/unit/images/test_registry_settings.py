@@ -1,4 +1,4 @@
-"""What a node's files say about registries: mirrors, authorities, logins."""
+"""The node's registry configuration: mirrors, certificate authorities and credentials."""
 
 import base64
 import json
@@ -12,8 +12,8 @@ from orch_images.registry.errors import SettingsInvalid
 from orch_images.registry.settings import RegistryEndpoint, read_settings
 
 
-def test_the_file_names_mirrors_authorities_and_what_is_insecure(tmp_path: Path) -> None:
-    """Mirrors come first; plain HTTP is for what is called insecure, and for this machine, alone."""
+def test_settings_determine_endpoints(tmp_path: Path) -> None:
+    """Mirrors come first. Plain HTTP is allowed only for insecure and loopback registries."""
     path = tmp_path / "registries.yml"
     path.write_text(
         "docker.io: {mirrors: [https://mirror.example/hub/]}\n"
@@ -32,8 +32,8 @@ def test_the_file_names_mirrors_authorities_and_what_is_insecure(tmp_path: Path)
     assert [one.url for one in found.endpoints("10.0.0.1:5000")] == ["https://10.0.0.1:5000"]
 
 
-def test_no_file_says_nothing(tmp_path: Path) -> None:
-    """A node without the file asks each registry over TLS."""
+def test_missing_file_gives_defaults(tmp_path: Path) -> None:
+    """Without a configuration file, registries are contacted over TLS."""
     assert read_settings(tmp_path / "none.yml").endpoints("a.example") == (
         RegistryEndpoint("https://a.example", registry="a.example"),
     )
@@ -43,8 +43,8 @@ def test_no_file_says_nothing(tmp_path: Path) -> None:
     "text",
     ["[]", "a: [", "a/b: {}", "a: {mirror: x}", "a: {mirrors: x}", "a: {mirrors: [ftp://x]}", "a: {insecure: maybe}"],
 )
-def test_a_file_with_a_mistake_is_refused_by_its_name(tmp_path: Path, text: str) -> None:
-    """Nothing is guessed: a registry that was meant to be insecure, or mirrored, is not silently something else."""
+def test_invalid_file_is_rejected(tmp_path: Path, text: str) -> None:
+    """A mistake causes an error that names the file instead of a silent fallback."""
     path = tmp_path / "registries.yml"
     path.write_text(text)
     with pytest.raises(SettingsInvalid, match=r"registries\.yml"):
@@ -57,8 +57,8 @@ def login_file(tmp_path: Path, document: object) -> Path:
     return path
 
 
-def test_logins_are_found_as_docker_wrote_them(tmp_path: Path) -> None:
-    """By host; docker.io under its old address; a token in the place of a password; nothing for others."""
+def test_credentials_are_read_from_docker_config(tmp_path: Path) -> None:
+    """Lookup is by host, and supports the legacy docker.io key and identity tokens."""
     pair = base64.b64encode(b"ann:se:cret").decode()
     path = login_file(
         tmp_path,
@@ -71,8 +71,8 @@ def test_logins_are_found_as_docker_wrote_them(tmp_path: Path) -> None:
     assert "cret" not in repr(credentials.find("a.example", path))
 
 
-def test_a_credential_helper_is_asked(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The program gets the registry on its standard input; what it does not know is no error."""
+def test_credential_helper_is_called(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The helper gets the registry on standard input. An unknown registry is not an error."""
     helper = tmp_path / "docker-credential-test"
     script = """#!/bin/sh
 read host
@@ -94,7 +94,7 @@ echo '{"Username":"ann","Secret":"s"}'
 @pytest.mark.parametrize(
     "document", [[], {"auths": {"a.example": {"auth": "%%%"}}}, {"auths": {"a.example": {"auth": "YW5u"}}}]
 )
-def test_a_login_file_with_a_mistake_is_refused(tmp_path: Path, document: object) -> None:
-    """A login that cannot be read is told, and not taken for none."""
+def test_invalid_credentials_file_is_rejected(tmp_path: Path, document: object) -> None:
+    """Unreadable credentials cause an error instead of being ignored."""
     with pytest.raises(SettingsInvalid):
         credentials.find("a.example", login_file(tmp_path, document))

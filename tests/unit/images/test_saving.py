@@ -1,4 +1,4 @@
-"""Archives of images that orch writes: read again here, by other tools, and by nodes that have a part already."""
+"""Exported archives can be loaded by orch, by other tools, and by nodes that already have some layers."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from unit.images.registries import DOCKER_REGISTRY, RealRegistry, image, index
 
 
 def built(store: ImageStore, name: str, *contents: bytes) -> str:
-    """An image with a layer for each content, as a build makes them; returns its id."""
+    """Creates an image with one layer per content, as a build does, and returns its ID."""
     diff_ids: list[str] = []
     with store.ingesting():
         chain = None
@@ -54,8 +54,8 @@ def other_store(tmp_path: Path) -> ImageStore:
     return ImageStore(tmp_path / "other", durable=False)
 
 
-def test_what_is_saved_is_loaded_as_the_same_image(store: ImageStore, tmp_path: Path) -> None:
-    """With its names, and byte by byte the same when it is saved again there."""
+def test_save_and_load_round_trip(store: ImageStore, tmp_path: Path) -> None:
+    """The loaded image keeps its names, and saving it again gives identical bytes."""
     first, second = built(store, "web:1", b"base", b"one"), built(store, "web:2", b"base", b"two")
     store.tag("web:2", "web:latest")
     archive = saved(store, "web:1", "web:2", "web:latest")
@@ -69,8 +69,8 @@ def test_what_is_saved_is_loaded_as_the_same_image(store: ImageStore, tmp_path: 
     assert by_id.resolve(first).references == (), "saved by its id, it has no name"
 
 
-def test_it_is_an_oci_layout_too(store: ImageStore) -> None:
-    """index.json leads to each blob by digest and size, and names the image as containerd does."""
+def test_archive_is_an_oci_layout(store: ImageStore) -> None:
+    """index.json refers to each blob by digest and size, and names the image as containerd does."""
     built(store, "web:1", b"base")
     with tarfile.open(fileobj=io.BytesIO(saved(store, "web:1"))) as archive:
 
@@ -97,10 +97,10 @@ def test_it_is_an_oci_layout_too(store: ImageStore) -> None:
 
 @pytest.mark.skipif(shutil.which("podman") is None, reason="needs podman")
 def test_podman_loads_both_forms(store: ImageStore) -> None:
-    """Another project's tool finds the image by its name and its id, in docker's form and in OCI's."""
+    """Podman loads the archive in both the Docker and the OCI format, with the same name and ID."""
     image_id = built(store, "web:1", b"base", b"top")
     for form in ("docker-archive", "oci-archive"):
-        with tempfile.TemporaryDirectory(prefix="pm") as place:  # podman wants short paths
+        with tempfile.TemporaryDirectory(prefix="pm") as place:  # Podman needs short paths
             archive = Path(place) / "web.tar"
             archive.write_bytes(saved(store, "web:1"))
             words = ["podman", "--root", f"{place}/root", "--runroot", f"{place}/run", "--tmpdir", f"{place}/tmp",
@@ -112,8 +112,8 @@ def test_podman_loads_both_forms(store: ImageStore) -> None:
             subprocess.run([*words, "rmi", "--all", "--force"], capture_output=True, timeout=60, check=True)
 
 
-def test_layers_that_are_there_are_left_out(store: ImageStore, tmp_path: Path) -> None:
-    """A node that has the base is sent the rest; one that has not cannot take it, and keeps nothing."""
+def test_existing_layers_are_omitted(store: ImageStore, tmp_path: Path) -> None:
+    """An archive without the base layer loads only on a node that already has that layer."""
     base, whole = built(store, "base:1", b"base" * 10_000), built(store, "web:1", b"base" * 10_000, b"one")
     has_base = other_store(tmp_path)
     has_base.load(io.BytesIO(saved(store, "base:1")))
@@ -129,8 +129,8 @@ def test_layers_that_are_there_are_left_out(store: ImageStore, tmp_path: Path) -
     assert empty.layers.chain_ids(100) == []
 
 
-def test_a_node_takes_the_image_it_asked_for_alone(store: ImageStore, tmp_path: Path) -> None:
-    """Another image is refused, and names in the archive count for nothing."""
+def test_only_the_requested_image_is_accepted(store: ImageStore, tmp_path: Path) -> None:
+    """A different image is rejected, and names in the archive are ignored."""
     wanted, another = built(store, "postgres:16", b"one"), built(store, "web:1", b"two")
     other = other_store(tmp_path)
     path = tmp_path / "sent.tar"
@@ -146,7 +146,7 @@ def test_a_node_takes_the_image_it_asked_for_alone(store: ImageStore, tmp_path: 
 
 
 def test_an_imported_root_file_system_can_be_saved(store: ImageStore, tmp_path: Path) -> None:
-    """Its digest is that of its files as orch packs them, whatever tool packed the tar that came."""
+    """The layer's digest is that of orch's repacked tar, whichever tool created the input."""
     strange = tar(entry("./etc/motd", b"hello", uname="somebody", mtime=5), folder("./etc"), form=tarfile.GNU_FORMAT)
     info = store.import_rootfs(io.BytesIO(strange), "root:1")
     other = other_store(tmp_path)
@@ -154,8 +154,8 @@ def test_an_imported_root_file_system_can_be_saved(store: ImageStore, tmp_path: 
     assert other.resolve("root:1").id == info.id
 
 
-def test_what_another_tool_wrote_is_saved_as_it_came(store: ImageStore, tmp_path: Path) -> None:
-    """Its layers' tars are the same bytes, so another store has the same image; a changed file is found out."""
+def test_foreign_layers_are_reproduced(store: ImageStore, tmp_path: Path) -> None:
+    """Layers from another tool are saved byte for byte, and a modified file is detected."""
     layer = tar(entry("f", b"x", uname="somebody"), form=tarfile.GNU_FORMAT)
     (came,) = store.load(io.BytesIO(docker_save(([layer], ["strange:1"]))))
     other = other_store(tmp_path)
@@ -167,8 +167,8 @@ def test_what_another_tool_wrote_is_saved_as_it_came(store: ImageStore, tmp_path
 
 
 @pytest.mark.skipif(DOCKER_REGISTRY is None, reason="needs docker-registry")
-def test_a_pulled_image(store: ImageStore, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Saved without its registry; another node gets it with the digests by which that knows it, index and manifest."""
+def test_pulled_image_keeps_its_digests(store: ImageStore, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A pulled image can be sent without its registry, and keeps its index and manifest digests."""
     monkeypatch.setenv("DOCKER_CONFIG", str(tmp_path / "docker"))
     with RealRegistry(tmp_path) as registry:
         layer = tar(entry("f", b"x" * 5000, uname="somebody"), form=tarfile.GNU_FORMAT)
@@ -193,8 +193,8 @@ def test_a_pulled_image(store: ImageStore, tmp_path: Path, monkeypatch: pytest.M
         other_store(tmp_path / "lied-to").accept(sent, lie, name)
 
 
-def test_nothing_is_written_for_an_image_that_is_not_there(store: ImageStore) -> None:
-    """The first byte comes after every name was found."""
+def test_missing_image_writes_nothing(store: ImageStore) -> None:
+    """All names are resolved before the first byte is written."""
     built(store, "web:1", b"base")
     written = io.BytesIO()
     with pytest.raises(ImageNotFound):

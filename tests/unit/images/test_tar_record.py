@@ -1,4 +1,4 @@
-"""A layer's tar can be written again byte by byte, whatever wrote it, although only its files are kept."""
+"""A layer's tar can be reproduced byte for byte from its unpacked files, whichever tool wrote it."""
 
 import io
 import random
@@ -32,7 +32,7 @@ def new_layers(place: Path) -> LayerStore:
 
 
 def written_again(layers: LayerStore, raw: bytes) -> bytes:
-    """What the store gives for a tar that it unpacked."""
+    """Unpacks a tar and returns the store's reproduction of it."""
     name = digest(raw)
     layers.unpack(io.BytesIO(raw), diff_id=name, chain_id=name, limits=DEFAULT_UNPACK_LIMITS)
     written = io.BytesIO()
@@ -42,7 +42,7 @@ def written_again(layers: LayerStore, raw: bytes) -> bytes:
 
 @pytest.mark.parametrize("form", FORMS)
 def test_every_kind_of_entry(layers: LayerStore, form: int) -> None:
-    """Owners' names, odd order, long names, links, whiteouts with content, padding and what follows the end."""
+    """Owner names, ordering, long names, links, non-empty whiteouts, padding and trailers are reproduced."""
     noise = random.Random(1).randbytes(200_001)
     raw = tar(
         entry("b/late", noise, uname="somebody", mtime=3),
@@ -59,8 +59,8 @@ def test_every_kind_of_entry(layers: LayerStore, form: int) -> None:
     assert written_again(layers, raw) == raw
 
 
-def test_files_that_the_same_tar_replaces(layers: LayerStore) -> None:
-    """The first content of a name is part of the bytes, and not of the layer's files."""
+def test_overwritten_files_are_reproduced(layers: LayerStore) -> None:
+    """A file's earlier content is part of the tar but not of the unpacked layer."""
     raw = tar(
         entry("a", b"first"),
         entry("other", b"x"),
@@ -88,10 +88,10 @@ _ENTRIES = st.one_of(
 
 @settings(max_examples=150, deadline=None)
 @given(st.lists(_ENTRIES, max_size=12), st.sampled_from(FORMS), st.binary(max_size=600))
-def test_whatever_is_unpacked_is_written_again(
+def test_any_accepted_tar_is_reproduced(
     tmp_path_factory: pytest.TempPathFactory, entries: list[tuple[tarfile.TarInfo, bytes]], form: int, tail: bytes
 ) -> None:
-    """Any order and repetition of entries that the store takes at all."""
+    """Entries may appear in any order and any number of times."""
     raw = tar(*entries, form=form) + tail
     try:
         again = written_again(new_layers(tmp_path_factory.mktemp("record")), raw)
@@ -100,8 +100,8 @@ def test_whatever_is_unpacked_is_written_again(
     assert again == raw
 
 
-def test_a_damaged_record_is_told(layers: LayerStore) -> None:
-    """Cut off, or with a file that is gone, it says what to do."""
+def test_damaged_record_is_reported(layers: LayerStore) -> None:
+    """A truncated record or a missing file causes an error with advice."""
     raw = tar(entry("a", b"x" * 5000), entry("b", b"y"))
     assert written_again(layers, raw) == raw
     place = layers.tree(digest(raw)).parent
@@ -116,8 +116,8 @@ def test_a_damaged_record_is_told(layers: LayerStore) -> None:
         layers.write(digest(raw), lambda _data: None)
 
 
-def test_a_record_that_grows_too_large_is_given_up(tmp_path: Path) -> None:
-    """The layer is usable without."""
+def test_oversized_record_is_dropped(tmp_path: Path) -> None:
+    """The layer remains usable without its record."""
     recorder = TarRecorder(tmp_path, at_most_bytes=10_000)
     for _ in range(10):
         recorder.raw(random.Random(2).randbytes(70_000))

@@ -47,10 +47,10 @@ paths = st.lists(names, min_size=1, max_size=3).map("/".join)
     ),
     st.sampled_from([tarfile.GNU_FORMAT, tarfile.PAX_FORMAT]),
 )
-def test_it_reads_what_another_writer_wrote(
+def test_reads_tarfile_output(
     files: list[tuple[str, bytes, int, int, int, dict[str, bytes]]], form: int
 ) -> None:
-    """Names of any length and script, owners, modes, times, attributes and contents are read as they were written."""
+    """Names of any length and script, owners, modes, times, attributes and content are read correctly."""
     made = []
     for path, content, mode, uid, mtime, xattrs in files:
         headers = {f"SCHILY.xattr.{key}": value.decode("utf-8", "surrogateescape") for key, value in xattrs.items()}
@@ -65,8 +65,8 @@ def test_it_reads_what_another_writer_wrote(
 
 @settings(max_examples=150, deadline=None)
 @given(st.binary(max_size=2000) | st.binary(max_size=1024).map(lambda noise: tar(entry("a", b"x" * 600))[:700] + noise))
-def test_noise_is_refused_and_nothing_else(noise: bytes) -> None:
-    """Whatever bytes come, reading ends with entries or with a refusal, never with another error."""
+def test_random_bytes_do_not_crash_the_reader(noise: bytes) -> None:
+    """Any input produces either entries or a clean rejection."""
     with contextlib.suppress(ArchiveRefused):
         read(noise)
 
@@ -74,7 +74,7 @@ def test_noise_is_refused_and_nothing_else(noise: bytes) -> None:
 @settings(max_examples=150, deadline=None)
 @given(st.data())
 def test_a_changed_byte_is_read_or_refused(data: st.DataObject) -> None:
-    """A damaged archive is read differently or refused, never an error of another kind."""
+    """A corrupted archive is either read or cleanly rejected."""
     long = entry("d/" + "n" * 180, b"content", pax_headers={"mtime": "1.5", "SCHILY.xattr.user.a": "b"})
     raw = bytearray(tar(folder("d"), long, symlink("d/l", "t" * 150)))
     at = data.draw(st.integers(0, len(raw) - 1))
@@ -92,7 +92,7 @@ def test_a_truncated_archive_is_refused(cut: int) -> None:
 
 
 def test_a_pax_size_overrides_the_header() -> None:
-    """A size given by an extended header counts, so that no content is taken for a header."""
+    """The size in an extended header applies, so that content is never mistaken for a header."""
     info, _ = entry("big", b"")
     raw = info.tobuf(tarfile.PAX_FORMAT)
     body = b"12 size=700\n"
@@ -104,7 +104,7 @@ def test_a_pax_size_overrides_the_header() -> None:
 
 
 def test_fractions_of_seconds_and_years_before_1970_are_kept() -> None:
-    """Times are read to the nanosecond, and before the epoch."""
+    """Timestamps keep nanosecond precision and may be negative."""
     late = entry("late", pax_headers={"mtime": "1700000000.123456789"})
     early = entry("early", pax_headers={"mtime": "-5.5"})
     found = read(tar(late, early))
@@ -130,8 +130,8 @@ def test_old_directories_and_devices_are_recognised() -> None:
         (tar(entry("n" * 3000)), UnpackLimits(extended_header_bytes=1000)),
     ],
 )
-def test_bounds_are_kept(raw: bytes, limits: UnpackLimits) -> None:
-    """More entries, bytes or header than allowed are refused."""
+def test_limits_are_enforced(raw: bytes, limits: UnpackLimits) -> None:
+    """Archives that exceed the entry, size or header limit are rejected."""
     with pytest.raises(LimitExceeded):
         read(raw, limits)
 

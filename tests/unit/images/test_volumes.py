@@ -16,7 +16,7 @@ def names(folder: str | Path) -> list[str]:
 
 @pytest.fixture
 def image(tmp_path: Path) -> str:
-    """An image's only layer, with a folder /data of another owner."""
+    """A single-layer image whose /data directory has a non-root owner."""
     data = tmp_path / "layer" / "data"
     (data / "sub").mkdir(parents=True)
     (data / "sub/f").write_text("from the image")
@@ -30,12 +30,12 @@ def image(tmp_path: Path) -> str:
 
 @pytest.fixture
 def volumes(tmp_path: Path) -> VolumeStore:
-    """An empty store of volumes."""
+    """An empty volume store."""
     return VolumeStore(tmp_path / "volumes")
 
 
-def test_a_volume_is_made_once_and_outlives_its_users(volumes: VolumeStore, tmp_path: Path) -> None:
-    """The first use makes a volume with its labels; later uses, and later processes, find it as it is."""
+def test_volume_is_created_once_and_persists(volumes: VolumeStore, tmp_path: Path) -> None:
+    """The first use creates a volume with its labels. Later uses and processes find it unchanged."""
     made = volumes.ensure("db", labels={"a": "b"})
     Path(made.path, "f").write_text("kept")
     assert volumes.ensure("db", labels={"other": "x"}) == made
@@ -46,8 +46,8 @@ def test_a_volume_is_made_once_and_outlives_its_users(volumes: VolumeStore, tmp_
     assert made.path == str(tmp_path / "volumes/db/_data")
 
 
-def test_an_empty_volume_takes_over_the_images_content(volumes: VolumeStore, image: str) -> None:
-    """A new volume begins with what the image has at that path, with owners, modes and links."""
+def test_empty_volume_is_populated_from_the_image(volumes: VolumeStore, image: str) -> None:
+    """A new volume gets the image's content at that path, with owners, modes and links."""
     data = Path(volumes.ensure("db", image_layers=[image], image_path="/data").path)
     assert (data / "sub/f").read_text() == "from the image"
     assert str((data / "l").readlink()) == "sub/f"
@@ -67,7 +67,7 @@ def test_content_of_a_volume_is_never_overwritten(volumes: VolumeStore, image: s
 
 
 def test_a_half_copied_volume_is_copied_again(volumes: VolumeStore, image: str, tmp_path: Path) -> None:
-    """A crash in the middle of taking over content is repaired by the next use."""
+    """The next use repairs a volume whose initial copy was interrupted."""
     data = Path(volumes.ensure("db").path)
     (data / "half").write_text("x")
     (tmp_path / "volumes/db/populating").touch()
@@ -76,7 +76,7 @@ def test_a_half_copied_volume_is_copied_again(volumes: VolumeStore, image: str, 
 
 
 def test_a_volume_in_use_is_not_removed(volumes: VolumeStore) -> None:
-    """Removing is refused, with the task's name, while one mounts the volume, and final afterwards."""
+    """Removing a mounted volume fails with the task's name, and succeeds once the volume is released."""
     path = Path(volumes.ensure("db").path)
     with pytest.raises(VolumeInUse, match=r"mounted by shop_db\.1"):
         volumes.remove("db", users=lambda name: [f"shop_{name}.1"])
@@ -91,13 +91,13 @@ def test_a_volume_in_use_is_not_removed(volumes: VolumeStore) -> None:
 
 @pytest.mark.parametrize("name", ["", ".", "..", "../x", "a/b", ".hidden", "-x", "a\0", "x" * 300, "a b"])
 def test_a_name_cannot_leave_the_folder(volumes: VolumeStore, name: str) -> None:
-    """A name that is no plain name is refused."""
+    """A name that is not a plain file name is rejected."""
     with pytest.raises(InvalidVolumeName):
         volumes.ensure(name)
 
 
-def test_many_first_uses_make_one_volume(volumes: VolumeStore, image: str) -> None:
-    """Tasks that start together share one volume with the whole content."""
+def test_concurrent_first_uses_create_one_volume(volumes: VolumeStore, image: str) -> None:
+    """Tasks that start together share one fully populated volume."""
     threads = [
         threading.Thread(target=volumes.ensure, args=("db",), kwargs={"image_layers": [image], "image_path": "/data"})
         for _ in range(8)
