@@ -85,8 +85,8 @@ def _unpack(
     document = read_config(image.config_raw)
     if len(document.diff_ids) != len(image.layers):
         raise ArchiveRefused(
-            f"the archive's image has {len(image.layers)} layers but its config names {len(document.diff_ids)}; "
-            "make the archive again"
+            f"the archive's image has {len(image.layers)} layers but its config lists {len(document.diff_ids)}; "
+            "create the archive again"
         )
     if len(image.layers) > limits.layers:
         raise LimitExceeded(f"the archive's image has more than {limits.layers} layers; build it with fewer steps")
@@ -281,7 +281,7 @@ class _Members:
             size += len(data)
             if size > self._limits.document_bytes:
                 raise LimitExceeded(
-                    f"the archive's {name[:200]} has more than {self._limits.document_bytes} bytes; make it again"
+                    f"the archive's {name[:200]} has more than {self._limits.document_bytes} bytes; create it again"
                 )
         return b"".join(parts)
 

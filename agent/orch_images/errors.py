@@ -57,3 +57,11 @@ class StoreCorrupt(ImageError):
 
 class ImageDamaged(StoreCorrupt, ImageNotFound):
     """Raised for an image with a damaged file. It counts as missing, so that it is fetched again, which repairs it."""
+
+
+def changed_layer(diff_id: str) -> DigestMismatch:
+    """Returns the error for a layer whose tar cannot be reproduced, because it was modified or has no tar record."""
+    return DigestMismatch(
+        f"cannot reproduce the layer {diff_id[:19]}: its files or its tar record have changed; remove the "
+        "image from this node, and load, pull or build it again"
+    )

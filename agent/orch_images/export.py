@@ -18,7 +18,7 @@ from typing import BinaryIO
 from orch_images import digests, reference
 from orch_images.archive import ORIGIN_DOCUMENTS_MAX, ORIGIN_MEMBER
 from orch_images.digests import CHUNK_BYTES
-from orch_images.errors import DigestMismatch, ImageNotFound, InvalidReference
+from orch_images.errors import ImageNotFound, InvalidReference, changed_layer
 from orch_images.layers.store import Layer
 from orch_images.manifests import Descriptor
 from orch_images.model import ImageInfo
@@ -201,14 +201,6 @@ class Saving:
         while data := file.read(CHUNK_BYTES):
             self._write(data)
         self._write(bytes(-size_bytes % tarfile.BLOCKSIZE))
-
-
-def changed_layer(diff_id: str) -> DigestMismatch:
-    """Returns the error for a layer whose tar cannot be reproduced, because it was modified or has no tar record."""
-    return DigestMismatch(
-        f"cannot reproduce the layer {diff_id[:19]}: its files or its tar record have changed; remove the "
-        "image from this node, and load, pull or build it again"
-    )
 
 
 def _tag(name: str, image: ImageInfo) -> str:

@@ -77,6 +77,14 @@ def remove_tree(path: Path) -> None:
     path.unlink(missing_ok=True)
 
 
+def mtime_ns(path: Path) -> int:
+    """Returns a path's modification time, or 0 if it no longer exists."""
+    try:
+        return path.stat().st_mtime_ns
+    except FileNotFoundError:
+        return 0
+
+
 def tree_bytes(folder: Path) -> int:
     """Returns the disk space used by the files under a directory. Hard links count once."""
     seen: set[tuple[int, int]] = set()

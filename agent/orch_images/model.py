@@ -7,6 +7,7 @@ import json
 import re
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
+from datetime import UTC, datetime
 from typing import Any
 
 from orch_images.errors import ArchiveRefused
@@ -103,6 +104,11 @@ class ConfigDocument:
     created: str
 
 
+def timestamp() -> str:
+    """Returns the current UTC time for an image config, in RFC 3339 format with microseconds."""
+    return datetime.now(UTC).strftime("%Y-%m-%dT%H:%M:%S.%fZ")
+
+
 def read_config(raw: bytes) -> ConfigDocument:
     """Parses a config document.
 
@@ -112,7 +118,7 @@ def read_config(raw: bytes) -> ConfigDocument:
     try:
         document = json.loads(raw.decode("utf-8-sig", "replace"))
     except (ValueError, RecursionError) as error:
-        raise ArchiveRefused(f"the image's config is not JSON ({error}); make the archive again") from error
+        raise ArchiveRefused(f"the image's config is not JSON ({error}); create the archive again") from error
     reader = _Reader("config")
     top = reader.fields(document, "")
     rootfs = reader.fields(top.get("rootfs"), "rootfs")
@@ -300,5 +306,5 @@ class _Reader:
     def _refusal(self, path: str, wanted: str) -> ArchiveRefused:
         return ArchiveRefused(
             f"the image's {self._document} is malformed: {path or 'the document'} must be {wanted}; "
-            "make the archive again"
+            "create the archive again"
         )

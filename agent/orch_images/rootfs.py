@@ -4,12 +4,11 @@ from collections.abc import Collection
 from pathlib import Path
 from typing import BinaryIO
 
-from orch_images.clock import timestamp
 from orch_images.dockerfile.changes import apply_changes
 from orch_images.host_platform import parse_platform
 from orch_images.layers.store import LayerStore
 from orch_images.limits import UnpackLimits
-from orch_images.model import ConfigDocument, HistoryEntry, ImageConfig
+from orch_images.model import ConfigDocument, HistoryEntry, ImageConfig, timestamp
 
 DEFAULT_PATH = "PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
 

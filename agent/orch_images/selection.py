@@ -48,7 +48,7 @@ def _indexes(store: ImageStore, name: str, image: ImageInfo) -> Iterator[manifes
         return  # an id
     for known in map(reference.parse, image.references):
         if known.digest and known.name == wanted.name and wanted.digest in (None, known.digest):
-            raw = store.find_blob(known.digest)
+            raw = store.blobs.find(known.digest)
             if raw and isinstance(index := manifests.read(raw, ""), manifests.ImageIndex):
                 yield index
 
@@ -57,7 +57,7 @@ def _first_present(
     store: ImageStore, index: manifests.ImageIndex, accepted: Sequence[ImagePlatform], *, best_only: bool
 ) -> ImageInfo | None:
     def read(entry: manifests.Descriptor) -> bytes | None:
-        raw = store.find_blob(entry.digest)
+        raw = store.blobs.find(entry.digest)
         if raw is None and best_only and entry.platform:
             raise ImageNotFound(f"the image for {entry.platform} is not on this node")
         return raw

@@ -11,6 +11,7 @@ from collections.abc import Callable, Iterator
 from dataclasses import asdict, dataclass
 from pathlib import Path
 
+from orch_images import files
 from orch_model.support.state_files import write_file
 
 #: Above this count, the least recently used steps are evicted along with their layers.
@@ -90,7 +91,7 @@ class StepCache:
         return len(paths)
 
     def _by_use(self) -> list[Path]:
-        return sorted(self._paths(), key=_used_at, reverse=True)
+        return sorted(self._paths(), key=files.mtime_ns, reverse=True)
 
     def _paths(self) -> Iterator[Path]:
         return (path for path in self._root.iterdir() if _KEY.match(path.name))
@@ -112,10 +113,3 @@ def _read(path: Path) -> CachedStep | None:
 def _note_use(path: Path, used_ns: int) -> None:
     with contextlib.suppress(FileNotFoundError):
         os.utime(path, ns=(used_ns, used_ns))
-
-
-def _used_at(path: Path) -> int:
-    try:
-        return path.stat().st_mtime_ns
-    except FileNotFoundError:
-        return 0

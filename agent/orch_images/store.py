@@ -18,22 +18,20 @@ because deleting them can take minutes. A crash leaves files only in `staging/` 
 """
 
 import contextlib
-import difflib
 import os
-import re
 import secrets
 from collections.abc import Collection, Iterator, Mapping
 from dataclasses import dataclass
 from pathlib import Path
 from typing import BinaryIO
 
-from orch_images import archive, digests, files, index, origin, reference, rootfs
+from orch_images import archive, digests, files, index, lookup, origin, reference, rootfs
+from orch_images.blobs import REPAIR_ADVICE, BlobStore
 from orch_images.errors import (
     DigestMismatch,
     ImageDamaged,
     ImageError,
     ImageInUse,
-    ImageNotFound,
     InvalidReference,
     NotPermitted,
     StoreCorrupt,
@@ -44,12 +42,6 @@ from orch_images.limits import DEFAULT_ARCHIVE_LIMITS, DEFAULT_UNPACK_LIMITS, Ar
 from orch_images.model import ConfigDocument, ImageInfo, read_config, write_config
 from orch_images.step_cache import StepCache
 from orch_model.image_scope import UNLIMITED, ImageScope
-from orch_model.support.logs import report_damage
-from orch_model.support.state_files import write_file
-
-_ID = re.compile(r"(?:sha256:)?([0-9a-f]{4,64})\Z")
-_SUGGESTIONS = 3
-_REPAIR = "pull, load or build the image again"
 
 
 @dataclass(frozen=True, slots=True)
@@ -94,10 +86,10 @@ class ImageStore:
         self._unpack_limits = unpack_limits
         self._archive_limits = archive_limits
         self._table = root / "images.json"
-        self._blobs = root / "blobs" / "sha256"
+        self.blobs = BlobStore(root / "blobs" / "sha256", durable=durable)
         self._staging = root / "staging"
         self._trash = root / "trash"
-        mine = (root, self._blobs, root / "layers", self._staging, self._trash, root / "cache", root / "empty")
+        mine = (root, self.blobs.directory, root / "layers", self._staging, self._trash, root / "cache", root / "empty")
         for folder in mine:
             folder.mkdir(parents=True, exist_ok=True, mode=0o700)
         (root / "empty").chmod(0o755)
@@ -115,12 +107,12 @@ class ImageStore:
             ImageNotFound: there is no such image. The message suggests similar names.
         """
         table = self._read_table()
-        return self._info(table, self._find(table, name_or_id))
+        return self._info(table, lookup.find_image(table, name_or_id))
 
     def tagged_at_unix_ms(self, name: str) -> int:
         """Returns when a name was last assigned by a build, tag, load, import or pull, or 0 if unknown."""
         table = self._read_table()
-        return table.tagged_at.get(self._canonical_in(table, name) or "", 0)
+        return table.tagged_at.get(lookup.stored_name(table, name) or "", 0)
 
     def list(self) -> tuple[ImageInfo, ...]:
         """All intact images, named ones first, sorted by name."""
@@ -151,37 +143,31 @@ class ImageStore:
 
     def document(self, image: ImageInfo) -> ConfigDocument:
         """The image's whole config document, with its history."""
-        return read_config(self._read_blob(image.id))
+        return read_config(self.blobs.read(image.id))
 
     def config_raw(self, image: ImageInfo) -> bytes:
         """Returns the exact bytes of the image's config."""
-        return self._read_blob(image.id)
+        return self.blobs.read(image.id)
 
     def manifest_raw(self, image: ImageInfo) -> bytes:
         """Returns the exact bytes of the image's original manifest. It is empty for an image created locally."""
-        return self._read_blob(image.manifest_digest) if image.manifest_digest else b""
+        return self.blobs.read(image.manifest_digest) if image.manifest_digest else b""
 
     def origins_raw(self, image: ImageInfo) -> tuple[bytes, ...]:
         """Returns the image's stored manifest and the indexes that refer to it."""
         known = {image.manifest_digest, *(name.partition("@")[2] for name in image.references)} - {""}
-        known |= origin.nested_indexes(known, self.find_blob)
-        return tuple(filter(None, map(self.find_blob, sorted(known))))
-
-    def find_blob(self, digest: str) -> bytes | None:
-        """A stored config, manifest or index; None if it is missing or damaged."""
-        with contextlib.suppress(StoreCorrupt):
-            return self._read_blob(digest)
-        return None
+        known |= origin.nested_indexes(known, self.blobs.find)
+        return tuple(filter(None, map(self.blobs.find, sorted(known))))
 
     def mark_used(self, image_id: str) -> None:
         """Marks the image as used. Garbage collection removes the least recently used images first."""
         with contextlib.suppress(FileNotFoundError):
-            os.utime(self._blobs / digests.hex_of(image_id))
+            os.utime(self.blobs.path(image_id))
 
     def last_used_s(self, image_id: str) -> float:
         """Returns the Unix time at which the image was added or last used, or 0 if it is missing."""
         try:
-            return (self._blobs / digests.hex_of(image_id)).stat().st_mtime
+            return self.blobs.path(image_id).stat().st_mtime
         except FileNotFoundError:
             return 0.0
 
@@ -324,10 +310,10 @@ class ImageStore:
                     f"the layer {chain_id} is missing although it was just unpacked; load the image again"
                 )
             size_bytes += layer.size_bytes
-        image_id = self._write_blob(config_raw)
-        manifest_digest = self._write_blob(manifest_raw) if manifest_raw else ""
+        image_id = self.blobs.write(config_raw)
+        manifest_digest = self.blobs.write(manifest_raw) if manifest_raw else ""
         for raw in indexes:
-            self._write_blob(raw)
+            self.blobs.write(raw)
         entry = IndexEntry(image_id, chains, size_bytes, manifest_digest)
         with files.locked(self.root / "lock"):
             table = self._read_table()
@@ -356,7 +342,7 @@ class ImageStore:
             )
         with files.locked(self.root / "lock"):
             table = self._read_table()
-            entry = self._find(table, source)
+            entry = lookup.find_image(table, source)
             names = (new.canonical,)
             table = table.with_image(entry, names, tagged_at_unix_ms or table.next_tag_time(names))
             index.write(self._table, table, durable=self._durable)
@@ -376,14 +362,14 @@ class ImageStore:
         """
         with files.locked(self.root / "lock"):
             table = self._read_table()
-            entry = self._find(table, name_or_id)
+            entry = lookup.find_image(table, name_or_id)
             names = table.names_of(entry.id)
-            by_name = self._canonical_in(table, name_or_id)
-            going = _going_with(by_name, names) if by_name else names
+            by_name = lookup.stored_name(table, name_or_id)
+            going = lookup.names_removed_with(by_name, names) if by_name else names
             last = len(going) == len(names)
             if not by_name and len(names) > 1 and not force:
                 raise ImageInUse(
-                    f"image {name_or_id} has {len(names)} names ({', '.join(_familiar(names))}); "
+                    f"image {name_or_id} has {len(names)} names ({', '.join(lookup.familiar_names(names))}); "
                     "remove them by name, or use --force"
                 )
             used = entry.id in in_use
@@ -395,7 +381,7 @@ class ImageStore:
             table = table.without_image(entry.id) if deleted else table.without_names(going)
             index.write(self._table, table, durable=self._durable)
         freed_bytes = self.collect_garbage() if deleted else 0
-        return RemovalResult(_familiar(going), entry.id if deleted else None, freed_bytes)
+        return RemovalResult(lookup.familiar_names(going), entry.id if deleted else None, freed_bytes)
 
     def collect_garbage(self) -> int:
         """Removes temporary files and unreferenced layers, and returns the bytes freed.
@@ -414,17 +400,16 @@ class ImageStore:
         """Moves temporary files and unreferenced layers to the trash, and returns the layers' size in bytes."""
         with files.locked(self.root / "lock"):  # protects the temporary file of an index that is being written
             table = self._read_table()
-            asides = [path for folder in (self.root, self._blobs, self.root / "cache") for path in folder.glob(".*")]
+            asides = [
+                path for folder in (self.root, self.blobs.directory, self.root / "cache") for path in folder.glob(".*")
+            ]
             for leftover in (*self._staging.iterdir(), *asides):
                 leftover.rename(self._trash / secrets.token_hex(8))
-        kept_blobs = {
-            digests.hex_of(digest) for e in table.images.values() for digest in (e.id, e.manifest_digest) if digest
+        documents = {
+            digest for entry in table.images.values() for digest in (entry.id, entry.manifest_digest) if digest
         }
-        named = {name.partition("@")[2] for name in table.references if "@sha256:" in name}
-        kept_blobs |= set(map(digests.hex_of, named | origin.nested_indexes(named, self.find_blob)))
-        for blob in self._blobs.iterdir():
-            if blob.name not in kept_blobs:
-                blob.unlink()
+        pinned = {name.partition("@")[2] for name in table.references if "@sha256:" in name}
+        self.blobs.remove_unreferenced(documents | pinned | origin.nested_indexes(pinned, self.blobs.find))
         needed = {chain_id for entry in table.images.values() for chain_id in entry.chain_ids}
         needed |= {step.chain_id for step in self.steps.records() if step.chain_id}
         return self.layers.discard_unreferenced(needed, self._trash)
@@ -443,63 +428,20 @@ class ImageStore:
     def _rebuild_table(self) -> Index:
         """Finds the images by their configs, so that garbage collection keeps the layers that containers use."""
         images = {}
-        for blob in self._blobs.glob("[0-9a-f]*"):
+        for blob in self.blobs.directory.glob("[0-9a-f]*"):
             image_id = f"sha256:{blob.name}"
             with contextlib.suppress(ImageError):  # manifests are stored here too
-                chains = digests.chain_ids(read_config(self._read_blob(image_id)).diff_ids)
+                chains = digests.chain_ids(read_config(self.blobs.read(image_id)).diff_ids)
                 size_bytes = sum(layer.size_bytes for layer in map(self.layers.get, chains) if layer)
                 images[image_id] = IndexEntry(image_id, chains, size_bytes)
         return Index(images)
 
-    def _find(self, table: Index, name_or_id: str) -> IndexEntry:
-        canonical = self._canonical_in(table, name_or_id)
-        if canonical:
-            return table.images[table.references[canonical]]
-        matches = self._by_id(table, name_or_id)
-        if len(matches) == 1:
-            return matches[0]
-        if matches:
-            raise ImageNotFound(f"{name_or_id!r} matches the IDs of {len(matches)} images; use more digits of the ID")
-        known = _familiar(tuple(table.references))
-        near = difflib.get_close_matches(name_or_id, known, _SUGGESTIONS, 0.6)
-        hint = f"did you mean {' or '.join(near)}? Otherwise " if near else ""
-        raise ImageNotFound(
-            f"no image {name_or_id!r} on this node; {hint}get it with orch image pull, orch image load, orch "
-            "image import or orch image build"
-        )
-
-    @staticmethod
-    def _canonical_in(table: Index, name: str) -> str | None:
-        if name.startswith("sha256:") and _ID.match(name):
-            return None  # also a valid tag of the repository "sha256", which must not shadow an id
-        try:
-            parsed = reference.parse(name)
-        except InvalidReference:
-            return None
-        if parsed.canonical in table.references:
-            return parsed.canonical
-        if parsed.digest is None:
-            return None
-        for canonical, image_id in table.references.items():
-            same_name = reference.parse(canonical).name == parsed.name
-            if same_name and parsed.digest in (image_id, table.images[image_id].manifest_digest):
-                return canonical
-        return None
-
-    @staticmethod
-    def _by_id(table: Index, text: str) -> tuple[IndexEntry, ...]:
-        match = _ID.match(text)
-        if not match:
-            return ()
-        start = f"sha256:{match.group(1)}"
-        return tuple(entry for key, entry in table.images.items() if key.startswith(start))
-
     def _info(self, table: Index, entry: IndexEntry) -> ImageInfo:
-        document = read_config(self._read_blob(entry.id))
+        document = read_config(self.blobs.read(entry.id))
         self._require_layers(entry.chain_ids)
         return ImageInfo(
             id=entry.id,
-            references=_familiar(table.names_of(entry.id)),
+            references=lookup.familiar_names(table.names_of(entry.id)),
             config=document.config,
             diff_ids=document.diff_ids,
             chain_ids=entry.chain_ids,
@@ -511,35 +453,4 @@ class ImageStore:
     def _require_layers(self, chain_ids: tuple[str, ...]) -> None:
         for chain_id in chain_ids:
             if self.layers.get(chain_id) is None:
-                raise ImageDamaged(f"the layer {chain_id} in {self.root} is missing or damaged; {_REPAIR}")
-
-    def _read_blob(self, digest: str) -> bytes:
-        path = self._blobs / digests.hex_of(digest)
-        try:
-            raw = path.read_bytes()
-        except FileNotFoundError:
-            raise ImageDamaged(f"{path} is missing; {_REPAIR}") from None
-        if digests.of_bytes(raw) != digest:
-            report_damage(path, f"its image is unusable; {_REPAIR}")
-            raise ImageDamaged(f"{path} is damaged: its content does not match its digest; {_REPAIR}")
-        return raw
-
-    def _write_blob(self, raw: bytes) -> str:
-        digest = digests.of_bytes(raw)
-        path = self._blobs / digests.hex_of(digest)
-        if self.find_blob(digest) is not None:
-            os.utime(path)
-        else:
-            write_file(path, raw, durable=self._durable)
-        return digest
-
-
-def _going_with(name: str, names: Collection[str]) -> tuple[str, ...]:
-    """Returns the references to remove for `name`. A repository's last tag takes its digest references with it."""
-    repository = reference.parse(name).name
-    alike = [other for other in names if other != name and reference.parse(other).name == repository]
-    return (name,) if any("@" not in other for other in alike) else (name, *alike)
-
-
-def _familiar(names: Collection[str]) -> tuple[str, ...]:
-    return tuple(sorted(reference.parse(name).familiar for name in names))
+                raise ImageDamaged(f"the layer {chain_id} in {self.root} is missing or damaged; {REPAIR_ADVICE}")

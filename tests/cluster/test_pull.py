@@ -62,7 +62,7 @@ def test_the_cluster_keeps_a_login_for_all_nodes(clean: Playground, busybox: str
         text = f"services:\n  web: {{image: {name}, init: true}}\n"
         assert "orch login --cluster" in clean.deploy("private", text, ok=False).stderr
         login = ("login", "--cluster", registry.host, "-u", USER[0], "--password-stdin")
-        assert "does not take" in clean.orch(*login, ok=False, stdin="wrong").stderr
+        assert "rejected the user name or password" in clean.orch(*login, ok=False, stdin="wrong").stderr
         assert "Login Succeeded" in clean.orch(*login, stdin=USER[1]).stdout
         clean.deploy("private", text)
         clean.orch("pull", name)

@@ -43,9 +43,7 @@ def cached(events: list[BuildEvent]) -> list[int]:
     return [event.step for event in events if event.kind is EventKind.CACHED]
 
 
-def test_cache_mount_persists_outside_layers(
-    builder: FolderBuilder, store: ImageStore, context: Context
-) -> None:
+def test_cache_mount_persists_outside_layers(builder: FolderBuilder, store: ImageStore, context: Context) -> None:
     """A cache keeps its content between builds, has the requested owner and mode, and is not part of the image."""
     run = (
         "RUN --mount=type=cache,target=/cache,uid=7,mode=0711 stat -c '%u %a' /cache > /stat; "
@@ -57,9 +55,7 @@ def test_cache_mount_persists_outside_layers(
     assert "/cache" not in paths(store, info)
 
 
-def test_bind_mounts(
-    builder: FolderBuilder, store: ImageStore, context: Context
-) -> None:
+def test_bind_mounts(builder: FolderBuilder, store: ImageStore, context: Context) -> None:
     """A bind mount exposes the context, a stage or a file. Writes to it are discarded or rejected."""
     folder = context(
         """RUN mkdir /d && echo 1 > /d/gone && echo 2 > /d/kept
@@ -182,9 +178,7 @@ def test_independent_stages_run_in_parallel(builder: FolderBuilder, store: Image
     assert paths(store, info) == {"/a", "/b"}
 
 
-def test_steps_use_hosts_ulimits_and_shm_size(
-    builder: FolderBuilder, store: ImageStore, context: Context
-) -> None:
+def test_steps_use_hosts_ulimits_and_shm_size(builder: FolderBuilder, store: ImageStore, context: Context) -> None:
     """The build's extra hosts, resource limits and /dev/shm size apply to its steps."""
     run = RunSettings(hosts={"db": "10.9.8.7"}, shm_bytes=1 << 20, ulimits={"nofile": (99, 100)})
     show = (
@@ -242,14 +236,14 @@ def test_ssh_agent_is_forwarded(
 def test_invalid_mounts_report_their_line(builder: FolderBuilder, context: Context) -> None:
     """An invalid mount is rejected up front with the file, the line and advice."""
     for options, message in {
-        "type=nfs,target=/a": "is not a kind of mount",
+        "type=nfs,target=/a": "is not a valid mount type",
         "type=cache": "needs target=",
         "type=tmpfs,target=/a,sharing=x": "has no option sharing",
         "type=cache,target=/a,sharing=x": "choose one of shared, private, locked",
         "type=bind,target=/a,source=missing": "'missing' does not exist",
         "type=bind,target=/": "would hide the whole image",
         "type=secret,target=/a,mode=9": "not an octal mode",
-        "type=ssh,required": "give it by --ssh default",
+        "type=ssh,required": "pass it with --ssh default",
     }.items():
         with pytest.raises(BuildError, match=r"Dockerfile:4") as caught:
             builder.build_folder(context(f"RUN --mount={options} true\n"))

@@ -73,7 +73,7 @@ def connected(socket: str) -> RuntimeClient:
         try:
             return RuntimeClient(socket)
         except RuntimeUnavailable:
-            assert time.monotonic() < until_s, "the supervisor does not come back"
+            assert time.monotonic() < until_s, "the supervisor did not restart"
             time.sleep(0.02)
 
 

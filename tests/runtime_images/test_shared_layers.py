@@ -56,7 +56,7 @@ def test_ten_containers_use_little_disk_space(
         try:
             while not all((upper / "own").exists() for upper in uppers):
                 assert time.monotonic() < until_s, "not all containers came up"
-                assert not any(one.done() for one in running), "a container has ended"
+                assert not any(one.done() for one in running), "a container has exited"
                 time.sleep(0.02)
             grown = files.tree_bytes(tmp_path) - before
             told = disk_usage(

@@ -69,5 +69,5 @@ class BuildLogins:
             return as_wish(await dispatcher_pb2_grpc.RelayStub(channel).BuildLogin(request, timeout=ASK_WAIT_S))
         except grpc.aio.AioRpcError as error:
             why = str(from_status(error.code(), error.details() or "")).replace("\n", ": ")
-            log.info("build.no_cluster_login", image=reference, why=why)
+            log.info("build.credentials_unavailable", image=reference, why=why)
             return {}

@@ -62,7 +62,7 @@ class RuntimeStepRunner:
         container_id = step_containers.new_id()
         read_fd, write_fd = os.pipe2(os.O_CLOEXEC)
         try:
-            with RuntimeClient(self._socket_path) as client, open(os.devnull, "rb") as null:  # noqa: PTH123 - no path
+            with RuntimeClient(self._socket_path) as client, open(os.devnull, "rb") as null:  # noqa: PTH123
                 try:
                     started = client.run(_plan(command, container_id), descriptors=(null.fileno(), write_fd, write_fd))
                 finally:

@@ -99,8 +99,8 @@ class BuildServer:
 
     async def _hand_over(self, connection: sockets.socket) -> None:
         _, uid, _ = _PEER.unpack(connection.getsockopt(SOL_SOCKET, SO_PEERCRED, _PEER.size))
-        log.info("build.asked", uid=uid)
-        connection.setblocking(True)  # noqa: FBT003 -- the library's
+        log.info("build.requested", uid=uid)
+        connection.setblocking(True)  # noqa: FBT003 -- positional-only parameter
         try:
             await self._workers.hand_over(connection, self._order)
         except OSError as error:

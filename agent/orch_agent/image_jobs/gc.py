@@ -88,7 +88,7 @@ class Collected:
     freed_bytes: int
 
 
-class CollectionRefused(ImageError):  # noqa: N818 -- it says it all
+class CollectionRefused(ImageError):  # noqa: N818
     """Raised when no manager can confirm which images are still needed."""
 
 
@@ -140,7 +140,7 @@ class ImageCollection:
                 await asyncio.sleep(CHECK_PERIOD_S)
                 await self.check()
             except (ImageError, OSError) as error:
-                log.warning("image.collection", why=str(error))
+                log.warning("image.gc_failed", why=str(error))
                 await asyncio.sleep(CHECK_PERIOD_S)
 
     async def trim(self) -> None:

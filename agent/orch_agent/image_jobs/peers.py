@@ -33,7 +33,7 @@ MAX_ARCHIVE_BYTES = 64 << 30
 _READ_BYTES = defaults.RELAY_CHUNK_BYTES
 
 
-class FetchFailed(ImageError):  # noqa: N818 -- it says it all
+class FetchFailed(ImageError):  # noqa: N818
     """Raised when no other node could provide the image."""
 
 

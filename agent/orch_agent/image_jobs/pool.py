@@ -48,7 +48,7 @@ class ImageWorkers:
         ours, theirs = socket.socketpair()
         with theirs:
             await self.hand_over(theirs, order or {})
-        ours.setblocking(False)  # noqa: FBT003 -- the library's
+        ours.setblocking(False)  # noqa: FBT003 -- positional-only parameter
         reader, writer = await asyncio.open_unix_connection(sock=ours, limit=MAX_LINE_BYTES)
         try:
             yield ImageWorker(reader, writer)

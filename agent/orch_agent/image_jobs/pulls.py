@@ -18,7 +18,7 @@ MAX_PULLS = 3
 PULL_TIMEOUT_S = 3600.0
 
 
-class PullFailed(ImageError):  # noqa: N818 -- it says it all
+class PullFailed(ImageError):  # noqa: N818
     """Raised when an image could not be pulled."""
 
 

@@ -13,8 +13,8 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from orch_images import files
-from orch_images.clock import timestamp
 from orch_images.layers.merged import MergedTree, PathProblem, copy_into_shared
+from orch_images.model import timestamp
 from orch_model.support.logs import report_damage
 from orch_model.support.state_files import remove_file, sync_directory, write_file
 from orch_model.volume_drivers import VOLUME_NAME

@@ -62,12 +62,7 @@ class CacheMounts:
         """
         folder = self._root / hashlib.sha256(spec.id.encode("utf-8", "surrogateescape")).hexdigest()[:32]
         with contextlib.ExitStack() as held:
-            name = ""
-            while not name or not folder.exists():
-                folder.mkdir(parents=True, exist_ok=True, mode=0o700)
-                os.utime(folder)
-                with contextlib.suppress(FileNotFoundError):
-                    name = self._hold(spec, folder, held, stop)
+            name = self._create_and_lock(spec, folder, held, stop)
             data = folder / name
             # If two builds race, the first to take this lock fills a temporary directory and renames it.
             with files.locked(folder / "making.lock"):
@@ -81,6 +76,18 @@ class CacheMounts:
                     aside.rename(data)
             yield data
         self._prune()
+
+    def _create_and_lock(self, spec: MountSpec, folder: Path, held: contextlib.ExitStack, stop: threading.Event) -> str:
+        """Returns the name of the locked data directory. Retries if the cache is evicted before it is locked."""
+        while True:
+            folder.mkdir(parents=True, exist_ok=True, mode=0o700)
+            os.utime(folder)
+            try:
+                name = self._hold(spec, folder, held, stop)
+            except FileNotFoundError:
+                continue
+            if folder.exists():
+                return name
 
     def _hold(self, spec: MountSpec, folder: Path, held: contextlib.ExitStack, stop: threading.Event) -> str:
         if spec.sharing == "private":
@@ -119,7 +126,7 @@ class CacheMounts:
         return freed
 
     def _folders(self) -> list[Path]:
-        return sorted(self._root.iterdir(), key=_used_at, reverse=True) if self._root.exists() else []
+        return sorted(self._root.iterdir(), key=files.mtime_ns, reverse=True) if self._root.exists() else []
 
     def _prune(self) -> None:
         for folder in self._folders()[CACHES_MAX:]:
@@ -147,7 +154,7 @@ def _remove_if_free(folder: Path) -> bool:
 def _measure(folder: Path) -> CacheUsage:
     """Measures a cache. The size is saved in a file and reused until the cache is used again."""
     note = folder / "bytes"
-    used_at = _used_at(folder)
+    used_at = files.mtime_ns(folder)
     with _alone(folder) as is_free, contextlib.suppress(FileNotFoundError, ValueError):
         if is_free:
             size, _, when = note.read_text().partition(" ")
@@ -159,10 +166,3 @@ def _measure(folder: Path) -> CacheUsage:
             note.write_text(f"{size_bytes} {used_at}")
             os.utime(folder, ns=(used_at, used_at))  # saving the size does not count as a use
     return CacheUsage(size_bytes, in_use=not is_free)
-
-
-def _used_at(path: Path) -> int:
-    try:
-        return path.stat().st_mtime_ns
-    except FileNotFoundError:
-        return 0

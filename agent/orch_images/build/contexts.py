@@ -98,7 +98,7 @@ class BuildContextStore:
 
     def _remove_oldest(self, most_bytes: int) -> int:
         freed = total = 0
-        for number, folder in enumerate(sorted(self._folders(), key=_used_at, reverse=True), start=1):
+        for number, folder in enumerate(sorted(self._folders(), key=files.mtime_ns, reverse=True), start=1):
             size = _size(folder)
             total += size or 0
             if size is not None and number <= FOLDERS_MAX and total <= most_bytes:
@@ -169,7 +169,7 @@ class ReceivedContext:
                 path, mode, changed_ns = self._entries[position][:3]
                 self._digests[path], size = _write(self._tree / path, content(position), room)
                 room -= size
-                os.chmod(self._tree / path, stat.S_IMODE(mode))  # noqa: PTH101 - as quick as can be: there are thousands
+                os.chmod(self._tree / path, stat.S_IMODE(mode))  # noqa: PTH101 - called for thousands of files
                 os.utime(self._tree / path, ns=(changed_ns, changed_ns))
             self._date_folders()
             self._write_index()
@@ -290,10 +290,3 @@ def _size(folder: Path) -> int | None:
         return int((folder / _SIZE).read_text())
     except (FileNotFoundError, ValueError):
         return None
-
-
-def _used_at(path: Path) -> int:
-    try:
-        return path.stat().st_mtime_ns
-    except FileNotFoundError:
-        return 0

@@ -145,8 +145,8 @@ def _alone(path: Path, name: str) -> Source:
 
 def _destination(state: StageState, word: str) -> str:
     path = posixpath.join("/", state.config.working_dir, word)
-    folder = word.endswith(("/", "/.")) or word in (".", "..")
-    path = posixpath.normpath(path).replace("//", "/").rstrip("/") + ("/" if folder else "")
+    is_directory = word.endswith(("/", "/.")) or word in (".", "..")
+    path = posixpath.normpath(path).replace("//", "/").rstrip("/") + ("/" if is_directory else "")
     return path or "/"
 
 

@@ -62,7 +62,7 @@ def fetch(url: str, folder: Path, *, checksum: str) -> tuple[Path, str]:
     opener = urllib.request.OpenerDirector()
     for handler in _HANDLERS:
         opener.add_handler(handler())
-    request = urllib.request.Request(url, headers={"User-Agent": "orch"})  # noqa: S310 - the caller lets http(s) only pass
+    request = urllib.request.Request(url, headers={"User-Agent": "orch"})  # noqa: S310 - the caller allows only HTTP(S)
     target = folder / secrets.token_hex(8)
     total = hashlib.sha256()
     try:

@@ -17,7 +17,7 @@ from orch_images.dockerfile.mount_specs import MountSpec
 
 #: The same limit as for cluster secrets and in Docker.
 SECRET_BYTES_MAX = 500 * 1024
-DEFAULT_FOLDER = Path("/dev/shm")  # noqa: S108 - a tmpfs, and the folder made there is private
+DEFAULT_FOLDER = Path("/dev/shm")  # noqa: S108 - a tmpfs, and the directory created there is private
 _PREFIX = "orch-build-secrets-"
 
 

@@ -15,18 +15,17 @@ from orch_images import files
 from orch_images.build import copy_step, copying, reproducible, run_step
 from orch_images.build.contexts import ContextFolder
 from orch_images.build.job import Job, PreparedStep
-from orch_images.build.progress import StepProgress as Told
+from orch_images.build.progress import StepProgress
 from orch_images.build.runner import Output
 from orch_images.build.state import StageState
 from orch_images.build_errors import BuildError, ContextError, StageStopped, StepFailed
-from orch_images.clock import timestamp
 from orch_images.dockerfile import metadata, parser, stages
 from orch_images.dockerfile.parser import Instruction
 from orch_images.dockerfile.stages import SCRATCH, Stage
 from orch_images.errors import ImageError
 from orch_images.host_platform import parse_platform
 from orch_images.layers.merged import Attributes, LayerWriter, MergedTree
-from orch_images.model import ImageConfig
+from orch_images.model import ImageConfig, timestamp
 from orch_images.rootfs import DEFAULT_PATH
 from orch_images.step_cache import CachedStep
 from orch_model.platforms import can_run
@@ -116,7 +115,7 @@ class _StageBuild:
         return state
 
     @contextlib.contextmanager
-    def _failing(self, told: Told | None, line: int) -> Iterator[None]:
+    def _failing(self, told: StepProgress | None, line: int) -> Iterator[None]:
         """Adds the Dockerfile line to errors that lack it, and reports the step as failed."""
         try:
             yield
@@ -137,15 +136,15 @@ class _StageBuild:
         base = self._stage.base
         platform = parse_platform(self._stage.platform or self._job.platform)
         empty = ImageConfig(env=(DEFAULT_PATH,), architecture=platform.architecture, variant=platform.variant)
-        if base == SCRATCH:
+        given = self._job.named.get(base)
+        if base == SCRATCH and given is None and self._stage.base_index is None:
             return StageState(empty), ()
-        given = self._job.named.get(base[1:]) if base.startswith("@") else None
         if isinstance(given, ContextFolder):
             state = StageState(empty)
-            return state, parser.parse_triggers((f"COPY --from={base[1:]} / /",), image=base[1:])
+            return state, parser.parse_triggers((f"COPY --from={base} / /",), image=base)
         base = given or base
-        if base.startswith("#"):
-            state = replace(self._job.finished[int(base[1:])], args={}, sets_cmd=False)
+        if self._stage.base_index is not None:
+            state = replace(self._job.finished[self._stage.base_index], args={}, sets_cmd=False)
         else:
             image = self._job.image(base, self._stage.platform)
             document = self._job.store.document(image)
@@ -161,8 +160,9 @@ class _StageBuild:
         plan = self._job.plan
         if item.keyword == "ARG":
             args = dict(state.args)
-            given = self._job.build_args
-            stages.declare_args(item, args, given, plan.global_args, plan.dockerfile, environment=state.environment)
+            stages.declare_args(
+                item, args, self._job.build_args, plan.global_args, plan.dockerfile, environment=state.environment
+            )
             return replace(state, args=args)
         if item.keyword == "ONBUILD":
             bodies = "".join(f"\n{document.body}{document.name}" for document in item.heredocs)
@@ -185,7 +185,7 @@ class _StageBuild:
 
     # ---- the steps ------------------------------------------------------------------------------
 
-    def _step(self, state: StageState, item: Instruction, told: Told) -> StageState:
+    def _step(self, state: StageState, item: Instruction, told: StepProgress) -> StageState:
         prepared: PreparedStep | None
         if item.keyword == "WORKDIR":
             state, prepared = self._workdir(state, item)
@@ -203,7 +203,7 @@ class _StageBuild:
             return state.with_history(item.text)
         return self._layer(state, prepared, item.text, told)
 
-    def _layer(self, state: StageState, prepared: PreparedStep, text: str, told: Told) -> StageState:
+    def _layer(self, state: StageState, prepared: PreparedStep, text: str, told: StepProgress) -> StageState:
         store, epoch_s = self._job.store, self._job.epoch_s
         record: dict[str, object] = {"version": _KEY_VERSION, "parent": state.parent_chain, **prepared.key}
         if epoch_s is not None:
@@ -240,8 +240,8 @@ class _StageBuild:
         return state.with_step(step, text, key)
 
     def _workdir(self, state: StageState, item: Instruction) -> tuple[StageState, PreparedStep | None]:
-        given = self._job.expanded(state, item, item.args[0])
-        path = posixpath.normpath(posixpath.join("/", state.config.working_dir, given))
+        word = self._job.expanded(state, item, item.args[0])
+        path = posixpath.normpath(posixpath.join("/", state.config.working_dir, word))
         state = replace(state, config=replace(state.config, working_dir=path))
         tree = MergedTree(self._job.lower_dirs(state))
         if tree.lookup(path):

@@ -10,7 +10,7 @@ Nothing is expanded in single quotes. The escape character makes a following `$`
 """
 
 import re
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 
 from orch_model.build.file_patterns import shell_regex
 
@@ -80,25 +80,21 @@ def _too_long() -> ExpansionError:
 
 
 class _Expander:
-    def __init__(
-        self, text: str, variables: Mapping[str, str], escape: str, depth: int = 0, *, quotes: bool = True
-    ) -> None:
+    def __init__(self, text: str, variables: Mapping[str, str], escape: str, *, quotes: bool = True) -> None:
         self._text = text
         self._variables = variables
         self._escape = escape
-        self._depth = depth
+        self._depth = 0
         self._quotes = quotes
         self._at = 0
-        if depth > _DEPTH_MAX:
-            raise ExpansionError(f"variables are nested deeper than {_DEPTH_MAX}")
 
     def run(self) -> str:
-        return self._until(lambda: False)
+        return self._until("")
 
-    def _until(self, done: Callable[[], bool]) -> str:
+    def _until(self, ends: str) -> str:
         out: list[str] = []
         length = 0
-        while self._at < len(self._text) and not done():
+        while self._at < len(self._text) and self._text[self._at] not in ends:
             length += len(out[-1]) if out else 0
             if length > EXPANDED_CHARACTERS_MAX:
                 raise _too_long()
@@ -182,10 +178,11 @@ class _Expander:
 
     def _operand(self, name: str, ends: str) -> str:
         """Expands the text up to one of the characters in `ends`, without consuming that character."""
-        inner = _Expander(self._text, self._variables, self._escape, self._depth + 1, quotes=self._quotes)
-        inner._at = self._at
-        word = inner._until(lambda: self._text[inner._at] in ends)
-        self._at = inner._at
+        self._depth += 1
+        if self._depth > _DEPTH_MAX:
+            raise ExpansionError(f"variables are nested deeper than {_DEPTH_MAX}")
+        word = self._until(ends)
+        self._depth -= 1
         if self._at >= len(self._text):
             raise ExpansionError(f"${{{name} is not closed by }}")
         return word

@@ -1,6 +1,7 @@
 """Instructions that change an image's configuration but not its files."""
 
 import re
+import signal
 from collections.abc import Callable, Mapping
 from dataclasses import replace
 
@@ -9,8 +10,6 @@ from orch_images.dockerfile.expand import ExpansionError, expand
 from orch_images.dockerfile.parser import Instruction, json_list
 from orch_images.model import HealthCheck, ImageConfig
 from orch_model.support.text import is_decimal
-from orch_runtime.errors import InvalidConfig
-from orch_runtime.signals import signal_number
 
 DEFAULT_SHELL = ("/bin/sh", "-c")
 #: Limits the total size of the environment, which the kernel restricts, and separately that of the labels.
@@ -58,15 +57,6 @@ def check(instruction: Instruction, *, escape: str, fail: Fail) -> None:
 
 
 _Word = Callable[[str], str]
-
-
-def env_value(config: ImageConfig, name: str) -> str | None:
-    """The value of a variable in an image's environment."""
-    for item in config.env:
-        key, _, value = item.partition("=")
-        if key == name:
-            return value
-    return None
 
 
 def with_env(config: ImageConfig, pairs: Mapping[str, str]) -> ImageConfig:
@@ -147,14 +137,20 @@ def _user(config: ImageConfig, instruction: Instruction, word: _Word, fail: Fail
 
 
 def _stop_signal(config: ImageConfig, instruction: Instruction, word: _Word, fail: Fail) -> ImageConfig:
-    signal = word(instruction.args[0])
-    try:
-        is_signal = signal_number(signal) > 0  # kill(2) accepts 0, but it stops nothing
-    except InvalidConfig:
-        is_signal = False
-    if not is_signal:
-        raise fail(f"STOPSIGNAL: {signal!r} is not a signal; write a name such as SIGTERM or a number")
-    return replace(config, stop_signal=signal)
+    name = word(instruction.args[0])
+    if not _is_signal(name):
+        raise fail(f"STOPSIGNAL: {name!r} is not a signal; write a name such as SIGTERM or a number")
+    return replace(config, stop_signal=name)
+
+
+def _is_signal(text: str) -> bool:
+    """Returns whether the text is a signal such as TERM, SIGTERM, 15 or RTMIN+1. Signal 0 would stop nothing."""
+    name = text.upper().removeprefix("SIG")
+    if realtime := re.fullmatch(r"RTMIN\+(\d+)|RTMAX-(\d+)", name):
+        number = signal.SIGRTMIN + int(realtime[1]) if realtime[1] else signal.SIGRTMAX - int(realtime[2])
+    else:
+        number = int(text) if text.isdecimal() else signal.Signals.__members__.get(f"SIG{name}", 0)
+    return 0 < number <= signal.SIGRTMAX
 
 
 def _maintainer(config: ImageConfig, instruction: Instruction, _word: _Word, _fail: Fail) -> ImageConfig:

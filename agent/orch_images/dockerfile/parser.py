@@ -267,7 +267,7 @@ def _option(text: str) -> tuple[str, str]:
     characters = iter(enumerate(text))
     for place, character in characters:
         if character == "\\":
-            _, character = next(characters, (place, ""))  # noqa: PLW2901 -- the one it protects
+            _, character = next(characters, (place, ""))  # noqa: PLW2901 -- the escaped character
         elif quote or character in "'\"":
             if not quote or character == quote:
                 quote = "" if quote else character

@@ -34,6 +34,8 @@ class Stage:
     instructions: tuple[Instruction, ...]
     #: From `FROM --platform`; empty for the platform of the build.
     platform: str = ""
+    #: The index of the earlier stage that `base` refers to, if any.
+    base_index: int | None = None
 
     @property
     def label(self) -> str:
@@ -82,7 +84,7 @@ class BuildPlan:
 
     def sources(self, stage: Stage) -> set[int]:
         """Returns the indexes of the stages that `stage` directly depends on."""
-        found = {int(stage.base[1:])} if stage.base.startswith("#") else set()
+        found = set() if stage.base_index is None else {stage.base_index}
         for instruction in stage.instructions:
             for name in (instruction.flags.get("from", ""), *mount_specs.origins(instruction)):
                 source = self.earlier(name, stage)
@@ -205,9 +207,6 @@ def _stage(
     if name and (not name[0].isalpha() or not name.replace("-", "a").replace("_", "a").replace(".", "a").isalnum()):
         raise dockerfile.error(first.line, f"FROM ... AS {name}: a stage name must start with a letter; rename it")
     if base.lower() in named:
-        return Stage(len(earlier), name, f"@{base.lower()}", first.line, first.text, rest, platform)
-    for stage in reversed(earlier):
-        if stage.name == base.lower() and stage.name:
-            base = f"#{stage.index}"
-            break
-    return Stage(len(earlier), name, base, first.line, first.text, rest, platform)
+        return Stage(len(earlier), name, base.lower(), first.line, first.text, rest, platform)
+    base_index = next((stage.index for stage in reversed(earlier) if stage.name == base.lower()), None)
+    return Stage(len(earlier), name, base, first.line, first.text, rest, platform, base_index)

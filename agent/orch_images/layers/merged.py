@@ -23,7 +23,7 @@ _LINKS_MAX = 40  # the kernel's limit on links in one path
 _LINK_STEPS_MAX = 512
 
 
-class PathProblem(ImageError):  # noqa: N818 - named for the condition, as the tree in errors.py
+class PathProblem(ImageError):  # noqa: N818
     """Raised for a path that contains a link loop or passes through a non-directory."""
 
 
@@ -259,7 +259,7 @@ class LayerWriter:
     def _clear(target: str) -> None:
         """Removes a file from the upper layer if it exists."""
         with contextlib.suppress(FileNotFoundError):
-            os.unlink(target)  # noqa: PTH108 - paths here are strings beneath the upper folder throughout
+            os.unlink(target)  # noqa: PTH108 - this module uses string paths
 
     def _materialise(self, path: str, attributes: Attributes) -> None:
         """Creates the resolved directory `path` in the upper layer, with the attributes of its lower copy if any."""

@@ -3,15 +3,18 @@
 import errno
 import os
 import stat
+from pathlib import Path
 from typing import Self
 
 from orch_images.errors import ArchiveRefused
-from orch_kernel.user_namespace import in_user_namespace
 
 _OPEN_DIRECTORY = os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW | os.O_CLOEXEC
 _CACHED_DIRECTORIES = 32
+_UID_MAP = Path("/proc/self/uid_map")
+#: Only the initial user namespace maps all IDs to themselves.
+_IN_USER_NAMESPACE = _UID_MAP.exists() and _UID_MAP.read_text().split() != ["0", "0", str(2**32 - 1)]
 #: The prefix of overlayfs's extended attributes. Root in a user namespace cannot write `trusted.*`.
-OVERLAY_PREFIX = "user.overlay." if in_user_namespace() else "trusted.overlay."
+OVERLAY_PREFIX = "user.overlay." if _IN_USER_NAMESPACE else "trusted.overlay."
 #: Marks a directory that hides the content of lower layers.
 OPAQUE_XATTR = f"{OVERLAY_PREFIX}opaque"
 

@@ -328,7 +328,7 @@ def _check_link(entry: TarEntry) -> None:
     length = len(os.fsencode(entry.target))
     if not length or length > _LINK_BYTES_MAX or "\0" in entry.target:
         why = "has an empty target" if not length else f"has a target of {length} bytes, or a NUL in it"
-        raise ArchiveRefused(f"the archive's link {entry.name[:200]!r} {why}; make the archive again")
+        raise ArchiveRefused(f"the archive's link {entry.name[:200]!r} {why}; create the archive again")
 
 
 def _make_whiteout(parent: int, name: str) -> None:

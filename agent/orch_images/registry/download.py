@@ -32,7 +32,7 @@ _PAUSE_FIRST_S = 0.2
 _STALE_S = 24 * 3600.0
 
 
-class PullStopped(ImageError):  # noqa: N818 -- it says it all
+class PullStopped(ImageError):  # noqa: N818
     """Raised in a download whose pull has been cancelled."""
 
 

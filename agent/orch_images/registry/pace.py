@@ -28,7 +28,7 @@ _REST_BYTES = 64 * 1024
 _SECONDS_DIGITS = 10
 
 
-class TooSlow(OSError):  # noqa: N818 -- it says it all
+class TooSlow(OSError):  # noqa: N818
     """Raised when fewer than `LEAST_BYTES` arrive in one window."""
 
 

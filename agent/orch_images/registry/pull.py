@@ -201,7 +201,7 @@ class _Layers:
         document = read_config(config_raw)
         if len(document.diff_ids) != len(manifest.layers):
             raise ArchiveRefused(
-                f"the image has {len(manifest.layers)} layers but its config names {len(document.diff_ids)}; "
+                f"the image has {len(manifest.layers)} layers but its config lists {len(document.diff_ids)}; "
                 "push it again"
             )
         self._downloads.sweep()

@@ -14,8 +14,7 @@ from typing import BinaryIO
 
 from orch_images import digests, manifests, reference
 from orch_images.digests import CHUNK_BYTES
-from orch_images.errors import InvalidReference
-from orch_images.export import changed_layer
+from orch_images.errors import InvalidReference, changed_layer
 from orch_images.layers.store import Layer
 from orch_images.manifests import MANIFEST_TYPES, Descriptor, Manifest
 from orch_images.model import ImageInfo

@@ -105,7 +105,7 @@ class _Guarded:
             raise self._refusal(error) from error  # bz2 reports bad data as an OSError without a number
 
     def _refusal(self, error: BaseException) -> ArchiveRefused:
-        return ArchiveRefused(f"the archive's {self._kind} data is damaged ({error}); copy or make the archive again")
+        return ArchiveRefused(f"the archive's {self._kind} data is damaged ({error}); copy or create the archive again")
 
 
 class _Prefixed(io.RawIOBase):
@@ -154,7 +154,7 @@ def opened(source: ByteSource) -> tuple[str, ByteSource]:
             return "gzip", _Guarded(_igzip.IGzipFile(fileobj=io.BufferedReader(whole, CHUNK_BYTES)), "gzip", whole)
         return "gzip", _Guarded(gzip.GzipFile(fileobj=io.BufferedReader(whole, CHUNK_BYTES)), "gzip", whole)
     if magic.startswith(_XZ):
-        make_xz = lambda: lzma.LZMADecompressor(lzma.FORMAT_XZ, memlimit=XZ_MEMORY_BYTES)  # noqa: E731 - one of two
+        make_xz = lambda: lzma.LZMADecompressor(lzma.FORMAT_XZ, memlimit=XZ_MEMORY_BYTES)  # noqa: E731
         return "xz", _Guarded(_DecoderReader(whole, make_xz), "xz", whole)
     if _BZIP2.match(magic):
         return "bzip2", _Guarded(_DecoderReader(whole, bz2.BZ2Decompressor), "bzip2", whole)

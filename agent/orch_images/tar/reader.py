@@ -227,7 +227,7 @@ class TarStream:
         if size > self._limits.extended_header_bytes:
             raise LimitExceeded(
                 f"an extended header of the archive has {size} bytes, more than {self._limits.extended_header_bytes}; "
-                "make the archive with shorter names or attributes"
+                "create the archive with shorter names or attributes"
             )
         body = self._exactly(size + -size % BLOCK_BYTES)
         if len(body) < size:
@@ -301,7 +301,7 @@ class TarStream:
 
 
 def _malformed(why: str) -> ArchiveRefused:
-    return ArchiveRefused(f"the tar archive is malformed: {why}; copy or make it again")
+    return ArchiveRefused(f"the tar archive is malformed: {why}; copy or create it again")
 
 
 def _decode(raw: bytes) -> str:

@@ -137,7 +137,7 @@ def test_nothing_is_removed_without_a_manager(harness: GcHarness) -> None:
     """Only a manager knows which images a rollback would need."""
     harness.add("old:1", "a", 1e6)
     harness.other_bytes, harness.manager = 2000, None
-    with pytest.raises(CollectionRefused, match="no manager can say"):
+    with pytest.raises(CollectionRefused, match="no manager is available"):
         harness.check()
     assert len(harness.there()) == 1
 

@@ -23,7 +23,7 @@ def test_one_process_serves_all_jobs(tmp_path: Path) -> None:
         for _ in range(2):
             async with workers.worker() as worker:
                 [event] = [event async for event in events_of(worker, request)]
-                assert "does not know the work 'juggle'" in str(event["error"])
+                assert "does not support the image job 'juggle'" in str(event["error"])
         first = workers._process
         assert first is not None
         first.kill()

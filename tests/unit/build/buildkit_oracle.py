@@ -25,7 +25,7 @@ class Command(NamedTuple):
 
 
 def _parse(text: str) -> list[Command]:
-    import dockerfile  # noqa: PLC0415 -- in the other process alone
+    import dockerfile  # noqa: PLC0415 -- only needed in the child process
 
     return [
         Command(str(one.cmd), int(one.start_line), bool(one.json), tuple(one.flags), tuple(one.value))

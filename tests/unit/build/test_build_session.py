@@ -161,7 +161,7 @@ def test_dockerignore_excludes_files(node: Node) -> None:
     assert sorted(node.sent) == [b"b", b"c", b"k"]
     with pytest.raises(CliError, match=r"cannot build") as caught:
         node.build("FROM scratch\nCOPY log /\n")
-    assert "'log' does not exist in the build's folder" in caught.value.why
+    assert "'log' does not exist in the build context" in caught.value.why
     assert ".dockerignore" in caught.value.why
     (node.folder / "my").write_text(ALL)
     (node.folder / "my.dockerignore").write_text("*\n!log\n")
@@ -192,7 +192,7 @@ def test_build_without_context(node: Node) -> None:
     assert node.build("FROM scratch\nCOPY <<EOF /made\nx\nEOF\n", no_folder=True) == ["/made"]
     with pytest.raises(CliError) as caught:
         node.build("FROM scratch\nCOPY no-such /\n", no_folder=True)
-    assert "'no-such' does not exist in the build's folder (none was given)" in caught.value.why
+    assert "'no-such' does not exist in the build context (none was given)" in caught.value.why
 
 
 def test_named_contexts(node: Node, tmp_path: Path) -> None:
@@ -223,7 +223,7 @@ def test_cache_from_reuses_layers(node: Node) -> None:
     cached: Callable[[], int] = lambda: [event[0] for event in node.events].count("cached")  # noqa: E731
     node.build(dockerfile, cache_from=["made:1", "missing:1"])
     assert cached() == 3
-    assert any("missing:1 gives no cache" in str(event[2]) for event in node.events)
+    assert any("missing:1 as a cache source" in str(event[2]) for event in node.events)
     node.build(dockerfile)
     assert cached() == 0
     node.build(dockerfile, no_cache_stages=["two"])
@@ -269,7 +269,7 @@ def test_least_recently_used_contexts_are_evicted(tmp_path: Path) -> None:
 )
 def test_a_hostile_listing_is_refused(tmp_path: Path, entries: object) -> None:
     """A listing that is malformed, escapes the context or passes through a link changes nothing on the node."""
-    with BuildContextStore(tmp_path).opened("") as received, pytest.raises(BuildError, match="the build's folder"):
+    with BuildContextStore(tmp_path).opened("") as received, pytest.raises(BuildError, match="the build context"):
         received.compare(entries)
 
 

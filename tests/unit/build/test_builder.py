@@ -323,11 +323,11 @@ def test_add_of_a_hostile_archive_is_refused(project: Project) -> None:
     ("dockerfile", "message"),
     [
         ("FROM nothing:1", "Dockerfile:1: no image 'nothing:1' on this node"),
-        ("FROM scratch\nCOPY missing /", "Dockerfile:2: 'missing' does not exist in the build's folder"),
-        ("FROM scratch\nCOPY ../a /", "leads out of the build's folder"),
+        ("FROM scratch\nCOPY missing /", "Dockerfile:2: 'missing' does not exist in the build context"),
+        ("FROM scratch\nCOPY ../a /", "is outside the build context"),
         ("FROM scratch\nCOPY a b /file", "end the destination with a slash"),
         ("FROM scratch\nCOPY a /f\nCOPY b /f/", "is a file"),
-        ("FROM scratch\nCOPY --chmod=u+y a /", "is no mode"),
+        ("FROM scratch\nCOPY --chmod=u+y a /", "is not a valid mode"),
         ("FROM scratch AS one\nCOPY --from=later a /\nFROM one AS later", "no image 'later'"),
         ("FROM scratch\nEXPOSE 99999", "Dockerfile:2: EXPOSE: '99999' is not a port"),
         ("FROM scratch\nHEALTHCHECK --interval=soon CMD x", "is not a duration"),
@@ -338,7 +338,7 @@ def test_add_of_a_hostile_archive_is_refused(project: Project) -> None:
         ("FROM scratch\nSTOPSIGNAL 0", "is not a signal"),
         ('FROM scratch\nENV A="${B:?is needed}"', "the variable B is not set: is needed"),
         ("FROM scratch\nARG 1A", "'1A' is not a name"),
-        ("FROM ${X}", "names no image"),
+        ("FROM ${X}", "expands to an empty image name"),
         ("FROM --platform=linux/vax scratch", "not a valid Linux platform"),
     ],
 )
@@ -364,7 +364,7 @@ def test_unused_build_arguments_cause_a_warning(project: Project) -> None:
     """An undeclared build argument causes a warning, unless Docker predefines it."""
     project.build("FROM scratch\nARG A\n", build_args={"A": "1", "B": "2", "HTTP_PROXY": "p"})
     warnings = [event.text for event in project.events if event.kind is EventKind.WARNING]
-    assert warnings == ["the build argument B is used by no ARG"]
+    assert warnings == ["the build argument B is not declared by any ARG"]
 
 
 def test_concurrent_builds_share_a_store(project: Project) -> None:

@@ -188,7 +188,7 @@ def test_add_fetches_git_repositories(
         "#none": "git says",
         "#-x": "is not a valid branch",
         "#v1:../x": "outside the repository",
-        "#v1:x": "no folder x",
+        "#v1:x": "no directory x",
     }.items():
         with pytest.raises(BuildError, match=message):
             project.build(f"FROM scratch\nADD {url}{wrong} /\n")
@@ -261,9 +261,9 @@ def test_add_downloads_urls(project: Project, monkeypatch: pytest.MonkeyPatch) -
             f"--checksum=sha256:{'0' * 64} {site}/t.tgz /f": "its digest is sha256:",
             f"--checksum=md5:1 {site}/t.tgz /f": "cannot be checked",
             f"{site}/missing /f": "404",
-            f"{site}/away /f": "cannot be fetched",
-            f"{site}/ /f/": "names no file",
-            "--checksum=sha256:1 Dockerfile /f": "is for sources of the web",
+            f"{site}/away /f": "download failed",
+            f"{site}/ /f/": "has no file name",
+            "--checksum=sha256:1 Dockerfile /f": "applies only to HTTP sources",
         }.items():
             with pytest.raises(BuildError, match=r"Dockerfile:2: ") as caught:
                 project.build(f"FROM scratch\nADD {line}\n")

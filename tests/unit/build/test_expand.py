@@ -52,7 +52,7 @@ def test_expansion_follows_the_reference(word: str, value: str) -> None:
         ("${a:=b}", "not supported"),
         ("'a", "not closed"),
         ('"a', "not closed"),
-        ("${none:?set it}", "none is not set: set it; pass it by --build-arg"),
+        ("${none:?set it}", "none is not set: set it; pass it with --build-arg"),
         ("${none:-" * 30 + "}" * 30, "nested deeper"),
     ],
 )

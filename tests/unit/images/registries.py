@@ -145,7 +145,7 @@ class RealRegistry:
             try:
                 self._pool.request("GET", f"{self.url}/v2/")
             except urllib3.exceptions.HTTPError:
-                assert time.monotonic() < until_s, "the registry does not come up"
+                assert time.monotonic() < until_s, "the registry did not start"
                 time.sleep(0.02)
             else:
                 return self._process.poll() is None  # otherwise another process responded
@@ -235,7 +235,7 @@ class BadRegistry:
                 with suppress(BrokenPipeError, ConnectionResetError):
                     registry.serve(self)
 
-            do_HEAD = do_GET  # noqa: N815 -- the name is the library's
+            do_HEAD = do_GET  # noqa: N815 -- defined by the base class
 
         self._server = _QuietServer(("127.0.0.1", 0), Handler)
         self._server.daemon_threads = True

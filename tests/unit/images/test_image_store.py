@@ -189,7 +189,7 @@ def test_snapshots_of_dead_tasks_are_swept(tmp_path: Path) -> None:
 def test_a_task_id_cannot_leave_the_folder(tmp_path: Path, task_id: str) -> None:
     """An ID that is not a plain file name is rejected."""
     snapshots = Snapshots(tmp_path)
-    with pytest.raises(ValueError, match="not an id of a task"):
+    with pytest.raises(ValueError, match="not a valid task ID"):
         snapshots.prepare(task_id)
     snapshots.close()
 

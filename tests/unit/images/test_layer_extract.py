@@ -175,5 +175,5 @@ def test_no_descriptor_stays_open(tmp_path: Path) -> None:
 
 def test_empty_link_target_is_rejected(tmp_path: Path) -> None:
     """symlink(2) would fail on an empty target."""
-    with pytest.raises(ArchiveRefused, match="the archive's link 'a' leads nowhere"):
+    with pytest.raises(ArchiveRefused, match="the archive's link 'a' has an empty target"):
         unpack(tmp_path, symlink("a", ""))

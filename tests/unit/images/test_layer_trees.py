@@ -178,7 +178,7 @@ def test_writer_follows_links_and_copies_up(layers: tuple[Path, Path], tmp_path:
     assert (upper / "usr/lib/deep").stat().st_uid == 9
     assert content(writer.tree, "/etc/passwd") == "changed"
     assert content(MergedTree([str(layer) for layer in layers]), "/etc/passwd") == "low"
-    with pytest.raises(PathProblem, match="is a folder"):
+    with pytest.raises(PathProblem, match="is a directory"):
         writer.write_file("/usr", b"", Attributes())
     with pytest.raises(PathProblem, match="is a file"):
         writer.make_directory("/etc/passwd", Attributes())

@@ -15,7 +15,7 @@ import zstandard
 
 from orch_images.errors import ArchiveRefused, LimitExceeded
 from orch_images.limits import UnpackLimits
-from orch_images.registry import client, pace
+from orch_images.registry import pace, transport
 from orch_images.registry import pull as pulling
 from orch_images.registry.errors import NotInRegistry, RegistryBusy, RegistryError, RegistryUnreachable
 from orch_images.registry.pace import Patience
@@ -57,13 +57,13 @@ def test_busy_registry_is_retried(
     """The pull succeeds after three busy responses and reports each retry."""
     monkeypatch.setattr(pace, "_BUSY_FIRST_S", 0.001)
     bad.status, bad.refusals = status, 3
-    assert sum("has no time now" in line for line in pulled(store, f"{bad.host}/web:1")) == 3
+    assert sum("is busy" in line for line in pulled(store, f"{bad.host}/web:1")) == 3
 
 
 def test_long_retry_after_fails_immediately(store: ImageStore, bad: BadRegistry) -> None:
     """The error includes the requested delay. An invalid Retry-After header is ignored."""
     bad.status, bad.headers = 429, {"Retry-After": "3600"}
-    with pytest.raises(RegistryBusy, match=r"takes no more requests .*wait 3600 s"):
+    with pytest.raises(RegistryBusy, match=r"is rate limiting .*wait 3600 s"):
         pulled(store, f"{bad.host}/web:1")
     assert len(bad.seen) == 1
     later = format_datetime(datetime.now(UTC) + timedelta(seconds=900), usegmt=True)
@@ -81,14 +81,12 @@ def test_backoff_is_limited() -> None:
     stop.set()  # later waits return immediately
     assert not patience.wait(RegistryBusy("", 0))
     assert [line.rpartition("in ")[2] for line in told] == ["0.01 s", f"{2 * pace._BUSY_FIRST_S:g} s"]
-    assert not patience.wait(RegistryBusy("", 0)), "more than is left"
+    assert not patience.wait(RegistryBusy("", 0)), "the delay exceeds the remaining limit"
     assert len(told) == 2
 
 
 @pytest.mark.parametrize(("status", "error"), [(200, LimitExceeded), (401, NotInRegistry), (307, RegistryError)])
-def test_infinite_response_is_aborted(
-    store: ImageStore, bad: BadRegistry, status: int, error: type[Exception]
-) -> None:
+def test_infinite_response_is_aborted(store: ImageStore, bad: BadRegistry, status: int, error: type[Exception]) -> None:
     """The client reads only a limited amount of a manifest, error or redirect response."""
     bad.endless, bad.headers = status, {"Location": "/v2/"}
     bad.status = status if status != 200 else 0
@@ -99,7 +97,7 @@ def test_infinite_response_is_aborted(
 def test_redirect_loop_of_a_token_server_ends(store: ImageStore, bad: BadRegistry) -> None:
     """A token request follows a bounded number of redirects."""
     bad.user, bad.token_at = ("ann", "secret"), "/token/again"
-    with pytest.raises(RegistryError, match="round in circles"):
+    with pytest.raises(RegistryError, match="too many redirects"):
         pulled(store, f"{bad.host}/web:1")
     assert len(bad.seen) == 11
 
@@ -140,9 +138,9 @@ def test_corrupt_partial_download_is_restarted(store: ImageStore, bad: BadRegist
 def test_connection_errors_are_explained(store: ImageStore, bad: BadRegistry) -> None:
     """Plain HTTP, an unknown host and a closed port each produce specific advice."""
     said = {
-        f"https://{bad.host}": r"speaks plain HTTP .*\(insecure: true\)",
-        "https://nowhere.invalid": r"no address is known for nowhere.invalid: .*DNS",
-        "https://127.0.0.1:1": r"127.0.0.1:1, Connection refused: look at its address",
+        f"https://{bad.host}": r"uses plain HTTP .*\(insecure: true\)",
+        "https://nowhere.invalid": r"cannot resolve nowhere.invalid: .*DNS",
+        "https://127.0.0.1:1": r"127.0.0.1:1, Connection refused: check its address",
     }
     for mirror, message in said.items():
         asked = Settings({"a.invalid": RegistrySettings(mirrors=(mirror,)), bad.host: RegistrySettings()})
@@ -152,7 +150,7 @@ def test_connection_errors_are_explained(store: ImageStore, bad: BadRegistry) ->
 
 def test_silent_registry_times_out(store: ImageStore, monkeypatch: pytest.MonkeyPatch) -> None:
     """A pull fails if the registry accepts the connection but never responds."""
-    monkeypatch.setattr(client, "READ_TIMEOUT_S", 0.05)
+    monkeypatch.setattr(transport, "READ_TIMEOUT_S", 0.05)
     with socket.create_server(("127.0.0.1", 0)) as silent:
         mirror = f"http://127.0.0.1:{silent.getsockname()[1]}"
         with pytest.raises(RegistryUnreachable, match="timed out"):

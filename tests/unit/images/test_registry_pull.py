@@ -99,7 +99,7 @@ def test_pull_by_tag_and_digest(store: ImageStore, tmp_path: Path) -> None:
         other = ImageStore(tmp_path / "other", durable=False)
         pulled(other, f"{name}@{pushed}")
         assert other.resolve(f"{name}@{pushed}").id == store.resolve(f"{name}:1").id
-    assert store.remove(f"{name}:1", in_use=()).deleted_id, "the digest goes with the last tag"
+    assert store.remove(f"{name}:1", in_use=()).deleted_id, "the digest is removed with the last tag"
 
 
 @needs_registry
@@ -173,7 +173,7 @@ def test_download_restarts_without_range_support(store: ImageStore, bad: BadRegi
     """An interrupted download starts over, and completes once the connection is stable."""
     bad.put("1", image(layers()))
     bad.with_ranges, bad.break_after = False, 50_000
-    with pytest.raises(RegistryUnreachable, match="what is there is kept"):
+    with pytest.raises(RegistryUnreachable, match="resume the download"):
         pulled(store, f"{bad.host}/web:1")
     assert_nothing_half(store)
     bad.break_after = 0
@@ -216,15 +216,13 @@ def test_size_mismatch_is_rejected(tmp_path: Path, bad: BadRegistry, change: int
 @pytest.mark.parametrize(
     ("change", "message"),
     [
-        ({"manifests": []}, "manifest and an index in one"),
+        ({"manifests": []}, "both a manifest and an index"),
         ({"config": {"mediaType": "application/vnd.cncf.helm.config.v1+json"}}, "is not an image"),
         ({"layers": {"mediaType": "application/vnd.oci.image.layer.v1.tar+gzip+encrypted"}}, "does not unpack"),
         ({"layers": {"mediaType": "application/vnd.in-toto+json"}}, "does not unpack"),
     ],
 )
-def test_non_images_are_rejected(
-    store: ImageStore, bad: BadRegistry, change: dict[str, Any], message: str
-) -> None:
+def test_non_images_are_rejected(store: ImageStore, bad: BadRegistry, change: dict[str, Any], message: str) -> None:
     """Ambiguous documents, artifacts and encrypted layers are rejected."""
     content = image(layers())
     document = json.loads(content.manifest)
@@ -252,15 +250,13 @@ def test_layer_urls_are_ignored(store: ImageStore, bad: BadRegistry) -> None:
         assert other.seen == []
 
 
-def test_slow_download_is_aborted(
-    store: ImageStore, bad: BadRegistry, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_slow_download_is_aborted(store: ImageStore, bad: BadRegistry, monkeypatch: pytest.MonkeyPatch) -> None:
     """A download below the minimum rate fails, and its partial file is kept."""
     monkeypatch.setattr(pace, "WINDOW_S", 0.5)
     monkeypatch.setattr(pace, "LEAST_BYTES", 1 << 30)
     bad.put("1", image(layers()))
     bad.pause_s = 0.2
-    with pytest.raises(RegistryUnreachable, match="bytes came in"):
+    with pytest.raises(RegistryUnreachable, match="bytes arrived in"):
         pulled(store, f"{bad.host}/web:1")
     assert_nothing_half(store)
     assert any((store.root / "downloads").iterdir())
@@ -307,10 +303,10 @@ def test_pull_uses_the_nodes_credentials(store: ImageStore, bad: BadRegistry, no
     bad.put("1", image(layers()))
     bad.user = ("ann", "secret")
     name = f"{bad.host}/web:1"
-    with pytest.raises(NotInRegistry, match="not logged in"):
+    with pytest.raises(NotInRegistry, match="requires a login"):
         pulled(store, name)
     write_login(no_login, bad.host, "ann:wrong")
-    with pytest.raises(RegistryDenied, match="log in with one that may"):
+    with pytest.raises(RegistryDenied, match="log in as a user who has access"):
         pulled(store, name)
     write_login(no_login, bad.host, "ann:secret")
     pulled(store, name)
@@ -340,9 +336,7 @@ def test_redirect_drops_the_authorization_header(store: ImageStore, bad: BadRegi
         assert all("Authorization" not in headers for _, headers in other.seen)
 
 
-def test_redirect_target_cannot_request_credentials(
-    store: ImageStore, bad: BadRegistry, no_login: Path
-) -> None:
+def test_redirect_target_cannot_request_credentials(store: ImageStore, bad: BadRegistry, no_login: Path) -> None:
     """The password is not sent to a token server named by a redirect target."""
     content = image(layers())
     with BadRegistry() as other:
@@ -374,9 +368,9 @@ def test_pull_errors_are_distinct(store: ImageStore, bad: BadRegistry) -> None:
     with pytest.raises(NotInRegistry, match=r"no such image: .*web:9 \(manifest unknown\)"):
         pulled(store, f"{bad.host}/web:9")
     bad.status = 429
-    with pytest.raises(RegistryError, match="takes no more requests"):
+    with pytest.raises(RegistryError, match="is rate limiting"):
         pulled(store, f"{bad.host}/web:9")
-    with pytest.raises(RegistryUnreachable, match=r"look at its address"):
+    with pytest.raises(RegistryUnreachable, match=r"check its address"):
         pulled(store, "127.0.0.1:1/web:9")
     with pytest.raises(ImageNotFound):
         store.resolve(f"{bad.host}/web:9")

@@ -59,14 +59,16 @@ def test_save_and_load_round_trip(store: ImageStore, tmp_path: Path) -> None:
     first, second = built(store, "web:1", b"base", b"one"), built(store, "web:2", b"base", b"two")
     store.tag("web:2", "web:latest")
     archive = saved(store, "web:1", "web:2", "web:latest")
-    assert len([name for name in members(archive) if name.startswith("blobs/")]) == 2 + 3 + 2, "base stands in it once"
+    assert len([name for name in members(archive) if name.startswith("blobs/")]) == 2 + 3 + 2, (
+        "the base layer is written once"
+    )
     other = other_store(tmp_path)
     assert [info.id for info in other.load(io.BytesIO(archive))] == [first, second]
     assert other.resolve("web:latest").id == second
     assert saved(other, "web:1", "web:2", "web:latest") == archive
     by_id = other_store(tmp_path / "by-id")
     by_id.load(io.BytesIO(saved(store, first)))
-    assert by_id.resolve(first).references == (), "saved by its id, it has no name"
+    assert by_id.resolve(first).references == (), "an image saved by ID has no name"
 
 
 def test_archive_is_an_oci_layout(store: ImageStore) -> None:
@@ -123,7 +125,7 @@ def test_existing_layers_are_omitted(store: ImageStore, tmp_path: Path) -> None:
     assert has_base.accept(rest, whole, "web:1").references == ("web:1",)
     assert has_base.resolve("base:1").id == base
     empty = other_store(tmp_path / "empty")
-    with pytest.raises(ArchiveRefused, match="does not hold"):
+    with pytest.raises(ArchiveRefused, match="refers to the missing file"):
         empty.accept(rest, whole, "web:1")
     assert empty.list() == ()
     assert empty.layers.chain_ids(100) == []
@@ -189,7 +191,7 @@ def test_pulled_image_keeps_its_digests(store: ImageStore, tmp_path: Path, monke
         fresh.collect_garbage()
         assert saved(fresh, pinned, offline=True) == sent.read_bytes()
     lie = f"{pinned.partition('@')[0]}@sha256:{'0' * 64}"
-    with pytest.raises(DigestMismatch, match="not what its digest names"):
+    with pytest.raises(DigestMismatch, match="does not match its digest"):
         other_store(tmp_path / "lied-to").accept(sent, lie, name)
 
 

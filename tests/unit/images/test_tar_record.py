@@ -108,11 +108,11 @@ def test_damaged_record_is_reported(layers: LayerStore) -> None:
     record = place / "tar.record"
     whole = record.read_bytes()
     record.write_bytes(whole[:-20])
-    with pytest.raises(StoreCorrupt, match="get it again"):
+    with pytest.raises(StoreCorrupt, match="pull or load it again"):
         layers.write(digest(raw), lambda _data: None)
     record.write_bytes(whole)
     (place / "diff" / "b").unlink()
-    with pytest.raises(StoreCorrupt, match="get it again"):
+    with pytest.raises(StoreCorrupt, match="pull or load it again"):
         layers.write(digest(raw), lambda _data: None)
 
 

@@ -1,0 +1,196 @@
+"""Authenticated requests to a registry, with Basic credentials or Bearer tokens.
+
+Source: Docker's token authentication (spec/auth/token.md and oauth.md in the distribution project).
+"""
+
+import json
+import threading
+from collections.abc import Callable, Collection, Mapping
+from dataclasses import replace
+from http import HTTPStatus
+from typing import BinaryIO
+from urllib.parse import urlencode, urlsplit
+
+import urllib3
+
+from orch_images.reference import Reference
+from orch_images.registry import challenges
+from orch_images.registry.credentials import Credentials
+from orch_images.registry.errors import (
+    NotInRegistry,
+    RegistryDenied,
+    RegistryError,
+)
+from orch_images.registry.pace import let_go
+from orch_images.registry.responses import access_error, read_body, response_error
+from orch_images.registry.settings import RegistryEndpoint
+from orch_images.registry.transport import REDIRECT_STATUSES, RegistryTransport, basic_authorization, is_same_origin
+from orch_proto.version import VERSION
+
+_TOKEN_BYTES = 1024 * 1024
+
+
+class RegistrySession:
+    """A thread-safe HTTP session that authenticates when challenged and caches its tokens.
+
+    Args:
+        name: the image reference that selects the registry and repository.
+        find_credentials: returns the credentials for a registry host.
+        pushes: whether to request write access.
+    """
+
+    def __init__(self, name: Reference, find_credentials: Callable[[str], Credentials | None], *, pushes: bool) -> None:
+        self._name = name
+        self._pushes = pushes
+        self._transport = RegistryTransport(name.registry)
+        self._find_credentials = find_credentials
+        #: The source repository of a blob mount, which tokens must also allow reading.
+        self.mount_source = ""
+        #: The Authorization header, by endpoint.
+        self._authorization: dict[str, str] = {}
+        #: The last Bearer challenge, by endpoint. Harbor offers only Basic when it rejects a token.
+        self._bearer: dict[str, challenges.Challenge] = {}
+        self._lock = threading.Lock()
+
+    def close(self) -> None:
+        """Closes all connections."""
+        self._transport.close()
+
+    def request(
+        self,
+        endpoint: RegistryEndpoint,
+        method: str,
+        url: str,
+        headers: Mapping[str, str],
+        good: Collection[int],
+        *,
+        body: bytes | BinaryIO | None = None,
+        may_end: bool = False,
+    ) -> urllib3.BaseHTTPResponse:
+        """Sends a request, authenticating if challenged. Raises unless the status is in `good`."""
+        sent = self._authorization.get(endpoint.url, "")
+        answer, by = self._transport.send(
+            endpoint, method, url, {**headers, **_authorization_header(sent)}, body=body, may_end=may_end
+        )
+        if answer.status == HTTPStatus.UNAUTHORIZED and is_same_origin(by, endpoint.url):
+            let_go(answer)
+            sent = self._authenticate(endpoint, _challenges(answer), stale=sent)
+            answer, by = self._transport.send(
+                endpoint, method, url, {**headers, **_authorization_header(sent)}, body=body, may_end=may_end
+            )
+        is_redirected = answer.status == HTTPStatus.UNAUTHORIZED and not is_same_origin(by, endpoint.url)
+        if is_redirected and (bearer := challenges.bearer(_challenges(answer))):
+            # A vanity domain redirects to the real registry. That host gets an anonymous token, never the login.
+            let_go(answer)
+            other = replace(endpoint, url=by)
+            try:
+                proof = _authorization_header(f"Bearer {self._token(other, bearer.parameters, None)}")
+            except NotInRegistry as error:
+                raise RegistryDenied(
+                    f"the registry {self._name.registry} redirects to {urlsplit(by).netloc}, which requires a login; "
+                    "logins are not forwarded, so log in to that registry and use the image's name there"
+                ) from error
+            answer, _ = self._transport.send(other, method, by, {**headers, **proof}, body=body, may_end=may_end)
+        if answer.status in good:
+            return answer
+        try:
+            raise response_error(
+                answer,
+                self._name,
+                pushes=self._pushes,
+                has_credentials=self._find_credentials(endpoint.registry) is not None,
+            )
+        finally:
+            let_go(answer)
+
+    def _authenticate(
+        self, endpoint: RegistryEndpoint, offered: Collection[challenges.Challenge], *, stale: str
+    ) -> str:
+        """Responds to an authentication challenge and returns the Authorization header to send.
+
+        Args:
+            endpoint: the endpoint that sent the challenges.
+            offered: its challenges. Bearer is preferred to Basic.
+            stale: the rejected header. Another thread may already have replaced it.
+        """
+        with self._lock:
+            known = self._authorization.get(endpoint.url, "")
+        if known and known != stale:
+            return known
+        credentials = self._find_credentials(endpoint.registry)
+        if bearer := challenges.bearer(offered) or self._bearer.get(endpoint.url):
+            self._bearer[endpoint.url] = bearer
+            header = f"Bearer {self._token(endpoint, bearer.parameters, credentials)}"
+        elif (
+            any(one.scheme == "basic" for one in offered) and credentials is not None and not credentials.identity_token
+        ):
+            header = basic_authorization(credentials)
+        else:
+            raise access_error(self._name, pushes=self._pushes, has_credentials=credentials is not None)
+        with self._lock:
+            self._authorization[endpoint.url] = header
+        return header
+
+    def _token(self, endpoint: RegistryEndpoint, challenge: Mapping[str, str], credentials: Credentials | None) -> str:
+        realm = challenge.get("realm", "")
+        allowed = ("https",) if endpoint.verify and endpoint.url.startswith("https:") else ("https", "http")
+        if urlsplit(realm).scheme not in allowed:
+            raise RegistryError(
+                f"the registry {self._name.registry} specifies the unsafe token URL {realm[:200]!r}; refusing to use it"
+            )
+        actions = "pull,push" if self._pushes else "pull"
+        scopes = [f"repository:{self._name.repository}:{actions}"] if self._name.repository else []
+        scopes += [f"repository:{self.mount_source}:pull"] if self.mount_source else []
+        # A proxy may use another name for the repository, which appears only in its challenge.
+        if self._name.repository:
+            scopes += [scope for scope in challenge.get("scope", "").split() if scope not in scopes]
+        fields = [("service", challenge["service"])] if challenge.get("service") else []
+        fields += [("scope", scope) for scope in scopes]
+        headers = {"User-Agent": f"orch/{VERSION}"}
+        if credentials is not None and credentials.identity_token:
+            body = urlencode(
+                [
+                    ("service", challenge.get("service", "")),
+                    ("scope", " ".join(scopes)),
+                    ("grant_type", "refresh_token"),
+                    ("client_id", "orch"),
+                    ("refresh_token", credentials.identity_token),
+                ]
+            )
+            headers["Content-Type"] = "application/x-www-form-urlencoded"
+            answer = self._transport.pool(endpoint, realm).request(
+                "POST", realm, body=body, headers=headers, preload_content=False, redirect=False, retries=False
+            )
+        else:
+            if credentials is not None:
+                headers["Authorization"] = basic_authorization(credentials)
+                fields.append(("account", credentials.username))
+            query = f"{realm}{'&' if '?' in realm else '?'}{urlencode(fields)}"
+            answer, _ = self._transport.send(
+                replace(endpoint, url=realm), "GET", query, headers, body=None, may_end=False
+            )
+        try:
+            if answer.status in REDIRECT_STATUSES:
+                raise RegistryError(
+                    f"{urlsplit(realm).netloc} redirected the token request for {self._name.name}; refusing "
+                    "to forward credentials; check the registry"
+                )
+            if answer.status != HTTPStatus.OK:
+                raise response_error(answer, self._name, pushes=self._pushes, has_credentials=credentials is not None)
+            document = json.loads(read_body(answer, _TOKEN_BYTES, "a token"))
+            token = document.get("token") or document.get("access_token")
+        except (ValueError, AttributeError, RecursionError):
+            token = None
+        finally:
+            let_go(answer)
+        if not isinstance(token, str) or not token.isprintable() or not token.isascii():
+            raise RegistryError(f"{urlsplit(realm).netloc} returned no token for {self._name.name}; try again later")
+        return token
+
+
+def _challenges(answer: urllib3.BaseHTTPResponse) -> list[challenges.Challenge]:
+    return challenges.parse(answer.headers.getlist("WWW-Authenticate"))
+
+
+def _authorization_header(authorization: str) -> dict[str, str]:
+    return {"Authorization": authorization} if authorization else {}
