@@ -3,7 +3,7 @@
 from pathlib import Path
 
 from orch_images.build.builder import Builder
-from orch_images.build.contexts import ContextFolder
+from orch_images.build.contexts import BuildContext
 from orch_images.model import ImageInfo
 
 
@@ -13,4 +13,4 @@ class FolderBuilder(Builder):
     def build_folder(self, folder: Path, **options: object) -> ImageInfo:
         """Builds the Dockerfile of a folder; options as for `Builder.build`."""
         text = (folder / "Dockerfile").read_text()
-        return self.build(ContextFolder(folder), text, **options)  # type: ignore[arg-type]
+        return self.build(BuildContext(folder), text, **options)  # type: ignore[arg-type]

@@ -20,7 +20,7 @@ from orch_images.host_platform import accepted_platforms, is_accepted, parse_pla
 from orch_images.layers.store import LayerStore
 from orch_images.limits import ArchiveLimits, UnpackLimits
 from orch_images.model import read_config
-from orch_images.tar.compression import opened
+from orch_images.tar.compression import open_decompressed
 from orch_images.tar.reader import TarEntryKind, TarStream
 
 _FULL_NAME = "io.containerd.image.name"
@@ -171,7 +171,7 @@ def _oci_images(members: "_Members") -> Iterator[_ArchivedImage]:
 def _oci_image(
     members: "_Members", index: manifests.ImageIndex, names: tuple[reference.Reference, ...]
 ) -> _ArchivedImage | None:
-    """The best image for this node. An index may list platforms that were not saved."""
+    """Returns the best image for this node. An index may list platforms that were not saved."""
 
     def fetch(entry: manifests.Descriptor) -> bytes | None:
         return members.blob(entry.digest, entry.size_bytes) if members.blob_name(entry.digest) in members else None
@@ -181,7 +181,9 @@ def _oci_image(
     for raw, manifest in manifests.search(index, accepted, fetch):
         if members.blob_name(manifest.config.digest) not in members:
             continue
-        layers = tuple(_LayerBlob(members.blob_name(one.digest, one.size_bytes), one.digest) for one in manifest.layers)
+        layers = tuple(
+            _LayerBlob(members.blob_name(item.digest, item.size_bytes), item.digest) for item in manifest.layers
+        )
         image = _ArchivedImage(members.blob(manifest.config.digest, manifest.config.size_bytes), raw, layers, names)
         if is_accepted(read_config(image.config_raw).config, accepted):
             return image
@@ -227,11 +229,11 @@ class _Members:
         self._limits = limits
         # An unnamed file leaves nothing behind if the process is killed.
         self._file = tempfile.TemporaryFile(dir=staging)  # noqa: SIM115 - closed by __exit__
-        self._places: dict[str, tuple[int, int]] = {}
+        self._extents: dict[str, tuple[int, int]] = {}
         self._links: dict[str, str] = {}
-        bounds = UnpackLimits(entries=limits.members, unpacked_bytes=limits.unpacked_bytes)
+        tar_limits = UnpackLimits(entries=limits.members, unpacked_bytes=limits.unpacked_bytes)
         try:
-            self._spool(TarStream(opened(source)[1], bounds))
+            self._spool(TarStream(open_decompressed(source)[1], tar_limits))
         except BaseException:
             self._file.close()
             raise
@@ -243,19 +245,19 @@ class _Members:
         self._file.close()
 
     def __contains__(self, name: object) -> bool:
-        return name in self._places or name in self._links
+        return name in self._extents or name in self._links
 
     def _spool(self, entries: TarStream) -> None:
         for entry in entries:
             name = _joined("", entry.name)
             if entry.kind is TarEntryKind.FILE:
                 offset = self._file.tell()
-                files.require_room(self._file.fileno(), entry.size)
+                files.require_space(self._file.fileno(), entry.size)
                 for position, data in entries.chunks(entry):
                     self._file.seek(offset + position)
                     self._file.write(data)
                 self._file.truncate(self._file.seek(offset + entry.size))
-                self._places[name] = (offset, entry.size)
+                self._extents[name] = (offset, entry.size)
             elif entry.kind is TarEntryKind.SYMLINK:
                 # Older `docker save` writes a layer that occurs twice as a link to its first copy.
                 self._links[name] = _joined(name, entry.target)
@@ -263,14 +265,14 @@ class _Members:
                 self._links[name] = _joined("", entry.target)
 
     def open(self, name: str) -> _Region:
-        wanted, name = name, _joined("", name)
+        requested, name = name, _joined("", name)
         for _ in range(_LINKS_MAX):
-            if name in self._places:
-                return _Region(self._file, *self._places[name])
+            if name in self._extents:
+                return _Region(self._file, *self._extents[name])
             if name not in self._links:
                 break
             name = self._links[name]
-        raise _malformed(f"it refers to the missing file {wanted[:200]!r}")
+        raise _malformed(f"it refers to the missing file {requested[:200]!r}")
 
     def document(self, name: str) -> bytes:
         region = self.open(name)
@@ -287,7 +289,7 @@ class _Members:
 
     def blob_name(self, digest: str, size: int | None = None) -> str:
         name = "blobs/sha256/" + digests.hex_of(digest)
-        if name in self._places and size is not None and self._places[name][1] != size:
+        if name in self._extents and size is not None and self._extents[name][1] != size:
             raise DigestMismatch(
                 f"the archive's {name} does not match the size in its descriptor; copy the archive again"
             )
@@ -301,7 +303,7 @@ class _Members:
         return raw
 
     def check(self, name: str, digest: str) -> None:
-        """Compare a member's bytes with a digest."""
+        """Compares a member's bytes with a digest."""
         reader = HashingReader(self.open(name))
         reader.drain()
         if reader.digest() != digest:
@@ -355,5 +357,5 @@ def _text(value: object, name: str) -> str:
     return value
 
 
-def _malformed(why: str) -> ArchiveRefused:
-    return ArchiveRefused(f"the image archive is malformed: {why}; create or copy it again")
+def _malformed(reason: str) -> ArchiveRefused:
+    return ArchiveRefused(f"the image archive is malformed: {reason}; create or copy it again")

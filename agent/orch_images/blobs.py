@@ -49,7 +49,7 @@ class BlobStore:
         return raw
 
     def find(self, digest: str) -> bytes | None:
-        """A stored config, manifest or index; None if it is missing or damaged."""
+        """Returns a stored config, manifest or index, or None if it is missing or damaged."""
         with contextlib.suppress(StoreCorrupt):
             return self.read(digest)
         return None

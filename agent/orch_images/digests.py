@@ -19,12 +19,12 @@ class ByteSource(Protocol):
 
 
 def of_bytes(content: bytes) -> str:
-    """The digest of bytes in memory."""
+    """Returns the digest of bytes in memory."""
     return "sha256:" + hashlib.sha256(content).hexdigest()
 
 
 def hex_of(digest: str) -> str:
-    """The hexadecimal part of a digest.
+    """Returns the hexadecimal part of a digest.
 
     Raises:
         ArchiveRefused: it is not a sha256 digest; this also keeps names with slashes out of paths.
@@ -62,10 +62,10 @@ class HashingReader:
         return data
 
     def drain(self) -> None:
-        """Read to the end, so that the digest covers everything."""
+        """Reads to the end, so that the digest covers everything."""
         while self.read(CHUNK_BYTES):
             pass
 
     def digest(self) -> str:
-        """The digest of what has been read so far."""
+        """Returns the digest of what has been read so far."""
         return "sha256:" + self._hash.hexdigest()

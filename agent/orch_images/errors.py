@@ -24,7 +24,7 @@ class InvalidReference(ImageError):
 
 
 class ImageNotFound(ImageError):
-    """Raised by the store when neither a reference nor an id matches."""
+    """Raised by the store when neither a reference nor an ID matches."""
 
 
 class NotPermitted(ImageError):
@@ -59,7 +59,7 @@ class ImageDamaged(StoreCorrupt, ImageNotFound):
     """Raised for an image with a damaged file. It counts as missing, so that it is fetched again, which repairs it."""
 
 
-def changed_layer(diff_id: str) -> DigestMismatch:
+def changed_layer_error(diff_id: str) -> DigestMismatch:
     """Returns the error for a layer whose tar cannot be reproduced, because it was modified or has no tar record."""
     return DigestMismatch(
         f"cannot reproduce the layer {diff_id[:19]}: its files or its tar record have changed; remove the "

@@ -18,7 +18,7 @@ from typing import BinaryIO
 from orch_images import digests, reference
 from orch_images.archive import ORIGIN_DOCUMENTS_MAX, ORIGIN_MEMBER
 from orch_images.digests import CHUNK_BYTES
-from orch_images.errors import ImageNotFound, InvalidReference, changed_layer
+from orch_images.errors import ImageNotFound, InvalidReference, changed_layer_error
 from orch_images.layers.store import Layer
 from orch_images.manifests import Descriptor
 from orch_images.model import ImageInfo
@@ -27,7 +27,7 @@ from orch_images.registry.client import RegistryClient
 from orch_images.registry.download import Downloads
 from orch_images.registry.settings import Settings, read_settings
 from orch_images.store import ImageStore
-from orch_images.tar.compression import opened
+from orch_images.tar.compression import open_decompressed
 
 _MANIFEST_TYPE = "application/vnd.oci.image.manifest.v1+json"
 _INDEX_TYPE = "application/vnd.oci.image.index.v1+json"
@@ -39,13 +39,13 @@ Write = Callable[[bytes], object]
 
 
 @dataclass(frozen=True, slots=True)
-class _Saved:
+class _SelectedImage:
     image: ImageInfo
     #: The name in the archive; empty if the image was selected by ID.
     tag: str
 
 
-class Saving:
+class ArchiveWriter:
     """A writer of one image archive.
 
     Args:
@@ -81,7 +81,7 @@ class Saving:
             RegistryError: downloading a layer failed.
         """
         with self._store.ingesting():
-            found = [_Saved(image := self._store.resolve(name), _tag(name, image)) for name in names]
+            found = [_SelectedImage(image := self._store.resolve(name), _tag(name, image)) for name in names]
             for saved in found:
                 self._check_origins(saved.image)
             images: dict[str, list[str]] = {}
@@ -119,11 +119,12 @@ class Saving:
         return [str(self._blob(digests.of_bytes(raw), raw, _MANIFEST_TYPE)["digest"]) for raw in raws]
 
     def _image(self, image: ImageInfo, tags: list[str]) -> tuple[dict[str, object], list[dict[str, object]]]:
-        """Write an image's files; returns its entries in manifest.json and in index.json."""
+        """Writes an image's files and returns its entries in manifest.json and in index.json."""
         config_raw = self._store.config_raw(image)
         config = self._blob(image.id, config_raw, _CONFIG_TYPE)
         layers = [
-            self._packed(chain_id, diff_id) for chain_id, diff_id in zip(image.chain_ids, image.diff_ids, strict=True)
+            self._write_layer(chain_id, diff_id)
+            for chain_id, diff_id in zip(image.chain_ids, image.diff_ids, strict=True)
         ]
         raw = _json({"schemaVersion": 2, "mediaType": _MANIFEST_TYPE, "config": config, "layers": layers})
         manifest = self._blob(digests.of_bytes(raw), raw, _MANIFEST_TYPE)
@@ -145,7 +146,7 @@ class Saving:
         assert layer is not None
         return layer
 
-    def _packed(self, chain_id: str, diff_id: str) -> dict[str, object]:
+    def _write_layer(self, chain_id: str, diff_id: str) -> dict[str, object]:
         """Writes a layer unless it is omitted or already in the archive, and returns its descriptor."""
         layer = self._layer(chain_id)
         if chain_id in self._leave_out or diff_id in self._written:
@@ -153,23 +154,23 @@ class Saving:
         with tempfile.TemporaryFile(dir=self._store.root / "staging") as file:
             digest = hashlib.sha256()
 
-            def take(data: bytes) -> None:
+            def consume(data: bytes) -> None:
                 digest.update(data)
                 file.write(data)
 
             if self._must_fetch(layer):
-                self._fetch(layer, take)
+                self._fetch(layer, consume)
             else:
-                self._store.layers.write(chain_id, take)
+                self._store.layers.write(chain_id, consume)
             if f"sha256:{digest.hexdigest()}" != diff_id:
-                raise changed_layer(diff_id)
+                raise changed_layer_error(diff_id)
             size_bytes = file.tell()
             file.seek(0)
             self._file(_blob_name(diff_id), file, size_bytes)
         self._written.add(diff_id)
         return {"mediaType": _LAYER_TYPE, "digest": diff_id, "size": size_bytes}
 
-    def _fetch(self, layer: Layer, take: Write) -> None:
+    def _fetch(self, layer: Layer, consume: Write) -> None:
         """Downloads a layer again from the registry that it was pulled from."""
         origin = reference.parse(layer.origin)
         assert origin.digest is not None
@@ -177,11 +178,11 @@ class Saving:
         client = RegistryClient(origin, self._settings, credentials.find)
         try:
             downloads = Downloads(self._store.root / "downloads", threading.Event())
-            described = Descriptor(origin.digest, layer.origin_bytes, layer.origin_type)
-            with downloads.fetched(client, described, lambda _bytes: None) as file:
-                plain = opened(file)[1]
+            descriptor = Descriptor(origin.digest, layer.origin_bytes, layer.origin_type)
+            with downloads.fetched(client, descriptor, lambda _bytes: None) as file:
+                plain = open_decompressed(file)[1]
                 while data := plain.read(CHUNK_BYTES):
-                    take(data)
+                    consume(data)
         finally:
             client.close()
 

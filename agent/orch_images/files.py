@@ -14,23 +14,23 @@ from orch_images.errors import DiskFull
 #: Disk space that images must leave free, capped at 1% of the disk.
 RESERVE_BYTES = 512 * 1024 * 1024
 #: Unpacking checks free space again after writing this much.
-ROOM_CHECK_BYTES = 128 * 1024 * 1024
+SPACE_CHECK_BYTES = 128 * 1024 * 1024
 _BLOCK_BYTES = 512  # the unit of st_blocks, whatever the file system's own (stat(2))
 _libc = ctypes.CDLL(None, use_errno=True)
 _libc.syncfs.argtypes = (ctypes.c_int,)
 
 
-def require_room(place: Path | int, wanted_bytes: int = 0) -> None:
-    """Checks that `wanted_bytes` and the reserve fit on the file system of a path or file descriptor.
+def require_space(path: Path | int, needed_bytes: int = 0) -> None:
+    """Checks that `needed_bytes` and the reserve fit on the file system of a path or file descriptor.
 
     Raises:
         DiskFull: there is not enough space.
     """
-    found = os.statvfs(place)
+    found = os.statvfs(path)
     free_bytes = found.f_bavail * found.f_frsize
-    if free_bytes - wanted_bytes < min(RESERVE_BYTES, found.f_blocks * found.f_frsize // 100):
+    if free_bytes - needed_bytes < min(RESERVE_BYTES, found.f_blocks * found.f_frsize // 100):
         raise DiskFull(
-            f"not enough disk space for the image: it needs {max(wanted_bytes, 0) >> 20} MiB more, and the "
+            f"not enough disk space for the image: it needs {max(needed_bytes, 0) >> 20} MiB more, and the "
             f"node's disk has {free_bytes >> 20} MiB left; free some space (orch system df, orch image prune "
             "--all)"
         )
@@ -53,7 +53,7 @@ def locked(path: Path, *, shared: bool = False) -> Iterator[None]:
 
 
 @contextlib.contextmanager
-def locked_if_free(path: Path) -> Iterator[bool]:
+def try_lock(path: Path) -> Iterator[bool]:
     """Tries to take an exclusive lock without blocking, and yields whether it succeeded."""
     with path.open("ab") as file:
         try:
@@ -85,11 +85,11 @@ def mtime_ns(path: Path) -> int:
         return 0
 
 
-def tree_bytes(folder: Path) -> int:
+def tree_bytes(directory: Path) -> int:
     """Returns the disk space used by the files under a directory. Hard links count once."""
     seen: set[tuple[int, int]] = set()
     total_bytes = 0
-    waiting = [os.fspath(folder)]
+    waiting = [os.fspath(directory)]
     while waiting:
         try:
             entries = list(os.scandir(waiting.pop()))

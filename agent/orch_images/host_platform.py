@@ -25,7 +25,7 @@ _FLAGS = re.compile(r"^(?:flags|Features)\s*:(.*)", re.MULTILINE)
 
 
 def detect(machine: str, cpuinfo: str) -> ImagePlatform:
-    """The best platform that a CPU supports, from `uname -m` and the text of /proc/cpuinfo."""
+    """Returns the best platform that a CPU supports, from `uname -m` and the text of /proc/cpuinfo."""
     match = _FLAGS.search(cpuinfo)
     flags = set(match[1].split()) if match else set()
     best = ""
@@ -38,12 +38,12 @@ def detect(machine: str, cpuinfo: str) -> ImagePlatform:
 
 @functools.cache
 def host_platform() -> ImagePlatform:
-    """The best platform that this node's CPU supports."""
+    """Returns the best platform that this node's CPU supports."""
     return detect(os.uname().machine, Path("/proc/cpuinfo").read_text(errors="replace"))
 
 
 def parse_platform(text: str = "") -> ImagePlatform:
-    """The platform that `--platform` names. The default is this node's, without optional CPU features.
+    """Returns the platform that `--platform` names. The default is this node's, without optional CPU features.
 
     Raises:
         InvalidReference: the text is not a platform.
@@ -57,7 +57,7 @@ def parse_platform(text: str = "") -> ImagePlatform:
 
 
 def accepted_platforms(requested: str = "") -> tuple[ImagePlatform, ...]:
-    """The platforms that satisfy a request, best first. Without a request, these are all that this node runs.
+    """Returns the platforms that satisfy a request, best first. Without a request, these are all that this node runs.
 
     Raises:
         InvalidReference: the request is not a platform.
@@ -68,6 +68,6 @@ def accepted_platforms(requested: str = "") -> tuple[ImagePlatform, ...]:
 
 
 def is_accepted(config: ImageConfig, accepted: Sequence[ImagePlatform]) -> bool:
-    """Whether an image has one of the architectures. Variants do not count, because many configs omit them."""
+    """Returns whether an image has one of the architectures. Variants do not count, because many configs omit them."""
     found = ImagePlatform.of(config.os, config.architecture)
-    return any(found.os == one.os and found.architecture in ("", one.architecture) for one in accepted)
+    return any(found.os == item.os and found.architecture in ("", item.architecture) for item in accepted)

@@ -16,7 +16,7 @@ _BACKUP_SUFFIX = ".backup"
 
 @dataclass(frozen=True, slots=True)
 class IndexEntry:
-    """One image in the table."""
+    """One image in the index."""
 
     id: str
     chain_ids: tuple[str, ...]
@@ -26,19 +26,19 @@ class IndexEntry:
 
 @dataclass(frozen=True, slots=True)
 class Index:
-    """The whole table: images by id, ids by canonical reference."""
+    """The whole index: images by ID, IDs by canonical reference."""
 
     images: Mapping[str, IndexEntry] = field(default_factory=dict)
     references: Mapping[str, str] = field(default_factory=dict)
-    #: When each reference was last assigned, in Unix milliseconds. Tables of older versions have no times.
+    #: When each reference was last assigned, in Unix milliseconds. Older versions did not record this.
     tagged_at: Mapping[str, int] = field(default_factory=dict)
 
     def names_of(self, image_id: str) -> tuple[str, ...]:
-        """Canonical references that name an image, sorted."""
+        """Returns the sorted canonical references of an image."""
         return tuple(sorted(name for name, target in self.references.items() if target == image_id))
 
     def with_image(self, entry: IndexEntry, names: tuple[str, ...], tagged_at_unix_ms: int) -> "Index":
-        """The table with an image added and names pointed at it at the given time."""
+        """Returns the index with an image added and names pointed at it at the given time."""
         return Index(
             {**self.images, entry.id: entry},
             {**self.references, **dict.fromkeys(names, entry.id)},
@@ -46,15 +46,15 @@ class Index:
         )
 
     def next_tag_time(self, names: tuple[str, ...]) -> int:
-        """The current Unix time in milliseconds, but always after the names' last assignment: clocks differ."""
+        """Returns the current Unix time in milliseconds, but always after the names' last assignment: clocks differ."""
         return max([time.time_ns() // 1_000_000, *(self.tagged_at.get(name, 0) + 1 for name in names)])
 
     def without_names(self, names: tuple[str, ...]) -> "Index":
-        """The table without some names; their images stay."""
+        """Returns the index without some names; their images stay."""
         return replace(self, references={name: target for name, target in self.references.items() if name not in names})
 
     def without_image(self, image_id: str) -> "Index":
-        """The table without an image and its names."""
+        """Returns the index without an image and its names."""
         return Index(
             {key: entry for key, entry in self.images.items() if key != image_id},
             {name: target for name, target in self.references.items() if target != image_id},
@@ -63,10 +63,10 @@ class Index:
 
 
 def read(path: Path, rebuild: Callable[[], Index]) -> Index:
-    """Reads the table; a missing file is an empty one. Falls back to the backup copy, then to `rebuild`.
+    """Reads the index; a missing file is an empty one. Falls back to the backup copy, then to `rebuild`.
 
     Raises:
-        StoreCorrupt: the table was written by a newer version.
+        StoreCorrupt: the index was written by a newer version.
     """
     if not path.exists():
         return Index()
@@ -95,7 +95,7 @@ def _parse(path: Path) -> Index | None:
 
 
 def write(path: Path, index: Index, *, durable: bool) -> None:
-    """Replace the table."""
+    """Replaces the index."""
     raw = {
         "version": _VERSION,
         "images": {

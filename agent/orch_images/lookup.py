@@ -41,7 +41,7 @@ def find_image(table: Index, name_or_id: str) -> IndexEntry:
 def stored_name(table: Index, name: str) -> str | None:
     """Returns the canonical reference under which the index stores `name`, or None."""
     if name.startswith("sha256:") and _ID.match(name):
-        return None  # also a valid tag of the repository "sha256", which must not shadow an id
+        return None  # also a valid tag of the repository "sha256", which must not shadow an ID
     try:
         parsed = reference.parse(name)
     except InvalidReference:

@@ -94,11 +94,11 @@ def read(raw: bytes, media_type: str) -> Manifest | ImageIndex:
 
 
 def ranked(entries: Sequence[Descriptor], accepted: Sequence[ImagePlatform]) -> list[Descriptor]:
-    """The entries for the accepted platforms, best first.
+    """Returns the entries for the accepted platforms, best first.
 
     Entries without a platform, such as nested indexes, come after the preferred architecture and before 32-bit ones.
     """
-    preferred = sum(one.architecture == accepted[0].architecture for one in accepted)
+    preferred = sum(item.architecture == accepted[0].architecture for item in accepted)
     order = (*accepted[:preferred], None, *accepted[preferred:])
     return [entry for platform in order for entry in entries if entry.platform == platform]
 
@@ -106,7 +106,7 @@ def ranked(entries: Sequence[Descriptor], accepted: Sequence[ImagePlatform]) -> 
 def search(
     index: ImageIndex, accepted: Sequence[ImagePlatform], fetch: Callable[[Descriptor], bytes | None]
 ) -> Iterator[tuple[bytes, Manifest]]:
-    """Yield the image manifests for the accepted platforms, best first, each with its bytes.
+    """Yields the image manifests for the accepted platforms, best first, each with its bytes.
 
     Args:
         index: where the search starts. Nested indexes are searched too.
@@ -137,7 +137,7 @@ def search(
 
 
 def index_entry(value: object) -> Descriptor | None:
-    """Parse an entry of an index. Returns None for unknown media types, which image-index.md says to ignore.
+    """Parses an entry of an index. Returns None for unknown media types, which image-index.md says to ignore.
 
     Raises:
         ArchiveRefused: it is malformed.
@@ -187,17 +187,17 @@ def _manifest(document: Mapping[str, Any]) -> Manifest:
     return Manifest(config, read_layers)
 
 
-def _descriptor(value: object, at_most_bytes: int) -> Descriptor:
+def _descriptor(value: object, max_bytes: int) -> Descriptor:
     if not isinstance(value, dict):
         raise _malformed("a descriptor is not an object")
     digest, size, kind = value.get("digest"), value.get("size"), value.get("mediaType", "")
     if not isinstance(digest, str) or not isinstance(kind, str) or isinstance(size, bool) or not isinstance(size, int):
         raise _malformed("a descriptor lacks a valid digest, size or media type")
     digests.hex_of(digest)
-    if not 0 <= size <= at_most_bytes:
-        raise LimitExceeded(f"the image refers to a blob of {size} bytes, but at most {at_most_bytes} are allowed")
+    if not 0 <= size <= max_bytes:
+        raise LimitExceeded(f"the image refers to a blob of {size} bytes, but at most {max_bytes} are allowed")
     return Descriptor(digest, size, kind[:200])
 
 
-def _malformed(why: str) -> ArchiveRefused:
-    return ArchiveRefused(f"the image's manifest is malformed: {why}; push the image again")
+def _malformed(reason: str) -> ArchiveRefused:
+    return ArchiveRefused(f"the image's manifest is malformed: {reason}; push the image again")

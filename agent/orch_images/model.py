@@ -152,7 +152,7 @@ def read_config(raw: bytes) -> ConfigDocument:
 
 
 def write_config(document: ConfigDocument) -> bytes:
-    """The canonical JSON of a config document; its digest is the image's id."""
+    """Returns the canonical JSON of a config document; its digest is the image's ID."""
     config = document.config
     inner: dict[str, Any] = {
         "Env": list(config.env),
@@ -182,8 +182,8 @@ def write_config(document: ConfigDocument) -> bytes:
         top["config"]["Cmd"] = []
     if config.entrypoint is not None and not config.entrypoint:
         top["config"]["Entrypoint"] = []
-    kept = {key: value for key, value in top.items() if value not in ("", None)}
-    return json.dumps(kept, sort_keys=True, separators=(",", ":"), ensure_ascii=False).encode()
+    fields = {key: value for key, value in top.items() if value not in ("", None)}
+    return json.dumps(fields, sort_keys=True, separators=(",", ":"), ensure_ascii=False).encode()
 
 
 def _read_healthcheck(reader: "_Reader", value: object) -> HealthCheck | None:
@@ -231,10 +231,10 @@ def _read_history(reader: "_Reader", value: object) -> HistoryEntry:
 
 def _write_history(entry: HistoryEntry) -> dict[str, Any]:
     raw: dict[str, Any] = {"created": entry.created, "created_by": entry.created_by, "comment": entry.comment}
-    kept = {key: value for key, value in raw.items() if value}
+    fields = {key: value for key, value in raw.items() if value}
     if entry.empty_layer:
-        kept["empty_layer"] = True
-    return kept
+        fields["empty_layer"] = True
+    return fields
 
 
 def _maybe_tuple(values: Iterable[str] | None) -> tuple[str, ...] | None:
@@ -268,7 +268,7 @@ class _Reader:
         return _Fields(self.mapping(value, path))
 
     def command(self, value: object, path: str) -> Sequence[str] | None:
-        """An argument list. Docker also accepts a single string."""
+        """Returns an argument list. Docker also accepts a single string."""
         return self.strings([value] if isinstance(value, str) else value, path)
 
     def sequence(self, value: object, path: str) -> Sequence[Any]:
@@ -303,8 +303,8 @@ class _Reader:
     def seconds(self, value: object, path: str) -> float | None:
         return (self.integer(value, path) / NANOSECONDS) or None
 
-    def _refusal(self, path: str, wanted: str) -> ArchiveRefused:
+    def _refusal(self, path: str, expected: str) -> ArchiveRefused:
         return ArchiveRefused(
-            f"the image's {self._document} is malformed: {path or 'the document'} must be {wanted}; "
+            f"the image's {self._document} is malformed: {path or 'the document'} must be {expected}; "
             "create the archive again"
         )

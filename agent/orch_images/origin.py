@@ -15,7 +15,7 @@ from orch_images.manifests import Manifest
 from orch_images.reference import Reference
 
 
-def leading_to(image_id: str, documents: Collection[bytes]) -> tuple[bytes, ...]:
+def referring_documents(image_id: str, documents: Collection[bytes]) -> tuple[bytes, ...]:
     """Returns the documents that refer to an image directly or indirectly, manifest first.
 
     Raises:
@@ -28,13 +28,15 @@ def leading_to(image_id: str, documents: Collection[bytes]) -> tuple[bytes, ...]
         found += [
             key
             for key, read in targets.items()
-            if key not in found and not isinstance(read, Manifest) and any(one.digest in found for one in read.entries)
+            if key not in found
+            and not isinstance(read, Manifest)
+            and any(item.digest in found for item in read.entries)
         ]
     return tuple(by_digest[key] for key in found)
 
 
 def names(name: Reference, documents: Collection[bytes]) -> tuple[Reference, ...]:
-    """Returns an image's digest references, given the documents from `leading_to`.
+    """Returns an image's digest references, given the documents from `referring_documents`.
 
     Raises:
         DigestMismatch: the digest in `name` matches none of the documents.
@@ -51,7 +53,7 @@ def names(name: Reference, documents: Collection[bytes]) -> tuple[Reference, ...
 
 
 def nested_indexes(roots: Collection[str], find_blob: Callable[[str], bytes | None]) -> set[str]:
-    """The digests of the stored indexes among `roots` and below them."""
+    """Returns the digests of the stored indexes among `roots` and below them."""
     found: set[str] = set()
     pending = list(roots)
     while pending:

@@ -97,5 +97,5 @@ def _split_registry(path: str) -> tuple[str, str]:
     return DEFAULT_REGISTRY, path
 
 
-def _invalid(text: str, why: str, remedy: str) -> InvalidReference:
-    return InvalidReference(f"invalid image reference {text[:300]!r}: {why}; {remedy}")
+def _invalid(text: str, reason: str, remedy: str) -> InvalidReference:
+    return InvalidReference(f"invalid image reference {text[:300]!r}: {reason}; {remedy}")

@@ -16,11 +16,11 @@ from orch_model.platforms import ImagePlatform
 
 
 def select(store: ImageStore, name: str, platform: str = "", *, best_only: bool = False) -> ImageInfo:
-    """The best local image of a name.
+    """Returns the best local image of a name.
 
     Args:
         store: the node's images.
-        name: a name or an id.
+        name: a name or an ID.
         platform: the requested platform; empty for any that this node runs.
         best_only: fail if the index lists a better image that is not on this node.
 
@@ -43,11 +43,11 @@ def select(store: ImageStore, name: str, platform: str = "", *, best_only: bool 
 
 def _indexes(store: ImageStore, name: str, image: ImageInfo) -> Iterator[manifests.ImageIndex]:
     try:
-        wanted = reference.parse(name)
+        requested = reference.parse(name)
     except InvalidReference:
-        return  # an id
+        return  # an ID
     for known in map(reference.parse, image.references):
-        if known.digest and known.name == wanted.name and wanted.digest in (None, known.digest):
+        if known.digest and known.name == requested.name and requested.digest in (None, known.digest):
             raw = store.blobs.find(known.digest)
             if raw and isinstance(index := manifests.read(raw, ""), manifests.ImageIndex):
                 yield index

@@ -89,9 +89,17 @@ class ImageStore:
         self.blobs = BlobStore(root / "blobs" / "sha256", durable=durable)
         self._staging = root / "staging"
         self._trash = root / "trash"
-        mine = (root, self.blobs.directory, root / "layers", self._staging, self._trash, root / "cache", root / "empty")
-        for folder in mine:
-            folder.mkdir(parents=True, exist_ok=True, mode=0o700)
+        directories = (
+            root,
+            self.blobs.directory,
+            root / "layers",
+            self._staging,
+            self._trash,
+            root / "cache",
+            root / "empty",
+        )
+        for directory in directories:
+            directory.mkdir(parents=True, exist_ok=True, mode=0o700)
         (root / "empty").chmod(0o755)
         self.layers = LayerStore(root / "layers", self._staging, durable=durable, repack=bool(scope.prefix))
         self.steps = StepCache(root / "cache")
@@ -115,7 +123,7 @@ class ImageStore:
         return table.tagged_at.get(lookup.stored_name(table, name) or "", 0)
 
     def list(self) -> tuple[ImageInfo, ...]:
-        """All intact images, named ones first, sorted by name."""
+        """Returns all intact images, named ones first, sorted by name."""
         table = self._read_table()
         infos = []
         for entry in table.images.values():
@@ -124,7 +132,7 @@ class ImageStore:
         return tuple(sorted(infos, key=lambda info: (not info.references, info.references, info.id)))
 
     def lower_dirs(self, image: ImageInfo) -> tuple[str, ...]:
-        """The folders of an image's layers for an overlay, topmost first.
+        """Returns the directories of an image's layers for an overlay, topmost first.
 
         Raises:
             StoreCorrupt: a layer is missing.
@@ -132,7 +140,7 @@ class ImageStore:
         return self.lower_dirs_of(image.chain_ids)
 
     def lower_dirs_of(self, chain_ids: tuple[str, ...]) -> tuple[str, ...]:
-        """The folders of stacked layers, topmost first; an empty folder where there is no layer.
+        """Returns the directories of stacked layers, topmost first; an empty directory where there is no layer.
 
         Raises:
             StoreCorrupt: a layer is missing.
@@ -142,7 +150,7 @@ class ImageStore:
         return trees or (str(self.root / "empty"),)
 
     def document(self, image: ImageInfo) -> ConfigDocument:
-        """The image's whole config document, with its history."""
+        """Returns the image's whole config document, with its history."""
         return read_config(self.blobs.read(image.id))
 
     def config_raw(self, image: ImageInfo) -> bytes:
@@ -189,9 +197,9 @@ class ImageStore:
 
     def step_layers(self) -> Mapping[str, int]:
         """Returns the size in bytes of each layer that only the build cache uses, by chain ID."""
-        of_images = {chain for entry in self._read_table().images.values() for chain in entry.chain_ids}
-        of_steps = {step.chain_id for step in self.steps.records() if step.chain_id} - of_images
-        return {chain: layer.size_bytes for chain in of_steps if (layer := self.layers.get(chain))}
+        image_chains = {chain for entry in self._read_table().images.values() for chain in entry.chain_ids}
+        step_chains = {step.chain_id for step in self.steps.records() if step.chain_id} - image_chains
+        return {chain: layer.size_bytes for chain in step_chains if (layer := self.layers.get(chain))}
 
     # ---- adding ---------------------------------------------------------------------------------
 
@@ -221,14 +229,14 @@ class ImageStore:
         self.collect_garbage()
         return infos
 
-    def accept(self, source: Path, wanted: str, name: str, tagged_at_unix_ms: int = 0) -> ImageInfo:
+    def accept(self, source: Path, requested: str, name: str, tagged_at_unix_ms: int = 0) -> ImageInfo:
         """Loads one requested image from another node's archive, which may omit layers that this node has.
 
         Names in the archive are ignored. The image gets only `name` and its verified digest references.
 
         Args:
             source: the archive.
-            wanted: the image's ID, or a registry reference with a digest.
+            requested: the image's ID, or a registry reference with a digest.
             name: the name to assign, or "" for none.
             tagged_at_unix_ms: when the name was assigned on the other node. A later local assignment is kept.
 
@@ -237,18 +245,18 @@ class ImageStore:
             InvalidReference: the name is malformed.
         """
         parsed = reference.parse(name) if name else None
-        pinned = reference.parse(wanted) if "@" in wanted else None
+        pinned = reference.parse(requested) if "@" in requested else None
         with self.ingesting():
             found = archive.load(source, self.layers, self._staging, self._archive_limits, self._unpack_limits)
             images = list(found)
             ids = [digests.of_bytes(image.config_raw) for image in images]
-            if len(ids) != 1 or (pinned is None and ids != [wanted]):
+            if len(ids) != 1 or (pinned is None and ids != [requested]):
                 raise DigestMismatch(
-                    f"the archive received for {name} is not the image {wanted[:19]}; check the node that sent it"
+                    f"the archive received for {name} is not the image {requested[:19]}; check the node that sent it"
                 )
             if parsed is None:
                 return self.register(images[0].config_raw)
-            documents = origin.leading_to(ids[0], images[0].documents)
+            documents = origin.referring_documents(ids[0], images[0].documents)
             names = origin.names(pinned or parsed, documents)
             info = self.register(
                 images[0].config_raw,
@@ -365,8 +373,8 @@ class ImageStore:
             entry = lookup.find_image(table, name_or_id)
             names = table.names_of(entry.id)
             by_name = lookup.stored_name(table, name_or_id)
-            going = lookup.names_removed_with(by_name, names) if by_name else names
-            last = len(going) == len(names)
+            removed = lookup.names_removed_with(by_name, names) if by_name else names
+            last = len(removed) == len(names)
             if not by_name and len(names) > 1 and not force:
                 raise ImageInUse(
                     f"image {name_or_id} has {len(names)} names ({', '.join(lookup.familiar_names(names))}); "
@@ -378,20 +386,20 @@ class ImageStore:
                     f"image {name_or_id} is used by a task; remove its service first, or use --force to untag"
                 )
             deleted = last and not used
-            table = table.without_image(entry.id) if deleted else table.without_names(going)
+            table = table.without_image(entry.id) if deleted else table.without_names(removed)
             index.write(self._table, table, durable=self._durable)
         freed_bytes = self.collect_garbage() if deleted else 0
-        return RemovalResult(lookup.familiar_names(going), entry.id if deleted else None, freed_bytes)
+        return RemovalResult(lookup.familiar_names(removed), entry.id if deleted else None, freed_bytes)
 
     def collect_garbage(self) -> int:
         """Removes temporary files and unreferenced layers, and returns the bytes freed.
 
         Returns 0 while another job is adding an image. That job collects garbage when it finishes.
         """
-        with files.locked_if_free(self.root / "ingest.lock") as alone:
-            freed_bytes = self._discard() if alone else 0
-        with files.locked_if_free(self.root / "trash.lock") as is_ours:
-            while is_ours and (discarded := list(self._trash.iterdir())):
+        with files.try_lock(self.root / "ingest.lock") as is_idle:
+            freed_bytes = self._discard() if is_idle else 0
+        with files.try_lock(self.root / "trash.lock") as is_locked:
+            while is_locked and (discarded := list(self._trash.iterdir())):
                 for path in discarded:
                     files.remove_tree(path)
         return freed_bytes
@@ -400,10 +408,12 @@ class ImageStore:
         """Moves temporary files and unreferenced layers to the trash, and returns the layers' size in bytes."""
         with files.locked(self.root / "lock"):  # protects the temporary file of an index that is being written
             table = self._read_table()
-            asides = [
-                path for folder in (self.root, self.blobs.directory, self.root / "cache") for path in folder.glob(".*")
+            temporary_files = [
+                path
+                for directory in (self.root, self.blobs.directory, self.root / "cache")
+                for path in directory.glob(".*")
             ]
-            for leftover in (*self._staging.iterdir(), *asides):
+            for leftover in (*self._staging.iterdir(), *temporary_files):
                 leftover.rename(self._trash / secrets.token_hex(8))
         documents = {
             digest for entry in table.images.values() for digest in (entry.id, entry.manifest_digest) if digest

@@ -78,7 +78,7 @@ def main() -> None:
     folder = Path(tempfile.mkdtemp(prefix="orch-bench-pull-", dir="/var/tmp"))
     try:
         layers = [layer_of(each) for each in folders]
-        content = image(layers, squeeze=lambda raw: gzip.compress(raw, 6, mtime=0))
+        content = image(layers, compress=lambda raw: gzip.compress(raw, 6, mtime=0))
         packed = sum(len(blob) for blob in content.blobs.values())
         print(f"{len(layers)} layers, {packed >> 20} MiB, {sum(map(len, layers)) >> 20} MiB unpacked", flush=True)
         with dockerd.swarm() as peer:

@@ -25,11 +25,11 @@ def busybox_image(busybox: str, note: str) -> Content:
 
 
 @contextmanager
-def registry_on_first_node(playground: Playground, *, wants_login: bool = False) -> Iterator[RealRegistry]:
+def registry_on_first_node(playground: Playground, *, requires_login: bool = False) -> Iterator[RealRegistry]:
     """The registry, running; `on_node` speaks with it."""
     place = playground.folder / f"registry-{os.urandom(4).hex()}"
     place.mkdir()
-    made = on_node(playground.node, lambda: RealRegistry(place, wants_login=wants_login).__enter__())
+    made = on_node(playground.node, lambda: RealRegistry(place, requires_login=requires_login).__enter__())
     try:
         yield made
     finally:

@@ -56,7 +56,7 @@ def test_a_deploy_pulls_what_no_node_has_and_pins_it(clean: Playground, registry
 
 def test_the_cluster_keeps_a_login_for_all_nodes(clean: Playground, busybox: str) -> None:
     """Checked first, used for deploys, pulls, pushes and builds, shown to nobody; a deploy can bring one of its own."""
-    with registry_on_first_node(clean, wants_login=True) as registry:
+    with registry_on_first_node(clean, requires_login=True) as registry:
         on_node(clean.node, lambda: registry.push("app", "1", busybox_image(busybox, "private")))
         name = f"{registry.host}/app:1"
         text = f"services:\n  web: {{image: {name}, init: true}}\n"

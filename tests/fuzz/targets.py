@@ -108,7 +108,7 @@ def with_checksums(data: bytes) -> io.BytesIO:
 
 
 def layer(data: bytes) -> None:
-    entries = TarStream(compression.opened(with_checksums(data))[1], UnpackLimits())
+    entries = TarStream(compression.open_decompressed(with_checksums(data))[1], UnpackLimits())
     for entry in entries:
         list(entries.chunks(entry))
 

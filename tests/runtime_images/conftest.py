@@ -34,9 +34,9 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
             item.add_marker(pytest.mark.skip(reason=reason))
 
 
-def _mounts(folder: Path) -> list[str]:
+def _mounts(directory: Path) -> list[str]:
     """Returns the mounts under these tests' directories, ignoring unrelated mounts."""
-    return [line for line in Path("/proc/self/mounts").read_text().splitlines() if str(folder) in line]
+    return [line for line in Path("/proc/self/mounts").read_text().splitlines() if str(directory) in line]
 
 
 def _cgroups(name: str) -> list[str]:
@@ -60,8 +60,8 @@ def runtime_socket(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
         _wait_gone(pid)
     assert left == [], f"containers left running: {left} {pids}"
     assert _mounts(tmp_path_factory.getbasetemp()) == []
-    for folder in sorted(_cgroups(cgroup), key=len, reverse=True):
-        _remove_cgroup(Path(folder))
+    for directory in sorted(_cgroups(cgroup), key=len, reverse=True):
+        _remove_cgroup(Path(directory))
     assert _cgroups(cgroup) == []
 
 
@@ -81,11 +81,11 @@ def _wait_gone(pid: int) -> None:
     os.close(descriptor)
 
 
-def _remove_cgroup(folder: Path) -> None:
+def _remove_cgroup(directory: Path) -> None:
     """Removes the parent cgroup, which the runtime keeps for its next start."""
-    for child in sorted((path for path in folder.rglob("*") if path.is_dir()), key=lambda path: -len(path.parts)):
+    for child in sorted((path for path in directory.rglob("*") if path.is_dir()), key=lambda path: -len(path.parts)):
         child.rmdir()
-    folder.rmdir()
+    directory.rmdir()
 
 
 @pytest.fixture
@@ -106,15 +106,15 @@ def context(tmp_path: Path) -> Callable[..., Path]:
     numbers = itertools.count()
 
     def make(dockerfile: str, **contents: str) -> Path:
-        folder = tmp_path / f"context{next(numbers)}"
-        folder.mkdir()
+        directory = tmp_path / f"context{next(numbers)}"
+        directory.mkdir()
         assert BUSYBOX is not None
-        shutil.copy(BUSYBOX, folder / "busybox")
-        (folder / "Dockerfile").write_text(
+        shutil.copy(BUSYBOX, directory / "busybox")
+        (directory / "Dockerfile").write_text(
             'FROM scratch\nCOPY busybox /bin/busybox\nRUN ["/bin/busybox","--install","-s","/bin"]\n' + dockerfile
         )
         for name, text in contents.items():
-            (folder / name).write_text(text)
-        return folder
+            (directory / name).write_text(text)
+        return directory
 
     return make

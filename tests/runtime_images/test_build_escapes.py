@@ -33,10 +33,10 @@ def test_mount_source_follows_no_link_to_the_host(
     decoy = tmp_path / "decoy"
     decoy.mkdir()
     (decoy / "secret").touch()
-    folder = context(
+    directory = context(
         f"RUN ln -s {decoy} /link\nFROM scratch\nCOPY --from=0 /bin /bin\n"
         f"RUN --mount=type={kind},from=0,source={source},target=/m cp /m/secret /stolen || true\n"
     )
     with suppress(BuildError):
-        image = builder.build_folder(folder, tag="t")
+        image = builder.build_folder(directory, tag="t")
         assert MergedTree(store.lower_dirs(image)).lookup("/stolen") is None

@@ -57,7 +57,7 @@ def test_cache_mount_persists_outside_layers(builder: FolderBuilder, store: Imag
 
 def test_bind_mounts(builder: FolderBuilder, store: ImageStore, context: Context) -> None:
     """A bind mount exposes the context, a stage or a file. Writes to it are discarded or rejected."""
-    folder = context(
+    directory = context(
         """RUN mkdir /d && echo 1 > /d/gone && echo 2 > /d/kept
 RUN rm /d/gone && echo 3 > /d/new
 FROM scratch
@@ -68,16 +68,16 @@ RUN --mount=target=/src --mount=type=bind,from=0,source=/d,target=/d,rw --mount=
 """,
         hello="hello\n",
     )
-    info = builder.build_folder(folder)
+    info = builder.build_folder(directory)
     assert text(store, info, "/listed") == "kept\nnew\n"
     assert text(store, info, "/read") == "hello\n3\n"
     assert paths(store, info) == {"/bin", "/listed", "/read"}
-    assert not (folder / "more").exists()
+    assert not (directory / "more").exists()
     events: list[BuildEvent] = []
-    builder.build_folder(folder, progress=events.append)
+    builder.build_folder(directory, progress=events.append)
     assert len(cached(events)) == 7
-    (folder / "hello").write_text("other\n")
-    assert text(store, builder.build_folder(folder), "/read") == "other\n3\n"
+    (directory / "hello").write_text("other\n")
+    assert text(store, builder.build_folder(directory), "/read") == "other\n3\n"
 
 
 def test_tmpfs_is_empty_and_limited(builder: FolderBuilder, store: ImageStore, context: Context) -> None:
@@ -105,7 +105,7 @@ def test_secrets_are_visible_only_to_their_step(
     )
     secrets = tmp_path / "secrets"
     secrets.mkdir()
-    builder._secrets_folder = secrets
+    builder._secrets_dir = secrets
     events: list[BuildEvent] = []
     info = builder.build_folder(context(dockerfile), secrets={"token": b"geheim-4711"}, progress=events.append)
     assert text(store, info, "/stat") == "5 440\n"
@@ -132,8 +132,8 @@ def test_network_none_has_only_loopback(builder: FolderBuilder, store: ImageStor
         )
         == "lo\n"
     )
-    here = sorted(os.listdir("/sys/class/net"))  # noqa: PTH208 - names
-    assert sorted(text(store, builder.build_folder(context(f"RUN --network=host {show}\n")), "/links").split()) == here
+    local = sorted(os.listdir("/sys/class/net"))  # noqa: PTH208 - names
+    assert sorted(text(store, builder.build_folder(context(f"RUN --network=host {show}\n")), "/links").split()) == local
 
 
 def test_heredoc_with_shebang(builder: FolderBuilder, store: ImageStore, context: Context) -> None:
@@ -145,7 +145,7 @@ def test_heredoc_with_shebang(builder: FolderBuilder, store: ImageStore, context
 
 def test_failing_stage_cancels_the_others(builder: FolderBuilder, store: ImageStore, context: Context) -> None:
     """When a stage fails, parallel stages are cancelled and the original error is reported."""
-    folder = context(
+    directory = context(
         """FROM 0 AS base
 FROM scratch AS slow
 COPY busybox /bin/busybox
@@ -159,7 +159,7 @@ COPY --from=bad /bin /b
 """.removeprefix("FROM 0 AS base\n")
     )
     with pytest.raises(StepFailed) as caught:
-        builder.build_folder(folder, tag="t")
+        builder.build_folder(directory, tag="t")
     assert caught.value.exit_code == 9
     assert store.list() == ()
     assert list((store.root / "staging").iterdir()) == []
@@ -172,9 +172,9 @@ def test_independent_stages_run_in_parallel(builder: FolderBuilder, store: Image
         "for i in $(seq 200); do test -e /m/{1} && exit 0; sleep 0.1; done; exit 1\n"
     )
     install = 'COPY busybox /bin/busybox\nRUN ["/bin/busybox","--install","-s","/bin"]\n'
-    one, two = wait.replace("{0}", "1").replace("{1}", "2"), wait.replace("{0}", "2").replace("{1}", "1")
+    item, two = wait.replace("{0}", "1").replace("{1}", "2"), wait.replace("{0}", "2").replace("{1}", "1")
     last = "FROM scratch\nCOPY --from=0 /bin/busybox /a\nCOPY --from=b /bin/busybox /b\n"
-    info = builder.build_folder(context(f"{one}FROM scratch AS b\n{install}{two}{last}"))
+    info = builder.build_folder(context(f"{item}FROM scratch AS b\n{install}{two}{last}"))
     assert paths(store, info) == {"/a", "/b"}
 
 
@@ -194,8 +194,8 @@ def test_insecure_steps_need_permission(builder: FolderBuilder, store: ImageStor
     with pytest.raises(BuildError, match=r"Dockerfile:4: .*--allow security\.insecure"):
         builder.build_folder(context(f"RUN mkdir /tmp\n{show}".replace("RUN mkdir /tmp\n", "")))
     info = builder.build_folder(context(f"RUN mkdir /tmp\n{show}"), run=RunSettings(may_be_insecure=True))
-    mine = Path("/proc/self/status").read_text().partition("CapPrm:")[2].split()[0]
-    assert text(store, info, "/out").split()[1] == mine
+    own = Path("/proc/self/status").read_text().partition("CapPrm:")[2].split()[0]
+    assert text(store, info, "/out").split()[1] == own
 
 
 @pytest.mark.skipif(shutil.which("ssh-agent") is None, reason="needs ssh-agent")
@@ -205,12 +205,12 @@ def test_ssh_agent_is_forwarded(
     """RUN --mount=type=ssh connects to the client's agent and leaves no trace in the image."""
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
     agent = tmp_path / "agent"
-    folder = context("COPY programs /\nRUN --mount=type=ssh,required ssh-add -l > /answer; test $? = 1\n")
+    directory = context("COPY programs /\nRUN --mount=type=ssh,required ssh-add -l > /answer; test $? = 1\n")
     program = shutil.which("ssh-add")
     assert program is not None
     needed = subprocess.run(["ldd", program], capture_output=True, text=True, check=True).stdout
     for path in (program, *re.findall(r"(/\S+) \(0x", needed)):
-        target = folder / "programs" / path[1:]
+        target = directory / "programs" / path[1:]
         target.parent.mkdir(parents=True, exist_ok=True)
         shutil.copy(path, target)
     with subprocess.Popen(["ssh-agent", "-D", "-a", agent], stdout=subprocess.DEVNULL) as process:
@@ -219,11 +219,11 @@ def test_ssh_agent_is_forwarded(
             while not agent.exists() and time.monotonic() < deadline:
                 time.sleep(0.01)
             ours, theirs = socket.socketpair()
-            place = BuildEnvironment(store.root, Path(runtime_socket))
-            serving = threading.Thread(target=build_session.serve, args=(BuildSession(theirs), place, lambda: None))
+            location = BuildEnvironment(store.root, Path(runtime_socket))
+            serving = threading.Thread(target=build_session.serve, args=(BuildSession(theirs), location, lambda: None))
             serving.start()
             with ours:
-                client.build(BuildSession(ours), Build(str(folder), image="t", agents={"default": str(agent)}), None)
+                client.build(BuildSession(ours), Build(str(directory), image="t", agents={"default": str(agent)}), None)
             serving.join(20)
             theirs.close()
         finally:
@@ -260,7 +260,7 @@ def test_steps_have_no_raw_sockets_on_the_hosts_network(
     assert text(store, info, "/host").split()[1::2] == ["00000000a80405fb", "0"]
 
 
-def test_the_builder_opens_no_device_that_a_step_made(builder: FolderBuilder, context: Context) -> None:
+def test_builder_opens_no_device_that_a_step_made(builder: FolderBuilder, context: Context) -> None:
     """A device node in place of /etc/passwd counts as a missing file. Opening this one would fail with ENXIO."""
     steps = "RUN mkdir -p /etc; rm -f /etc/passwd; busybox mknod /etc/passwd c 60 0\nCOPY --chown=app Dockerfile /\n"
     with pytest.raises(BuildError, match="has no 'app'"):

@@ -38,7 +38,7 @@ def test_run_writes_files_with_the_steps_environment(
 ) -> None:
     """RUN sees ENV, ARG, WORKDIR, USER and SHELL of its stage, and what it writes is in the image."""
     accounts = "root:x:0:0::/:/bin/sh\napp:x:7:8::/:/bin/sh\n"
-    folder = context(
+    directory = context(
         """ARG WHO=nobody
 ENV GREETING="hello world"
 WORKDIR /place
@@ -56,7 +56,7 @@ END
 """,
         accounts=accounts,
     )
-    info = builder.build_folder(folder, tag="t", build_args={"WHO": "me"})
+    info = builder.build_folder(directory, tag="t", build_args={"WHO": "me"})
     assert content(store, info, "/place/out") == "hello world me /place\n"
     assert (content(store, info, "/own/uid"), content(store, info, "/own/gid")) == ("7\n", "8\n")
     assert content(store, info, "/own/heredoc") == "first\n"
@@ -65,10 +65,10 @@ END
 def test_output_is_reported_line_by_line(builder: FolderBuilder, context: Context) -> None:
     """Both streams are reported as lines. Long lines are split, and a final partial line is included."""
     events: list[BuildEvent] = []
-    folder = context(
+    directory = context(
         "RUN echo one; echo two >&2; printf 'three\\rfour\\n'; head -c 40000 /dev/zero | tr '\\0' x; printf end\n"
     )
-    builder.build_folder(folder, progress=events.append)
+    builder.build_folder(directory, progress=events.append)
     lines = outputs(events)
     assert lines[:3] == ["one", "two", "four"]
     assert "".join(lines[3:]) == "x" * 40000 + "end"
@@ -76,27 +76,27 @@ def test_output_is_reported_line_by_line(builder: FolderBuilder, context: Contex
     assert any(event.text.startswith("[4/4] RUN echo one") for event in events)
 
 
-def test_a_failing_command_names_its_line_and_leaves_no_image(
+def test_failing_command_names_its_line_and_leaves_no_image(
     builder: FolderBuilder, store: ImageStore, context: Context
 ) -> None:
     """A non-zero exit code fails the build with the file, line and code, and creates no image."""
     events: list[BuildEvent] = []
-    folder = context("RUN true\nRUN echo why >&2; exit 7\nRUN echo never\n")
+    directory = context("RUN true\nRUN echo why >&2; exit 7\nRUN echo never\n")
     with pytest.raises(StepFailed, match=r"Dockerfile:5: .*exit code 7") as caught:
-        builder.build_folder(folder, tag="t", progress=events.append)
+        builder.build_folder(directory, tag="t", progress=events.append)
     assert caught.value.exit_code == 7
     assert outputs(events) == ["why"]
     assert store.list() == ()
     assert list((store.root / "staging").iterdir()) == []
 
 
-def test_a_missing_program_is_explained(builder: FolderBuilder, context: Context) -> None:
+def test_missing_program_is_explained(builder: FolderBuilder, context: Context) -> None:
     """The error names the program that is missing from the image."""
     with pytest.raises(BuildError, match="/no/such/program"):
         builder.build_folder(context('RUN ["/no/such/program"]\n'))
 
 
-def test_a_command_that_takes_too_long_is_stopped(store: ImageStore, runtime_socket: str, context: Context) -> None:
+def test_command_that_takes_too_long_is_stopped(store: ImageStore, runtime_socket: str, context: Context) -> None:
     """A step that times out is killed completely, even if it has closed its output."""
     builder = FolderBuilder(store, RuntimeStepRunner(runtime_socket, timeout_s=1))
     for command in ("sleep 1000", "exec >/dev/null 2>&1; sleep 1000"):
@@ -106,16 +106,14 @@ def test_a_command_that_takes_too_long_is_stopped(store: ImageStore, runtime_soc
         assert client.list() == []
 
 
-def test_a_command_that_writes_too_much_is_stopped(store: ImageStore, runtime_socket: str, context: Context) -> None:
+def test_command_that_writes_too_much_is_stopped(store: ImageStore, runtime_socket: str, context: Context) -> None:
     """A step cannot fill the node's disk."""
     builder = FolderBuilder(store, RuntimeStepRunner(runtime_socket, timeout_s=90, layer_bytes=1 << 20))
     with pytest.raises(BuildError, match="exceeds its limit of 1 MiB"):
         builder.build_folder(context("RUN head -c 30000000 /dev/urandom > /big; sleep 1000\n"))
 
 
-def test_layer_contains_only_the_commands_changes(
-    builder: FolderBuilder, store: ImageStore, context: Context
-) -> None:
+def test_layer_contains_only_the_commands_changes(builder: FolderBuilder, store: ImageStore, context: Context) -> None:
     """A layer includes deletions but not mount points. A step that changes nothing adds no layer."""
     info = builder.build_folder(context("RUN echo x > /f\nRUN rm /f\nRUN true\n"))
     layers = [sorted(path.name for path in Path(lower).iterdir()) for lower in store.lower_dirs(info)]
@@ -126,27 +124,25 @@ def test_layer_contains_only_the_commands_changes(
     assert [entry.empty_layer for entry in document.history] == [False, False, False, False, True]
 
 
-def test_rebuild_starts_at_the_first_change(
-    builder: FolderBuilder, store: ImageStore, context: Context
-) -> None:
+def test_rebuild_starts_at_the_first_change(builder: FolderBuilder, store: ImageStore, context: Context) -> None:
     """An unchanged build is fully cached and gives the same image. A change reruns the steps after it."""
-    folder = context("COPY a /a\nRUN echo from-a > /1\nCOPY b /b\nRUN cat /b > /2\n", a="a", b="b")
+    directory = context("COPY a /a\nRUN echo from-a > /1\nCOPY b /b\nRUN cat /b > /2\n", a="a", b="b")
 
     def build(**options: bool) -> tuple[str, list[int]]:
         events: list[BuildEvent] = []
-        info = builder.build_folder(folder, progress=events.append, **options)  # type: ignore[arg-type]
+        info = builder.build_folder(directory, progress=events.append, **options)  # type: ignore[arg-type]
         return info.id, [event.step for event in events if event.kind is EventKind.CACHED]
 
     first, cached = build()
     assert cached == []
     assert build() == (first, [2, 3, 4, 5, 6, 7])
-    os.utime(folder / "a", (1, 1))
+    os.utime(directory / "a", (1, 1))
     assert build()[1] == [2, 3, 4, 5, 6, 7]
-    (folder / "b").write_text("changed")
+    (directory / "b").write_text("changed")
     second, cached = build()
     assert cached == [2, 3, 4, 5]
     assert second != first
-    (folder / "b").write_text("b")
+    (directory / "b").write_text("b")
     assert build()[0] == first
     assert build(no_cache=True)[1] == []
 
@@ -154,7 +150,7 @@ def test_rebuild_starts_at_the_first_change(
 BUILD = """
 import pathlib, sys
 from orch_images.build.builder import Builder
-from orch_images.build.contexts import ContextFolder
+from orch_images.build.contexts import BuildContext
 from orch_agent.image_jobs.build_runner import RuntimeStepRunner
 from orch_images.store import ImageStore
 builder = Builder(ImageStore(pathlib.Path(sys.argv[1]), durable=False), RuntimeStepRunner(sys.argv[2]))
@@ -167,12 +163,10 @@ builder.build(ContextFolder(folder), (folder / "Dockerfile").read_text(), tag="t
 """
 
 
-def test_killed_build_leaves_an_abandoned_container(
-    tmp_path: Path, runtime_socket: str, context: Context
-) -> None:
+def test_killed_build_leaves_an_abandoned_container(tmp_path: Path, runtime_socket: str, context: Context) -> None:
     """After SIGKILL, the build's container counts as abandoned, and the store and cache still work."""
-    folder = context("RUN echo started; sleep 1000\n")
-    command = [sys.executable, "-c", BUILD, str(tmp_path / "images"), runtime_socket, str(folder)]
+    directory = context("RUN echo started; sleep 1000\n")
+    command = [sys.executable, "-c", BUILD, str(tmp_path / "images"), runtime_socket, str(directory)]
     with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as process:
         assert process.stdout is not None
         assert any(line == "output started\n" for line in process.stdout)
@@ -183,15 +177,13 @@ def test_killed_build_leaves_an_abandoned_container(
         client.delete(left.id, force=True)
     store = ImageStore(tmp_path / "images", durable=False)
     assert list((store.root / "staging").iterdir()) == []
-    (folder / "Dockerfile").write_text((folder / "Dockerfile").read_text().replace("sleep 1000", "true"))
+    (directory / "Dockerfile").write_text((directory / "Dockerfile").read_text().replace("sleep 1000", "true"))
     events: list[BuildEvent] = []
-    FolderBuilder(store, RuntimeStepRunner(runtime_socket)).build_folder(folder, tag="t", progress=events.append)
+    FolderBuilder(store, RuntimeStepRunner(runtime_socket)).build_folder(directory, tag="t", progress=events.append)
     assert [event.step for event in events if event.kind is EventKind.CACHED] == [2, 3]
 
 
-def test_build_survives_a_supervisor_crash(
-    builder: FolderBuilder, runtime_socket: str, context: Context
-) -> None:
+def test_build_survives_a_supervisor_crash(builder: FolderBuilder, runtime_socket: str, context: Context) -> None:
     """If the supervisor is killed during RUN, the step continues and reports its output and exit code."""
     lines: list[str] = []
 

@@ -26,11 +26,11 @@ from orch_runtime.errors import RuntimeUnavailable
 from unit.images.archives import docker_save, entry, folder, tar
 from unit.images.registries import DOCKER_REGISTRY, RealRegistry, image
 
-LIFE = Path(__file__).with_name("image_life.py")
+LIFECYCLE_SCRIPT = Path(__file__).with_name("image_lifecycle.py")
 LONGEST_S = 0.5
 DEADLINE_S = 30.0
 #: The supervisor is also killed in one of this many runs.
-SUPERVISOR_TOO = 4
+SUPERVISOR_KILL_RATE = 4
 DOCKERFILE = """
 RUN --mount=type=cache,target=/c,sharing=locked --mount=type=secret,id=s echo $$ > /c/f; seq 2000 > /out
 COPY . /all/
@@ -43,24 +43,24 @@ COPY --from=0 /bin/busybox /bin/busybox
 
 def image_layers(busybox: str) -> list[bytes]:
     """Returns a runnable base layer and a layer that is slow to unpack."""
-    chance = random.Random(11)
-    files = [entry(f"data/{number}", chance.randbytes(20_000), uname="somebody") for number in range(100)]
+    rng = random.Random(11)
+    files = [entry(f"data/{number}", rng.randbytes(20_000), uname="somebody") for number in range(100)]
     return [
         tar(folder("bin"), entry("bin/busybox", Path(busybox).read_bytes(), mode=0o755), folder("data")),
         tar(*files, entry("bin/.wh.gone")),
     ]
 
 
-def check_whole(store: ImageStore) -> None:
+def check_complete(store: ImageStore) -> None:
     """Checks that every stored image is complete and that there are no leftovers."""
-    needed = {chain_id for one in store.list() for chain_id in one.chain_ids}
+    needed = {chain_id for item in store.list() for chain_id in item.chain_ids}
     needed |= {step.chain_id for step in store.steps.records() if step.chain_id}
     assert set(store.layers.chain_ids(1000)) <= needed
     assert len(list((store.root / "layers").iterdir())) == len(store.layers.chain_ids(1000))
     leftovers = [*(store.root / "staging").iterdir(), *(store.root / "trash").iterdir(), *store.root.glob(".*")]
     assert leftovers == []
-    for one in store.list():
-        for chain_id, diff_id in zip(one.chain_ids, one.diff_ids, strict=True):
+    for item in store.list():
+        for chain_id, diff_id in zip(item.chain_ids, item.diff_ids, strict=True):
             digest = hashlib.sha256()
             store.layers.write(chain_id, digest.update)
             assert f"sha256:{digest.hexdigest()}" == diff_id
@@ -77,7 +77,7 @@ def connected(socket: str) -> RuntimeClient:
             time.sleep(0.02)
 
 
-def next_pass(root: Path, socket: str) -> None:
+def run_cleanup(root: Path, socket: str) -> None:
     """Runs the node's startup and periodic cleanup, and checks that the killed job left nothing."""
     with connected(socket) as client:
         for state in client.list():
@@ -88,11 +88,11 @@ def next_pass(root: Path, socket: str) -> None:
     snapshots.sweep(())
     assert snapshots.wait_deleted(DEADLINE_S)
     snapshots.close()
-    assert snapshots.folders() == ()
+    assert snapshots.directories() == ()
     store = ImageStore(root / "images", durable=False, sweep=False)
     BuildCache(store, root / "secrets").trim()
     assert list((root / "secrets").iterdir()) == []
-    check_whole(store)
+    check_complete(store)
 
 
 @pytest.mark.skipif(DOCKER_REGISTRY is None, reason="needs docker-registry")
@@ -114,29 +114,31 @@ def test_cleanup_leaves_only_complete_images(
     built = context(DOCKERFILE)
     root = tmp_path / "node"
     (root / "secrets").mkdir(parents=True)
-    chance = random.Random(kills)
+    rng = random.Random(kills)
     killed_in: Counter[str] = Counter()
     with RealRegistry(tmp_path) as registry:
         registry.push("app", "1", image(layers))
         name = f"{registry.host}/app:1"
         for number in range(kills):
             arguments = [str(root), runtime_socket, name, str(archive), str(built), str(number)]
-            with subprocess.Popen([sys.executable, LIFE, *arguments], stdout=subprocess.PIPE, text=True) as life:
+            with subprocess.Popen(
+                [sys.executable, LIFECYCLE_SCRIPT, *arguments], stdout=subprocess.PIPE, text=True
+            ) as life:
                 assert life.stdout is not None
                 assert life.stdout.readline() == "begun\n"
                 with pytest.raises(subprocess.TimeoutExpired):
-                    life.wait(chance.uniform(0, LONGEST_S))
-                if number % SUPERVISOR_TOO == 0:
+                    life.wait(rng.uniform(0, LONGEST_S))
+                if number % SUPERVISOR_KILL_RATE == 0:
                     with RuntimeClient(runtime_socket) as client:
                         os.kill(int(client.version()["pid"]), signal.SIGKILL)
                 life.send_signal(signal.SIGKILL)
                 killed_in[["begun", *life.stdout.read().split()][-1]] += 1
-            next_pass(root, runtime_socket)
+            run_cleanup(root, runtime_socket)
         store = ImageStore(root / "images", durable=False)
         pull(store, name, lambda _text: None, Settings())
-        check_whole(store)
+        check_complete(store)
     assert not list((store.root / "downloads").iterdir())
-    builder = FolderBuilder(store, RuntimeStepRunner(runtime_socket), secrets_folder=root / "secrets")
+    builder = FolderBuilder(store, RuntimeStepRunner(runtime_socket), secrets_dir=root / "secrets")
     image_built = builder.build_folder(built, secrets={"s": b"geheim"})
     assert (Path(store.lower_dirs(image_built)[1]) / "out").read_text().endswith("\n2000\n")
     print("killed in", dict(killed_in))  # a long run must have interrupted every stage

@@ -39,10 +39,10 @@ def disk(tmp_path: Path) -> Iterator[FileSystem]:
     subprocess.run(["losetup", "--detach", device], check=True)
 
 
-def test_a_block_device_keeps_its_data(disk: FileSystem, points: MountPoints) -> None:
+def test_block_device_keeps_its_data(disk: FileSystem, points: MountPoints) -> None:
     """It stays mounted until its last user exits, and unmounting deletes nothing."""
 
-    async def story() -> None:
+    async def scenario() -> None:
         point, _ = await asyncio.gather(*(points.mount_volume(task, "data", disk) for task in "ab"))
         (point / "file").write_text("precious")
         await points.release(lambda task: task == "a")
@@ -51,10 +51,10 @@ def test_a_block_device_keeps_its_data(disk: FileSystem, points: MountPoints) ->
         assert not point.exists()
         assert (await points.mount_volume("c", "data", disk) / "file").read_text() == "precious"
 
-    asyncio.run(story())
+    asyncio.run(scenario())
 
 
-def test_an_image_with_many_layers_is_mounted(points: MountPoints, tmp_path: Path) -> None:
+def test_image_with_many_layers_is_mounted(points: MountPoints, tmp_path: Path) -> None:
     """The topmost layer wins, even if the paths of the layers exceed the size of mount options."""
     layers = [tmp_path / f"{number:064}" for number in range(120)]
     for layer in layers:
@@ -68,11 +68,11 @@ def test_an_image_with_many_layers_is_mounted(points: MountPoints, tmp_path: Pat
 
 
 @pytest.mark.skipif(not os.access("/dev/fuse", os.W_OK), reason="needs FUSE")
-def test_an_unresponsive_file_system_blocks_nothing(points: MountPoints, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_unresponsive_file_system_blocks_nothing(points: MountPoints, monkeypatch: pytest.MonkeyPatch) -> None:
     """Access times out and unmounting works. A FUSE mount without a server hangs like an unreachable NFS server."""
     monkeypatch.setattr(defaults, "VOLUME_COPY_TIMEOUT_MS", 500)
 
-    async def story(fuse: int) -> None:
+    async def scenario(fuse: int) -> None:
         volume = FileSystem("tmpfs", "tmpfs")
         point = await points.mount_volume("a", "data", volume)
         mount("silent", str(point), "fuse", 0, f"fd={fuse},rootmode=40000,user_id=0,group_id=0")
@@ -83,4 +83,4 @@ def test_an_unresponsive_file_system_blocks_nothing(points: MountPoints, monkeyp
         assert not point.parent.exists()
 
     with Path("/dev/fuse").open("r+b", buffering=0) as device:
-        asyncio.run(story(device.fileno()))
+        asyncio.run(scenario(device.fileno()))

@@ -25,22 +25,22 @@ find . -mindepth 1 \( -type f -printf 'f %m %P ' -exec cat {} \; -printf '\n' \)
 NAMES = ("a", "b", "c", "d")
 
 
-def random_commands(chance: random.Random, count: int) -> str:
+def random_commands(rng: random.Random, count: int) -> str:
     """Returns random shell commands that create, replace, delete and link paths. Some of them may fail."""
 
     def path() -> str:
-        return "/".join(chance.choice(NAMES) for _ in range(chance.randint(1, 3)))
+        return "/".join(rng.choice(NAMES) for _ in range(rng.randint(1, 3)))
 
     choices: list[Callable[[], str]] = [
         lambda: f"mkdir -p {path()}",
-        lambda: f"echo {chance.randint(0, 99)} > {path()}",
+        lambda: f"echo {rng.randint(0, 99)} > {path()}",
         lambda: f"rm -rf {path()}",
-        lambda: f"rm -rf {(one := path())}; mkdir {one}",
+        lambda: f"rm -rf {(item := path())}; mkdir {item}",
         lambda: f"ln -s {path()} {path()}",
-        lambda: f"chmod {chance.choice(['700', '711', '755'])} {path()}",
+        lambda: f"chmod {rng.choice(['700', '711', '755'])} {path()}",
         lambda: f"mv {path()} {path()}",
     ]
-    return "; ".join(f"({chance.choice(choices)()}) 2>/dev/null || true" for _ in range(count))
+    return "; ".join(f"({rng.choice(choices)()}) 2>/dev/null || true" for _ in range(count))
 
 
 def in_overlay(lower: list[str], upper: str, work: str, target: str, commands: str) -> list[str]:
@@ -68,7 +68,7 @@ def as_seen(tree: MergedTree) -> list[str]:
 @pytest.mark.parametrize("seed", range(6))
 def test_merged_tree_matches_overlayfs(tmp_path: Path, seed: int) -> None:
     """After random changes in several layers, MergedTree shows the same files as an overlay mount."""
-    chance = random.Random(seed)
+    rng = random.Random(seed)
     lower = [str(tmp_path / "base")]
     (tmp_path / "base").mkdir()
     (tmp_path / "mnt").mkdir()
@@ -76,7 +76,7 @@ def test_merged_tree_matches_overlayfs(tmp_path: Path, seed: int) -> None:
         upper, work = tmp_path / f"upper{number}", tmp_path / f"work{number}"
         upper.mkdir()
         work.mkdir()
-        shown = in_overlay(lower, str(upper), str(work), str(tmp_path / "mnt"), random_commands(chance, 40))
+        shown = in_overlay(lower, str(upper), str(work), str(tmp_path / "mnt"), random_commands(rng, 40))
         lower.insert(0, str(upper))
         assert as_seen(MergedTree(lower)) == [line for line in shown if line], f"seed {seed}, layer {number}"
 
@@ -84,24 +84,24 @@ def test_merged_tree_matches_overlayfs(tmp_path: Path, seed: int) -> None:
 @pytest.mark.parametrize("seed", range(4))
 def test_adopted_layers_round_trip(tmp_path: Path, seed: int) -> None:
     """A step's layer shows the same files after it is packed and unpacked in another store."""
-    chance = random.Random(100 + seed)
+    rng = random.Random(100 + seed)
     base = tmp_path / "base"
     base.mkdir()
     (tmp_path / "mnt").mkdir()
-    here, there = [str(base)], [str(base)]
+    local, remote = [str(base)], [str(base)]
     for number in range(3):
         upper, work, other = (tmp_path / f"{name}{number}" for name in ("upper", "work", "other"))
-        for folder in (upper, work, other):
-            folder.mkdir()
-        in_overlay(here, str(upper), str(work), str(tmp_path / "mnt"), random_commands(chance, 30))
-        here.insert(0, str(upper))
+        for directory in (upper, work, other):
+            directory.mkdir()
+        in_overlay(local, str(upper), str(work), str(tmp_path / "mnt"), random_commands(rng, 30))
+        local.insert(0, str(upper))
         archive = tmp_path / f"layer{number}.tar"
         with archive.open("wb") as file:
             write_layer(str(upper), file.write)
         with archive.open("rb") as file:
             Extractor(str(other), UnpackLimits(), whiteouts=True).extract(TarStream(file, UnpackLimits()))
-        there.insert(0, str(other))
-        assert as_seen(MergedTree(there)) == as_seen(MergedTree(here)), f"seed {seed}, layer {number}"
+        remote.insert(0, str(other))
+        assert as_seen(MergedTree(remote)) == as_seen(MergedTree(local)), f"seed {seed}, layer {number}"
 
 
 def test_layer_writer_output_is_valid_for_overlayfs(tmp_path: Path) -> None:

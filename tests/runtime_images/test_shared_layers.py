@@ -56,10 +56,10 @@ def test_ten_containers_use_little_disk_space(
         try:
             while not all((upper / "own").exists() for upper in uppers):
                 assert time.monotonic() < until_s, "not all containers came up"
-                assert not any(one.done() for one in running), "a container has exited"
+                assert not any(item.done() for item in running), "a container has exited"
                 time.sleep(0.02)
             grown = files.tree_bytes(tmp_path) - before
-            told = disk_usage(
+            reported = disk_usage(
                 store,
                 snapshots,
                 VolumeStore(tmp_path / "volumes"),
@@ -69,14 +69,14 @@ def test_ten_containers_use_little_disk_space(
             )
         finally:
             stop.set()
-        for one in running:
-            one.result()
+        for item in running:
+            item.result()
     snapshots.close()
     print(f"an image of {before} bytes grew by {grown} in {CONTAINERS} containers")
-    most_bytes = 20_000_000 * image_mebibytes / 1000
-    assert grown < most_bytes
-    of_images, of_containers = told[:2]
+    max_bytes = 20_000_000 * image_mebibytes / 1000
+    assert grown < max_bytes
+    of_images, of_containers = reported[:2]
     assert (of_images.kind, of_images.total, of_images.reclaimable_bytes) == ("Images", 1, 0)
-    assert image_mebibytes * MEBIBYTE < of_images.size_bytes < before + most_bytes, "the image counts once"
+    assert image_mebibytes * MEBIBYTE < of_images.size_bytes < before + max_bytes, "the image counts once"
     assert (of_containers.kind, of_containers.total, of_containers.active) == ("Containers", CONTAINERS, CONTAINERS)
-    assert of_containers.size_bytes < most_bytes
+    assert of_containers.size_bytes < max_bytes

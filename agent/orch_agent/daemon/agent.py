@@ -26,7 +26,7 @@ from orch_agent.host.routes import watch_routes
 from orch_agent.image_jobs.build_logins import SOCKET_NAME as LOGINS_SOCKET
 from orch_agent.image_jobs.build_logins import BuildLogins
 from orch_agent.image_jobs.build_server import BuildServer
-from orch_agent.image_jobs.gc import ImageCollection, WaterMarks
+from orch_agent.image_jobs.gc import ImageGarbageCollector, Watermarks
 from orch_agent.image_jobs.peers import ImagePeers
 from orch_agent.image_jobs.pool import ImageWorkers
 from orch_agent.image_jobs.pulls import ImagePulls
@@ -88,7 +88,7 @@ class NodePaths:
     #: The resources that the node offers besides CPU and memory.
     generic_resources: tuple[GenericResource, ...] = ()
     #: The disk usage thresholds for image garbage collection. None disables automatic collection.
-    image_marks: WaterMarks | None = None
+    image_marks: Watermarks | None = None
 
 
 class NodeEvents(Protocol):
@@ -137,7 +137,7 @@ class Agent:
         self._metrics_address = metrics_address
         description = describe_node(hostname, membership.data_path_address)
         self._node = NodeFacts(membership.node_id, hostname, "linux", description.platform.architecture)
-        self._images = ImageStore(paths.state_dir / "images", sweep=False)  # `ImageCollection` sweeps it.
+        self._images = ImageStore(paths.state_dir / "images", sweep=False)  # `ImageGarbageCollector` sweeps it.
         uploads = paths.state_dir / "uploads"
         files.remove_tree(uploads)  # Left over from interrupted uploads.
         self._snapshots = Snapshots(paths.state_dir / "snapshots")
@@ -225,13 +225,13 @@ class Agent:
             policy=lambda: Policy.of(paths.policies, self._records.policy.cluster, self._records.policy.node),
             overlay_port=lambda: self._records.policy.data_path_port,
         )
-        self._collection = ImageCollection(
+        self._collection = ImageGarbageCollector(
             membership.node_id,
             self._images,
             self._images_in_use,
             lambda: self._session.channel,
             marks=paths.image_marks,
-            secrets_folder=paths.runtime_root,
+            secrets_dir=paths.runtime_root,
         )
         self._relay = RelayServer(
             node=self._node,

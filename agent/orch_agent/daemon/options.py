@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from orch_agent.host.systemd_scope import SCOPE_VARIABLE, ContainerScope
-from orch_agent.image_jobs.gc import WaterMarks
+from orch_agent.image_jobs.gc import Watermarks
 from orch_agent.rootless import directories
 from orch_model import privileges
 from orch_model.generic_resources import parse_offers
@@ -39,7 +39,7 @@ class DaemonOptions:
     slirp_socket: Path | None = None
     allow: tuple[str, ...] = ()
     generic_resources: tuple[GenericResource, ...] = ()
-    image_gc: WaterMarks | None = None
+    image_gc: Watermarks | None = None
     scope: ContainerScope | None = None
 
 
@@ -50,9 +50,9 @@ def _policy(rule: str) -> str:
     return rule
 
 
-def _water_marks(text: str) -> WaterMarks | None:
+def _water_marks(text: str) -> Watermarks | None:
     try:
-        return WaterMarks.read(text)
+        return Watermarks.read(text)
     except ValueError as error:
         raise argparse.ArgumentTypeError(str(error)) from error
 
@@ -128,7 +128,7 @@ def read_options(arguments: list[str]) -> DaemonOptions:
     parser.add_argument(
         "--image-gc",
         type=_water_marks,
-        default=WaterMarks(defaults.IMAGE_GC_HIGH_PERCENT, defaults.IMAGE_GC_LOW_PERCENT),
+        default=Watermarks(defaults.IMAGE_GC_HIGH_PERCENT, defaults.IMAGE_GC_LOW_PERCENT),
         metavar="HIGH,LOW",
         help=(
             "remove unused images when disk usage exceeds HIGH per cent, until it falls to LOW; or 'off' "

@@ -13,7 +13,7 @@ from pathlib import Path
 
 import grpc
 
-from orch_agent.image_jobs.registry_logins import as_wish
+from orch_agent.image_jobs.registry_logins import encode_login
 from orch_model.support import logs
 from orch_proto import dispatcher_pb2 as dispatcher
 from orch_proto import dispatcher_pb2_grpc
@@ -22,7 +22,7 @@ from orch_rpc.errors import from_status
 
 log = logs.get("build")
 SOCKET_NAME = "build-logins.sock"
-ASK_WAIT_S = 5.0
+RPC_TIMEOUT_S = 5.0
 
 
 class BuildLogins:
@@ -47,14 +47,14 @@ class BuildLogins:
         """
         with servers.unix_listener(self._socket, mode=0o600) as listener:
             try:
-                async with await asyncio.start_unix_server(self._answer, sock=listener) as server:
+                async with await asyncio.start_unix_server(self._respond, sock=listener) as server:
                     await server.serve_forever()
             finally:
                 self._socket.unlink(missing_ok=True)
 
-    async def _answer(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    async def _respond(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         with contextlib.suppress(OSError, ValueError, TimeoutError):
-            async with asyncio.timeout(2 * ASK_WAIT_S):
+            async with asyncio.timeout(2 * RPC_TIMEOUT_S):
                 reference = (await reader.readline()).decode().strip()
                 writer.write(json.dumps(await self._login(reference)).encode() + b"\n")
                 await writer.drain()
@@ -66,8 +66,8 @@ class BuildLogins:
             return {}
         request = dispatcher.BuildLoginRequest(node_id=self._node_id, reference=reference)
         try:
-            return as_wish(await dispatcher_pb2_grpc.RelayStub(channel).BuildLogin(request, timeout=ASK_WAIT_S))
+            return encode_login(await dispatcher_pb2_grpc.RelayStub(channel).BuildLogin(request, timeout=RPC_TIMEOUT_S))
         except grpc.aio.AioRpcError as error:
-            why = str(from_status(error.code(), error.details() or "")).replace("\n", ": ")
-            log.info("build.credentials_unavailable", image=reference, why=why)
+            reason = str(from_status(error.code(), error.details() or "")).replace("\n", ": ")
+            log.info("build.credentials_unavailable", image=reference, reason=reason)
             return {}

@@ -65,8 +65,8 @@ class RoutedBuildNetwork:
     def resolv_conf(self) -> str:
         """Returns the node's resolver settings with the name server of this network."""
         lines = _RESOLV_CONF.read_text(errors="replace").splitlines() if _RESOLV_CONF.exists() else []
-        kept = (line for line in lines if line.startswith(("search", "domain", "options")))
-        return "\n".join((f"nameserver {limits.DNS_ADDRESS}", *kept, ""))
+        retained = (line for line in lines if line.startswith(("search", "domain", "options")))
+        return "\n".join((f"nameserver {limits.DNS_ADDRESS}", *retained, ""))
 
     def call(self, function: Callable[[], _Result]) -> _Result:
         """Calls a function in a new thread inside the network. Processes that it starts are inside too."""

@@ -69,17 +69,17 @@ class RuntimeStepRunner:
                     os.close(write_fd)
             limit = LayerLimit(command.upper_dir, started.pid, self._layer_bytes)
             is_drained = self._follow(read_fd, output, deadline, command.stop, limit)
-            ended = is_drained and self._exit(container_id, deadline, limit)
+            exit_state = is_drained and self._wait_for_exit(container_id, deadline, limit)
             if command.stop is not None and command.stop.is_set():
                 raise BuildError("the command was cancelled because another build step failed")
-            if not ended:
+            if not exit_state:
                 raise BuildError(f"the command was stopped after {self._timeout_s:g} s; split it into shorter steps")
-            return _exit_code(ended)
+            return _exit_code(exit_state)
         except (RuntimeFailure, KernelError) as error:
             raise BuildError(f"the command could not be run: {error}") from error
         finally:
             os.close(read_fd)
-            self._forget(container_id)
+            self._delete_container(container_id)
             _remove_mount_targets(command)
 
     @staticmethod
@@ -111,9 +111,9 @@ class RuntimeStepRunner:
             if not data:
                 return True
 
-    def _exit(self, container_id: str, deadline: float, limit: LayerLimit) -> ContainerState | None:
+    def _wait_for_exit(self, container_id: str, deadline: float, limit: LayerLimit) -> ContainerState | None:
         """Waits for the command to exit, which may be long after it closed its output. Returns None on timeout."""
-        wait_s, most_s = _POLL_S
+        wait_s, max_wait_s = _POLL_S
         unavailable_since: float | None = None
         while time.monotonic() < deadline:
             try:
@@ -130,10 +130,10 @@ class RuntimeStepRunner:
                     return state
             _check_space(limit)
             time.sleep(wait_s)
-            wait_s = min(wait_s * 2, most_s)
+            wait_s = min(wait_s * 2, max_wait_s)
         return None
 
-    def _forget(self, container_id: str) -> None:
+    def _delete_container(self, container_id: str) -> None:
         # If the runtime is unavailable, the agent removes the abandoned container later.
         with contextlib.suppress(RuntimeFailure, KernelError), RuntimeClient(self._socket_path) as client:
             client.delete(container_id, force=True)
@@ -174,8 +174,8 @@ def _plan(command: StepCommand, container_id: str) -> Plan:
     if settings.shm_bytes:
         for mount in config["mounts"]:
             if mount["destination"] == "/dev/shm":  # noqa: S108 -- a mount target
-                kept = [option for option in mount["options"] if not option.startswith("size=")]
-                mount["options"] = [*kept, f"size={settings.shm_bytes}"]
+                options = [option for option in mount["options"] if not option.startswith("size=")]
+                mount["options"] = [*options, f"size={settings.shm_bytes}"]
     config["process"]["rlimits"] = [
         {"type": f"RLIMIT_{name.upper()}", "soft": _limit(soft), "hard": _limit(hard)}
         for name, (soft, hard) in sorted(settings.ulimits.items())
@@ -194,14 +194,14 @@ def _limit(value: int) -> int:
 
 def _host_file(path: str, command: StepCommand) -> dict[str, object]:
     """Returns the bind mount for /etc/hosts or /etc/resolv.conf: the host's file or a build-specific version."""
-    source, settings, folder = Path(path).resolve(), command.settings, Path(command.work_dir).parent
+    source, settings, directory = Path(path).resolve(), command.settings, Path(command.work_dir).parent
     if path == "/etc/resolv.conf" and command.network:
-        source = folder / "resolv.conf"
+        source = directory / "resolv.conf"
         source.write_text(command.network.resolv_conf(), encoding="utf-8")
         source.chmod(0o644)
     if path == "/etc/hosts" and settings.hosts:
         text = source.read_text(encoding="utf-8", errors="surrogateescape") if source.exists() else ""
-        source = folder / "hosts"
+        source = directory / "hosts"
         lines = "".join(f"{address}\t{name}\n" for name, address in settings.hosts.items())
         source.write_text(f"{text.rstrip()}\n{lines}", encoding="utf-8", errors="surrogateescape")
         source.chmod(0o644)
@@ -244,14 +244,14 @@ def _remove_mount_targets(command: StepCommand) -> None:
         with contextlib.suppress(OSError):  # not empty, so the command wrote to it
             if stat.S_ISDIR(status.st_mode):
                 # A directory that matches its lower copy was only copied up to hold a mount point.
-                if known is None or _same_folder(status, known.status):
+                if known is None or _same_owner_and_mode(status, known.status):
                     target.rmdir()
             elif known is None and stat.S_ISREG(status.st_mode) and status.st_size == 0:
                 target.unlink()
 
 
-def _same_folder(one: os.stat_result, other: os.stat_result) -> bool:
-    return (one.st_mode, one.st_uid, one.st_gid) == (other.st_mode, other.st_uid, other.st_gid)
+def _same_owner_and_mode(first: os.stat_result, other: os.stat_result) -> bool:
+    return (first.st_mode, first.st_uid, first.st_gid) == (other.st_mode, other.st_uid, other.st_gid)
 
 
 def _mount_targets(command: StepCommand) -> Iterator[str]:

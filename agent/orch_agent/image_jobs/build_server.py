@@ -67,7 +67,7 @@ class BuildServer:
         self._workers = workers
         self._policy = policy
         self._overlay_port = overlay_port
-        self._places = {
+        self._static_settings = {
             "images": str(images),
             "runtime_socket": str(runtime_socket),
             "network_socket": str(network_socket),
@@ -77,10 +77,10 @@ class BuildServer:
         self._socket = socket
 
     @property
-    def _order(self) -> dict[str, str]:
+    def _build_settings(self) -> dict[str, str]:
         policy = self._policy()
         return {
-            **self._places,
+            **self._static_settings,
             "overlay_port": str(self._overlay_port() or defaults.DATA_PATH_PORT),
             "allows_privileged": "yes" if policy.allows(privileges.PRIVILEGED) else "",
             "allows_host_network": "yes" if policy.allows(privileges.HOST_NETWORK) else "",
@@ -102,15 +102,15 @@ class BuildServer:
         log.info("build.requested", uid=uid)
         connection.setblocking(True)  # noqa: FBT003 -- positional-only parameter
         try:
-            await self._workers.hand_over(connection, self._order)
+            await self._workers.hand_over(connection, self._build_settings)
         except OSError as error:
-            log.warning("build.refused", why=str(error))  # the client sees its connection close
+            log.warning("build.refused", reason=str(error))  # the client sees its connection close
 
     async def serve(self, stream: _Stream, scope: Mapping[str, str]) -> None:
         """Forwards a build session between a relay and a build process."""
-        async with self._workers.worker({**self._order, **scope}) as worker:
+        async with self._workers.worker({**self._build_settings, **scope}) as worker:
 
-            async def pass_on() -> None:
+            async def forward_input() -> None:
                 while isinstance(message := await stream.read(), dispatcher.RelayDown):
                     if message.input.WhichOneof("input") != "data":
                         break
@@ -118,7 +118,7 @@ class BuildServer:
                     await worker.writer.drain()
                 worker.writer.write_eof()  # the client disconnected, so cancel the build
 
-            passing = asyncio.create_task(pass_on(), name="build-input")
+            forwarder = asyncio.create_task(forward_input(), name="build-input")
             try:
                 finder = FailureFinder()
                 while data := await worker.reader.read(defaults.RELAY_CHUNK_BYTES):
@@ -128,8 +128,8 @@ class BuildServer:
                 if finder.failure:  # the manager takes the audit record's outcome from this message
                     outcome.error.code, outcome.error.message = finder.failure["code"], finder.failure["message"]
                 await stream.write(dispatcher.RelayUp(output=outcome))
-                await ClientStream(stream).finish(passing)
+                await ClientStream(stream).finish(forwarder)
             finally:
-                passing.cancel()
+                forwarder.cancel()
                 with contextlib.suppress(asyncio.CancelledError, OSError):
-                    await passing
+                    await forwarder

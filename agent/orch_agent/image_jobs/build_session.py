@@ -9,9 +9,9 @@ from pathlib import Path
 from orch_agent.image_jobs.build_runner import RuntimeStepRunner
 from orch_agent.image_jobs.cluster_login import cluster_login
 from orch_images.build.builder import Builder
-from orch_images.build.contexts import BuildContextStore, ContextFolder, folder_key
+from orch_images.build.contexts import BuildContext, BuildContextStore, context_key
 from orch_images.build.events import BuildEvent, EventKind
-from orch_images.build.request import ContextListing, Wish
+from orch_images.build.request import BuildRequestReader, ContextListing
 from orch_images.build.runner import BuildNetwork
 from orch_images.build.ssh_agents import SshAgents
 from orch_images.registry.pull import name_to_pull, pull
@@ -25,7 +25,7 @@ from orch_model.image_scope import UNLIMITED, ImageScope
 class BuildEnvironment:
     """The node resources and policy that a build runs with."""
 
-    #: The image store's folder.
+    #: The image store's directory.
     images: Path
     runtime_socket: Path
     #: Whether the node's policy allows unconfined steps.
@@ -38,31 +38,33 @@ class BuildEnvironment:
     scope: ImageScope = UNLIMITED
 
 
-def serve(session: BuildSession, place: BuildEnvironment, end: Callable[[], None]) -> None:
+def serve(session: BuildSession, environment: BuildEnvironment, cancel: Callable[[], None]) -> None:
     """Runs the client's build and reports progress and the result. Calls `cancel` if the client disconnects.
 
     Raises:
         BuildError, ImageError: the build failed.
         SessionBroken: the client disconnected or violated the protocol.
     """
-    wish = Wish(session.expect(protocol.REQUEST))
-    store = ImageStore(place.images, sweep=False, scope=place.scope)
-    contexts = BuildContextStore.of(place.images)
+    request = BuildRequestReader(session.expect(protocol.REQUEST))
+    store = ImageStore(environment.images, sweep=False, scope=environment.scope)
+    contexts = BuildContextStore.for_store(environment.images)
     client = _Client(session)
-    agents = SshAgents(wish.texts("ssh"), client.send)
-    with contextlib.ExitStack() as held:
-        if place.network:
-            held.callback(place.network.close)
-        folders = {
-            name: _receive(session, name, _scoped(wish.listing(name), place.scope), contexts, held)
-            for name in ("", *wish.table("folders"))
+    agents = SshAgents(request.strings("ssh"), client.send)
+    with contextlib.ExitStack() as exit_stack:
+        if environment.network:
+            exit_stack.callback(environment.network.close)
+        build_contexts = {
+            name: _receive(session, name, _scoped(request.listing(name), environment.scope), contexts, exit_stack)
+            for name in ("", *request.table("folders"))
         }
         session.set_timeout(None)
-        is_over = threading.Event()
-        watching = threading.Thread(target=_watch, args=(session, agents, is_over, end), name="client", daemon=True)
-        watching.start()
-        image = _build(client, wish, place, store, _Given(folders, agents))
-        is_over.set()
+        finished = threading.Event()
+        watcher = threading.Thread(
+            target=_watch_client, args=(session, agents, finished, cancel), name="client", daemon=True
+        )
+        watcher.start()
+        image = _build(client, request, environment, store, _ClientInputs(build_contexts, agents))
+        finished.set()
         client.send_json(protocol.RESULT, {"id": image})
     # Clean up after sending the result, so that the client does not have to wait.
     store.collect_garbage()
@@ -79,74 +81,89 @@ class _Client:
 
     def __init__(self, session: BuildSession) -> None:
         self._session = session
-        self._speaking = threading.Lock()
+        self._lock = threading.Lock()
 
     def send(self, kind: bytes, content: bytes) -> None:
-        with self._speaking:
+        with self._lock:
             self._session.send(kind, content)
 
     def send_json(self, kind: bytes, value: object) -> None:
-        with self._speaking:
+        with self._lock:
             self._session.send_json(kind, value)
 
 
 @dataclass(frozen=True, slots=True)
-class _Given:
+class _ClientInputs:
     """The build contexts and SSH agents that the client provides. The main context has the empty name."""
 
-    folders: Mapping[str, ContextFolder]
+    build_contexts: Mapping[str, BuildContext]
     agents: SshAgents
 
 
-def _build(client: _Client, wish: Wish, place: BuildEnvironment, store: ImageStore, given: _Given) -> str:
+def _build(
+    client: _Client,
+    request: BuildRequestReader,
+    environment: BuildEnvironment,
+    store: ImageStore,
+    inputs: _ClientInputs,
+) -> str:
     def progress(event: BuildEvent) -> None:
-        if wish.truth("progress"):
+        if request.flag("progress"):
             client.send_json(protocol.EVENT, [event.kind.value, event.step, event.text, round(event.elapsed_s, 3)])
 
     def fetch(name: str, platform: str) -> str:
-        login = cluster_login(place.logins_socket, name)
+        login = cluster_login(environment.logins_socket, name)
         name = name_to_pull(store, name, login)
         pull(store, name, lambda text: progress(BuildEvent(EventKind.NOTE, 0, text)), login=login, platform=platform)
         return name
 
-    # The runtime's folder is on the node's tmpfs.
+    # The runtime's directory is on the node's tmpfs.
     builder = Builder(
         store,
-        RuntimeStepRunner(str(place.runtime_socket)),
-        secrets_folder=place.runtime_socket.parent,
+        RuntimeStepRunner(str(environment.runtime_socket)),
+        secrets_dir=environment.runtime_socket.parent,
         fetch_image=fetch,
     )
     image = builder.build(
-        given.folders[""],
-        wish.text("dockerfile"),
-        file=wish.text("file") or "Dockerfile",
-        tags=wish.texts("names"),
-        build_args=wish.pairs("build_args"),
-        labels=wish.pairs("labels"),
-        target=wish.text("target") or None,
-        platform=wish.text("platform"),
-        run=wish.run_settings(
-            is_privileged_allowed=place.allows_privileged and not place.scope.prefix,
-            is_host_network_allowed=place.allows_host_network and not place.scope.prefix,
-            network=place.network,
+        inputs.build_contexts[""],
+        request.text("dockerfile"),
+        file=request.text("file") or "Dockerfile",
+        tags=request.strings("names"),
+        build_args=request.pairs("build_args"),
+        labels=request.pairs("labels"),
+        target=request.text("target") or None,
+        platform=request.text("platform"),
+        run=request.run_settings(
+            is_privileged_allowed=environment.allows_privileged and not environment.scope.prefix,
+            is_host_network_allowed=environment.allows_host_network and not environment.scope.prefix,
+            network=environment.network,
         ),
-        named={**wish.pairs("images"), **{name: folder for name, folder in given.folders.items() if name}},
-        secrets=wish.secrets(),
-        agents=given.agents,
-        no_cache=wish.truth("no_cache"),
-        no_cache_stages=wish.texts("no_cache_stages"),
-        cache_from=wish.texts("cache_from"),
-        pull=wish.truth("pull"),
+        named={
+            **request.pairs("images"),
+            **{name: directory for name, directory in inputs.build_contexts.items() if name},
+        },
+        secrets=request.secrets(),
+        agents=inputs.agents,
+        no_cache=request.flag("no_cache"),
+        no_cache_stages=request.strings("no_cache_stages"),
+        cache_from=request.strings("cache_from"),
+        pull=request.flag("pull"),
         progress=progress,
     )
     return image.id
 
 
 def _receive(
-    session: BuildSession, name: str, listing: ContextListing, store: BuildContextStore, held: contextlib.ExitStack
-) -> ContextFolder:
+    session: BuildSession,
+    name: str,
+    listing: ContextListing,
+    store: BuildContextStore,
+    exit_stack: contextlib.ExitStack,
+) -> BuildContext:
     """Requests the missing files of a build context from the client and returns the updated context."""
-    received = held.enter_context(store.opened(folder_key(listing.owner, listing.folder) if listing.owner else ""))
+    received = exit_stack.enter_context(
+        store.opened(context_key(listing.owner, listing.directory) if listing.owner else "")
+    )
     needed = received.compare(listing.entries)
     session.send_json(protocol.NEED, [name, needed])
 
@@ -159,13 +176,15 @@ def _receive(
             if kind == protocol.LAST:
                 return
 
-    described = f"the build context {name}" if name else "the build context"
-    return received.receive(needed, content, f"{described} {listing.folder or '(none was given)'}")
+    label = f"the build context {name}" if name else "the build context"
+    return received.receive(needed, content, f"{label} {listing.directory or '(none was given)'}")
 
 
-def _watch(session: BuildSession, agents: SshAgents, is_over: threading.Event, end: Callable[[], None]) -> None:
+def _watch_client(
+    session: BuildSession, agents: SshAgents, finished: threading.Event, cancel: Callable[[], None]
+) -> None:
     with contextlib.suppress(SessionBroken):
         while True:
             agents.received(*session.receive())
-    if not is_over.is_set():
-        end()
+    if not finished.is_set():
+        cancel()

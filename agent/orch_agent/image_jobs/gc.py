@@ -29,21 +29,21 @@ from orch_rpc.errors import from_status
 
 log = logs.get("images")
 CHECK_PERIOD_S = 60.0
-ASK_WAIT_S = 10.0
+RPC_TIMEOUT_S = 10.0
 #: A recently added or used image may belong to a task that is still being prepared.
-YOUNG_S = 600.0
+MIN_AGE_S = 600.0
 OFF = "off"
 
 
 @dataclass(frozen=True, slots=True)
-class WaterMarks:
+class Watermarks:
     """Disk usage thresholds in per cent. Collection starts above `high` and stops at `low`."""
 
     high: float
     low: float
 
     @classmethod
-    def read(cls, text: str) -> WaterMarks | None:
+    def read(cls, text: str) -> Watermarks | None:
         """Parses a value such as ``85,80``. Returns None for ``off``.
 
         Raises:
@@ -61,14 +61,14 @@ class WaterMarks:
 
 
 @dataclass(frozen=True, slots=True)
-class DiskUse:
+class FileSystemUsage:
     """The usage and capacity of a file system. As in df, blocks reserved for root are excluded."""
 
     used_bytes: int
     size_bytes: int
 
     @classmethod
-    def of(cls, path: Path) -> DiskUse:
+    def measure(cls, path: Path) -> FileSystemUsage:
         """Measures the file system that contains `path`."""
         found = os.statvfs(path)
         used = (found.f_blocks - found.f_bfree) * found.f_frsize
@@ -80,7 +80,7 @@ class DiskUse:
 
 
 @dataclass(frozen=True, slots=True)
-class Collected:
+class CollectionResult:
     """The result of one garbage collection run."""
 
     untagged: tuple[str, ...]
@@ -92,7 +92,7 @@ class CollectionRefused(ImageError):  # noqa: N818
     """Raised when no manager can confirm which images are still needed."""
 
 
-class ImageCollection:
+class ImageGarbageCollector:
     """The garbage collector for this node's images and build cache.
 
     Args:
@@ -101,7 +101,7 @@ class ImageCollection:
         in_use: returns the IDs of the images that local tasks use.
         channel: returns the channel to a manager, or None while disconnected.
         marks: the thresholds for automatic collection; None disables it.
-        secrets_folder: the directory in which builds store their secrets.
+        secrets_dir: the directory in which builds store their secrets.
         disk_use: measures the file system.
         now_s: returns the Unix time.
     """
@@ -113,9 +113,9 @@ class ImageCollection:
         in_use: Callable[[], Collection[str]],
         channel: Callable[[], grpc.aio.Channel | None],
         *,
-        marks: WaterMarks | None,
-        secrets_folder: Path | None = None,
-        disk_use: Callable[[Path], DiskUse] = DiskUse.of,
+        marks: Watermarks | None,
+        secrets_dir: Path | None = None,
+        disk_use: Callable[[Path], FileSystemUsage] = FileSystemUsage.measure,
         now_s: Callable[[], float] = time.time,
     ) -> None:
         self._node_id = node_id
@@ -125,12 +125,12 @@ class ImageCollection:
         self._marks = marks
         self._disk_use = disk_use
         self._now_s = now_s
-        self._cache = BuildCache(images, secrets_folder)
-        self._one_at_a_time = asyncio.Lock()
+        self._cache = BuildCache(images, secrets_dir)
+        self._lock = asyncio.Lock()
         #: The total freed by automatic and requested runs since the process started.
         self.freed_bytes = 0
         #: A human-readable description of the current run's progress.
-        self.so_far = "looking for unused images"
+        self.progress_text = "looking for unused images"
 
     async def run(self) -> None:
         """Keeps the build cache within its limits and disk usage below the high watermark until cancelled."""
@@ -140,14 +140,14 @@ class ImageCollection:
                 await asyncio.sleep(CHECK_PERIOD_S)
                 await self.check()
             except (ImageError, OSError) as error:
-                log.warning("image.gc_failed", why=str(error))
+                log.warning("image.gc_failed", reason=str(error))
                 await asyncio.sleep(CHECK_PERIOD_S)
 
     async def trim(self) -> None:
         """Trims the build cache to its limits and removes the leftovers of killed jobs."""
         self.freed_bytes += await asyncio.to_thread(self._cache.trim)
 
-    async def check(self) -> Collected | None:
+    async def check(self) -> CollectionResult | None:
         """Collects garbage if disk usage is above the high watermark. Returns None otherwise.
 
         Raises:
@@ -160,7 +160,7 @@ class ImageCollection:
             return None
         low = self._marks.low
         collected = await self._collect(
-            named=True, youngest_s=YOUNG_S, enough=lambda: self._disk_use(self._images.root).above(low) <= 0
+            named=True, min_age_s=MIN_AGE_S, has_enough_space=lambda: self._disk_use(self._images.root).above(low) <= 0
         )
         left = await asyncio.to_thread(self._disk_use, self._images.root)
         log.info(
@@ -169,38 +169,40 @@ class ImageCollection:
         )  # fmt: skip
         return collected
 
-    async def prune(self, *, named: bool) -> Collected:
+    async def prune(self, *, named: bool) -> CollectionResult:
         """Removes unused images regardless of disk usage. Tagged images are included only if `named` is set.
 
         Raises:
             ImageError: collection failed.
         """
-        return await self._collect(named=named, youngest_s=0.0, enough=lambda: False)
+        return await self._collect(named=named, min_age_s=0.0, has_enough_space=lambda: False)
 
-    async def prune_build_cache(self) -> Collected:
+    async def prune_build_cache(self) -> CollectionResult:
         """Clears the build cache without removing any image."""
-        async with self._one_at_a_time:
-            self.so_far = "removing the build cache"
+        async with self._lock:
+            self.progress_text = "removing the build cache"
             freed_bytes = await asyncio.to_thread(self._cache.clear)
         self.freed_bytes += freed_bytes
-        return Collected((), (), freed_bytes)
+        return CollectionResult((), (), freed_bytes)
 
-    async def _collect(self, *, named: bool, youngest_s: float, enough: Callable[[], bool]) -> Collected:
-        async with self._one_at_a_time:
-            self.so_far = "looking for unused images"
-            candidates = await asyncio.to_thread(self._candidates, named=named, youngest_s=youngest_s)
-            wanted = await self._wanted(candidates)
-            going = [image for image in candidates if image.id not in wanted]
-            self.so_far = f"removing {len(going)} images"
-            collected = await asyncio.to_thread(self._remove, going, youngest_s, enough, cache=named)
+    async def _collect(
+        self, *, named: bool, min_age_s: float, has_enough_space: Callable[[], bool]
+    ) -> CollectionResult:
+        async with self._lock:
+            self.progress_text = "looking for unused images"
+            candidates = await asyncio.to_thread(self._candidates, named=named, min_age_s=min_age_s)
+            needed = await self._needed_ids(candidates)
+            unused = [image for image in candidates if image.id not in needed]
+            self.progress_text = f"removing {len(unused)} images"
+            collected = await asyncio.to_thread(self._remove, unused, min_age_s, has_enough_space, cache=named)
         self.freed_bytes += collected.freed_bytes
         return collected
 
-    def _candidates(self, *, named: bool, youngest_s: float) -> list[ImageInfo]:
+    def _candidates(self, *, named: bool, min_age_s: float) -> list[ImageInfo]:
         """Returns the unused images that are old enough: untagged ones first, then the least recently used."""
         in_use = set(self._in_use())
         last_used = {image.id: self._images.last_used_s(image.id) for image in self._images.list()}
-        oldest_s = self._now_s() - youngest_s
+        oldest_s = self._now_s() - min_age_s
         chosen = [
             image
             for image in self._images.list()
@@ -210,45 +212,45 @@ class ImageCollection:
         ]
         return sorted(chosen, key=lambda image: (bool(image.references), last_used.get(image.id, 0.0)))
 
-    async def _wanted(self, candidates: Sequence[ImageInfo]) -> set[str]:
+    async def _needed_ids(self, candidates: Sequence[ImageInfo]) -> set[str]:
         """Returns the IDs of the candidates that services still need, according to a manager."""
         if not candidates:
             return set()
         channel = self._channel()
         if channel is None:
             raise CollectionRefused("cannot remove images: no manager is available to confirm that they are unused")
-        wanted: set[str] = set()
+        needed: set[str] = set()
         for start in range(0, len(candidates), defaults.WANTED_IMAGES_MAX):
             request = dispatcher.WantedImagesRequest(
                 node_id=self._node_id,
-                images=[_described(image) for image in candidates[start : start + defaults.WANTED_IMAGES_MAX]],
+                images=[_image_names(image) for image in candidates[start : start + defaults.WANTED_IMAGES_MAX]],
             )
             try:
-                answer = await dispatcher_pb2_grpc.RelayStub(channel).WantedImages(request, timeout=ASK_WAIT_S)
+                response = await dispatcher_pb2_grpc.RelayStub(channel).WantedImages(request, timeout=RPC_TIMEOUT_S)
             except grpc.aio.AioRpcError as error:
-                why = str(from_status(error.code(), error.details() or "")).replace("\n", ": ")
+                reason = str(from_status(error.code(), error.details() or "")).replace("\n", ": ")
                 raise CollectionRefused(
-                    f"cannot remove images: no manager confirmed that they are unused ({why})"
+                    f"cannot remove images: no manager confirmed that they are unused ({reason})"
                 ) from error
-            wanted |= set(answer.ids)
-        return wanted
+            needed |= set(response.ids)
+        return needed
 
     def _remove(
-        self, going: Sequence[ImageInfo], youngest_s: float, enough: Callable[[], bool], *, cache: bool
-    ) -> Collected:
+        self, unused: Sequence[ImageInfo], min_age_s: float, has_enough_space: Callable[[], bool], *, cache: bool
+    ) -> CollectionResult:
         untagged: list[str] = []
         deleted: list[str] = []
         freed = 0
-        cache_is_there = cache
-        for image in going:
-            if enough():
+        cache_pending = cache
+        for image in unused:
+            if has_enough_space():
                 break
-            if image.references and cache_is_there:
-                cache_is_there = False
+            if image.references and cache_pending:
+                cache_pending = False
                 freed += self._cache.clear()
-                if enough():
+                if has_enough_space():
                     break
-            if self._images.last_used_s(image.id) > self._now_s() - youngest_s:
+            if self._images.last_used_s(image.id) > self._now_s() - min_age_s:
                 continue  # a task has started using it since it was selected
             try:
                 removal = self._images.remove(image.id, in_use=self._in_use(), force=True)
@@ -258,13 +260,13 @@ class ImageCollection:
             if removal.deleted_id:
                 untagged += removal.untagged
                 deleted.append(removal.deleted_id)
-            self.so_far = f"{len(deleted)} of {len(going)} images removed, {freed >> 20} MiB freed"
-        if cache_is_there and not enough():
+            self.progress_text = f"{len(deleted)} of {len(unused)} images removed, {freed >> 20} MiB freed"
+        if cache_pending and not has_enough_space():
             freed += self._cache.clear()
-        return Collected(tuple(untagged), tuple(deleted), freed)
+        return CollectionResult(tuple(untagged), tuple(deleted), freed)
 
 
-def _described(image: ImageInfo) -> dispatcher.ImageNames:
+def _image_names(image: ImageInfo) -> dispatcher.ImageNames:
     digests = {image.id, image.manifest_digest, *(name.partition("@")[2] for name in image.references)} - {""}
     return dispatcher.ImageNames(
         id=image.id, digests=sorted(digests), names=[name for name in image.references if "@" not in name]

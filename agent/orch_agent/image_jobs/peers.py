@@ -16,7 +16,7 @@ from pathlib import Path
 import grpc
 
 from orch_agent.errors import RelayFailed
-from orch_agent.image_jobs.pool import ImageWorkers, events_of
+from orch_agent.image_jobs.pool import ImageWorkers, run_job
 from orch_images.errors import ImageError
 from orch_images.store import ImageStore
 from orch_model.support import logs
@@ -61,8 +61,8 @@ class ImagePeers:
         self._workers = workers
         self._scratch = scratch
         self._channel = channel
-        self._under_way: dict[str, asyncio.Task[None]] = {}
-        #: Progress of the downloads under way, by image id or digest.
+        self._in_progress: dict[str, asyncio.Task[None]] = {}
+        #: Progress of the downloads under way, by image ID or digest.
         self.transfers: dict[str, calls.ImageTransfer] = {}
         self._slots = asyncio.Semaphore(MAX_FETCHES)
 
@@ -76,17 +76,17 @@ class ImagePeers:
         Raises:
             FetchFailed: the image could not be fetched.
         """
-        fetching = self._under_way.get(image_id)
+        fetching = self._in_progress.get(image_id)
         if fetching is None:
             fetching = asyncio.get_running_loop().create_task(
                 self._fetch(reference, image_id), name=f"fetch-{image_id}"
             )
-            self._under_way[image_id] = fetching
-            fetching.add_done_callback(lambda done: self._over(image_id, done))
+            self._in_progress[image_id] = fetching
+            fetching.add_done_callback(lambda done: self._on_done(image_id, done))
         await asyncio.shield(fetching)
 
-    def _over(self, image_id: str, done: asyncio.Task[None]) -> None:
-        self._under_way.pop(image_id, None)
+    def _on_done(self, image_id: str, done: asyncio.Task[None]) -> None:
+        self._in_progress.pop(image_id, None)
         self.transfers.pop(image_id, None)
         if not done.cancelled():
             done.exception()  # mark it as retrieved, because all callers may have been cancelled
@@ -95,16 +95,16 @@ class ImagePeers:
         what = f"cannot fetch {reference} from another node"
         try:
             async with self._slots, asyncio.timeout(FETCH_TIMEOUT_S):
-                await self._fetch_and_take(reference, image_id)
+                await self._download_and_load(reference, image_id)
         except TimeoutError:
             raise FetchFailed(f"{what}: it took more than {FETCH_TIMEOUT_S:g} s; try again") from None
         except grpc.aio.AioRpcError as error:
-            why = str(from_status(error.code(), error.details() or "")).replace("\n", ": ")
-            raise FetchFailed(f"{what}: {why}") from error
+            reason = str(from_status(error.code(), error.details() or "")).replace("\n", ": ")
+            raise FetchFailed(f"{what}: {reason}") from error
         except (RelayFailed, OSError) as error:
             raise FetchFailed(f"{what}: {error}") from error
 
-    async def _fetch_and_take(self, reference: str, image_id: str) -> None:
+    async def _download_and_load(self, reference: str, image_id: str) -> None:
         channel = self._channel()
         if channel is None:
             raise RelayFailed("UNAVAILABLE", "no manager is available; the download will be retried")
@@ -133,20 +133,20 @@ class ImagePeers:
                     await asyncio.to_thread(file.write, part.data)
                 file.flush()
                 transfer.phase, transfer.total_bytes = calls.ImageTransfer.PHASE_UNPACKING, received
-                wish: dict[str, object] = {
+                job: dict[str, object] = {
                     "work": "accept",
-                    # A service can pair any name with any id, so the name needs the manager's confirmation.
+                    # A service can pair any name with any ID, so the name needs the manager's confirmation.
                     "reference": reference if source.tagged_at_unix_ms or "@" in image_id else "",
                     "image_id": image_id,
                     "tagged_at_unix_ms": source.tagged_at_unix_ms,
                     "root": str(self._images.root),
                     "upload": file.name,
                 }
-                async for event in events_of(worker, wish):
+                async for event in run_job(worker, job):
                     if "error" in event:
                         raise RelayFailed(str(event.get("code", "")), str(event["error"]))
-        took_s = asyncio.get_running_loop().time() - started_s
-        log.info("image.fetched", image=reference, bytes=received, seconds=round(took_s, 1))
+        elapsed_s = asyncio.get_running_loop().time() - started_s
+        log.info("image.fetched", image=reference, bytes=received, seconds=round(elapsed_s, 1))
 
 
 @asynccontextmanager
@@ -155,8 +155,8 @@ async def archive_pipe(scratch: Path) -> AsyncIterator[tuple[str, asyncio.Stream
 
     The reader blocks until the worker writes, and reaches end of file when the worker closes the FIFO.
     """
-    with tempfile.TemporaryDirectory(dir=scratch, prefix="save-") as folder:
-        path = f"{folder}/archive"
+    with tempfile.TemporaryDirectory(dir=scratch, prefix="save-") as directory:
+        path = f"{directory}/archive"
         os.mkfifo(path, 0o600)
         # Opened without waiting for the writer.
         descriptor = os.open(path, os.O_RDONLY | os.O_NONBLOCK | os.O_CLOEXEC)
@@ -170,7 +170,7 @@ async def archive_pipe(scratch: Path) -> AsyncIterator[tuple[str, asyncio.Stream
             transport.close()
 
 
-async def pieces(reader: asyncio.StreamReader) -> AsyncIterator[bytes]:
+async def read_chunks(reader: asyncio.StreamReader) -> AsyncIterator[bytes]:
     """Yields a reader's data in chunks that fit into a relay frame."""
     while data := await reader.read(_READ_BYTES):
         yield data

@@ -15,9 +15,9 @@ from orch_agent.errors import RelayFailed
 from orch_proto.node_pb2 import ImageTransfer
 
 #: How long an idle fork server stays alive. It uses about 20 MiB.
-KEPT_S = 120.0
+IDLE_TIMEOUT_S = 120.0
 #: How long to wait for a cancelled job to exit: the worker's own timeout plus a margin.
-END_WAIT_S = 10.0
+EXIT_TIMEOUT_S = 10.0
 MAX_LINE_BYTES = 1 << 20
 
 
@@ -39,15 +39,15 @@ class ImageWorkers:
         self._starting = asyncio.Lock()
 
     @asynccontextmanager
-    async def worker(self, order: Mapping[str, str] | None = None) -> AsyncIterator[ImageWorker]:
+    async def worker(self, settings: Mapping[str, str] | None = None) -> AsyncIterator[ImageWorker]:
         """Yields a worker for one job, and cancels the job if it is still running when the block exits.
 
         Args:
-            order: the node's settings, for build jobs only.
+            settings: the node's settings, for build jobs only.
         """
         ours, theirs = socket.socketpair()
         with theirs:
-            await self.hand_over(theirs, order or {})
+            await self.hand_over(theirs, settings or {})
         ours.setblocking(False)  # noqa: FBT003 -- positional-only parameter
         reader, writer = await asyncio.open_unix_connection(sock=ours, limit=MAX_LINE_BYTES)
         try:
@@ -56,33 +56,33 @@ class ImageWorkers:
             with contextlib.suppress(OSError):
                 writer.write_eof()  # the worker cleans up its partial results and exits
             with contextlib.suppress(TimeoutError, OSError):
-                async with asyncio.timeout(END_WAIT_S):
+                async with asyncio.timeout(EXIT_TIMEOUT_S):
                     while await reader.read(MAX_LINE_BYTES):
                         pass
             writer.close()
 
-    async def hand_over(self, connection: socket.socket, order: Mapping[str, str]) -> None:
+    async def hand_over(self, connection: socket.socket, settings: Mapping[str, str]) -> None:
         """Passes a connection to a new worker. The caller may close its own copy afterwards."""
-        message = json.dumps(dict(order)).encode()
+        message = json.dumps(dict(settings)).encode()
         async with self._starting:
             control = self._control
             if control is not None:
                 with contextlib.suppress(OSError):
                     socket.send_fds(control, [message], [connection.fileno()])
-                    self._keep()
+                    self._reset_idle_timer()
                     return
-            self._forget()
+            self._disconnect()
             control = await self._start()
             socket.send_fds(control, [message], [connection.fileno()])
-            self._keep()
+            self._reset_idle_timer()
 
     async def close(self) -> None:
         """Stops the fork server and waits for it to exit. Running jobs continue."""
         process = self._process
-        self._forget()
+        self._disconnect()
         if process is not None:
             with contextlib.suppress(TimeoutError):
-                await asyncio.wait_for(process.wait(), END_WAIT_S)
+                await asyncio.wait_for(process.wait(), EXIT_TIMEOUT_S)
 
     async def _start(self) -> socket.socket:
         ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
@@ -99,12 +99,12 @@ class ImageWorkers:
         self._control = ours
         return ours
 
-    def _keep(self) -> None:
+    def _reset_idle_timer(self) -> None:
         if self._expiry is not None:
             self._expiry.cancel()
-        self._expiry = asyncio.get_running_loop().call_later(KEPT_S, self._forget)
+        self._expiry = asyncio.get_running_loop().call_later(IDLE_TIMEOUT_S, self._disconnect)
 
-    def _forget(self) -> None:
+    def _disconnect(self) -> None:
         if self._expiry is not None:
             self._expiry.cancel()
             self._expiry = None
@@ -113,13 +113,13 @@ class ImageWorkers:
         self._control = self._process = None
 
 
-async def events_of(worker: ImageWorker, wish: dict[str, object]) -> AsyncIterator[dict[str, object]]:
+async def run_job(worker: ImageWorker, request: dict[str, object]) -> AsyncIterator[dict[str, object]]:
     """Sends a job to a worker and yields its events until it exits.
 
     Raises:
         RelayFailed: the worker exited without a result.
     """
-    worker.writer.write(json.dumps(wish).encode() + b"\n")
+    worker.writer.write(json.dumps(request).encode() + b"\n")
     final = False
     async for line in worker.reader:
         event = json.loads(line)
@@ -129,7 +129,7 @@ async def events_of(worker: ImageWorker, wish: dict[str, object]) -> AsyncIterat
         raise RelayFailed("INTERNAL", "the image worker exited without a result; see the node's log")
 
 
-def transfer_of(event: Mapping[str, object]) -> ImageTransfer:
+def parse_transfer(event: Mapping[str, object]) -> ImageTransfer:
     """Converts a worker's ``transfer`` event to its message."""
     fields = event["transfer"]
     assert isinstance(fields, dict)

@@ -26,12 +26,12 @@ from pathlib import Path
 from types import FrameType
 from typing import Any, NoReturn
 
-from orch_agent.image_jobs import build_session as build_service
+from orch_agent.image_jobs import build_session
 from orch_agent.image_jobs.build_network import RoutedBuildNetwork
-from orch_agent.image_jobs.registry_logins import read_wish
+from orch_agent.image_jobs.registry_logins import decode_login
 from orch_images.build_errors import BuildError
 from orch_images.errors import ImageError, ImageNotFound, InvalidReference, NotPermitted
-from orch_images.export import Saving
+from orch_images.export import ArchiveWriter
 from orch_images.model import ImageInfo
 from orch_images.registry.errors import NotInRegistry
 from orch_images.registry.meter import OnTransfer
@@ -43,25 +43,25 @@ from orch_model.build.session import BuildSession, SessionBroken
 from orch_model.image_scope import ImageScope
 
 #: New builds are rejected while this many jobs are running.
-MAX_AT_ONCE = 64
+MAX_JOBS = 64
 #: How long a cancelled job may spend cleaning up.
-END_WAIT_S = 5.0
+CLEANUP_TIMEOUT_S = 5.0
 #: How long a client may stay silent while a build waits for its files.
-SILENCE_S = 300.0
-ORDER_BYTES_MAX = 65536
+UPLOAD_TIMEOUT_S = 300.0
+SETTINGS_BYTES_MAX = 65536
 
 
-def stop(_number: int, _frame: FrameType | None) -> None:
+def _on_sigterm(_number: int, _frame: FrameType | None) -> None:
     """Handles SIGTERM by raising SystemExit, so that cleanup code runs."""
     # A second signal must not interrupt the cleanup.
     signal.signal(signal.SIGTERM, signal.SIG_IGN)
     sys.exit(143)
 
 
-def end_now() -> None:
+def terminate() -> None:
     """Terminates this process from any thread: gracefully at first, and forcibly after a timeout."""
     os.kill(os.getpid(), signal.SIGTERM)
-    time.sleep(END_WAIT_S)
+    time.sleep(CLEANUP_TIMEOUT_S)
     os._exit(137)
 
 
@@ -69,11 +69,11 @@ def _is_refusal(error: BaseException | None) -> bool:
     return error is not None and (isinstance(error, NotPermitted) or _is_refusal(error.__cause__))
 
 
-def _scope_of(request: dict[str, Any]) -> ImageScope:
+def _parse_scope(request: dict[str, Any]) -> ImageScope:
     return ImageScope(request.get("stack_prefix", ""), tuple(request.get("reserved_images", "").split()))
 
 
-def _code_of(error: Exception) -> str:
+def _status_code(error: Exception) -> str:
     match error:
         case _ if _is_refusal(error):
             return "PERMISSION_DENIED"
@@ -88,63 +88,74 @@ def _code_of(error: Exception) -> str:
 # ---- jobs other than builds ------------------------------------------------------------------------
 
 
-def work(connection: socket.socket) -> None:
+def serve_job(connection: socket.socket) -> None:
     """Reads a job from the connection, runs it and reports its progress and result."""
-    with connection.makefile("rb") as lines, connection.makefile("w", encoding="utf-8") as answers:
-        writing = threading.Lock()  # layers are downloaded in threads
+    with connection.makefile("rb") as lines, connection.makefile("w", encoding="utf-8") as responses:
+        write_lock = threading.Lock()  # layers are downloaded in threads
 
-        def say(**event: object) -> None:
-            with writing, contextlib.suppress(BrokenPipeError):  # the thread below handles disconnects
-                answers.write(json.dumps(event) + "\n")
-                answers.flush()
+        def emit(**event: object) -> None:
+            with write_lock, contextlib.suppress(BrokenPipeError):  # the thread below handles disconnects
+                responses.write(json.dumps(event) + "\n")
+                responses.flush()
 
         line = lines.readline()
         if not line:
             return
-        threading.Thread(target=_end_with, args=(connection,), name="caller", daemon=True).start()
+        threading.Thread(target=_terminate_on_disconnect, args=(connection,), name="caller", daemon=True).start()
         try:
-            images = _work(
-                json.loads(line), lambda text: say(progress=text), lambda transfer: say(transfer=asdict(transfer))
+            images = _execute(
+                json.loads(line), lambda text: emit(progress=text), lambda transfer: emit(transfer=asdict(transfer))
             )
-            say(images=[image.id for image in images])
+            emit(images=[image.id for image in images])
         except (ImageError, BuildError, OSError) as error:
-            say(error=str(error), code=_code_of(error))
+            emit(error=str(error), code=_status_code(error))
 
 
-def _end_with(connection: socket.socket) -> None:
+def _terminate_on_disconnect(connection: socket.socket) -> None:
     with contextlib.suppress(OSError):
         connection.recv(1)
-    end_now()
+    terminate()
 
 
-def _work(wish: dict[str, Any], progress: Any, on_transfer: OnTransfer) -> list[ImageInfo]:
-    store = ImageStore(Path(wish["root"]), scope=_scope_of(wish))
-    match wish["work"]:
+def _execute(request: dict[str, Any], progress: Any, on_transfer: OnTransfer) -> list[ImageInfo]:
+    store = ImageStore(Path(request["root"]), scope=_parse_scope(request))
+    match request["work"]:
         case "pull":
             return [
                 pull(
                     store,
-                    name_to_pull(store, wish["reference"], read_wish(wish["login"])),
+                    name_to_pull(store, request["reference"], decode_login(request["login"])),
                     progress,
-                    platform=wish.get("platform", ""),
+                    platform=request.get("platform", ""),
                     on_transfer=on_transfer,
-                    login=read_wish(wish["login"]),
+                    login=decode_login(request["login"]),
                 )
             ]
         case "push":
-            return [push(store, wish["reference"], progress, on_transfer=on_transfer, login=read_wish(wish["login"]))]
+            return [
+                push(
+                    store, request["reference"], progress, on_transfer=on_transfer, login=decode_login(request["login"])
+                )
+            ]
         case "save":
-            with Path(wish["archive"]).open("wb") as archive:
-                saving = Saving(store, archive.write, leave_out=wish["leave_out"], offline=wish["offline"])
-                return list(saving.save(wish["references"]))
+            with Path(request["archive"]).open("wb") as archive:
+                writer = ArchiveWriter(store, archive.write, leave_out=request["leave_out"], offline=request["offline"])
+                return list(writer.save(request["references"]))
         case "accept":
-            return [store.accept(Path(wish["upload"]), wish["image_id"], wish["reference"], wish["tagged_at_unix_ms"])]
+            return [
+                store.accept(
+                    Path(request["upload"]), request["image_id"], request["reference"], request["tagged_at_unix_ms"]
+                )
+            ]
         case "load":
-            return list(store.load(Path(wish["upload"])))
+            return list(store.load(Path(request["upload"])))
         case "import":
             return [
                 store.import_rootfs(
-                    Path(wish["upload"]), wish["reference"], changes=wish["changes"], platform=wish.get("platform", "")
+                    Path(request["upload"]),
+                    request["reference"],
+                    changes=request["changes"],
+                    platform=request.get("platform", ""),
                 )
             ]
         case other:
@@ -154,21 +165,23 @@ def _work(wish: dict[str, Any], progress: Any, on_transfer: OnTransfer) -> list[
 # ---- builds ----------------------------------------------------------------------------------------
 
 
-def build(connection: socket.socket, place: build_service.BuildEnvironment, *, is_crowded: bool = False) -> None:
+def build(
+    connection: socket.socket, environment: build_session.BuildEnvironment, *, is_overloaded: bool = False
+) -> None:
     """Runs a build for the connected client."""
     session = BuildSession(connection)
-    session.set_timeout(SILENCE_S)
+    session.set_timeout(UPLOAD_TIMEOUT_S)
     try:
-        if is_crowded:
-            why = f"the node is already running {MAX_AT_ONCE} image jobs; try again when some have finished"
-            session.send_json(protocol.FAILURE, {"code": "RESOURCE_EXHAUSTED", "message": why})
+        if is_overloaded:
+            reason = f"the node is already running {MAX_JOBS} image jobs; try again when some have finished"
+            session.send_json(protocol.FAILURE, {"code": "RESOURCE_EXHAUSTED", "message": reason})
         else:
-            build_service.serve(session, place, end_now)
+            build_session.serve(session, environment, terminate)
     except SessionBroken:
         return
     except (ImageError, BuildError, OSError) as error:
         with contextlib.suppress(SessionBroken):
-            session.send_json(protocol.FAILURE, {"code": _code_of(error), "message": str(error)})
+            session.send_json(protocol.FAILURE, {"code": _status_code(error), "message": str(error)})
 
 
 # ---- fork server -----------------------------------------------------------------------------------
@@ -194,37 +207,39 @@ def main() -> None:
     signal.signal(signal.SIGCHLD, children.reap)
     gc.freeze()  # stops the workers' garbage collectors from dirtying shared pages
     while True:
-        order, descriptors, _, _ = socket.recv_fds(control, ORDER_BYTES_MAX, 1)
-        if not order:
+        settings, descriptors, _, _ = socket.recv_fds(control, SETTINGS_BYTES_MAX, 1)
+        if not settings:
             return
         for descriptor in descriptors:
-            is_crowded = len(children.pids) >= MAX_AT_ONCE
+            is_overloaded = len(children.pids) >= MAX_JOBS
             pid = os.fork()
             if pid == 0:
                 control.close()
-                _child(json.loads(order), socket.socket(fileno=descriptor), is_crowded=is_crowded)
+                _child(json.loads(settings), socket.socket(fileno=descriptor), is_overloaded=is_overloaded)
             children.pids.add(pid)
             os.close(descriptor)
 
 
-def _child(order: dict[str, str], connection: socket.socket, *, is_crowded: bool) -> NoReturn:
+def _child(settings: dict[str, str], connection: socket.socket, *, is_overloaded: bool) -> NoReturn:
     status = 1
     try:
         signal.signal(signal.SIGCHLD, signal.SIG_DFL)
-        signal.signal(signal.SIGTERM, stop)
-        if order:
-            place = build_service.BuildEnvironment(
-                Path(order["images"]),
-                Path(order["runtime_socket"]),
-                allows_privileged=order["allows_privileged"] == "yes",
-                logins_socket=Path(order["logins_socket"]),
-                allows_host_network=order["allows_host_network"] == "yes",
-                network=RoutedBuildNetwork(order["network_socket"], order["host_gateway"], int(order["overlay_port"])),
-                scope=_scope_of(order),
+        signal.signal(signal.SIGTERM, _on_sigterm)
+        if settings:
+            environment = build_session.BuildEnvironment(
+                Path(settings["images"]),
+                Path(settings["runtime_socket"]),
+                allows_privileged=settings["allows_privileged"] == "yes",
+                logins_socket=Path(settings["logins_socket"]),
+                allows_host_network=settings["allows_host_network"] == "yes",
+                network=RoutedBuildNetwork(
+                    settings["network_socket"], settings["host_gateway"], int(settings["overlay_port"])
+                ),
+                scope=_parse_scope(settings),
             )
-            build(connection, place, is_crowded=is_crowded)
+            build(connection, environment, is_overloaded=is_overloaded)
         else:
-            work(connection)
+            serve_job(connection)
         status = 0
     except SystemExit:
         status = 143

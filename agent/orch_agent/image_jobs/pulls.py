@@ -6,8 +6,8 @@ import asyncio
 from pathlib import Path
 
 from orch_agent.errors import RelayFailed
-from orch_agent.image_jobs.pool import ImageWorkers, events_of, transfer_of
-from orch_agent.image_jobs.registry_logins import as_wish
+from orch_agent.image_jobs.pool import ImageWorkers, parse_transfer, run_job
+from orch_agent.image_jobs.registry_logins import encode_login
 from orch_images.errors import ImageError
 from orch_model.support import logs
 from orch_proto import node_pb2 as calls
@@ -33,7 +33,7 @@ class ImagePulls:
     def __init__(self, workers: ImageWorkers, root: Path) -> None:
         self._workers = workers
         self._root = root
-        self._under_way: dict[tuple[str, str], asyncio.Task[None]] = {}
+        self._in_progress: dict[tuple[str, str], asyncio.Task[None]] = {}
         #: Progress of the downloads under way, by reference.
         self.transfers: dict[str, calls.ImageTransfer] = {}
         self._slots = asyncio.Semaphore(MAX_PULLS)
@@ -47,41 +47,41 @@ class ImagePulls:
         Raises:
             PullFailed: the image could not be pulled.
         """
-        pulling = self._under_way.get((reference, platform))
+        pulling = self._in_progress.get((reference, platform))
         if pulling is None:
             pulling = asyncio.get_running_loop().create_task(
                 self._pull(reference, login, platform), name=f"pull-{reference}"
             )
-            self._under_way[reference, platform] = pulling
-            pulling.add_done_callback(lambda done: self._over(reference, platform, done))
+            self._in_progress[reference, platform] = pulling
+            pulling.add_done_callback(lambda done: self._on_done(reference, platform, done))
         await asyncio.shield(pulling)
 
-    def _over(self, reference: str, platform: str, done: asyncio.Task[None]) -> None:
-        self._under_way.pop((reference, platform), None)
+    def _on_done(self, reference: str, platform: str, done: asyncio.Task[None]) -> None:
+        self._in_progress.pop((reference, platform), None)
         self.transfers.pop(reference, None)
         if not done.cancelled():
             done.exception()  # mark it as retrieved, because all callers may have been cancelled
 
     async def _pull(self, reference: str, login: calls.RegistryLogin | None, platform: str) -> None:
-        wish: dict[str, object] = {
+        request: dict[str, object] = {
             "work": "pull",
             "reference": reference,
             "platform": platform,
             "root": str(self._root),
-            "login": as_wish(login),
+            "login": encode_login(login),
         }
         started_s = asyncio.get_running_loop().time()
         log.info("image.pulling", image=reference)
         try:
             async with self._slots, asyncio.timeout(PULL_TIMEOUT_S), self._workers.worker() as worker:
-                async for event in events_of(worker, wish):
+                async for event in run_job(worker, request):
                     if "transfer" in event:
-                        self.transfers[reference] = transfer_of(event)
+                        self.transfers[reference] = parse_transfer(event)
                     if "error" in event:
                         raise PullFailed(str(event["error"]))
         except TimeoutError:
             raise PullFailed(f"cannot pull {reference}: it took more than {PULL_TIMEOUT_S:g} s; try again") from None
         except RelayFailed as error:
             raise PullFailed(f"cannot pull {reference}: {error}") from error
-        took_s = asyncio.get_running_loop().time() - started_s
-        log.info("image.pulled", image=reference, seconds=round(took_s, 1))
+        elapsed_s = asyncio.get_running_loop().time() - started_s
+        log.info("image.pulled", image=reference, seconds=round(elapsed_s, 1))

@@ -10,20 +10,20 @@ from orch_proto import node_pb2 as calls
 from orch_proto import objects_pb2 as objects
 
 
-def login_of(image: str, stack_id: str, secrets: Iterable[objects.Secret]) -> calls.RegistryLogin | None:
+def find_login(image: str, stack_id: str, secrets: Iterable[objects.Secret]) -> calls.RegistryLogin | None:
     """Returns the assigned credentials for an image's registry, preferring the stack's to the cluster's."""
     registry = registry_of(image)
-    fitting = [secret for secret in secrets if secret.spec.registry == registry and _serves(secret, stack_id)]
+    fitting = [secret for secret in secrets if secret.spec.registry == registry and _applies_to(secret, stack_id)]
     fitting.sort(key=lambda secret: (bool(secret.stack_id), secret.meta.version_index))
     return calls.RegistryLogin.FromString(fitting[-1].spec.data) if fitting else None
 
 
-def _serves(secret: objects.Secret, stack_id: str) -> bool:
+def _applies_to(secret: objects.Secret, stack_id: str) -> bool:
     # Limited users can create secrets without a stack too, but not under the name of a cluster login.
     return secret.stack_id == stack_id if secret.stack_id else is_cluster_login(secret.spec.annotations.name)
 
 
-def as_wish(login: calls.RegistryLogin | None) -> dict[str, str]:
+def encode_login(login: calls.RegistryLogin | None) -> dict[str, str]:
     """Encodes credentials for an image worker. None becomes an empty dictionary."""
     if login is None or not login.registry:
         return {}
@@ -35,8 +35,8 @@ def as_wish(login: calls.RegistryLogin | None) -> dict[str, str]:
     }
 
 
-def read_wish(wish: Mapping[str, str]) -> Login | None:
-    """Decodes the result of `as_wish`."""
-    if not wish:
+def decode_login(request: Mapping[str, str]) -> Login | None:
+    """Decodes the result of `encode_login`."""
+    if not request:
         return None
-    return Login(wish["registry"], Credentials(wish["username"], wish["password"], wish["identity_token"]))
+    return Login(request["registry"], Credentials(request["username"], request["password"], request["identity_token"]))

@@ -8,7 +8,7 @@ from pathlib import Path
 #: Distinguishes build containers from task containers.
 _PREFIX = "build-"
 _ID = re.compile(rf"{_PREFIX}(\d+)-(\d+)-[0-9a-f]+\Z")
-_ENDED = ("Z", "X")
+_EXITED_STATES = ("Z", "X")
 
 
 def new_id() -> str:
@@ -33,4 +33,4 @@ def _started_at(pid: int) -> str:
         fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
     except (FileNotFoundError, ProcessLookupError):
         return ""
-    return "" if fields[0] in _ENDED else fields[19]
+    return "" if fields[0] in _EXITED_STATES else fields[19]

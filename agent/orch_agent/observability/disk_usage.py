@@ -39,7 +39,7 @@ def disk_usage(
     needed = {chain for image_id in images_in_use for chain in by_image.get(image_id, ())}
     image_chains = {chain for chains in by_image.values() for chain in chains}
     sizes = {chain: layer.size_bytes for chain in image_chains if (layer := images.layers.get(chain))}
-    containers = {directory.name: files.tree_bytes(directory) for directory in snapshots.folders()}
+    containers = {directory.name: files.tree_bytes(directory) for directory in snapshots.directories()}
     volume_sizes = {volume.name: files.tree_bytes(Path(volume.path)) for volume in volumes.list()}
     parts = [_file_bytes(path) for path in _entries(images.root / "downloads")]
     cache = BuildCache(images).usage()

@@ -8,7 +8,7 @@ from datetime import datetime
 
 from orch_agent.doctor.examination import NetworkDoctor
 from orch_agent.errors import AgentError
-from orch_agent.image_jobs.registry_logins import as_wish, read_wish
+from orch_agent.image_jobs.registry_logins import decode_login, encode_login
 from orch_agent.network.port_conflicts import try_ports
 from orch_agent.observability.disk_usage import disk_usage
 from orch_agent.observability.stats import StatsReader
@@ -152,7 +152,7 @@ class NodeCallHandler:
                 layers = [self._images.layers.get(chain_id) for chain_id in image.chain_ids]
                 result.image_inspect.layer_bytes.extend(layer.size_bytes if layer else 0 for layer in layers)
             case "image_resolve":
-                credentials = read_wish(as_wish(call.image_resolve.login))
+                credentials = decode_login(encode_login(call.image_resolve.login))
                 result.image_resolve.pinned_reference = resolve(call.image_resolve.reference, login=credentials)
             case "image_remove":
                 removal = self._images.remove(

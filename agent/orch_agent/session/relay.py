@@ -17,10 +17,10 @@ from orch_agent.client_stream import FLUSH_TIMEOUT_S, ClientStream
 from orch_agent.containers.service import KINDS, ContainerCalls
 from orch_agent.errors import RelayFailed
 from orch_agent.image_jobs.build_server import BuildServer
-from orch_agent.image_jobs.gc import ImageCollection
-from orch_agent.image_jobs.peers import ImagePeers, archive_pipe, pieces
-from orch_agent.image_jobs.pool import ImageWorkers, events_of, transfer_of
-from orch_agent.image_jobs.registry_logins import as_wish, read_wish
+from orch_agent.image_jobs.gc import ImageGarbageCollector
+from orch_agent.image_jobs.peers import ImagePeers, archive_pipe, read_chunks
+from orch_agent.image_jobs.pool import ImageWorkers, parse_transfer, run_job
+from orch_agent.image_jobs.registry_logins import decode_login, encode_login
 from orch_agent.observability import logs as container_logs
 from orch_agent.observability.log_order import merge_by_time
 from orch_agent.session.calls import call_error, image_summary
@@ -72,7 +72,7 @@ class RelayServer:
         workers: ImageWorkers,
         builds: BuildServer,
         peers: ImagePeers,
-        collection: ImageCollection,
+        collection: ImageGarbageCollector,
     ) -> None:
         self._node = node
         self._images = images
@@ -127,7 +127,7 @@ class RelayServer:
                 job: dict[str, object] = {
                     "work": kind.removeprefix("image_"),
                     "reference": getattr(call, kind).reference,
-                    "login": as_wish(getattr(call, kind).login),
+                    "login": encode_login(getattr(call, kind).login),
                     "platform": call.image_pull.platform,
                 }
                 await self._serve_image_job(stream, {**job, **scope})
@@ -138,7 +138,7 @@ class RelayServer:
             case "image_prune":
                 await self._serve_prune(call.image_prune, stream)
             case "registry_check":
-                credentials = read_wish(as_wish(call.registry_check.login))
+                credentials = decode_login(encode_login(call.registry_check.login))
                 if credentials is None:
                     raise RelayFailed("INVALID_ARGUMENT", "cannot check credentials without a registry; specify one")
                 await asyncio.to_thread(check_login, credentials)
@@ -235,7 +235,7 @@ class RelayServer:
                 await _send(stream, calls.RelayOutput(ready=True))
                 await _receive_upload(stream, upload.fileno())
                 job = {**job, "root": str(self._images.root), "upload": upload.name}
-                async for event in events_of(worker, job):
+                async for event in run_job(worker, job):
                     await self._forward_image_event(stream, event)
 
     async def _serve_image_save(self, call: calls.ImageSaveCall, stream: _Stream) -> None:
@@ -244,7 +244,7 @@ class RelayServer:
         async with self._workers.worker() as worker, archive_pipe(self._scratch) as (path, reader):
 
             async def forward() -> None:
-                async for data in pieces(reader):
+                async for data in read_chunks(reader):
                     await _send(stream, calls.RelayOutput(data=data))
 
             forwarding = asyncio.create_task(forward(), name="image-save")
@@ -257,7 +257,7 @@ class RelayServer:
                     "root": str(self._images.root),
                     "archive": path,
                 }
-                async for event in events_of(worker, job):
+                async for event in run_job(worker, job):
                     if "images" in event:
                         await forwarding  # Send the whole archive before the result.
                     await self._forward_image_event(stream, event)
@@ -287,7 +287,7 @@ class RelayServer:
         pruning = asyncio.create_task(work, name="image-prune")
         try:
             while not (await asyncio.wait({pruning}, timeout=PRUNE_PROGRESS_S))[0]:
-                progress = calls.BuildProgress(text=f"{self._node.hostname}: {self._collection.so_far}")
+                progress = calls.BuildProgress(text=f"{self._node.hostname}: {self._collection.progress_text}")
                 await _send(stream, calls.RelayOutput(build_progress=progress))
             removed = await pruning
         finally:
@@ -302,7 +302,7 @@ class RelayServer:
             progress = calls.BuildProgress(text=str(event["progress"]))
             await _send(stream, calls.RelayOutput(build_progress=progress))
         elif "transfer" in event:
-            await _send(stream, calls.RelayOutput(image_transfer=transfer_of(event)))
+            await _send(stream, calls.RelayOutput(image_transfer=parse_transfer(event)))
         elif "error" in event:
             raise RelayFailed(str(event.get("code", "FAILED_PRECONDITION")), str(event["error"]))
         elif "images" in event:

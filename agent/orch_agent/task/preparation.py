@@ -15,7 +15,7 @@ from pathlib import Path
 from orch_agent.assignments import AssignedObjects
 from orch_agent.errors import LinkLost, LinkRefused, TaskFailure
 from orch_agent.id_ranges import IdShift
-from orch_agent.image_jobs.registry_logins import login_of
+from orch_agent.image_jobs.registry_logins import find_login
 from orch_agent.network.port_conflicts import describe, try_ports
 from orch_agent.packet_client import JsonObject, PacketLink
 from orch_agent.runtime import ContainerRequest
@@ -219,7 +219,7 @@ class TaskPreparer:
         name = task.spec.container.image
         try:
             await self._pull(
-                desired, login_of(name, task.stack_id, self._assigned_objects().secrets.values()), task_platform(task)
+                desired, find_login(name, task.stack_id, self._assigned_objects().secrets.values()), task_platform(task)
             )
         except ImageError as error:
             with contextlib.suppress(ImageNotFound):  # an older variant that is already here will do

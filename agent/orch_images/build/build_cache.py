@@ -31,14 +31,14 @@ class BuildCache:
 
     Args:
         images: the image store.
-        secrets_folder: the directory in which builds store their secrets.
+        secrets_dir: the directory in which builds store their secrets.
     """
 
-    def __init__(self, images: ImageStore, secrets_folder: Path | None = None) -> None:
+    def __init__(self, images: ImageStore, secrets_dir: Path | None = None) -> None:
         self._images = images
-        self._secrets_folder = secrets_folder
-        self._mounts = CacheMounts.of(images.root)
-        self._contexts = BuildContextStore.of(images.root)
+        self._secrets_dir = secrets_dir
+        self._mounts = CacheMounts.for_store(images.root)
+        self._contexts = BuildContextStore.for_store(images.root)
 
     def usage(self) -> BuildCacheUsage:
         """Measures all parts of the cache."""
@@ -56,8 +56,8 @@ class BuildCache:
 
     def trim(self) -> int:
         """Evicts least recently used entries above the limits, removes leftovers, and returns the bytes freed."""
-        if self._secrets_folder is not None:
-            secret_files.sweep(self._secrets_folder)
+        if self._secrets_dir is not None:
+            secret_files.sweep(self._secrets_dir)
         return self._trim_steps(STEP_BYTES_MAX) + self._mounts.trim() + self._contexts.prune()
 
     def clear(self) -> int:

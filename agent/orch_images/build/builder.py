@@ -20,7 +20,7 @@ from pathlib import Path
 from orch_images import files, reference
 from orch_images.build import reproducible, secret_files, sources
 from orch_images.build.cache_mounts import CacheMounts
-from orch_images.build.contexts import ContextFolder
+from orch_images.build.contexts import BuildContext
 from orch_images.build.events import Progress
 from orch_images.build.job import FetchImage, Job
 from orch_images.build.progress import StepLog
@@ -28,7 +28,7 @@ from orch_images.build.run_step import NETWORKS
 from orch_images.build.runner import RunSettings, StepRunner
 from orch_images.build.ssh_agents import NO_AGENTS, SshAgents
 from orch_images.build.stage_build import build_stages
-from orch_images.build.state import StageState, steps_of
+from orch_images.build.state import StageState, steps_from_history
 from orch_images.build_errors import BuildError
 from orch_images.dockerfile import metadata, mount_specs, stages
 from orch_images.dockerfile.parser import Dockerfile, parse
@@ -50,7 +50,7 @@ class Builder:
         runner: StepRunner,
         *,
         fetch_image: FetchImage | None = None,
-        secrets_folder: Path | None = None,
+        secrets_dir: Path | None = None,
     ) -> None:
         """Creates a builder.
 
@@ -58,16 +58,16 @@ class Builder:
             store: receives the built images.
             runner: executes RUN steps.
             fetch_image: pulls missing base images. Without it, a missing image is an error.
-            secrets_folder: a directory on a tmpfs for secret mounts; /dev/shm by default.
+            secrets_dir: a directory on a tmpfs for secret mounts; /dev/shm by default.
         """
         self._store = store
         self._runner = runner
         self._fetch_image = fetch_image
-        self._secrets_folder = secrets_folder
+        self._secrets_dir = secrets_dir
 
     def build(
         self,
-        context: ContextFolder,
+        context: BuildContext,
         dockerfile: str,
         *,
         file: str = "Dockerfile",
@@ -78,7 +78,7 @@ class Builder:
         target: str | None = None,
         platform: str = "",
         run: RunSettings | None = None,
-        named: Mapping[str, ContextFolder | str] | None = None,
+        named: Mapping[str, BuildContext | str] | None = None,
         secrets: Mapping[str, bytes] | None = None,
         agents: SshAgents = NO_AGENTS,
         no_cache: bool = False,
@@ -122,16 +122,16 @@ class Builder:
         run = run or RunSettings()
         if run.network not in NETWORKS:
             raise BuildError(f"--network={run.network} is unknown; choose one of {', '.join(NETWORKS)}")
-        given = dict(build_args or {})
-        meant = {name.lower(): value for name, value in (named or {}).items()}
-        plan = stages.plan(parse(dockerfile, file=file), given, meant, platform)
+        args = dict(build_args or {})
+        named_contexts = {name.lower(): value for name, value in (named or {}).items()}
+        plan = stages.plan(parse(dockerfile, file=file), args, named_contexts, platform)
         needed = plan.needed(target)
         _check_values(plan.dockerfile, needed)
         log = StepLog(progress)
-        for name in sorted(given.keys() - plan.consumed_args - stages.PREDEFINED_ARGS - {reproducible.EPOCH_ARG}):
-            log.tell_warning(f"the build argument {name} is not declared by any ARG")
-        opening = secret_files.opened(secrets or {}, self._secrets_folder, sockets=bool(agents))
-        with self._store.ingesting(), opening as files_of_secrets:
+        for name in sorted(args.keys() - plan.consumed_args - stages.PREDEFINED_ARGS - {reproducible.EPOCH_ARG}):
+            log.emit_warning(f"the build argument {name} is not declared by any ARG")
+        opening = secret_files.open_secrets(secrets or {}, self._secrets_dir, sockets=bool(agents))
+        with self._store.ingesting(), opening as build_secrets:
             scratch = self._store.layers.stage()
             try:
                 job = Job(
@@ -139,10 +139,10 @@ class Builder:
                     runner=self._runner,
                     plan=plan,
                     context=sources.context_tree(context),
-                    build_args=given,
+                    build_args=args,
                     log=log,
-                    secrets=files_of_secrets,
-                    caches=CacheMounts.of(self._store.root),
+                    secrets=build_secrets,
+                    caches=CacheMounts.for_store(self._store.root),
                     scratch=scratch,
                     no_cache=no_cache,
                     no_cache_stages=frozenset(name.lower() for name in no_cache_stages),
@@ -150,29 +150,31 @@ class Builder:
                     platform=platform,
                     run=run,
                     agents=agents,
-                    named=meant,
-                    epoch_s=reproducible.epoch_s(given.get(reproducible.EPOCH_ARG, "")),
+                    named=named_contexts,
+                    epoch_s=reproducible.epoch_s(args.get(reproducible.EPOCH_ARG, "")),
                     fetch_image=self._fetch_image,
                 )
                 for name in cache_from:
-                    self._learn_steps(job, name)
+                    self._import_cache(job, name)
                 info = self._export(job, build_stages(job, needed), dict(labels or {}), names)
             finally:
                 files.remove_tree(scratch)
         return info
 
-    def _learn_steps(self, job: Job, name: str) -> None:
+    def _import_cache(self, job: Job, name: str) -> None:
         """Uses an image's history as a cache source for this build only. An unavailable image causes a warning."""
         try:
             image = job.image(name)
         except ImageError as error:
-            job.log.tell_warning(f"cannot use the image {name} as a cache source: {error}")
+            job.log.emit_warning(f"cannot use the image {name} as a cache source: {error}")
             return
-        job.learned_steps.update(steps_of(self._store.document(image).history, image.diff_ids, image.chain_ids))
+        job.imported_steps.update(
+            steps_from_history(self._store.document(image).history, image.diff_ids, image.chain_ids)
+        )
 
     def _export(self, job: Job, state: StageState, labels: Mapping[str, str], names: Sequence[Reference]) -> ImageInfo:
         """Registers the final stage as an image."""
-        step = job.log.begin("exporting to image")
+        step = job.log.start_step("exporting to image")
         config = replace(state.config, labels={**state.config.labels, **labels})
         if job.platform:  # as in BuildKit, also if the last stage starts from another platform
             target = parse_platform(job.platform)

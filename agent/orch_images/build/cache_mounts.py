@@ -49,7 +49,7 @@ class CacheMounts:
         self._root = root
 
     @classmethod
-    def of(cls, images: Path) -> Self:
+    def for_store(cls, images: Path) -> Self:
         """Returns the cache mounts of the image store in the directory `images`."""
         return cls(images / "build-mounts")
 
@@ -60,48 +60,50 @@ class CacheMounts:
         Raises:
             BuildError: waiting for a locked cache timed out, or the build was cancelled.
         """
-        folder = self._root / hashlib.sha256(spec.id.encode("utf-8", "surrogateescape")).hexdigest()[:32]
-        with contextlib.ExitStack() as held:
-            name = self._create_and_lock(spec, folder, held, stop)
-            data = folder / name
+        directory = self._root / hashlib.sha256(spec.id.encode("utf-8", "surrogateescape")).hexdigest()[:32]
+        with contextlib.ExitStack() as exit_stack:
+            name = self._create_and_lock(spec, directory, exit_stack, stop)
+            data = directory / name
             # If two builds race, the first to take this lock fills a temporary directory and renames it.
-            with files.locked(folder / "making.lock"):
+            with files.locked(directory / "making.lock"):
                 if not data.exists():
-                    aside = folder / f".{name}"
-                    files.remove_tree(aside)
-                    aside.mkdir()
-                    fill(aside)
-                    aside.chmod(0o755 if spec.mode is None else spec.mode)
-                    os.chown(aside, spec.uid, spec.gid)
-                    aside.rename(data)
+                    temporary = directory / f".{name}"
+                    files.remove_tree(temporary)
+                    temporary.mkdir()
+                    fill(temporary)
+                    temporary.chmod(0o755 if spec.mode is None else spec.mode)
+                    os.chown(temporary, spec.uid, spec.gid)
+                    temporary.rename(data)
             yield data
         self._prune()
 
-    def _create_and_lock(self, spec: MountSpec, folder: Path, held: contextlib.ExitStack, stop: threading.Event) -> str:
+    def _create_and_lock(
+        self, spec: MountSpec, directory: Path, exit_stack: contextlib.ExitStack, stop: threading.Event
+    ) -> str:
         """Returns the name of the locked data directory. Retries if the cache is evicted before it is locked."""
         while True:
-            folder.mkdir(parents=True, exist_ok=True, mode=0o700)
-            os.utime(folder)
+            directory.mkdir(parents=True, exist_ok=True, mode=0o700)
+            os.utime(directory)
             try:
-                name = self._hold(spec, folder, held, stop)
+                name = self._lock(spec, directory, exit_stack, stop)
             except FileNotFoundError:
                 continue
-            if folder.exists():
+            if directory.exists():
                 return name
 
-    def _hold(self, spec: MountSpec, folder: Path, held: contextlib.ExitStack, stop: threading.Event) -> str:
+    def _lock(self, spec: MountSpec, directory: Path, exit_stack: contextlib.ExitStack, stop: threading.Event) -> str:
         if spec.sharing == "private":
             for number in range(PRIVATE_MAX):
                 name = f"data-{number}" if number else "data"
-                if held.enter_context(files.locked_if_free(folder / f"{name}.lock")):
+                if exit_stack.enter_context(files.try_lock(directory / f"{name}.lock")):
                     return name
             raise BuildError(f"the private cache {spec.id} is in use by {PRIVATE_MAX} steps; build again later")
-        file = held.enter_context((folder / "data.lock").open("ab"))
-        wanted = fcntl.LOCK_EX if spec.sharing == "locked" else fcntl.LOCK_SH
+        file = exit_stack.enter_context((directory / "data.lock").open("ab"))
+        operation = fcntl.LOCK_EX if spec.sharing == "locked" else fcntl.LOCK_SH
         deadline = time.monotonic() + WAIT_S
         while True:
             try:
-                fcntl.flock(file, wanted | fcntl.LOCK_NB)
+                fcntl.flock(file, operation | fcntl.LOCK_NB)
             except BlockingIOError:
                 if stop.wait(_POLL_S) or time.monotonic() > deadline:
                     raise BuildError(
@@ -112,57 +114,57 @@ class CacheMounts:
 
     def usage(self) -> list[CacheUsage]:
         """Returns the usage of each cache, most recently used first."""
-        return [_measure(folder) for folder in self._folders()]
+        return [_measure(directory) for directory in self._directories()]
 
     def trim(self, bytes_max: int = BYTES_MAX) -> int:
         """Evicts least recently used caches until the rest fit into `bytes_max`. Returns the bytes freed."""
-        freed = kept = 0
-        for folder in self._folders():
-            size_bytes = _measure(folder).size_bytes
-            if kept + size_bytes > bytes_max and _remove_if_free(folder):
+        freed = retained = 0
+        for directory in self._directories():
+            size_bytes = _measure(directory).size_bytes
+            if retained + size_bytes > bytes_max and _remove_if_free(directory):
                 freed += size_bytes
             else:
-                kept += size_bytes
+                retained += size_bytes
         return freed
 
-    def _folders(self) -> list[Path]:
+    def _directories(self) -> list[Path]:
         return sorted(self._root.iterdir(), key=files.mtime_ns, reverse=True) if self._root.exists() else []
 
     def _prune(self) -> None:
-        for folder in self._folders()[CACHES_MAX:]:
-            _remove_if_free(folder)
+        for directory in self._directories()[CACHES_MAX:]:
+            _remove_if_free(directory)
 
 
 @contextlib.contextmanager
-def _alone(folder: Path) -> Iterator[bool]:
+def _try_lock_all(directory: Path) -> Iterator[bool]:
     """Tries to take all locks of a cache and yields whether it succeeded."""
-    with contextlib.ExitStack() as held:
+    with contextlib.ExitStack() as exit_stack:
         try:
-            locks = [held.enter_context(files.locked_if_free(path)) for path in sorted(folder.glob("*.lock"))]
+            locks = [exit_stack.enter_context(files.try_lock(path)) for path in sorted(directory.glob("*.lock"))]
         except FileNotFoundError:
             locks = []  # removed concurrently
         yield bool(locks) and all(locks)
 
 
-def _remove_if_free(folder: Path) -> bool:
-    with _alone(folder) as is_free:
+def _remove_if_free(directory: Path) -> bool:
+    with _try_lock_all(directory) as is_free:
         if is_free:
-            files.remove_tree(folder)
+            files.remove_tree(directory)
         return is_free
 
 
-def _measure(folder: Path) -> CacheUsage:
+def _measure(directory: Path) -> CacheUsage:
     """Measures a cache. The size is saved in a file and reused until the cache is used again."""
-    note = folder / "bytes"
-    used_at = files.mtime_ns(folder)
-    with _alone(folder) as is_free, contextlib.suppress(FileNotFoundError, ValueError):
+    size_file = directory / "bytes"
+    used_at = files.mtime_ns(directory)
+    with _try_lock_all(directory) as is_free, contextlib.suppress(FileNotFoundError, ValueError):
         if is_free:
-            size, _, when = note.read_text().partition(" ")
+            size, _, when = size_file.read_text().partition(" ")
             if int(when) == used_at:
                 return CacheUsage(int(size), in_use=False)
-    size_bytes = files.tree_bytes(folder)
-    with _alone(folder) as is_free, contextlib.suppress(FileNotFoundError):
+    size_bytes = files.tree_bytes(directory)
+    with _try_lock_all(directory) as is_free, contextlib.suppress(FileNotFoundError):
         if is_free:
-            note.write_text(f"{size_bytes} {used_at}")
-            os.utime(folder, ns=(used_at, used_at))  # saving the size does not count as a use
+            size_file.write_text(f"{size_bytes} {used_at}")
+            os.utime(directory, ns=(used_at, used_at))  # saving the size does not count as a use
     return CacheUsage(size_bytes, in_use=not is_free)

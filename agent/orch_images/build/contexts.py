@@ -26,9 +26,9 @@ from orch_model.build.session import CONTEXT_BYTES_MAX, ENTRIES_MAX
 from orch_model.support.state_files import write_file
 
 #: The least recently used contexts are evicted above this count.
-FOLDERS_MAX = 50
+CONTEXTS_MAX = 50
 #: The total for all contexts. A context in use is never evicted.
-KEPT_BYTES_MAX = 4 * 1024**3
+CACHE_BYTES_MAX = 4 * 1024**3
 _KEY = re.compile(r"[0-9a-f]{64}\Z")
 _LOCK, _INDEX, _SIZE, _TREE = "lock", "index.json", "bytes", "tree"
 _PATH_CHARACTERS_MAX = 4096
@@ -42,16 +42,16 @@ Receive = Callable[[int], Iterator[bytes]]
 
 
 @dataclass(frozen=True, slots=True)
-class ContextFolder:
+class BuildContext:
     """A build context that is ready to be read."""
 
     path: Path
     #: SHA-256 of each file, by its path, where known.
     digests: Mapping[str, str] = field(default_factory=dict)
-    described: str = "the build context"
+    label: str = "the build context"
 
 
-def folder_key(owner: str, path: str) -> str:
+def context_key(owner: str, path: str) -> str:
     """Returns the cache key of a client's directory. `owner` is a secret, so other clients cannot derive the key."""
     return hashlib.sha256(f"{owner}\0{path}".encode("utf-8", "surrogateescape")).hexdigest()
 
@@ -64,7 +64,7 @@ class BuildContextStore:
         self._root = root
 
     @classmethod
-    def of(cls, images: Path) -> Self:
+    def for_store(cls, images: Path) -> Self:
         """Returns the contexts of the image store in the directory `images`."""
         return cls(images / "build-contexts")
 
@@ -72,49 +72,49 @@ class BuildContextStore:
     def opened(self, key: str) -> Iterator["ReceivedContext"]:
         """Locks and yields the context for `key`. Yields a temporary one if the key is empty or in use."""
         self._root.mkdir(parents=True, exist_ok=True, mode=0o700)
-        with contextlib.ExitStack() as held:
+        with contextlib.ExitStack() as exit_stack:
             # Keep `prune` from removing the directory before it is locked.
             with files.locked(self._root / _LOCK, shared=True):
-                folder = self._root / key
-                lasting = bool(key) and self._hold(folder, held)
-                if not lasting:
-                    folder = self._root / secrets.token_hex(32)
-                    held.callback(files.remove_tree, folder)
-                    self._hold(folder, held)
-            os.utime(folder)
-            yield ReceivedContext(folder)
+                directory = self._root / key
+                is_cached = bool(key) and self._lock(directory, exit_stack)
+                if not is_cached:
+                    directory = self._root / secrets.token_hex(32)
+                    exit_stack.callback(files.remove_tree, directory)
+                    self._lock(directory, exit_stack)
+            os.utime(directory)
+            yield ReceivedContext(directory)
 
     @staticmethod
-    def _hold(folder: Path, held: contextlib.ExitStack) -> bool:
-        folder.mkdir(exist_ok=True, mode=0o700)
-        return held.enter_context(files.locked_if_free(folder / _LOCK))
+    def _lock(directory: Path, exit_stack: contextlib.ExitStack) -> bool:
+        directory.mkdir(exist_ok=True, mode=0o700)
+        return exit_stack.enter_context(files.try_lock(directory / _LOCK))
 
-    def prune(self, most_bytes: int = KEPT_BYTES_MAX) -> int:
+    def prune(self, max_bytes: int = CACHE_BYTES_MAX) -> int:
         """Evicts least recently used contexts above the limits, and incomplete ones. Returns the bytes freed."""
         if not self._root.exists():
             return 0
-        with files.locked_if_free(self._root / _LOCK) as alone:
-            return self._remove_oldest(most_bytes) if alone else 0
+        with files.try_lock(self._root / _LOCK) as exclusive:
+            return self._remove_oldest(max_bytes) if exclusive else 0
 
-    def _remove_oldest(self, most_bytes: int) -> int:
+    def _remove_oldest(self, max_bytes: int) -> int:
         freed = total = 0
-        for number, folder in enumerate(sorted(self._folders(), key=files.mtime_ns, reverse=True), start=1):
-            size = _size(folder)
+        for number, directory in enumerate(sorted(self._directories(), key=files.mtime_ns, reverse=True), start=1):
+            size = _size(directory)
             total += size or 0
-            if size is not None and number <= FOLDERS_MAX and total <= most_bytes:
+            if size is not None and number <= CONTEXTS_MAX and total <= max_bytes:
                 continue
-            with contextlib.suppress(FileNotFoundError), files.locked_if_free(folder / _LOCK) as free:
+            with contextlib.suppress(FileNotFoundError), files.try_lock(directory / _LOCK) as free:
                 if free:
-                    files.remove_tree(folder)
+                    files.remove_tree(directory)
                     total -= size or 0
                     freed += size or 0
         return freed
 
     def sizes_bytes(self) -> list[int]:
         """Returns the size of each cached context."""
-        return [_size(folder) or 0 for folder in self._folders()]
+        return [_size(directory) or 0 for directory in self._directories()]
 
-    def _folders(self) -> list[Path]:
+    def _directories(self) -> list[Path]:
         with contextlib.suppress(FileNotFoundError):
             return [path for path in self._root.iterdir() if _KEY.match(path.name)]
         return []
@@ -123,10 +123,10 @@ class BuildContextStore:
 class ReceivedContext:
     """A cached context that is locked by a build."""
 
-    def __init__(self, folder: Path) -> None:
-        """Wraps `folder`. The caller must hold its lock."""
-        self._folder = folder
-        self._tree = folder / _TREE
+    def __init__(self, directory: Path) -> None:
+        """Wraps `directory`. The caller must hold its lock."""
+        self._directory = directory
+        self._tree = directory / _TREE
         self._old: dict[str, Entry] = {}
         self._digests: dict[str, str] = {}
         self._entries: list[Entry] = []
@@ -142,7 +142,7 @@ class ReceivedContext:
         if known and known["entries"] == entries:
             self._digests, self._entries, self._changed = known["digests"], known["entries"], False
             return [position for position, entry in enumerate(self._entries) if len(entry) == 6 and not entry[4]]
-        self._entries = _checked(entries)
+        self._entries = _validate_listing(entries)
         if known:
             self._digests = known["digests"]
             self._old = {entry[0]: entry for entry in known["entries"]}
@@ -152,28 +152,28 @@ class ReceivedContext:
             if len(entry) == 6 and (not entry[4] or self._old.get(entry[0]) != entry)
         ]
 
-    def receive(self, needed: Sequence[int], content: Receive, described: str) -> ContextFolder:
+    def receive(self, needed: Sequence[int], content: Receive, label: str) -> BuildContext:
         """Updates the tree to match the listing.
 
-        `content` provides the files that `compare` selected. `described` names the context in error messages.
+        `content` provides the files that `compare` selected. `label` names the context in error messages.
 
         Raises:
             BuildError: the content exceeds the size limit for a context.
         """
         if self._changed or needed:
-            (self._folder / _INDEX).unlink(missing_ok=True)
+            (self._directory / _INDEX).unlink(missing_ok=True)
             if self._changed:
                 self._reshape()
-            room = CONTEXT_BYTES_MAX
+            remaining_bytes = CONTEXT_BYTES_MAX
             for position in needed:
                 path, mode, changed_ns = self._entries[position][:3]
-                self._digests[path], size = _write(self._tree / path, content(position), room)
-                room -= size
+                self._digests[path], size = _write(self._tree / path, content(position), remaining_bytes)
+                remaining_bytes -= size
                 os.chmod(self._tree / path, stat.S_IMODE(mode))  # noqa: PTH101 - called for thousands of files
                 os.utime(self._tree / path, ns=(changed_ns, changed_ns))
-            self._date_folders()
+            self._set_directory_metadata()
             self._write_index()
-        return ContextFolder(self._tree, self._digests, described)
+        return BuildContext(self._tree, self._digests, label)
 
     def _reshape(self) -> None:
         """Removes entries that were deleted or changed type, and creates directories and links."""
@@ -197,7 +197,7 @@ class ReceivedContext:
                 path.symlink_to(entry[3])
                 os.utime(path, ns=(entry[2], entry[2]), follow_symlinks=False)
 
-    def _date_folders(self) -> None:
+    def _set_directory_metadata(self) -> None:
         for entry in reversed(self._entries):
             if len(entry) == 3:
                 path = self._tree / entry[0]
@@ -206,19 +206,19 @@ class ReceivedContext:
 
     def _read_index(self) -> dict[str, Any] | None:
         try:
-            index = json.loads((self._folder / _INDEX).read_bytes())
+            index = json.loads((self._directory / _INDEX).read_bytes())
         except (FileNotFoundError, ValueError):
             return None
-        return index if isinstance(index, dict) and index.get("boot") == _boot() else None
+        return index if isinstance(index, dict) and index.get("boot") == _boot_id() else None
 
     def _write_index(self) -> None:
         size = sum(entry[3] for entry in self._entries if len(entry) == 6)
-        (self._folder / _SIZE).write_text(str(size))
-        index = {"boot": _boot(), "entries": self._entries, "digests": self._digests}
-        write_file(self._folder / _INDEX, json.dumps(index).encode(), durable=False)
+        (self._directory / _SIZE).write_text(str(size))
+        index = {"boot": _boot_id(), "entries": self._entries, "digests": self._digests}
+        write_file(self._directory / _INDEX, json.dumps(index).encode(), durable=False)
 
 
-def _checked(entries: object) -> list[Entry]:
+def _validate_listing(entries: object) -> list[Entry]:
     """Validates a listing: directories must precede their content, and no path may leave the context.
 
     Raises:
@@ -226,19 +226,19 @@ def _checked(entries: object) -> list[Entry]:
     """
     if not isinstance(entries, list) or len(entries) > ENTRIES_MAX:
         raise BuildError(f"the build context listing must be a list of at most {ENTRIES_MAX} entries")
-    folders = {""}
-    seen = set(folders)
+    directories = {""}
+    seen = set(directories)
     total = 0
     for entry in entries:
         if not _is_entry(entry):
             raise BuildError(f"the build context listing has an invalid entry: {str(entry)[:200]}")
         path, mode = entry[0], entry[1]
         parent, _, name = path.rpartition("/")
-        if path in seen or path[:1] == "/" or parent not in folders or name in ("", ".", "..") or "\0" in path:
+        if path in seen or path[:1] == "/" or parent not in directories or name in ("", ".", "..") or "\0" in path:
             raise BuildError(f"the build context listing has an invalid or misplaced path: {path[:200]!r}")
         seen.add(path)
         if stat.S_ISDIR(mode):
-            folders.add(path)
+            directories.add(path)
         elif stat.S_ISREG(mode):
             total += entry[3]
     if total > CONTEXT_BYTES_MAX:
@@ -264,7 +264,7 @@ def _is_number(*values: object) -> bool:
     return all(type(value) is int and 0 <= value < _TIME_NS_MAX for value in values)
 
 
-def _write(path: Path, parts: Iterator[bytes], room: int) -> tuple[str, int]:
+def _write(path: Path, parts: Iterator[bytes], remaining_bytes: int) -> tuple[str, int]:
     """Replaces `path` with a new file and returns its digest and size."""
     path.unlink(missing_ok=True)
     total = hashlib.sha256()
@@ -273,20 +273,20 @@ def _write(path: Path, parts: Iterator[bytes], room: int) -> tuple[str, int]:
     with os.fdopen(descriptor, "wb", buffering=0) as file:
         for part in parts:
             size += len(part)
-            if size > room:
+            if size > remaining_bytes:
                 raise BuildError(f"the build context has more than {CONTEXT_BYTES_MAX >> 30} GiB; use a .dockerignore")
             total.update(part)
             file.write(part)
     return total.hexdigest(), size
 
 
-def _boot() -> str:
+def _boot_id() -> str:
     return Path("/proc/sys/kernel/random/boot_id").read_text().strip()
 
 
-def _size(folder: Path) -> int | None:
+def _size(directory: Path) -> int | None:
     """Returns the size of a context in bytes, or None if its upload never finished."""
     try:
-        return int((folder / _SIZE).read_text())
+        return int((directory / _SIZE).read_text())
     except (FileNotFoundError, ValueError):
         return None

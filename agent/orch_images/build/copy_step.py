@@ -42,18 +42,18 @@ def prepare(job: Job, stage: Stage, state: StageState, item: Instruction) -> Pre
         if document and not item.json_form:
             found.append(_heredoc(job, state, item, document))
         elif item.keyword == "ADD" and git_source.is_git(word):
-            found.append(_cloned(job, item, word))
+            found.append(_git_source(job, item, word))
         elif item.keyword == "ADD" and fetching.is_remote(word):
-            source, checksum = _fetched(job, item, word, words[-1])
+            source, checksum = _url_source(job, item, word, words[-1])
             found.append(source)
             checksums.append(checksum)
         else:
             found += _local(tree, word, item)
     if not found:
         if "exclude" in item.repeated:
-            why = f"{item.keyword}: --exclude leaves nothing to copy; remove the line"
-            raise job.plan.dockerfile.error(item.line, why)
-        job.log.tell_warning(f"{job.plan.dockerfile.file}:{item.line}: {item.keyword} finds nothing to copy")
+            reason = f"{item.keyword}: --exclude leaves nothing to copy; remove the line"
+            raise job.plan.dockerfile.error(item.line, reason)
+        job.log.emit_warning(f"{job.plan.dockerfile.file}:{item.line}: {item.keyword} finds nothing to copy")
     if checksums == [] and item.flags.get("checksum"):
         raise job.plan.dockerfile.error(item.line, "ADD --checksum applies only to HTTP sources; remove it")
     plan = copying.CopyPlan(
@@ -64,8 +64,8 @@ def prepare(job: Job, stage: Stage, state: StageState, item: Instruction) -> Pre
         parents=bool(item.flags.get("parents")),
     )
 
-    def write(folder: Path, lower: tuple[str, ...], _output: Output) -> None:
-        copying.run(plan, LayerWriter(str(folder / "diff"), lower), DEFAULT_UNPACK_LIMITS)
+    def write(directory: Path, lower: tuple[str, ...], _output: Output) -> None:
+        copying.run(plan, LayerWriter(str(directory / "diff"), lower), DEFAULT_UNPACK_LIMITS)
 
     key = {
         "step": item.keyword,
@@ -95,24 +95,24 @@ def _heredoc(job: Job, state: StageState, item: Instruction, document: Heredoc) 
             body = expand_text(body, state.variables, escape=job.plan.dockerfile.escape)
         except ExpansionError as error:
             raise job.plan.dockerfile.error(item.line, f"{item.keyword} <<{document.name}: {error}") from error
-    folder = job.scratch / secrets.token_hex(8)
-    folder.mkdir()
-    path = folder / document.name
+    directory = job.scratch / secrets.token_hex(8)
+    directory.mkdir()
+    path = directory / document.name
     path.write_text(body, encoding="utf-8", errors="surrogateescape")
     path.chmod(0o644)
-    return _alone(path, document.name)
+    return _file_source(path, document.name)
 
 
-def _cloned(job: Job, item: Instruction, word: str) -> Source:
+def _git_source(job: Job, item: Instruction, word: str) -> Source:
     source = git_source.read(word)
-    with contextlib.ExitStack() as held:
+    with contextlib.ExitStack() as exit_stack:
         agent = None
         if job.agents.has(DEFAULT_AGENT):
-            listening = job.agents.listening(DEFAULT_AGENT, job.secrets.folder, uid=0, gid=0, mode=0o600)
-            agent = held.enter_context(listening)
+            listening = job.agents.listening(DEFAULT_AGENT, job.secrets.directory, uid=0, gid=0, mode=0o600)
+            agent = exit_stack.enter_context(listening)
         keep_git = bool(item.flags.get("keep-git-dir"))
-        folder = job.run.download(lambda: git_source.fetch(source, job.scratch, keep_git=keep_git, agent=agent))
-    tree = MergedTree((str(folder),))
+        directory = job.run.download(lambda: git_source.fetch(source, job.scratch, keep_git=keep_git, agent=agent))
+    tree = MergedTree((str(directory),))
     node = tree.lookup(f"/{source.directory}")
     if node is None or not node.is_directory:
         raise job.plan.dockerfile.error(
@@ -121,7 +121,7 @@ def _cloned(job: Job, item: Instruction, word: str) -> Source:
     return Source(node, "", "")
 
 
-def _fetched(job: Job, item: Instruction, url: str, destination: str) -> tuple[Source, str]:
+def _url_source(job: Job, item: Instruction, url: str, destination: str) -> tuple[Source, str]:
     checksum = item.flags.get("checksum", "")
     if checksum and not fetching.is_checksum(checksum):
         raise job.plan.dockerfile.error(
@@ -133,10 +133,10 @@ def _fetched(job: Job, item: Instruction, url: str, destination: str) -> tuple[S
             item.line, f"ADD {url}: the URL has no file name; add a file name to the destination"
         )
     path, digest = job.run.download(lambda: fetching.fetch(url, job.scratch, checksum=checksum))
-    return replace(_alone(path, name or path.name), unpack=bool(item.flags.get("unpack"))), digest
+    return replace(_file_source(path, name or path.name), unpack=bool(item.flags.get("unpack"))), digest
 
 
-def _alone(path: Path, name: str) -> Source:
+def _file_source(path: Path, name: str) -> Source:
     """Wraps a downloaded or generated file as a source."""
     node = MergedTree((str(path.parent),)).lookup(f"/{path.name}", follow=False)
     assert node is not None

@@ -15,7 +15,7 @@ from orch_images.errors import ArchiveRefused
 from orch_images.layers.merged import Attributes, LayerWriter, MergedTree, PathProblem
 from orch_images.layers.unpack import Extractor
 from orch_images.limits import UnpackLimits
-from orch_images.tar.compression import opened
+from orch_images.tar.compression import open_decompressed
 from orch_images.tar.reader import TarStream
 from orch_model.support.text import is_decimal
 
@@ -43,16 +43,16 @@ def run(plan: CopyPlan, writer: LayerWriter, limits: UnpackLimits) -> None:
         ArchiveRefused: an archive that ADD unpacks is unsafe or damaged.
     """
     try:
-        into_folder = _goes_into_folder(plan, writer)
+        into_directory = _destination_is_directory(plan, writer)
         for source in plan.sources:
             if source.node.is_directory:
-                _copy_folder(plan, source, writer)
+                _copy_directory(plan, source, writer)
             elif source.unpack and is_archive(source.node.source):
                 _unpack(plan, source, writer, limits)
             else:
                 target = plan.destination.rstrip("/")
                 # A link is followed if it is the destination itself, and replaced if it is inside the destination.
-                path = f"{target}/{source.name}" if into_folder else writer.tree.resolve(target)
+                path = f"{target}/{source.name}" if into_directory else writer.tree.resolve(target)
                 writer.copy(source.node, path, plan.attributes)
     except PathProblem as error:
         raise ContextError(f"cannot copy to {plan.destination!r}: {error}") from error
@@ -75,12 +75,12 @@ def is_archive(path: str) -> bool:
     limits = UnpackLimits(entries=1_000_000)
     try:
         with Path(path).open("rb") as file:
-            return next(iter(TarStream(opened(file)[1], limits)), None) is not None
+            return next(iter(TarStream(open_decompressed(file)[1], limits)), None) is not None
     except ArchiveRefused:
         return False
 
 
-def _goes_into_folder(plan: CopyPlan, writer: LayerWriter) -> bool:
+def _destination_is_directory(plan: CopyPlan, writer: LayerWriter) -> bool:
     if plan.destination.endswith("/") or plan.parents:
         return True
     present = writer.tree.lookup(plan.destination)
@@ -94,7 +94,7 @@ def _goes_into_folder(plan: CopyPlan, writer: LayerWriter) -> bool:
     return False
 
 
-def _copy_folder(plan: CopyPlan, source: Source, writer: LayerWriter) -> None:
+def _copy_directory(plan: CopyPlan, source: Source, writer: LayerWriter) -> None:
     destination = f"{plan.destination.rstrip('/')}/{source.name}" if plan.parents else plan.destination
     target = writer.make_directory(destination, plan.attributes)
     for relative, node in plan.tree.below(source.node):
@@ -102,12 +102,12 @@ def _copy_folder(plan: CopyPlan, source: Source, writer: LayerWriter) -> None:
 
 
 def _unpack(plan: CopyPlan, source: Source, writer: LayerWriter, limits: UnpackLimits) -> None:
-    """Unpack into the layer. As in Docker, the destination is the root for the archive's paths and links."""
+    """Unpacks into the layer. As in Docker, the destination is the root for the archive's paths and links."""
     destination = writer.tree.lookup(writer.make_directory(plan.destination, plan.attributes))
     assert destination is not None, "it was just created"
-    upper, *lower = destination.folders
+    upper, *lower = destination.sources
     with Path(source.node.source).open("rb") as file:
-        Extractor(upper, limits, whiteouts=False, lower=lower).extract(TarStream(opened(file)[1], limits))
+        Extractor(upper, limits, whiteouts=False, lower=lower).extract(TarStream(open_decompressed(file)[1], limits))
     writer.forget_paths()
 
 

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 class EventKind(enum.Enum):
     """The type of a build event."""
 
-    BEGUN = "begun"
+    STARTED = "begun"
     CACHED = "cached"
     OUTPUT = "output"
     DONE = "done"

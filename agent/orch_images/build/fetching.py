@@ -43,7 +43,7 @@ def is_remote(word: str) -> bool:
 
 
 def is_checksum(text: str) -> bool:
-    """Whether a value of --checksum can be checked."""
+    """Returns whether a value of --checksum can be checked."""
     return bool(_CHECKSUM.match(text))
 
 
@@ -53,8 +53,8 @@ def file_name(url: str) -> str:
     return "" if name in (".", "..") or "/" in name or "\0" in name else name
 
 
-def fetch(url: str, folder: Path, *, checksum: str) -> tuple[Path, str]:
-    """Downloads `url` to a new file in `folder` and returns its path and digest.
+def fetch(url: str, directory: Path, *, checksum: str) -> tuple[Path, str]:
+    """Downloads `url` to a new file in `directory` and returns its path and digest.
 
     Raises:
         BuildError: the download failed, is too large, or does not match a non-empty `checksum`.
@@ -63,19 +63,19 @@ def fetch(url: str, folder: Path, *, checksum: str) -> tuple[Path, str]:
     for handler in _HANDLERS:
         opener.add_handler(handler())
     request = urllib.request.Request(url, headers={"User-Agent": "orch"})  # noqa: S310 - the caller allows only HTTP(S)
-    target = folder / secrets.token_hex(8)
+    target = directory / secrets.token_hex(8)
     total = hashlib.sha256()
     try:
-        with opener.open(request, timeout=FETCH_TIMEOUT_S) as answer, target.open("xb") as file:
+        with opener.open(request, timeout=FETCH_TIMEOUT_S) as response, target.open("xb") as file:
             received = 0
-            while data := answer.read(_CHUNK_BYTES):
+            while data := response.read(_CHUNK_BYTES):
                 received += len(data)
                 if received > FETCH_BYTES_MAX:
                     raise BuildError(f"ADD {url}: it is larger than {FETCH_BYTES_MAX >> 30} GiB; fetch it in a RUN")
                 total.update(data)
                 file.write(data)
-            expected = answer.headers.get("Content-Length", "")
-            modified = answer.headers.get("Last-Modified", "")
+            expected = response.headers.get("Content-Length", "")
+            modified = response.headers.get("Last-Modified", "")
     except (OSError, ValueError, http.client.HTTPException) as error:
         target.unlink(missing_ok=True)
         if isinstance(error, urllib.error.HTTPError):
@@ -87,8 +87,8 @@ def fetch(url: str, folder: Path, *, checksum: str) -> tuple[Path, str]:
     if checksum and digest != checksum:
         raise BuildError(f"ADD {url}: its digest is {digest}, not {checksum}; correct --checksum if the file is right")
     target.chmod(0o600)
-    dated_s = _seconds(modified)
-    os.utime(target, (dated_s, dated_s))
+    mtime_s = _seconds(modified)
+    os.utime(target, (mtime_s, mtime_s))
     return target, digest
 
 

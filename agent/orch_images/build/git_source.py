@@ -25,7 +25,7 @@ _SETTINGS = {
 
 
 def is_git(word: str) -> bool:
-    """Whether a source of ADD is a git repository."""
+    """Returns whether a source of ADD is a git repository."""
     return bool(_GIT.match(word))
 
 

@@ -9,7 +9,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from orch_images.build.cache_mounts import CacheMounts
-from orch_images.build.contexts import ContextFolder
+from orch_images.build.contexts import BuildContext
 from orch_images.build.progress import StepLog
 from orch_images.build.runner import Output, RunSettings, StepRunner
 from orch_images.build.secret_files import SecretFiles
@@ -69,7 +69,7 @@ class Job:
     scratch: Path
     agents: SshAgents
     #: Named contexts: each is a directory or an image name.
-    named: Mapping[str, ContextFolder | str] = field(default_factory=dict)
+    named: Mapping[str, BuildContext | str] = field(default_factory=dict)
     no_cache: bool = False
     #: Stages that ignore the cache.
     no_cache_stages: frozenset[str] = frozenset()
@@ -79,7 +79,7 @@ class Job:
     platform: str = ""
     run: RunSettings = field(default_factory=RunSettings)
     #: Steps from the --cache-from images, by cache key.
-    learned_steps: dict[str, CachedStep] = field(default_factory=dict)
+    imported_steps: dict[str, CachedStep] = field(default_factory=dict)
     epoch_s: int | None = None
     fetch_image: FetchImage | None = None
     stop: threading.Event = field(default_factory=threading.Event)
@@ -101,7 +101,7 @@ class Job:
             raise self.plan.dockerfile.error(item.line, f"{item.keyword}: {error}") from error
 
     def lower_dirs(self, state: StageState) -> tuple[str, ...]:
-        """The folders of a stage's layers, topmost first."""
+        """Returns the directories of a stage's layers, topmost first."""
         return self.store.lower_dirs_of(state.chain_ids)
 
     def image(self, name: str, platform: str = "") -> ImageInfo:
@@ -138,7 +138,7 @@ class Job:
             image = self.store.resolve(name)
         except ImageNotFound:
             raise pull_error from None
-        self.log.tell_warning(f"using the local {name}, which is for {image.config.platform}: {pull_error}")
+        self.log.emit_warning(f"using the local {name}, which is for {image.config.platform}: {pull_error}")
         return image
 
     def origin(self, name: str, stage: Stage) -> SourceLocation:
@@ -150,10 +150,10 @@ class Job:
         """
         if not name:
             return SourceLocation(self.context, None, is_context=True)
-        given = self.named.get(name.lower())
-        if isinstance(given, ContextFolder):
-            return SourceLocation(context_tree(given), None, is_context=True)
-        name = given or name
+        named_context = self.named.get(name.lower())
+        if isinstance(named_context, BuildContext):
+            return SourceLocation(context_tree(named_context), None, is_context=True)
+        name = named_context or name
         earlier = self.plan.earlier(name, stage)
         if earlier:
             state = self.finished.get(earlier.index)
@@ -161,8 +161,8 @@ class Job:
                 raise BuildError(
                     f"from={name}: the stage {earlier.label} is not built before this one; name it without variables"
                 )
-            chains, described = state.chain_ids, f"the stage {earlier.label}"
+            chains, label = state.chain_ids, f"the stage {earlier.label}"
         else:
-            chains, described = self.image(name, stage.platform).chain_ids, f"the image {name}"
-        tree = SourceTree(MergedTree(self.store.lower_dirs_of(chains)), described=described)
+            chains, label = self.image(name, stage.platform).chain_ids, f"the image {name}"
+        tree = SourceTree(MergedTree(self.store.lower_dirs_of(chains)), label=label)
         return SourceLocation(tree, chains[-1] if chains else "", is_context=False)

@@ -13,26 +13,26 @@ class StepProgress:
         """Starts timing step `number` of `log`."""
         self._log = log
         self._number = number
-        self._begun_s = time.monotonic()
+        self._started_s = time.monotonic()
 
     def cached(self) -> None:
         """Reports a cache hit."""
-        self._tell(EventKind.CACHED)
+        self._emit(EventKind.CACHED)
 
     def output(self, line: str) -> None:
         """Reports one line of command output."""
-        self._tell(EventKind.OUTPUT, line)
+        self._emit(EventKind.OUTPUT, line)
 
     def done(self) -> None:
         """Reports that the step succeeded."""
-        self._tell(EventKind.DONE)
+        self._emit(EventKind.DONE)
 
     def failed(self, text: str) -> None:
         """Reports that the step failed, and why."""
-        self._tell(EventKind.FAILED, text)
+        self._emit(EventKind.FAILED, text)
 
-    def _tell(self, kind: EventKind, text: str = "") -> None:
-        self._log.tell(BuildEvent(kind, self._number, text, time.monotonic() - self._begun_s))
+    def _emit(self, kind: EventKind, text: str = "") -> None:
+        self._log.emit(BuildEvent(kind, self._number, text, time.monotonic() - self._started_s))
 
 
 class StepLog:
@@ -44,19 +44,19 @@ class StepLog:
         self._number = 0
         self._lock = threading.Lock()
 
-    def begin(self, text: str) -> StepProgress:
+    def start_step(self, text: str) -> StepProgress:
         """Assigns the next number to a step and reports that it has started."""
         with self._lock:
             self._number += 1
             step = StepProgress(self, self._number)
-            self._progress(BuildEvent(EventKind.BEGUN, self._number, text))
+            self._progress(BuildEvent(EventKind.STARTED, self._number, text))
         return step
 
-    def tell_warning(self, text: str) -> None:
+    def emit_warning(self, text: str) -> None:
         """Reports a warning."""
-        self.tell(BuildEvent(EventKind.WARNING, 0, text))
+        self.emit(BuildEvent(EventKind.WARNING, 0, text))
 
-    def tell(self, event: BuildEvent) -> None:
+    def emit(self, event: BuildEvent) -> None:
         """Sends an event to the callback."""
         with self._lock:
             self._progress(event)

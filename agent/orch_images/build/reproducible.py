@@ -14,7 +14,7 @@ _LATEST_S = 253_402_300_799  # the end of the year 9999, the latest time that RF
 
 
 def epoch_s(text: str) -> int | None:
-    """The value of the build argument in seconds since 1970; None if it is empty.
+    """Returns the value of the build argument in seconds since 1970, or None if it is empty.
 
     Raises:
         BuildError: it is not a number of seconds.
@@ -31,11 +31,11 @@ def rfc3339(seconds: int) -> str:
     return datetime.fromtimestamp(seconds, UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
 
 
-def set_times(tree: Path, seconds: int, *, all_of_them: bool) -> None:
-    """Clamps the timestamps in a tree to `seconds`. With `all_of_them`, earlier timestamps are overwritten too."""
-    most_ns = seconds * 1_000_000_000
-    for folder, folders, names in os.walk(tree):
-        for name in (*folders, *names):
-            path = f"{folder}/{name}"
-            if all_of_them or os.lstat(path).st_mtime_ns > most_ns:
-                os.utime(path, ns=(most_ns, most_ns), follow_symlinks=False)
+def set_times(tree: Path, seconds: int, *, overwrite: bool) -> None:
+    """Clamps the timestamps in a tree to `seconds`. With `overwrite`, earlier timestamps are overwritten too."""
+    max_ns = seconds * 1_000_000_000
+    for directory, directories, names in os.walk(tree):
+        for name in (*directories, *names):
+            path = f"{directory}/{name}"
+            if overwrite or os.lstat(path).st_mtime_ns > max_ns:
+                os.utime(path, ns=(max_ns, max_ns), follow_symlinks=False)

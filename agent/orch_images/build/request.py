@@ -22,11 +22,11 @@ class ContextListing:
     """A client's directory: its owner, its path on the client, and its entries."""
 
     owner: str
-    folder: str
+    directory: str
     entries: object
 
 
-class Wish:
+class BuildRequestReader:
     """Typed access to a build request. Missing fields read as empty, and fields of the wrong type raise BuildError.
 
     Args:
@@ -48,7 +48,7 @@ class Wish:
         """Returns a string field."""
         return _text(self._values, name)
 
-    def truth(self, name: str) -> bool:
+    def flag(self, name: str) -> bool:
         """Returns a boolean field."""
         return self._values.get(name) is True
 
@@ -59,7 +59,7 @@ class Wish:
             raise _malformed(name)
         return value
 
-    def texts(self, name: str) -> tuple[str, ...]:
+    def strings(self, name: str) -> tuple[str, ...]:
         """Returns a field that is a list of strings."""
         value = self._values.get(name, [])
         if not isinstance(value, list) or not all(isinstance(item, str) for item in value):
@@ -74,7 +74,7 @@ class Wish:
         return value
 
     def secrets(self) -> dict[str, bytes]:
-        """The secrets, by id."""
+        """Returns the secrets, by ID."""
         try:
             return {name: base64.b64decode(text, validate=True) for name, text in self.pairs("secrets").items()}
         except binascii.Error as error:
@@ -114,7 +114,7 @@ class Wish:
             hosts=hosts,
             shm_bytes=shm_bytes,
             ulimits={name: _limits(name, pair) for name, pair in self.table("ulimits").items()},
-            may_be_insecure=is_privileged_allowed and "security.insecure" in self.texts("allow"),
+            may_be_insecure=is_privileged_allowed and "security.insecure" in self.strings("allow"),
         )
 
 

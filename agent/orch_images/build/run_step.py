@@ -50,20 +50,20 @@ def prepare(job: Job, stage: Stage, state: StageState, item: Instruction) -> Pre
     is_insecure = _is_insecure(job, item, fail)
     environment, key_environment = _environment(job, state, specs)
     args, script = _command(state, item)
-    binds = {index: _bound(job, stage, spec) for index, spec in enumerate(specs) if spec.kind == "bind"}
+    binds = {index: _resolve_bind(job, stage, spec) for index, spec in enumerate(specs) if spec.kind == "bind"}
 
-    def write(folder: Path, lower: tuple[str, ...], output: Output) -> None:
-        (folder / "work").mkdir()
-        with contextlib.ExitStack() as held:
-            mounter = _Mounter(job, stage, folder, held, fail)
-            made = [mounter.mount(spec, binds.get(index)) for index, spec in enumerate(specs)]
-            mounts = [mount for mount in made if mount]
+    def write(directory: Path, lower: tuple[str, ...], output: Output) -> None:
+        (directory / "work").mkdir()
+        with contextlib.ExitStack() as exit_stack:
+            mounter = _Mounter(job, stage, directory, exit_stack, fail)
+            prepared = [mounter.mount(spec, binds.get(index)) for index, spec in enumerate(specs)]
+            mounts = [mount for mount in prepared if mount]
             if script:
-                mounts.append(_script_file(folder, item.heredocs[0].name, script))
+                mounts.append(_script_file(directory, item.heredocs[0].name, script))
             command = StepCommand(
                 lower,
-                str(folder / "diff"),
-                str(folder / "work"),
+                str(directory / "diff"),
+                str(directory / "work"),
                 args,
                 environment,
                 working_dir,
@@ -119,7 +119,7 @@ def _environment(job: Job, state: StageState, specs: Sequence[MountSpec]) -> tup
     predefined = {name: value for name, value in job.build_args.items() if name in stages.PREDEFINED_ARGS}
     env = {**predefined, **state.variables}
     env.setdefault("PATH", DEFAULT_PATH.partition("=")[2])
-    kept = sorted(f"{name}={value}" for name, value in env.items() if name not in stages.PREDEFINED_ARGS)
+    key_environment = sorted(f"{name}={value}" for name, value in env.items() if name not in stages.PREDEFINED_ARGS)
     for spec in specs:
         content = job.secrets.content(spec.id) if spec.kind == "secret" and spec.env else None
         if content is not None:
@@ -127,7 +127,7 @@ def _environment(job: Job, state: StageState, specs: Sequence[MountSpec]) -> tup
     agent = next((spec for spec in specs if spec.kind == "ssh" and job.agents.has(spec.id)), None)
     if agent is not None:
         env["SSH_AUTH_SOCK"] = agent.target
-    return tuple(f"{name}={value}" for name, value in env.items()), kept
+    return tuple(f"{name}={value}" for name, value in env.items()), key_environment
 
 
 def _command(state: StageState, item: Instruction) -> tuple[tuple[str, ...], str]:
@@ -136,12 +136,12 @@ def _command(state: StageState, item: Instruction) -> tuple[tuple[str, ...], str
         return metadata.command_of(state.config, item), ""
     shell = state.config.shell or metadata.DEFAULT_SHELL
     line = item.args[0]
-    alone = line.strip() in {
+    is_bare_heredoc = line.strip() in {
         f"<<{dash}{quote}{doc.name}{quote}" for doc in item.heredocs for dash in ("", "-") for quote in ("", '"', "'")
     }
-    if alone and item.heredocs[0].body.startswith("#!"):
+    if is_bare_heredoc and item.heredocs[0].body.startswith("#!"):
         return (*shell, f"{_SCRIPTS}/{item.heredocs[0].name}"), item.heredocs[0].body
-    if alone:
+    if is_bare_heredoc:
         return (*shell, item.heredocs[0].body), ""
     return (*shell, line + "\n" + "".join(f"{doc.body}{doc.name}\n" for doc in item.heredocs)), ""
 
@@ -149,7 +149,7 @@ def _command(state: StageState, item: Instruction) -> tuple[tuple[str, ...], str
 # ---- mounts --------------------------------------------------------------------------------------
 
 
-def _bound(job: Job, stage: Stage, spec: MountSpec) -> tuple[SourceLocation, Source]:
+def _resolve_bind(job: Job, stage: Stage, spec: MountSpec) -> tuple[SourceLocation, Source]:
     origin = job.origin(spec.origin, stage)
     found = origin.tree.find(posixpath.normpath(spec.source).lstrip("/") or ".")
     if len(found) != 1:
@@ -157,11 +157,11 @@ def _bound(job: Job, stage: Stage, spec: MountSpec) -> tuple[SourceLocation, Sou
     return origin, found[0]
 
 
-def _key(spec: MountSpec, bound: tuple[SourceLocation, Source] | None) -> list[object]:
+def _key(spec: MountSpec, bind: tuple[SourceLocation, Source] | None) -> list[object]:
     """Returns a mount's part of the cache key. As in BuildKit, only bind mounts contribute their content."""
     content: object = ""
-    if bound:
-        origin, source = bound
+    if bind:
+        origin, source = bind
         content = (
             sources.digest(origin.tree, [source], Attributes()) if origin.is_context else [origin.chain_id, spec.source]
         )
@@ -170,28 +170,28 @@ def _key(spec: MountSpec, bound: tuple[SourceLocation, Source] | None) -> list[o
 
 @dataclass(frozen=True, slots=True)
 class _Mounter:
-    """A factory for the mounts of one step. They stay valid until `held` is closed."""
+    """A factory for the mounts of one step. They stay valid until `exit_stack` is closed."""
 
     job: Job
     stage: Stage
-    folder: Path
-    held: contextlib.ExitStack
+    directory: Path
+    exit_stack: contextlib.ExitStack
     fail: mount_specs.Fail
 
-    def mount(self, spec: MountSpec, bound: tuple[SourceLocation, Source] | None) -> StepMount | None:
+    def mount(self, spec: MountSpec, bind: tuple[SourceLocation, Source] | None) -> StepMount | None:
         """Prepares a mount. Returns None for a missing optional secret or agent, or a secret without a target."""
         match spec.kind:
             case "bind":
-                assert bound is not None
-                source = _bind_source(*bound, self.folder, read_only=spec.read_only)
+                assert bind is not None
+                source = _bind_source(*bind, self.directory, read_only=spec.read_only)
                 return StepMount(spec.target, source, spec.read_only)
             case "cache":
                 if prefix := self.job.store.scope.prefix:
                     spec = replace(spec, id=f"{prefix}\0{spec.id}")
-                folder = self.held.enter_context(
+                directory = self.exit_stack.enter_context(
                     self.job.caches.use(spec, lambda target: self._fill(spec, target), self.job.stop)
                 )
-                return StepMount(spec.target, str(folder), spec.read_only)
+                return StepMount(spec.target, str(directory), spec.read_only)
             case "tmpfs":
                 size = () if spec.size_bytes is None else (f"size={spec.size_bytes}",)
                 return StepMount(spec.target, "", read_only=False, options=("mode=1777", *size))
@@ -203,38 +203,40 @@ class _Mounter:
     def _fill(self, spec: MountSpec, target: Path) -> None:
         """Populates a new cache."""
         if spec.origin:
-            origin, source = _bound(self.job, self.stage, spec)
+            origin, source = _resolve_bind(self.job, self.stage, spec)
             _copy_tree(origin, source, target, link=False)
 
     def _agent(self, spec: MountSpec) -> StepMount | None:
         if not self.job.agents.has(spec.id):
             if spec.required:
                 raise self.fail(f"RUN needs the ssh agent {spec.id}; pass it with --ssh {spec.id}")
-            self.job.log.tell_warning(f"the ssh agent {spec.id} was not given; the step runs without it")
+            self.job.log.emit_warning(f"the ssh agent {spec.id} was not given; the step runs without it")
             return None
         mode = 0o600 if spec.mode is None else spec.mode
-        listening = self.job.agents.listening(spec.id, self.job.secrets.folder, uid=spec.uid, gid=spec.gid, mode=mode)
-        return StepMount(spec.target, str(self.held.enter_context(listening)), read_only=False)
+        listening = self.job.agents.listening(
+            spec.id, self.job.secrets.directory, uid=spec.uid, gid=spec.gid, mode=mode
+        )
+        return StepMount(spec.target, str(self.exit_stack.enter_context(listening)), read_only=False)
 
     def _secret(self, spec: MountSpec) -> StepMount | None:
         if self.job.secrets.content(spec.id) is None:
             if spec.required:
                 raise self.fail(f"RUN needs the secret {spec.id}; pass it with --secret id={spec.id},src=FILE")
-            self.job.log.tell_warning(f"the secret {spec.id} was not given; the step runs without it")
+            self.job.log.emit_warning(f"the secret {spec.id} was not given; the step runs without it")
             return None
         if not spec.target:
             return None
-        return StepMount(spec.target, str(self.held.enter_context(self.job.secrets.file(spec))), read_only=True)
+        return StepMount(spec.target, str(self.exit_stack.enter_context(self.job.secrets.file(spec))), read_only=True)
 
 
-def _bind_source(origin: SourceLocation, source: Source, folder: Path, *, read_only: bool) -> str:
+def _bind_source(origin: SourceLocation, source: Source, directory: Path, *, read_only: bool) -> str:
     """Returns the host path to bind. Sources that are writable or span several layers are copied first."""
     node = source.node
     if read_only and not node.is_directory:
         return node.source
-    if read_only and len(node.folders) == 1:
-        return node.folders[0]
-    copy = folder / f"bind-{secrets.token_hex(4)}"
+    if read_only and len(node.sources) == 1:
+        return node.sources[0]
+    copy = directory / f"bind-{secrets.token_hex(4)}"
     if node.is_directory:
         copy.mkdir()
         _copy_tree(origin, source, copy, link=read_only)
@@ -261,8 +263,8 @@ def _copy_tree(origin: SourceLocation, source: Source, target: Path, *, link: bo
             writer.copy(node, f"/{relative}", Attributes())
 
 
-def _script_file(folder: Path, name: str, text: str) -> StepMount:
-    path = folder / "script"
+def _script_file(directory: Path, name: str, text: str) -> StepMount:
+    path = directory / "script"
     path.write_text(text, encoding="utf-8", errors="surrogateescape")
     path.chmod(0o755)
     return StepMount(f"{_SCRIPTS}/{name}", str(path), read_only=True)

@@ -17,22 +17,22 @@ from orch_images.dockerfile.mount_specs import MountSpec
 
 #: The same limit as for cluster secrets and in Docker.
 SECRET_BYTES_MAX = 500 * 1024
-DEFAULT_FOLDER = Path("/dev/shm")  # noqa: S108 - a tmpfs, and the directory created there is private
+DEFAULT_DIRECTORY = Path("/dev/shm")  # noqa: S108 - a tmpfs, and the directory created there is private
 _PREFIX = "orch-build-secrets-"
 
 
 class SecretFiles:
     """The secrets that one build was given."""
 
-    def __init__(self, contents: Mapping[str, bytes], folder: Path) -> None:
-        """Holds `contents` by secret ID. Files are created in `folder`."""
+    def __init__(self, contents: Mapping[str, bytes], directory: Path) -> None:
+        """Holds `contents` by secret ID. Files are created in `directory`."""
         self._contents = contents
-        self._folder = folder
+        self._directory = directory
 
     @property
-    def folder(self) -> Path:
+    def directory(self) -> Path:
         """The build's private directory, which also holds its SSH agent sockets."""
-        return self._folder
+        return self._directory
 
     def content(self, name: str) -> bytes | None:
         """Returns a secret by ID, or None if it was not provided."""
@@ -41,8 +41,8 @@ class SecretFiles:
     @contextlib.contextmanager
     def file(self, spec: MountSpec) -> Iterator[Path]:
         """Yields a temporary file with the secret, owner and mode that `spec` requests."""
-        self._folder.mkdir(exist_ok=True)
-        path = self._folder / secrets.token_hex(8)
+        self._directory.mkdir(exist_ok=True)
+        path = self._directory / secrets.token_hex(8)
         descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
         try:
             with os.fdopen(descriptor, "wb") as file:
@@ -55,7 +55,7 @@ class SecretFiles:
 
 
 @contextlib.contextmanager
-def opened(contents: Mapping[str, bytes], parent: Path | None, *, sockets: bool = False) -> Iterator[SecretFiles]:
+def open_secrets(contents: Mapping[str, bytes], parent: Path | None, *, sockets: bool = False) -> Iterator[SecretFiles]:
     """Yields a build's secrets, backed by a private directory under the tmpfs `parent`.
 
     The directory is created only if there are secrets or `sockets` is set.
@@ -69,26 +69,26 @@ def opened(contents: Mapping[str, bytes], parent: Path | None, *, sockets: bool 
     if not contents and not sockets:
         yield SecretFiles({}, Path())
         return
-    parent = parent or DEFAULT_FOLDER
+    parent = parent or DEFAULT_DIRECTORY
     sweep(parent)
-    folder = parent / f"{_PREFIX}{secrets.token_hex(8)}"
-    folder.mkdir(mode=0o700)
-    descriptor = os.open(folder, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
+    directory = parent / f"{_PREFIX}{secrets.token_hex(8)}"
+    directory.mkdir(mode=0o700)
+    descriptor = os.open(directory, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
     try:
         fcntl.flock(descriptor, fcntl.LOCK_EX)
-        yield SecretFiles(contents, folder)
+        yield SecretFiles(contents, directory)
     finally:
-        files.remove_tree(folder)
+        files.remove_tree(directory)
         os.close(descriptor)
 
 
 def sweep(parent: Path) -> None:
     """Removes the secret directories that killed builds left under `parent`."""
-    for folder in parent.glob(f"{_PREFIX}*"):
+    for directory in parent.glob(f"{_PREFIX}*"):
         with contextlib.suppress(OSError):  # still locked, or being removed by its build
-            descriptor = os.open(folder, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW | os.O_CLOEXEC)
+            descriptor = os.open(directory, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW | os.O_CLOEXEC)
             try:
                 fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
-                files.remove_tree(folder)
+                files.remove_tree(directory)
             finally:
                 os.close(descriptor)

@@ -7,7 +7,7 @@ import stat
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 
-from orch_images.build.contexts import ContextFolder
+from orch_images.build.contexts import BuildContext
 from orch_images.build_errors import ContextError
 from orch_images.layers.merged import Attributes, MergedTree, Node, PathProblem
 from orch_model.build.file_patterns import IgnoreRules, PatternError, component_regex, has_wildcard
@@ -35,8 +35,8 @@ class SourceTree:
         self,
         tree: MergedTree,
         *,
-        described: str,
-        folder: str = "",
+        label: str,
+        directory: str = "",
         digests: Mapping[str, str] | None = None,
         excluded: IgnoreRules | None = None,
     ) -> None:
@@ -44,14 +44,14 @@ class SourceTree:
 
         Args:
             tree: the files to read.
-            described: the tree's name in error messages.
-            folder: the host directory that `digests` is relative to, with a trailing slash.
+            label: the tree's name in error messages.
+            directory: the host directory that `digests` is relative to, with a trailing slash.
             digests: known file digests, by path.
             excluded: patterns to skip, relative to each copied directory.
         """
         self._tree = tree
-        self._described = described
-        self._folder = folder
+        self._label = label
+        self._directory = directory
         self._digests = digests or {}
         self._excluded = excluded
 
@@ -66,7 +66,7 @@ class SourceTree:
         except PatternError as error:
             raise ContextError(f"--exclude: {error}; correct the pattern") from error
         return SourceTree(
-            self._tree, described=self._described, folder=self._folder, digests=self._digests, excluded=rules
+            self._tree, label=self._label, directory=self._directory, digests=self._digests, excluded=rules
         )
 
     def find(self, path: str, *, deep: bool = False) -> tuple[Source, ...]:
@@ -80,11 +80,11 @@ class SourceTree:
         """
         parts = [part for part in path.split("/") if part not in ("", ".")]
         if ".." in parts:
-            raise ContextError(f"{path!r} is outside {self._described}; copy only from within it")
+            raise ContextError(f"{path!r} is outside {self._label}; copy only from within it")
         try:
             found = self._matches(parts, deep=deep) if has_wildcard(path) else self._exact(parts)
         except (PatternError, PathProblem) as error:
-            raise ContextError(f"{path!r} cannot be copied from {self._described}: {error}") from error
+            raise ContextError(f"{path!r} cannot be copied from {self._label}: {error}") from error
         if found and self._excluded:
             excluded = self._excluded
             found = tuple(
@@ -94,15 +94,15 @@ class SourceTree:
             )
         elif not found and not has_wildcard(path):
             raise ContextError(
-                f"{path!r} does not exist in {self._described}, or is excluded by .dockerignore; check the "
+                f"{path!r} does not exist in {self._label}, or is excluded by .dockerignore; check the "
                 "path, which is relative to it"
             )
         return found
 
-    def below(self, folder: Node) -> Iterator[tuple[str, Node]]:
+    def below(self, directory: Node) -> Iterator[tuple[str, Node]]:
         """Yields each descendant of a directory with its relative path."""
-        pending = list(reversed(self._tree.children(folder)))
-        start = len(folder.path.rstrip("/")) + 1
+        pending = list(reversed(self._tree.children(directory)))
+        start = len(directory.path.rstrip("/")) + 1
         while pending:
             node = pending.pop()
             relative = node.path[start:]
@@ -118,9 +118,9 @@ class SourceTree:
             return ()
         return (Source(node, parts[-1] if parts else "", "/".join(parts)),)
 
-    def _at_any_depth(self, folder: Node) -> Iterator[Node]:
+    def _at_any_depth(self, directory: Node) -> Iterator[Node]:
         """Yields a directory and its descendants without following links."""
-        pending = [folder]
+        pending = [directory]
         while pending:
             node = pending.pop()
             yield node
@@ -131,7 +131,9 @@ class SourceTree:
         nodes = [self._tree.root()]
         for index, part in enumerate(parts):
             if part == "**" and deep:
-                nodes = list({node.path: node for folder in nodes for node in self._at_any_depth(folder)}.values())
+                nodes = list(
+                    {node.path: node for directory in nodes for node in self._at_any_depth(directory)}.values()
+                )
                 if index == len(parts) - 1:
                     nodes = [node for node in nodes if not node.is_directory]
                 continue
@@ -151,16 +153,16 @@ class SourceTree:
         return tuple(Source(node, path.rpartition("/")[2], path.lstrip("/")) for node, path in targets if node)
 
     def content_digest(self, node: Node) -> str:
-        """The digest of a file."""
-        if self._digests and node.source.startswith(self._folder):
-            return self._digests.get(node.source[len(self._folder) :]) or _file_digest(node.source)
+        """Returns the digest of a file."""
+        if self._digests and node.source.startswith(self._directory):
+            return self._digests.get(node.source[len(self._directory) :]) or _file_digest(node.source)
         return _file_digest(node.source)
 
 
-def context_tree(context: ContextFolder) -> SourceTree:
+def context_tree(context: BuildContext) -> SourceTree:
     """Returns the source tree of a build context."""
     tree = MergedTree((str(context.path),))
-    return SourceTree(tree, described=context.described, folder=f"{context.path}/", digests=context.digests)
+    return SourceTree(tree, label=context.label, directory=f"{context.path}/", digests=context.digests)
 
 
 def digest(tree: SourceTree, sources: Iterable[Source], attributes: Attributes) -> str:

@@ -25,7 +25,7 @@ Send = Callable[[bytes, bytes], None]
 
 
 class SshAgents:
-    """The agents that a client offers a build, by their ids."""
+    """The agents that a client offers a build, by their IDs."""
 
     def __init__(self, ids: Collection[str], send: Send) -> None:
         """Forwards the agents in `ids`. `send` takes a frame's kind and content, and must be thread-safe."""
@@ -40,13 +40,13 @@ class SshAgents:
         return bool(self._ids)
 
     def has(self, name: str) -> bool:
-        """Whether the client offers this agent."""
+        """Returns whether the client offers this agent."""
         return name in self._ids
 
     @contextlib.contextmanager
-    def listening(self, name: str, folder: Path, *, uid: int, gid: int, mode: int) -> Iterator[Path]:
-        """Yields a temporary socket in `folder` that forwards to the agent `name`."""
-        path = folder / secrets.token_hex(4)  # socket paths have a low length limit
+    def listening(self, name: str, directory: Path, *, uid: int, gid: int, mode: int) -> Iterator[Path]:
+        """Yields a temporary socket in `directory` that forwards to the agent `name`."""
+        path = directory / secrets.token_hex(4)  # socket paths have a low length limit
         with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as listener:
             try:
                 listener.bind(str(path))
@@ -72,9 +72,9 @@ class SshAgents:
                     number = self._last.to_bytes(_NUMBER_BYTES, "big")
                     self._connections[number] = connection
                 self._send(protocol.AGENT_OPEN, number + name.encode())
-                threading.Thread(target=self._pass_on, args=(number, connection), name="ssh", daemon=True).start()
+                threading.Thread(target=self._forward, args=(number, connection), name="ssh", daemon=True).start()
 
-    def _pass_on(self, number: bytes, connection: socket.socket) -> None:
+    def _forward(self, number: bytes, connection: socket.socket) -> None:
         with contextlib.suppress(OSError, protocol.SessionBroken):
             while data := connection.recv(_READ_BYTES):
                 self._send(protocol.AGENT_DATA, number + data)

@@ -13,7 +13,7 @@ from pathlib import Path
 
 from orch_images import files
 from orch_images.build import copy_step, copying, reproducible, run_step
-from orch_images.build.contexts import ContextFolder
+from orch_images.build.contexts import BuildContext
 from orch_images.build.job import Job, PreparedStep
 from orch_images.build.progress import StepProgress
 from orch_images.build.runner import Output
@@ -31,7 +31,7 @@ from orch_images.step_cache import CachedStep
 from orch_model.platforms import can_run
 
 #: The maximum number of stages built concurrently.
-SIDE_BY_SIDE_MAX = 4
+PARALLEL_STAGES_MAX = 4
 _KEY_VERSION = 3
 _STEP_KEYWORDS = ("RUN", "COPY", "ADD", "WORKDIR")
 
@@ -46,7 +46,7 @@ def build_stages(job: Job, needed: Sequence[Stage]) -> StageState:
         return _StageBuild(job, needed[0]).run()
     futures: dict[int, Future[StageState]] = {}
 
-    def one(stage: Stage) -> StageState:
+    def build_stage(stage: Stage) -> StageState:
         try:
             # Dependencies were submitted earlier, so they are running or finished and this cannot deadlock.
             for index in sorted(job.plan.sources(stage)):
@@ -56,10 +56,10 @@ def build_stages(job: Job, needed: Sequence[Stage]) -> StageState:
             job.stop.set()
             raise
 
-    with ThreadPoolExecutor(SIDE_BY_SIDE_MAX, thread_name_prefix="stage") as pool:
+    with ThreadPoolExecutor(PARALLEL_STAGES_MAX, thread_name_prefix="stage") as pool:
         try:
             for stage in needed:
-                futures[stage.index] = pool.submit(one, stage)
+                futures[stage.index] = pool.submit(build_stage, stage)
             done, _ = concurrent.futures.wait(futures.values(), return_when=concurrent.futures.FIRST_EXCEPTION)
             failed = [error for future in done if (error := future.exception())]
             concurrent.futures.wait(futures.values())
@@ -95,10 +95,10 @@ class _StageBuild:
         """Executes the base image's ONBUILD triggers and then the stage's instructions."""
         stage = self._stage
         own = sum(item.keyword in _STEP_KEYWORDS for item in stage.instructions)
-        told = self._job.log.begin(f"{_Position(self._label, 1, 1 + own)} {stage.text}")
-        with self._failing(told, stage.line):
+        progress = self._job.log.start_step(f"{_Position(self._label, 1, 1 + own)} {stage.text}")
+        with self._reporting_errors(progress, stage.line):
             state, triggers = self._base()
-        told.done()
+        progress.done()
         total = 1 + own + sum(item.keyword in _STEP_KEYWORDS for item in triggers)
         number = 1
         for item in (*triggers, *stage.instructions):
@@ -106,16 +106,16 @@ class _StageBuild:
                 raise StageStopped("another build step failed")
             if item.keyword in _STEP_KEYWORDS:
                 number += 1
-                told = self._job.log.begin(f"{_Position(self._label, number, total)} {item.text}")
-                with self._failing(told, item.line):
-                    state = self._step(state, item, told)
+                progress = self._job.log.start_step(f"{_Position(self._label, number, total)} {item.text}")
+                with self._reporting_errors(progress, item.line):
+                    state = self._step(state, item, progress)
             else:
-                with self._failing(None, item.line):
-                    state = self._setting(state, item)
+                with self._reporting_errors(None, item.line):
+                    state = self._configure(state, item)
         return state
 
     @contextlib.contextmanager
-    def _failing(self, told: StepProgress | None, line: int) -> Iterator[None]:
+    def _reporting_errors(self, progress: StepProgress | None, line: int) -> Iterator[None]:
         """Adds the Dockerfile line to errors that lack it, and reports the step as failed."""
         try:
             yield
@@ -125,8 +125,8 @@ class _StageBuild:
                 final = BuildError(f"{self._job.plan.dockerfile.file}:{line}: {error}")
             if self._job.stop.is_set() and not isinstance(error, StepFailed):
                 final = StageStopped(str(final))
-            if told:
-                told.failed(str(final))
+            if progress:
+                progress.failed(str(final))
             if final is error:
                 raise
             raise final from error
@@ -136,13 +136,13 @@ class _StageBuild:
         base = self._stage.base
         platform = parse_platform(self._stage.platform or self._job.platform)
         empty = ImageConfig(env=(DEFAULT_PATH,), architecture=platform.architecture, variant=platform.variant)
-        given = self._job.named.get(base)
-        if base == SCRATCH and given is None and self._stage.base_index is None:
+        named_context = self._job.named.get(base)
+        if base == SCRATCH and named_context is None and self._stage.base_index is None:
             return StageState(empty), ()
-        if isinstance(given, ContextFolder):
+        if isinstance(named_context, BuildContext):
             state = StageState(empty)
             return state, parser.parse_triggers((f"COPY --from={base} / /",), image=base)
-        base = given or base
+        base = named_context or base
         if self._stage.base_index is not None:
             state = replace(self._job.finished[self._stage.base_index], args={}, sets_cmd=False)
         else:
@@ -156,7 +156,7 @@ class _StageBuild:
 
     # ---- configuration instructions -------------------------------------------------------------
 
-    def _setting(self, state: StageState, item: Instruction) -> StageState:
+    def _configure(self, state: StageState, item: Instruction) -> StageState:
         plan = self._job.plan
         if item.keyword == "ARG":
             args = dict(state.args)
@@ -185,13 +185,13 @@ class _StageBuild:
 
     # ---- the steps ------------------------------------------------------------------------------
 
-    def _step(self, state: StageState, item: Instruction, told: StepProgress) -> StageState:
+    def _step(self, state: StageState, item: Instruction, progress: StepProgress) -> StageState:
         prepared: PreparedStep | None
         if item.keyword == "WORKDIR":
             state, prepared = self._workdir(state, item)
         elif item.keyword == "RUN":
             if not can_run(parse_platform().architecture, state.config.architecture):
-                told.output(
+                progress.output(
                     f"this node cannot run {state.config.platform} programs without an emulator (qemu-user-static); "
                     "if the step fails, install one or cross-compile in a stage FROM --platform=$BUILDPLATFORM"
                 )
@@ -199,11 +199,11 @@ class _StageBuild:
         else:
             prepared = copy_step.prepare(self._job, self._stage, state, item)
         if prepared is None:
-            told.done()
+            progress.done()
             return state.with_history(item.text)
-        return self._layer(state, prepared, item.text, told)
+        return self._layer(state, prepared, item.text, progress)
 
-    def _layer(self, state: StageState, prepared: PreparedStep, text: str, told: StepProgress) -> StageState:
+    def _layer(self, state: StageState, prepared: PreparedStep, text: str, progress: StepProgress) -> StageState:
         store, epoch_s = self._job.store, self._job.epoch_s
         record: dict[str, object] = {"version": _KEY_VERSION, "parent": state.parent_chain, **prepared.key}
         if epoch_s is not None:
@@ -212,21 +212,21 @@ class _StageBuild:
             record["scope"] = store.scope.prefix
         key = hashlib.sha256(json.dumps(record, sort_keys=True).encode("utf-8", "surrogateescape")).hexdigest()
         used_ns = next(self._job.uses_ns)
-        is_new = self._job.no_cache or self._stage.name in self._job.no_cache_stages
-        known = None if is_new else store.steps.get(key, used_ns) or self._job.learned_steps.get(key)
+        skip_cache = self._job.no_cache or self._stage.name in self._job.no_cache_stages
+        known = None if skip_cache else store.steps.get(key, used_ns) or self._job.imported_steps.get(key)
         if known and (not known.diff_id or store.layers.get(known.chain_id)):
-            told.cached()
+            progress.cached()
             return state.with_step(known, text, key)
         lower = self._job.lower_dirs(state)
-        folder = store.layers.stage()
+        directory = store.layers.stage()
         try:
-            upper = folder / "diff"
+            upper = directory / "diff"
             upper.mkdir()
-            _like(upper, lower[0])
-            prepared.write(folder, lower, told.output)
+            _copy_owner_and_mode(upper, lower[0])
+            prepared.write(directory, lower, progress.output)
             created = timestamp()
             if epoch_s is not None:
-                reproducible.set_times(upper, epoch_s, all_of_them=prepared.has_client_times)
+                reproducible.set_times(upper, epoch_s, overwrite=prepared.has_client_times)
                 created = reproducible.rfc3339(epoch_s)
             if any(upper.iterdir()):
                 layer = store.layers.adopt(upper, state.parent_chain, state.chain_ids)
@@ -234,9 +234,9 @@ class _StageBuild:
             else:
                 step = CachedStep(state.parent_chain or "", "", created)
         finally:
-            files.remove_tree(folder)
+            files.remove_tree(directory)
         store.steps.put(key, step, used_ns)
-        told.done()
+        progress.done()
         return state.with_step(step, text, key)
 
     def _workdir(self, state: StageState, item: Instruction) -> tuple[StageState, PreparedStep | None]:
@@ -252,13 +252,13 @@ class _StageBuild:
             with contextlib.suppress(ContextError):
                 owner = copying.owner(state.config.user, tree)
 
-        def write(folder: Path, lower: tuple[str, ...], _output: Output) -> None:
-            LayerWriter(str(folder / "diff"), lower).make_directory(path, Attributes(*owner))
+        def write(directory: Path, lower: tuple[str, ...], _output: Output) -> None:
+            LayerWriter(str(directory / "diff"), lower).make_directory(path, Attributes(*owner))
 
         return state, PreparedStep({"step": "WORKDIR", "path": path, "owner": owner}, write)
 
 
-def _like(upper: Path, lower: str) -> None:
+def _copy_owner_and_mode(upper: Path, lower: str) -> None:
     """Copies the lower root's owner and mode to the upper directory, because overlayfs shows the upper one's."""
     status = Path(lower).stat()
     upper.chmod(status.st_mode & 0o7777)

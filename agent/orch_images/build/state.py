@@ -64,7 +64,7 @@ def _entry(text: str, created: str, *, empty_layer: bool, key: str = "") -> Hist
     return HistoryEntry(created_by=text, empty_layer=empty_layer, created=created, comment=comment)
 
 
-def steps_of(
+def steps_from_history(
     history: Sequence[HistoryEntry], diff_ids: Sequence[str], chain_ids: Sequence[str]
 ) -> dict[str, CachedStep]:
     """Returns the steps recorded in an image's history, by cache key."""

@@ -13,7 +13,7 @@ _FILE = "--change"
 
 
 def apply_changes(config: ImageConfig, lines: Collection[str]) -> ImageConfig:
-    """The configuration after Dockerfile lines such as `ENV A=1` or `CMD ["sh"]`.
+    """Returns the configuration after Dockerfile lines such as `ENV A=1` or `CMD ["sh"]`.
 
     Raises:
         DockerfileError: a line is malformed, or its instruction would change files.

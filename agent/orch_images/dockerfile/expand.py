@@ -168,13 +168,13 @@ class _Expander:
             self._at += 1
             return self._variables.get(name, "")
         if not colon and operator and operator in "#%/":
-            return self._edited(name, operator)
+            return self._apply_pattern(name, operator)
         if not operator or operator not in "-+?":
             raise ExpansionError(f"${{{name}{':' if colon else ''}{operator}...}} is not supported; use - + ? # % or /")
         self._at += colon + 1
         word = self._operand(name, "}")
         self._at += 1
-        return self._chosen(name, operator, word, colon=colon)
+        return self._apply_condition(name, operator, word, colon=colon)
 
     def _operand(self, name: str, ends: str) -> str:
         """Expands the text up to one of the characters in `ends`, without consuming that character."""
@@ -187,7 +187,7 @@ class _Expander:
             raise ExpansionError(f"${{{name} is not closed by }}")
         return word
 
-    def _edited(self, name: str, operator: str) -> str:
+    def _apply_pattern(self, name: str, operator: str) -> str:
         """Evaluates the pattern operators `#`, `%` and `/`."""
         twice = self._text[self._at + 1 : self._at + 2] == operator
         self._at += 1 + twice
@@ -195,7 +195,7 @@ class _Expander:
         pattern = self._operand(name, "}" if operator != "/" else "/}")
         if operator != "/":
             self._at += 1
-            return _without(value, pattern, at_end=operator == "%", longest=twice)
+            return _trim(value, pattern, at_end=operator == "%", longest=twice)
         replacement = ""
         if self._text[self._at] == "/":
             self._at += 1
@@ -206,12 +206,12 @@ class _Expander:
         if not pattern:
             return value
         regex = shell_regex(pattern, longest=True)
-        most = sum(1 for match in regex.finditer(value) if match.group()) if twice else 1
-        if len(value) + most * len(replacement) > EXPANDED_CHARACTERS_MAX:
+        match_count = sum(1 for match in regex.finditer(value) if match.group()) if twice else 1
+        if len(value) + match_count * len(replacement) > EXPANDED_CHARACTERS_MAX:
             raise _too_long()
         return regex.sub(lambda match: replacement if match.group() else "", value, count=0 if twice else 1)
 
-    def _chosen(self, name: str, operator: str, word: str, *, colon: bool) -> str:
+    def _apply_condition(self, name: str, operator: str, word: str, *, colon: bool) -> str:
         value = self._variables.get(name)
         is_set = value is not None and (value != "" or not colon)
         if operator == "+":
@@ -225,11 +225,11 @@ class _Expander:
         return word
 
 
-def _without(value: str, pattern: str, *, at_end: bool, longest: bool) -> str:
-    """The value without the shortest or longest match of a shell pattern at its beginning or end."""
+def _trim(value: str, pattern: str, *, at_end: bool, longest: bool) -> str:
+    """Returns the value without the shortest or longest match of a shell pattern at its beginning or end."""
     if len(value) > _EDITED_CHARACTERS_MAX:
         raise ExpansionError(f"a value to be trimmed is longer than {_EDITED_CHARACTERS_MAX} characters")
     if at_end:  # matching a suffix is matching a prefix of the reversed strings
-        return _without(value[::-1], pattern[::-1], at_end=False, longest=longest)[::-1]
+        return _trim(value[::-1], pattern[::-1], at_end=False, longest=longest)[::-1]
     match = shell_regex(pattern, longest=longest).match(value)
     return value[match.end() :] if match else value

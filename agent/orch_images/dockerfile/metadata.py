@@ -67,23 +67,23 @@ def with_env(config: ImageConfig, pairs: Mapping[str, str]) -> ImageConfig:
 
 
 def _env(config: ImageConfig, instruction: Instruction, word: _Word, fail: Fail) -> ImageConfig:
-    have = sum(map(len, config.env))
-    return with_env(config, _pairs(instruction, word, fail, have))
+    used = sum(map(len, config.env))
+    return with_env(config, _pairs(instruction, word, fail, used))
 
 
 def _label(config: ImageConfig, instruction: Instruction, word: _Word, fail: Fail) -> ImageConfig:
-    have = sum(len(key) + len(value) for key, value in config.labels.items())
-    return replace(config, labels={**config.labels, **_pairs(instruction, word, fail, have)})
+    used = sum(len(key) + len(value) for key, value in config.labels.items())
+    return replace(config, labels={**config.labels, **_pairs(instruction, word, fail, used)})
 
 
-def _pairs(instruction: Instruction, word: _Word, fail: Fail, have: int) -> dict[str, str]:
-    """Expands the pairs of an ENV or LABEL. The `have` characters already in the image count towards the limit."""
+def _pairs(instruction: Instruction, word: _Word, fail: Fail, used: int) -> dict[str, str]:
+    """Expands the pairs of an ENV or LABEL. The `used` characters already in the image count towards the limit."""
     pairs: dict[str, str] = {}
     for key, value in zip(instruction.args[::2], instruction.args[1::2], strict=True):
         name, text = word(key), word(value)
         pairs[name] = text
-        have += len(name) + len(text)
-        if have > SETTINGS_CHARACTERS_MAX:
+        used += len(name) + len(text)
+        if used > SETTINGS_CHARACTERS_MAX:
             raise fail(f"the image's {instruction.keyword} values total more than {SETTINGS_CHARACTERS_MAX} characters")
     return pairs
 
@@ -119,7 +119,7 @@ def _entrypoint(config: ImageConfig, instruction: Instruction, _word: _Word, _fa
 
 
 def command_of(config: ImageConfig, instruction: Instruction) -> tuple[str, ...]:
-    """The argument list of CMD, ENTRYPOINT or RUN in either form."""
+    """Returns the argument list of CMD, ENTRYPOINT or RUN in either form."""
     if instruction.json_form:
         return instruction.args
     return (*(config.shell or DEFAULT_SHELL), instruction.args[0])

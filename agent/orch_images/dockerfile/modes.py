@@ -27,23 +27,23 @@ class ModeChange:
         """Returns the changed permission bits. `mode` must include the file type."""
         result = stat.S_IMODE(mode)
         for mask, operator, what in self.actions:
-            bits = self._bits(what, result, is_folder=stat.S_ISDIR(mode)) & mask
+            bits = self._bits(what, result, is_directory=stat.S_ISDIR(mode)) & mask
             if operator == "=":
-                # A folder keeps its set-id bits unless they are named (GNU chmod).
+                # A directory keeps its set-ID bits unless they are named (GNU chmod).
                 result = result & ~(mask & 0o1777 if stat.S_ISDIR(mode) else mask) | bits
             else:
                 result = result | bits if operator == "+" else result & ~bits
         return result
 
     @staticmethod
-    def _bits(what: str, mode: int, *, is_folder: bool) -> int:
+    def _bits(what: str, mode: int, *, is_directory: bool) -> int:
         if what in _SHIFTS:
             return (mode >> _SHIFTS[what] & 0o7) * 0o111
         bits = 0
         for letter in what:
             if letter != "X":
                 bits |= _BITS[letter]
-            elif is_folder or mode & 0o111:
+            elif is_directory or mode & 0o111:
                 bits |= 0o111
         return bits
 

@@ -66,10 +66,10 @@ def read(
     Raises:
         DockerfileError: an option is unknown or invalid.
     """
-    texts = instruction.repeated.get("mount", ())
-    if len(texts) > MOUNTS_MAX:
-        raise fail(f"RUN has {len(texts)} mounts; the limit is {MOUNTS_MAX}")
-    return tuple(_read_one(expanded(text), working_dir, fail) for text in texts)
+    strings = instruction.repeated.get("mount", ())
+    if len(strings) > MOUNTS_MAX:
+        raise fail(f"RUN has {len(strings)} mounts; the limit is {MOUNTS_MAX}")
+    return tuple(_read_one(expanded(text), working_dir, fail) for text in strings)
 
 
 def _read_one(text: str, working_dir: str, fail: Fail) -> MountSpec:
@@ -87,8 +87,8 @@ def _read_one(text: str, working_dir: str, fail: Fail) -> MountSpec:
         identity = identity or posixpath.basename(target) or ("default" if kind == "ssh" else "")
         if not identity:
             raise fail("--mount=type=secret needs id= or target=")
-        place = f"/run/ssh-agents/{identity}" if kind == "ssh" else f"/run/secrets/{identity}"
-        target = target or ("" if env else place)
+        location = f"/run/ssh-agents/{identity}" if kind == "ssh" else f"/run/secrets/{identity}"
+        target = target or ("" if env else location)
     elif not target:
         raise fail(f"--mount=type={kind} needs target=")
     if target:
@@ -103,7 +103,7 @@ def _read_one(text: str, working_dir: str, fail: Fail) -> MountSpec:
         id=identity or target,
         sharing=_one_of(options.get("sharing", "shared"), "sharing", fail),
         read_only=_read_only(kind, options, fail),
-        required=_truth(options.get("required", "false"), "required", fail),
+        required=_boolean(options.get("required", "false"), "required", fail),
         mode=_octal(options["mode"], fail) if "mode" in options else None,
         uid=_number(options.get("uid", "0"), "uid", fail),
         gid=_number(options.get("gid", "0"), "gid", fail),
@@ -136,13 +136,13 @@ def _fields(text: str) -> list[str]:
 
 def _read_only(kind: str, options: dict[str, str], fail: Fail) -> bool:
     if "ro" in options:
-        return _truth(options["ro"], "ro", fail)
+        return _boolean(options["ro"], "ro", fail)
     if "rw" in options:
-        return not _truth(options["rw"], "rw", fail)
+        return not _boolean(options["rw"], "rw", fail)
     return kind == "bind"
 
 
-def _truth(text: str, name: str, fail: Fail) -> bool:
+def _boolean(text: str, name: str, fail: Fail) -> bool:
     if text.lower() in ("true", "1"):
         return True
     if text.lower() in ("false", "0"):

@@ -25,13 +25,13 @@ INSTRUCTIONS_MAX = 10_000
 #: Per instruction.
 _OPTIONS_MAX = 200
 _SWITCHES = frozenset({"link", "parents", "unpack", "keep-git-dir"})
-_TRUTH = {"true": "true", "1": "true", "false": "", "0": ""}
+_BOOLEANS = {"true": "true", "1": "true", "false": "", "0": ""}
 _NOT_IN_ONBUILD = ("ONBUILD", "FROM", "MAINTAINER")
 _SINGLE = ("STOPSIGNAL", "USER", "WORKDIR", "MAINTAINER")
 _COMMANDS = ("RUN", "CMD", "ENTRYPOINT", "SHELL")
 _PAIRS = ("ENV", "LABEL")
 #: As in BuildKit, these split at all whitespace, even in quotes. Arguments with spaces need the JSON form.
-_SPLIT_AT_BLANKS = frozenset({"EXPOSE", "VOLUME", "COPY", "ADD", "FROM"})
+_SPLIT_AT_WHITESPACE = frozenset({"EXPOSE", "VOLUME", "COPY", "ADD", "FROM"})
 _WORDS = ("EXPOSE", "VOLUME", "ARG", "COPY", "ADD", "FROM")
 INSTRUCTIONS = frozenset({*_SINGLE, *_COMMANDS, *_PAIRS, *_WORDS, "HEALTHCHECK", "ONBUILD"})
 _FLAG = re.compile(r"--([a-z-]+)(?:=(.*))?\Z", re.DOTALL)
@@ -67,7 +67,7 @@ class Dockerfile:
     escape: str
 
     def error(self, line: int, message: str) -> DockerfileError:
-        """An error at a line of this file."""
+        """Returns an error at a line of this file."""
         return DockerfileError(message, file=self.file, line=line)
 
 
@@ -128,7 +128,7 @@ def json_list(text: str) -> tuple[str, ...] | None:
     return tuple(values)
 
 
-def _is_other_list(text: str) -> bool:
+def _is_json_list(text: str) -> bool:
     """Returns whether the text is a JSON list, whatever its items are."""
     if not text.startswith("["):
         return False
@@ -193,21 +193,21 @@ class _Parser:
         raise self._error(f"{self._keyword} has more than {_OPTIONS_MAX} options; leave some out")
 
     def _switch(self, name: str, value: str | None) -> str:
-        known = _TRUTH.get((value or "true").lower())
+        known = _BOOLEANS.get((value or "true").lower())
         if known is None:
             raise self._error(f"--{name}={value} is neither true nor false")
         return known
 
     def _json(self) -> tuple[str, ...] | None:
         values = json_list(self._rest)
-        if values is None and _is_other_list(self._rest):
+        if values is None and _is_json_list(self._rest):
             raise self._error(f"{self._keyword}: a JSON list must contain strings only; put quotes around each item")
         return values
 
     def _args(self, keyword: str) -> tuple[str, ...]:
         if keyword in _WHOLE_LINE:
             return (self._rest,)
-        if keyword in _SPLIT_AT_BLANKS:
+        if keyword in _SPLIT_AT_WHITESPACE:
             return tuple(self._rest.split())
         try:
             words = split_words(self._rest, escape=self._escape)
@@ -265,14 +265,14 @@ def _option(text: str) -> tuple[str, str]:
     word: list[str] = []
     quote = ""
     characters = iter(enumerate(text))
-    for place, character in characters:
+    for location, character in characters:
         if character == "\\":
-            _, character = next(characters, (place, ""))  # noqa: PLW2901 -- the escaped character
+            _, character = next(characters, (location, ""))  # noqa: PLW2901 -- the escaped character
         elif quote or character in "'\"":
             if not quote or character == quote:
                 quote = "" if quote else character
                 continue
         elif character.isspace():
-            return "".join(word), text[place:].lstrip()
+            return "".join(word), text[location:].lstrip()
         word.append(character)
     return "".join(word), ""

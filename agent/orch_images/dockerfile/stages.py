@@ -16,7 +16,7 @@ STAGES_MAX = 500
 #: Per stage.
 ARGS_MAX = 1000
 _PROXY_ARGS = ("HTTP_PROXY", "HTTPS_PROXY", "FTP_PROXY", "NO_PROXY", "ALL_PROXY")
-#: Build arguments that need no ARG (docker's reference, Predefined ARGs).
+#: Build arguments that need no ARG (Docker's reference, Predefined ARGs).
 PREDEFINED_ARGS = frozenset({*_PROXY_ARGS, *(name.lower() for name in _PROXY_ARGS)})
 
 
@@ -56,7 +56,7 @@ class BuildPlan:
     named: frozenset[str] = frozenset()
 
     def find(self, name: str) -> Stage | None:
-        """A stage by its name or number; a later stage of the same name wins."""
+        """Returns a stage by its name or number; a later stage of the same name wins."""
         return self._find(name, self.stages)
 
     @staticmethod
@@ -76,11 +76,11 @@ class BuildPlan:
         if last is None:
             known = ", ".join(stage.label for stage in self.stages)
             raise DockerfileError(f"there is no stage {target!r}; choose one of {known}", file=self.dockerfile.file)
-        wanted = {last.index}
+        required = {last.index}
         for stage in reversed(self.stages[: last.index + 1]):
-            if stage.index in wanted:
-                wanted |= self.sources(stage)
-        return tuple(stage for stage in self.stages if stage.index in wanted)
+            if stage.index in required:
+                required |= self.sources(stage)
+        return tuple(stage for stage in self.stages if stage.index in required)
 
     def sources(self, stage: Stage) -> set[int]:
         """Returns the indexes of the stages that `stage` directly depends on."""
@@ -100,7 +100,7 @@ class BuildPlan:
 
 
 def platform_args(target: str) -> dict[str, str]:
-    """The arguments that describe the target and this node (docker's reference, Automatic platform ARGs)."""
+    """Returns the arguments that describe the target and this node (Docker's reference, Automatic platform ARGs)."""
     values: dict[str, str] = {}
     for prefix, platform in (("TARGET", parse_platform(target)), ("BUILD", parse_platform())):
         values |= {

@@ -16,7 +16,7 @@ from dataclasses import dataclass
 
 from orch_images.errors import ArchiveRefused, ImageError
 from orch_images.layers import xattrs
-from orch_images.layers.safe_path import OPAQUE_XATTR, Beneath, is_whiteout
+from orch_images.layers.safe_path import OPAQUE_XATTR, SafeRoot, is_whiteout
 
 _LINKS_MAX = 40  # the kernel's limit on links in one path
 #: Components of all link targets in one path. Each costs a lookup, for every entry of an archive.
@@ -37,11 +37,11 @@ class Node:
     #: The host path of the topmost copy.
     source: str
     #: For a directory, the host directories that are merged into it, topmost first.
-    folders: tuple[str, ...] = ()
+    sources: tuple[str, ...] = ()
 
     @property
     def is_directory(self) -> bool:
-        """Whether it is a folder."""
+        """Whether it is a directory."""
         return stat.S_ISDIR(self.status.st_mode)
 
     @property
@@ -56,14 +56,14 @@ class Node:
 
 
 class MergedTree:
-    """A stack of layer folders, topmost first."""
+    """A stack of layer directories, topmost first."""
 
     def __init__(self, layers: Sequence[str]) -> None:
         """Stacks `layers`, which are absolute paths of host directories."""
         self._layers = tuple(layers)
 
     def root(self) -> Node:
-        """The stack's root folder."""
+        """Returns the stack's root directory."""
         return Node("/", os.lstat(self._layers[0]), self._layers[0], self._layers)
 
     def lookup(self, path: str, *, follow: bool = True) -> Node | None:
@@ -84,13 +84,13 @@ class MergedTree:
         node, missing = self._walk(path, follow=True)
         return "/".join((node.path.rstrip("/"), *missing)) or "/"
 
-    def children(self, folder: Node) -> tuple[Node, ...]:
-        """The content of a folder, sorted by name."""
+    def children(self, directory: Node) -> tuple[Node, ...]:
+        """Returns the content of a directory, sorted by name."""
         names: set[str] = set()
-        for directory in folder.folders:
-            with os.scandir(directory) as entries:
+        for layer_dir in directory.sources:
+            with os.scandir(layer_dir) as entries:
                 names.update(entry.name for entry in entries)
-        found = (self.child(folder, name) for name in sorted(names))
+        found = (self.child(directory, name) for name in sorted(names))
         return tuple(node for node in found if node)
 
     def walk(self, top: Node) -> Iterator[Node]:
@@ -103,7 +103,7 @@ class MergedTree:
                 pending += reversed(self.children(node))
 
     def _walk(self, path: str, *, follow: bool) -> tuple[Node, list[str]]:
-        """The last node that exists and the components beyond it."""
+        """Returns the last node that exists and the components beyond it."""
         pending = [part for part in reversed(path.split("/")) if part not in ("", ".")]
         trail = [self.root()]
         links = link_steps = 0
@@ -138,13 +138,13 @@ class MergedTree:
         return trail[-1], []
 
     @staticmethod
-    def child(folder: Node, name: str) -> Node | None:
+    def child(directory: Node, name: str) -> Node | None:
         """Returns a directory's child without following links, or None if it does not exist."""
-        path = f"{folder.path.rstrip('/')}/{name}"
+        path = f"{directory.path.rstrip('/')}/{name}"
         top: os.stat_result | None = None
         merged: list[str] = []
-        for directory in folder.folders:
-            candidate = f"{directory}/{name}"
+        for layer_dir in directory.sources:
+            candidate = f"{layer_dir}/{name}"
             try:
                 status = os.lstat(candidate)
             except FileNotFoundError:
@@ -182,7 +182,7 @@ class LayerWriter:
     """A writer that changes an upper directory as overlayfs would for a process in the container."""
 
     def __init__(self, upper: str, lower: Sequence[str]) -> None:
-        """Write into `upper`, an existing folder above `lower` (topmost first)."""
+        """Writes into `upper`, an existing directory above `lower` (topmost first)."""
         self._upper = upper
         self.tree = MergedTree((upper, *lower))
         #: Caches the last parent directory, because siblings are copied consecutively. It cannot go stale: replacing a
@@ -190,7 +190,7 @@ class LayerWriter:
         self._last: tuple[str, Node] | None = None
 
     def forget_paths(self) -> None:
-        """Drop cached paths. Call this after other code has written into the upper directory: links may differ."""
+        """Drops cached paths. Call this after other code has written into the upper directory: links may differ."""
         self._last = None
 
     def make_directory(self, path: str, attributes: Attributes) -> str:
@@ -246,12 +246,12 @@ class LayerWriter:
 
     def _place(self, path: str, attributes: Attributes) -> tuple[str, Node | None]:
         """Creates the parent of `path`. Returns the path with its parent resolved, and any existing node there."""
-        folder, _, name = path.rpartition("/")
-        if self._last is None or self._last[0] != folder:
-            parent = self.make_directory(folder or "/", Attributes(uid=attributes.uid, gid=attributes.gid))
+        directory, _, name = path.rpartition("/")
+        if self._last is None or self._last[0] != directory:
+            parent = self.make_directory(directory or "/", Attributes(uid=attributes.uid, gid=attributes.gid))
             node = self.tree.lookup(parent)
             assert node is not None, "it was just created"
-            self._last = (folder, node)
+            self._last = (directory, node)
         parent_node = self._last[1]
         return f"{parent_node.path.rstrip('/')}/{name}", self.tree.child(parent_node, name)
 
@@ -281,23 +281,23 @@ class LayerWriter:
 
 
 def copy_into_shared(tree: MergedTree, top: Node, target: str) -> None:
-    """Copy the content of the directory `top` into a directory that containers may change at the same time.
+    """Copies the content of the directory `top` into a directory that containers may change at the same time.
 
     Unlike `LayerWriter`, this goes through descriptors and follows no link in `target`. Existing files are kept.
 
     Raises:
         PathProblem: something replaced an entry during the copy.
     """
-    with Beneath(target) as beneath:
+    with SafeRoot(target) as root:
         for node in tree.walk(top):
             if node.is_special:
                 continue
             *parents, name = node.path.removeprefix(top.path).lstrip("/").split("/")
             replaced = PathProblem(f"the copy of {node.path} was replaced by another program; set volume.nocopy")
             try:
-                place = f"/proc/self/fd/{beneath.directory(tuple(parents), create=False)}/{name}"
-                _create_copy(node, place)
-                created = os.open(place, os.O_PATH | os.O_NOFOLLOW | os.O_CLOEXEC)
+                location = f"/proc/self/fd/{root.directory(tuple(parents), create=False)}/{name}"
+                _create_copy(node, location)
+                created = os.open(location, os.O_PATH | os.O_NOFOLLOW | os.O_CLOEXEC)
             except FileExistsError:
                 continue
             except (ArchiveRefused, FileNotFoundError) as error:
@@ -312,7 +312,7 @@ def copy_into_shared(tree: MergedTree, top: Node, target: str) -> None:
 
 
 def _create_copy(node: Node, target: str) -> None:
-    """Create `target`, which must not exist, like `node` but without attributes or children."""
+    """Creates `target`, which must not exist, like `node` but without attributes or children."""
     if node.is_directory:
         os.mkdir(target, 0o755)  # noqa: PTH102
     elif node.is_symlink:
@@ -324,7 +324,7 @@ def _create_copy(node: Node, target: str) -> None:
 
 
 def copy_attributes(target: str, node: Node, attributes: Attributes, *, follow: bool = False) -> None:
-    """Give `target` the owner, mode, extended attributes and times of `node`, unless `attributes` overrides them."""
+    """Gives `target` the owner, mode, extended attributes and times of `node`, unless `attributes` overrides them."""
     status = node.status
     uid = status.st_uid if attributes.uid is None else attributes.uid
     gid = status.st_gid if attributes.gid is None else attributes.gid
@@ -337,9 +337,9 @@ def copy_attributes(target: str, node: Node, attributes: Attributes, *, follow: 
     os.utime(target, ns=(status.st_atime_ns, status.st_mtime_ns), follow_symlinks=follow)
 
 
-def _is_opaque(folder: str) -> bool:
+def _is_opaque(directory: str) -> bool:
     try:
-        return os.getxattr(folder, OPAQUE_XATTR, follow_symlinks=False) == b"y"
+        return os.getxattr(directory, OPAQUE_XATTR, follow_symlinks=False) == b"y"
     except OSError as error:
         if error.errno in (errno.ENODATA, errno.ENOTSUP):
             return False
@@ -358,7 +358,7 @@ def _copy_content(source: str, target: str) -> None:
 
 
 def _data_ranges(descriptor: int) -> Iterator[tuple[int, int]]:
-    """The start and end of each part of a file that is not a hole."""
+    """Returns the start and end of each part of a file that is not a hole."""
     end = 0
     while True:
         try:

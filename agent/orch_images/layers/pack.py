@@ -17,12 +17,12 @@ from orch_images.layers.safe_path import OPAQUE_XATTR, OVERLAY_PREFIX, is_whiteo
 from orch_images.layers.unpack import OPAQUE_NAME, WHITEOUT_PREFIX
 
 _MEANINGFUL_OVERLAY = (f"{OVERLAY_PREFIX}redirect", f"{OVERLAY_PREFIX}metacopy")
-_LEFT_OUT = ("trusted.", "user.overlay.", "security.selinux")
+_OMITTED_XATTRS = ("trusted.", "user.overlay.", "security.selinux")
 _END_BYTES = 1024
 
 
 @dataclass(frozen=True, slots=True)
-class Written:
+class PackResult:
     """The entry count and size of a packed layer."""
 
     entries: int
@@ -30,8 +30,8 @@ class Written:
     size_bytes: int
 
 
-def write_layer(root: str, write: Callable[[bytes], object]) -> Written:
-    """Send the tar of the layer directory `root` to `write`, in pieces.
+def write_layer(root: str, write: Callable[[bytes], object]) -> PackResult:
+    """Streams the tar of the layer directory `root` to `write`.
 
     Raises:
         StoreCorrupt: the tree uses features of overlayfs (redirects, metadata-only copies) that a tar cannot hold.
@@ -42,8 +42,8 @@ def write_layer(root: str, write: Callable[[bytes], object]) -> Written:
     for path, name, status in _walk(root):
         entries += 1
         if is_whiteout(status):
-            folder, _, leaf = name.rpartition("/")
-            write(_header(_whiteout(f"{folder}/{WHITEOUT_PREFIX}{leaf}".lstrip("/")), {}))
+            directory, _, leaf = name.rpartition("/")
+            write(_header(_whiteout(f"{directory}/{WHITEOUT_PREFIX}{leaf}".lstrip("/")), {}))
             continue
         info = _describe(path, name, status)
         identity = (status.st_dev, status.st_ino)
@@ -62,11 +62,11 @@ def write_layer(root: str, write: Callable[[bytes], object]) -> Written:
         if opaque and name:
             write(_header(_whiteout(f"{name}/{OPAQUE_NAME}"), {}))
     write(bytes(_END_BYTES))
-    return Written(entries, size_bytes)
+    return PackResult(entries, size_bytes)
 
 
 def _walk(root: str) -> Iterator[tuple[str, str, os.stat_result]]:
-    """Everything beneath `root` (not itself), parents first, sorted by name at each level."""
+    """Yields the descendants of `root`, parents first, sorted by name at each level."""
     pending = [("", root)]
     while pending:
         name, path = pending.pop()
@@ -114,8 +114,8 @@ def _xattrs(path: str) -> dict[str, bytes]:
             f"{path} was written with overlayfs's {bad[0]} feature, which a layer cannot hold; "
             "mount with redirect_dir=off and metacopy=off"
         )
-    kept = [name for name in names if name == OPAQUE_XATTR or not name.startswith(_LEFT_OUT)]
-    return {name: os.getxattr(path, name, follow_symlinks=False) for name in sorted(kept)}
+    retained = [name for name in names if name == OPAQUE_XATTR or not name.startswith(_OMITTED_XATTRS)]
+    return {name: os.getxattr(path, name, follow_symlinks=False) for name in sorted(retained)}
 
 
 def _header(info: tarfile.TarInfo, xattrs: dict[str, bytes]) -> bytes:

@@ -20,7 +20,7 @@ OPAQUE_XATTR = f"{OVERLAY_PREFIX}opaque"
 
 
 def split_path(path: str, *, depth_max: int) -> tuple[str, ...]:
-    """The components of an archive's path. `..` is resolved lexically and stops at the root, as in containerd.
+    """Returns the components of an archive's path. `..` is resolved lexically and stops at the root, as in containerd.
 
     Raises:
         ArchiveRefused: it has too many components.
@@ -33,7 +33,7 @@ def split_path(path: str, *, depth_max: int) -> tuple[str, ...]:
     return parts
 
 
-class Beneath:
+class SafeRoot:
     """A root that paths cannot escape. Recently used directories stay open, because archives group siblings."""
 
     def __init__(self, root: str) -> None:
@@ -41,7 +41,7 @@ class Beneath:
         self._open: dict[tuple[str, ...], int] = {}
 
     def close(self) -> None:
-        """Close every descriptor."""
+        """Closes every descriptor."""
         for descriptor in self._open.values():
             os.close(descriptor)
         self._open.clear()
@@ -80,7 +80,7 @@ class Beneath:
         return descriptor
 
     def forget(self, parts: tuple[str, ...]) -> None:
-        """Drop descriptors at or below `parts`, because that directory was replaced."""
+        """Drops descriptors at or below `parts`, because that directory was replaced."""
         for key in [key for key in self._open if key[: len(parts)] == parts]:
             os.close(self._open.pop(key))
 
@@ -109,7 +109,7 @@ class Beneath:
             raise
         os.mkdir(name, 0o755, dir_fd=descriptor)
         child = os.open(name, _OPEN_DIRECTORY, dir_fd=descriptor)
-        os.fchmod(child, 0o755)  # whatever the umask
+        os.fchmod(child, 0o755)  # regardless of the umask
         if hides_below:
             os.setxattr(child, OPAQUE_XATTR, b"y")
         return child
@@ -124,7 +124,7 @@ def is_whiteout(status: os.stat_result) -> bool:
     return stat.S_ISCHR(status.st_mode) and status.st_rdev == 0
 
 
-def _refused(parts: tuple[str, ...], index: int, why: str) -> ArchiveRefused:
+def _refused(parts: tuple[str, ...], index: int, reason: str) -> ArchiveRefused:
     path = "/".join(parts)[:200]
     where = "/".join(parts[: index + 1])[:200]
-    return ArchiveRefused(f"cannot create the archive's entry {path!r}: {where!r} {why}; create the archive again")
+    return ArchiveRefused(f"cannot create the archive's entry {path!r}: {where!r} {reason}; create the archive again")

@@ -28,7 +28,7 @@ class LayerLimit:
     """Watches the overlay upper directory `upper` of the container whose first process is `pid`."""
 
     def __init__(self, upper: str, pid: int, limit_bytes: int) -> None:
-        """Start watching; the first check measures the layer."""
+        """Starts watching; the first check measures the layer."""
         self._upper = upper
         self._pid = pid
         self._limit_bytes = limit_bytes
@@ -111,8 +111,8 @@ def _file_links(pid: int) -> Iterator[Path]:
             yield from _entries(process / "map_files")
 
 
-def _entries(folder: Path) -> list[Path]:
+def _entries(directory: Path) -> list[Path]:
     try:
-        return [] if folder.is_symlink() else list(folder.iterdir())
+        return [] if directory.is_symlink() else list(directory.iterdir())
     except OSError:  # the process has exited
         return []

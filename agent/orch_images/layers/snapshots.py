@@ -24,8 +24,8 @@ class Snapshots:
         """Opens `root`, creating it if necessary."""
         self._tasks = root / "tasks"
         self._trash = root / "trash"
-        for folder in (self._tasks, self._trash):
-            folder.mkdir(parents=True, exist_ok=True, mode=0o700)
+        for directory in (self._tasks, self._trash):
+            directory.mkdir(parents=True, exist_ok=True, mode=0o700)
         self._wake = threading.Condition()
         self._closing = False
         self._pending = True  # a previous process may have left trash
@@ -40,39 +40,39 @@ class Snapshots:
         Raises:
             ValueError: the ID is not a valid directory name.
         """
-        folder = mount_point or self._folder(task_id)
-        folder.mkdir(exist_ok=True, mode=0o700)
-        upper, work = folder / "upper", folder / "work"
+        directory = mount_point or self._directory(task_id)
+        directory.mkdir(exist_ok=True, mode=0o700)
+        upper, work = directory / "upper", directory / "work"
         upper.mkdir(exist_ok=True)
-        upper.chmod(0o755)  # the task's root folder, whatever the umask
+        upper.chmod(0o755)  # the task's root directory, regardless of the umask
         work.mkdir(exist_ok=True, mode=0o700)
         return str(upper), str(work)
 
     def upper(self, task_id: str) -> Path:
-        """Returns the upper folder of a task. It does not exist if the task has a file system of its own."""
-        return self._folder(task_id) / "upper"
+        """Returns the upper directory of a task. It does not exist if the task has a file system of its own."""
+        return self._directory(task_id) / "upper"
 
     def backing_file(self, task_id: str) -> Path:
         """Returns the path for a task's own file system, which is removed with the task."""
-        return self._folder(task_id) / "layer.ext4"
+        return self._directory(task_id) / "layer.ext4"
 
     def remove(self, task_id: str) -> None:
         """Removes a task's writable layer if it exists. The layer must not be mounted."""
         with contextlib.suppress(FileNotFoundError):
-            self._folder(task_id).rename(self._trash / f"{task_id}.{secrets.token_hex(4)}")
+            self._directory(task_id).rename(self._trash / f"{task_id}.{secrets.token_hex(4)}")
         with self._wake:
             self._pending = True
             self._wake.notify_all()
 
     def sweep(self, live: Collection[str]) -> tuple[str, ...]:
-        """Remove the layers of all tasks that are not in `live`; returns their ids."""
+        """Removes the layers of all tasks that are not in `live` and returns their IDs."""
         with os.scandir(self._tasks) as entries:
             gone = tuple(sorted(entry.name for entry in entries if entry.name not in live))
         for task_id in gone:
             self.remove(task_id)
         return gone
 
-    def folders(self) -> tuple[Path, ...]:
+    def directories(self) -> tuple[Path, ...]:
         """Returns the directory of every task. Each is named after the task's ID."""
         return tuple(self._tasks.iterdir())
 
@@ -82,13 +82,13 @@ class Snapshots:
             return self._wake.wait_for(lambda: not self._pending, timeout_s)
 
     def close(self) -> None:
-        """Stop deleting; what is left is deleted after the next start."""
+        """Stops deleting; what is left is deleted after the next start."""
         with self._wake:
             self._closing = True
             self._wake.notify_all()
         self._worker.join()
 
-    def _folder(self, task_id: str) -> Path:
+    def _directory(self, task_id: str) -> Path:
         if not _TASK_ID.match(task_id):
             raise ValueError(
                 f"{task_id[:100]!r} is not a valid task ID: use letters, digits, dots, dashes and underscores"

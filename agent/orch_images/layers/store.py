@@ -22,13 +22,13 @@ from orch_images.layers.pack import write_layer
 from orch_images.layers.tar_record import TarRecorder, is_recorded, write_recorded
 from orch_images.layers.unpack import Extractor
 from orch_images.limits import DEFAULT_UNPACK_LIMITS, UnpackLimits
-from orch_images.tar.compression import opened
+from orch_images.tar.compression import open_decompressed
 from orch_images.tar.read_ahead import ReadAhead
 from orch_images.tar.reader import TarStream
 from orch_model.support.logs import report_damage
 from orch_model.support.state_files import sync_directory, write_file
 
-_FOLDER_NAME_CHARACTERS = 13  # 65 bits in base 32; `get` detects collisions
+_NAME_CHARACTERS = 13  # 65 bits in base 32; `get` detects collisions
 _DESCRIPTION = "layer.json"
 _TREE = "diff"
 
@@ -53,9 +53,9 @@ class LayerStore:
     """The unpacked layers under one directory. Callers must hold the ingest lock while adding layers."""
 
     def __init__(self, root: Path, staging: Path, *, durable: bool, repack: bool = False) -> None:
-        """Keep layers in `root`; `staging` is a folder on the same file system, swept by the owner.
+        """Keeps layers in `root`; `staging` is a directory on the same file system, swept by the owner.
 
-        With `repack`, built and imported layers are unpacked again from their tar. A folder can hold more than its
+        With `repack`, built and imported layers are unpacked again from their tar. A directory can hold more than its
         digest covers (sockets, the root's mode, files named like whiteouts), and all users share a layer by digest.
         """
         self._repack = repack
@@ -65,13 +65,13 @@ class LayerStore:
 
     def stage(self) -> Path:
         """Creates and returns an empty staging directory."""
-        folder = self._staging / secrets.token_hex(8)
-        folder.mkdir()
-        return folder
+        directory = self._staging / secrets.token_hex(8)
+        directory.mkdir()
+        return directory
 
     def tree(self, chain_id: str) -> Path:
-        """The folder with the layer's files, for the lower side of an overlay."""
-        return self._folder(chain_id) / _TREE
+        """Returns the directory with the layer's files, for the lower side of an overlay."""
+        return self._directory(chain_id) / _TREE
 
     def get(self, chain_id: str) -> Layer | None:
         """Returns a layer by chain ID, or None if it is missing or its metadata is damaged.
@@ -79,7 +79,7 @@ class LayerStore:
         Raises:
             StoreCorrupt: the directory belongs to a different chain ID.
         """
-        path = self._folder(chain_id) / _DESCRIPTION
+        path = self._directory(chain_id) / _DESCRIPTION
         try:
             layer = Layer(**json.loads(path.read_bytes()))
         except FileNotFoundError:
@@ -91,12 +91,12 @@ class LayerStore:
             raise StoreCorrupt(f"{path} belongs to {layer.chain_id}, not to {chain_id}; remove the image that has it")
         return layer
 
-    def chain_ids(self, most: int) -> list[str]:
-        """Returns up to `most` stored chain IDs, skipping layers that are unreadable or being removed."""
+    def chain_ids(self, limit: int) -> list[str]:
+        """Returns up to `limit` stored chain IDs, skipping layers that are unreadable or being removed."""
         found: list[str] = []
         with os.scandir(self._root) as entries:
             for entry in entries:
-                if len(found) == most:
+                if len(found) == limit:
                     break
                 try:
                     found.append(str(json.loads((Path(entry.path) / _DESCRIPTION).read_bytes())["chain_id"]))
@@ -131,7 +131,7 @@ class LayerStore:
         stage = self.stage()
         try:
             tree = _new_tree(stage)
-            hashing = HashingReader(opened(source)[1])
+            hashing = HashingReader(open_decompressed(source)[1])
             with contextlib.closing(TarRecorder(stage)) as recorder, ReadAhead(hashing) as ahead:
                 stream = TarStream(ahead, limits, rest=recorder.raw)
                 lower = [str(self.tree(parent)) for parent in reversed(parents)]
@@ -142,13 +142,13 @@ class LayerStore:
                     f"the archive's layer {diff_id} actually has the digest {hashing.digest()}; copy or "
                     "create the archive again"
                 )
-            return self._keep(stage, Layer(chain_id, diff_id, unpacked.entries, unpacked.size_bytes, *origin))
+            return self._commit(stage, Layer(chain_id, diff_id, unpacked.entries, unpacked.size_bytes, *origin))
         finally:
             files.remove_tree(stage)
 
     def is_recorded(self, chain_id: str) -> bool:
         """Returns whether the layer has a record from which its original tar can be reproduced."""
-        return is_recorded(self._folder(chain_id))
+        return is_recorded(self._directory(chain_id))
 
     def write(self, chain_id: str, write: Callable[[bytes], object]) -> None:
         """Streams a layer's tar to `write`: the original if it was recorded, and a newly packed one otherwise.
@@ -157,7 +157,7 @@ class LayerStore:
             StoreCorrupt: the stored layer is damaged.
         """
         if self.is_recorded(chain_id):
-            write_recorded(self._folder(chain_id), self.tree(chain_id), write)
+            write_recorded(self._directory(chain_id), self.tree(chain_id), write)
         else:
             write_layer(str(self.tree(chain_id)), write)
 
@@ -170,7 +170,7 @@ class LayerStore:
         stage = self.stage()
         try:
             tree = _new_tree(stage)
-            hashing = HashingReader(opened(source)[1])
+            hashing = HashingReader(open_decompressed(source)[1])
             unpacked = Extractor(str(tree), limits, whiteouts=False).extract(TarStream(hashing, limits))
             hashing.drain()
             if not unpacked.entries:
@@ -184,7 +184,7 @@ class LayerStore:
             if self._repack:
                 return self._repacked(tree, diff_id, diff_id, ())
             present = self.get(diff_id)
-            return present or self._keep(stage, Layer(diff_id, diff_id, unpacked.entries, unpacked.size_bytes))
+            return present or self._commit(stage, Layer(diff_id, diff_id, unpacked.entries, unpacked.size_bytes))
         finally:
             files.remove_tree(stage)
 
@@ -204,7 +204,7 @@ class LayerStore:
         stage = self.stage()
         try:
             tree.rename(stage / _TREE)
-            return self._keep(stage, Layer(chain_id, diff_id, written.entries, written.size_bytes))
+            return self._commit(stage, Layer(chain_id, diff_id, written.entries, written.size_bytes))
         finally:
             files.remove_tree(stage)
 
@@ -212,7 +212,7 @@ class LayerStore:
         with tempfile.TemporaryFile(dir=self._staging) as tar:
 
             def write(data: bytes) -> None:
-                files.require_room(tar.fileno(), len(data))
+                files.require_space(tar.fileno(), len(data))
                 tar.write(data)
 
             write_layer(str(tree), write)
@@ -224,36 +224,36 @@ class LayerStore:
 
         The caller must hold the ingest lock exclusively, so that new layers survive until their image is registered.
         """
-        kept = {self._folder(chain_id).name for chain_id in referenced}
+        retained = {self._directory(chain_id).name for chain_id in referenced}
         freed_bytes = 0
         with os.scandir(self._root) as entries:
-            folders = [Path(entry.path) for entry in entries if entry.name not in kept]
-        for folder in folders:
+            directories = [Path(entry.path) for entry in entries if entry.name not in retained]
+        for directory in directories:
             try:
-                freed_bytes += Layer(**json.loads((folder / _DESCRIPTION).read_bytes())).size_bytes
+                freed_bytes += Layer(**json.loads((directory / _DESCRIPTION).read_bytes())).size_bytes
             except (OSError, ValueError, TypeError):
                 freed_bytes += 0  # the size is unknown without metadata
-            folder.rename(trash / secrets.token_hex(8))
+            directory.rename(trash / secrets.token_hex(8))
         return freed_bytes
 
-    def _folder(self, chain_id: str) -> Path:
+    def _directory(self, chain_id: str) -> Path:
         raw = bytes.fromhex(digests.hex_of(chain_id))
-        return self._root / base64.b32encode(raw).decode().lower()[:_FOLDER_NAME_CHARACTERS]
+        return self._root / base64.b32encode(raw).decode().lower()[:_NAME_CHARACTERS]
 
-    def _keep(self, stage: Path, layer: Layer) -> Layer:
+    def _commit(self, stage: Path, layer: Layer) -> Layer:
         write_file(stage / _DESCRIPTION, json.dumps(asdict(layer)).encode(), durable=False)  # synced with the tree
         if self._durable:
             files.sync_tree(stage)
-        folder = self._folder(layer.chain_id)
+        directory = self._directory(layer.chain_id)
         try:
-            stage.rename(folder)
+            stage.rename(directory)
         except OSError:
             # Another process stored the same layer first. Its copy is complete, because renaming is atomic.
-            if not (folder / _TREE).is_dir():
+            if not (directory / _TREE).is_dir():
                 raise
             if self.get(layer.chain_id) is None:
                 # Repair only the description: containers may be running on the tree.
-                write_file(folder / _DESCRIPTION, (stage / _DESCRIPTION).read_bytes(), durable=self._durable)
+                write_file(directory / _DESCRIPTION, (stage / _DESCRIPTION).read_bytes(), durable=self._durable)
         if self._durable:
             sync_directory(self._root)
         return layer
@@ -262,5 +262,5 @@ class LayerStore:
 def _new_tree(stage: Path) -> Path:
     tree = stage / _TREE
     tree.mkdir()
-    tree.chmod(0o755)  # the root folder of the task, whatever the umask
+    tree.chmod(0o755)  # the root directory of the task, regardless of the umask
     return tree

@@ -21,7 +21,7 @@ from pathlib import Path
 from orch_images import files
 from orch_images.digests import CHUNK_BYTES
 from orch_images.errors import ArchiveRefused, StoreCorrupt
-from orch_images.layers.safe_path import Beneath
+from orch_images.layers.safe_path import SafeRoot
 
 #: A larger record is dropped, leaving the layer usable but not reproducible. A million entries need about 50 MiB.
 RECORD_BYTES_MAX = 256 * 1024 * 1024
@@ -38,13 +38,13 @@ Write = Callable[[bytes], object]
 class TarRecorder:
     """A writer of one tar record. `TarStream` and `Extractor` feed it during unpacking."""
 
-    def __init__(self, folder: Path, at_most_bytes: int = RECORD_BYTES_MAX) -> None:
+    def __init__(self, directory: Path, max_bytes: int = RECORD_BYTES_MAX) -> None:
         """Creates the record in the layer's directory."""
-        self._path = folder / _RECORD
-        self._replaced = folder / _REPLACED
+        self._path = directory / _RECORD
+        self._replaced = directory / _REPLACED
         self._file = self._path.open("xb")
-        self._squeeze = zlib.compressobj(_LEVEL, zlib.DEFLATED, _GZIP_WINDOW)
-        self._left_bytes = at_most_bytes
+        self._compressor = zlib.compressobj(_LEVEL, zlib.DEFLATED, _GZIP_WINDOW)
+        self._left_bytes = max_bytes
         self._raw = bytearray()
         self._contents = 0
 
@@ -56,7 +56,7 @@ class TarRecorder:
             del self._raw[:_RAW_BYTES]
 
     def content(self, parts: tuple[str, ...], size_bytes: int, offset: int = 0) -> None:
-        """Record that the next `size_bytes` of the tar are in the file `parts`, starting at `offset`."""
+        """Records that the next `size_bytes` of the tar are in the file `parts`, starting at `offset`."""
         if size_bytes:
             location = "/".join(parts) + (f"\0{offset}" if offset else "")
             self._frame(bytes(self._raw), os.fsencode(location), size_bytes)
@@ -66,16 +66,16 @@ class TarRecorder:
     def keep_replaced(self, parent: int, name: str, parts: tuple[str, ...]) -> None:
         """Preserves a file that a later entry with the same name is about to replace."""
         self._replaced.mkdir(mode=0o700, exist_ok=True)
-        aside = self._replaced / f"{_key(os.fsencode('/'.join(parts)))}.{self._contents}"
-        if aside.exists():  # no content was written since, so this is a link and the original is already preserved
+        preserved = self._replaced / f"{_key(os.fsencode('/'.join(parts)))}.{self._contents}"
+        if preserved.exists():  # no content was written since, so this is a link and the original is already preserved
             os.unlink(name, dir_fd=parent)
         else:
-            os.rename(name, aside, src_dir_fd=parent)
+            os.rename(name, preserved, src_dir_fd=parent)
 
     def finish(self) -> None:
         """Completes the record, or removes it if it grew too large."""
         self._frame(bytes(self._raw), b"", 0)
-        self._write(self._squeeze.flush())
+        self._write(self._compressor.flush())
         self._file.close()
         if self._left_bytes < 0:
             self._path.unlink()
@@ -86,7 +86,7 @@ class TarRecorder:
         self._file.close()
 
     def _frame(self, raw: bytes, path: bytes, size_bytes: int) -> None:
-        self._write(self._squeeze.compress(_FRAME.pack(len(raw), len(path), size_bytes) + raw + path))
+        self._write(self._compressor.compress(_FRAME.pack(len(raw), len(path), size_bytes) + raw + path))
 
     def _write(self, data: bytes) -> None:
         self._left_bytes -= len(data)
@@ -94,43 +94,45 @@ class TarRecorder:
             self._file.write(data)
 
 
-def is_recorded(folder: Path) -> bool:
-    """Whether a layer's folder has the record of its tar."""
-    return (folder / _RECORD).exists()
+def is_recorded(directory: Path) -> bool:
+    """Returns whether a layer's directory has the record of its tar."""
+    return (directory / _RECORD).exists()
 
 
-def write_recorded(folder: Path, tree: Path, write: Write) -> None:
+def write_recorded(directory: Path, tree: Path, write: Write) -> None:
     """Streams a layer's original tar to `write`. The caller must verify the digest.
 
     Raises:
         StoreCorrupt: the record or one of the files has changed.
     """
-    replaced = _replaced_files(folder / _REPLACED)
+    replaced = _replaced_files(directory / _REPLACED)
     contents = 0
     try:
-        with Beneath(str(tree)) as beneath:
-            for raw, location, size_bytes in _frames(folder / _RECORD):
+        with SafeRoot(str(tree)) as root:
+            for raw, location, size_bytes in _frames(directory / _RECORD):
                 write(raw)
                 path, _, offset = location.partition(b"\0")
                 if not path:
                     continue
                 key = _key(path)
-                moments = replaced.get(key, ())
+                positions = replaced.get(key, ())
                 # If the file was replaced later, its content is in the first copy preserved after this frame.
-                place = bisect.bisect_right(moments, contents)
-                if place < len(moments):
-                    descriptor = os.open(folder / _REPLACED / f"{key}.{moments[place]}", os.O_RDONLY | os.O_CLOEXEC)
+                place = bisect.bisect_right(positions, contents)
+                if place < len(positions):
+                    descriptor = os.open(
+                        directory / _REPLACED / f"{key}.{positions[place]}", os.O_RDONLY | os.O_CLOEXEC
+                    )
                 else:
                     *parents, name = os.fsdecode(path).split("/")
-                    parent = beneath.directory(tuple(parents), create=False)
+                    parent = root.directory(tuple(parents), create=False)
                     descriptor = os.open(name, os.O_RDONLY | os.O_NOFOLLOW | os.O_CLOEXEC, dir_fd=parent)
                 with os.fdopen(descriptor, "rb", buffering=0) as file:
                     file.seek(int(offset or 0))
-                    _pass_on(file.read, size_bytes, write)
+                    _copy_bytes(file.read, size_bytes, write)
                 contents += 1
     except (zlib.error, gzip.BadGzipFile, EOFError, FileNotFoundError, ArchiveRefused) as error:
         raise StoreCorrupt(
-            f"cannot reproduce the layer in {folder} ({error}); remove its image and pull or load it again"
+            f"cannot reproduce the layer in {directory} ({error}); remove its image and pull or load it again"
         ) from error
 
 
@@ -143,21 +145,21 @@ def _frames(path: Path) -> Iterator[tuple[bytes, bytes, int]]:
                 raise EOFError("its record is truncated")
             return data
 
-        while begin := file.read(1):
-            raw_bytes, path_bytes, size_bytes = _FRAME.unpack(begin + take(_FRAME.size - 1))
+        while first_byte := file.read(1):
+            raw_bytes, path_bytes, size_bytes = _FRAME.unpack(first_byte + take(_FRAME.size - 1))
             yield take(raw_bytes), take(path_bytes), size_bytes
 
 
-def _replaced_files(folder: Path) -> dict[str, list[int]]:
+def _replaced_files(directory: Path) -> dict[str, list[int]]:
     found: dict[str, list[int]] = {}
-    if folder.is_dir():
-        for path in folder.iterdir():
-            key, _, moment = path.name.partition(".")
-            found.setdefault(key, []).append(int(moment))
-    return {key: sorted(moments) for key, moments in found.items()}
+    if directory.is_dir():
+        for path in directory.iterdir():
+            key, _, position = path.name.partition(".")
+            found.setdefault(key, []).append(int(position))
+    return {key: sorted(positions) for key, positions in found.items()}
 
 
-def _pass_on(read: Callable[[int], bytes | None], size_bytes: int, write: Write) -> None:
+def _copy_bytes(read: Callable[[int], bytes | None], size_bytes: int, write: Write) -> None:
     left = size_bytes
     while left:
         data = read(min(CHUNK_BYTES, left))

@@ -2,7 +2,7 @@
 
 The rules are containerd's; docs/images.md lists them. Symbolic links and `..` are resolved as if the directory were the
 root. Confinement does not depend on that resolution: the resolved path is opened component by component without
-following links (`Beneath`), and files are created exclusively.
+following links (`SafeRoot`), and files are created exclusively.
 
 With `whiteouts`, OCI whiteouts (image specification, layer.md) are converted to overlayfs whiteouts. Device nodes are
 skipped, because a task gets its devices from the runtime.
@@ -19,7 +19,7 @@ from orch_images import files
 from orch_images.errors import ArchiveRefused
 from orch_images.layers import xattrs
 from orch_images.layers.merged import Attributes, LayerWriter, MergedTree, Node, PathProblem, copy_attributes
-from orch_images.layers.safe_path import OPAQUE_XATTR, Beneath, is_whiteout, split_path
+from orch_images.layers.safe_path import OPAQUE_XATTR, SafeRoot, is_whiteout, split_path
 from orch_images.layers.tar_record import TarRecorder
 from orch_images.limits import UnpackLimits
 from orch_images.tar.reader import TarEntry, TarEntryKind, TarStream
@@ -36,7 +36,7 @@ _Parts = tuple[str, ...]
 
 
 @dataclass(frozen=True, slots=True)
-class Unpacked:
+class UnpackResult:
     """The entry count and size of an unpacked archive."""
 
     entries: int
@@ -75,17 +75,17 @@ class Extractor:
         self._directories: dict[_Parts, int | None] = {(): None}
         self._skipped_devices: set[_Parts] = set()
 
-    def extract(self, entries: TarStream) -> Unpacked:
-        """Write all entries.
+    def extract(self, entries: TarStream) -> UnpackResult:
+        """Writes all entries.
 
         Raises:
             ArchiveRefused: an entry is malformed or cannot exist in a file system.
             OSError: the file system fails, for example because it is full.
         """
-        with Beneath(self._target) as beneath:
+        with SafeRoot(self._target) as root:
             for entry in entries:
                 try:
-                    self._place(beneath, entry, entries)
+                    self._place(root, entry, entries)
                 except PathProblem as error:
                     raise ArchiveRefused(f"cannot unpack {entry.name[:200]!r}: {error}") from error
                 except OSError as error:
@@ -93,36 +93,36 @@ class Extractor:
                         raise
                     raise _refused(entry, os.strerror(error.errno)) from error
             if self._whiteouts:
-                self._remove_aufs_directories(beneath)
+                self._remove_aufs_directories(root)
             for parts, mtime_ns in self._directories.items():
                 if mtime_ns is not None:
-                    os.utime(beneath.directory(parts, create=False), ns=(mtime_ns, mtime_ns))
-        return Unpacked(entries.entries, self._size_bytes)
+                    os.utime(root.directory(parts, create=False), ns=(mtime_ns, mtime_ns))
+        return UnpackResult(entries.entries, self._size_bytes)
 
-    def _place(self, beneath: Beneath, entry: TarEntry, content: TarStream) -> None:
+    def _place(self, root: SafeRoot, entry: TarEntry, content: TarStream) -> None:
         if self._whiteouts and self._is_redundant_whiteout(entry.name):
             return
         parts = self._resolve(entry.name)
         if not parts:
             return  # an archive cannot change the root itself
-        self._make_parents(beneath, parts[:-1])
+        self._make_parents(root, parts[:-1])
         if self._whiteouts and parts[-1].startswith(WHITEOUT_PREFIX):
-            self._whiteout(beneath, parts)
+            self._whiteout(root, parts)
         elif entry.kind is TarEntryKind.DIRECTORY:
-            self._directory(beneath, entry, parts)
+            self._directory(root, entry, parts)
         elif entry.kind is TarEntryKind.HARD_LINK:
-            self._hard_link(beneath, entry, parts, content)
+            self._hard_link(root, entry, parts, content)
         elif entry.kind in (TarEntryKind.CHARACTER_DEVICE, TarEntryKind.BLOCK_DEVICE):
-            self._skip_device(beneath, entry, parts)
+            self._skip_device(root, entry, parts)
         elif entry.kind is TarEntryKind.FILE:
-            self._file(self._clear(beneath, parts), entry, parts, content)
+            self._file(self._clear(root, parts), entry, parts, content)
         else:
-            _make_link_or_fifo(self._clear(beneath, parts), parts[-1], entry)
+            _make_link_or_fifo(self._clear(root, parts), parts[-1], entry)
 
     # ---- paths ----------------------------------------------------------------------------------
 
     def _resolve(self, path: str) -> _Parts:
-        """The components of a path after following every symbolic link but the last component."""
+        """Returns the components of a path after following every symbolic link but the last component."""
         parts = split_path(path, depth_max=self._limits.path_depth)
         if parts[:-1] in self._directories:
             return parts
@@ -139,7 +139,7 @@ class Extractor:
         return node is None or node.is_directory
 
     def _is_redundant_whiteout(self, path: str) -> bool:
-        """Whether the path is a whiteout below a file of this layer, which already hides the whole directory."""
+        """Returns whether the path is a whiteout under a file of this layer, which already hides it."""
         parent, _, name = path.rpartition("/")
         if not name.startswith(WHITEOUT_PREFIX):
             return False
@@ -154,31 +154,31 @@ class Extractor:
     def _visible(self, parts: _Parts) -> Node | None:
         return self._tree.lookup("/".join(parts), follow=False)
 
-    def _make_parents(self, beneath: Beneath, parts: _Parts) -> None:
-        """Create directories that have no entry. They keep the owner and mode that they have in lower layers."""
+    def _make_parents(self, root: SafeRoot, parts: _Parts) -> None:
+        """Creates directories that have no entry. They keep the owner and mode that they have in lower layers."""
         if parts in self._directories:
             return
-        self._make_parents(beneath, parts[:-1])
+        self._make_parents(root, parts[:-1])
         below = self._visible(parts)
-        beneath.directory(parts, create=True)
+        root.directory(parts, create=True)
         self._directories[parts] = None
         if below and below.is_directory:
             copy_attributes("/".join((self._target, *parts)), below, Attributes())
             self._directories[parts] = below.status.st_mtime_ns
 
-    def _clear(self, beneath: Beneath, parts: _Parts) -> int:
+    def _clear(self, root: SafeRoot, parts: _Parts) -> int:
         """Removes an earlier entry recursively and returns the file descriptor of its parent."""
         name = parts[-1]
-        parent = beneath.directory(parts[:-1], create=False)
+        parent = root.directory(parts[:-1], create=False)
         present = _status(parent, name)
         if present is None:
             return parent
         if stat.S_ISDIR(present.st_mode):
-            for child in os.listdir(beneath.directory(parts, create=False)):  # noqa: PTH208 - a descriptor
-                self._clear(beneath, (*parts, child))
-            beneath.forget(parts)
+            for child in os.listdir(root.directory(parts, create=False)):  # noqa: PTH208 - a descriptor
+                self._clear(root, (*parts, child))
+            root.forget(parts)
             self._directories.pop(parts, None)
-            parent = beneath.directory(parts[:-1], create=False)
+            parent = root.directory(parts[:-1], create=False)
             os.rmdir(name, dir_fd=parent)
         elif self._recorder and stat.S_ISREG(present.st_mode):
             self._recorder.keep_replaced(parent, name, parts)
@@ -197,8 +197,8 @@ class Extractor:
             end = 0
             for offset, data in content.chunks(entry):
                 self._unchecked_bytes += len(data)
-                if self._unchecked_bytes >= files.ROOM_CHECK_BYTES:
-                    files.require_room(descriptor)
+                if self._unchecked_bytes >= files.SPACE_CHECK_BYTES:
+                    files.require_space(descriptor)
                     self._unchecked_bytes = 0
                 end = offset
                 while end < offset + len(data):
@@ -211,13 +211,13 @@ class Extractor:
             os.close(descriptor)
         self._size_bytes += entry.size
 
-    def _directory(self, beneath: Beneath, entry: TarEntry, parts: _Parts) -> None:
-        present = _status(beneath.directory(parts[:-1], create=False), parts[-1])
+    def _directory(self, root: SafeRoot, entry: TarEntry, parts: _Parts) -> None:
+        present = _status(root.directory(parts[:-1], create=False), parts[-1])
         if present is None and not self._whiteouts and self._links_to_directory(parts):
             return  # ADD of an archive with bin/ must not break the image's link /bin
         if present and not stat.S_ISDIR(present.st_mode) and not is_whiteout(present):
-            self._delete(beneath, parts)
-        _set_metadata(beneath.directory(parts, create=True), entry)
+            self._delete(root, parts)
+        _set_metadata(root.directory(parts, create=True), entry)
         self._directories[parts] = entry.mtime_ns
 
     def _links_to_directory(self, parts: _Parts) -> bool:
@@ -227,47 +227,47 @@ class Extractor:
                 return node is not None and node.is_directory
         return False
 
-    def _hard_link(self, beneath: Beneath, entry: TarEntry, parts: _Parts, content: TarStream) -> None:
+    def _hard_link(self, root: SafeRoot, entry: TarEntry, parts: _Parts, content: TarStream) -> None:
         source = self._resolve(entry.target)
         node = self._visible(source)
         if (node is None and source in self._skipped_devices) or (node and node.is_special):
-            self._skip_device(beneath, entry, parts)
+            self._skip_device(root, entry, parts)
             return
         if node and source == parts:
             return  # GNU tar writes this for a file that is listed twice
         if node is None or node.is_directory or source[: len(parts)] == parts:
             raise _refused(entry, f"it is a hard link to {entry.target[:200]!r}, which is not a file of the image")
-        self._make_parents(beneath, source[:-1])
+        self._make_parents(root, source[:-1])
         if node.source != self._target + node.path:
             # Copy up, as overlayfs does: layers never share an inode.
             content.count_unpacked(node.status.st_size)
-            files.require_room(beneath.directory((), create=False), node.status.st_size)
+            files.require_space(root.directory((), create=False), node.status.st_size)
             LayerWriter(self._target, self._lower).copy(node, node.path, Attributes())
             self._size_bytes += node.status.st_size
         # The next call of `directory` may close this descriptor.
-        source_fd = os.dup(beneath.directory(source[:-1], create=False))
+        source_fd = os.dup(root.directory(source[:-1], create=False))
         try:
-            parent = self._clear(beneath, parts)
+            parent = self._clear(root, parts)
             os.link(source[-1], parts[-1], src_dir_fd=source_fd, dst_dir_fd=parent, follow_symlinks=False)
         finally:
             os.close(source_fd)
 
-    def _skip_device(self, beneath: Beneath, entry: TarEntry, parts: _Parts) -> None:
+    def _skip_device(self, root: SafeRoot, entry: TarEntry, parts: _Parts) -> None:
         self._skipped_devices.add(parts)
         if self._whiteouts and entry.kind is TarEntryKind.CHARACTER_DEVICE and entry.device == (0, 0):
-            _make_whiteout(self._clear(beneath, parts), parts[-1])
+            _make_whiteout(self._clear(root, parts), parts[-1])
         else:
-            self._delete(beneath, parts)
+            self._delete(root, parts)
 
-    def _delete(self, beneath: Beneath, parts: _Parts) -> None:
+    def _delete(self, root: SafeRoot, parts: _Parts) -> None:
         """Removes a path from this layer and hides it in lower layers."""
-        parent = self._clear(beneath, parts)
+        parent = self._clear(root, parts)
         if self._visible(parts):
             _make_whiteout(parent, parts[-1])
 
-    def _whiteout(self, beneath: Beneath, parts: _Parts) -> None:
+    def _whiteout(self, root: SafeRoot, parts: _Parts) -> None:
         name = parts[-1]
-        parent = beneath.directory(parts[:-1], create=False)
+        parent = root.directory(parts[:-1], create=False)
         if name == OPAQUE_NAME:
             os.setxattr(parent, OPAQUE_XATTR, b"y")
         if name.startswith(_AUFS_PREFIX):
@@ -280,13 +280,13 @@ class Extractor:
             _make_whiteout(parent, hidden)
         elif stat.S_ISDIR(present.st_mode):
             # A whiteout applies to lower layers only: this layer's own directory stays and hides them.
-            os.setxattr(beneath.directory((*parts[:-1], hidden), create=False), OPAQUE_XATTR, b"y")
+            os.setxattr(root.directory((*parts[:-1], hidden), create=False), OPAQUE_XATTR, b"y")
 
-    def _remove_aufs_directories(self, beneath: Beneath) -> None:
+    def _remove_aufs_directories(self, root: SafeRoot) -> None:
         """Removes AUFS directories such as `.wh..wh.plnk`. They were unpacked because hard links point into them."""
         for parts in [parts for parts in self._directories if parts and parts[-1].startswith(_AUFS_PREFIX)]:
             if parts in self._directories:
-                self._clear(beneath, parts)
+                self._clear(root, parts)
 
 
 def _status(parent: int, name: str) -> os.stat_result | None:
@@ -327,13 +327,13 @@ def _check_link(entry: TarEntry) -> None:
     """Rejects links that symlink(2) cannot create."""
     length = len(os.fsencode(entry.target))
     if not length or length > _LINK_BYTES_MAX or "\0" in entry.target:
-        why = "has an empty target" if not length else f"has a target of {length} bytes, or a NUL in it"
-        raise ArchiveRefused(f"the archive's link {entry.name[:200]!r} {why}; create the archive again")
+        reason = "has an empty target" if not length else f"has a target of {length} bytes, or a NUL in it"
+        raise ArchiveRefused(f"the archive's link {entry.name[:200]!r} {reason}; create the archive again")
 
 
 def _make_whiteout(parent: int, name: str) -> None:
     os.mknod(name, stat.S_IFCHR, os.makedev(0, 0), dir_fd=parent)
 
 
-def _refused(entry: TarEntry, why: str) -> ArchiveRefused:
-    return ArchiveRefused(f"cannot unpack {entry.name[:200]!r}: {why}; create the archive again")
+def _refused(entry: TarEntry, reason: str) -> ArchiveRefused:
+    return ArchiveRefused(f"cannot unpack {entry.name[:200]!r}: {reason}; create the archive again")

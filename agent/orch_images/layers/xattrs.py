@@ -10,12 +10,12 @@ _UNSUPPORTED = (errno.ENOTSUP, errno.EPERM)
 
 
 def is_kept(name: str) -> bool:
-    """Whether an attribute belongs to the file, as opposed to overlayfs or the security module of some host."""
+    """Returns whether an attribute belongs to the file, as opposed to overlayfs or the security module of some host."""
     return name.startswith(_KEPT) and not name.startswith("user.overlay.") and "\0" not in name
 
 
 def apply(descriptor: int, attributes: Mapping[str, bytes]) -> None:
-    """Set the attributes that are kept and supported on an open file or directory."""
+    """Sets the attributes that are kept and supported on an open file or directory."""
     for name, value in attributes.items():
         if is_kept(name):
             try:

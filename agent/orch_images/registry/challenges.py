@@ -21,7 +21,7 @@ class Challenge:
 
 
 def parse(headers: Iterable[str]) -> list[Challenge]:
-    """The challenges in the values of all `WWW-Authenticate` headers, in order. Malformed parts are skipped."""
+    """Returns the challenges in the values of all `WWW-Authenticate` headers, in order. Malformed parts are skipped."""
     challenges = []
     parameters: dict[str, str] = {}
     for header in headers:
@@ -38,5 +38,8 @@ def parse(headers: Iterable[str]) -> list[Challenge]:
 
 
 def bearer(challenges: Iterable[Challenge]) -> Challenge | None:
-    """The first Bearer challenge that names a token server."""
-    return next((one for one in challenges if one.scheme == "bearer" and one.parameters.get("realm")), None)
+    """Returns the first Bearer challenge that names a token server."""
+    return next(
+        (challenge for challenge in challenges if challenge.scheme == "bearer" and challenge.parameters.get("realm")),
+        None,
+    )

@@ -23,7 +23,7 @@ from orch_images.errors import DigestMismatch, ImageError
 from orch_images.manifests import Descriptor
 from orch_images.registry.client import RegistryClient
 from orch_images.registry.errors import RegistryUnreachable
-from orch_images.registry.pace import TooSlow, steadily
+from orch_images.registry.pace import TooSlow, iter_body
 from orch_model.support.text import is_decimal
 
 #: A download fails after this many consecutive attempts without progress.
@@ -40,61 +40,59 @@ class Downloads:
     """The directory of partial downloads. Several processes may use it concurrently.
 
     Args:
-        folder: a directory on the store's file system.
+        directory: a directory on the store's file system.
         stop: cancels the downloads when set.
     """
 
-    def __init__(self, folder: Path, stop: threading.Event) -> None:
-        self._folder = folder
+    def __init__(self, directory: Path, stop: threading.Event) -> None:
+        self._directory = directory
         self._stop = stop
-        folder.mkdir(mode=0o700, exist_ok=True)
+        directory.mkdir(mode=0o700, exist_ok=True)
 
     def sweep(self) -> None:
         """Removes stale partial downloads."""
         now_s = time.time()
-        for path in self._folder.iterdir():
+        for path in self._directory.iterdir():
             with contextlib.suppress(FileNotFoundError), path.open("rb") as file:
                 if now_s - path.stat().st_mtime > _STALE_S and _try_lock(file):
                     path.unlink()
 
     def discard(self, blob: Descriptor) -> None:
-        """Remove an interrupted download that is no longer needed, unless another pull is using it."""
+        """Removes an interrupted download that is no longer needed, unless another pull is using it."""
         path = self._path(blob)
         with contextlib.suppress(FileNotFoundError), path.open("rb") as file:
             if _try_lock(file):
                 path.unlink()
 
     def _path(self, blob: Descriptor) -> Path:
-        return self._folder / f"{digests.hex_of(blob.digest)}.part"
+        return self._directory / f"{digests.hex_of(blob.digest)}.part"
 
     @contextlib.contextmanager
-    def fetched(
-        self, client: RegistryClient, wanted: Descriptor, progress: Callable[[int], None]
-    ) -> Iterator[BinaryIO]:
+    def fetched(self, client: RegistryClient, blob: Descriptor, progress: Callable[[int], None]) -> Iterator[BinaryIO]:
         """Downloads and verifies a blob, and yields its file. The file is removed if the block succeeds.
 
         Args:
             client: the client for the blob's repository.
-            wanted: the blob to download.
+            blob: the blob to download.
             progress: receives the size of each chunk, or a negative count when bytes are discarded.
 
         Raises:
             RegistryError: the download failed. The partial file is kept for the next attempt.
             DigestMismatch: the content does not match its digest. The file is removed.
         """
-        path = self._path(wanted)
+        path = self._path(blob)
         with self._locked(path) as file:
-            goes_on = path.stat().st_size > 0
-            digest = self._complete(client, wanted, file, progress)
-            if digest != wanted.digest and goes_on:
+            is_resumed = path.stat().st_size > 0
+            digest = self._complete(client, blob, file, progress)
+            if digest != blob.digest and is_resumed:
                 # The partial file may have been damaged locally, for example by a power failure. Start over once.
                 file.truncate(0)
-                progress(-wanted.size_bytes)
-                digest = self._complete(client, wanted, file, progress)
-            if digest != wanted.digest:
+                progress(-blob.size_bytes)
+                digest = self._complete(client, blob, file, progress)
+            if digest != blob.digest:
                 path.unlink(missing_ok=True)
                 raise DigestMismatch(
-                    f"the blob {wanted.digest} from the registry has the digest {digest}; it was discarded; "
+                    f"the blob {blob.digest} from the registry has the digest {digest}; it was discarded; "
                     "check the registry and its mirrors"
                 )
             file.seek(0)
@@ -118,63 +116,63 @@ class Downloads:
     def _complete(
         self,
         client: RegistryClient,
-        wanted: Descriptor,
+        blob: Descriptor,
         file: BinaryIO,
         progress: Callable[[int], None],
     ) -> str:
         """Downloads the rest of a blob and returns the digest of the whole file."""
         file.seek(0)
         hashing = hashlib.sha256()
-        have = 0
-        while have < wanted.size_bytes and (data := file.read(min(CHUNK_BYTES, wanted.size_bytes - have))):
+        received = 0
+        while received < blob.size_bytes and (data := file.read(min(CHUNK_BYTES, blob.size_bytes - received))):
             hashing.update(data)
-            have += len(data)
-        progress(have)
-        files.require_room(self._folder, wanted.size_bytes - have)
+            received += len(data)
+        progress(received)
+        files.require_space(self._directory, blob.size_bytes - received)
         failures = 0
-        while have < wanted.size_bytes:
-            before = have
+        while received < blob.size_bytes:
+            before = received
             try:
-                answer, resumes = client.blob(wanted, have)
+                response, resumes = client.blob(blob, received)
                 try:
                     if not resumes:
-                        progress(-have)
-                        hashing, have = hashlib.sha256(), 0
-                    file.seek(have)
-                    _check_length(answer, wanted, have)
-                    for data in steadily(answer, wanted.size_bytes - have):
+                        progress(-received)
+                        hashing, received = hashlib.sha256(), 0
+                    file.seek(received)
+                    _check_length(response, blob, received)
+                    for data in iter_body(response, blob.size_bytes - received):
                         if self._stop.is_set():
                             raise PullStopped("the pull was stopped")
                         file.write(data)
                         hashing.update(data)
-                        have += len(data)
+                        received += len(data)
                         progress(len(data))
                 finally:
-                    answer.close()
-                why: object = "the connection closed early"
+                    response.close()
+                reason: object = "the connection closed early"
             except (urllib3.exceptions.HTTPError, ConnectionError, TimeoutError, TooSlow) as error:
-                why = error
-            if have < wanted.size_bytes:
-                failures = 0 if have > before and not isinstance(why, TooSlow) else failures + 1
+                reason = error
+            if received < blob.size_bytes:
+                failures = 0 if received > before and not isinstance(reason, TooSlow) else failures + 1
                 if failures >= ATTEMPTS:
                     raise RegistryUnreachable(
-                        f"cannot download {wanted.digest[:19]}: {' '.join(str(why).split())[:200]}, "
-                        f"{failures} times in a row after {have} of {wanted.size_bytes} bytes; try again "
+                        f"cannot download {blob.digest[:19]}: {' '.join(str(reason).split())[:200]}, "
+                        f"{failures} times in a row after {received} of {blob.size_bytes} bytes; try again "
                         "later to resume the download"
                     )
                 self._stop.wait(_PAUSE_FIRST_S * 2**failures)
-        file.truncate(wanted.size_bytes)
+        file.truncate(blob.size_bytes)
         file.flush()
         return f"sha256:{hashing.hexdigest()}"
 
 
-def _check_length(answer: urllib3.BaseHTTPResponse, wanted: Descriptor, offset: int) -> None:
+def _check_length(response: urllib3.BaseHTTPResponse, blob: Descriptor, offset: int) -> None:
     """Rejects a response whose length contradicts the manifest, because retrying would not help."""
-    length = answer.headers.get("Content-Length", "")
-    if is_decimal(length) and offset + int(length) != wanted.size_bytes:
+    length = response.headers.get("Content-Length", "")
+    if is_decimal(length) and offset + int(length) != blob.size_bytes:
         raise DigestMismatch(
-            f"the registry reports {offset + int(length)} bytes for {wanted.digest[:19]}, but the image's "
-            f"manifest says {wanted.size_bytes}; push the image again"
+            f"the registry reports {offset + int(length)} bytes for {blob.digest[:19]}, but the image's "
+            f"manifest says {blob.size_bytes}; push the image again"
         )
 
 

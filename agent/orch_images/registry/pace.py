@@ -18,49 +18,49 @@ from orch_images.registry.errors import RegistryBusy
 
 WINDOW_S = 60.0
 #: The minimum per window, which even a 10 kbit/s link exceeds.
-LEAST_BYTES = 64 * 1024
+WINDOW_BYTES_MIN = 64 * 1024
 
 
 #: The total time that one pull or push waits for a busy registry.
 BUSY_WAIT_S = 120.0
 _BUSY_FIRST_S = 1.0
-_REST_BYTES = 64 * 1024
+_DRAIN_BYTES_MAX = 64 * 1024
 _SECONDS_DIGITS = 10
 
 
 class TooSlow(OSError):  # noqa: N818
-    """Raised when fewer than `LEAST_BYTES` arrive in one window."""
+    """Raised when fewer than `WINDOW_BYTES_MIN` arrive in one window."""
 
 
-def steadily(
-    answer: urllib3.BaseHTTPResponse, at_most_bytes: int, now_s: Callable[[], float] = time.monotonic
+def iter_body(
+    response: urllib3.BaseHTTPResponse, max_bytes: int, now_s: Callable[[], float] = time.monotonic
 ) -> Iterator[bytes]:
-    """Yields up to `at_most_bytes` of a response body as it arrives.
+    """Yields up to `max_bytes` of a response body as it arrives.
 
     Raises:
         TooSlow: the transfer rate is too low.
     """
-    left, came, since_s = at_most_bytes, 0, now_s()
-    while left and (data := answer.read1(min(CHUNK_BYTES, left))):
+    left, received, since_s = max_bytes, 0, now_s()
+    while left and (data := response.read1(min(CHUNK_BYTES, left))):
         left -= len(data)
-        came += len(data)
+        received += len(data)
         yield data
         if now_s() - since_s >= WINDOW_S:
-            if came < LEAST_BYTES:
-                raise TooSlow(f"only {came} bytes arrived in {WINDOW_S:g} s")
-            came, since_s = 0, now_s()
+            if received < WINDOW_BYTES_MIN:
+                raise TooSlow(f"only {received} bytes arrived in {WINDOW_S:g} s")
+            received, since_s = 0, now_s()
 
 
-def let_go(answer: urllib3.BaseHTTPResponse) -> None:
+def release_response(response: urllib3.BaseHTTPResponse) -> None:
     """Drains a response so that its connection can be reused, or closes it if too much data remains."""
-    came = 0
+    received = 0
     with contextlib.suppress(urllib3.exceptions.HTTPError, OSError):
-        for data in steadily(answer, _REST_BYTES):
-            came += len(data)
-        if came < _REST_BYTES:
-            answer.release_conn()
+        for data in iter_body(response, _DRAIN_BYTES_MAX):
+            received += len(data)
+        if received < _DRAIN_BYTES_MAX:
+            response.release_conn()
             return
-    answer.close()
+    response.close()
 
 
 def retry_after_s(header: str) -> float:
@@ -73,25 +73,25 @@ def retry_after_s(header: str) -> float:
         return 0.0
 
 
-class Patience:
+class BusyBackoff:
     """Exponential backoff for a busy registry, with a limit on the total delay.
 
     Args:
         limit_s: the maximum total delay; 0 disables retries.
         stop: interrupts a delay when set.
-        tell: receives a progress message before each delay.
+        progress: receives a progress message before each delay.
     """
 
     def __init__(
         self,
         limit_s: float = 0.0,
         stop: threading.Event | None = None,
-        tell: Callable[[str], None] = lambda _text: None,
+        progress: Callable[[str], None] = lambda _text: None,
     ) -> None:
         self._left_s = limit_s
         self._next_s = _BUSY_FIRST_S
         self._stop = stop or threading.Event()
-        self._tell = tell
+        self._progress = progress
 
     def wait(self, busy: RegistryBusy) -> bool:
         """Waits before a retry, honouring Retry-After. Returns False if the limit is exceeded or `stop` is set."""
@@ -100,5 +100,5 @@ class Patience:
             return False
         self._left_s -= wait_s
         self._next_s *= 2
-        self._tell(f"the registry is busy; retrying in {wait_s:g} s")
+        self._progress(f"the registry is busy; retrying in {wait_s:g} s")
         return not self._stop.wait(wait_s)

@@ -55,7 +55,7 @@ def proxy_for(url: str, environment: Mapping[str, str]) -> HttpProxy | None:
 
 
 def _matches(rule: str, host: str, port: int) -> bool:
-    """Whether one entry of NO_PROXY covers the host and port."""
+    """Returns whether one entry of NO_PROXY covers the host and port."""
     if rule in ("*", host):
         return True
     rule = rule.removesuffix(f":{port}").strip("[]")

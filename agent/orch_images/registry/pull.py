@@ -23,7 +23,7 @@ from orch_images.registry.client import Document, RegistryClient
 from orch_images.registry.credentials import Login
 from orch_images.registry.download import Downloads, PullStopped
 from orch_images.registry.meter import Meter, OnTransfer, Phase, Transfer
-from orch_images.registry.pace import BUSY_WAIT_S, Patience
+from orch_images.registry.pace import BUSY_WAIT_S, BusyBackoff
 from orch_images.registry.settings import Settings, read_settings
 from orch_images.store import ImageStore
 
@@ -31,7 +31,7 @@ from orch_images.store import ImageStore
 PARALLEL = 3
 Progress = Callable[[str], None]
 #: The entered context manager of a download, and its file.
-_Entered = tuple[AbstractContextManager[BinaryIO], BinaryIO]
+_OpenDownload = tuple[AbstractContextManager[BinaryIO], BinaryIO]
 
 
 def resolve(name: str, settings: Settings | None = None, login: Login | None = None) -> str:
@@ -41,13 +41,13 @@ def resolve(name: str, settings: Settings | None = None, login: Login | None = N
         InvalidReference: the name is malformed.
         RegistryError: the request failed.
     """
-    wanted = reference.parse(name)
-    client = RegistryClient(wanted, settings or read_settings(), credentials.preferring(login))
+    requested = reference.parse(name)
+    client = RegistryClient(requested, settings or read_settings(), credentials.preferring(login))
     try:
-        found = client.manifest(wanted.digest or wanted.tag or DEFAULT_TAG)
+        found = client.manifest(requested.digest or requested.tag or DEFAULT_TAG)
     finally:
         client.close()
-    return replace(wanted, tag=None, digest=found.digest).canonical
+    return replace(requested, tag=None, digest=found.digest).canonical
 
 
 def check_login(login: Login, settings: Settings | None = None) -> None:
@@ -84,28 +84,28 @@ def pull(
         RegistryError: a request failed.
         ArchiveRefused: the image is malformed, unsafe or for another platform.
     """
-    wanted = reference.parse(name)
+    requested = reference.parse(name)
     stop = threading.Event()
-    patience = Patience(BUSY_WAIT_S, stop, progress)
-    client = RegistryClient(wanted, settings or read_settings(), credentials.preferring(login), patience=patience)
+    backoff = BusyBackoff(BUSY_WAIT_S, stop, progress)
+    client = RegistryClient(requested, settings or read_settings(), credentials.preferring(login), backoff=backoff)
     try:
-        progress(f"{wanted.tag or wanted.digest}: Pulling from {wanted.familiar_name}")
-        named = client.manifest(wanted.digest or wanted.tag or DEFAULT_TAG)
+        progress(f"{requested.tag or requested.digest}: Pulling from {requested.familiar_name}")
+        named = client.manifest(requested.digest or requested.tag or DEFAULT_TAG)
         chosen = _choose(client, named, platform)
-        names = _names(wanted, named)
-        present = _present(store, wanted, chosen.manifest_raw)
+        names = _names(requested, named)
+        present = _is_up_to_date(store, requested, chosen.manifest_raw)
         with store.ingesting():
             downloads = Downloads(store.root / "downloads", stop)
-            layers = _Layers(
-                wanted.name, store, client, downloads, stop=stop, progress=progress, on_transfer=on_transfer
+            layers = _LayerPuller(
+                requested.name, store, client, downloads, stop=stop, progress=progress, on_transfer=on_transfer
             )
-            layers.bring(chosen.manifest, chosen.config_raw)
+            layers.transfer(chosen.manifest, chosen.config_raw)
             info = store.register(
                 chosen.config_raw, references=names, manifest_raw=chosen.manifest_raw, indexes=chosen.indexes
             )
         progress(f"Digest: {named.digest}")
         state = "Image is up to date" if present else "Downloaded newer image"
-        progress(f"Status: {state} for {wanted.familiar}")
+        progress(f"Status: {state} for {requested.familiar}")
     finally:
         stop.set()
         client.close()
@@ -149,7 +149,7 @@ def _choose(client: RegistryClient, named: Document, platform: str) -> _Choice:
             return _Choice(manifest, raw, config_raw, tuple(indexes))
         offered.append(config.platform)
     offered += [entry.platform for index in indexes.values() for entry in index.entries if entry.platform]
-    names = ", ".join(dict.fromkeys(str(one) for one in offered if one.os != "unknown"))  # without attestations
+    names = ", ".join(dict.fromkeys(str(item) for item in offered if item.os != "unknown"))  # without attestations
     raise ArchiveRefused(
         f"the image is for {names[:200] or 'no platform'}, not for {parse_platform(platform)}; "
         "use another tag or another platform"
@@ -161,20 +161,20 @@ def name_to_pull(store: ImageStore, name: str, login: Login | None) -> str:
     return resolve(name, login=login) if store.scope.prefix else name
 
 
-def _names(wanted: Reference, named: Document) -> tuple[Reference, ...]:
+def _names(requested: Reference, named: Document) -> tuple[Reference, ...]:
     """Returns the references to register: the top-level digest, which a deployment pins, and the tag if any."""
-    by_digest = replace(wanted, tag=None, digest=named.digest)
-    return (by_digest, wanted) if wanted.digest is None else (by_digest,)
+    by_digest = replace(requested, tag=None, digest=named.digest)
+    return (by_digest, requested) if requested.digest is None else (by_digest,)
 
 
-def _present(store: ImageStore, wanted: Reference, manifest_raw: bytes) -> bool:
+def _is_up_to_date(store: ImageStore, requested: Reference, manifest_raw: bytes) -> bool:
     try:
-        return store.resolve(wanted.canonical).manifest_digest == digests.of_bytes(manifest_raw)
+        return store.resolve(requested.canonical).manifest_digest == digests.of_bytes(manifest_raw)
     except ImageNotFound:
         return False
 
 
-class _Layers:
+class _LayerPuller:
     """A puller that downloads missing layers in parallel and unpacks them in order."""
 
     def __init__(
@@ -196,7 +196,7 @@ class _Layers:
         self._progress = progress
         self._on_transfer = on_transfer
 
-    def bring(self, manifest: Manifest, config_raw: bytes) -> None:
+    def transfer(self, manifest: Manifest, config_raw: bytes) -> None:
         """Adds an image's missing layers to the store."""
         document = read_config(config_raw)
         if len(document.diff_ids) != len(manifest.layers):
@@ -215,9 +215,9 @@ class _Layers:
                 missing.append((layer, diff_id, chain_id))
         total_bytes = sum(layer.size_bytes for layer, _, _ in missing)
         meter = Meter(Transfer(Phase.PULLING, reference.parse(self._name).registry, total_bytes), self._on_transfer)
-        under_way: list[Future[_Entered] | None] = []
+        downloads: list[Future[_OpenDownload] | None] = []
         with ExitStack() as cleanup:
-            cleanup.callback(_abandon, under_way)
+            cleanup.callback(_abandon, downloads)
             pool = cleanup.enter_context(ThreadPoolExecutor(PARALLEL, thread_name_prefix="pull"))
             cleanup.callback(pool.shutdown, wait=False, cancel_futures=True)
             cleanup.callback(self._stop.set)
@@ -225,9 +225,9 @@ class _Layers:
             for layer, _, chain_id in missing:
                 # A repeated blob is downloaded again later, because unpacking the first copy removes its file.
                 first_of.setdefault(layer.digest, chain_id)
-                under_way.append(pool.submit(self._enter, layer, meter) if first_of[layer.digest] == chain_id else None)
-            for place, (layer, diff_id, chain_id) in enumerate(missing):
-                fetching, under_way[place] = under_way[place], None
+                downloads.append(pool.submit(self._enter, layer, meter) if first_of[layer.digest] == chain_id else None)
+            for position, (layer, diff_id, chain_id) in enumerate(missing):
+                fetching, downloads[position] = downloads[position], None
                 fetched, file = fetching.result() if fetching is not None else self._enter(layer, meter)
                 with ExitStack() as leaving:
                     leaving.push(fetched.__exit__)
@@ -241,16 +241,16 @@ class _Layers:
                     )
                 self._progress(f"{_short(layer)}: Pull complete")
 
-    def _enter(self, layer: Descriptor, meter: Meter) -> _Entered:
+    def _enter(self, layer: Descriptor, meter: Meter) -> _OpenDownload:
         fetched = self._downloads.fetched(self._client, layer, meter.add)
         file = fetched.__enter__()
         self._progress(f"{_short(layer)}: Download complete")
         return fetched, file
 
 
-def _abandon(under_way: list[Future[_Entered] | None]) -> None:
+def _abandon(downloads: list[Future[_OpenDownload] | None]) -> None:
     """Closes downloads that will not be unpacked. Their files are kept for the next pull."""
-    for fetching in under_way:
+    for fetching in downloads:
         if fetching is not None and not fetching.cancelled() and fetching.exception() is None:
             stopped = PullStopped("the pull was stopped")
             with suppress(PullStopped):

@@ -14,7 +14,7 @@ from typing import BinaryIO
 
 from orch_images import digests, manifests, reference
 from orch_images.digests import CHUNK_BYTES
-from orch_images.errors import InvalidReference, changed_layer
+from orch_images.errors import InvalidReference, changed_layer_error
 from orch_images.layers.store import Layer
 from orch_images.manifests import MANIFEST_TYPES, Descriptor, Manifest
 from orch_images.model import ImageInfo
@@ -24,7 +24,7 @@ from orch_images.registry.credentials import Login
 from orch_images.registry.download import Downloads
 from orch_images.registry.errors import RegistryError
 from orch_images.registry.meter import Meter, MeteredReader, OnTransfer, Phase, Transfer
-from orch_images.registry.pace import BUSY_WAIT_S, Patience
+from orch_images.registry.pace import BUSY_WAIT_S, BusyBackoff
 from orch_images.registry.pull import Progress
 from orch_images.registry.settings import Settings, read_settings
 from orch_images.store import ImageStore
@@ -57,14 +57,14 @@ def push(
         raise InvalidReference(f"cannot push {name!r}: the name must not contain a digest; push a name with a tag")
     image = store.resolve(name)
     settings = settings or read_settings()
-    patience = Patience(BUSY_WAIT_S, tell=progress)
-    client = RegistryClient(target, settings, credentials.preferring(login), pushes=True, patience=patience)
+    backoff = BusyBackoff(BUSY_WAIT_S, progress=progress)
+    client = RegistryClient(target, settings, credentials.preferring(login), pushes=True, backoff=backoff)
     try:
         progress(f"The push refers to repository [{target.name}]")
         with store.ingesting():
-            raw, kind = _Pushing(target.registry, store, client, settings, progress, on_transfer=on_transfer).bring(
-                image
-            )
+            raw, kind = _BlobPusher(
+                target.registry, store, client, settings, progress, on_transfer=on_transfer
+            ).transfer(image)
         client.push_manifest(target.tag, raw, kind)
         progress(f"{target.tag}: digest: {digests.of_bytes(raw)} size: {len(raw)}")
     finally:
@@ -82,7 +82,7 @@ class _Packed:
     size_bytes: int
 
 
-class _Pushing:
+class _BlobPusher:
     def __init__(
         self,
         registry: str,
@@ -100,7 +100,7 @@ class _Pushing:
         self._progress = progress
         self._on_transfer = on_transfer
 
-    def bring(self, image: ImageInfo) -> tuple[bytes, str]:
+    def transfer(self, image: ImageInfo) -> tuple[bytes, str]:
         """Uploads an image's missing blobs, and returns its manifest and the manifest's media type."""
         # Push the config first, so that connection and permission errors appear before the slow packing of layers.
         config_raw = self._store.config_raw(image)
@@ -109,8 +109,8 @@ class _Pushing:
         original = self._original(image)
         known = original[1].layers if original else (None,) * len(image.chain_ids)
         layers = [
-            self._layer(chain_id, diff_id, came_as)
-            for chain_id, diff_id, came_as in zip(image.chain_ids, image.diff_ids, known, strict=True)
+            self._layer(chain_id, diff_id, original_blob)
+            for chain_id, diff_id, original_blob in zip(image.chain_ids, image.diff_ids, known, strict=True)
         ]
         if original and layers == list(original[1].layers):
             kind = str(json.loads(original[0]).get("mediaType") or MANIFEST_TYPES[0])
@@ -119,8 +119,8 @@ class _Pushing:
         manifest = {
             "schemaVersion": 2,
             "mediaType": MANIFEST_TYPES[0],
-            "config": _written(config),
-            "layers": [_written(layer) for layer in layers],
+            "config": _descriptor_json(config),
+            "layers": [_descriptor_json(layer) for layer in layers],
         }
         return json.dumps(manifest, separators=(",", ":")).encode(), MANIFEST_TYPES[0]
 
@@ -130,49 +130,49 @@ class _Pushing:
         found = manifests.read(raw, "") if raw else None
         return (raw, found) if isinstance(found, Manifest) else None
 
-    def _layer(self, chain_id: str, diff_id: str, came_as: Descriptor | None) -> Descriptor:
+    def _layer(self, chain_id: str, diff_id: str, original_blob: Descriptor | None) -> Descriptor:
         short = digests.hex_of(diff_id)[:12]
-        if came_as is not None and self._client.has_blob(came_as.digest):
+        if original_blob is not None and self._client.has_blob(original_blob.digest):
             self._progress(f"{short}: Layer already exists")
-            return came_as
+            return original_blob
         layer = self._store.layers.get(chain_id)
-        if layer is not None and layer.origin and (brought := self._from_origin(layer, short)) is not None:
-            return brought
+        if layer is not None and layer.origin and (reused := self._from_origin(layer, short)) is not None:
+            return reused
         with tempfile.TemporaryFile(dir=self._store.root / "staging") as file:
             packed = self._pack(chain_id, file, self._meter(Phase.COMPRESSING, short, layer.size_bytes if layer else 0))
             if packed.diff_id != diff_id:
-                raise changed_layer(diff_id)
-            described = Descriptor(packed.digest, packed.size_bytes, _LAYER_TYPE)
+                raise changed_layer_error(diff_id)
+            descriptor = Descriptor(packed.digest, packed.size_bytes, _LAYER_TYPE)
             if self._client.has_blob(packed.digest):
                 self._progress(f"{short}: Layer already exists")
             else:
-                self._upload(described, packed.file, short)
+                self._upload(descriptor, packed.file, short)
                 self._progress(f"{short}: Pushed")
-        return described
+        return descriptor
 
     def _from_origin(self, layer: Layer, short: str) -> Descriptor | None:
         """Mounts or copies a pulled layer from its original repository. Returns None if it is unavailable there."""
         origin = reference.parse(layer.origin)
         assert origin.digest is not None
-        described = Descriptor(origin.digest, layer.origin_bytes, layer.origin_type)
-        if self._client.has_blob(described.digest):
+        descriptor = Descriptor(origin.digest, layer.origin_bytes, layer.origin_type)
+        if self._client.has_blob(descriptor.digest):
             self._progress(f"{short}: Layer already exists")
-            return described
-        if origin.registry == self._registry and self._client.mount_blob(described.digest, origin.repository):
+            return descriptor
+        if origin.registry == self._registry and self._client.mount_blob(descriptor.digest, origin.repository):
             self._progress(f"{short}: Mounted from {origin.repository}")
-            return described
+            return descriptor
         source = RegistryClient(origin, self._settings, credentials.find)
         try:
             downloads = Downloads(self._store.root / "downloads", threading.Event())
-            with downloads.fetched(source, described, lambda _bytes: None) as file:
-                self._upload(described, file, short)
+            with downloads.fetched(source, descriptor, lambda _bytes: None) as file:
+                self._upload(descriptor, file, short)
         except RegistryError as error:
             self._progress(f"{short}: no longer available from {origin.name} ({error})")
             return None
         finally:
             source.close()
         self._progress(f"{short}: Copied from {origin.name}")
-        return described
+        return descriptor
 
     def _meter(self, phase: Phase, layer: str, total_bytes: int) -> Meter:
         return Meter(Transfer(phase, self._registry, total_bytes, layer=layer), self._on_transfer)
@@ -182,13 +182,13 @@ class _Pushing:
             self._client.push_blob(blob.digest, reader, blob.size_bytes)
 
     def _pack(self, chain_id: str, file: BinaryIO, meter: Meter) -> _Packed:
-        plain, squeezed = hashlib.sha256(), hashlib.sha256()
-        squeeze = zlib.compressobj(_LEVEL, zlib.DEFLATED, _GZIP_WINDOW)
+        plain, compressed = hashlib.sha256(), hashlib.sha256()
+        compressor = zlib.compressobj(_LEVEL, zlib.DEFLATED, _GZIP_WINDOW)
         size_bytes = 0
 
         def write(data: bytes) -> None:
             nonlocal size_bytes
-            squeezed.update(data)
+            compressed.update(data)
             file.write(data)
             size_bytes += len(data)
 
@@ -197,12 +197,12 @@ class _Pushing:
             meter.add(len(data))
             view = memoryview(data)
             for start in range(0, len(view), CHUNK_BYTES):
-                write(squeeze.compress(view[start : start + CHUNK_BYTES]))
+                write(compressor.compress(view[start : start + CHUNK_BYTES]))
 
         self._store.layers.write(chain_id, take)
-        write(squeeze.flush())
-        return _Packed(file, f"sha256:{squeezed.hexdigest()}", f"sha256:{plain.hexdigest()}", size_bytes)
+        write(compressor.flush())
+        return _Packed(file, f"sha256:{compressed.hexdigest()}", f"sha256:{plain.hexdigest()}", size_bytes)
 
 
-def _written(descriptor: Descriptor) -> dict[str, object]:
+def _descriptor_json(descriptor: Descriptor) -> dict[str, object]:
     return {"mediaType": descriptor.media_type, "digest": descriptor.digest, "size": descriptor.size_bytes}

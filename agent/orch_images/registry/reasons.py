@@ -31,6 +31,6 @@ def explain(url: str, error: BaseException) -> str:
 
 
 def _summary(error: BaseException) -> str:
-    said = str(getattr(error, "reason", None) or error)
-    said = said.rpartition(": [Errno")[2].partition("] ")[2] or said
-    return " ".join(said.split())[:200]
+    message = str(getattr(error, "reason", None) or error)
+    message = message.rpartition(": [Errno")[2].partition("] ")[2] or message
+    return " ".join(message.split())[:200]

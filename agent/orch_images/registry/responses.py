@@ -14,46 +14,48 @@ from orch_images.registry.errors import (
     RegistryDenied,
     RegistryError,
 )
-from orch_images.registry.pace import retry_after_s, steadily
+from orch_images.registry.pace import iter_body, retry_after_s
 
 _ERROR_BYTES = 64 * 1024
 _HTTP_BUSY = (502, 503, 504)
 
 
-def read_body(answer: urllib3.BaseHTTPResponse, limit_bytes: int, what: str) -> bytes:
+def read_body(response: urllib3.BaseHTTPResponse, limit_bytes: int, what: str) -> bytes:
     """Reads a whole response body. `what` names it in the error.
 
     Raises:
         LimitExceeded: the body is longer than `limit_bytes`.
     """
-    raw = b"".join(steadily(answer, limit_bytes + 1))
+    raw = b"".join(iter_body(response, limit_bytes + 1))
     if len(raw) > limit_bytes:
         raise LimitExceeded(f"{what} has more than {limit_bytes} bytes; check the registry")
     return raw
 
 
 def response_error(
-    answer: urllib3.BaseHTTPResponse, name: Reference, *, pushes: bool, has_credentials: bool
+    response: urllib3.BaseHTTPResponse, name: Reference, *, pushes: bool, has_credentials: bool
 ) -> RegistryError:
     """Returns the error for an unsuccessful response to a pull or push of `name`."""
-    if answer.status in (HTTPStatus.UNAUTHORIZED, HTTPStatus.FORBIDDEN):
+    if response.status in (HTTPStatus.UNAUTHORIZED, HTTPStatus.FORBIDDEN):
         return access_error(name, pushes=pushes, has_credentials=has_credentials)
-    detail = _error_detail(answer)
-    if answer.status == HTTPStatus.NOT_FOUND:
+    detail = _error_detail(response)
+    if response.status == HTTPStatus.NOT_FOUND:
         return NotInRegistry(
             f"no such image: the registry {name.registry} has no {name.familiar}{detail}; check the name and tag"
         )
-    after_s = retry_after_s(answer.headers.get("Retry-After", ""))
-    if answer.status == HTTPStatus.TOO_MANY_REQUESTS:
+    after_s = retry_after_s(response.headers.get("Retry-After", ""))
+    if response.status == HTTPStatus.TOO_MANY_REQUESTS:
         return RegistryBusy(
             f"the registry {name.registry} is rate limiting this node{detail}; "
             f"{f'wait {after_s:g} s' if after_s else 'wait'}, log in, or use a mirror",
             after_s,
         )
-    if answer.status in _HTTP_BUSY:
-        return RegistryBusy(f"the registry {name.registry} is busy ({answer.status}){detail}; try again later", after_s)
-    advice = "try again later" if answer.status >= HTTPStatus.INTERNAL_SERVER_ERROR else "check the registry"
-    return RegistryError(f"the registry {name.registry} returned HTTP {answer.status}{detail}; {advice}")
+    if response.status in _HTTP_BUSY:
+        return RegistryBusy(
+            f"the registry {name.registry} is busy ({response.status}){detail}; try again later", after_s
+        )
+    advice = "try again later" if response.status >= HTTPStatus.INTERNAL_SERVER_ERROR else "check the registry"
+    return RegistryError(f"the registry {name.registry} returned HTTP {response.status}{detail}; {advice}")
 
 
 def access_error(name: Reference, *, pushes: bool, has_credentials: bool) -> RegistryError:
@@ -77,10 +79,10 @@ def access_error(name: Reference, *, pushes: bool, has_credentials: bool) -> Reg
     )
 
 
-def _error_detail(answer: urllib3.BaseHTTPResponse) -> str:
+def _error_detail(response: urllib3.BaseHTTPResponse) -> str:
     """Returns the first message of an error response in parentheses, or "" if there is none."""
     try:
-        document: Any = json.loads(b"".join(steadily(answer, _ERROR_BYTES)))
+        document: Any = json.loads(b"".join(iter_body(response, _ERROR_BYTES)))
         message = str(document["errors"][0]["message"])[:200]
     except (ValueError, LookupError, TypeError, RecursionError, urllib3.exceptions.HTTPError, OSError):
         return ""

@@ -21,7 +21,7 @@ from orch_images.registry.errors import (
     RegistryDenied,
     RegistryError,
 )
-from orch_images.registry.pace import let_go
+from orch_images.registry.pace import release_response
 from orch_images.registry.responses import access_error, read_body, response_error
 from orch_images.registry.settings import RegistryEndpoint
 from orch_images.registry.transport import REDIRECT_STATUSES, RegistryTransport, basic_authorization, is_same_origin
@@ -62,46 +62,59 @@ class RegistrySession:
         method: str,
         url: str,
         headers: Mapping[str, str],
-        good: Collection[int],
+        expected: Collection[int],
         *,
         body: bytes | BinaryIO | None = None,
-        may_end: bool = False,
+        allow_truncated: bool = False,
     ) -> urllib3.BaseHTTPResponse:
-        """Sends a request, authenticating if challenged. Raises unless the status is in `good`."""
+        """Sends a request, authenticating if challenged. Raises unless the status is in `expected`."""
         sent = self._authorization.get(endpoint.url, "")
-        answer, by = self._transport.send(
-            endpoint, method, url, {**headers, **_authorization_header(sent)}, body=body, may_end=may_end
+        response, final_url = self._transport.send(
+            endpoint,
+            method,
+            url,
+            {**headers, **_authorization_header(sent)},
+            body=body,
+            allow_truncated=allow_truncated,
         )
-        if answer.status == HTTPStatus.UNAUTHORIZED and is_same_origin(by, endpoint.url):
-            let_go(answer)
-            sent = self._authenticate(endpoint, _challenges(answer), stale=sent)
-            answer, by = self._transport.send(
-                endpoint, method, url, {**headers, **_authorization_header(sent)}, body=body, may_end=may_end
+        if response.status == HTTPStatus.UNAUTHORIZED and is_same_origin(final_url, endpoint.url):
+            release_response(response)
+            sent = self._authenticate(endpoint, _challenges(response), stale=sent)
+            response, final_url = self._transport.send(
+                endpoint,
+                method,
+                url,
+                {**headers, **_authorization_header(sent)},
+                body=body,
+                allow_truncated=allow_truncated,
             )
-        is_redirected = answer.status == HTTPStatus.UNAUTHORIZED and not is_same_origin(by, endpoint.url)
-        if is_redirected and (bearer := challenges.bearer(_challenges(answer))):
+        is_redirected = response.status == HTTPStatus.UNAUTHORIZED and not is_same_origin(final_url, endpoint.url)
+        if is_redirected and (bearer := challenges.bearer(_challenges(response))):
             # A vanity domain redirects to the real registry. That host gets an anonymous token, never the login.
-            let_go(answer)
-            other = replace(endpoint, url=by)
+            release_response(response)
+            other = replace(endpoint, url=final_url)
             try:
-                proof = _authorization_header(f"Bearer {self._token(other, bearer.parameters, None)}")
+                authorization = _authorization_header(f"Bearer {self._token(other, bearer.parameters, None)}")
             except NotInRegistry as error:
                 raise RegistryDenied(
-                    f"the registry {self._name.registry} redirects to {urlsplit(by).netloc}, which requires a login; "
-                    "logins are not forwarded, so log in to that registry and use the image's name there"
+                    f"the registry {self._name.registry} redirects to {urlsplit(final_url).netloc}, "
+                    "which requires a login; logins are not forwarded, "
+                    "so log in to that registry and use the image's name there"
                 ) from error
-            answer, _ = self._transport.send(other, method, by, {**headers, **proof}, body=body, may_end=may_end)
-        if answer.status in good:
-            return answer
+            response, _ = self._transport.send(
+                other, method, final_url, {**headers, **authorization}, body=body, allow_truncated=allow_truncated
+            )
+        if response.status in expected:
+            return response
         try:
             raise response_error(
-                answer,
+                response,
                 self._name,
                 pushes=self._pushes,
                 has_credentials=self._find_credentials(endpoint.registry) is not None,
             )
         finally:
-            let_go(answer)
+            release_response(response)
 
     def _authenticate(
         self, endpoint: RegistryEndpoint, offered: Collection[challenges.Challenge], *, stale: str
@@ -122,7 +135,9 @@ class RegistrySession:
             self._bearer[endpoint.url] = bearer
             header = f"Bearer {self._token(endpoint, bearer.parameters, credentials)}"
         elif (
-            any(one.scheme == "basic" for one in offered) and credentials is not None and not credentials.identity_token
+            any(challenge.scheme == "basic" for challenge in offered)
+            and credentials is not None
+            and not credentials.identity_token
         ):
             header = basic_authorization(credentials)
         else:
@@ -158,7 +173,7 @@ class RegistrySession:
                 ]
             )
             headers["Content-Type"] = "application/x-www-form-urlencoded"
-            answer = self._transport.pool(endpoint, realm).request(
+            response = self._transport.pool(endpoint, realm).request(
                 "POST", realm, body=body, headers=headers, preload_content=False, redirect=False, retries=False
             )
         else:
@@ -166,30 +181,30 @@ class RegistrySession:
                 headers["Authorization"] = basic_authorization(credentials)
                 fields.append(("account", credentials.username))
             query = f"{realm}{'&' if '?' in realm else '?'}{urlencode(fields)}"
-            answer, _ = self._transport.send(
-                replace(endpoint, url=realm), "GET", query, headers, body=None, may_end=False
+            response, _ = self._transport.send(
+                replace(endpoint, url=realm), "GET", query, headers, body=None, allow_truncated=False
             )
         try:
-            if answer.status in REDIRECT_STATUSES:
+            if response.status in REDIRECT_STATUSES:
                 raise RegistryError(
                     f"{urlsplit(realm).netloc} redirected the token request for {self._name.name}; refusing "
                     "to forward credentials; check the registry"
                 )
-            if answer.status != HTTPStatus.OK:
-                raise response_error(answer, self._name, pushes=self._pushes, has_credentials=credentials is not None)
-            document = json.loads(read_body(answer, _TOKEN_BYTES, "a token"))
+            if response.status != HTTPStatus.OK:
+                raise response_error(response, self._name, pushes=self._pushes, has_credentials=credentials is not None)
+            document = json.loads(read_body(response, _TOKEN_BYTES, "a token"))
             token = document.get("token") or document.get("access_token")
         except (ValueError, AttributeError, RecursionError):
             token = None
         finally:
-            let_go(answer)
+            release_response(response)
         if not isinstance(token, str) or not token.isprintable() or not token.isascii():
             raise RegistryError(f"{urlsplit(realm).netloc} returned no token for {self._name.name}; try again later")
         return token
 
 
-def _challenges(answer: urllib3.BaseHTTPResponse) -> list[challenges.Challenge]:
-    return challenges.parse(answer.headers.getlist("WWW-Authenticate"))
+def _challenges(response: urllib3.BaseHTTPResponse) -> list[challenges.Challenge]:
+    return challenges.parse(response.headers.getlist("WWW-Authenticate"))
 
 
 def _authorization_header(authorization: str) -> dict[str, str]:

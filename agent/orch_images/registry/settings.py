@@ -64,15 +64,15 @@ class Settings:
 
         As in Docker, a registry on loopback may use plain HTTP.
         """
-        said = self.registries.get(registry, RegistrySettings())
+        configured = self.registries.get(registry, RegistrySettings())
         found: list[RegistryEndpoint] = []
-        for mirror in said.mirrors if with_mirrors else ():
+        for mirror in configured.mirrors if with_mirrors else ():
             host = urlsplit(mirror).netloc
-            of_mirror = self.registries.get(host, RegistrySettings())
-            found.append(RegistryEndpoint(mirror.rstrip("/"), not of_mirror.insecure, of_mirror.ca, host))
+            mirror_settings = self.registries.get(host, RegistrySettings())
+            found.append(RegistryEndpoint(mirror.rstrip("/"), not mirror_settings.insecure, mirror_settings.ca, host))
         host = _HOSTS.get(registry, registry)
-        insecure = said.insecure or is_loopback(registry)
-        found.append(RegistryEndpoint(f"https://{host}", not insecure, said.ca, registry))
+        insecure = configured.insecure or is_loopback(registry)
+        found.append(RegistryEndpoint(f"https://{host}", not insecure, configured.ca, registry))
         if insecure:
             found.append(RegistryEndpoint(f"http://{host}", registry=registry))
         return tuple(found)
@@ -122,12 +122,12 @@ def _registry(path: Path, name: str, value: object) -> RegistrySettings:
     return RegistrySettings(tuple(mirrors), insecure, authority)
 
 
-def _invalid(path: Path, why: str) -> SettingsInvalid:
-    return SettingsInvalid(f"cannot use {path}: {why}; fix the file")
+def _invalid(path: Path, reason: str) -> SettingsInvalid:
+    return SettingsInvalid(f"cannot use {path}: {reason}; fix the file")
 
 
 def is_loopback(registry: str) -> bool:
-    """Whether a host, with or without a port, is this machine's loopback."""
+    """Returns whether a host, with or without a port, is this machine's loopback."""
     host = registry.rsplit(":", 1)[0] if not registry.endswith("]") else registry
     if host == "localhost":
         return True

@@ -14,7 +14,7 @@ from orch_images.registry.credentials import Credentials
 from orch_images.registry.errors import (
     RegistryError,
 )
-from orch_images.registry.pace import let_go
+from orch_images.registry.pace import release_response
 from orch_images.registry.proxies import HttpProxy, proxy_for
 from orch_images.registry.settings import RegistryEndpoint
 from orch_proto.version import VERSION
@@ -51,7 +51,7 @@ class RegistryTransport:
         headers: Mapping[str, str],
         *,
         body: bytes | BinaryIO | None,
-        may_end: bool,
+        allow_truncated: bool,
     ) -> tuple[urllib3.BaseHTTPResponse, str]:
         """Sends a request, following redirects for GET and HEAD. Credentials go only to the endpoint's own host.
 
@@ -65,7 +65,7 @@ class RegistryTransport:
                 sent.pop("Authorization", None)
             if body is not None and not isinstance(body, bytes):
                 body.seek(0)
-            answer = self.pool(endpoint, url).request(
+            response = self.pool(endpoint, url).request(
                 method,
                 url,
                 body=body,
@@ -74,12 +74,12 @@ class RegistryTransport:
                 decode_content=False,  # protects against compression bombs
                 redirect=False,
                 retries=False,
-                enforce_content_length=not may_end,
+                enforce_content_length=not allow_truncated,
             )
-            if method not in ("GET", "HEAD") or answer.status not in REDIRECT_STATUSES:
-                return answer, url
-            let_go(answer)
-            url = urljoin(url, answer.headers.get("Location", ""))
+            if method not in ("GET", "HEAD") or response.status not in REDIRECT_STATUSES:
+                return response, url
+            release_response(response)
+            url = urljoin(url, response.headers.get("Location", ""))
             if own.scheme == "https" and urlsplit(url).scheme != "https":
                 raise RegistryError(
                     f"the registry {self._registry} redirects to {urlsplit(url).netloc!r} without TLS; "

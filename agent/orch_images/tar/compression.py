@@ -134,7 +134,7 @@ class _Prefixed(io.RawIOBase):
         return data
 
 
-def opened(source: ByteSource) -> tuple[str, ByteSource]:
+def open_decompressed(source: ByteSource) -> tuple[str, ByteSource]:
     """Detects the compression format and returns its name and the decompressed stream.
 
     The name is `none`, `gzip`, `xz`, `bzip2` or `zstd`. Reading damaged data raises `ArchiveRefused`.

@@ -7,7 +7,7 @@ from typing import Final, Self
 
 from orch_images.digests import CHUNK_BYTES, ByteSource
 
-PIECES_AHEAD: Final = 4
+CHUNKS_AHEAD: Final = 4
 _POLL_S: Final = 0.05
 
 
@@ -16,11 +16,11 @@ class ReadAhead:
 
     def __init__(self, source: ByteSource) -> None:
         self._source = source
-        self._pieces: queue.Queue[bytes | BaseException] = queue.Queue(PIECES_AHEAD)
+        self._chunks: queue.Queue[bytes | BaseException] = queue.Queue(CHUNKS_AHEAD)
         self._stop = threading.Event()
         self._thread = threading.Thread(target=self._run, name="read-ahead", daemon=True)
-        self._piece = b""
-        self._is_over = False
+        self._chunk = b""
+        self._at_end = False
 
     def __enter__(self) -> Self:
         self._thread.start()
@@ -34,26 +34,26 @@ class ReadAhead:
 
     def read(self, size: int, /) -> bytes:
         """Reads up to `size` bytes. An error from the source is raised after the data that preceded it."""
-        if not self._piece and not self._is_over:
-            found = self._pieces.get()
+        if not self._chunk and not self._at_end:
+            found = self._chunks.get()
             if isinstance(found, BaseException):
-                self._is_over = True
+                self._at_end = True
                 raise found
-            self._piece, self._is_over = found, not found
-        taken, self._piece = self._piece[:size], self._piece[size:]
+            self._chunk, self._at_end = found, not found
+        taken, self._chunk = self._chunk[:size], self._chunk[size:]
         return taken
 
     def _run(self) -> None:
         try:
-            while self._put(piece := self._source.read(CHUNK_BYTES)) and piece:
+            while self._put(chunk := self._source.read(CHUNK_BYTES)) and chunk:
                 pass
         except BaseException as error:
             self._put(error)
 
-    def _put(self, piece: bytes | BaseException) -> bool:
+    def _put(self, chunk: bytes | BaseException) -> bool:
         while not self._stop.is_set():
             try:
-                self._pieces.put(piece, timeout=_POLL_S)
+                self._chunks.put(chunk, timeout=_POLL_S)
             except queue.Full:
                 continue
             return True

@@ -79,7 +79,7 @@ class TarStream:
         *,
         rest: Callable[[bytes], object] | None = None,
     ) -> None:
-        """Read from `source`, which is already decompressed.
+        """Reads from `source`, which is already decompressed.
 
         The archive may end after any entry without an end marker, as Docker and containerd allow.
         `rest` gets every byte that `read` does not give to the caller, in order.
@@ -101,7 +101,7 @@ class TarStream:
         return self._entries
 
     def __iter__(self) -> Iterator[TarEntry]:
-        """Yield each entry; unread content of the last one is skipped.
+        """Yields each entry; unread content of the last one is skipped.
 
         Raises:
             ArchiveRefused: the archive is malformed or ends early.
@@ -136,7 +136,7 @@ class TarStream:
             yield entry
 
     def chunks(self, entry: TarEntry) -> Iterator[tuple[int, bytes]]:
-        """Yield the stored content of the current entry, each chunk with its offset in the file."""
+        """Yields the stored content of the current entry, each chunk with its offset in the file."""
         for extent in entry.extents:
             done = 0
             while data := self.read(extent.size - done):
@@ -163,7 +163,7 @@ class TarStream:
         self.count_unpacked(len(self._buffer))
 
     def count_unpacked(self, size: int) -> None:
-        """Add `size` bytes to what the archive unpacks to.
+        """Adds `size` bytes to what the archive unpacks to.
 
         Raises:
             LimitExceeded: the total is above the limit.
@@ -210,12 +210,12 @@ class TarStream:
         _check_sum(block)
         self._entries += 1
         if self._entries > self._limits.entries:
-            most = self._limits.entries
-            raise LimitExceeded(f"the archive has more than {most} entries; split it into smaller layers")
+            limit = self._limits.entries
+            raise LimitExceeded(f"the archive has more than {limit} entries; split it into smaller layers")
         return block
 
     def _drain(self) -> None:
-        """Read what follows the end mark (padding), so that a digest covers it."""
+        """Reads what follows the end mark (padding), so that a digest covers it."""
         while True:
             self._rest(self._buffer[self._position :])
             self._fill()
@@ -235,7 +235,7 @@ class TarStream:
         return body[:size]
 
     def _sparse_entry(self, entry: TarEntry, header: bytes, pax: Mapping[str, bytes]) -> TarEntry:
-        """Read the map of a sparse file in the old GNU format or in pax format 0.0, 0.1 or 1.0."""
+        """Reads the map of a sparse file in the old GNU format or in pax format 0.0, 0.1 or 1.0."""
         self._map_bytes = 0
         size = _pax_int(pax, "GNU.sparse.size", _pax_int(pax, "GNU.sparse.realsize", entry.size, _SIZE_MAX), _SIZE_MAX)
         if header[156:157] == b"S":
@@ -300,8 +300,8 @@ class TarStream:
         )
 
 
-def _malformed(why: str) -> ArchiveRefused:
-    return ArchiveRefused(f"the tar archive is malformed: {why}; copy or create it again")
+def _malformed(reason: str) -> ArchiveRefused:
+    return ArchiveRefused(f"the tar archive is malformed: {reason}; copy or create it again")
 
 
 def _decode(raw: bytes) -> str:
@@ -347,7 +347,7 @@ def _number(raw: bytes, what: str) -> int:
 
 
 def _gnu_map(raw: bytes) -> list[int]:
-    """The offsets and sizes in one block of an old GNU sparse map; unused fields start with a NUL."""
+    """Returns the offsets and sizes in one block of an old GNU sparse map; unused fields start with a NUL."""
     fields = (raw[start : start + _GNU_NUMBER_BYTES] for start in range(0, len(raw), _GNU_NUMBER_BYTES))
     return [_number(number, "sparse map") for number in fields if number[0]]
 

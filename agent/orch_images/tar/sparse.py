@@ -17,7 +17,7 @@ class Extent:
 
 
 def checked_extents(numbers: Sequence[int], *, file_bytes: int, stored_bytes: int) -> tuple[Extent, ...]:
-    """Turn alternating offsets and sizes into non-empty extents.
+    """Turns alternating offsets and sizes into non-empty extents.
 
     Raises:
         ArchiveRefused: the extents overlap, exceed the file, or do not add up to the stored data.
@@ -36,7 +36,7 @@ def checked_extents(numbers: Sequence[int], *, file_bytes: int, stored_bytes: in
 
 
 def parse_pax_map(text: bytes) -> list[int]:
-    """Parse the comma-separated map of formats 0.0 and 0.1.
+    """Parses the comma-separated map of formats 0.0 and 0.1.
 
     Raises:
         ArchiveRefused: the map is malformed.
@@ -45,7 +45,7 @@ def parse_pax_map(text: bytes) -> list[int]:
 
 
 def read_inline_map(next_block: Callable[[], bytes]) -> list[int]:
-    """Read the map of format 1.0, which precedes the data: a count, then one number per line.
+    """Reads the map of format 1.0, which precedes the data: a count, then one number per line.
 
     Raises:
         ArchiveRefused: the map is malformed.
@@ -64,5 +64,5 @@ def _decimal(field: bytes) -> int:
     return int(field)
 
 
-def _invalid(why: str) -> ArchiveRefused:
-    return ArchiveRefused(f"the map of a sparse file in the archive is invalid: {why}; create the archive again")
+def _invalid(reason: str) -> ArchiveRefused:
+    return ArchiveRefused(f"the map of a sparse file in the archive is invalid: {reason}; create the archive again")

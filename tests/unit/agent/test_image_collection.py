@@ -12,7 +12,14 @@ import grpc
 import pytest
 
 from orch_agent.image_jobs import gc
-from orch_agent.image_jobs.gc import YOUNG_S, Collected, CollectionRefused, DiskUse, ImageCollection, WaterMarks
+from orch_agent.image_jobs.gc import (
+    MIN_AGE_S,
+    CollectionRefused,
+    CollectionResult,
+    FileSystemUsage,
+    ImageGarbageCollector,
+    Watermarks,
+)
 from orch_images import digests, reference
 from orch_images.model import ConfigDocument, ImageConfig, write_config
 from orch_images.step_cache import CachedStep
@@ -20,7 +27,7 @@ from orch_images.store import ImageStore
 from orch_proto.dispatcher_pb2 import WantedImagesRequest, WantedImagesResponse
 
 NOW_S = 2_000_000_000.0
-MARKS = WaterMarks(85, 80)
+MARKS = Watermarks(85, 80)
 
 
 def make_image(store: ImageStore, name: str, content: bytes, *, used_s: float) -> str:
@@ -59,15 +66,15 @@ class GcHarness:
                 return WantedImagesResponse(ids=[one.id for one in request.images if one.id in harness.wanted])
 
         monkeypatch.setattr(gc.dispatcher_pb2_grpc, "RelayStub", Stub)
-        self.collection = ImageCollection(
+        self.collection = ImageGarbageCollector(
             "node", self.store, lambda: self.in_use, lambda: cast("grpc.aio.Channel | None", self.manager),
             marks=MARKS, disk_use=self.use, now_s=lambda: NOW_S,
         )  # fmt: skip
 
-    def use(self, _path: Path) -> DiskUse:
+    def use(self, _path: Path) -> FileSystemUsage:
         chains = self.store.layers.chain_ids(100)
         layers = sum(layer.size_bytes for chain in chains if (layer := self.store.layers.get(chain)))
-        return DiskUse(self.other_bytes + layers, 1000)
+        return FileSystemUsage(self.other_bytes + layers, 1000)
 
     def add(self, name: str, letter: str, used_s: float) -> str:
         return make_image(self.store, name, letter.encode() * 100, used_s=used_s)
@@ -75,10 +82,10 @@ class GcHarness:
     def there(self) -> set[str]:
         return {image.id for image in self.store.list()}
 
-    def check(self) -> Collected | None:
+    def check(self) -> CollectionResult | None:
         return asyncio.run(self.collection.check())
 
-    def prune(self, *, named: bool) -> Collected:
+    def prune(self, *, named: bool) -> CollectionResult:
         return asyncio.run(self.collection.prune(named=named))
 
 
@@ -122,7 +129,7 @@ def test_used_needed_and_recent_images_are_kept(harness: GcHarness) -> None:
     runs, desired, young = (
         harness.add("runs:1", "a", 1e6),
         harness.add("", "b", 1e6),
-        harness.add("young:1", "c", YOUNG_S / 2),
+        harness.add("young:1", "c", MIN_AGE_S / 2),
     )
     gone = harness.add("gone:1", "d", 1e6)
     harness.in_use, harness.wanted, harness.other_bytes = {runs}, {desired}, 2000
@@ -146,7 +153,7 @@ def test_task_started_during_collection_keeps_its_image(harness: GcHarness, monk
     """An image that comes into use after the manager's response is skipped."""
     image = harness.add("old:1", "a", 1e6)
     harness.other_bytes = 2000
-    real = harness.collection._wanted
+    real = harness.collection._needed_ids
 
     async def use_after_query(candidates: Any) -> set[str]:
         response = await real(candidates)
@@ -155,7 +162,7 @@ def test_task_started_during_collection_keeps_its_image(harness: GcHarness, monk
         os.utime(blob, (NOW_S, NOW_S))
         return response
 
-    monkeypatch.setattr(harness.collection, "_wanted", use_after_query)
+    monkeypatch.setattr(harness.collection, "_needed_ids", use_after_query)
     collected = harness.check()
     assert collected is not None
     assert collected.deleted == ()
@@ -176,17 +183,17 @@ def test_manual_prune(harness: GcHarness) -> None:
 
 def test_water_marks_are_parsed() -> None:
     """The option takes two percentages, highest first, or "off"."""
-    assert WaterMarks.read("85,80") == WaterMarks(85, 80)
-    assert WaterMarks.read("off") is None
+    assert Watermarks.read("85,80") == Watermarks(85, 80)
+    assert Watermarks.read("off") is None
     wrong: Collection[str] = ("", "85", "80,85", "85,85", "101,80", "85,0", "a,b", "85,80,75", "-85,80")
     for text in wrong:
         with pytest.raises(ValueError, match="percentage"):
-            WaterMarks.read(text)
+            Watermarks.read(text)
 
 
 def test_disk_usage_matches_df(tmp_path: Path) -> None:
     """As in df, the space reserved for root counts as neither used nor available."""
-    use = DiskUse.of(tmp_path)
+    use = FileSystemUsage.measure(tmp_path)
     assert 0 < use.used_bytes < use.size_bytes
-    assert DiskUse(900, 1000).above(85) == 50
-    assert DiskUse(800, 1000).above(85) == -50
+    assert FileSystemUsage(900, 1000).above(85) == 50
+    assert FileSystemUsage(800, 1000).above(85) == -50

@@ -4,7 +4,7 @@ import asyncio
 import json
 from pathlib import Path
 
-from orch_agent.image_jobs.pool import ImageWorkers, events_of
+from orch_agent.image_jobs.pool import ImageWorkers, run_job
 
 
 async def _until_it_has_children(process: asyncio.subprocess.Process, *, wanted: bool) -> None:
@@ -22,14 +22,14 @@ def test_one_process_serves_all_jobs(tmp_path: Path) -> None:
         workers = ImageWorkers()
         for _ in range(2):
             async with workers.worker() as worker:
-                [event] = [event async for event in events_of(worker, request)]
+                [event] = [event async for event in run_job(worker, request)]
                 assert "does not support the image job 'juggle'" in str(event["error"])
         first = workers._process
         assert first is not None
         first.kill()
         await first.wait()
         async with workers.worker() as worker:
-            assert len([event async for event in events_of(worker, request)]) == 1
+            assert len([event async for event in run_job(worker, request)]) == 1
         second = workers._process
         assert second is not None
         assert second is not first

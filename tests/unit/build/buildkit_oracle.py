@@ -28,8 +28,8 @@ def _parse(text: str) -> list[Command]:
     import dockerfile  # noqa: PLC0415 -- only needed in the child process
 
     return [
-        Command(str(one.cmd), int(one.start_line), bool(one.json), tuple(one.flags), tuple(one.value))
-        for one in dockerfile.parse_string(text)
+        Command(str(item.cmd), int(item.start_line), bool(item.json), tuple(item.flags), tuple(item.value))
+        for item in dockerfile.parse_string(text)
     ]
 
 
@@ -40,7 +40,7 @@ class Oracle:
         self._pool = pool
 
     def parse(self, text: str) -> list[Command]:
-        """The instructions of a Dockerfile."""
+        """Returns the instructions of a Dockerfile."""
         return self._pool.submit(_parse, text).result(timeout=30)
 
 

@@ -13,7 +13,7 @@ import pytest
 
 @pytest.fixture
 def serving_git(tmp_path: Path) -> Iterator[str]:
-    """Serves the folder `served` as a plain web server, and again below /private with a login."""
+    """Serves the directory `served` as a plain web server, and again below /private with a login."""
     if shutil.which("git") is None:
         pytest.skip("needs git")
 

@@ -23,7 +23,7 @@ def store(tmp_path: Path) -> ImageStore:
     return ImageStore(tmp_path / "images", durable=False)
 
 
-def a_step(store: ImageStore, number: int, used_ns: int, *, parent: str | None = None) -> str:
+def cache_step(store: ImageStore, number: int, used_ns: int, *, parent: str | None = None) -> str:
     """Caches a step with a 100-byte layer and returns its chain ID."""
     stage = store.layers.stage()
     (stage / "tree").mkdir()
@@ -36,10 +36,10 @@ def a_step(store: ImageStore, number: int, used_ns: int, *, parent: str | None =
 
 def test_later_steps_are_evicted_first(store: ImageStore) -> None:
     """A 250-byte limit keeps two steps. Within a build, earlier steps are kept because later ones need them."""
-    old = a_step(store, 1, 10)
-    first = a_step(store, 2, 20)
-    second = a_step(store, 3, 19, parent=first)
-    last = a_step(store, 4, 18, parent=second)
+    old = cache_step(store, 1, 10)
+    first = cache_step(store, 2, 20)
+    second = cache_step(store, 3, 19, parent=first)
+    last = cache_step(store, 4, 18, parent=second)
     sizes = store.step_layers()
     assert sizes == dict.fromkeys((old, first, second, last), 100)
     store.steps.trim(lambda chain_id: sizes[chain_id], 250)
@@ -49,7 +49,7 @@ def test_later_steps_are_evicted_first(store: ImageStore) -> None:
 
 def test_layers_of_images_do_not_count(store: ImageStore) -> None:
     """Evicting a step whose layer belongs to an image would free nothing."""
-    chain_id = a_step(store, 1, 10)
+    chain_id = cache_step(store, 1, 10)
     diff_id = next(store.steps.records()).diff_id
     with store.ingesting():
         store.register(write_config(ConfigDocument(ImageConfig(architecture="amd64"), (diff_id,), (), "")))
@@ -60,10 +60,13 @@ def test_layers_of_images_do_not_count(store: ImageStore) -> None:
 
 def test_clear_removes_all_unused_entries(store: ImageStore) -> None:
     """Steps, cache mounts and contexts are removed unless a build is using them."""
-    a_step(store, 1, 10)
-    cache, contexts = BuildCache(store), BuildContextStore.of(store.root)
+    cache_step(store, 1, 10)
+    cache, contexts = BuildCache(store), BuildContextStore.for_store(store.root)
     spec = MountSpec(kind="cache", target="/c", id="c")
-    with CacheMounts.of(store.root).use(spec, lambda _folder: None, threading.Event()), contexts.opened("a" * 64):
+    with (
+        CacheMounts.for_store(store.root).use(spec, lambda _folder: None, threading.Event()),
+        contexts.opened("a" * 64),
+    ):
         assert cache.usage().total == 3
         assert cache.clear() == 100
         assert (cache.usage().total, cache.usage().active) == (2, 1)
@@ -76,7 +79,7 @@ def test_trim_removes_leftovers_of_killed_builds(store: ImageStore, tmp_path: Pa
     left = tmp_path / "orch-build-secrets-left"
     left.mkdir()
     (left / "s").write_text("geheim")
-    with secret_files.opened({"s": b"geheim"}, tmp_path):
+    with secret_files.open_secrets({"s": b"geheim"}, tmp_path):
         [held] = [path for path in tmp_path.glob("orch-build-secrets-*") if path != left]
         left.mkdir(exist_ok=True)
         BuildCache(store, tmp_path).trim()

@@ -15,7 +15,7 @@ from orch_model.build.spec import Build
 from unit.compose.loading import load, problems
 
 
-def wish(*words: str) -> Build:
+def parse_request(*words: str) -> Build:
     """Parses the arguments and checks that the fast parser agrees with argparse."""
     parser = argparse.ArgumentParser()
     configure(parser)
@@ -26,13 +26,13 @@ def wish(*words: str) -> Build:
     return command.build_spec(quick)
 
 
-def test_without_a_path_the_current_folder_is_built(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_without_a_path_the_current_directory_is_built(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Without arguments, the local Dockerfile is built untagged. Each -t adds a name."""
     monkeypatch.chdir(tmp_path)
-    assert (wish().context, wish().image) == (str(tmp_path), "")
-    build = wish("-t", "a:1", "x", "--tag=b:2", "--network", "none", "--platform", "linux/amd64", "--no-cache")
-    told = build.options["network"], build.options["platform"]
-    assert (build.image, build.tags, *told) == (
+    assert (parse_request().context, parse_request().image) == (str(tmp_path), "")
+    build = parse_request("-t", "a:1", "x", "--tag=b:2", "--network", "none", "--platform", "linux/amd64", "--no-cache")
+    reported = build.options["network"], build.options["platform"]
+    assert (build.image, build.tags, *reported) == (
         "a:1",
         ["b:2"],
         "none",
@@ -55,28 +55,28 @@ def test_dockerfile_from_any_path_or_stdin(tmp_path: Path, monkeypatch: pytest.M
     (tmp_path / "My.Dockerfile").write_text("FROM one\n")
     (tmp_path / "context/in/Dockerfile").write_text("FROM two\n")
     monkeypatch.chdir(tmp_path)
-    for path, told in {
+    for path, reported in {
         "My.Dockerfile": (str(tmp_path / "My.Dockerfile"), "FROM one\n"),
         "context/in/Dockerfile": ("in/Dockerfile", "FROM two\n"),
         "in/Dockerfile": ("in/Dockerfile", "FROM two\n"),
     }.items():
-        sent = encode_request(wish("context", "-f", path), progress=False)
-        assert (sent["file"], sent["dockerfile"]) == told
+        sent = encode_request(parse_request("context", "-f", path), progress=False)
+        assert (sent["file"], sent["dockerfile"]) == reported
     monkeypatch.setattr("sys.stdin", io.TextIOWrapper(io.BytesIO(b"FROM other\n")))
-    assert encode_request(wish("context", "-f", "-"), progress=False)["dockerfile"] == "FROM other\n"
+    assert encode_request(parse_request("context", "-f", "-"), progress=False)["dockerfile"] == "FROM other\n"
     monkeypatch.setattr("sys.stdin", io.TextIOWrapper(io.BytesIO(b"FROM alone\n")))
-    alone = wish("-")
-    assert (alone.context, encode_request(alone, progress=False)["dockerfile"]) == ("", "FROM alone\n")
+    exclusive = parse_request("-")
+    assert (exclusive.context, encode_request(exclusive, progress=False)["dockerfile"]) == ("", "FROM alone\n")
     with pytest.raises(UsageError):
-        wish("-", "-f", "Dockerfile")
+        parse_request("-", "-f", "Dockerfile")
     for missing in ("none", "context"):
         with pytest.raises(CliError):
-            encode_request(wish("context", "-f", missing), progress=False)
+            encode_request(parse_request("context", "-f", missing), progress=False)
 
 
 def test_rare_options_are_read(monkeypatch: pytest.MonkeyPatch) -> None:
     """Hosts, limits, caches, contexts and entitlements are parsed, and malformed values are rejected."""
-    build = wish(
+    build = parse_request(
         *("--add-host", "db:10.0.0.1", "--shm-size", "1m", "--ulimit", "nofile=1:2", "--ulimit", "nproc=3"),
         *("--cache-from", "type=registry,ref=a:1", "--no-cache-filter", "one,two", "--allow", "security.insecure"),
         *("--build-context", "src=/src", "--build-context", "base=docker-image://b:1", "--pull"),
@@ -103,7 +103,7 @@ def test_rare_options_are_read(monkeypatch: pytest.MonkeyPatch) -> None:
         ),
     ):
         with pytest.raises(UsageError):
-            wish(*words.split())
+            parse_request(*words.split())
 
 
 def test_secrets_come_from_files_and_variables(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -111,19 +111,21 @@ def test_secrets_come_from_files_and_variables(tmp_path: Path, monkeypatch: pyte
     (tmp_path / "f").write_bytes(b"from-file")
     monkeypatch.setenv("TOKEN", "from-env")
     monkeypatch.chdir(tmp_path)
-    build = wish("--secret", "id=a,src=f", "--secret", "id=b,env=TOKEN", "--secret", "id=TOKEN", "--secret", "id=f")
+    build = parse_request(
+        "--secret", "id=a,src=f", "--secret", "id=b,env=TOKEN", "--secret", "id=TOKEN", "--secret", "id=f"
+    )
     assert build.secrets == {"a": b"from-file", "b": b"from-env", "TOKEN": b"from-env", "f": b"from-file"}
     assert "from-" not in repr(build)
     for words in ("src=f", "id=a,src=f,env=TOKEN", "id=a,env=MISSING_VARIABLE", "id=a,what=b", "id=missing"):
         with pytest.raises(CliError):
-            wish("--secret", words)
+            parse_request("--secret", words)
 
 
 def test_source_date_epoch_is_forwarded(monkeypatch: pytest.MonkeyPatch) -> None:
     """As in docker buildx, SOURCE_DATE_EPOCH in the environment becomes a build argument."""
     monkeypatch.setenv("SOURCE_DATE_EPOCH", "1700000000")
-    assert wish().options["build_args"] == {"SOURCE_DATE_EPOCH": "1700000000"}
-    assert wish("--build-arg", "SOURCE_DATE_EPOCH=5").options["build_args"] == {"SOURCE_DATE_EPOCH": "5"}
+    assert parse_request().options["build_args"] == {"SOURCE_DATE_EPOCH": "1700000000"}
+    assert parse_request("--build-arg", "SOURCE_DATE_EPOCH=5").options["build_args"] == {"SOURCE_DATE_EPOCH": "5"}
 
 
 def test_stack_file_supports_all_build_options() -> None:
@@ -173,8 +175,10 @@ secrets: {one: {environment: TOKEN}}
 
 def test_builds_are_ordered_by_dependency() -> None:
     """A service is built after those in its additional_contexts. A cycle does not cause a hang."""
-    wanted = [Build("/", image=name, named={"x": f"docker-image://{uses}"}) for name, uses in ("ab", "bc", "cd", "ee")]
-    assert [build.image for build in sort_builds(wanted)] == ["c", "b", "a", "e"]
+    expected = [
+        Build("/", image=name, named={"x": f"docker-image://{uses}"}) for name, uses in ("ab", "bc", "cd", "ee")
+    ]
+    assert [build.image for build in sort_builds(expected)] == ["c", "b", "a", "e"]
 
 
 @pytest.mark.parametrize(
@@ -194,7 +198,7 @@ def test_invalid_build_options_are_reported(build: str, message: str) -> None:
 
 
 @pytest.mark.parametrize("build", [".", "{context: .}"])
-def test_a_service_is_built_for_its_platform(build: str) -> None:
+def test_service_is_built_for_its_platform(build: str) -> None:
     """`platform` is the target of the build in both forms of `build`."""
     loaded = load(f"services: {{a: {{platform: linux/386, build: {build}}}}}")
     assert loaded.builds[0].options["platform"] == "linux/386"

@@ -20,7 +20,7 @@ def build_of(text: str) -> Build:
 
 
 def test_git_contexts_are_checked_out(tmp_path: Path, serving_git: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    """URL#REF:FOLDER becomes a temporary folder, and links in the repository cannot leave it."""
+    """URL#REF:FOLDER becomes a temporary directory, and links in the repository cannot leave it."""
     monkeypatch.setenv("no_proxy", "127.0.0.1")
     work = tmp_path / "served"
     (work / "app").mkdir(parents=True)
@@ -41,7 +41,7 @@ def test_git_contexts_are_checked_out(tmp_path: Path, serving_git: str, monkeypa
 
 
 @pytest.mark.skipif(shutil.which("ssh-agent") is None, reason="needs OpenSSH")
-def test_a_key_file_is_served_by_a_temporary_agent(tmp_path: Path) -> None:
+def test_key_file_is_served_by_a_temporary_agent(tmp_path: Path) -> None:
     """The key is needed only for building, and its agent exits with the build."""
     build = build_of(f"{{ssh: {{deploy: {tmp_path}/key}}}}")
     with pytest.raises(CliError, match="deploy="), local_inputs(build):
@@ -54,12 +54,12 @@ def test_a_key_file_is_served_by_a_temporary_agent(tmp_path: Path) -> None:
 
 
 def commit_all(work: Path) -> None:
-    """Turns a folder into a repository that a plain web server can serve."""
+    """Turns a directory into a repository that a plain web server can serve."""
     for command in ("init -q -b main", "add .", "commit -qm 1", "tag v1", "update-server-info"):
         subprocess.run(["git", "-c", "user.name=a", "-c", "user.email=a@b.c", *command.split()], cwd=work, check=True)
 
 
-def test_a_kept_git_folder_has_no_password(tmp_path: Path, serving_git: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_kept_git_directory_has_no_password(tmp_path: Path, serving_git: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """The token in a context's URL must not end up in the image."""
     monkeypatch.setenv("no_proxy", "127.0.0.1")
     (tmp_path / "served").mkdir()

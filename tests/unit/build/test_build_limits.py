@@ -90,5 +90,7 @@ def test_ignore_patterns_are_limited(make: Callable[[], IgnoreRules]) -> None:
 def test_ignore_rules_apply_in_order() -> None:
     """The last name or pattern that matches a path or one of its parents wins."""
     rules = IgnoreRules(["a", "!a/*.md", "a/b.md", "!a/c", "**/d"])
-    kept = [path for path in ("a", "a/x", "a/x.md", "a/b.md", "a/c", "a/c/e", "a/c/d", "b") if not rules.ignores(path)]
-    assert kept == ["a/x.md", "a/c", "a/c/e", "b"]
+    retained = [
+        path for path in ("a", "a/x", "a/x.md", "a/b.md", "a/c", "a/c/e", "a/c/d", "b") if not rules.ignores(path)
+    ]
+    assert retained == ["a/x.md", "a/c", "a/c/e", "b"]

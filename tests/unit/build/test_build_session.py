@@ -15,7 +15,7 @@ from orch_agent.image_jobs.build_session import BuildEnvironment
 from orch_cli.build import client
 from orch_cli.build.listing import list_directory, read_ignore_rules
 from orch_cli.errors import CliError
-from orch_images.build.contexts import BuildContextStore, folder_key
+from orch_images.build.contexts import BuildContextStore, context_key
 from orch_images.build_errors import BuildError
 from orch_images.errors import ImageError
 from orch_images.layers.merged import MergedTree
@@ -43,9 +43,9 @@ class CountingSession(BuildSession):
 class Node:
     """A build node together with a client's context directory."""
 
-    def __init__(self, folder: Path) -> None:
-        self.place = BuildEnvironment(folder / "images", folder / "runtime.sock")
-        self.folder = folder / "context"
+    def __init__(self, directory: Path) -> None:
+        self.place = BuildEnvironment(directory / "images", directory / "runtime.sock")
+        self.folder = directory / "context"
         self.folder.mkdir()
         self.sent: list[bytes] = []
         self.events: list[list[object]] = []
@@ -57,7 +57,7 @@ class Node:
             path.write_text(text)
 
     def build(self, dockerfile: str, **options: object) -> list[str]:
-        """Builds; returns the paths of the image's files."""
+        """Builds and returns the paths of the image's files."""
         ours, theirs = socket.socketpair()
         serving = threading.Thread(target=self._serve, args=(theirs,))
         serving.start()
@@ -65,9 +65,9 @@ class Node:
         self.events.clear()
         try:
             with ours:
-                folder = "" if options.pop("no_folder", False) else str(self.folder)
-                wished = Build(folder, inline=dockerfile, **options)  # type: ignore[arg-type]
-                image = client.build(session, wished, self)
+                directory = "" if options.pop("no_folder", False) else str(self.folder)
+                requested = Build(directory, inline=dockerfile, **options)  # type: ignore[arg-type]
+                image = client.build(session, requested, self)
         finally:
             serving.join(20)
             self.sent = session.files
@@ -124,12 +124,12 @@ def test_only_changed_files_are_uploaded(node: Node) -> None:
     assert node.build(ALL) == ["/a", "/d/b", "/d/c", "/e/f", "/link"]
     assert sorted(node.sent) == [b"F", b"changed"]
     assert (node.text("/d/b"), node.text("/link/c")) == ("changed", "C")
-    folder = node.tree.lookup("/d")
-    assert folder is not None
-    assert stat.S_IMODE(folder.status.st_mode) == 0o711
+    directory = node.tree.lookup("/d")
+    assert directory is not None
+    assert stat.S_IMODE(directory.status.st_mode) == 0o711
 
 
-def test_a_file_that_changed_just_now_is_sent_again(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_file_that_changed_just_now_is_sent_again(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
     """A file can change twice within one clock tick, so recent timestamps cannot be trusted."""
     monkeypatch.setattr("orch_cli.build.listing._RECENT_CHANGE_NS", 10**12)
     node.write(a="A")
@@ -142,13 +142,13 @@ def test_stale_context_is_uploaded_again(node: Node) -> None:
     """A context is uploaded in full after an interrupted upload or a reboot."""
     node.write(a="A", b="B")
     node.build(ALL)
-    [kept] = [path for path in (node.place.images / "build-contexts").iterdir() if path.is_dir()]
-    (kept / "tree/a").write_text("half")
-    (kept / "index.json").unlink()
+    [retained] = [path for path in (node.place.images / "build-contexts").iterdir() if path.is_dir()]
+    (retained / "tree/a").write_text("half")
+    (retained / "index.json").unlink()
     node.build(ALL)
     assert (sorted(node.sent), node.text("/a")) == ([b"A", b"B"], "A")
-    index = json.loads((kept / "index.json").read_text())
-    (kept / "index.json").write_text(json.dumps({**index, "boot": "another"}))
+    index = json.loads((retained / "index.json").read_text())
+    (retained / "index.json").write_text(json.dumps({**index, "boot": "another"}))
     node.build(ALL)
     assert sorted(node.sent) == [b"A", b"B"]
 
@@ -233,7 +233,7 @@ def test_cache_from_reuses_layers(node: Node) -> None:
 def test_least_recently_used_contexts_are_evicted(tmp_path: Path) -> None:
     """Contexts above the limit are removed unless in use. A context without a key is not cached."""
     store = BuildContextStore(tmp_path)
-    keys = [folder_key("me", str(number)) for number in range(3)]
+    keys = [context_key("me", str(number)) for number in range(3)]
     for number, key in enumerate([*keys, ""]):
         with store.opened(key) as received:
             needed = received.compare([["f", stat.S_IFREG | 0o644, 0, 10, 1, number]])
@@ -267,7 +267,7 @@ def test_least_recently_used_contexts_are_evicted(tmp_path: Path) -> None:
         ["f"],
     ],
 )
-def test_a_hostile_listing_is_refused(tmp_path: Path, entries: object) -> None:
+def test_hostile_listing_is_rejected(tmp_path: Path, entries: object) -> None:
     """A listing that is malformed, escapes the context or passes through a link changes nothing on the node."""
     with BuildContextStore(tmp_path).opened("") as received, pytest.raises(BuildError, match="the build context"):
         received.compare(entries)

@@ -30,10 +30,10 @@ class NoRunner:
 class Project:
     """A build context and a store."""
 
-    def __init__(self, folder: Path) -> None:
-        self.folder = folder / "context"
+    def __init__(self, directory: Path) -> None:
+        self.folder = directory / "context"
         self.folder.mkdir()
-        self.store = ImageStore(folder / "images", durable=False)
+        self.store = ImageStore(directory / "images", durable=False)
         self.events: list[BuildEvent] = []
 
     def write(self, **contents: str) -> None:
@@ -66,7 +66,7 @@ class Project:
 
 @pytest.fixture
 def project(tmp_path: Path) -> Project:
-    """An empty folder and store."""
+    """An empty directory and store."""
     return Project(tmp_path)
 
 
@@ -311,8 +311,8 @@ def test_build_for_another_platform(project: Project) -> None:
     assert (str(config.platform), config.labels) == ("linux/arm/v6", {"t": "armv6"})
 
 
-def test_add_of_a_hostile_archive_is_refused(project: Project) -> None:
-    """An archive with a path through a file is refused with the line of ADD, and leaves nothing."""
+def test_add_of_a_hostile_archive_is_rejected(project: Project) -> None:
+    """An archive with a path through a file is rejected with the line of ADD, and leaves nothing."""
     _archive(project.folder / "data", "gz", ("f", "x"), ("f/g", "x"))
     with pytest.raises(BuildError, match=r"Dockerfile:2: .*not a directory"):
         project.build("FROM scratch\nADD data /\n")
@@ -352,7 +352,7 @@ def test_errors_report_their_line_and_leave_no_image(project: Project, dockerfil
 
 
 @pytest.mark.parametrize("last", ["EXPOSE abc", "HEALTHCHECK --interval=3 CMD x", "RUN --mount=type=cach x"])
-def test_a_wrong_value_is_found_before_the_first_step(project: Project, last: str) -> None:
+def test_wrong_value_is_found_before_the_first_step(project: Project, last: str) -> None:
     """The user does not have to wait for earlier steps to see the error."""
     project.write(a="A")
     with pytest.raises(BuildError, match="Dockerfile:3: "):

@@ -22,19 +22,19 @@ def caches(tmp_path: Path) -> CacheMounts:
 @contextlib.contextmanager
 def used(caches: CacheMounts, name: str, *, sharing: str = "shared") -> Iterator[Path]:
     spec = MountSpec(kind="cache", target="/c", id=name, sharing=sharing)
-    with caches.use(spec, lambda _folder: None, threading.Event()) as folder:
-        yield folder
+    with caches.use(spec, lambda _folder: None, threading.Event()) as directory:
+        yield directory
 
 
 def fill(caches: CacheMounts, name: str, size_bytes: int, used_at_s: int) -> None:
-    with used(caches, name) as folder:
-        (folder / "file").write_bytes(os.urandom(size_bytes))
-        place = folder.parent
-    os.utime(place, (used_at_s, used_at_s))
+    with used(caches, name) as directory:
+        (directory / "file").write_bytes(os.urandom(size_bytes))
+        location = directory.parent
+    os.utime(location, (used_at_s, used_at_s))
 
 
 def sizes(caches: CacheMounts) -> list[int]:
-    return [round(one.size_bytes / MEBIBYTE) for one in caches.usage()]
+    return [round(item.size_bytes / MEBIBYTE) for item in caches.usage()]
 
 
 def test_least_recently_used_caches_are_evicted(caches: CacheMounts) -> None:
@@ -45,20 +45,20 @@ def test_least_recently_used_caches_are_evicted(caches: CacheMounts) -> None:
     assert caches.trim(6 * MEBIBYTE + 100_000) == 0
     assert round(caches.trim(5 * MEBIBYTE + 100_000) / MEBIBYTE) == 1
     assert sizes(caches) == [3, 2]
-    with used(caches, "2") as folder:
-        (folder / "more").write_bytes(os.urandom(2 * MEBIBYTE))
+    with used(caches, "2") as directory:
+        (directory / "more").write_bytes(os.urandom(2 * MEBIBYTE))
     assert sizes(caches) == [4, 3]
 
 
 @pytest.mark.parametrize("sharing", ["shared", "private", "locked"])
 def test_cache_in_use_is_kept(caches: CacheMounts, sharing: str) -> None:
     """A cache is evicted only after its step finishes, however low the limit is."""
-    with used(caches, "held", sharing=sharing) as folder:
-        (folder / "file").write_bytes(b"x" * MEBIBYTE)
+    with used(caches, "held", sharing=sharing) as directory:
+        (directory / "file").write_bytes(b"x" * MEBIBYTE)
         assert caches.trim(0) == 0
-        assert [one.in_use for one in caches.usage()] == [True]
-        assert (folder / "file").exists()
+        assert [item.in_use for item in caches.usage()] == [True]
+        assert (directory / "file").exists()
     assert caches.trim(0) >= MEBIBYTE
     assert caches.usage() == []
-    with used(caches, "held", sharing=sharing) as folder:
-        assert not list(folder.iterdir())
+    with used(caches, "held", sharing=sharing) as directory:
+        assert not list(directory.iterdir())

@@ -38,10 +38,10 @@ class NoRunner:
 class Project:
     """A build context and a store."""
 
-    def __init__(self, folder: Path) -> None:
-        self.folder = folder / "context"
+    def __init__(self, directory: Path) -> None:
+        self.folder = directory / "context"
         self.folder.mkdir()
-        self.store = ImageStore(folder / "images", durable=False)
+        self.store = ImageStore(directory / "images", durable=False)
         self.events: list[BuildEvent] = []
 
     def write(self, *names: str) -> None:
@@ -74,7 +74,7 @@ class Project:
 
 @pytest.fixture
 def project(tmp_path: Path) -> Project:
-    """An empty folder and store."""
+    """An empty directory and store."""
     return Project(tmp_path)
 
 
@@ -305,7 +305,7 @@ def test_destination_link_is_followed(project: Project) -> None:
     )
 
 
-def test_a_pattern_may_match_nothing(project: Project) -> None:
+def test_pattern_may_match_nothing(project: Project) -> None:
     """`COPY package.json yarn.lock* ./` works without the lock file, but a literal name must exist."""
     project.write("package.json")
     dockerfile = "FROM scratch\nCOPY package.json yarn.lock* /app/\nCOPY nothing* /\n"
@@ -316,7 +316,7 @@ def test_a_pattern_may_match_nothing(project: Project) -> None:
         project.build("FROM scratch\nCOPY package.json yarn.lock2 /app/\n")
 
 
-def test_a_working_folder_belongs_to_the_user(project: Project) -> None:
+def test_working_directory_belongs_to_the_user(project: Project) -> None:
     """WORKDIR after USER creates a directory owned by that user, and leaves existing ones unchanged."""
     passwd = "COPY <<EOF /etc/passwd\napp:x:5:6::/:/bin/sh\nEOF\n"
     text = (
@@ -331,7 +331,7 @@ def test_a_working_folder_belongs_to_the_user(project: Project) -> None:
     }
 
 
-def test_the_last_of_arg_and_env_wins(project: Project) -> None:
+def test_last_of_arg_and_env_wins(project: Project) -> None:
     """The later of an ARG and an ENV with the same name applies. Only the ENV value is stored in the image."""
     text = "FROM scratch\nENV a=env\nLABEL one=$a\nARG a=arg\nLABEL two=$a\nARG a\nENV b=$a a=env2\nLABEL three=$a\n"
     config = project.build(text).config
@@ -395,18 +395,18 @@ def test_labels_names_and_platform_of_the_caller(project: Project) -> None:
         project.build("FROM scratch\n", run=RunSettings(network="mine"))
 
 
-def test_an_absent_base_image_is_fetched_once(project: Project, tmp_path: Path) -> None:
+def test_absent_base_image_is_fetched_once(project: Project, tmp_path: Path) -> None:
     """FROM and COPY --from pull each missing image once."""
     project.write("f")
-    asked: list[str] = []
+    requested: list[str] = []
 
     def fetch(name: str, _platform: str) -> None:
-        asked.append(name)
+        requested.append(name)
         (tmp_path / "other").mkdir()
         (tmp_path / "other/Dockerfile").write_text("FROM scratch\nCOPY Dockerfile /made\n")
         FolderBuilder(project.store, NoRunner()).build_folder(tmp_path / "other", tag=name)
 
     (project.folder / "Dockerfile").write_text("FROM far:1 AS a\nFROM far:1\nCOPY --from=a /made /again\n")
     info = FolderBuilder(project.store, NoRunner(), fetch_image=fetch).build_folder(project.folder)
-    assert asked == ["far:1"]
+    assert requested == ["far:1"]
     assert project.paths(info) == ["/again", "/made"]

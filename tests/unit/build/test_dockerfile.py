@@ -9,7 +9,7 @@ from orch_images.dockerfile.parser import INSTRUCTIONS, Instruction, parse
 
 
 def only(text: str) -> Instruction:
-    """The one instruction after FROM."""
+    """Returns the one instruction after FROM."""
     items = parse(f"FROM scratch\n{text}").instructions
     assert len(items) == 2
     return items[1]
@@ -27,7 +27,7 @@ def test_inline_hash_is_not_a_comment() -> None:
     assert only("RUN echo '# here' # there").args == ("echo '# here' # there",)
 
 
-def test_the_escape_directive_changes_the_continuation() -> None:
+def test_escape_directive_changes_the_continuation() -> None:
     """`# escape=` chooses the backtick, and a backslash is then an ordinary character."""
     items = parse("# escape=`\nFROM scratch\nRUN a `\n  b\\\nRUN c\n").instructions
     assert [item.args for item in items[1:]] == [("a   b\\",), ("c",)]
@@ -144,7 +144,7 @@ def test_errors_include_file_and_line(text: str, message: str) -> None:
         max_size=6,
     )
 )
-def test_any_text_is_parsed_or_refused(lines: list[tuple[str, str]]) -> None:
+def test_any_text_is_parsed_or_rejected(lines: list[tuple[str, str]]) -> None:
     """Any input produces either instructions or a DockerfileError."""
     text = "\n".join(f"{keyword} {rest}" for keyword, rest in [("FROM", "scratch"), *lines])
     found: tuple[Instruction, ...] = ()

@@ -47,12 +47,12 @@ def _instruction(draw: st.DrawFn) -> str:
     json_form = draw(st.sampled_from(["", "", "", '["a", "b c"]', '["a","\\u0041"]', "['a']", '["a", 1]', '["a"']))
     if json_form:
         return " ".join([spelled, *flags, json_form])
-    pieces = draw(st.lists(_PIECE, min_size=1, max_size=4))
+    chunks = draw(st.lists(_PIECE, min_size=1, max_size=4))
     if keyword == "HEALTHCHECK":
-        pieces = ["CMD", *pieces]
+        chunks = ["CMD", *chunks]
     text = spelled + "".join(f" {flag}" for flag in flags)
-    for piece in pieces:
-        text += draw(_GAP) + piece
+    for chunk in chunks:
+        text += draw(_GAP) + chunk
     return text if text.split("\n")[0].strip() != spelled else f"{spelled} x"
 
 
@@ -79,7 +79,7 @@ def _compare(buildkit: Oracle, text: str) -> None:
     ours = _accepted(text)
     if ours is None:
         return
-    if any(_is_no_health_check(item) for item in ours.instructions):
+    if any(_is_invalid_health_check(item) for item in ours.instructions):
         return  # we reject this when applying it, whereas BuildKit's parser may already fail here
     theirs = buildkit.parse(text)
     assert [item.keyword for item in ours.instructions] == [command.cmd.upper() for command in theirs]
@@ -90,21 +90,21 @@ def _compare(buildkit: Oracle, text: str) -> None:
         flags = {flag.removeprefix("--").partition("=")[0] for flag in command.flags}
         assert flags == {*item.flags, *item.repeated}
         if item.json_form or item.keyword in _COMPARED:
-            assert _blanks_joined(item.args) == _blanks_joined(command.value)
+            assert _collapse_whitespace(item.args) == _collapse_whitespace(command.value)
         if item.keyword in ("ENV", "LABEL"):
             # BuildKit's parser returns the key, the value and the separator, which is empty in the legacy form.
             assert _pairs(item.args) == _pairs(command.value)
 
 
-def _is_no_health_check(item: Instruction) -> bool:
+def _is_invalid_health_check(item: Instruction) -> bool:
     return item.keyword == "HEALTHCHECK" and item.args[0].split(maxsplit=1)[0].upper() not in ("CMD", "NONE")
 
 
 def _pairs(words: Sequence[str]) -> list[str]:
-    return [word for word in _blanks_joined(words) if word not in ("=", "")]
+    return [word for word in _collapse_whitespace(words) if word not in ("=", "")]
 
 
-def _blanks_joined(words: Sequence[str]) -> list[str]:
+def _collapse_whitespace(words: Sequence[str]) -> list[str]:
     """Collapses whitespace, because the parsers treat it differently around continuations."""
     return [" ".join(word.split()) for word in words]
 
@@ -121,7 +121,7 @@ def test_parser_agrees_with_buildkit(buildkit: Oracle, parts: tuple[str, list[st
 @pytest.mark.timeout(1800)
 @settings(max_examples=100_000, deadline=None, suppress_health_check=[HealthCheck.too_slow])
 @given(_FILE, st.text(max_size=40))
-def test_a_hundred_thousand_files_are_read_or_refused(
+def test_hundred_thousand_files_are_read_or_rejected(
     buildkit: Oracle, parts: tuple[str, list[str]], noise: str
 ) -> None:
     """Any input is rejected with a DockerfileError or parsed as BuildKit parses it."""

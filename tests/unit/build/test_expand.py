@@ -56,7 +56,7 @@ def test_expansion_follows_the_reference(word: str, value: str) -> None:
         ("${none:-" * 30 + "}" * 30, "nested deeper"),
     ],
 )
-def test_malformed_words_are_refused(word: str, message: str) -> None:
+def test_malformed_words_are_rejected(word: str, message: str) -> None:
     """An invalid substitution raises a descriptive error."""
     with pytest.raises(ExpansionError) as caught:
         expand(word, VARIABLES)

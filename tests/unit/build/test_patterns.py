@@ -32,7 +32,7 @@ from orch_model.build.file_patterns import IgnoreRules, PatternError, component_
         (["../x"], [], ["x"]),
     ],
 )
-def test_the_last_matching_line_decides(lines: list[str], ignored: list[str], kept: list[str]) -> None:
+def test_last_matching_line_decides(lines: list[str], ignored: list[str], kept: list[str]) -> None:
     """.dockerignore patterns match files and directory contents as Docker documents."""
     rules = IgnoreRules(lines)
     assert [path for path in ignored if not rules.ignores(path)] == []
@@ -40,7 +40,7 @@ def test_the_last_matching_line_decides(lines: list[str], ignored: list[str], ke
 
 
 @pytest.mark.parametrize("pattern", ["[", "[]", "a[b", "[z-a]", "[a-]", "[^"])
-def test_malformed_patterns_are_refused(pattern: str) -> None:
+def test_malformed_patterns_are_rejected(pattern: str) -> None:
     """An open or empty bracket is an error, not a name."""
     with pytest.raises(PatternError):
         component_regex(pattern)

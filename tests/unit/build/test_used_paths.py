@@ -40,7 +40,9 @@ def test_matches_are_listed_with_their_links_and_contents(tmp_path: Path) -> Non
         (tmp_path / name).touch()
     for name, target in {"lib": "/real", "real/a.so": "../../real/a.so.1", "out": "/etc"}.items():
         (tmp_path / name).symlink_to(target)
-    folder = str(tmp_path)
-    listed = {entry[0] for entry in list_directory(folder, None, UsedPaths(folder, ["lib/*.so", "/tree/", "out/*"]))}
+    directory = str(tmp_path)
+    listed = {
+        entry[0] for entry in list_directory(directory, None, UsedPaths(directory, ["lib/*.so", "/tree/", "out/*"]))
+    }
     assert listed == {"lib", "out", "real", "real/a.so", "real/a.so.1", "tree", "tree/deep", "tree/deep/file"}
-    assert len(list_directory(folder, None, UsedPaths(folder, ["."]))) == len(list_directory(folder, None))
+    assert len(list_directory(directory, None, UsedPaths(directory, ["."]))) == len(list_directory(directory, None))

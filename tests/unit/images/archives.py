@@ -15,7 +15,7 @@ OCI_INDEX = "application/vnd.oci.image.index.v1+json"
 
 
 def entry(name: str, content: bytes = b"", **fields: Any) -> tuple[tarfile.TarInfo, bytes]:
-    """One entry; `fields` set attributes of its TarInfo."""
+    """Returns one entry; `fields` set attributes of its TarInfo."""
     info = tarfile.TarInfo(name)
     info.size = len(content)
     for key, value in fields.items():
@@ -83,10 +83,10 @@ def oci_layout(
     *,
     compress: bool = True,
     nested: bool = False,
-    spoil: bool = False,
+    corrupt: bool = False,
     platforms: tuple[str, ...] = (),
 ) -> bytes:
-    """Returns an OCI image layout. `nested` adds a platform index, and `spoil` corrupts the last layer."""
+    """Returns an OCI image layout. `nested` adds a platform index, and `corrupt` corrupts the last layer."""
     files: dict[str, bytes] = {"oci-layout": b'{"imageLayoutVersion":"1.0.0"}'}
 
     def blob(raw: bytes, media_type: str, **more: Any) -> dict[str, Any]:
@@ -108,7 +108,7 @@ def oci_layout(
         ours = {**top, "platform": {"os": "linux", "architecture": ARCHITECTURE}}
         index = json.dumps({"schemaVersion": 2, "mediaType": OCI_INDEX, "manifests": [*others, ours]}).encode()
         top = blob(index, OCI_INDEX, annotations=annotations)
-    if spoil:
+    if corrupt:
         path = f"blobs/sha256/{digest(blobs[-1])[7:]}"
         raw = bytearray(files[path])
         raw[len(raw) // 2] ^= 1

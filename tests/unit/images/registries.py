@@ -41,7 +41,7 @@ class Content:
 def image(
     layers: list[bytes],
     *,
-    squeeze: Callable[[bytes], bytes] = lambda raw: gzip.compress(raw, mtime=0),
+    compress: Callable[[bytes], bytes] = lambda raw: gzip.compress(raw, mtime=0),
     kind: str = OCI_MANIFEST,
     config: bytes | None = None,
 ) -> Content:
@@ -54,7 +54,7 @@ def image(
         blobs[digest(raw)] = raw
         return {"mediaType": media_type, "digest": digest(raw), "size": len(raw)}
 
-    described = [blob(squeeze(layer), layer_kind) for layer in layers]
+    described = [blob(compress(layer), layer_kind) for layer in layers]
     config_kind = "application/vnd." + ("docker.container.image.v1+json" if docker else "oci.image.config.v1+json")
     document = {
         "schemaVersion": 2,
@@ -94,12 +94,12 @@ class RealRegistry:
     Args:
         folder: the directory for its state.
         tls: the certificate and key, to enable TLS.
-        wants_login: whether it requires the credentials of `USER`.
+        requires_login: whether it requires the credentials of `USER`.
     """
 
-    def __init__(self, folder: Path, tls: tuple[Path, Path] | None = None, *, wants_login: bool = False) -> None:
-        self._wants_login = wants_login
-        self._folder = folder
+    def __init__(self, directory: Path, tls: tuple[Path, Path] | None = None, *, requires_login: bool = False) -> None:
+        self._requires_login = requires_login
+        self._folder = directory
         self._tls = tls
         self._port = 0
         self._process: subprocess.Popen[bytes] | None = None
@@ -107,7 +107,7 @@ class RealRegistry:
             cert_reqs="CERT_NONE",
             retries=False,
             timeout=DEADLINE_S,
-            headers=urllib3.make_headers(basic_auth=":".join(USER)) if wants_login else {},
+            headers=urllib3.make_headers(basic_auth=":".join(USER)) if requires_login else {},
         )
 
     @property
@@ -133,7 +133,7 @@ class RealRegistry:
         config = self._folder / "registry.yml"
         state = {"filesystem": {"rootdirectory": str(self._folder / "registry")}}
         document = {"version": 0.1, "log": {"level": "error"}, "storage": state, "http": http}
-        if self._wants_login:
+        if self._requires_login:
             users = self._folder / "users"
             users.write_text(f"{USER[0]}:{_USER_BCRYPT}\n")
             document["auth"] = {"htpasswd": {"realm": "test", "path": str(users)}}
@@ -167,19 +167,19 @@ class RealRegistry:
         self._pool.clear()
 
     def push(self, repository: str, tag: str, content: Content) -> str:
-        """Upload an image; returns the digest of its manifest."""
+        """Uploads an image and returns the digest of its manifest."""
         for name, raw in content.blobs.items():
-            begun = self._pool.request("POST", f"{self.url}/v2/{repository}/blobs/uploads/")
-            assert begun.status == 202, begun.data
-            place = begun.headers["Location"]
-            place = f"{place}{'&' if '?' in place else '?'}digest={name}"
+            started = self._pool.request("POST", f"{self.url}/v2/{repository}/blobs/uploads/")
+            assert started.status == 202, started.data
+            location = started.headers["Location"]
+            location = f"{location}{'&' if '?' in location else '?'}digest={name}"
             headers = {**self._pool.headers, "Content-Type": "application/octet-stream"}
-            done = self._pool.request("PUT", place, body=raw, headers=headers)
+            done = self._pool.request("PUT", location, body=raw, headers=headers)
             assert done.status == 201, done.data
         return self.push_manifest(repository, tag, content.manifest, content.media_type)
 
     def push_manifest(self, repository: str, tag: str, raw: bytes, media_type: str) -> str:
-        """Upload a manifest or an index."""
+        """Uploads a manifest or an index."""
         url = f"{self.url}/v2/{repository}/manifests/{tag}"
         done = self._pool.request("PUT", url, body=raw, headers={**self._pool.headers, "Content-Type": media_type})
         assert done.status == 201, done.data
@@ -193,7 +193,7 @@ class _QuietServer(ThreadingHTTPServer):
         pass
 
 
-class BadRegistry:
+class FaultyRegistry:
     """A fake registry that follows the specification, except for the faults that a test enables."""
 
     def __init__(self) -> None:
@@ -265,8 +265,8 @@ class BadRegistry:
         if path.startswith("/token"):
             self._token(handler)
             return
-        said = handler.headers.get("Authorization", "")
-        if self.user and said != "Bearer good":
+        messages = handler.headers.get("Authorization", "")
+        if self.user and messages != "Bearer good":
             handler.send_response(401)
             for challenge in self.challenges:
                 handler.send_header("WWW-Authenticate", challenge.replace("REALM", f"http://{self.host}/token"))
@@ -290,9 +290,9 @@ class BadRegistry:
         if self.token_at:
             self._send(handler, 307, b"", {"Location": self.token_at})
             return
-        wanted = base64.b64encode(":".join(self.user or ("", "")).encode()).decode()
-        said = handler.headers.get("Authorization", "")
-        good = said == f"Basic {wanted}" or (self.anonymous and not said)
+        expected = base64.b64encode(":".join(self.user or ("", "")).encode()).decode()
+        messages = handler.headers.get("Authorization", "")
+        good = messages == f"Basic {expected}" or (self.anonymous and not messages)
         self._send(handler, 200 if good else 401, b'{"token":"good"}' if good else b"{}", {})
 
     def _blob(self, handler: BaseHTTPRequestHandler, raw: bytes) -> None:

@@ -40,11 +40,11 @@ SECRET = b"what was there before"
 def place() -> Iterator[Path]:
     """A directory on a tmpfs, with a decoy outside the extraction target."""
     memory = Path("/dev/shm")
-    with tempfile.TemporaryDirectory(prefix="orch-fuzz-", dir=memory if memory.is_dir() else None) as folder:
-        outside = Path(folder) / "outside"
+    with tempfile.TemporaryDirectory(prefix="orch-fuzz-", dir=memory if memory.is_dir() else None) as directory:
+        outside = Path(directory) / "outside"
         outside.mkdir()
         (outside / "secret").write_bytes(SECRET)
-        yield Path(folder)
+        yield Path(directory)
 
 
 def archive(entries: list[tuple[str, bytes, str, bytes, int]], form: int, seed: int) -> bytes:
@@ -69,19 +69,19 @@ def archive(entries: list[tuple[str, bytes, str, bytes, int]], form: int, seed: 
     return bytes(raw)
 
 
-def extract(place: Path, raw: bytes) -> None:
+def extract(location: Path, raw: bytes) -> None:
     """Extracts an archive and checks that nothing outside the target has changed."""
-    root = place / "root"
+    root = location / "root"
     root.mkdir()
     try:
         Extractor(str(root), _LIMITS, whiteouts=True).extract(TarStream(io.BytesIO(raw), _LIMITS))
     except ImageError:
         pass  # a clean rejection
     finally:
-        assert {path.name for path in place.iterdir()} == {"outside", "root"}
-        assert [path.name for path in (place / "outside").iterdir()] == ["secret"]
-        assert (place / "outside" / "secret").read_bytes() == SECRET
-        assert (place / "outside" / "secret").stat().st_nlink == 1
+        assert {path.name for path in location.iterdir()} == {"outside", "root"}
+        assert [path.name for path in (location / "outside").iterdir()] == ["secret"]
+        assert (location / "outside" / "secret").read_bytes() == SECRET
+        assert (location / "outside" / "secret").stat().st_nlink == 1
         shutil.rmtree(root)
 
 
@@ -96,7 +96,7 @@ def test_random_archives(place: Path, found: tuple[list[tuple[str, bytes, str, b
 @pytest.mark.timeout(1800)
 @settings(max_examples=100_000, deadline=None, suppress_health_check=[HealthCheck.too_slow])
 @given(_ARCHIVES)
-def test_a_hundred_thousand_archives(
+def test_hundred_thousand_archives(
     place: Path, found: tuple[list[tuple[str, bytes, str, bytes, int]], int, int]
 ) -> None:
     """None of 100,000 random archives causes a crash or a write outside the target."""

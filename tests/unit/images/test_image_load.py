@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 
 from orch_images.errors import ArchiveRefused, DigestMismatch, ImageNotFound, LimitExceeded
-from orch_images.export import Saving
+from orch_images.export import ArchiveWriter
 from orch_images.limits import UnpackLimits
 from orch_images.store import ImageStore
 from unit.images.archives import config_of, docker_save, entry, folder, oci_layout, tar
@@ -73,13 +73,13 @@ def test_oci_layouts_load(store: ImageStore, *, nested: bool, compress: bool) ->
     assert len(store.lower_dirs(info)) == 2
 
 
-def test_an_archive_of_several_images_shares_their_layers(store: ImageStore) -> None:
+def test_archive_of_several_images_shares_their_layers(store: ImageStore) -> None:
     """Images of one archive are all loaded, and a layer they have in common is unpacked once."""
-    one, two = store.load(io.BytesIO(docker_save(([BASE], ["one"]), ([BASE, TOP], ["two"]))))
+    item, two = store.load(io.BytesIO(docker_save(([BASE], ["one"]), ([BASE, TOP], ["two"]))))
     assert [info.references for info in store.list()] == [("one:latest",), ("two:latest",)]
     assert len(list((store.root / "layers").iterdir())) == 2
     usage = store.disk_usage()
-    assert (usage[one.id].shared_bytes, usage[one.id].unique_bytes) == (4, 0)
+    assert (usage[item.id].shared_bytes, usage[item.id].unique_bytes) == (4, 0)
     assert (usage[two.id].shared_bytes, usage[two.id].unique_bytes) == (4, 4)
 
 
@@ -93,7 +93,7 @@ def test_loading_again_changes_nothing(store: ImageStore) -> None:
 def test_corrupt_layer_is_rejected(store: ImageStore) -> None:
     """A layer that does not match its digest is rejected, and nothing of the image is kept."""
     with pytest.raises(DigestMismatch):
-        store.load(io.BytesIO(oci_layout([BASE, TOP], "web:1", compress=False, spoil=True)))
+        store.load(io.BytesIO(oci_layout([BASE, TOP], "web:1", compress=False, corrupt=True)))
     store.collect_garbage()
     assert_nothing_left(store)
 
@@ -104,7 +104,7 @@ def test_blob_must_match_its_name(store: ImageStore, *, as_docker: bool) -> None
     whole = io.BytesIO()
     layers = [tar(entry("a", b"a")), tar(entry("b", b"b" * 2000))]
     store.load(io.BytesIO(oci_layout(layers, "docker.io/library/web:1")))
-    Saving(store, whole.write).save(["web:1"])
+    ArchiveWriter(store, whole.write).save(["web:1"])
     with tarfile.open(fileobj=io.BytesIO(whole.getvalue() if as_docker else oci_layout(layers, "x/web:1"))) as archive:
         members = {info.name: archive.extractfile(info).read() for info in archive}  # type: ignore[union-attr]
     promising = [name for name in members if name.startswith("blobs/")]
@@ -116,7 +116,7 @@ def test_blob_must_match_its_name(store: ImageStore, *, as_docker: bool) -> None
         changed = {**members, name: bytes([raw[0] ^ 1]) + raw[1:]}
         fresh = ImageStore(store.root / f"fresh{number}", durable=False)
         with pytest.raises(ArchiveRefused):
-            fresh.load(io.BytesIO(tar(*(entry(*one) for one in changed.items()))))
+            fresh.load(io.BytesIO(tar(*(entry(*item) for item in changed.items()))))
         assert fresh.list() == ()
 
 
@@ -160,7 +160,7 @@ def test_invalid_archive_leaves_nothing(store: ImageStore, raw: bytes) -> None:
     assert_nothing_left(store)
 
 
-def test_a_compression_bomb_is_stopped(tmp_path: Path) -> None:
+def test_compression_bomb_is_stopped(tmp_path: Path) -> None:
     """Unpacking stops as soon as a layer exceeds the limit."""
     store = ImageStore(tmp_path / "images", durable=False, unpack_limits=UnpackLimits(unpacked_bytes=4 * 2**20))
     bomb = tar(entry("zeros", bytes(32 * 2**20)))
@@ -172,7 +172,7 @@ def test_a_compression_bomb_is_stopped(tmp_path: Path) -> None:
 
 LOADER = """
 import pathlib, sys
-from orch_images.export import Saving
+from orch_images.export import ArchiveWriter
 from orch_images.store import ImageStore
 store = ImageStore(pathlib.Path(sys.argv[1]), durable=False)
 print("ready", flush=True)
@@ -188,7 +188,7 @@ def test_killed_load_leaves_no_partial_layer(tmp_path: Path) -> None:
     archive.write_bytes(docker_save((layers, ["web:1"])))
     root = tmp_path / "images"
     seed = random.randrange(2**32)
-    chance = random.Random(seed)
+    rng = random.Random(seed)
     killed_midway = 0
     for _ in range(8):
         process = subprocess.Popen(
@@ -197,7 +197,7 @@ def test_killed_load_leaves_no_partial_layer(tmp_path: Path) -> None:
         with process:
             assert process.stdout is not None
             assert process.stdout.readline() == "ready\n"
-            time.sleep(chance.uniform(0, 0.08))
+            time.sleep(rng.uniform(0, 0.08))
             process.send_signal(signal.SIGKILL)
             killed_midway += process.stdout.read() == ""
         store = ImageStore(root, durable=False)

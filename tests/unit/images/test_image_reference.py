@@ -64,7 +64,7 @@ def test_invalid_name_is_rejected_with_advice(text: str) -> None:
 
 
 @given(st.text(max_size=80))
-def test_any_text_is_a_name_or_refused(text: str) -> None:
+def test_any_text_is_a_name_or_rejected(text: str) -> None:
     """Parsing raises only InvalidReference, and valid names round-trip."""
     try:
         parsed = reference.parse(text)

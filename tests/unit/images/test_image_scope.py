@@ -18,7 +18,7 @@ from orch_images.store import ImageStore
 from orch_images.tar import compression
 from orch_model.image_scope import ImageScope
 from unit.images.archives import entry, tar
-from unit.images.registries import BadRegistry, image
+from unit.images.registries import FaultyRegistry, image
 
 
 def test_only_stack_names_are_in_scope() -> None:
@@ -32,7 +32,7 @@ def test_only_stack_names_are_in_scope() -> None:
 
 
 def test_layer_holds_only_what_its_digest_covers(tmp_path: Path) -> None:
-    """A limited user cannot plant a world-writable root folder under the digest of somebody else's layer."""
+    """A limited user cannot plant a world-writable root directory under the digest of somebody else's layer."""
     layers = ImageStore(tmp_path, durable=False, scope=ImageScope("shop")).layers
     tree = layers.stage() / "diff"
     (tree / "folder").mkdir(parents=True)
@@ -46,7 +46,7 @@ def test_compression_bomb_is_stopped(compress: Callable[[bytes], bytes], monkeyp
     monkeypatch.setattr(compression, "EXPANSION_ALLOWANCE_BYTES", 1024)
 
     def round_trip(data: bytes) -> bytes:
-        source = compression.opened(io.BytesIO(compress(data)))[1]
+        source = compression.open_decompressed(io.BytesIO(compress(data)))[1]
         return b"".join(iter(lambda: source.read(65536), b""))
 
     assert round_trip(ordinary := os.urandom(100_000)) == ordinary
@@ -57,7 +57,7 @@ def test_compression_bomb_is_stopped(compress: Callable[[bytes], bytes], monkeyp
 def test_limited_pull_moves_no_tag(store: ImageStore) -> None:
     """The image arrives under its digest, and the tag keeps the image that an admin gave it."""
     limited = ImageStore(store.root, durable=False, scope=ImageScope("shop"))
-    with BadRegistry() as registry:
+    with FaultyRegistry() as registry:
         name = f"{registry.host}/web:1"
         original = store.import_rootfs(io.BytesIO(tar(entry("a", b"admin"))), name)
         registry.put("1", image([tar(entry("a", b"other"))]))
@@ -66,14 +66,14 @@ def test_limited_pull_moves_no_tag(store: ImageStore) -> None:
 
 
 def test_tag_cannot_shadow_an_id(store: ImageStore) -> None:
-    """`sha256:HEX` is also a valid tag, but a task that is pinned to it gets the image with that id."""
+    """`sha256:HEX` is also a valid tag, but a task that is pinned to it gets the image with that ID."""
     pinned = store.import_rootfs(io.BytesIO(tar(entry("a", b"pinned"))), None)
     store.import_rootfs(io.BytesIO(tar(entry("a", b"other"))), pinned.id)
     assert store.resolve(pinned.id).id == pinned.id
 
 
 def test_layers_count_towards_the_image_limit(store: ImageStore) -> None:
-    """Layers that are each small enough are refused when their sum is not."""
+    """Layers that are each small enough are rejected when their sum is not."""
     raw, limits = tar(entry("a", bytes(100_000))), UnpackLimits(image_bytes=150_000)
     first, second = chain_ids((of_bytes(raw), of_bytes(raw)))
     store.layers.unpack(io.BytesIO(raw), diff_id=first, chain_id=first, limits=limits)

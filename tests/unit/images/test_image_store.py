@@ -16,7 +16,7 @@ pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="unpacking sets owners
 ROOTFS = tar(folder("./"), folder("./etc"), entry("./etc/hostname", b"x"))
 
 
-def test_a_root_file_system_becomes_an_image(store: ImageStore) -> None:
+def test_root_file_system_becomes_an_image(store: ImageStore) -> None:
     """An imported tar becomes a single-layer image with the requested configuration changes."""
     changes = [
         'CMD ["/bin/app", "-v"]',
@@ -43,8 +43,8 @@ def test_a_root_file_system_becomes_an_image(store: ImageStore) -> None:
 
 
 @pytest.mark.parametrize("change", ["RUN true", "COPY a b", "EVN A=1", "WORKDIR rel", "EXPOSE http"])
-def test_a_change_that_is_not_configuration_is_refused(store: ImageStore, change: str) -> None:
-    """Instructions that would change files, and malformed ones, are refused before anything is kept."""
+def test_change_that_is_not_configuration_is_rejected(store: ImageStore, change: str) -> None:
+    """Instructions that would change files, and malformed ones, are rejected before anything is kept."""
     with pytest.raises(DockerfileError, match="--change:1: "):
         store.import_rootfs(io.BytesIO(ROOTFS), "base:12", changes=[change])
     assert store.list() == ()
@@ -81,7 +81,7 @@ def test_image_is_deleted_with_its_last_name(store: ImageStore) -> None:
         store.resolve(info.id)
 
 
-def test_an_image_in_use_keeps_its_files(store: ImageStore) -> None:
+def test_image_in_use_keeps_its_files(store: ImageStore) -> None:
     """An image that a task uses is not removed. Forcing only untags it."""
     info = store.import_rootfs(io.BytesIO(ROOTFS), "a")
     with pytest.raises(ImageInUse, match="used by a task"):
@@ -91,8 +91,8 @@ def test_an_image_in_use_keeps_its_files(store: ImageStore) -> None:
     assert store.list()[0].references == ()
 
 
-def test_an_id_with_several_names_needs_force(store: ImageStore) -> None:
-    """An image with several names is not removed by its id without force."""
+def test_id_with_several_names_needs_force(store: ImageStore) -> None:
+    """An image with several names is not removed by its ID without force."""
     info = store.import_rootfs(io.BytesIO(ROOTFS), "a")
     store.tag("a", "b")
     with pytest.raises(ImageInUse, match="2 names"):
@@ -100,7 +100,7 @@ def test_an_id_with_several_names_needs_force(store: ImageStore) -> None:
     assert store.remove(info.id, in_use=(), force=True).untagged == ("a:latest", "b:latest")
 
 
-def test_a_tag_with_a_digest_is_refused(store: ImageStore) -> None:
+def test_tag_with_a_digest_is_rejected(store: ImageStore) -> None:
     """A digest cannot be given as a name."""
     store.import_rootfs(io.BytesIO(ROOTFS), "a")
     with pytest.raises(InvalidReference):
@@ -186,7 +186,7 @@ def test_snapshots_of_dead_tasks_are_swept(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("task_id", ["", ".", "..", "a/b", "../x", "a\0", "x" * 200])
-def test_a_task_id_cannot_leave_the_folder(tmp_path: Path, task_id: str) -> None:
+def test_task_id_cannot_leave_the_directory(tmp_path: Path, task_id: str) -> None:
     """An ID that is not a plain file name is rejected."""
     snapshots = Snapshots(tmp_path)
     with pytest.raises(ValueError, match="not a valid task ID"):

@@ -18,7 +18,7 @@ pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="unpacking sets owners
 def unpack(target: Path, layer: bytes, *lower: Path) -> None:
     limits = UnpackLimits(unpacked_bytes=1_000_000)
     target.mkdir()
-    extractor = Extractor(str(target), limits, whiteouts=True, lower=[str(each) for each in lower])
+    extractor = Extractor(str(target), limits, whiteouts=True, lower=[str(item) for item in lower])
     extractor.extract(TarStream(io.BytesIO(layer), limits))
 
 
@@ -29,7 +29,7 @@ def test_copies_from_lower_layers_count_against_the_limit(tmp_path: Path) -> Non
         unpack(tmp_path / "upper", tar(*(hardlink(f"b{n}", f"a{n}") for n in range(9))), tmp_path / "lower")
 
 
-def test_a_maze_of_links_is_refused(tmp_path: Path) -> None:
+def test_maze_of_links_is_rejected(tmp_path: Path) -> None:
     """Without a limit, every entry behind these links costs 60,000 lookups."""
     links = (symlink(f"l{n}", "d/../" * 800 + f"l{n + 1}") for n in range(39))
     with pytest.raises(ArchiveRefused, match="links"):

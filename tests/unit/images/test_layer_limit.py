@@ -46,7 +46,7 @@ def test_long_paths_count(tmp_path: Path) -> None:
     assert "limit of 1 MiB" in _violation(tmp_path)
 
 
-def test_a_very_deep_tree_is_reported_and_removed(tmp_path: Path) -> None:
+def test_very_deep_tree_is_reported_and_removed(tmp_path: Path) -> None:
     """Nesting beyond Python's recursion limit stops neither the check nor the cleanup."""
     _nest(tmp_path, "d", 1200, b"")
     violation = LayerLimit(str(tmp_path), 0, 100 * LIMIT_BYTES).violation()

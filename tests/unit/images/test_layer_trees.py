@@ -31,8 +31,8 @@ def whiteout(path: Path) -> None:
 
 def make_tree(root: Path, seed: int) -> None:
     """Creates a tree with every kind of entry. The seed determines its content, but not the creation order."""
-    chance = random.Random(seed)
-    names = [f"{chance.choice('abcdé')}{n}" for n in range(12)]
+    rng = random.Random(seed)
+    names = [f"{rng.choice('abcdé')}{n}" for n in range(12)]
     (root / "d" / ("n" * 150)).mkdir(parents=True)
     random.shuffle(names)
     for name in names:
@@ -56,7 +56,7 @@ def describe(root: Path) -> dict[str, tuple[object, ...]]:
     found: dict[str, tuple[object, ...]] = {}
     for path in sorted(root.rglob("*")):
         status = path.lstat()
-        kept = [name for name in os.listxattr(path, follow_symlinks=False) if name != "trusted.overlay.impure"]
+        retained = [name for name in os.listxattr(path, follow_symlinks=False) if name != "trusted.overlay.impure"]
         found[str(path.relative_to(root))] = (
             status.st_mode,
             (status.st_uid, status.st_gid),
@@ -65,7 +65,7 @@ def describe(root: Path) -> dict[str, tuple[object, ...]]:
             path.read_bytes() if path.is_file() and not path.is_symlink() else None,
             str(path.readlink()) if path.is_symlink() else None,
             status.st_nlink if stat.S_ISREG(status.st_mode) else 0,
-            {name: os.getxattr(path, name, follow_symlinks=False) for name in kept},
+            {name: os.getxattr(path, name, follow_symlinks=False) for name in retained},
         )
     return found
 
@@ -78,7 +78,7 @@ def test_equal_trees_give_equal_tars(tmp_path: Path) -> None:
     assert written(tmp_path / "a") == written(tmp_path / "b")
 
 
-def test_a_layer_survives_being_packed_and_unpacked(tmp_path: Path) -> None:
+def test_layer_survives_being_packed_and_unpacked(tmp_path: Path) -> None:
     """Packing and unpacking preserves owners, modes, times, links, attributes, whiteouts and opaque directories."""
     source, target = tmp_path / "source", tmp_path / "target"
     source.mkdir()
@@ -101,7 +101,7 @@ def test_another_reader_understands_the_tar(tmp_path: Path) -> None:
     assert not any(key.startswith("SCHILY.xattr.trusted") for member in members.values() for key in member.pax_headers)
 
 
-def test_features_that_a_tar_cannot_hold_are_refused(tmp_path: Path) -> None:
+def test_features_that_a_tar_cannot_hold_are_rejected(tmp_path: Path) -> None:
     """A layer with overlayfs redirects is rejected, because its tar would describe a different tree."""
     (tmp_path / "d").mkdir()
     os.setxattr(tmp_path / "d", "trusted.overlay.redirect", b"/x")

@@ -11,7 +11,7 @@ import pytest
 
 from orch_images import host_platform
 from orch_images.errors import ArchiveRefused, ImageNotFound
-from orch_images.export import Saving
+from orch_images.export import ArchiveWriter
 from orch_images.model import ImageInfo
 from orch_images.registry.pull import pull
 from orch_images.registry.settings import Settings
@@ -19,24 +19,24 @@ from orch_images.selection import select
 from orch_images.store import ImageStore
 from orch_model.platforms import ImagePlatform, can_run
 from unit.images.archives import OCI_INDEX, OCI_MANIFEST, config_of, digest, entry, tar
-from unit.images.registries import BadRegistry, image
+from unit.images.registries import FaultyRegistry, image
 
 pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="unpacking sets owners: needs root")
 V2_FLAGS = "flags : cx16 lahf_lm popcnt pni sse4_1 sse4_2 ssse3 avx avx512f"
 
 
 @pytest.fixture
-def registry(monkeypatch: pytest.MonkeyPatch) -> Iterator[BadRegistry]:
+def registry(monkeypatch: pytest.MonkeyPatch) -> Iterator[FaultyRegistry]:
     """A registry, seen from a node whose CPU supports amd64/v2."""
     monkeypatch.setattr(host_platform, "host_platform", lambda: host_platform.detect("x86_64", V2_FLAGS))
-    with BadRegistry() as running:
+    with FaultyRegistry() as running:
         yield running
 
 
-def publish(registry: BadRegistry, tree: str | list[Any]) -> dict[str, Any]:
-    """Publish an image for a platform, or an index for a list, under the tag 1. Returns its descriptor."""
+def publish(registry: FaultyRegistry, tree: str | list[Any]) -> dict[str, Any]:
+    """Publishes an image for a platform, or an index for a list, under the tag 1. Returns its descriptor."""
     if isinstance(tree, list):
-        raw = json.dumps({"schemaVersion": 2, "manifests": [publish(registry, one) for one in tree]}).encode()
+        raw = json.dumps({"schemaVersion": 2, "manifests": [publish(registry, item) for item in tree]}).encode()
         registry.manifests["1"] = registry.manifests[digest(raw)] = (raw, OCI_INDEX)
         return {"mediaType": OCI_INDEX, "digest": digest(raw), "size": len(raw)}
     architecture, _, variant = tree.partition("/")
@@ -51,7 +51,7 @@ def publish(registry: BadRegistry, tree: str | list[Any]) -> dict[str, Any]:
     }
 
 
-def pulled(store: ImageStore, registry: BadRegistry, platform: str = "") -> ImageInfo:
+def pulled(store: ImageStore, registry: FaultyRegistry, platform: str = "") -> ImageInfo:
     return pull(store, f"{registry.host}/app:1", lambda _text: None, Settings(), platform=platform)
 
 
@@ -66,7 +66,7 @@ def pulled(store: ImageStore, registry: BadRegistry, platform: str = "") -> Imag
     ],
 )
 def test_best_supported_image_is_taken(
-    store: ImageStore, registry: BadRegistry, tree: str | list[Any], best: str
+    store: ImageStore, registry: FaultyRegistry, tree: str | list[Any], best: str
 ) -> None:
     """Order and nesting do not matter. Pull, load and the later lookup agree."""
     top = publish(registry, tree)
@@ -76,10 +76,10 @@ def test_best_supported_image_is_taken(
     blobs = {*registry.blobs.values(), *(raw for raw, _ in registry.manifests.values())}
     members = [entry(f"blobs/sha256/{digest(raw)[7:]}", raw) for raw in blobs]
     layout = tar(entry("index.json", json.dumps({"manifests": [top]}).encode()), *members)
-    assert [one.id for one in store.load(io.BytesIO(layout))] == [info.id]
+    assert [item.id for item in store.load(io.BytesIO(layout))] == [info.id]
 
 
-def test_requested_platform(store: ImageStore, registry: BadRegistry) -> None:
+def test_requested_platform(store: ImageStore, registry: FaultyRegistry) -> None:
     """A request falls back to older variants, never to another architecture."""
     publish(registry, ["386", "arm/v5", "arm/v6", "arm/v8"])
     assert str(pulled(store, registry, "linux/arm").config.platform) == "linux/arm/v6"
@@ -87,14 +87,14 @@ def test_requested_platform(store: ImageStore, registry: BadRegistry) -> None:
         pulled(store, registry, "linux/amd64")
 
 
-def test_platforms_of_one_name_coexist(store: ImageStore, registry: BadRegistry, tmp_path: Path) -> None:
+def test_platforms_of_one_name_coexist(store: ImageStore, registry: FaultyRegistry, tmp_path: Path) -> None:
     """A pull for one platform does not change what another gets, and a peer can verify either image."""
     pin = f"{registry.host}/app@{publish(registry, [['amd64', '386']])['digest']}"
     narrow = pulled(store, registry, "linux/386")
     with pytest.raises(ImageNotFound):
         select(store, pin, best_only=True)
     with (tmp_path / "archive").open("wb") as archive:
-        Saving(store, archive.write, offline=True).save([pin])
+        ArchiveWriter(store, archive.write, offline=True).save([pin])
     peer = ImageStore(tmp_path / "peer", durable=False)
     peer.accept(tmp_path / "archive", pin, pin)
     assert select(peer, pin, "linux/386").id == narrow.id
@@ -104,7 +104,7 @@ def test_platforms_of_one_name_coexist(store: ImageStore, registry: BadRegistry,
 
 
 @pytest.mark.parametrize("config_type", ["application/octet-stream", "application/json", "text/html", ""])
-def test_generic_media_types(store: ImageStore, registry: BadRegistry, config_type: str) -> None:
+def test_generic_media_types(store: ImageStore, registry: FaultyRegistry, config_type: str) -> None:
     """Old images and static file servers do not name their media types."""
     manifest = json.loads(registry.manifests[publish(registry, "amd64")["digest"]][0])
     del manifest["mediaType"]

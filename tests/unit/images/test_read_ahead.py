@@ -25,11 +25,11 @@ def test_errors_are_raised_in_order() -> None:
     """An error is raised after the data that preceded it."""
 
     class Damaged:
-        pieces = iter([b"good"])
+        chunks = iter([b"good"])
 
         def read(self, _size: int, /) -> bytes:
-            for piece in self.pieces:
-                return piece
+            for chunk in self.chunks:
+                return chunk
             raise ArchiveRefused("damaged")
 
     with ReadAhead(Damaged()) as ahead:

@@ -12,12 +12,12 @@ from orch_images.registry.client import RegistryClient
 from orch_images.registry.credentials import Credentials
 from orch_images.registry.settings import Settings
 from unit.images.archives import digest
-from unit.images.registries import USER, BadRegistry
+from unit.images.registries import USER, FaultyRegistry
 
 BLOB = b"content"
 
 
-def fetch_blob(registry: BadRegistry) -> bytes:
+def fetch_blob(registry: FaultyRegistry) -> bytes:
     client = RegistryClient(reference.parse(f"{registry.host}/app"), Settings(), lambda _name: Credentials(*USER))
     try:
         return client.document(Descriptor(digest(BLOB), len(BLOB), ""))
@@ -25,8 +25,8 @@ def fetch_blob(registry: BadRegistry) -> bytes:
         client.close()
 
 
-def protected_registry() -> BadRegistry:
-    registry = BadRegistry()
+def protected_registry() -> FaultyRegistry:
+    registry = FaultyRegistry()
     registry.user, registry.blobs = USER, {digest(BLOB): BLOB}
     return registry
 
@@ -78,10 +78,10 @@ def test_redirects_are_followed_without_the_login(redirected: str) -> None:
 
 def test_expired_token_is_renewed_despite_a_basic_challenge() -> None:
     """Harbor offers only Basic to a request whose token it rejects."""
-    wanted = Descriptor(digest(BLOB), len(BLOB), "")
+    expected = Descriptor(digest(BLOB), len(BLOB), "")
     with protected_registry() as registry:
         registry.anonymous = True
         with closing(RegistryClient(reference.parse(f"{registry.host}/app"), Settings(), lambda _name: None)) as client:
-            client.document(wanted)
+            client.document(expected)
             registry.status, registry.refusals, registry.headers = 401, 1, {"WWW-Authenticate": 'Basic realm="r"'}
-            assert client.document(wanted) == BLOB
+            assert client.document(expected) == BLOB

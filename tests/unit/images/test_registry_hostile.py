@@ -18,12 +18,12 @@ from orch_images.limits import UnpackLimits
 from orch_images.registry import pace, transport
 from orch_images.registry import pull as pulling
 from orch_images.registry.errors import NotInRegistry, RegistryBusy, RegistryError, RegistryUnreachable
-from orch_images.registry.pace import Patience
+from orch_images.registry.pace import BusyBackoff
 from orch_images.registry.pull import pull
 from orch_images.registry.settings import RegistrySettings, Settings
 from orch_images.store import ImageStore
 from unit.images.archives import entry, tar
-from unit.images.registries import BadRegistry, Content, image
+from unit.images.registries import Content, FaultyRegistry, image
 
 pytestmark = pytest.mark.slow
 
@@ -37,115 +37,117 @@ def no_login(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.fixture
-def bad() -> Iterator[BadRegistry]:
-    with BadRegistry() as registry:
+def faulty() -> Iterator[FaultyRegistry]:
+    with FaultyRegistry() as registry:
         registry.put("1", image(LAYERS))
         yield registry
 
 
-def pulled(store: ImageStore, name: str, settings: Settings | None = None) -> list[str]:
+def run_pull(store: ImageStore, name: str, settings: Settings | None = None) -> list[str]:
     """Pulls an image and returns the progress lines."""
-    said: list[str] = []
-    pull(store, name, said.append, settings or Settings())
-    return said
+    messages: list[str] = []
+    pull(store, name, messages.append, settings or Settings())
+    return messages
 
 
 @pytest.mark.parametrize("status", [429, 502, 503, 504])
 def test_busy_registry_is_retried(
-    store: ImageStore, bad: BadRegistry, monkeypatch: pytest.MonkeyPatch, status: int
+    store: ImageStore, faulty: FaultyRegistry, monkeypatch: pytest.MonkeyPatch, status: int
 ) -> None:
     """The pull succeeds after three busy responses and reports each retry."""
     monkeypatch.setattr(pace, "_BUSY_FIRST_S", 0.001)
-    bad.status, bad.refusals = status, 3
-    assert sum("is busy" in line for line in pulled(store, f"{bad.host}/web:1")) == 3
+    faulty.status, faulty.refusals = status, 3
+    assert sum("is busy" in line for line in run_pull(store, f"{faulty.host}/web:1")) == 3
 
 
-def test_long_retry_after_fails_immediately(store: ImageStore, bad: BadRegistry) -> None:
+def test_long_retry_after_fails_immediately(store: ImageStore, faulty: FaultyRegistry) -> None:
     """The error includes the requested delay. An invalid Retry-After header is ignored."""
-    bad.status, bad.headers = 429, {"Retry-After": "3600"}
+    faulty.status, faulty.headers = 429, {"Retry-After": "3600"}
     with pytest.raises(RegistryBusy, match=r"is rate limiting .*wait 3600 s"):
-        pulled(store, f"{bad.host}/web:1")
-    assert len(bad.seen) == 1
+        run_pull(store, f"{faulty.host}/web:1")
+    assert len(faulty.seen) == 1
     later = format_datetime(datetime.now(UTC) + timedelta(seconds=900), usegmt=True)
     assert 890 < pace.retry_after_s(later) <= 900
-    for nonsense in ("soon", "-1", "9" * 400, "Fri, 99 Feb 2030 00:00:00 GMT", ""):
-        assert pace.retry_after_s(nonsense) == 0
+    for invalid in ("soon", "-1", "9" * 400, "Fri, 99 Feb 2030 00:00:00 GMT", ""):
+        assert pace.retry_after_s(invalid) == 0
 
 
 def test_backoff_is_limited() -> None:
     """Backoff honours Retry-After, otherwise grows, has a total limit, and can be interrupted."""
-    told: list[str] = []
+    reported: list[str] = []
     stop = threading.Event()
-    patience = Patience(3 * pace._BUSY_FIRST_S + 0.01, stop, told.append)
-    assert patience.wait(RegistryBusy("", 0.01))
+    backoff = BusyBackoff(3 * pace._BUSY_FIRST_S + 0.01, stop, reported.append)
+    assert backoff.wait(RegistryBusy("", 0.01))
     stop.set()  # later waits return immediately
-    assert not patience.wait(RegistryBusy("", 0))
-    assert [line.rpartition("in ")[2] for line in told] == ["0.01 s", f"{2 * pace._BUSY_FIRST_S:g} s"]
-    assert not patience.wait(RegistryBusy("", 0)), "the delay exceeds the remaining limit"
-    assert len(told) == 2
+    assert not backoff.wait(RegistryBusy("", 0))
+    assert [line.rpartition("in ")[2] for line in reported] == ["0.01 s", f"{2 * pace._BUSY_FIRST_S:g} s"]
+    assert not backoff.wait(RegistryBusy("", 0)), "the delay exceeds the remaining limit"
+    assert len(reported) == 2
 
 
 @pytest.mark.parametrize(("status", "error"), [(200, LimitExceeded), (401, NotInRegistry), (307, RegistryError)])
-def test_infinite_response_is_aborted(store: ImageStore, bad: BadRegistry, status: int, error: type[Exception]) -> None:
+def test_infinite_response_is_aborted(
+    store: ImageStore, faulty: FaultyRegistry, status: int, error: type[Exception]
+) -> None:
     """The client reads only a limited amount of a manifest, error or redirect response."""
-    bad.endless, bad.headers = status, {"Location": "/v2/"}
-    bad.status = status if status != 200 else 0
+    faulty.endless, faulty.headers = status, {"Location": "/v2/"}
+    faulty.status = status if status != 200 else 0
     with pytest.raises(error):
-        pulled(store, f"{bad.host}/web:1")
+        run_pull(store, f"{faulty.host}/web:1")
 
 
-def test_redirect_loop_of_a_token_server_ends(store: ImageStore, bad: BadRegistry) -> None:
+def test_redirect_loop_of_a_token_server_ends(store: ImageStore, faulty: FaultyRegistry) -> None:
     """A token request follows a bounded number of redirects."""
-    bad.user, bad.token_at = ("ann", "secret"), "/token/again"
+    faulty.user, faulty.token_at = ("ann", "secret"), "/token/again"
     with pytest.raises(RegistryError, match="too many redirects"):
-        pulled(store, f"{bad.host}/web:1")
-    assert len(bad.seen) == 11
+        run_pull(store, f"{faulty.host}/web:1")
+    assert len(faulty.seen) == 11
 
 
-@pytest.mark.parametrize("squeeze", [gzip.compress, zstandard.ZstdCompressor().compress])
+@pytest.mark.parametrize("compress", [gzip.compress, zstandard.ZstdCompressor().compress])
 def test_compression_bomb_is_rejected(
-    store: ImageStore, bad: BadRegistry, monkeypatch: pytest.MonkeyPatch, squeeze: Callable[[bytes], bytes]
+    store: ImageStore, faulty: FaultyRegistry, monkeypatch: pytest.MonkeyPatch, compress: Callable[[bytes], bytes]
 ) -> None:
     """The limit applies to the unpacked size, not the manifest's, and nothing is kept."""
     monkeypatch.setattr(pulling, "DEFAULT_UNPACK_LIMITS", UnpackLimits(unpacked_bytes=1 << 20))
-    content = image([tar(entry("zeros", bytes(8 << 20)))], squeeze=squeeze)
+    content = image([tar(entry("zeros", bytes(8 << 20)))], compress=compress)
     assert sum(len(raw) for raw in content.blobs.values()) < 20_000
-    bad.put("bomb", content)
+    faulty.put("bomb", content)
     with pytest.raises(LimitExceeded):
-        pulled(store, f"{bad.host}/web:bomb")
+        run_pull(store, f"{faulty.host}/web:bomb")
     assert store.list() == ()
     assert [path for name in ("layers", "staging") for path in (store.root / name).iterdir()] == []
 
 
-def test_compressed_manifest_is_not_decoded(store: ImageStore, bad: BadRegistry) -> None:
+def test_compressed_manifest_is_not_decoded(store: ImageStore, faulty: FaultyRegistry) -> None:
     """Unrequested compression is ignored, because a few bytes could expand to gigabytes."""
     content = image(LAYERS)
-    bad.put("1", Content(gzip.compress(content.manifest), content.media_type, content.blobs))
+    faulty.put("1", Content(gzip.compress(content.manifest), content.media_type, content.blobs))
     with pytest.raises(ArchiveRefused, match="not JSON"):
-        pulled(store, f"{bad.host}/web:1")
+        run_pull(store, f"{faulty.host}/web:1")
 
 
-def test_corrupt_partial_download_is_restarted(store: ImageStore, bad: BadRegistry) -> None:
+def test_corrupt_partial_download_is_restarted(store: ImageStore, faulty: FaultyRegistry) -> None:
     """A partial file that a power failure filled with zeros is downloaded again."""
     downloads = store.root / "downloads"
     downloads.mkdir()
     layer = json.loads(image(LAYERS).manifest)["layers"][0]["digest"]
     (downloads / f"{layer.removeprefix('sha256:')}.part").write_bytes(bytes(50_000))
-    pulled(store, f"{bad.host}/web:1")
+    run_pull(store, f"{faulty.host}/web:1")
     assert list(downloads.iterdir()) == []
 
 
-def test_connection_errors_are_explained(store: ImageStore, bad: BadRegistry) -> None:
+def test_connection_errors_are_explained(store: ImageStore, faulty: FaultyRegistry) -> None:
     """Plain HTTP, an unknown host and a closed port each produce specific advice."""
-    said = {
-        f"https://{bad.host}": r"uses plain HTTP .*\(insecure: true\)",
+    messages = {
+        f"https://{faulty.host}": r"uses plain HTTP .*\(insecure: true\)",
         "https://nowhere.invalid": r"cannot resolve nowhere.invalid: .*DNS",
         "https://127.0.0.1:1": r"127.0.0.1:1, Connection refused: check its address",
     }
-    for mirror, message in said.items():
-        asked = Settings({"a.invalid": RegistrySettings(mirrors=(mirror,)), bad.host: RegistrySettings()})
+    for mirror, message in messages.items():
+        requested = Settings({"a.invalid": RegistrySettings(mirrors=(mirror,)), faulty.host: RegistrySettings()})
         with pytest.raises(RegistryUnreachable, match=message):
-            pulled(store, "a.invalid/web:1", asked)
+            run_pull(store, "a.invalid/web:1", requested)
 
 
 def test_silent_registry_times_out(store: ImageStore, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -154,4 +156,4 @@ def test_silent_registry_times_out(store: ImageStore, monkeypatch: pytest.Monkey
     with socket.create_server(("127.0.0.1", 0)) as silent:
         mirror = f"http://127.0.0.1:{silent.getsockname()[1]}"
         with pytest.raises(RegistryUnreachable, match="timed out"):
-            pulled(store, "a.invalid/web:1", Settings({"a.invalid": RegistrySettings(mirrors=(mirror,))}))
+            run_pull(store, "a.invalid/web:1", Settings({"a.invalid": RegistrySettings(mirrors=(mirror,))}))

@@ -17,7 +17,7 @@ from orch_images.registry.errors import RegistryUnreachable, SettingsInvalid
 from orch_images.registry.proxies import proxy_for
 from orch_images.registry.settings import RegistrySettings, Settings
 from unit.images.registries import DEADLINE_S, USER, RealRegistry
-from unit.images.test_registry_pull import needs_registry, own_certificate
+from unit.images.test_registry_pull import needs_registry, self_signed_certificate
 
 
 @contextmanager
@@ -55,7 +55,10 @@ def test_login_through_a_proxy(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) 
         with closing(RegistryClient(name, settings, lambda _name: Credentials(*USER))) as client:
             client.check()
 
-    with RealRegistry(tmp_path, own_certificate(tmp_path), wants_login=True) as registry, tunnel_to(registry) as proxy:
+    with (
+        RealRegistry(tmp_path, self_signed_certificate(tmp_path), requires_login=True) as registry,
+        tunnel_to(registry) as proxy,
+    ):
         monkeypatch.setenv("HTTPS_PROXY", f"http://a:b%40@{proxy}")
         check(insecure=True)
         with pytest.raises(RegistryUnreachable, match="does not trust"):

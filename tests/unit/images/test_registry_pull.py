@@ -33,7 +33,7 @@ from orch_images.registry.pull import pull, resolve
 from orch_images.registry.settings import RegistrySettings, Settings
 from orch_images.store import ImageStore
 from unit.images.archives import OCI_INDEX, config_of, digest, entry, folder, tar
-from unit.images.registries import DOCKER_MANIFEST, DOCKER_REGISTRY, BadRegistry, Content, RealRegistry, image, index
+from unit.images.registries import DOCKER_MANIFEST, DOCKER_REGISTRY, Content, FaultyRegistry, RealRegistry, image, index
 
 pytestmark = pytest.mark.slow
 
@@ -42,16 +42,16 @@ NONE = Settings()
 
 
 def layers(*, size_bytes: int = 200_000) -> list[bytes]:
-    """Two layers, the second with content that does not compress."""
+    """Returns two layers, the second with content that does not compress."""
     noise = random.Random(7).randbytes(size_bytes)
     return [tar(folder("etc"), entry("etc/name", b"first")), tar(entry("noise", noise), entry("etc/name", b"second"))]
 
 
-def pulled(store: ImageStore, name: str, settings_: Settings = NONE) -> list[str]:
+def run_pull(store: ImageStore, name: str, settings_: Settings = NONE) -> list[str]:
     """Pulls an image and returns the progress lines."""
-    said: list[str] = []
-    pull(store, name, said.append, settings_)
-    return said
+    messages: list[str] = []
+    pull(store, name, messages.append, settings_)
+    return messages
 
 
 def content_of(store: ImageStore, name: str, path: str) -> bytes:
@@ -59,7 +59,7 @@ def content_of(store: ImageStore, name: str, path: str) -> bytes:
     return (Path(store.lower_dirs(store.resolve(name))[0]) / path).read_bytes()
 
 
-def assert_nothing_half(store: ImageStore) -> None:
+def assert_no_partial_image(store: ImageStore) -> None:
     """Checks that a failed pull left nothing except resumable downloads."""
     assert store.list() == ()
     assert all((layer / "layer.json").is_file() for layer in (store.root / "layers").iterdir())
@@ -77,8 +77,8 @@ def no_login(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 
 
 @pytest.fixture
-def bad() -> Iterator[BadRegistry]:
-    with BadRegistry() as registry:
+def faulty() -> Iterator[FaultyRegistry]:
+    with FaultyRegistry() as registry:
         yield registry
 
 
@@ -89,16 +89,16 @@ def bad() -> Iterator[BadRegistry]:
 def test_pull_by_tag_and_digest(store: ImageStore, tmp_path: Path) -> None:
     """Both references give the same image, nothing is downloaded twice, and the digest resolves locally."""
     with RealRegistry(tmp_path) as registry:
-        pushed = registry.push("team/web", "1", image(layers(), kind=DOCKER_MANIFEST))
+        run_push = registry.push("team/web", "1", image(layers(), kind=DOCKER_MANIFEST))
         name = f"{registry.host}/team/web"
-        assert pulled(store, f"{name}:1")[-1] == f"Status: Downloaded newer image for {name}:1"
+        assert run_pull(store, f"{name}:1")[-1] == f"Status: Downloaded newer image for {name}:1"
         assert content_of(store, f"{name}:1", "etc/name") == b"second"
-        assert resolve(f"{name}:1", NONE) == f"{name}@{pushed}"
-        assert store.resolve(f"{name}@{pushed}").id == store.resolve(f"{name}:1").id
-        assert pulled(store, f"{name}:1")[-1] == f"Status: Image is up to date for {name}:1"
+        assert resolve(f"{name}:1", NONE) == f"{name}@{run_push}"
+        assert store.resolve(f"{name}@{run_push}").id == store.resolve(f"{name}:1").id
+        assert run_pull(store, f"{name}:1")[-1] == f"Status: Image is up to date for {name}:1"
         other = ImageStore(tmp_path / "other", durable=False)
-        pulled(other, f"{name}@{pushed}")
-        assert other.resolve(f"{name}@{pushed}").id == store.resolve(f"{name}:1").id
+        run_pull(other, f"{name}@{run_push}")
+        assert other.resolve(f"{name}@{run_push}").id == store.resolve(f"{name}:1").id
     assert store.remove(f"{name}:1", in_use=()).deleted_id, "the digest is removed with the last tag"
 
 
@@ -106,10 +106,10 @@ def test_pull_by_tag_and_digest(store: ImageStore, tmp_path: Path) -> None:
 def test_pull_selects_this_platform_from_an_index(store: ImageStore, tmp_path: Path) -> None:
     """The image is pinned by the index's digest, and zstd layers are supported."""
     with RealRegistry(tmp_path) as registry:
-        content = image(layers(), squeeze=lambda raw: zstandard.ZstdCompressor().compress(raw))
+        content = image(layers(), compress=lambda raw: zstandard.ZstdCompressor().compress(raw))
         registry.push("web", "ours", content)
         pinned = registry.push_manifest("web", "many", index(content), OCI_INDEX)
-        pulled(store, f"{registry.host}/web:many")
+        run_pull(store, f"{registry.host}/web:many")
         assert store.resolve(f"{registry.host}/web@{pinned}").manifest_digest == digest(content.manifest)
 
 
@@ -117,23 +117,23 @@ def test_pull_selects_this_platform_from_an_index(store: ImageStore, tmp_path: P
 @pytest.mark.filterwarnings("ignore::urllib3.exceptions.InsecureRequestWarning")
 def test_tls_uses_the_configured_ca(store: ImageStore, tmp_path: Path) -> None:
     """A registry with a private CA is trusted only if the settings specify that CA."""
-    certificate, key = own_certificate(tmp_path)
+    certificate, key = self_signed_certificate(tmp_path)
     with RealRegistry(tmp_path, (certificate, key)) as registry:
         registry.push("web", "1", image(layers()))
         # This name does not count as loopback, so the certificate is verified.
         mirror = Settings({"example.test": RegistrySettings(mirrors=(registry.url,))})
         host = registry.host
         with pytest.raises(RegistryUnreachable, match="does not trust"):
-            pulled(store, "example.test/web:1", Settings({**mirror.registries, host: RegistrySettings()}))
-        assert_nothing_half(store)
+            run_pull(store, "example.test/web:1", Settings({**mirror.registries, host: RegistrySettings()}))
+        assert_no_partial_image(store)
         trusted = Settings({**mirror.registries, host: RegistrySettings(ca=str(certificate))})
-        pulled(store, "example.test/web:1", trusted)
-        careless = Settings({**mirror.registries, host: RegistrySettings(insecure=True)})
-        pulled(ImageStore(tmp_path / "other", durable=False), "example.test/web:1", careless)
+        run_pull(store, "example.test/web:1", trusted)
+        insecure = Settings({**mirror.registries, host: RegistrySettings(insecure=True)})
+        run_pull(ImageStore(tmp_path / "other", durable=False), "example.test/web:1", insecure)
     assert content_of(store, "example.test/web:1", "etc/name") == b"second"
 
 
-def own_certificate(folder_: Path) -> tuple[Path, Path]:
+def self_signed_certificate(directory: Path) -> tuple[Path, Path]:
     """Creates a self-signed certificate for localhost."""
     key = ec.generate_private_key(ec.SECP256R1())
     name = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, "localhost")])
@@ -146,7 +146,7 @@ def own_certificate(folder_: Path) -> tuple[Path, Path]:
         .add_extension(names, critical=False)
         .sign(key, hashes.SHA256())
     )
-    paths = folder_ / "registry.pem", folder_ / "registry.key"
+    paths = directory / "registry.pem", directory / "registry.key"
     paths[0].write_bytes(certificate.public_bytes(serialization.Encoding.PEM))
     paths[1].write_bytes(
         key.private_bytes(serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption())
@@ -157,59 +157,59 @@ def own_certificate(folder_: Path) -> tuple[Path, Path]:
 # ---- failures ---------------------------------------------------------------------------------------
 
 
-def test_interrupted_download_resumes(store: ImageStore, bad: BadRegistry) -> None:
+def test_interrupted_download_resumes(store: ImageStore, faulty: FaultyRegistry) -> None:
     """No byte is downloaded twice although every connection breaks after 50 kB."""
     content = image(layers())
-    bad.put("1", content)
-    bad.break_after = 50_000
-    pulled(store, f"{bad.host}/web:1")
-    assert content_of(store, f"{bad.host}/web:1", "etc/name") == b"second"
-    wanted = sum(len(raw) for raw in content.blobs.values()) - len(config_of(content.layers))
-    assert bad.served_bytes - len(config_of(content.layers)) == wanted
+    faulty.put("1", content)
+    faulty.break_after = 50_000
+    run_pull(store, f"{faulty.host}/web:1")
+    assert content_of(store, f"{faulty.host}/web:1", "etc/name") == b"second"
+    expected = sum(len(raw) for raw in content.blobs.values()) - len(config_of(content.layers))
+    assert faulty.served_bytes - len(config_of(content.layers)) == expected
     assert not any((store.root / "downloads").iterdir())
 
 
-def test_download_restarts_without_range_support(store: ImageStore, bad: BadRegistry) -> None:
+def test_download_restarts_without_range_support(store: ImageStore, faulty: FaultyRegistry) -> None:
     """An interrupted download starts over, and completes once the connection is stable."""
-    bad.put("1", image(layers()))
-    bad.with_ranges, bad.break_after = False, 50_000
+    faulty.put("1", image(layers()))
+    faulty.with_ranges, faulty.break_after = False, 50_000
     with pytest.raises(RegistryUnreachable, match="resume the download"):
-        pulled(store, f"{bad.host}/web:1")
-    assert_nothing_half(store)
-    bad.break_after = 0
-    pulled(store, f"{bad.host}/web:1")
-    assert content_of(store, f"{bad.host}/web:1", "etc/name") == b"second"
+        run_pull(store, f"{faulty.host}/web:1")
+    assert_no_partial_image(store)
+    faulty.break_after = 0
+    run_pull(store, f"{faulty.host}/web:1")
+    assert content_of(store, f"{faulty.host}/web:1", "etc/name") == b"second"
 
 
-def test_digest_mismatch_is_rejected(tmp_path: Path, bad: BadRegistry) -> None:
+def test_digest_mismatch_is_rejected(tmp_path: Path, faulty: FaultyRegistry) -> None:
     """One changed byte in a layer, config or pinned manifest fails the pull, and nothing is kept."""
     content = image(layers())
     for name in [*content.blobs, digest(content.manifest)]:
         store = ImageStore(tmp_path / name, durable=False)
-        bad.put("1", content)
-        if name in bad.blobs:
-            bad.blobs[name] = bytes([bad.blobs[name][0] ^ 1]) + bad.blobs[name][1:]
+        faulty.put("1", content)
+        if name in faulty.blobs:
+            faulty.blobs[name] = bytes([faulty.blobs[name][0] ^ 1]) + faulty.blobs[name][1:]
         else:
-            bad.manifests[name] = (content.manifest + b" ", content.media_type)
+            faulty.manifests[name] = (content.manifest + b" ", content.media_type)
         with pytest.raises(DigestMismatch):
-            pulled(store, f"{bad.host}/web@{digest(content.manifest)}")
-        assert_nothing_half(store)
+            run_pull(store, f"{faulty.host}/web@{digest(content.manifest)}")
+        assert_no_partial_image(store)
         assert not (store.root / "downloads" / f"{name.removeprefix('sha256:')}.part").exists()
 
 
 @pytest.mark.parametrize("change", [-1, 1])
-def test_size_mismatch_is_rejected(tmp_path: Path, bad: BadRegistry, change: int) -> None:
+def test_size_mismatch_is_rejected(tmp_path: Path, faulty: FaultyRegistry, change: int) -> None:
     """A config or layer whose size is off by one is rejected immediately, even if its digest matches."""
     content = image(layers())
     document = json.loads(content.manifest)
     for part in (document["config"], document["layers"][1]):
         part["size"] += change
         store = ImageStore(tmp_path / part["digest"], durable=False)
-        lying = Content(json.dumps(document).encode(), content.media_type, content.blobs)
-        bad.put("1", lying)
+        mismatched = Content(json.dumps(document).encode(), content.media_type, content.blobs)
+        faulty.put("1", mismatched)
         with pytest.raises(ImageError, match=r"size|more than|manifest says"):
-            pulled(store, f"{bad.host}/web:1")
-        assert_nothing_half(store)
+            run_pull(store, f"{faulty.host}/web:1")
+        assert_no_partial_image(store)
         part["size"] -= change
 
 
@@ -222,7 +222,9 @@ def test_size_mismatch_is_rejected(tmp_path: Path, bad: BadRegistry, change: int
         ({"layers": {"mediaType": "application/vnd.in-toto+json"}}, "does not unpack"),
     ],
 )
-def test_non_images_are_rejected(store: ImageStore, bad: BadRegistry, change: dict[str, Any], message: str) -> None:
+def test_non_images_are_rejected(
+    store: ImageStore, faulty: FaultyRegistry, change: dict[str, Any], message: str
+) -> None:
     """Ambiguous documents, artifacts and encrypted layers are rejected."""
     content = image(layers())
     document = json.loads(content.manifest)
@@ -231,46 +233,46 @@ def test_non_images_are_rejected(store: ImageStore, bad: BadRegistry, change: di
             document["layers"][0] |= value
         else:
             document[key] = {**document[key], **value} if key in document else value
-    bad.put("1", Content(json.dumps(document).encode(), content.media_type, content.blobs))
+    faulty.put("1", Content(json.dumps(document).encode(), content.media_type, content.blobs))
     with pytest.raises(ArchiveRefused, match=message):
-        pulled(store, f"{bad.host}/web:1")
-    assert_nothing_half(store)
+        run_pull(store, f"{faulty.host}/web:1")
+    assert_no_partial_image(store)
 
 
-def test_layer_urls_are_ignored(store: ImageStore, bad: BadRegistry) -> None:
+def test_layer_urls_are_ignored(store: ImageStore, faulty: FaultyRegistry) -> None:
     """A layer's `urls` are never requested, because they could point into the node's network."""
     content = image(layers())
     document = json.loads(content.manifest)
-    with BadRegistry() as other:
+    with FaultyRegistry() as other:
         other.blobs.update(content.blobs)
         for layer in document["layers"]:
             layer["urls"] = [f"http://{other.host}/v2/web/blobs/{layer['digest']}"]
-        bad.put("1", Content(json.dumps(document).encode(), content.media_type, content.blobs))
-        pulled(store, f"{bad.host}/web:1")
+        faulty.put("1", Content(json.dumps(document).encode(), content.media_type, content.blobs))
+        run_pull(store, f"{faulty.host}/web:1")
         assert other.seen == []
 
 
-def test_slow_download_is_aborted(store: ImageStore, bad: BadRegistry, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_slow_download_is_aborted(store: ImageStore, faulty: FaultyRegistry, monkeypatch: pytest.MonkeyPatch) -> None:
     """A download below the minimum rate fails, and its partial file is kept."""
     monkeypatch.setattr(pace, "WINDOW_S", 0.5)
-    monkeypatch.setattr(pace, "LEAST_BYTES", 1 << 30)
-    bad.put("1", image(layers()))
-    bad.pause_s = 0.2
+    monkeypatch.setattr(pace, "WINDOW_BYTES_MIN", 1 << 30)
+    faulty.put("1", image(layers()))
+    faulty.pause_s = 0.2
     with pytest.raises(RegistryUnreachable, match="bytes arrived in"):
-        pulled(store, f"{bad.host}/web:1")
-    assert_nothing_half(store)
+        run_pull(store, f"{faulty.host}/web:1")
+    assert_no_partial_image(store)
     assert any((store.root / "downloads").iterdir())
 
 
 def test_disk_space_is_checked_before_download(
-    store: ImageStore, bad: BadRegistry, monkeypatch: pytest.MonkeyPatch
+    store: ImageStore, faulty: FaultyRegistry, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The error says how much space is needed and how to free some."""
     monkeypatch.setattr(os, "statvfs", lambda _place: SmallDisk())
-    bad.put("1", image(layers()))
+    faulty.put("1", image(layers()))
     with pytest.raises(DiskFull, match="orch image prune"):
-        pulled(store, f"{bad.host}/web:1")
-    assert not any("/blobs/" in path for path, _ in bad.seen[2:])
+        run_pull(store, f"{faulty.host}/web:1")
+    assert not any("/blobs/" in path for path, _ in faulty.seen[2:])
 
 
 class SmallDisk:
@@ -279,37 +281,37 @@ class SmallDisk:
     f_frsize, f_blocks, f_bavail = 1, 10_000_000, 100_001
 
 
-def test_foreign_platform_is_rejected(store: ImageStore, bad: BadRegistry) -> None:
+def test_foreign_platform_is_rejected(store: ImageStore, faulty: FaultyRegistry) -> None:
     """The error lists the image's platforms."""
     content = image(layers())
-    bad.put("1", content, index(content, "riscv64", "mips", ours=False), OCI_INDEX)
+    faulty.put("1", content, index(content, "riscv64", "mips", ours=False), OCI_INDEX)
     with pytest.raises(ArchiveRefused, match="linux/riscv64, linux/mips"):
-        pulled(store, f"{bad.host}/web:1")
-    bad.put("2", content, index(content, "riscv64", "mips"), OCI_INDEX)
-    pulled(store, f"{bad.host}/web:2")
+        run_pull(store, f"{faulty.host}/web:1")
+    faulty.put("2", content, index(content, "riscv64", "mips"), OCI_INDEX)
+    run_pull(store, f"{faulty.host}/web:2")
 
 
-def test_diff_id_mismatch_is_rejected(store: ImageStore, bad: BadRegistry) -> None:
+def test_diff_id_mismatch_is_rejected(store: ImageStore, faulty: FaultyRegistry) -> None:
     """A layer that matches the manifest but not the config's diff ID is rejected."""
     first, second = layers()
-    bad.put("1", image([first, second], config=config_of([second, first])))
+    faulty.put("1", image([first, second], config=config_of([second, first])))
     with pytest.raises(DigestMismatch):
-        pulled(store, f"{bad.host}/web:1")
-    assert_nothing_half(store)
+        run_pull(store, f"{faulty.host}/web:1")
+    assert_no_partial_image(store)
 
 
-def test_pull_uses_the_nodes_credentials(store: ImageStore, bad: BadRegistry, no_login: Path) -> None:
+def test_pull_uses_the_nodes_credentials(store: ImageStore, faulty: FaultyRegistry, no_login: Path) -> None:
     """Correct credentials work. Missing or wrong ones cause an error with advice."""
-    bad.put("1", image(layers()))
-    bad.user = ("ann", "secret")
-    name = f"{bad.host}/web:1"
+    faulty.put("1", image(layers()))
+    faulty.user = ("ann", "secret")
+    name = f"{faulty.host}/web:1"
     with pytest.raises(NotInRegistry, match="requires a login"):
-        pulled(store, name)
-    write_login(no_login, bad.host, "ann:wrong")
+        run_pull(store, name)
+    write_login(no_login, faulty.host, "ann:wrong")
     with pytest.raises(RegistryDenied, match="log in as a user who has access"):
-        pulled(store, name)
-    write_login(no_login, bad.host, "ann:secret")
-    pulled(store, name)
+        run_pull(store, name)
+    write_login(no_login, faulty.host, "ann:secret")
+    run_pull(store, name)
     assert content_of(store, name, "etc/name") == b"second"
 
 
@@ -317,97 +319,97 @@ def write_login(path: Path, host: str, pair: str) -> None:
     path.write_text(json.dumps({"auths": {host: {"auth": base64.b64encode(pair.encode()).decode()}}}))
 
 
-def test_public_image_uses_an_anonymous_token(store: ImageStore, bad: BadRegistry) -> None:
+def test_public_image_uses_an_anonymous_token(store: ImageStore, faulty: FaultyRegistry) -> None:
     """The client requests an anonymous token, as public registries require."""
-    bad.put("1", image(layers()))
-    bad.user, bad.anonymous = ("ann", "secret"), True
-    pulled(store, f"{bad.host}/web:1")
+    faulty.put("1", image(layers()))
+    faulty.user, faulty.anonymous = ("ann", "secret"), True
+    run_pull(store, f"{faulty.host}/web:1")
 
 
-def test_redirect_drops_the_authorization_header(store: ImageStore, bad: BadRegistry) -> None:
+def test_redirect_drops_the_authorization_header(store: ImageStore, faulty: FaultyRegistry) -> None:
     """Blob requests that are redirected to another host carry no credentials."""
     content = image(layers())
-    with BadRegistry() as other:
+    with FaultyRegistry() as other:
         other.blobs.update(content.blobs)
-        bad.put("1", content)
-        bad.user, bad.anonymous, bad.blobs_at = ("ann", "secret"), True, other.host
-        pulled(store, f"{bad.host}/web:1")
+        faulty.put("1", content)
+        faulty.user, faulty.anonymous, faulty.blobs_at = ("ann", "secret"), True, other.host
+        run_pull(store, f"{faulty.host}/web:1")
         assert other.seen
         assert all("Authorization" not in headers for _, headers in other.seen)
 
 
-def test_redirect_target_cannot_request_credentials(store: ImageStore, bad: BadRegistry, no_login: Path) -> None:
+def test_redirect_target_cannot_request_credentials(store: ImageStore, faulty: FaultyRegistry, no_login: Path) -> None:
     """The password is not sent to a token server named by a redirect target."""
     content = image(layers())
-    with BadRegistry() as other:
+    with FaultyRegistry() as other:
         other.blobs.update(content.blobs)
         other.user = ("ann", "secret")
-        bad.put("1", content)
-        bad.user, bad.blobs_at = ("ann", "secret"), other.host
-        write_login(no_login, bad.host, "ann:secret")
+        faulty.put("1", content)
+        faulty.user, faulty.blobs_at = ("ann", "secret"), other.host
+        write_login(no_login, faulty.host, "ann:secret")
         with pytest.raises(RegistryDenied):
-            pulled(store, f"{bad.host}/web:1")
+            run_pull(store, f"{faulty.host}/web:1")
         assert other.seen
         assert not any("account=" in path or "Authorization" in headers for path, headers in other.seen)
 
 
-def test_mirrors_are_tried_first(store: ImageStore, bad: BadRegistry) -> None:
+def test_mirrors_are_tried_first(store: ImageStore, faulty: FaultyRegistry) -> None:
     """A mirror that has the image is enough. Otherwise the pull falls back to the registry."""
-    bad.put("1", image(layers()))
-    with BadRegistry() as broken:
+    faulty.put("1", image(layers()))
+    with FaultyRegistry() as broken:
         broken.status = 500
-        mirrors = Settings({bad.host: RegistrySettings(mirrors=(f"http://{broken.host}", "http://127.0.0.1:1"))})
-        pulled(store, f"{bad.host}/web:1", mirrors)
+        mirrors = Settings({faulty.host: RegistrySettings(mirrors=(f"http://{broken.host}", "http://127.0.0.1:1"))})
+        run_pull(store, f"{faulty.host}/web:1", mirrors)
         assert broken.seen
-        only = Settings({"nowhere.invalid": RegistrySettings(mirrors=(f"http://{bad.host}",))})
-        pulled(store, "nowhere.invalid/web:1", only)
+        only = Settings({"nowhere.invalid": RegistrySettings(mirrors=(f"http://{faulty.host}",))})
+        run_pull(store, "nowhere.invalid/web:1", only)
 
 
-def test_pull_errors_are_distinct(store: ImageStore, bad: BadRegistry) -> None:
+def test_pull_errors_are_distinct(store: ImageStore, faulty: FaultyRegistry) -> None:
     """A missing tag, a busy registry and an unreachable registry produce different messages."""
     with pytest.raises(NotInRegistry, match=r"no such image: .*web:9 \(manifest unknown\)"):
-        pulled(store, f"{bad.host}/web:9")
-    bad.status = 429
+        run_pull(store, f"{faulty.host}/web:9")
+    faulty.status = 429
     with pytest.raises(RegistryError, match="is rate limiting"):
-        pulled(store, f"{bad.host}/web:9")
+        run_pull(store, f"{faulty.host}/web:9")
     with pytest.raises(RegistryUnreachable, match=r"check its address"):
-        pulled(store, "127.0.0.1:1/web:9")
+        run_pull(store, "127.0.0.1:1/web:9")
     with pytest.raises(ImageNotFound):
-        store.resolve(f"{bad.host}/web:9")
+        store.resolve(f"{faulty.host}/web:9")
 
 
-WORK = """
+WORKER_SCRIPT = """
 import signal, socket
 from orch_agent.image_jobs import process
-signal.signal(signal.SIGTERM, image_worker.stop)
-image_worker.work(socket.socket(fileno=0))
+signal.signal(signal.SIGTERM, process._on_sigterm)
+process.serve_job(socket.socket(fileno=0))
 """
 
 
 @pytest.mark.parametrize("stop", [signal.SIGKILL, signal.SIGTERM])
-def test_killed_pull_resumes(tmp_path: Path, bad: BadRegistry, stop: signal.Signals) -> None:
+def test_killed_pull_resumes(tmp_path: Path, faulty: FaultyRegistry, stop: signal.Signals) -> None:
     """After a pull is killed at any of five points, the next one resumes and completes."""
     store = ImageStore(tmp_path / "images", durable=False)
     content = image(layers(size_bytes=800_000))
-    bad.put("1", content)
-    name = f"{bad.host}/web:1"
-    moments = random.Random(3)
+    faulty.put("1", content)
+    name = f"{faulty.host}/web:1"
+    rng = random.Random(3)
     for _ in range(5):
-        bad.pause_s = 0.004
-        command = [sys.executable, "-c", WORK]
+        faulty.pause_s = 0.004
+        command = [sys.executable, "-c", WORKER_SCRIPT]
         ours, theirs = socket.socketpair()
         with subprocess.Popen(command, stdin=theirs) as worker, ours, ours.makefile("rb") as events:
             theirs.close()
-            wish = {"work": "pull", "root": str(store.root), "reference": name, "login": {}}
-            ours.sendall(json.dumps(wish).encode() + b"\n")
+            request = {"work": "pull", "root": str(store.root), "reference": name, "login": {}}
+            ours.sendall(json.dumps(request).encode() + b"\n")
             assert b"progress" in events.readline()  # the pull has started
-            time.sleep(moments.uniform(0, 0.15))
+            time.sleep(rng.uniform(0, 0.15))
             worker.send_signal(stop)
             events.read()
         for seen in store.list():
             assert content_of(store, seen.id, "etc/name") == b"second"
-    bad.pause_s = 0
-    pulled(store, name)
+    faulty.pause_s = 0
+    run_pull(store, name)
     assert content_of(store, name, "etc/name") == b"second"
     assert not any((store.root / "downloads").iterdir())
     assert not any((store.root / "staging").iterdir())
@@ -436,7 +438,7 @@ def test_any_manifest_is_parsed_or_rejected(change: dict[str, object], kind: str
 @pytest.mark.timeout(1800)
 @settings(max_examples=100_000, deadline=None)
 @given(st.dictionaries(_KEYS, JSON), st.sampled_from(["", *manifests.MANIFEST_TYPES, *manifests.INDEX_TYPES]))
-def test_a_hundred_thousand_manifests(change: dict[str, object], kind: str) -> None:
+def test_hundred_thousand_manifests(change: dict[str, object], kind: str) -> None:
     """Each of 100,000 random manifests is either parsed or rejected as malformed."""
     read_manifest(change, kind)
 

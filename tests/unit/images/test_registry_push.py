@@ -14,7 +14,7 @@ from orch_images.registry.push import push
 from orch_images.registry.settings import Settings
 from orch_images.store import ImageStore
 from unit.images.archives import ARCHITECTURE, docker_save, entry, folder, tar
-from unit.images.registries import DOCKER_REGISTRY, BadRegistry, RealRegistry, image
+from unit.images.registries import DOCKER_REGISTRY, FaultyRegistry, RealRegistry, image
 
 pytestmark = pytest.mark.slow
 
@@ -28,14 +28,14 @@ def no_login(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("DOCKER_CONFIG", str(tmp_path / "docker"))
 
 
-def pushed(store: ImageStore, name: str) -> list[str]:
+def run_push(store: ImageStore, name: str) -> list[str]:
     """Pushes an image and returns the progress lines."""
-    said: list[str] = []
-    push(store, name, said.append, NONE)
-    return said
+    messages: list[str] = []
+    push(store, name, messages.append, NONE)
+    return messages
 
 
-def made_here(store: ImageStore, name: str) -> str:
+def create_local_image(store: ImageStore, name: str) -> str:
     """Creates an image with a locally packed layer, as a build does, and returns its ID."""
     stage = store.layers.stage()
     tree = stage / "tree"
@@ -53,14 +53,14 @@ def test_local_image_round_trips(store: ImageStore, tmp_path: Path) -> None:
     """The pulled image has the same ID. Pushing it again, under any tag, uploads no layers."""
     with RealRegistry(tmp_path) as registry:
         name = f"{registry.host}/team/made:1"
-        made = made_here(store, name)
-        said = pushed(store, name)
-        assert any(line.endswith(": Pushed") for line in said)
-        again = pushed(store, name)
+        created = create_local_image(store, name)
+        messages = run_push(store, name)
+        assert any(line.endswith(": Pushed") for line in messages)
+        again = run_push(store, name)
         assert any(line.endswith(": Layer already exists") for line in again)
-        assert again[-1] == said[-1], "the same bytes give the same digest"
+        assert again[-1] == messages[-1], "the same bytes give the same digest"
         other = ImageStore(tmp_path / "other", durable=False)
-        assert pull(other, name, lambda _text: None, NONE).id == made
+        assert pull(other, name, lambda _text: None, NONE).id == created
         assert (Path(other.lower_dirs(other.resolve(name))[0]) / "file").read_bytes() == b"content" * 50_000
 
 
@@ -69,10 +69,10 @@ def test_pulled_image_keeps_its_digest(store: ImageStore, tmp_path: Path) -> Non
     """Pushing under a new tag in the same repository reuses the original manifest."""
     with RealRegistry(tmp_path) as registry:
         content = image([tar(folder("etc"), entry("etc/name", b"x", uname="someone"))])
-        came = registry.push("web", "1", content)
+        received = registry.push("web", "1", content)
         pull(store, f"{registry.host}/web:1", lambda _text: None, NONE)
         store.tag(f"{registry.host}/web:1", f"{registry.host}/web:2")
-        assert came in pushed(store, f"{registry.host}/web:2")[-1]
+        assert received in run_push(store, f"{registry.host}/web:2")[-1]
 
 
 @needs_registry
@@ -81,15 +81,15 @@ def test_pulled_layer_is_mounted_or_copied(store: ImageStore, tmp_path: Path, *,
     """The original blob is mounted within a registry and copied between registries."""
     (tmp_path / "one").mkdir()
     (tmp_path / "two").mkdir()
-    with RealRegistry(tmp_path / "one") as one, RealRegistry(tmp_path / "two") as two:
-        target = one if same else two
+    with RealRegistry(tmp_path / "one") as item, RealRegistry(tmp_path / "two") as two:
+        target = item if same else two
         content = image([tar(folder("etc"), entry("etc/name", b"x", uname="someone"))])
-        one.push("base", "1", content)
-        pull(store, f"{one.host}/base:1", lambda _text: None, NONE)
+        item.push("base", "1", content)
+        pull(store, f"{item.host}/base:1", lambda _text: None, NONE)
         name = f"{target.host}/team/other:1"
-        store.tag(f"{one.host}/base:1", name)
-        said = pushed(store, name)
-        assert any(("Mounted from base" if same else "Copied from") in line for line in said), said
+        store.tag(f"{item.host}/base:1", name)
+        messages = run_push(store, name)
+        assert any(("Mounted from base" if same else "Copied from") in line for line in messages), messages
         other = ImageStore(tmp_path / "other", durable=False)
         assert pull(other, name, lambda _text: None, NONE).id == store.resolve(name).id
 
@@ -100,10 +100,10 @@ def test_loaded_image_keeps_its_layers(store: ImageStore, tmp_path: Path) -> Non
     store.load(_archive(tmp_path, [tar(folder("etc"), entry("etc/name", b"x", uname="someone"))], "web:1"))
     with RealRegistry(tmp_path) as registry:
         name = f"{registry.host}/web:1"
-        came = store.tag("web:1", name)
-        pushed(store, name)
+        received = store.tag("web:1", name)
+        run_push(store, name)
         other = ImageStore(tmp_path / "other", durable=False)
-        assert pull(other, name, lambda _text: None, NONE).id == came.id
+        assert pull(other, name, lambda _text: None, NONE).id == received.id
 
 
 def _archive(tmp_path: Path, layers: list[bytes], name: str) -> Path:
@@ -114,33 +114,31 @@ def _archive(tmp_path: Path, layers: list[bytes], name: str) -> Path:
 
 def test_push_without_credentials_is_denied(store: ImageStore) -> None:
     """The error tells the user to log in."""
-    with BadRegistry() as registry:
+    with FaultyRegistry() as registry:
         registry.user = ("ann", "secret")
-        made_here(store, f"{registry.host}/web:1")
+        create_local_image(store, f"{registry.host}/web:1")
         with pytest.raises(RegistryDenied, match="log in first"):
-            pushed(store, f"{registry.host}/web:1")
+            run_push(store, f"{registry.host}/web:1")
 
 
-def test_unreachable_registry_fails_before_packing(
-    store: ImageStore, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_unreachable_registry_fails_before_packing(store: ImageStore, monkeypatch: pytest.MonkeyPatch) -> None:
     """A wrong port is reported without waiting for compression."""
 
     def never(*_: object) -> None:
         pytest.fail("a layer was packed")
 
-    made_here(store, "127.0.0.1:1/web:1")
+    create_local_image(store, "127.0.0.1:1/web:1")
     monkeypatch.setattr(store.layers, "write", never)
     with pytest.raises(RegistryUnreachable):
-        pushed(store, "127.0.0.1:1/web:1")
+        run_push(store, "127.0.0.1:1/web:1")
 
 
 def test_missing_image_and_digest_reference_are_rejected(store: ImageStore) -> None:
     """Both errors are reported before anything is uploaded."""
     with pytest.raises(ImageNotFound):
-        pushed(store, "localhost:1/absent:1")
+        run_push(store, "localhost:1/absent:1")
     with pytest.raises(InvalidReference, match="push a name with a tag"):
-        pushed(store, f"localhost:1/web@sha256:{'0' * 64}")
+        run_push(store, f"localhost:1/web@sha256:{'0' * 64}")
 
 
 @needs_registry
@@ -150,7 +148,7 @@ def test_push_and_pull_count_bytes(store: ImageStore, tmp_path: Path) -> None:
     received: list[Transfer] = []
     with RealRegistry(tmp_path) as registry:
         name = f"{registry.host}/counted:1"
-        made_here(store, name)
+        create_local_image(store, name)
         push(store, name, lambda _text: None, NONE, on_transfer=sent.append)
         pull(ImageStore(tmp_path / "other", durable=False), name, lambda _text: None, NONE, on_transfer=received.append)
     size = sent[-1].total_bytes

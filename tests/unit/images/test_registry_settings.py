@@ -27,9 +27,12 @@ def test_settings_determine_endpoints(tmp_path: Path) -> None:
     assert found.endpoints("own.example:5000") == (
         RegistryEndpoint("https://own.example:5000", ca="/etc/own.pem", registry="own.example:5000"),
     )
-    assert [one.url for one in found.endpoints("old.example")] == ["https://old.example", "http://old.example"]
-    assert [one.url for one in found.endpoints("127.0.0.1:5000")] == ["https://127.0.0.1:5000", "http://127.0.0.1:5000"]
-    assert [one.url for one in found.endpoints("10.0.0.1:5000")] == ["https://10.0.0.1:5000"]
+    assert [item.url for item in found.endpoints("old.example")] == ["https://old.example", "http://old.example"]
+    assert [item.url for item in found.endpoints("127.0.0.1:5000")] == [
+        "https://127.0.0.1:5000",
+        "http://127.0.0.1:5000",
+    ]
+    assert [item.url for item in found.endpoints("10.0.0.1:5000")] == ["https://10.0.0.1:5000"]
 
 
 def test_missing_file_gives_defaults(tmp_path: Path) -> None:

@@ -23,7 +23,7 @@ def test_every_assignment_advances_the_time(store: ImageStore) -> None:
     assert store.tagged_at_unix_ms("web:1") == future + 2
 
 
-def test_a_copy_of_an_older_image_does_not_take_the_tag(store: ImageStore) -> None:
+def test_copy_of_an_older_image_does_not_take_the_tag(store: ImageStore) -> None:
     """A task that fetches the previous image does not undo a build on its node."""
     built = add(store, "new")
     copied = add(store, "old", copied_at=1)
@@ -31,7 +31,7 @@ def test_a_copy_of_an_older_image_does_not_take_the_tag(store: ImageStore) -> No
     assert store.resolve(copied).references == ()
 
 
-def test_a_table_without_times_is_readable(store: ImageStore) -> None:
+def test_table_without_times_is_readable(store: ImageStore) -> None:
     """Tags written by an older version count as older than any new one."""
     image_id = add(store, "a")
     path = store.root / "images.json"

@@ -25,13 +25,13 @@ def layers(tmp_path: Path) -> LayerStore:
     return new_layers(tmp_path)
 
 
-def new_layers(place: Path) -> LayerStore:
+def new_layers(location: Path) -> LayerStore:
     for name in ("layers", "staging"):
-        (place / name).mkdir()
-    return LayerStore(place / "layers", place / "staging", durable=False)
+        (location / name).mkdir()
+    return LayerStore(location / "layers", location / "staging", durable=False)
 
 
-def written_again(layers: LayerStore, raw: bytes) -> bytes:
+def reproduce(layers: LayerStore, raw: bytes) -> bytes:
     """Unpacks a tar and returns the store's reproduction of it."""
     name = digest(raw)
     layers.unpack(io.BytesIO(raw), diff_id=name, chain_id=name, limits=DEFAULT_UNPACK_LIMITS)
@@ -56,7 +56,7 @@ def test_every_kind_of_entry(layers: LayerStore, form: int) -> None:
         form=form,
     )
     raw += b"\0" * 9000 + b"and more" * 9000
-    assert written_again(layers, raw) == raw
+    assert reproduce(layers, raw) == raw
 
 
 def test_overwritten_files_are_reproduced(layers: LayerStore) -> None:
@@ -72,7 +72,7 @@ def test_overwritten_files_are_reproduced(layers: LayerStore) -> None:
         entry("a", b"last"),
         entry("a/", type=tarfile.DIRTYPE, mode=0o755),
     )
-    assert written_again(layers, raw) == raw
+    assert reproduce(layers, raw) == raw
     tree = layers.tree(digest(raw))
     assert sorted(path.name for path in tree.iterdir()) == ["a", "link", "other"]
 
@@ -94,7 +94,7 @@ def test_any_accepted_tar_is_reproduced(
     """Entries may appear in any order and any number of times."""
     raw = tar(*entries, form=form) + tail
     try:
-        again = written_again(new_layers(tmp_path_factory.mktemp("record")), raw)
+        again = reproduce(new_layers(tmp_path_factory.mktemp("record")), raw)
     except ArchiveRefused:
         return
     assert again == raw
@@ -103,22 +103,22 @@ def test_any_accepted_tar_is_reproduced(
 def test_damaged_record_is_reported(layers: LayerStore) -> None:
     """A truncated record or a missing file causes an error with advice."""
     raw = tar(entry("a", b"x" * 5000), entry("b", b"y"))
-    assert written_again(layers, raw) == raw
-    place = layers.tree(digest(raw)).parent
-    record = place / "tar.record"
+    assert reproduce(layers, raw) == raw
+    location = layers.tree(digest(raw)).parent
+    record = location / "tar.record"
     whole = record.read_bytes()
     record.write_bytes(whole[:-20])
     with pytest.raises(StoreCorrupt, match="pull or load it again"):
         layers.write(digest(raw), lambda _data: None)
     record.write_bytes(whole)
-    (place / "diff" / "b").unlink()
+    (location / "diff" / "b").unlink()
     with pytest.raises(StoreCorrupt, match="pull or load it again"):
         layers.write(digest(raw), lambda _data: None)
 
 
 def test_oversized_record_is_dropped(tmp_path: Path) -> None:
     """The layer remains usable without its record."""
-    recorder = TarRecorder(tmp_path, at_most_bytes=10_000)
+    recorder = TarRecorder(tmp_path, max_bytes=10_000)
     for _ in range(10):
         recorder.raw(random.Random(2).randbytes(70_000))
     recorder.finish()

@@ -18,7 +18,7 @@ from orch_images.errors import ArchiveRefused
 from orch_images.layers.merged import Attributes, LayerWriter, MergedTree
 from orch_images.model import read_config
 from orch_images.store import ImageStore
-from orch_images.tar.compression import opened
+from orch_images.tar.compression import open_decompressed
 from unit.images.archives import docker_save, entry, folder, hardlink, symlink, tar
 
 pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="unpacking sets owners: needs root")
@@ -30,7 +30,7 @@ def device(name: str) -> Entry:
 
 
 def load(store: ImageStore, *layers: bytes) -> dict[str, Path]:
-    """Load an image, check that its layers keep their bytes, and return its visible paths."""
+    """Loads an image, checks that its layers keep their bytes, and returns its visible paths."""
     (image,) = store.load(io.BytesIO(docker_save((list(layers), ["unusual:1"]))))
     for chain_id, layer in zip(image.chain_ids, layers, strict=True):
         written = io.BytesIO()
@@ -126,7 +126,7 @@ def test_sparse_formats(store: ImageStore, tmp_path: Path, version: str) -> None
     ("extents", "size"), [("0,1,0,1", 9), ("8,2", 9), ("0,1", 9), ("0", 9), ("-1,2", 9), ("0,2", 2**50)]
 )
 def test_invalid_sparse_maps(store: ImageStore, extents: str, size: int) -> None:
-    """Inconsistent maps and files beyond the size limit are refused."""
+    """Inconsistent maps and files beyond the size limit are rejected."""
     with pytest.raises(ArchiveRefused):
         load(store, tar(entry("a", b"xx", pax_headers={"GNU.sparse.map": extents, "GNU.sparse.size": str(size)})))
 
@@ -146,7 +146,7 @@ _ENTRIES = st.one_of(
 @settings(max_examples=60, deadline=None)
 @given(st.lists(st.lists(_ENTRIES, max_size=5), min_size=2, max_size=3))
 def test_random_stacks(tmp_path_factory: pytest.TempPathFactory, layers: list[list[Entry]]) -> None:
-    """Any stack of layers is refused or keeps its bytes, and never touches a file outside the store."""
+    """Any stack of layers is rejected or keeps its bytes, and never touches a file outside the store."""
     root = tmp_path_factory.mktemp("stack")
     victim = root / "outside" / "a"
     victim.parent.mkdir()
@@ -177,7 +177,9 @@ def test_copies_skip_devices_and_overlay_attributes(tmp_path: Path) -> None:
 
 def test_zstd_may_start_with_a_skippable_frame() -> None:
     """The output of pzstd is recognised."""
-    assert opened(io.BytesIO(b"\x50\x2a\x4d\x18\x01\0\0\0?" + zstandard.compress(b"tar")))[1].read(9) == b"tar"
+    assert (
+        open_decompressed(io.BytesIO(b"\x50\x2a\x4d\x18\x01\0\0\0?" + zstandard.compress(b"tar")))[1].read(9) == b"tar"
+    )
 
 
 def test_configs_are_read_as_docker_reads_them() -> None:

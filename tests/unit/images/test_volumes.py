@@ -10,8 +10,8 @@ from orch_agent.volumes.store import InvalidVolumeName, VolumeInUse, VolumeNotFo
 pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="volumes keep owners: needs root")
 
 
-def names(folder: str | Path) -> list[str]:
-    return sorted(path.name for path in Path(folder).iterdir())
+def names(directory: str | Path) -> list[str]:
+    return sorted(path.name for path in Path(directory).iterdir())
 
 
 @pytest.fixture
@@ -36,14 +36,14 @@ def volumes(tmp_path: Path) -> VolumeStore:
 
 def test_volume_is_created_once_and_persists(volumes: VolumeStore, tmp_path: Path) -> None:
     """The first use creates a volume with its labels. Later uses and processes find it unchanged."""
-    made = volumes.ensure("db", labels={"a": "b"})
-    Path(made.path, "f").write_text("kept")
-    assert volumes.ensure("db", labels={"other": "x"}) == made
+    created = volumes.ensure("db", labels={"a": "b"})
+    Path(created.path, "f").write_text("kept")
+    assert volumes.ensure("db", labels={"other": "x"}) == created
     again = VolumeStore(tmp_path / "volumes")
-    assert again.inspect("db") == made
-    assert again.list() == (made,)
-    assert Path(made.path, "f").read_text() == "kept"
-    assert made.path == str(tmp_path / "volumes/db/_data")
+    assert again.inspect("db") == created
+    assert again.list() == (created,)
+    assert Path(created.path, "f").read_text() == "kept"
+    assert created.path == str(tmp_path / "volumes/db/_data")
 
 
 def test_empty_volume_is_populated_from_the_image(volumes: VolumeStore, image: str) -> None:
@@ -66,7 +66,7 @@ def test_content_of_a_volume_is_never_overwritten(volumes: VolumeStore, image: s
     assert names(volumes.ensure("none", image_layers=[image], image_path="/not/there").path) == []
 
 
-def test_a_half_copied_volume_is_copied_again(volumes: VolumeStore, image: str, tmp_path: Path) -> None:
+def test_half_copied_volume_is_copied_again(volumes: VolumeStore, image: str, tmp_path: Path) -> None:
     """The next use repairs a volume whose initial copy was interrupted."""
     data = Path(volumes.ensure("db").path)
     (data / "half").write_text("x")
@@ -75,7 +75,7 @@ def test_a_half_copied_volume_is_copied_again(volumes: VolumeStore, image: str, 
     assert names(data) == ["l", "sub"]
 
 
-def test_a_volume_in_use_is_not_removed(volumes: VolumeStore) -> None:
+def test_volume_in_use_is_not_removed(volumes: VolumeStore) -> None:
     """Removing a mounted volume fails with the task's name, and succeeds once the volume is released."""
     path = Path(volumes.ensure("db").path)
     with pytest.raises(VolumeInUse, match=r"mounted by shop_db\.1"):
@@ -90,7 +90,7 @@ def test_a_volume_in_use_is_not_removed(volumes: VolumeStore) -> None:
 
 
 @pytest.mark.parametrize("name", ["", ".", "..", "../x", "a/b", ".hidden", "-x", "a\0", "x" * 300, "a b"])
-def test_a_name_cannot_leave_the_folder(volumes: VolumeStore, name: str) -> None:
+def test_name_cannot_leave_the_directory(volumes: VolumeStore, name: str) -> None:
     """A name that is not a plain file name is rejected."""
     with pytest.raises(InvalidVolumeName):
         volumes.ensure(name)

@@ -7,7 +7,7 @@ from dataclasses import replace
 
 import pytest
 
-from orch_agent.image_jobs.registry_logins import login_of
+from orch_agent.image_jobs.registry_logins import find_login
 from orch_manager.authorization.scope import StackScope
 from orch_manager.control.quotas import quota_usage
 from orch_model.image_scope import ImageScope
@@ -81,7 +81,7 @@ def test_a_login_without_a_stack_does_not_replace_the_cluster_login() -> None:
         secret = secrets[index]
         secret.meta.version_index, secret.spec.annotations.name, secret.spec.registry = index, name, "docker.io"
         secret.spec.data = RegistryLogin(username=name).SerializeToString()
-    assert login_of("bank/web", "bank", secrets) == RegistryLogin(username="login.docker.io")
+    assert find_login("bank/web", "bank", secrets) == RegistryLogin(username="login.docker.io")
 
 
 def test_a_limited_user_cannot_use_up_the_published_ports() -> None:

@@ -165,7 +165,7 @@ def test_labels_of_other_hosts_are_dropped(tmp_path: Path) -> None:
 
 
 def test_no_descriptor_stays_open(tmp_path: Path) -> None:
-    """Unpacking many folders, or failing, leaves no descriptor behind."""
+    """Unpacking many directories, or failing, leaves no descriptor behind."""
     before = len(list(Path("/proc/self/fd").iterdir()))
     unpack(tmp_path / "a", *(entry(f"d{n}/e/f", b"") for n in range(100)))
     with pytest.raises(ArchiveRefused):

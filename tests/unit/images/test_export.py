@@ -14,7 +14,7 @@ import pytest
 
 from orch_images import digests, reference
 from orch_images.errors import ArchiveRefused, DigestMismatch, ImageNotFound
-from orch_images.export import Saving
+from orch_images.export import ArchiveWriter
 from orch_images.model import ConfigDocument, ImageConfig, write_config
 from orch_images.registry.pull import pull
 from orch_images.registry.settings import Settings
@@ -41,7 +41,7 @@ def built(store: ImageStore, name: str, *contents: bytes) -> str:
 
 def saved(store: ImageStore, *names: str, leave_out: tuple[str, ...] = (), offline: bool = False) -> bytes:
     written = io.BytesIO()
-    Saving(store, written.write, leave_out=leave_out, offline=offline, settings=Settings()).save(names)
+    ArchiveWriter(store, written.write, leave_out=leave_out, offline=offline, settings=Settings()).save(names)
     return written.getvalue()
 
 
@@ -102,10 +102,10 @@ def test_podman_loads_both_forms(store: ImageStore) -> None:
     """Podman loads the archive in both the Docker and the OCI format, with the same name and ID."""
     image_id = built(store, "web:1", b"base", b"top")
     for form in ("docker-archive", "oci-archive"):
-        with tempfile.TemporaryDirectory(prefix="pm") as place:  # Podman needs short paths
-            archive = Path(place) / "web.tar"
+        with tempfile.TemporaryDirectory(prefix="pm") as base:  # Podman needs short paths
+            archive = Path(base) / "web.tar"
             archive.write_bytes(saved(store, "web:1"))
-            words = ["podman", "--root", f"{place}/root", "--runroot", f"{place}/run", "--tmpdir", f"{place}/tmp",
+            words = ["podman", "--root", f"{base}/root", "--runroot", f"{base}/run", "--tmpdir", f"{base}/tmp",
                      "--storage-driver", "vfs", "--cgroup-manager", "cgroupfs", "--events-backend", "none"]  # fmt: skip
             pulled = subprocess.run(
                 [*words, "pull", "-q", f"{form}:{archive}"], capture_output=True, text=True, timeout=60, check=False
@@ -133,24 +133,24 @@ def test_existing_layers_are_omitted(store: ImageStore, tmp_path: Path) -> None:
 
 def test_only_the_requested_image_is_accepted(store: ImageStore, tmp_path: Path) -> None:
     """A different image is rejected, and names in the archive are ignored."""
-    wanted, another = built(store, "postgres:16", b"one"), built(store, "web:1", b"two")
+    expected, another = built(store, "postgres:16", b"one"), built(store, "web:1", b"two")
     other = other_store(tmp_path)
     path = tmp_path / "sent.tar"
     path.write_bytes(saved(store, "web:1"))
     with pytest.raises(DigestMismatch, match="is not the image"):
-        other.accept(path, wanted, "web:1")
+        other.accept(path, expected, "web:1")
     path.write_bytes(saved(store, "web:1", "postgres:16"))
     with pytest.raises(DigestMismatch, match="is not the image"):
         other.accept(path, another, "web:1")
     path.write_bytes(saved(store, "postgres:16"))
-    assert other.accept(path, wanted, "mine:1").references == ("mine:1",)
+    assert other.accept(path, expected, "mine:1").references == ("mine:1",)
     assert [info.references for info in other.list()] == [("mine:1",)]
 
 
-def test_an_imported_root_file_system_can_be_saved(store: ImageStore, tmp_path: Path) -> None:
+def test_imported_root_file_system_can_be_saved(store: ImageStore, tmp_path: Path) -> None:
     """The layer's digest is that of orch's repacked tar, whichever tool created the input."""
-    strange = tar(entry("./etc/motd", b"hello", uname="somebody", mtime=5), folder("./etc"), form=tarfile.GNU_FORMAT)
-    info = store.import_rootfs(io.BytesIO(strange), "root:1")
+    unexpected = tar(entry("./etc/motd", b"hello", uname="somebody", mtime=5), folder("./etc"), form=tarfile.GNU_FORMAT)
+    info = store.import_rootfs(io.BytesIO(unexpected), "root:1")
     other = other_store(tmp_path)
     other.load(io.BytesIO(saved(store, "root:1")))
     assert other.resolve("root:1").id == info.id
@@ -159,11 +159,11 @@ def test_an_imported_root_file_system_can_be_saved(store: ImageStore, tmp_path: 
 def test_foreign_layers_are_reproduced(store: ImageStore, tmp_path: Path) -> None:
     """Layers from another tool are saved byte for byte, and a modified file is detected."""
     layer = tar(entry("f", b"x", uname="somebody"), form=tarfile.GNU_FORMAT)
-    (came,) = store.load(io.BytesIO(docker_save(([layer], ["strange:1"]))))
+    (received,) = store.load(io.BytesIO(docker_save(([layer], ["strange:1"]))))
     other = other_store(tmp_path)
     (again,) = other.load(io.BytesIO(saved(store, "strange:1")))
-    assert again.id == came.id
-    (Path(store.lower_dirs(came)[0]) / "f").write_bytes(b"y")
+    assert again.id == received.id
+    (Path(store.lower_dirs(received)[0]) / "f").write_bytes(b"y")
     with pytest.raises(DigestMismatch, match="remove the image from this node"):
         saved(store, "strange:1")
 
@@ -184,15 +184,15 @@ def test_pulled_image_keeps_its_digests(store: ImageStore, tmp_path: Path, monke
     assert other.resolve(name).id == pulled.id
     sent = tmp_path / "sent.tar"
     sent.write_bytes(saved(store, pinned, offline=True))
-    for wanted in (pinned, pulled.id):
-        fresh = other_store(tmp_path / str(len(wanted)))
-        assert fresh.accept(sent, wanted, name).manifest_digest == digest(content.manifest)
+    for expected in (pinned, pulled.id):
+        fresh = other_store(tmp_path / str(len(expected)))
+        assert fresh.accept(sent, expected, name).manifest_digest == digest(content.manifest)
         assert fresh.resolve(pinned).id == fresh.resolve(name).id == pulled.id
         fresh.collect_garbage()
         assert saved(fresh, pinned, offline=True) == sent.read_bytes()
-    lie = f"{pinned.partition('@')[0]}@sha256:{'0' * 64}"
+    forged = f"{pinned.partition('@')[0]}@sha256:{'0' * 64}"
     with pytest.raises(DigestMismatch, match="does not match its digest"):
-        other_store(tmp_path / "lied-to").accept(sent, lie, name)
+        other_store(tmp_path / "lied-to").accept(sent, forged, name)
 
 
 def test_missing_image_writes_nothing(store: ImageStore) -> None:
@@ -200,5 +200,5 @@ def test_missing_image_writes_nothing(store: ImageStore) -> None:
     built(store, "web:1", b"base")
     written = io.BytesIO()
     with pytest.raises(ImageNotFound):
-        Saving(store, written.write).save(["web:1", "web:2"])
+        ArchiveWriter(store, written.write).save(["web:1", "web:2"])
     assert written.getvalue() == b""

@@ -10,7 +10,7 @@ from pathlib import Path
 
 from orch_agent.image_jobs.build_runner import RuntimeStepRunner
 from orch_images.build.builder import Builder
-from orch_images.build.contexts import ContextFolder
+from orch_images.build.contexts import BuildContext
 from orch_images.build.runner import StepCommand
 from orch_images.layers.snapshots import Snapshots
 from orch_images.registry.pull import pull
@@ -20,16 +20,16 @@ from orch_images.store import ImageStore
 
 def build(root: Path, runner: RuntimeStepRunner, context: Path) -> None:
     """Builds a context, sometimes with the cache."""
-    builder = Builder(ImageStore(root / "images", durable=False), runner, secrets_folder=root / "secrets")
+    builder = Builder(ImageStore(root / "images", durable=False), runner, secrets_dir=root / "secrets")
     dockerfile = (context / "Dockerfile").read_text()
     no_cache = random.Random().random() < 0.5
-    builder.build(ContextFolder(context), dockerfile, tag="built", secrets={"s": b"geheim"}, no_cache=no_cache)
+    builder.build(BuildContext(context), dockerfile, tag="built", secrets={"s": b"geheim"}, no_cache=no_cache)
 
 
 def main() -> None:
     """Starts at a random stage of the cycle and prints each stage's name before running it."""
-    folder, socket, name, archive, context, seed = sys.argv[1:]
-    root = Path(folder)
+    directory, socket, name, archive, context, seed = sys.argv[1:]
+    root = Path(directory)
     store = ImageStore(root / "images", durable=False)
     snapshots = Snapshots(root / "snapshots")
     runner = RuntimeStepRunner(socket)

@@ -47,15 +47,13 @@ paths = st.lists(names, min_size=1, max_size=3).map("/".join)
     ),
     st.sampled_from([tarfile.GNU_FORMAT, tarfile.PAX_FORMAT]),
 )
-def test_reads_tarfile_output(
-    files: list[tuple[str, bytes, int, int, int, dict[str, bytes]]], form: int
-) -> None:
+def test_reads_tarfile_output(files: list[tuple[str, bytes, int, int, int, dict[str, bytes]]], form: int) -> None:
     """Names of any length and script, owners, modes, times, attributes and content are read correctly."""
-    made = []
+    created = []
     for path, content, mode, uid, mtime, xattrs in files:
         headers = {f"SCHILY.xattr.{key}": value.decode("utf-8", "surrogateescape") for key, value in xattrs.items()}
-        made.append(entry(path, content, mode=mode, uid=uid, gid=uid, mtime=mtime, pax_headers=headers))
-    found = read(tar(*made, form=form))
+        created.append(entry(path, content, mode=mode, uid=uid, gid=uid, mtime=mtime, pax_headers=headers))
+    found = read(tar(*created, form=form))
     assert len(found) == len(files)
     for (item, content), (path, written, mode, uid, mtime, xattrs) in zip(found, files, strict=True):
         assert (item.name, content, item.kind) == (path, written, TarEntryKind.FILE)
@@ -73,7 +71,7 @@ def test_random_bytes_do_not_crash_the_reader(noise: bytes) -> None:
 
 @settings(max_examples=150, deadline=None)
 @given(st.data())
-def test_a_changed_byte_is_read_or_refused(data: st.DataObject) -> None:
+def test_changed_byte_is_read_or_rejected(data: st.DataObject) -> None:
     """A corrupted archive is either read or cleanly rejected."""
     long = entry("d/" + "n" * 180, b"content", pax_headers={"mtime": "1.5", "SCHILY.xattr.user.a": "b"})
     raw = bytearray(tar(folder("d"), long, symlink("d/l", "t" * 150)))
@@ -84,14 +82,14 @@ def test_a_changed_byte_is_read_or_refused(data: st.DataObject) -> None:
 
 
 @pytest.mark.parametrize("cut", [1, 100, 511, 513, 600, 1100, 1537])
-def test_a_truncated_archive_is_refused(cut: int) -> None:
-    """An archive that was cut off within a header or a file is refused."""
+def test_truncated_archive_is_rejected(cut: int) -> None:
+    """An archive that was cut off within a header or a file is rejected."""
     raw = tar(entry("a", b"x" * 600), entry("b", b"y" * 10))
     with pytest.raises(ArchiveRefused):
         read(raw[:cut])
 
 
-def test_a_pax_size_overrides_the_header() -> None:
+def test_pax_size_overrides_the_header() -> None:
     """The size in an extended header applies, so that content is never mistaken for a header."""
     info, _ = entry("big", b"")
     raw = info.tobuf(tarfile.PAX_FORMAT)
@@ -112,7 +110,7 @@ def test_fractions_of_seconds_and_years_before_1970_are_kept() -> None:
 
 
 def test_old_directories_and_devices_are_recognised() -> None:
-    """A file whose name ends with a slash is a folder, as before ustar; device numbers are read."""
+    """A file whose name ends with a slash is a directory, as before ustar; device numbers are read."""
     old = tarfile.TarInfo("old/")
     old.type = tarfile.AREGTYPE
     device = entry("null", type=tarfile.CHRTYPE, devmajor=1, devminor=3)
@@ -148,8 +146,8 @@ def test_limits_are_enforced(raw: bytes, limits: UnpackLimits) -> None:
         {"path": "p" * 5000},
     ],
 )
-def test_extended_headers_out_of_range_are_refused(headers: dict[str, str]) -> None:
-    """Values that no file can have, and sparse files without a map, are refused."""
+def test_extended_headers_out_of_range_are_rejected(headers: dict[str, str]) -> None:
+    """Values that no file can have, and sparse files without a map, are rejected."""
     body = b""
     for key, value in headers.items():
         record = f" {key}={value}\n".encode()
@@ -164,6 +162,6 @@ def test_extended_headers_out_of_range_are_refused(headers: dict[str, str]) -> N
         read(raw)
 
 
-def test_an_empty_archive_has_no_entries() -> None:
+def test_empty_archive_has_no_entries() -> None:
     """Two zero blocks are an archive without entries."""
     assert read(bytes(1024)) == []
