@@ -1,7 +1,12 @@
-"""Runs a manager; orchd starts it: `python -m orch_manager --state-dir DIR --run-dir DIR --node-id ID ...`.
+"""The manager's entry point. orchd runs `python -m orch_manager --state-dir DIR --run-dir DIR --node-id ID ...`.
 
-Exit status: 0 stopped as asked; 1 something failed, a restart may help; 2 wrong arguments; 3 the state cannot be used,
-a restart does not help; 4 the state is sealed, and no key that opens it was given; 5 the cluster removed this manager.
+Exit status:
+    0: stopped on request.
+    1: failed; a restart may help.
+    2: invalid arguments.
+    3: the state is unusable; a restart will not help.
+    4: the state is locked and no valid key was supplied.
+    5: this manager was removed from the cluster.
 """
 
 from __future__ import annotations
@@ -35,28 +40,29 @@ EXIT_STATE_UNUSABLE = 3
 EXIT_LOCKED = 4
 EXIT_REMOVED = 5
 _PR_SET_PDEATHSIG = 1  # include/uapi/linux/prctl.h
-_GC_THRESHOLD = 10_000  # new objects before cycles are looked for: a deploy makes thousands that reference counts free
+# Allocations between garbage collections. A deploy creates thousands of objects that reference counting frees.
+_GC_THRESHOLD = 10_000
 
 
 def _parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(
         prog="orch_manager", description="The manager process of an orch node; orchd starts it."
     )
-    parser.add_argument("--state-dir", type=Path, required=True, help="folder of the log and the snapshots")
-    parser.add_argument("--run-dir", type=Path, required=True, help="folder of the socket")
-    parser.add_argument("--node-id", required=True, help="id of this node")
-    parser.add_argument("--identity-dir", type=Path, help="folder with the node's certificate; needed to listen on TCP")
-    parser.add_argument("--listen-address", default="", help="for managers, agents and people; empty: nowhere")
-    parser.add_argument("--advertise-address", default="", help="where those reach it; by default where it listens")
-    parser.add_argument("--bootstrap", type=Path, help="first objects of a new cluster; ignored when there is one")
-    parser.add_argument("--join", default="", help="a manager of the cluster to join; ignored when it has joined")
+    parser.add_argument("--state-dir", type=Path, required=True, help="directory for the Raft log and snapshots")
+    parser.add_argument("--run-dir", type=Path, required=True, help="directory for the Unix socket")
+    parser.add_argument("--node-id", required=True, help="ID of this node")
+    parser.add_argument("--identity-dir", type=Path, help="directory with the node certificate; required for TCP")
+    parser.add_argument("--listen-address", default="", help="TCP address to listen on (default: none)")
+    parser.add_argument("--advertise-address", default="", help="address to advertise (default: the listen address)")
+    parser.add_argument("--bootstrap", type=Path, help="initial objects of a new cluster; ignored if it exists")
+    parser.add_argument("--join", default="", help="address of a manager to join; ignored after joining")
     parser.add_argument(
-        "--force-new-cluster", action="store_true", help="go on as the only manager: for a quorum that is lost for good"
+        "--force-new-cluster", action="store_true", help="continue as the only manager after permanently losing quorum"
     )
-    parser.add_argument("--unlock-key-file", type=Path, help="holds the key of a locked cluster; removed once read")
+    parser.add_argument("--unlock-key-file", type=Path, help="file with the unlock key; deleted after reading")
     metrics = f"127.0.0.1:{defaults.MANAGER_METRICS_PORT}"
-    parser.add_argument("--metrics-address", default=metrics, help="where /metrics is served; empty: nowhere")
-    parser.add_argument("--parent-pid", type=int, default=0, help="end when this process, which started it, ends")
+    parser.add_argument("--metrics-address", default=metrics, help="address for /metrics; empty to disable")
+    parser.add_argument("--parent-pid", type=int, default=0, help="exit when this parent process exits")
     parser.add_argument("--log-level", default="info", choices=("debug", "info", "warning", "error"))
     return parser
 
@@ -70,7 +76,7 @@ async def _run(arguments: argparse.Namespace) -> None:
     identity: IdentitySource | None = None
     if arguments.identity_dir is not None:
         identity = IdentitySource(
-            IdentityStore(arguments.identity_dir), lambda error: _log.warning("identity cannot be read", reason=error)
+            IdentityStore(arguments.identity_dir), lambda error: _log.warning("identity.unreadable", reason=error)
         )
     if arguments.listen_address:
         listen = parse_address(arguments.listen_address, "the address to listen on")
@@ -109,23 +115,23 @@ async def _run(arguments: argparse.Namespace) -> None:
 
 
 def _die_with(parent_pid: int) -> None:
-    """Has the kernel end this process when the one that started it ends (prctl(2), PR_SET_PDEATHSIG).
+    """Asks the kernel to kill this process when its parent exits (prctl(2), PR_SET_PDEATHSIG).
 
-    A manager that outlived a killed orchd would keep the next one's manager from starting. SIGKILL loses nothing: what
-    is acknowledged is on the disk.
+    An orphaned manager would prevent the next one from starting. SIGKILL is safe because every acknowledged write is
+    already on disk.
     """
     ctypes.CDLL(None, use_errno=True).prctl(_PR_SET_PDEATHSIG, int(signal.SIGKILL), 0, 0, 0)
     if os.getppid() != parent_pid:
-        sys.exit(EXIT_FAILED)  # it ended before the kernel was told
+        sys.exit(EXIT_FAILED)  # the parent exited before the prctl call
 
 
 def main() -> None:
-    """Entry point."""
+    """Runs the manager and maps errors to exit statuses."""
     arguments = _parser().parse_args()
     if arguments.parent_pid:
         _die_with(arguments.parent_pid)
     logs.configure(level=arguments.log_level)
-    # What is imported stays for good; the store's objects are kept by count, and cycles are few.
+    # Imported modules live forever and store objects rarely form cycles, so the collector can run less often.
     gc.collect()
     gc.freeze()
     gc.set_threshold(_GC_THRESHOLD)
@@ -133,18 +139,18 @@ def main() -> None:
         with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
             runner.run(_run(arguments))
     except StateLocked as error:
-        _log.error("the state is locked", reason=error)
+        _log.error("manager.state_locked", reason=error)
         sys.exit(EXIT_LOCKED)
     except StorageError as error:
-        _log.error("the state cannot be used", reason=error)
+        _log.error("manager.state_unusable", reason=error)
         sys.exit(EXIT_STATE_UNUSABLE)
     except Removed as error:
-        _log.error("removed from the managers", reason=error)
+        _log.error("manager.removed", reason=error)
         sys.exit(EXIT_REMOVED)
     except (RaftError, OrchError) as error:
-        _log.error("the manager ends", reason=error)
+        _log.error("manager.failed", reason=error)
         sys.exit(EXIT_FAILED)
-    _log.info("manager stopped", node=arguments.node_id)
+    _log.info("manager.stopped", node=arguments.node_id)
 
 
 if __name__ == "__main__":

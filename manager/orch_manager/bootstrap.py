@@ -1,4 +1,4 @@
-"""The first objects of a cluster: the Cluster and the Node that founds it."""
+"""Creates the initial objects of a cluster: the Cluster and its first Node."""
 
 from __future__ import annotations
 
@@ -17,27 +17,23 @@ _log = logs.get("manager")
 
 
 def read_founding_objects(path: Path) -> StoreChanges:
-    """The transaction that orchd wrote for a new cluster.
+    """Reads the transaction that orchd prepared for a new cluster.
 
     Raises:
-        InvalidArgument: the file cannot be read, or holds something else.
+        InvalidArgument: the file is unreadable or does not create a cluster.
     """
     try:
         changes = StoreChanges.FromString(path.read_bytes())
     except (OSError, DecodeError) as error:
-        raise InvalidArgument(
-            f"cannot make a cluster from {path}", str(error), "make it with orch cluster init"
-        ) from error
+        raise InvalidArgument(f"cannot create a cluster from {path}", str(error), "run orch cluster init") from error
     creates = [change for change in changes.changes if change.action == ChangeAction.CHANGE_ACTION_CREATE]
     if len(creates) != len(changes.changes) or not any(change.object.HasField("cluster") for change in creates):
-        raise InvalidArgument(
-            f"cannot make a cluster from {path}", "it does not create a cluster", "run orch cluster init"
-        )
+        raise InvalidArgument(f"cannot create a cluster from {path}", "it contains no cluster", "run orch cluster init")
     return changes
 
 
 async def write_founding_objects(store: Store, changes: StoreChanges) -> None:
-    """Writes them, once: a manager that died while its cluster was made does not make another."""
+    """Writes the initial objects unless a cluster exists, so that an interrupted bootstrap can be retried."""
 
     def write(transaction: Transaction) -> bool:
         if transaction.all(Cluster):
@@ -47,4 +43,4 @@ async def write_founding_objects(store: Store, changes: StoreChanges) -> None:
         return True
 
     if await store.update(write, reason="cluster init"):
-        _log.info("cluster made", objects=len(changes.changes))
+        _log.info("cluster.created", objects=len(changes.changes))

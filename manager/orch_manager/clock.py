@@ -1,4 +1,4 @@
-"""Time and chance, handed in from the edge so that a simulation can own both."""
+"""Injectable sources of time and randomness, which let simulations run deterministically."""
 
 from __future__ import annotations
 
@@ -8,14 +8,14 @@ from typing import Final, Protocol
 
 
 class Clock(Protocol):
-    """What time it is."""
+    """A source of wall-clock and monotonic time."""
 
     def unix_ms(self) -> int:
-        """Milliseconds since the epoch: what stands in objects."""
+        """Returns milliseconds since the epoch, for timestamps in stored objects."""
         ...
 
     def monotonic_s(self) -> float:
-        """Seconds that never go back: what time-outs are measured with."""
+        """Returns monotonic seconds, for timeouts."""
         ...
 
 
@@ -23,29 +23,29 @@ class SystemClock:
     """The host's clock."""
 
     def unix_ms(self) -> int:
-        """Milliseconds since the epoch."""
+        """Returns milliseconds since the epoch."""
         return time.time_ns() // 1_000_000
 
     def monotonic_s(self) -> float:
-        """Seconds since some moment in the past."""
+        """Returns monotonic seconds."""
         return time.monotonic()
 
 
 _DIGITS: Final = "0123456789abcdefghijklmnopqrstuvwxyz"
-#: Length of an id: 25 digits of base 36 are 129 bits, as Swarm's.
+#: 25 base-36 digits hold 129 bits, as in Swarm.
 ID_LENGTH: Final = 25
 
 
 class IdSource:
-    """Makes ids of objects: 25 digits of base 36."""
+    """A generator of random object IDs and jitter."""
 
     def __init__(self, chance: random.Random | None = None) -> None:
         self._chance = chance or random.SystemRandom()
 
     def new(self) -> str:
-        """A fresh id."""
+        """Returns a new ID."""
         return "".join(self._chance.choices(_DIGITS, k=ID_LENGTH))
 
     def uniform(self, low: float, high: float) -> float:
-        """A number between the two: for jitter."""
+        """Returns a random number between `low` and `high`."""
         return self._chance.uniform(low, high)

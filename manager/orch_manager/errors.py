@@ -1,4 +1,4 @@
-"""Errors of the store and of consensus, as callers are told them."""
+"""Translates store and Raft errors into API errors."""
 
 from __future__ import annotations
 
@@ -11,40 +11,42 @@ from orch_rpc import errors
 
 
 class NotLeading(errors.Unavailable):
-    """Raised where only a leader may go on; nothing was done. A forwarder takes the call to the leader."""
+    """A request needed the leader and had no effect. The forwarder retries it on the leader."""
 
     def __init__(self, what: str) -> None:
-        super().__init__(what, "this manager does not lead", "ask the leader, or try again soon")
+        super().__init__(what, "this manager is not the leader", "contact the leader, or try again soon")
 
 
 @contextmanager
 def translate_errors(what: str) -> Iterator[None]:
-    """Turns what a write or a read barrier raises into the error a caller understands.
+    """Translates the errors of a write or read barrier into API errors.
 
     Args:
-        what: the first part of the message: "cannot deploy stack shop".
+        what: the first part of the message, such as "cannot deploy stack shop".
 
     Raises:
-        OrchError: the write was refused, or its outcome is unknown.
+        OrchError: the write was rejected, or its outcome is unknown.
     """
     try:
         yield
     except (store_errors.NameTaken, store_errors.DuplicateId) as error:
         raise errors.AlreadyExists(what, str(error)) from error
     except store_errors.VersionConflict as error:
-        raise errors.OutOfDate(what, "it was changed meanwhile", "look at it again, then repeat") from error
+        raise errors.OutOfDate(
+            what, "it was changed concurrently", "review the current version and try again"
+        ) from error
     except store_errors.ObjectNotFound as error:
         raise errors.NotFound(what, str(error)) from error
     except store_errors.TransactionTooLarge as error:
         raise errors.ResourceExhausted(what, str(error)) from error
     except (store_errors.StoreBusy, raft_errors.ProposalQueueFull) as error:
-        raise errors.Unavailable(what, "the manager has more writes waiting than it takes", "try again") from error
+        raise errors.Unavailable(what, "the manager's write queue is full", "try again") from error
     except raft_errors.ProposalOutcomeUnknown as error:
-        raise errors.OutcomeUnknown(what, str(error), "look at the state before repeating it") from error
+        raise errors.OutcomeUnknown(what, str(error), "check the state before retrying") from error
     except raft_errors.NotLeader as error:
         raise NotLeading(what) from error
     except raft_errors.ReadUnconfirmed as error:
         advice = "try again soon; `orch --stale ...` shows what this manager knows, which may be out of date"
-        raise errors.Unavailable(what, "no leader confirmed that it would be current", advice) from error
+        raise errors.Unavailable(what, "no leader confirmed that the state is current", advice) from error
     except raft_errors.RaftError as error:
-        raise errors.Unavailable(what, str(error), "look at the manager's log") from error
+        raise errors.Unavailable(what, str(error), "check the manager's log") from error

@@ -1,12 +1,12 @@
-"""Labels that mean something to orch."""
+"""Object labels that orch interprets."""
 
 from __future__ import annotations
 
 from typing import Final
 
-#: The stack of an object, as docker writes it.
+#: The stack that an object belongs to, as in Docker.
 NAMESPACE_LABEL: Final = "com.docker.stack.namespace"
-#: On a secret or config whose name went to one with new content; kept while something uses it.
+#: Marks a secret or config that was replaced by new content. It is kept while it is in use.
 SUPERSEDED_LABEL: Final = "orch.superseded-by"
-#: On a secret or config that `--prune` removes as soon as nothing uses it.
+#: Marks a secret or config that `--prune` removes once it is unused.
 PRUNED_LABEL: Final = "orch.pruned"

@@ -1,4 +1,4 @@
-"""What only the leader runs: control loops, the dispatcher's hub, the log of transitions. Begins and ends as one."""
+"""Starts and stops everything that runs only on the leader: control loops, dispatcher and transition log."""
 
 from __future__ import annotations
 
@@ -27,22 +27,22 @@ from orch_raft.errors import EngineStopped, NotLeader
 from orch_rpc.errors import Internal
 
 _log = logs.get("manager")
-#: How often, and how many milliseconds apart, the hub of a manager that starts is looked at before it serves.
+#: How many times to poll, 1 ms apart, for the dispatcher to start.
 _SETTLE_POLLS: Final = 200
-#: Further work of a leader, such as keeping the managers: a coroutine that runs until cancelled.
+#: An additional leader-only coroutine that runs until cancelled, such as membership reconciliation.
 Duty = Callable[[], Coroutine[Any, Any, None]]
 
 
 class Leading:
-    """See the module.
+    """The services that run while this manager is the leader.
 
     Args:
-        store: read and written.
-        hub: runs while this manager leads.
-        metrics: told of the loops.
-        clock: what time it is.
-        ids: for new objects.
-        duties: what else runs while this manager leads, by name.
+        store: the cluster state.
+        hub: the agent sessions.
+        metrics: receives measurements from the control loops.
+        clock: the time source.
+        ids: generates object IDs.
+        duties: additional coroutines to run, by name.
     """
 
     def __init__(
@@ -66,40 +66,40 @@ class Leading:
         self._broke = asyncio.Event()
 
     def start(self) -> None:
-        """Begins."""
+        """Starts the services in the background."""
         self._life = asyncio.create_task(self.run(), name="leader")
         self._life.add_done_callback(self._ended)
 
     async def stop(self) -> None:
-        """Ends, before anything else goes on: a manager that leads no longer decides nothing."""
+        """Stops the services and waits for them, so that a former leader makes no more decisions."""
         life, self._life = self._life, None
         if life is not None:
             life.cancel()
             await asyncio.gather(life, return_exceptions=True)
 
     async def settle(self) -> None:
-        """Gives a manager that leads alone a moment to begin, so that its first agent is not turned away."""
+        """Waits briefly for the dispatcher to start, so that a sole manager does not reject its first agent."""
         for _ in range(_SETTLE_POLLS):
             if self._hub.leading:
                 return
             await asyncio.sleep(0.001)
 
     async def broken(self) -> None:
-        """Waits until something that must not end has ended.
+        """Waits until a service crashes.
 
         Raises:
-            Internal: always: it is a defect, and ends the process, which orchd starts again.
+            Internal: always. A crash is a bug, so the process exits and orchd restarts it.
         """
         await self._broke.wait()
         error = self._error
         raise Internal(
-            "the control loops ended",
+            "the control loops crashed",
             f"{type(error).__name__}: {error}",
-            "this is a defect of orch; its log has the details",
+            "this is a bug in orch; see the manager's log for details",
         )
 
     async def run(self) -> None:
-        """Works until cancelled, or until the store says that this manager leads no longer."""
+        """Runs the services until cancelled or until leadership is lost."""
         cluster = next(iter(self._store.all(Cluster)), Cluster())
         period_ms = cluster.spec.dispatcher.heartbeat_period_ms
         if period_ms:
@@ -127,10 +127,10 @@ class Leading:
                 for name, duty in self._duties.items():
                     group.create_task(duty(), name=name)
         except* (NotLeader, EngineStopped):
-            _log.info("leads no longer")
+            _log.info("leader.stopped")
 
     def _ended(self, life: asyncio.Task[None]) -> None:
         if not life.cancelled() and (error := life.exception()) is not None:
-            _log.exception("the control loops ended", error)
+            _log.exception("leader.crashed", error)
             self._error = error
             self._broke.set()

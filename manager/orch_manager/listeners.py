@@ -1,4 +1,4 @@
-"""Where a manager listens: the unix socket of its host, the port of managers, agents and people, that for joining."""
+"""The manager's listeners: the local Unix socket, the mutual TLS port and the join port."""
 
 from __future__ import annotations
 
@@ -30,13 +30,13 @@ AddServicers = Callable[[grpc.aio.Server], None]
 
 @dataclass(frozen=True, slots=True)
 class Listening:
-    """Where to listen."""
+    """The addresses that a manager listens on."""
 
-    #: Of the host's own command line.
+    #: The Unix socket for the local command line.
     socket: Path
-    #: For managers, agents and people; None: nowhere, as in tests of one manager.
+    #: The TCP address for managers, agents and clients, or None to disable TCP.
     address: Address | None = None
-    #: What is shown there.
+    #: The TLS identity to present.
     identity: IdentitySource | None = None
 
 
@@ -44,11 +44,11 @@ class Listeners:
     """The gRPC servers of a manager, started and stopped together.
 
     Args:
-        listening: where.
-        all_servicers: adds everything that a manager answers.
-        joining_servicers: adds what those may ask that have no certificate yet.
-        interceptors: what stands before all of them.
-        observer: told of each call.
+        listening: the addresses to listen on.
+        all_servicers: adds every servicer.
+        joining_servicers: adds the servicers available to nodes without a certificate.
+        interceptors: applied to every call.
+        observer: notified of every call.
     """
 
     def __init__(
@@ -76,10 +76,10 @@ class Listeners:
             joining_servicers(self._joining)
 
     async def start(self) -> None:
-        """Listens.
+        """Starts listening.
 
         Raises:
-            OrchError: an address or the socket cannot be used, or there is no identity.
+            OrchError: an address or the socket is unusable, or the identity is missing.
         """
         # The usual soft limit of 1024 descriptors is below what the connection limits allow.
         hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
@@ -90,12 +90,12 @@ class Listeners:
         if self._joining is not None and address is not None and identity is not None:
             credentials = joining_server_credentials(identity, ConnectionLimiter(address.for_joining.port).accepted)
             await servers.start_on_tls(self._joining, address.for_joining, credentials)
-        # Last: whoever waits for the socket may use the rest as well.
+        # The socket comes last because its appearance signals that the manager is ready.
         await servers.start_on_unix_socket(self._main, self._listening.socket, group=SOCKET_GROUP)
-        _log.info("manager serves", socket=self._listening.socket, address=address or "")
+        _log.info("manager.listening", socket=self._listening.socket, address=address or "")
 
     async def stop(self) -> None:
-        """Listens no more; calls under way get a moment to end."""
+        """Stops listening, with a short grace period for calls in progress."""
         if self._joining is not None:
             await servers.stop(self._joining, grace_s=0)
         await servers.stop(self._main, grace_s=_STOP_GRACE_S)

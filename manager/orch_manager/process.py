@@ -1,4 +1,4 @@
-"""The manager process: the parts joined, and their life from start to stop."""
+"""Assembles the manager's components and runs them from startup to shutdown."""
 
 from __future__ import annotations
 
@@ -70,48 +70,47 @@ from orch_rpc.tls import ManagerChannels
 
 _log = logs.get("manager")
 _SEAL_CHECK_S: Final = 30.0
-#: Makes the engine that a store writes through.
+#: Creates the consensus engine for a store.
 EngineMaker = Callable[[StateMachine, Observer], ConsensusEngine]
 
 
 @dataclass(frozen=True, slots=True)
 class ManagerOptions:
-    """What a manager is started with."""
+    """The configuration of a manager process."""
 
-    #: Where its socket stands.
+    #: The directory for the Unix socket.
     run_dir: Path
-    #: Where it keeps its audit log.
+    #: The directory for the audit log.
     audit_dir: Path
-    #: The node it runs on.
     node_id: str
-    #: Of this software.
+    #: The orch version.
     version: str
-    #: Where /metrics is served; empty: nowhere.
+    #: The address for /metrics. Empty disables metrics.
     metrics_address: str = ""
-    #: First objects of a new cluster, None for one that exists.
+    #: The initial objects of a new cluster, or None for an existing one.
     founding: StoreChanges | None = None
-    #: For managers, agents and people; None: the unix socket alone.
+    #: The TCP address, or None to listen only on the Unix socket.
     listen_address: Address | None = None
-    #: Where those reach it.
+    #: The address that other nodes and clients connect to.
     advertise_address: Address | None = None
-    #: Its certificate; needed to listen, and to speak to other managers.
+    #: The node certificate, required for all TCP connections.
     identity: IdentitySource | None = None
-    #: Managers to ask for admission.
+    #: The managers to send a join request to.
     join: tuple[Address, ...] = ()
-    #: What the state was opened with.
+    #: The key that unlocked the state.
     unlock_key: bytes | None = None
-    #: Of consensus; None: there are no other managers.
+    #: The Raft transport, or None for a standalone manager.
     transport: GrpcTransport | None = None
 
 
 class Manager:
-    """One manager.
+    """A manager with all its components.
 
     Args:
-        options: see there.
-        make_engine: the consensus engine.
-        clock: what time it is.
-        ids: chance.
+        options: the configuration.
+        make_engine: creates the consensus engine.
+        clock: the time source.
+        ids: generates IDs and jitter.
     """
 
     def __init__(
@@ -172,8 +171,8 @@ class Manager:
         """Serves until `stop` is set.
 
         Raises:
-            StorageError, FatalError: the state cannot be used or kept; the process must end.
-            OrchError: an address or the socket cannot be used.
+            StorageError, FatalError: the state cannot be read or written, and the process must exit.
+            OrchError: an address or the socket is unusable.
         """
         await self.store.start()
         try:
@@ -265,7 +264,7 @@ class Manager:
             lives += others
             await self._metrics_server.stop()
             for session in list(self.hub.sessions.values()):
-                session.end("this manager stops", reconnect=True)
+                session.end("this manager is stopping", reconnect=True)
             await listening.stop()
             for life in lives:
                 life.cancel()
@@ -276,12 +275,12 @@ class Manager:
 
     @staticmethod
     async def _ended(others: list[asyncio.Task[None]]) -> None:
-        """Waits until one of these fails; those that end well have done their work."""
+        """Waits until one of the tasks fails. Never returns if they all succeed."""
         await asyncio.gather(*others)
         await asyncio.Event().wait()
 
     async def _settle(self) -> None:
-        """A manager that leads alone leads at once; the others serve before they know who does."""
+        """Waits for the leader services if this manager is already the leader, as a sole manager is."""
         status = self.store.engine.status()
         if leads(status):
             await self.leading.settle()
@@ -297,14 +296,14 @@ class Manager:
         ).run()
 
     async def _hand_over(self) -> None:
-        """A leader that stops does not make the others wait for an election."""
+        """Transfers leadership before shutdown, so that the other managers need not wait for an election."""
         try:
             await self._changes.hand_over()
         except RaftError as error:
-            _log.warning("stops as leader", reason=error)
+            _log.warning("leader.transfer_failed", reason=error)
 
     async def _keep_sealed(self) -> None:
-        """Seals this manager's data keys with the cluster's unlock key, as soon as that is another one."""
+        """Reseals this manager's data keys whenever the cluster's unlock key changes."""
         engine = self.store.engine
         if not isinstance(engine, ReplicatedEngine):
             return
@@ -317,17 +316,17 @@ class Manager:
                     rotated = bool(wanted and sealed_with)
                     await engine.set_unlock_key(wanted)
                     sealed_with = wanted
-                    _log.info("data keys sealed" if wanted else "data keys unsealed", node=self._options.node_id)
+                    _log.info("data_keys.sealed" if wanted else "data_keys.unsealed", node=self._options.node_id)
                     if rotated:
-                        # Whoever had the old unlock key and a copy of the disk has the old data key.
+                        # The old unlock key and a copy of the disk would reveal the old data key.
                         await engine.rotate_data_key()
-                        _log.info("data key changed", node=self._options.node_id)
+                        _log.info("data_keys.rotated", node=self._options.node_id)
                 await signal.wait(_SEAL_CHECK_S)
 
     # ---- leadership ----------------------------------------------------------------------------------
 
     async def _follow_leadership(self) -> None:
-        """Begins and ends the leader's work as leadership comes and goes; ends with the engine."""
+        """Starts and stops the leader services as leadership changes, until the engine stops."""
         async for change in self.store.engine.leadership():
             self.metrics.leader_changes.inc()
             self.leader.changed(acts_here=False)
@@ -339,6 +338,6 @@ class Manager:
 
 
 def _sending_node_id(_context: object) -> str:
-    """The node at the other end: consensus messages are never forwarded, whatever their metadata say."""
+    """Returns the directly connected node. Raft messages are never forwarded, whatever their metadata claims."""
     caller = current_call().caller
     return caller.forwarded_by or caller.id

@@ -1,4 +1,4 @@
-"""Finding objects: by id, by unambiguous prefix, by name, by filters. And what of an object may leave the manager."""
+"""Finds objects by ID, ID prefix, name or filter, and redacts them for clients."""
 
 from __future__ import annotations
 
@@ -18,29 +18,29 @@ from orch_proto.specs_pb2 import NodeRole
 from orch_proto.types_pb2 import ObjectKind
 from orch_rpc.errors import InvalidArgument, NotFound
 
-#: How to look for each kind.
+#: The list commands that do not follow the pattern `orch KIND ls`.
 _LISTING: Final = {"task": "orch ps", "stack": "orch stack ls", "cluster": "orch cluster info"}
 
 
 def kind_of(number: ObjectKind.ValueType) -> Kind:
-    """The kind behind its number on the wire.
+    """Returns the message class for an `ObjectKind`.
 
     Raises:
-        InvalidArgument: this version has no such kind.
+        InvalidArgument: this version does not know the kind.
     """
     try:
         return kind_of_number(number)
     except KeyError as error:
-        raise InvalidArgument("cannot answer", f"there is no kind of object {number}") from error
+        raise InvalidArgument("cannot serve the request", f"unknown object kind {number}") from error
 
 
 def label_of(kind: Kind) -> str:
-    """A kind as sentences call it: service."""
+    """Returns the display name of a kind, such as "service"."""
     return SCHEMA[kind].label
 
 
 def name_of(item: StoreObject) -> str:
-    """What people call an object."""
+    """Returns the display name of an object."""
     if isinstance(item, Task):
         return slot_name(item)
     if isinstance(item, Stack):
@@ -51,7 +51,7 @@ def name_of(item: StoreObject) -> str:
 
 
 def labels_of(item: StoreObject) -> dict[str, str]:
-    """An object's labels; a task has its service's."""
+    """Returns an object's labels. A task has the labels of its service."""
     if isinstance(item, Task):
         return dict(item.service_labels)
     if isinstance(item, Stack):
@@ -60,15 +60,15 @@ def labels_of(item: StoreObject) -> dict[str, str]:
 
 
 def resolve(reader: StoreReader, kind: Kind, reference: str) -> Any:
-    """The object that a reference names: an id, a name, or the beginning of one id.
+    """Resolves an ID, name or unique ID prefix to an object.
 
     Raises:
-        NotFound: nothing is called so.
-        InvalidArgument: several are.
+        NotFound: nothing matches.
+        InvalidArgument: the reference is ambiguous.
     """
     label = label_of(kind)
     what = f"cannot find {label} '{reference}'"
-    look = f"look at them: {_LISTING.get(label, f'orch {label} ls')}"
+    look = f"list them with {_LISTING.get(label, f'orch {label} ls')}"
     if not reference:
         if kind is Cluster and (clusters := reader.all(Cluster)):
             return clusters[0]
@@ -86,25 +86,25 @@ def resolve(reader: StoreReader, kind: Kind, reference: str) -> Any:
         service_name, _, host_name = reference.partition(".")
         named = [item for item in every if item.service_name == service_name and host_name in _host_names(reader, item)]  # type: ignore[union-attr,arg-type]
     if kind is Task and named:
-        # A slot has old tasks too: its name stands for the one that runs, or else for the last one.
+        # Old tasks share the slot's name. Prefer the live task, then the newest.
         newest = max(named, key=lambda item: item.meta.created_at_unix_ms)
         named = [item for item in named if states.is_wanted(item)] or [newest]  # type: ignore[arg-type]
     found = named or [item for item in every if item.id.startswith(reference)]
     if not found:
-        raise NotFound(what, f"no {label} has this name or id", look)
+        raise NotFound(what, f"no {label} has this name or ID", look)
     if len(found) > 1:
-        raise InvalidArgument(what, f"{len(found)} {label}s are called so", f"give more of the id; {look}")
+        raise InvalidArgument(what, f"{len(found)} {label}s match", f"use a longer ID prefix; {look}")
     return found[0]
 
 
 def _host_names(reader: StoreReader, task: Task) -> list[str]:
-    """What else people call the slot of a global service's task: its node's name. Other slots have a number alone."""
+    """Returns the host name that also identifies a global task's slot. Other tasks have none."""
     node = reader.get(Node, task.node_id) if not task.slot else None
     return [node.description.hostname] if node is not None else []
 
 
 def services_within_stacks(reader: StoreReader, name: str) -> list[Service]:
-    """The service that a stack file, and `orch deploy`, call so: ``web``; none or one.
+    """Returns the service with a short name such as ``web``, as a list of at most one.
 
     Raises:
         InvalidArgument: several stacks have such a service.
@@ -122,7 +122,7 @@ def services_within_stacks(reader: StoreReader, name: str) -> list[Service]:
 
 
 def tasks_within_stacks(reader: StoreReader, target: str) -> list[Task]:
-    """Tasks by the names that a stack file, and `orch deploy`, have for them: ``web``, ``web.1``.
+    """Returns the tasks that match a short name such as ``web`` or ``web.1``.
 
     Raises:
         InvalidArgument: several stacks have such a service.
@@ -134,7 +134,7 @@ def tasks_within_stacks(reader: StoreReader, target: str) -> list[Task]:
 
 
 def public(item: StoreObject) -> Object:
-    """An object as it may be shown: never a secret's data, a key or a token's secret."""
+    """Returns a copy of an object without secret data, keys, tokens or passwords."""
     shown = item
     if isinstance(item, Secret):
         shown = copy_of(item)
@@ -196,7 +196,7 @@ def _desired(item: StoreObject) -> set[str]:
     if not isinstance(item, Task):
         return set()
     name = states.state_name(item.desired_state)
-    # As docker has it: running, shutdown, accepted.
+    # Docker's filter values are running, shutdown and accepted.
     return {name, "running"} if states.is_wanted(item) else {name, "shutdown"}
 
 
@@ -207,7 +207,7 @@ def _role(item: StoreObject) -> set[str]:
 
 
 def _matches(reader: StoreReader, key: str, value: str, item: StoreObject) -> bool:  # noqa: PLR0911 - one answer a key
-    """One filter value against one object."""
+    """Returns whether an object matches one filter value."""
     if key == "id":
         return item.id.startswith(value)
     if key == "name":
@@ -246,10 +246,10 @@ _KEYS: Final = (
 
 
 def predicate(reader: StoreReader, filters: Iterable[Filter]) -> Predicate:
-    """All keys must match, values of a key are alternatives.
+    """Builds a predicate from filters. Values of one key are ORed, and keys are ANDed.
 
     Raises:
-        InvalidArgument: there is no such key.
+        InvalidArgument: a key is unknown.
     """
     wanted: dict[str, list[str]] = {}
     for each in filters:

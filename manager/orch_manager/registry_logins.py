@@ -1,4 +1,4 @@
-"""Logins for registries that the cluster keeps: secrets that nodes get for their tasks' images; no task reads them."""
+"""Registry credentials, stored as secrets. Nodes receive them to pull images, but tasks cannot read them."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from orch_rpc.errors import InvalidArgument
 
 
 def login_secret(reader: StoreReader, image: str, stack: str = "") -> Secret | None:
-    """The login for an image's registry: the stack's own, else the cluster's; None: the nodes use theirs."""
+    """Returns the stack's secret for an image's registry, or else the cluster's. If None, nodes use their own."""
     registry = registry_of(image)
     for name in dict.fromkeys((login_name(registry, stack), login_name(registry))):
         for secret in reader.find(Secret, name=name):
@@ -25,7 +25,7 @@ def login_secret(reader: StoreReader, image: str, stack: str = "") -> Secret | N
 def login_for(
     reader: StoreReader, image: str, *, stack: str = "", coming: Iterable[SecretSpec] = ()
 ) -> RegistryLogin | None:
-    """The login itself. `coming` are secrets of a stack that is only just being deployed, and count first."""
+    """Returns the credentials for an image. `coming` holds the secrets being deployed, which take precedence."""
     registry = registry_of(image)
     for spec in coming:
         if spec.registry == registry:
@@ -35,17 +35,20 @@ def login_for(
 
 
 def stack_name(reader: StoreReader, stack_id: str) -> str:
-    """A stack's name; empty for none."""
+    """Returns a stack's name, or an empty string if it does not exist."""
     stack = reader.get(Stack, stack_id) if stack_id else None
     return stack.annotations.name if stack is not None else ""
 
 
 def refuse_login(secret: Secret, what: str) -> None:
-    """To be called for each secret that a service mounts.
+    """Checks that a service may mount a secret.
 
     Raises:
-        InvalidArgument: it is a login.
+        InvalidArgument: the secret holds registry credentials.
     """
     if secret.spec.registry:
-        why = f"secret {secret.spec.annotations.name} is the login for {secret.spec.registry}, which no task can read"
-        raise InvalidArgument(what, why, "leave it out: nodes use it by themselves when they pull")
+        why = (
+            f"secret {secret.spec.annotations.name} holds credentials for {secret.spec.registry}, which no task "
+            "can read"
+        )
+        raise InvalidArgument(what, why, "remove it from the service: nodes use it automatically when they pull")

@@ -1,11 +1,11 @@
-"""Makes the state of a manager, and its identity, from a backup. orchd runs it: `python -m orch_manager.restore ...`.
+"""Restores a manager's state and identity from a backup. orchd runs `python -m orch_manager.restore ...`.
 
-The new cluster has one manager, which takes the place (the node id) of the one that made the backup; certificate
-authority, tokens, services, secrets and the ids of everything are those of the backup, so that nodes whose certificates
-are valid come back by themselves. The other managers of then are workers until they are promoted.
+The restored cluster has one manager, with the node ID of the manager that created the backup. The CA, tokens, services,
+secrets and all IDs are preserved, so nodes with valid certificates reconnect automatically. The other former managers
+become workers until they are promoted again.
 
-Prints `{"node_id": ..., "cluster_id": ...}`. Exit status: 0 done; 1 not done, and the last line of standard error says
-why.
+On success, the program prints `{"node_id": ..., "cluster_id": ...}`. On failure, it exits with status 1 and the last
+line of standard error gives the reason.
 """
 
 from __future__ import annotations
@@ -40,34 +40,32 @@ from orch_rpc.identity import Identity, IdentityStore
 
 @dataclass(frozen=True, slots=True)
 class Restored:
-    """What a backup is turned into."""
+    """The state and identity recovered from a backup."""
 
-    #: The state to begin with.
+    #: The initial content of the store.
     objects: Sequence[StoreObject]
-    #: Of it.
     cluster: Cluster
-    #: This manager's, with its new certificate.
+    #: This manager's node, with its new certificate.
     node: Node
-    #: Of the node.
     identity: Identity
 
 
 def restore(backup: Backup, now_unix_ms: int) -> Restored:
-    """Works out the state and the identity.
+    """Builds the state and identity from a backup.
 
     Raises:
-        InvalidArgument: the backup lacks something.
+        InvalidArgument: the backup is unreadable or incomplete.
         FailedPrecondition: its cluster has no certificate authority.
     """
     try:
         _, items = read_snapshot(io.BytesIO(backup.data))
     except StoreError as error:
         raise InvalidArgument(
-            "cannot use the backup", str(error), "restore it with the version that made it"
+            "cannot use the backup", str(error), "restore it with the version that created it"
         ) from error
     cluster = next((item for item in items if isinstance(item, Cluster)), None)
     if cluster is None:
-        raise InvalidArgument("cannot use the backup", "there is no cluster in it", "name another one")
+        raise InvalidArgument("cannot use the backup", "it contains no cluster", "use another backup")
     own = next((item for item in items if isinstance(item, Node) and item.id == backup.header.node_id), None)
     node = own if own is not None else Node(id=backup.header.node_id)
     key = new_key()
@@ -82,10 +80,10 @@ def restore(backup: Backup, now_unix_ms: int) -> Restored:
 
 
 def write(restored: Restored, backup: Backup, state_dir: Path, identity_dir: Path, address: str) -> None:
-    """Writes both to disk; the identity last, as it is what makes the node a member.
+    """Writes the state and identity to disk. The identity comes last because it makes the node a member.
 
     Raises:
-        RaftError: the state folder cannot be used.
+        RaftError: the state directory is unusable.
         OSError: the identity cannot be written.
     """
     state = State()
@@ -102,12 +100,12 @@ def write(restored: Restored, backup: Backup, state_dir: Path, identity_dir: Pat
 
 
 def main() -> None:
-    """Entry point."""
-    parser = argparse.ArgumentParser(prog="orch_manager.restore", description="Makes a manager's state of a backup.")
-    parser.add_argument("--backup", type=Path, required=True, help="the file")
-    parser.add_argument("--state-dir", type=Path, required=True, help="folder of the log and the snapshots to be made")
-    parser.add_argument("--identity-dir", type=Path, required=True, help="folder where the node's certificate goes")
-    parser.add_argument("--advertise-address", required=True, help="where other managers reach this one")
+    """Restores the backup named on the command line."""
+    parser = argparse.ArgumentParser(prog="orch_manager.restore", description="Restores a manager from a backup.")
+    parser.add_argument("--backup", type=Path, required=True, help="the backup file")
+    parser.add_argument("--state-dir", type=Path, required=True, help="directory for the new Raft log and snapshots")
+    parser.add_argument("--identity-dir", type=Path, required=True, help="directory for the node certificate")
+    parser.add_argument("--advertise-address", required=True, help="address that other managers connect to")
     arguments = parser.parse_args()
     try:
         address = parse_address(arguments.advertise_address)

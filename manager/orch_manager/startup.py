@@ -1,4 +1,4 @@
-"""How a manager process comes by its state: found a cluster, join one, go on alone, or just go on."""
+"""Prepares a manager's state at startup: bootstraps, joins, recovers or resumes a cluster."""
 
 from __future__ import annotations
 
@@ -23,46 +23,45 @@ _log = logs.get("manager")
 
 @dataclass(frozen=True, slots=True)
 class StartupOptions:
-    """What orchd says about it."""
+    """The startup settings that orchd passes to the manager."""
 
-    #: Folder of the log and the snapshots.
+    #: The directory for the Raft log and snapshots.
     state_dir: Path
-    #: This node.
     node_id: str
-    #: ``host:port`` where other managers reach this one; empty: nowhere.
+    #: The ``host:port`` advertised to other managers. Empty for a standalone manager.
     address: str = ""
-    #: File with the first objects of a new cluster.
+    #: The file with the initial objects of a new cluster.
     bootstrap: Path | None = None
-    #: Whether a cluster is to be joined.
+    #: Whether to join an existing cluster.
     join: bool = False
-    #: The state that is there goes on as a cluster of one manager.
+    #: Whether to turn the existing state into a single-manager cluster.
     force_new_cluster: bool = False
-    #: May hold the key of a locked cluster; removed once it was read.
+    #: A file that may hold the unlock key. It is deleted after reading.
     unlock_key_file: Path | None = None
 
 
 @dataclass(frozen=True, slots=True)
 class PreparedState:
-    """What the process goes on with."""
+    """The result of preparing the state directory."""
 
-    #: The consensus engine over the state.
+    #: Creates the consensus engine for that directory.
     make_engine: EngineMaker
-    #: First objects of a new cluster, to be written unless they are there.
+    #: The initial objects of a new cluster, which are written unless they already exist.
     founding: StoreChanges | None = None
-    #: What the state was opened with.
+    #: The key that unlocked the state.
     unlock_key: bytes | None = None
 
 
 async def begin(beginning: StartupOptions, transport: Transport | None) -> PreparedState:
-    """Prepares the state folder. What was prepared before, and cut short, is taken up.
+    """Prepares the state directory, resuming an interrupted attempt if necessary.
 
     Args:
-        beginning: what orchd says.
-        transport: to the other managers.
+        beginning: the settings from orchd.
+        transport: the Raft transport to the other managers.
 
     Raises:
-        StorageError: the folder cannot be used as it is.
-        OrchError: what is to begin with cannot be read.
+        StorageError: the directory is unusable.
+        OrchError: the bootstrap file or unlock key cannot be read.
     """
     return await asyncio.to_thread(_begin, beginning, transport)
 
@@ -79,10 +78,10 @@ def _begin(beginning: StartupOptions, transport: Transport | None) -> PreparedSt
     elif not is_new and is_locked(folder):
         check_unlock_key(folder, unlock_key or b"")
     elif not is_new:
-        unlock_key = None  # nothing is sealed: the key was for a state that is no more
+        unlock_key = None  # the state is not locked, so the key is obsolete
     if beginning.force_new_cluster and not is_new:
         removed = force_new_cluster(folder, unlock_key=unlock_key)
-        _log.warning("goes on as the only manager", removed=[member.node_id for member in removed])
+        _log.warning("cluster.recovered", removed=[member.node_id for member in removed])
 
     def make_engine(machine: StateMachine, observer: Observer) -> ConsensusEngine:
         return ReplicatedEngine(folder, machine, transport=transport, observer=observer, unlock_key=unlock_key)
@@ -99,17 +98,17 @@ def _own_member(beginning: StartupOptions) -> Member:
 
 
 def _founding_objects(bootstrap: Path | None, *, is_new: bool) -> StoreChanges | None:
-    # A manager that is started again gets the same arguments; orchd has removed the file once the cluster was made.
+    # A restarted manager gets the same arguments, but orchd deletes the file once the cluster exists.
     if bootstrap is None or not (is_new or bootstrap.exists()):
         return None
     return read_founding_objects(bootstrap)
 
 
 def _unlock_key(file: Path | None) -> bytes | None:
-    """The key that orchd left in a file; the file does not outlive its being read.
+    """Reads and deletes the unlock key file, if there is one.
 
     Raises:
-        InvalidArgument: what is in it is no key.
+        InvalidArgument: the file does not contain a valid key.
     """
     if file is None or not file.exists():
         return None

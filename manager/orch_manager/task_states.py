@@ -1,4 +1,4 @@
-"""What the states of a task mean. Every loop asks here, so that none has an opinion of its own."""
+"""Task and node state predicates, shared so that all control loops interpret states in the same way."""
 
 from __future__ import annotations
 
@@ -29,37 +29,37 @@ _NAMES: Final = {value: name.removeprefix("TASK_STATE_").lower() for name, value
 
 
 def state_name(state: State.ValueType) -> str:
-    """How a state is called in messages, labels and filters: running."""
+    """Returns the name used in messages, labels and filters, such as "running"."""
     return _NAMES.get(state, str(state))
 
 
 def is_wanted(task: Task) -> bool:
-    """True while the manager wants the task to run, now or soon."""
+    """Returns whether the task's desired state is RUNNING or an earlier one."""
     return task.desired_state <= RUNNING
 
 
 def has_ended(task: Task) -> bool:
-    """True when the task's program is gone for good, as observed."""
+    """Returns whether the task's observed state is terminal."""
     return task.status.state > RUNNING
 
 
 def networks_of(task: Task) -> set[str]:
-    """Ids of the networks that a task is in, or will be; after an update these need not be its service's any more."""
+    """Returns the IDs of a task's networks. After an update, they may differ from those of its service."""
     return set() if has_ended(task) else {attachment.network_id for attachment in task.networks}
 
 
 def holds_resources(task: Task) -> bool:
-    """True while the task takes room on its node: from assignment until it has been seen to end."""
+    """Returns whether the task is assigned to a node and has not finished."""
     return task.status.state >= ASSIGNED and not has_ended(task)
 
 
 def is_stopped(task: Task) -> bool:
-    """True when nothing of the task runs anywhere: it ended, or never reached a node."""
+    """Returns whether the task has finished or was never assigned to a node."""
     return has_ended(task) or task.status.state < ASSIGNED
 
 
 def failed(task: Task) -> bool:
-    """True when the task ended badly by itself."""
+    """Returns whether the task failed or was rejected."""
     return task.status.state in (FAILED, REJECTED)
 
 
@@ -75,7 +75,7 @@ def set_message(task: Task, message: str) -> None:
 
 
 def set_status(task: Task, state: State.ValueType, message: str, *, now_ms: int, term: int, error: str = "") -> None:
-    """Writes what the manager observed, into a task that is the caller's own copy."""
+    """Sets a status on behalf of the manager. The task must be an editable copy."""
     task.status.state = state
     task.status.timestamp_unix_ms = now_ms
     set_message(task, message)
@@ -86,7 +86,7 @@ def set_status(task: Task, state: State.ValueType, message: str, *, now_ms: int,
 
 
 def node_is_up(node: Node | None) -> bool:
-    """True when the node's agent speaks with us, as far as we know."""
+    """Returns whether the node exists and is not marked down."""
     return node is not None and node.status.state != NodeState.NODE_STATE_DOWN
 
 
@@ -98,7 +98,7 @@ def stop_phrase(reason: NodeStopReason.ValueType, *, is_down: bool) -> str:
 
 
 def node_takes_tasks(node: Node) -> str:
-    """Why the node takes no new tasks; empty when it does."""
+    """Returns why the node accepts no new tasks, or an empty string."""
     if node.status.state != NodeState.NODE_STATE_READY:
         return "not ready"
     if node.spec.availability == NodeAvailability.NODE_AVAILABILITY_PAUSE:
@@ -111,7 +111,7 @@ def node_takes_tasks(node: Node) -> str:
 
 
 def without_placement(spec: TaskSpec) -> bytes:
-    """What decides whether a task must be replaced, comparable: all but what the manager alone acts on."""
+    """Serialises a spec for comparison, without the fields that only the manager acts on."""
     bare = TaskSpec()
     bare.CopyFrom(spec)
     bare.ClearField("placement")
@@ -122,9 +122,9 @@ def without_placement(spec: TaskSpec) -> bytes:
 
 
 def needs_new_tasks(old: ServiceSpec, new: ServiceSpec) -> bool:
-    """True when tasks made from `old` cannot stand for `new`.
+    """Returns whether tasks created from `old` are outdated under `new`.
 
-    The template (but for placement) and the published ports count; replicas, labels and update configuration do not
+    The task template and published ports matter. Placement, replicas, labels and the update configuration do not
     (SwarmKit: manager/orchestrator/update/updater.go, isTaskDirty).
     """
     if without_placement(old.task) != without_placement(new.task):
@@ -135,7 +135,7 @@ def needs_new_tasks(old: ServiceSpec, new: ServiceSpec) -> bool:
 
 
 def only_limits_differ(old: ServiceSpec, new: ServiceSpec) -> bool:
-    """True when running tasks made from `old` can stand for `new` once their nodes have set new limits."""
+    """Returns whether tasks created from `old` only need new resource limits to match `new`."""
     bare = []
     for spec in (old, new):
         copied = ServiceSpec()
@@ -148,17 +148,17 @@ def only_limits_differ(old: ServiceSpec, new: ServiceSpec) -> bool:
 
 
 def awaits_limits(task: Task) -> bool:
-    """True while a task's node has not said what became of new limits."""
+    """Returns whether the node has yet to report the result of a limits change."""
     return bool(task.limits_version) and task.status.limits.version != task.limits_version
 
 
 def refused_limits(task: Task) -> str:
-    """Why a task's node could not set the limits that the task is to have; empty when it could, or was not asked."""
+    """Returns why the node could not apply the task's new limits, or an empty string."""
     return task.status.limits.error if task.limits_version and not awaits_limits(task) else ""
 
 
 def newest(tasks: Iterable[Task]) -> Task | None:
-    """The task made last."""
+    """Returns the most recently created task."""
     return max(
         tasks,
         key=lambda task: (task.meta.created_at_unix_ms or 1 << 62, task.meta.version_index, task.id),
@@ -167,7 +167,7 @@ def newest(tasks: Iterable[Task]) -> Task | None:
 
 
 def new_task(service: Service, slot: Slot, *, task_id: str, now_ms: int, term: int) -> Task:
-    """A task of a service's slot as it is now: NEW, wanted RUNNING."""
+    """Returns a NEW task for a slot, with the service's current spec and desired state RUNNING."""
     task = Task(
         id=task_id,
         spec=service.spec.task,
@@ -187,7 +187,7 @@ def new_task(service: Service, slot: Slot, *, task_id: str, now_ms: int, term: i
 
 
 def history_limit(cluster: Cluster | None, default: int) -> int:
-    """How many old tasks are kept per slot; negative: all."""
+    """Returns how many old tasks to keep per slot. A negative number keeps all."""
     if cluster is not None and cluster.spec.orchestration.HasField("task_history_limit"):
         return cluster.spec.orchestration.task_history_limit
     return default

@@ -1,6 +1,5 @@
-"""The control API: what people's tools say to a manager.
+"""The control API, which the command line and other clients call.
 
-`service` is the gRPC side. `stacks/` validates, resolves, compares and applies whole stacks; `objects` creates,
-changes and removes single ones; `queries` finds and filters; `watching` streams changes; `streams` carries logs, exec
-and image data.
+`service` is the gRPC servicer. `stacks/` deploys whole stacks, and `objects` creates, updates and removes single
+objects. `listing` and `watching` serve reads. `streams` carries logs, exec sessions and image data.
 """

@@ -1,4 +1,4 @@
-"""The cluster itself: how it is, its backup, the key that opens locked managers."""
+"""Cluster-level requests: status, backup and the unlock key."""
 
 from __future__ import annotations
 
@@ -34,16 +34,16 @@ BACKUP_FORMAT: Final = 1
 
 
 class ClusterApi:
-    """See the module.
+    """The handler for requests about the cluster as a whole.
 
     Args:
-        store: read.
-        leader: knows who leads.
-        unlock_keys: autolock.
-        clock: what time it is.
+        store: the cluster state.
+        leader: tracks the current leader.
+        unlock_keys: manages autolock.
+        clock: the time source.
         node_id: this manager's node.
-        version: of this software.
-        peers: the other managers; None: there are no others.
+        version: the orch version.
+        peers: a client for the other managers, or None for a standalone manager.
     """
 
     def __init__(
@@ -65,10 +65,10 @@ class ClusterApi:
         self._version = version
         self._peers = peers
 
-    # ---- how it is -----------------------------------------------------------------------------------
+    # ---- status ----
 
     async def info(self, *, stale: bool) -> control.ClusterInfoResponse:
-        """How the cluster is, as the leader sees it; while there is none, or `stale`, as this manager does."""
+        """Returns the leader's view of the cluster, or the local view if `stale` is set or there is no leader."""
         found = self._leader.where()
         if self._peers is None or (found is not None and found.here):
             return self._own_view()
@@ -77,15 +77,15 @@ class ClusterApi:
         try:
             answer = await self._peers.cluster_info(found.address)
         except OrchError as error:
-            _log.warning("the leader does not tell how the cluster is", address=found.address, reason=error)
+            _log.warning("cluster.info_failed", address=found.address, reason=error)
             answer = await self._probed_view(self._peers)
-            answer.warnings.append(f"the leader ({found.address}) did not answer: this is what this manager knows")
+            answer.warnings.append(f"the leader ({found.address}) did not respond; showing this manager's view")
         answer.node_id = self._node_id
         answer.version = self._version
         return answer
 
     async def _probed_view(self, peers: Peers) -> control.ClusterInfoResponse:
-        """Only the leader tracks who is reachable, so any other manager has to ask."""
+        """Returns the local view after probing each manager, because only the leader tracks reachability."""
 
         async def probe(view: MemberView) -> MemberView:
             is_self = view.member.node_id == self._node_id
@@ -144,8 +144,8 @@ class ClusterApi:
         if not answer.leader_node_id:
             needed = quorum.quorum(len(voters))
             warnings.append(
-                f"there is no leader: {needed} of {len(voters)} managers must reach each other. Tasks run on; nothing "
-                f"can be changed"
+                f"there is no leader: {needed} of {len(voters)} managers must reach each other. Tasks keep "
+                "running, but nothing can be changed"
             )
             warnings.append("the counts of nodes and tasks may be out of date")
             if answer.cluster.spec.autolock:
@@ -153,7 +153,9 @@ class ClusterApi:
         else:
             lost = [member.hostname or member.node_id for member in voters if not member.reachable]
             if lost and not answer.tolerates:
-                warnings.append(f"{', '.join(lost)} cannot be reached, and no further manager may be lost")
+                warnings.append(
+                    f"{', '.join(lost)} cannot be reached; the cluster cannot tolerate another manager failure"
+                )
         if len(voters) > 1 and (unwise := quorum.advice(len(voters))):
             warnings.append(unwise)
         return warnings
@@ -161,14 +163,14 @@ class ClusterApi:
     # ---- backup --------------------------------------------------------------------------------------
 
     async def backup(self) -> AsyncIterator[control.BackupPart]:
-        """The whole state as it is now: a header, its bytes, their digest.
+        """Streams a snapshot of the state: a header, the data and its digest.
 
         Raises:
             Unavailable: this manager has no state yet.
         """
         clusters = self._store.all(Cluster)
         if not clusters:
-            raise Unavailable("cannot make a backup", "this manager has not received the state yet", "try again soon")
+            raise Unavailable("cannot create a backup", "this manager has not received the state yet", "try again soon")
         status = self._store.engine.status()
         writer = self._store.snapshot()
         yield control.BackupPart(
@@ -182,7 +184,7 @@ class ClusterApi:
                 node_id=self._node_id,
             )
         )
-        # The view is consistent from here on, whatever is written meanwhile; it is bounded by the store itself.
+        # Later writes do not affect the snapshot. The buffer is no larger than the store, which is in memory anyway.
         stream = io.BytesIO()
         writer(stream)
         data = stream.getbuffer()
@@ -194,5 +196,5 @@ class ClusterApi:
     # ---- autolock ------------------------------------------------------------------------------------
 
     async def unlock_key(self, action: control.UnlockKeyAction.ValueType) -> control.UnlockKeyResponse:
-        """Shows the unlock key, turns autolock on or off, or makes another key."""
+        """Shows or rotates the unlock key, or turns autolock on or off."""
         return control.UnlockKeyResponse(unlock_key=await self._unlock_keys.act(action))

@@ -1,4 +1,4 @@
-"""`Control.Events`: changes told as sentences, from now on. What was before stands in the manager's log."""
+"""Serves `Control.Events`, a live stream of readable events. Past events are only in the manager's log."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ def _task_words(old: Task | None, new: Task) -> tuple[str, str]:
     if old is None or old.status.state != new.status.state:
         return states.state_name(new.status.state), new.status.error or new.status.message
     if old.desired_state != new.desired_state:
-        return f"wanted {states.state_name(new.desired_state)}", new.status.message
+        return f"desired {states.state_name(new.desired_state)}", new.status.message
     if old.status.health.state != new.status.health.state:
         return "health changed", new.status.health.last_output
     if old.status.message != new.status.message:
@@ -33,7 +33,7 @@ def _task_words(old: Task | None, new: Task) -> tuple[str, str]:
 
 
 def _words(event: Event) -> tuple[str, str]:
-    """What happened and why; an empty word for what is no event to people."""
+    """Returns the action and reason of an event. The action is empty if users need not see the event."""
     old, new = event.old, event.new
     if isinstance(new, Task):
         return _task_words(old if isinstance(old, Task) else None, new)
@@ -49,21 +49,23 @@ def _words(event: Event) -> tuple[str, str]:
 
 
 async def cluster_events(store: Store, request: EventsRequest) -> AsyncIterator[ClusterEvent]:
-    """Events until the caller leaves, who has waited for a read barrier.
+    """Streams events until the client disconnects. The caller must pass a read barrier first.
 
     Raises:
-        InvalidArgument: the past was asked for.
-        Unavailable: the caller reads too slowly, or the manager stops.
+        InvalidArgument: past events were requested.
+        Unavailable: the client reads too slowly, or the manager is stopping.
     """
     if request.since_unix_ms or request.since_index:
         raise InvalidArgument(
-            "cannot show past events", "this version keeps none", "ask without since, or read the log"
+            "cannot show past events", "this version does not store them", "omit `since`, or read the manager's log"
         )
     matches = visible_matches(store, request.filters)
     with store.watch() as watch:
         async for event in watch:
             if isinstance(event, Resync):
-                raise Unavailable("cannot go on", "the events were not read fast enough", "ask anew")
+                raise Unavailable(
+                    "the event stream was interrupted", "the events were not read fast enough", "try again"
+                )
             item = event.new or event.old
             action, reason = _words(event)
             if item is None or not action or not matches(item):
@@ -78,7 +80,7 @@ async def cluster_events(store: Store, request: EventsRequest) -> AsyncIterator[
                 reason=reason,
                 attributes=_attributes(item),
             )
-    raise Unavailable("cannot go on", "the manager stops", "ask anew")
+    raise Unavailable("the event stream was interrupted", "the manager is stopping", "try again")
 
 
 def _attributes(item: object) -> dict[str, str]:

@@ -1,4 +1,4 @@
-"""Whose output was asked for: which tasks to read now, and whether there may be more later."""
+"""Resolves a logs request to the tasks whose output should be read."""
 
 from __future__ import annotations
 
@@ -11,11 +11,11 @@ from orch_rpc.errors import InvalidArgument, NotFound
 
 
 def find_target(reader: StoreReader, target: str) -> tuple[str, list[Task]]:
-    """The tasks behind a service's or a task's name, id or prefix; and the service's id when all of it is meant.
+    """Resolves a name, ID or ID prefix to a service ID and tasks. The ID is empty if the target is a task.
 
     Raises:
-        NotFound: nothing is called so.
-        InvalidArgument: several are.
+        NotFound: nothing matches.
+        InvalidArgument: the target is ambiguous.
     """
     try:
         service: Service = resolve(reader, Service, target)
@@ -25,20 +25,20 @@ def find_target(reader: StoreReader, target: str) -> tuple[str, list[Task]]:
 
 
 class LogTargets:
-    """What one request for logs means, in ids: a service made later under the same name is another one.
+    """The targets of a logs request. They are tracked by ID, so a new service with the same name is not included.
 
     Args:
-        reader: to find tasks.
+        reader: the cluster state.
         request: names a stack, services or tasks.
 
     Raises:
-        InvalidArgument: it names nothing, or what is ambiguous.
-        NotFound: there is no such thing.
+        InvalidArgument: a target is missing or ambiguous.
+        NotFound: a target does not exist.
     """
 
     def __init__(self, reader: StoreReader, request: LogsRequest) -> None:
         if not request.stack and not request.targets:
-            raise InvalidArgument("cannot show logs", "no service, task or stack was named", "name one: orch logs NAME")
+            raise InvalidArgument("cannot show logs", "no service, task or stack was specified", "run orch logs NAME")
         self._reader = reader
         self._follow = request.options.follow
         self._stack_id = resolve(reader, Stack, request.stack).id if request.stack else ""
@@ -53,14 +53,14 @@ class LogTargets:
         self._taken: set[str] = set()
 
     def take(self) -> list[Task]:
-        """The tasks whose output is to be read from now on; each is given once."""
+        """Returns the tasks that have become readable since the last call."""
         fresh = [task for task in self._untaken() if self._is_readable(task)]
         self._taken.update(task.id for task in fresh)
         return fresh
 
     @property
     def may_grow(self) -> bool:
-        """True while a later `take` may give tasks: those of a service or stack that is there, or that begin late."""
+        """Whether a later `take` may return more tasks."""
         if not self._follow:
             return False
         if self._stack_id and self._reader.get(Stack, self._stack_id) is not None:
@@ -70,7 +70,7 @@ class LogTargets:
         return any(self._is_readable(task) or states.is_wanted(task) for task in self._untaken())
 
     def _is_readable(self, task: Task) -> bool:
-        # An agent that has not heard of a task yet says that there is nothing to follow.
+        # An agent that has not received the task yet would report that there is nothing to follow.
         return task.status.state > states.ASSIGNED or (task.status.state == states.ASSIGNED and not self._follow)
 
     def _untaken(self) -> list[Task]:

@@ -1,4 +1,4 @@
-"""What each network driver takes: options, subnets, ports between nodes. Every problem is a sentence."""
+"""Validates driver-specific network options and subnets, and protects the data-path port."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from orch_proto.specs_pb2 import NetworkSpec, ServiceSpec
 from orch_proto.types_pb2 import PortProtocol
 from orch_rpc.errors import FailedPrecondition
 
-#: Options by driver, with their values where these are a closed set; `mtu` and `encrypted` are fields of their own.
+#: The options of each driver and their allowed values (empty for any). `mtu` and `encrypted` are separate fields.
 _OPTIONS: Final[Mapping[str, Mapping[str, tuple[str, ...]]]] = {
     **{driver: {CLOUD_METADATA: ("true", "false")} for driver in ("", "overlay", "bridge")},
     MACVLAN: {"parent": (), "macvlan_mode": ("bridge", "private", "vepa", "passthru")},
@@ -23,22 +23,22 @@ _LINK_NAME_LENGTH: Final = 15
 
 
 def problems(spec: NetworkSpec) -> Iterator[str]:
-    """Problems of a network's driver and what is said to it."""
+    """Yields the problems with a network's driver and driver options."""
     name = spec.annotations.name
     if name in PREDEFINED:
-        yield f"the name {name} stands for a network that is there always: choose another one"
+        yield f"the name {name} is reserved for a predefined network: choose another name"
     options = _OPTIONS.get(spec.driver)
     if options is None:
-        yield f"the driver '{spec.driver}' is not known: overlay, bridge, macvlan and ipvlan are there"
+        yield f"unknown driver '{spec.driver}': use overlay, bridge, macvlan or ipvlan"
         return
     for key, value in spec.driver_options.items():
         if key not in options:
             known = ", ".join(("mtu", *(("encrypted",) if spec.driver in ("", "overlay") else ()), *options))
-            yield f"the option '{key}' is not known: {spec.driver or 'overlay'} networks have {known}"
+            yield f"unknown option '{key}': {spec.driver or 'overlay'} networks support {known}"
         elif options[key] and value not in options[key]:
-            yield f"{key} '{value}' is not known: {', '.join(options[key])} are possible"
+            yield f"unknown {key} '{value}': use one of {', '.join(options[key])}"
     if spec.encrypted and spec.driver not in ("", "overlay"):
-        yield f"a {spec.driver} network cannot be encrypted: only overlay networks go from node to node"
+        yield f"a {spec.driver} network cannot be encrypted: only overlay networks support encryption"
     if spec.driver in DIRECT_DRIVERS:
         yield from _direct(spec)
 
@@ -46,20 +46,22 @@ def problems(spec: NetworkSpec) -> Iterator[str]:
 def _direct(spec: NetworkSpec) -> Iterator[str]:
     parent = spec.driver_options.get("parent", "")
     if not parent:
-        yield f"a {spec.driver} network needs the option parent: the nodes' interface that its tasks stand on"
+        yield f"a {spec.driver} network needs the option parent, the host interface that its tasks attach to"
     elif len(parent) > _LINK_NAME_LENGTH or any(sign.isspace() or sign in "/:" for sign in parent):
-        yield f"parent '{parent}' cannot be the name of an interface"
+        yield f"parent '{parent}' is not a valid interface name"
     subnets = [pool.subnet for pool in spec.ipam.pools if pool.subnet]
     for family, is_wanted in (("IPv4", not spec.disable_ipv4), ("IPv6", spec.enable_ipv6)):
         if is_wanted and not any((":" in subnet) is (family == "IPv6") for subnet in subnets):
-            yield f"a {spec.driver} network needs the {family} subnet of that interface, and best an ip_range in it"
+            yield (
+                f"a {spec.driver} network needs the {family} subnet of its parent interface, ideally with an ip_range"
+            )
 
 
 def refuse_taken_port(reader: StoreReader, port: int, what: str) -> None:
-    """Refuses a data-path port that a service is published at: its clients' packets would be taken for tasks' traffic.
+    """Rejects a data-path port that a service publishes. Client packets would be mistaken for overlay traffic.
 
     Raises:
-        FailedPrecondition: naming the service.
+        FailedPrecondition: a service publishes the port.
     """
     taken = data_path_ports(port)
     for service in reader.all(Service):
@@ -67,18 +69,18 @@ def refuse_taken_port(reader: StoreReader, port: int, what: str) -> None:
             if each.protocol == PortProtocol.PORT_PROTOCOL_UDP and each.published_port in taken:
                 name = service.spec.annotations.name
                 why = f"service {name} is published at {each.published_port}/udp"
-                raise FailedPrecondition(what, why, "name another port, or publish the service at another one")
+                raise FailedPrecondition(what, why, "choose another port, or change the service's published port")
 
 
 def refuse_data_path_port(reader: StoreReader, spec: ServiceSpec, what: str) -> None:
-    """The same from the other side: refuses a service that would be published at the data-path port.
+    """Rejects a service that would publish the data-path port.
 
     Raises:
-        FailedPrecondition: naming the port.
+        FailedPrecondition: one of its UDP ports is used for overlay traffic.
     """
     asked = {port.published_port for port in spec.endpoint.ports if port.protocol == PortProtocol.PORT_PROTOCOL_UDP}
     if asked:
         cluster = next(iter(reader.all(Cluster)), Cluster())
         for port in asked.intersection(data_path_ports(cluster.spec.network.data_path_port)):
-            why = f"service {spec.annotations.name}: nodes carry the traffic between tasks at {port}/udp"
+            why = f"service {spec.annotations.name}: port {port}/udp is reserved for overlay traffic"
             raise FailedPrecondition(what, why, "publish another port")

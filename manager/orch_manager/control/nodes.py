@@ -1,4 +1,4 @@
-"""What may be changed of a node, and when it may be removed: its role is the managers' quorum too."""
+"""Rules for updating and removing nodes without losing quorum."""
 
 from __future__ import annotations
 
@@ -15,15 +15,15 @@ from orch_raft.engine import MembershipAction
 from orch_raft.errors import MembershipError
 from orch_rpc.errors import FailedPrecondition, InvalidArgument
 
-_QUORUM_ADVICE = "bring unreachable managers back, or add others, first; orch cluster info shows them"
+_QUORUM_ADVICE = "restore the unreachable managers or add new ones first (see orch cluster info)"
 
 
 class NodeRules:
-    """See the module.
+    """The checks that apply when a node is updated or removed.
 
     Args:
-        roles: what is wanted against what Raft has.
-        changes: of the members of Raft.
+        roles: compares desired roles with Raft membership.
+        changes: applies membership changes.
     """
 
     def __init__(self, roles: Roles, changes: Changes) -> None:
@@ -31,12 +31,12 @@ class NodeRules:
         self._changes = changes
 
     def check_update(self, reader: StoreReader, node: Node, spec: Any, what: str) -> None:
-        """Refuses a specification; fills in the role and name that it leaves out. A new name renames `node`.
+        """Validates a node spec and fills in a missing role or name. A new name also renames `node`.
 
         Raises:
-            InvalidArgument: there is no such role, or the name is not valid.
+            InvalidArgument: the role or name is not valid.
             PermissionDenied: the name belongs to another node.
-            FailedPrecondition: the managers that stay would be no quorum.
+            FailedPrecondition: the remaining managers would lose quorum.
         """
         name = spec.annotations.name = spec.annotations.name or node.spec.annotations.name
         if name != node.spec.annotations.name:
@@ -47,23 +47,23 @@ class NodeRules:
         if not spec.desired_role:
             spec.desired_role = node.spec.desired_role or node.role
         if spec.desired_role not in (NodeRole.NODE_ROLE_MANAGER, NodeRole.NODE_ROLE_WORKER):
-            raise InvalidArgument(what, "a node is a manager or a worker")
+            raise InvalidArgument(what, "the role must be manager or worker")
         if spec.desired_role == NodeRole.NODE_ROLE_WORKER and is_wanted_manager(node):
             why = self._roles.removal_refusal(reader, node.id)
             if why:
                 raise FailedPrecondition(what, why, _QUORUM_ADVICE)
 
     def warnings(self, reader: StoreReader, before: Node | None, after: Node | None) -> list[str]:
-        """What is unwise after a change of a node that changed the number of managers."""
+        """Returns warnings about the number of managers, if this change affected it."""
         if is_wanted_manager(before) == is_wanted_manager(after):
             return []
         return self._roles.advice(reader)
 
     async def leave_managers(self, reader: StoreReader, node: Node, what: str, *, force: bool) -> None:
-        """Takes a node that is to be removed out of Raft, if it is in it.
+        """Removes a node from Raft, if it is a member, before the node itself is removed.
 
         Raises:
-            FailedPrecondition: it may not be removed now.
+            FailedPrecondition: the node cannot be removed now.
         """
         why = removal_refusal(node, force=force)
         if why:
@@ -73,7 +73,7 @@ class NodeRules:
             if member is None:
                 return
             if member.leads:
-                raise FailedPrecondition(what, "it leads the cluster", f"demote it first: orch node demote {node.id}")
+                raise FailedPrecondition(what, "it is the leader", f"demote it first: orch node demote {node.id}")
             refusal = self._roles.removal_refusal(reader, node.id)
             if refusal:
                 raise FailedPrecondition(what, refusal, _QUORUM_ADVICE)
@@ -84,11 +84,11 @@ class NodeRules:
 
 
 def removal_refusal(node: Node, *, force: bool) -> tuple[str, str] | None:
-    """Why a node may not be removed, and what to do; None when it may."""
+    """Returns why a node cannot be removed and what to do about it, or None if it can."""
     if force:
         return None
     if is_wanted_manager(node) or node.role == NodeRole.NODE_ROLE_MANAGER:
-        return "it is a manager", "demote it first (orch node demote), or repeat with --force"
+        return "it is a manager", "demote it first (orch node demote), or use --force"
     if states.node_is_up(node):
-        return "it is not down", "stop orchd there, or let it leave (orch cluster leave), or repeat with --force"
+        return "it is not down", "stop orchd or run orch cluster leave on that node, or use --force"
     return None

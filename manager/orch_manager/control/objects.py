@@ -1,4 +1,4 @@
-"""Creating, changing and removing single objects."""
+"""Creates, updates and removes individual objects."""
 
 from __future__ import annotations
 
@@ -78,14 +78,14 @@ _MADE_BY_PEOPLE: Final = frozenset(_CHECKS) - {"cluster", "node"}
 
 
 class Objects:
-    """See the module.
+    """The handler for requests that change individual objects.
 
     Args:
-        store: read and written.
-        calls: to ask nodes for images.
-        nodes: what may be changed of nodes.
-        clock: what time it is.
-        ids: for new objects.
+        store: the cluster state.
+        calls: queries nodes for images.
+        nodes: the rules for changing nodes.
+        clock: the time source.
+        ids: generates object IDs.
     """
 
     def __init__(self, store: Store, calls: NodeCallClient, nodes: NodeRules, *, clock: Clock, ids: IdSource) -> None:
@@ -98,14 +98,14 @@ class Objects:
     # ---- create --------------------------------------------------------------------------------------
 
     async def create(self, request: CreateRequest) -> StoreObject:
-        """Makes one object; returns it as stored.
+        """Creates an object and returns the stored version.
 
         Raises:
-            OrchError: it is not valid, its name is taken, or it refers to what is not there.
+            OrchError: the spec is invalid, its name is taken, or it refers to a missing object.
         """
         label = request.spec.WhichOneof("spec")
         if label not in _MADE_BY_PEOPLE:
-            raise InvalidArgument("cannot create", f"a {label or 'nothing'} is not created this way")
+            raise InvalidArgument("cannot create the object", f"a {label or 'nothing'} is not created this way")
         spec = getattr(request.spec, label)
         what = f"cannot create {label} {spec.annotations.name}"
         _check(label, spec, what)
@@ -139,16 +139,16 @@ class Objects:
         return item
 
     def _as_it_is(self, written: StoreObject) -> StoreObject:
-        """What was written, as the store has it by now: at a later version, if somebody changed it since."""
+        """Returns the stored version of an object that was just written. It may have changed again since."""
         item = self._store.get(type(written), written.id)
         if item is not None:
             return item
-        # It was written, and is removed already: to refuse would deny a write that took place.
+        # The object has already been removed. An error would wrongly suggest that the write failed.
         written.meta.version_index = 0
         return written
 
     async def _resolved_service(self, spec: ServiceSpec, what: str) -> ServiceSpec:
-        """References by name or id become ids; the image is pinned."""
+        """Returns a copy of the spec with references resolved to IDs and images pinned."""
         resolved = copy_spec(spec)
         container = resolved.task.container
         for attachment in resolved.task.networks:
@@ -173,18 +173,18 @@ class Objects:
     # ---- update --------------------------------------------------------------------------------------
 
     async def update(self, request: UpdateRequest) -> tuple[StoreObject, list[str]]:
-        """Changes one object; returns it as stored, and what is unwise about it.
+        """Updates an object and returns the stored version with any warnings.
 
         Raises:
-            OutOfDate: it was changed since the version the request names.
-            OrchError: the new specification is not valid, or changes what cannot change.
+            OutOfDate: the object has changed since the version in the request.
+            OrchError: the new spec is invalid or changes an immutable field.
         """
         kind = kind_of(request.kind)
         present = resolve(self._store, kind, request.id)
         what = f"cannot update {label_of(kind)} {name_of(present)}"
         spec: Any = None
         if request.rollback or request.restart:
-            # Worked out with the service as it is when it is written: people scale meanwhile.
+            # Only a check. The spec is computed again in the transaction, in case the service is scaled first.
             self._spec_of_itself(present, request, what)
         else:
             spec = self._new_spec(request.spec, kind, what)
@@ -214,17 +214,17 @@ class Objects:
 
     @staticmethod
     def _spec_of_itself(present: StoreObject, request: UpdateRequest, what: str) -> ServiceSpec:
-        """The specification for a restart or a rollback; the number of tasks is people's, not a version's."""
+        """Returns the spec for a restart or rollback, which keeps the current replica count."""
         if not isinstance(present, Service):
-            raise InvalidArgument(what, "services alone can be restarted or rolled back")
+            raise InvalidArgument(what, "only services can be restarted or rolled back")
         if request.restart:
             spec = copy_spec(present.spec)
             spec.task.force_update += 1
             return spec
         if not present.HasField("previous_spec"):
-            raise FailedPrecondition(what, "there is no previous specification to go back to")
+            raise FailedPrecondition(what, "there is no previous specification to roll back to")
         if present.update_status.state in TAKEN_BACK:
-            why = "it has been rolled back already, and the version before is the one that it left"
+            why = "it has been rolled back already, so another rollback would restore the abandoned version"
             raise FailedPrecondition(what, why, "deploy the version that you want")
         return rollback_spec(present)
 
@@ -232,24 +232,25 @@ class Objects:
         self, transaction: Transaction, request: UpdateRequest, item: Any, *, spec: Any, what: str
     ) -> StoreObject:
         if request.version_index and item.meta.version_index != request.version_index:
-            raise OutOfDate(what, "it was changed since it was read", "read it again, then repeat the change")
+            raise OutOfDate(what, "it has changed since it was read", "read it again and retry")
         if isinstance(item, Service):
             if request.rollback or request.restart:
                 spec = self._spec_of_itself(item, request, what)
             return self._update_service(transaction, item, spec, what, rollback=request.rollback)
         if isinstance(item, Secret) and item.spec.registry and spec.registry == item.spec.registry and spec.data:
-            item.spec.CopyFrom(spec)  # a login changes in place, as nothing that runs depends on it
+            item.spec.CopyFrom(spec)  # credentials can change in place because no running task uses them
         elif isinstance(item, (Secret, Config)) and spec.data and spec.data != item.spec.data:
-            raise InvalidArgument(what, "its content cannot change, only its labels", "create one of another name")
+            raise InvalidArgument(
+                what, "its content cannot change, only its labels", "create a new one with another name"
+            )
         if isinstance(item, Network) and _without_labels(item.spec) != _without_labels(spec):
             raise InvalidArgument(what, "only the labels of a network can change", "create another network")
         if isinstance(item, Cluster) and _without_tunables(item.spec) != _without_tunables(spec):
             raise InvalidArgument(
                 what,
-                "only the node policy, the quotas, "
-                "the certificates' lifetime, the heartbeat period, the task history and the data-path port "
-                "can change this way",
-                "lock it with orch cluster lock, rotate its root with orch cluster ca --rotate",
+                "only the node policy, quotas, certificate lifetime, heartbeat period, task history and "
+                "data-path port can change this way",
+                "use orch cluster lock for autolock, or orch cluster ca --rotate for the root CA",
             )
         if isinstance(item, Cluster) and item.spec.network.data_path_port != spec.network.data_path_port:
             refuse_taken_port(transaction, spec.network.data_path_port, what)
@@ -286,7 +287,7 @@ class Objects:
         if rollback and not is_job(service):
             edited.update_status.state = UpdateState.UPDATE_STATE_ROLLBACK_STARTED
             edited.update_status.started_at_unix_ms = self._clock.unix_ms()
-            edited.update_status.message = "rollback asked for"
+            edited.update_status.message = "rollback requested"
             edited.waits_for = ""
         transaction.update(edited)
         return edited
@@ -294,11 +295,11 @@ class Objects:
     # ---- scale ---------------------------------------------------------------------------------------
 
     async def scale(self, request: ScaleServicesRequest) -> list[Service]:
-        """Sets the replicas of some services in one transaction.
+        """Sets the replica counts of several services in one transaction.
 
         Raises:
             NotFound: a service does not exist.
-            InvalidArgument: a number is too large, or a service's mode has none.
+            InvalidArgument: a count is too large, or a service is global.
         """
         names = ", ".join(each.service for each in request.scales)
         what = f"cannot scale {names or 'nothing'}"
@@ -312,8 +313,8 @@ class Objects:
                 if is_global(found):
                     raise InvalidArgument(
                         what,
-                        f"service {wish.service} is global: it has a task on every node that suits it",
-                        "constraints decide which nodes do",
+                        f"service {wish.service} is global: it runs one task on every eligible node",
+                        "use placement constraints to select the nodes",
                     )
                 edited = transaction.edit(Service, found.id)
                 if is_job(found):
@@ -332,17 +333,17 @@ class Objects:
         with translate_errors(what):
             ids = await self._store.update(rechecked(request, write), reason="scale")
         for wish in request.scales:
-            _log.info("service scaled", service=wish.service, replicas=wish.replicas)
+            _log.info("service.scaled", service=wish.service, replicas=wish.replicas)
         return [service for each in ids if (service := self._store.get(Service, each)) is not None]
 
     # ---- remove --------------------------------------------------------------------------------------
 
     async def remove(self, request: RemoveRequest) -> tuple[str, str, list[str]]:
-        """Removes one object, or begins to; its id and name, and what is unwise about it.
+        """Removes an object or marks it for removal. Returns its ID, its name and any warnings.
 
         Raises:
-            NotFound: there is none.
-            FailedPrecondition: it is in use.
+            NotFound: the object does not exist.
+            FailedPrecondition: the object is in use.
         """
         kind: Any = kind_of(request.kind)
         what = f"cannot remove {label_of(kind)} {request.reference}"
@@ -385,10 +386,10 @@ def _check(label: str, spec: Any, what: str) -> None:
     problems = list(_CHECKS[label](spec)) if label in _CHECKS else []
     problems += spec_size_problems(spec)
     if label in ("secret", "config") and not spec.data:
-        # An update of the labels carries no content.
+        # A request that only updates labels carries no content.
         problems = [problem for problem in problems if problem != "it has no content"]
     if problems:
-        raise InvalidArgument(what, "; ".join(problems), "correct it, then repeat")
+        raise InvalidArgument(what, "; ".join(problems), "fix the spec and try again")
 
 
 def _without_tunables(spec: ClusterSpec) -> ClusterSpec:
@@ -400,7 +401,7 @@ def _without_tunables(spec: ClusterSpec) -> ClusterSpec:
     bare.orchestration.ClearField("task_history_limit")
     bare.network.ClearField("data_path_port")
     bare.ClearField("quotas")
-    # That a part is there, with nothing in it, means nothing.
+    # An empty submessage is equivalent to an absent one.
     for part in ("ca", "dispatcher", "orchestration", "network"):
         if not getattr(bare, part).ByteSize():
             bare.ClearField(part)
@@ -419,7 +420,7 @@ def _used_by(services: Collection[str]) -> str:
 
 
 def _in_use(reader: StoreReader, item: StoreObject, *, force: bool) -> str:  # noqa: PLR0911 - one answer a kind
-    """Why an object cannot be removed; empty when it can."""
+    """Returns why an object cannot be removed, or an empty string."""
     if isinstance(item, Node):
         refused = removal_refusal(item, force=force)
         return refused[0] if refused else ""
@@ -443,7 +444,7 @@ def _in_use(reader: StoreReader, item: StoreObject, *, force: bool) -> str:  # n
         }
         return _used_by(users)
     if isinstance(item, Stack):
-        return "a stack is removed with all it has: orch stack rm"
+        return "stacks are removed with orch stack rm"
     if isinstance(item, Task):
-        return "tasks are the manager's: scale or remove the service"
+        return "tasks cannot be removed directly: scale or remove the service"
     return "it cannot be removed this way"

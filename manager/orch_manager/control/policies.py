@@ -1,4 +1,4 @@
-"""What a service asks of its nodes beyond its containers' walls, against the nodes' policies."""
+"""Checks the privileges that a service requests against the node policies."""
 
 from __future__ import annotations
 
@@ -18,16 +18,16 @@ from orch_rpc.errors import PolicyRefusal
 def check_policies(
     reader: StoreReader, spec: ServiceSpec, what: str, new_networks: Mapping[str, NetworkSpec] | None = None
 ) -> None:
-    """Refuses what no node's policy allows: it could only wait for ever.
+    """Rejects a service that no node's policy allows, because its tasks would stay pending forever.
 
     Args:
-        reader: has the nodes.
+        reader: the cluster state.
         spec: the service.
-        what: what cannot be done, for the message.
-        new_networks: the networks that the same request creates, by id.
+        what: the first part of the error message.
+        new_networks: the networks that the same request creates, by ID.
 
     Raises:
-        PolicyRefusal: naming the word that the policies lack.
+        PolicyRefusal: no node grants all the required privileges.
     """
     networks = (
         network.spec
@@ -53,6 +53,6 @@ def check_policies(
         )
         raise PolicyRefusal(
             what,
-            f"service {spec.annotations.name} asks for {', '.join(words)}{causes}, which the policy of no node allows",
+            f"service {spec.annotations.name} asks for {', '.join(words)}{causes}, which no node's policy allows",
             how_to_allow(words),
         )

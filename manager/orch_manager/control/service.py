@@ -1,4 +1,4 @@
-"""The gRPC side of the control API; see control.proto."""
+"""The gRPC servicer of the control API, which control.proto defines."""
 # ruff: noqa: N802 - methods bear the names of the contract
 
 from __future__ import annotations
@@ -36,20 +36,20 @@ from orch_rpc.errors import Unavailable
 
 _Context = Any
 _BARRIER_S: Final = defaults.LEADER_WAIT_MS / 1000
-#: Metadata: with "1" the answer may be out of date, and is given even while there is no leader.
+#: A metadata key. The value "1" accepts a stale response, which is available even without a leader.
 STALE_KEY: Final = "orch-stale"
 
 
 class ControlService(ControlServicer):
-    """Answers people's tools.
+    """The servicer that routes each control request to its handler.
 
     Args:
-        store: read.
-        stacks: deploys.
-        objects: single objects.
-        streams: logs, exec, image data.
-        calls: questions to nodes.
-        cluster: the cluster itself.
+        store: the cluster state.
+        stacks: handles stacks.
+        objects: handles individual objects.
+        streams: handles logs, exec and image data.
+        calls: sends requests to nodes.
+        cluster: handles cluster-level requests.
         audit: reads the audit log.
     """
 
@@ -73,7 +73,7 @@ class ControlService(ControlServicer):
         self._audit = audit
 
     async def _barrier(self, *, stale: bool) -> None:
-        """Makes the reads that follow linearizable, unless the caller does not want that."""
+        """Makes subsequent reads linearizable, unless the client accepts stale data."""
         if stale:
             return
         what = "cannot read the cluster's state"
@@ -83,7 +83,7 @@ class ControlService(ControlServicer):
                     await self._store.read_barrier()
         except TimeoutError as error:
             advice = "try again soon; `orch --stale ...` shows what this manager knows, which may be out of date"
-            raise Unavailable(what, "no leader confirmed that it would be current", advice) from error
+            raise Unavailable(what, "no leader confirmed that the state is current", advice) from error
 
     # ---- stacks --------------------------------------------------------------------------------------
 
@@ -92,42 +92,42 @@ class ControlService(ControlServicer):
         del context
         caller = current_call().caller
         if caller.kind is CallerKind.USER:
-            # Who shows a certificate is its holder, whatever name the request brings.
+            # The certificate identifies the author, regardless of the name in the request.
             request.author = caller.id
         return await self._stacks.apply(request)
 
     async def PlanStack(self, request: control.ApplyStackRequest, context: _Context) -> control.PlanStackResponse:
-        """Says what a deploy would do."""
+        """Returns what a deploy would change."""
         del context
         may_deploy = bool(category_of(current_call().caller) & Callers.DEPLOYERS)
         return await self._stacks.plan(request, read_only=not may_deploy)
 
     async def RemoveStack(self, request: control.RemoveStackRequest, context: _Context) -> control.RemoveStackResponse:
-        """Begins the removal of a stack."""
+        """Starts removing a stack."""
         del context
         return await self._stacks.remove(request)
 
     # ---- objects -------------------------------------------------------------------------------------
 
     async def Get(self, request: control.GetRequest, context: _Context) -> control.GetResponse:
-        """One object."""
+        """Returns one object."""
         await self._barrier(stale=request.stale or is_stale(context))
         item = resolve(self._store, kind_of(request.kind), request.reference)
         require_visible(self._store, item)
         return control.GetResponse(object=public(item))
 
     async def List(self, request: control.ListRequest, context: _Context) -> control.ListResponse:
-        """Objects of a kind."""
+        """Lists the objects of one kind."""
         await self._barrier(stale=request.stale or is_stale(context))
         return list_objects(self._store, request)
 
     async def Create(self, request: control.CreateRequest, context: _Context) -> control.CreateResponse:
-        """Makes one object."""
+        """Creates one object."""
         del context
         return control.CreateResponse(object=public(await self._objects.create(request)))
 
     async def Update(self, request: control.UpdateRequest, context: _Context) -> control.UpdateResponse:
-        """Changes one object."""
+        """Updates one object."""
         del context
         updated, warnings = await self._objects.update(request)
         return control.UpdateResponse(object=public(updated), warnings=warnings)
@@ -141,7 +141,7 @@ class ControlService(ControlServicer):
     async def ScaleServices(
         self, request: control.ScaleServicesRequest, context: _Context
     ) -> control.ScaleServicesResponse:
-        """Sets replicas."""
+        """Sets replica counts."""
         del context
         return control.ScaleServicesResponse(
             services=[public(each).service for each in await self._objects.scale(request)]
@@ -154,7 +154,7 @@ class ControlService(ControlServicer):
             yield event
 
     async def Events(self, request: control.EventsRequest, context: _Context) -> AsyncIterator[control.ClusterEvent]:
-        """Streams sentences about changes."""
+        """Streams human-readable events."""
         await self._barrier(stale=is_stale(context))
         async for event in cluster_events(self._store, request):
             yield event
@@ -162,7 +162,7 @@ class ControlService(ControlServicer):
     # ---- cluster -------------------------------------------------------------------------------------
 
     async def ClusterInfo(self, request: control.ClusterInfoRequest, context: _Context) -> control.ClusterInfoResponse:
-        """How the cluster is."""
+        """Returns the status of the cluster."""
         del request
         return await self._cluster.info(stale=is_stale(context))
 
@@ -181,21 +181,21 @@ class ControlService(ControlServicer):
         return control.ReportRefusalResponse()
 
     async def Backup(self, request: control.BackupRequest, context: _Context) -> AsyncIterator[control.BackupPart]:
-        """Streams the whole state at one moment."""
+        """Streams a consistent snapshot of the state."""
         del request
         await self._barrier(stale=is_stale(context))
         async for part in self._cluster.backup():
             yield part
 
     async def UnlockKey(self, request: control.UnlockKeyRequest, context: _Context) -> control.UnlockKeyResponse:
-        """Shows or changes the key that opens locked managers."""
+        """Shows or changes the unlock key."""
         del context
         return await self._cluster.unlock_key(request.action)
 
     # ---- nodes ---------------------------------------------------------------------------------------
 
     async def CallNodes(self, request: control.CallNodesRequest, context: _Context) -> control.CallNodesResponse:
-        """Puts a small question to nodes."""
+        """Sends a short request to one node or to all ready nodes."""
         del context
         nodes = [resolve(self._store, Node, request.node)] if request.node else self._calls.ready_nodes()
         answers = await self._calls.ask_all(nodes, request.call)
@@ -223,12 +223,12 @@ class ControlService(ControlServicer):
             yield output
 
     async def SendToNode(self, request_iterator: Any, context: _Context) -> AsyncIterator[RelayOutput]:
-        """Brings an image to a node."""
+        """Streams image data to a node."""
         del request_iterator
         async for output in self._streams.send_to_node(context):
             yield output
 
 
 def is_stale(context: _Context) -> bool:
-    """Whether the caller is content with what this manager knows, without asking whether it is the newest."""
+    """Returns whether the client accepts this manager's local state, which may be out of date."""
     return (STALE_KEY, "1") in tuple(context.invocation_metadata() or ())

@@ -1,4 +1,4 @@
-"""Logs, exec and data to a node: relays, joined to the caller's stream."""
+"""Connects client streams for logs, exec and image data to node relays."""
 
 from __future__ import annotations
 
@@ -27,20 +27,20 @@ from orch_rpc.errors import FailedPrecondition, InvalidArgument, OrchError, Unav
 from orch_rpc.log_batches import log_batches
 
 _Context = Any
-#: Batches of log lines that wait for a slow reader.
+#: The number of log batches buffered for a slow client.
 _QUEUE_BATCHES: Final = 64
-#: How often who follows looks for tasks that have come meanwhile.
+#: How often to check for new tasks while following logs.
 _LOOK_EVERY_S: Final = 0.5
 
 
 class Streams:
-    """See the module.
+    """The handler for streaming requests that nodes serve.
 
     Args:
-        store: to find tasks.
-        broker: to reach nodes.
-        errands: takes down what nodes are told to do.
-        node_id: this manager's own node.
+        store: the cluster state.
+        broker: opens relays to nodes.
+        errands: records the temporary grants of nodes.
+        node_id: this manager's node.
     """
 
     def __init__(self, store: Store, broker: RelayBroker, errands: Errands, node_id: str) -> None:
@@ -52,9 +52,9 @@ class Streams:
     # ---- logs ----------------------------------------------------------------------------------------
 
     async def logs(self, request: LogsRequest) -> AsyncIterator[LogLines]:
-        """Lines of all the tasks, roughly in order of time; a silent node costs a line, not the stream.
+        """Streams task logs in approximate time order. An unreachable node produces a notice instead of an error.
 
-        Who follows a service or a stack gets the lines of its later tasks too, until it is removed.
+        Following a service or stack includes tasks created later, until it is removed.
         """
         targets = LogTargets(self._store, request)
         term = self._store.engine.status().term
@@ -80,7 +80,7 @@ class Streams:
 
         try:
             look()
-            options.tail_lines = -1  # of a task that begins later every line is new
+            options.tail_lines = -1  # tasks that start later are shown in full
             look_at_s = time.monotonic() + _LOOK_EVERY_S
             while targets.may_grow or not merger.finished:
                 timeout_s = merger.wait_s()
@@ -135,7 +135,7 @@ class Streams:
         await queue.put(node_id)
 
     def _named(self, line: LogLine) -> LogLine:
-        """A node that was started anew does not know whose the output of ended tasks is."""
+        """Fills in the service name and slot, which a restarted node no longer knows for finished tasks."""
         if line.task_id and not line.service_name:
             task = self._store.get(Task, line.task_id)
             if task is not None:
@@ -145,13 +145,13 @@ class Streams:
     def _note(self, node_id: str, problem: str) -> LogLine:
         node = self._store.get(Node, node_id)
         name = node.description.hostname if node is not None else node_id
-        text = f"lines of node {name} are {problem}"
+        text = f"logs of node {name} are {problem}"
         return LogLine(node_id=node_id, node_hostname=name, stream="orch", line=text.encode())
 
     # ---- exec ----------------------------------------------------------------------------------------
 
     async def exec(self, context: _Context) -> AsyncIterator[RelayOutput]:
-        """A command inside a running task, or another call about it, its input and output piped."""
+        """Relays a command or another call to a running task, piping its input and output."""
         first = await context.read()
         if first is END_OF_STREAM or first.WhichOneof("message") != "start":
             raise InvalidArgument("cannot run a command", "the first message must be `start`")
@@ -166,25 +166,25 @@ class Streams:
             yield output
 
     def _running_task(self, target: str, *, alone: bool) -> Task:
-        """The task that is meant, the first one of a service; ``alone`` refuses a service that runs several."""
+        """Returns the target's running task with the lowest slot. With `alone`, several matches are an error."""
         what = f"cannot reach '{target}'"
         tasks = [task for task in find_target(self._store, target)[1] if states.is_wanted(task)]
         running = [task for task in tasks if task.status.state in (states.RUNNING, states.STARTING)]
         if not running:
-            raise FailedPrecondition(what, "no task of it is running", "look at them: orch ps")
+            raise FailedPrecondition(what, "none of its tasks is running", "check them with orch ps")
         if alone and len(running) > 1:
             names = ", ".join(name_of(task) for task in running[:3])
             raise FailedPrecondition(what, f"it runs {len(running)} tasks", f"name one of them: {names}")
         return min(running, key=lambda task: task.slot)
 
     async def send_to_node(self, context: _Context) -> AsyncIterator[RelayOutput]:
-        """Image load, import and build: the call, then its data."""
+        """Relays an image load, import or build to a node, followed by its data."""
         first = await context.read()
         if first is END_OF_STREAM or first.WhichOneof("message") != "start":
             raise InvalidArgument("cannot send to a node", "the first message must be `start`")
         reference = first.start.node
         call = current_call()
-        # The manager that people asked, also when it has passed the call on.
+        # Default to the manager that the client contacted, even if it forwarded the call.
         own_id = call.caller.forwarded_by or self._node_id
         node_id = resolve(self._store, Node, reference).id if reference else own_id
         call.about(f"{first.start.call.WhichOneof('call')} on node {node_id}")
@@ -196,7 +196,7 @@ class Streams:
                 yield output
 
     def _add_login(self, call: RelayCall) -> None:
-        """The cluster's login for the registry that the node is told to speak with."""
+        """Adds the cluster's registry credentials to a pull or push."""
         kind = call.WhichOneof("call")
         if kind in ("image_pull", "image_push"):
             wish = getattr(call, kind)
@@ -217,7 +217,7 @@ class Streams:
 
     @staticmethod
     async def _feed(context: _Context, relay: Relay) -> None:
-        """Passes the caller's frames on; ends the relay with an error when one is not allowed."""
+        """Forwards the client's frames, and fails the relay if one is invalid."""
         try:
             while (message := await context.read()) is not END_OF_STREAM:
                 if message.HasField("input"):

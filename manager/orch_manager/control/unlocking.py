@@ -1,7 +1,7 @@
-"""Autolock: the key that people hold, and without which a manager that starts cannot read its state.
+"""Autolock: a restarted manager cannot read its state until a user supplies the unlock key.
 
-The key stands in the Cluster object, which only managers have; each seals its own data keys with it as soon as it sees
-it, so that a disk that is stolen tells nothing.
+The key is stored in the Cluster object, which only managers hold. Each manager seals its data keys with it, so a stolen
+disk reveals nothing.
 """
 
 from __future__ import annotations
@@ -26,15 +26,15 @@ _PREFIX: Final = "ORCHKEY-1-"
 
 
 def key_text(key: bytes) -> str:
-    """A key as people keep it; empty for no key."""
+    """Formats a key for display. An empty key yields an empty string."""
     return _PREFIX + base64.b32encode(key).decode().rstrip("=").lower() if key else ""
 
 
 def parse_key(text: str) -> bytes:
-    """The key that a text stands for.
+    """Parses the text form of an unlock key.
 
     Raises:
-        InvalidArgument: it is no unlock key.
+        InvalidArgument: the text is not a valid unlock key.
     """
     body = text.strip().removeprefix(_PREFIX).upper()
     try:
@@ -43,13 +43,15 @@ def parse_key(text: str) -> bytes:
         key = b""
     if not text.strip().startswith(_PREFIX) or len(key) != KEY_BYTES:
         raise InvalidArgument(
-            "cannot unlock", "this is no unlock key", f"it begins with {_PREFIX}: `orch cluster lock` printed it"
+            "cannot unlock",
+            "this is not a valid unlock key",
+            f"use the key that `orch cluster lock` printed, which starts with {_PREFIX}",
         )
     return key
 
 
 def present_key(clusters: list[Cluster]) -> bytes:
-    """The key in force; empty without autolock."""
+    """Returns the current unlock key, which is empty if autolock is off."""
     for cluster in clusters[:1]:
         if cluster.spec.autolock:
             return next((each.key for each in cluster.unlock_keys if each.subsystem == SUBSYSTEM), b"")
@@ -57,23 +59,19 @@ def present_key(clusters: list[Cluster]) -> bytes:
 
 
 class UnlockKeys:
-    """See the module.
-
-    Args:
-        store: has the Cluster.
-    """
+    """The handler for requests that show or change the unlock key."""
 
     def __init__(self, store: Store) -> None:
         self._store = store
 
     async def act(self, action: UnlockKeyAction.ValueType) -> str:
-        """Does what is asked; returns the key in force afterwards, as text.
+        """Performs an action and returns the resulting key as text.
 
         Raises:
-            InvalidArgument: there is no such action.
-            FailedPrecondition: it needs autolock to be on.
+            InvalidArgument: the action is unknown.
+            FailedPrecondition: the action requires autolock.
         """
-        what = "cannot answer for the unlock key"
+        what = "cannot access the unlock key"
         if action == UnlockKeyAction.UNLOCK_KEY_ACTION_SHOW:
             return key_text(present_key(self._store.all(Cluster)))
         if action not in (
@@ -81,13 +79,13 @@ class UnlockKeys:
             UnlockKeyAction.UNLOCK_KEY_ACTION_ROTATE,
             UnlockKeyAction.UNLOCK_KEY_ACTION_DISABLE,
         ):
-            raise InvalidArgument(what, f"there is no action {action}")
+            raise InvalidArgument(what, f"unknown action {action}")
         fresh = secrets.token_bytes(KEY_BYTES)
 
         def write(transaction: Transaction) -> bytes:
             clusters = transaction.all(Cluster)
             if not clusters:
-                raise FailedPrecondition(what, "there is no cluster", "make one: orch cluster init")
+                raise FailedPrecondition(what, "there is no cluster", "create one with orch cluster init")
             key = present_key(clusters)
             edited = transaction.edit(Cluster, clusters[0].id)
             if action == UnlockKeyAction.UNLOCK_KEY_ACTION_DISABLE:
@@ -107,5 +105,5 @@ class UnlockKeys:
 
         with translate_errors(what):
             key = await self._store.update(write, reason="unlock key")
-        _log.info("unlock key", action=UnlockKeyAction.Name(action).removeprefix("UNLOCK_KEY_ACTION_").lower())
+        _log.info("autolock.changed", action=UnlockKeyAction.Name(action).removeprefix("UNLOCK_KEY_ACTION_").lower())
         return key_text(key)

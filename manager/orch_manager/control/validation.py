@@ -1,7 +1,7 @@
-"""Whether specifications make sense by themselves, without a look at the cluster. Every problem is told.
+"""Validates specs without consulting the cluster state, and reports every problem found.
 
-Limits are those of `defaults`; rules are Swarm's (SwarmKit: manager/controlapi/service.go, secret.go, network.go)
-where it has them.
+Limits come from `defaults`. The rules follow Swarm where it has any (SwarmKit: manager/controlapi/service.go,
+secret.go, network.go).
 """
 
 from __future__ import annotations
@@ -67,11 +67,11 @@ _HEALTH_FORMS: Final = ("NONE", "CMD", "CMD-SHELL")
 
 
 def stack(spec: StackSpec) -> Problems:
-    """Problems of a whole stack, each led by the part it concerns."""
+    """Yields the problems with a stack, each prefixed with the affected object."""
     if not _STACK_NAME.match(spec.name) or len(spec.name) > defaults.STACK_NAME_LENGTH:
         yield (
-            f"'{spec.name}' is no name for a stack: lower-case letters, digits, _ and -, "
-            f"at most {defaults.STACK_NAME_LENGTH}, beginning with a letter or digit"
+            f"'{spec.name}' is not a valid stack name: use up to {defaults.STACK_NAME_LENGTH} lower-case "
+            "letters, digits, _ and -, starting with a letter or digit"
         )
     yield from stack_size_problems(spec)
     parts: tuple[tuple[str, Any, Any], ...] = (
@@ -83,7 +83,7 @@ def stack(spec: StackSpec) -> Problems:
     )
     for label, items, check in parts:
         names = [item.annotations.name for item in items]
-        yield from (f"{label} {name} is there twice" for name in _twice(names))
+        yield from (f"{label} {name} is defined twice" for name in _twice(names))
         for item in items:
             yield from (
                 f"{label} {item.annotations.name}: {problem}" for problem in (*spec_size_problems(item), *check(item))
@@ -98,12 +98,12 @@ def _twice(values: Iterable[_Value]) -> list[_Value]:
 
 
 def service(spec: ServiceSpec) -> Problems:
-    """Problems of a service."""
+    """Yields the problems with a service."""
     name = spec.annotations.name
     if not _SERVICE_NAME.match(name) or len(name) > defaults.SERVICE_NAME_LENGTH:
         yield (
-            f"'{name}' is no name for a service: letters, digits, - and _ inside, "
-            f"at most {defaults.SERVICE_NAME_LENGTH} characters"
+            f"'{name}' is not a valid service name: use up to {defaults.SERVICE_NAME_LENGTH} letters, digits, "
+            "- and _, starting and ending with a letter or digit"
         )
     mode = spec.mode.WhichOneof("mode") or "replicated"
     replicas = spec.mode.replicated.replicas or spec.mode.replicated_job.total_completions
@@ -112,9 +112,12 @@ def service(spec: ServiceSpec) -> Problems:
     elif mode in ("global", "global_job") and spec.task.placement.max_replicas_per_node:
         yield "max_replicas_per_node is for replicated services: a global one has one task per node"
     elif mode == "global" and _would_block_itself(spec):
-        yield "order start-first of a global service with ports in mode host: the old task has them, use stop-first"
+        yield (
+            "a global service with host-mode ports cannot use order start-first, because the old task holds the "
+            "ports: use stop-first"
+        )
     elif replicas > defaults.MAX_REPLICAS:
-        yield f"{replicas} replicas: at most {defaults.MAX_REPLICAS} are possible"
+        yield f"{replicas} replicas: at most {defaults.MAX_REPLICAS} are allowed"
     for label, update in (("update_config", spec.update), ("rollback_config", spec.rollback)):
         yield from (f"{label}.{problem}" for problem in _update_config(update))
     yield from _endpoint(spec.endpoint)
@@ -141,18 +144,18 @@ def _update_config(config: UpdateConfig) -> Problems:
     if config.delay_ms < 0 or (config.HasField("monitor_ms") and config.monitor_ms < 0):
         yield "delay and monitor cannot be negative"
     if not 0 <= config.max_failure_ratio <= 1:
-        yield f"max_failure_ratio is {config.max_failure_ratio:g}: 0 to 1 are possible"
+        yield f"max_failure_ratio is {config.max_failure_ratio:g}: it must be between 0 and 1"
     if config.HasField("progress_deadline_ms") and config.progress_deadline_ms <= 0:
-        yield "progress_deadline must be more than 0"
+        yield "progress_deadline must be positive"
 
 
 def _endpoint(endpoint: EndpointSpec) -> Problems:
     seen = PortIndex()
     for port in endpoint.ports:
         if not 1 <= port.target_port <= 65535:
-            yield f"target port {port.target_port}: 1 to 65535 are possible"
+            yield f"target port {port.target_port} must be between 1 and 65535"
         if port.published_port > 65535:
-            yield f"published port {port.published_port}: 1 to 65535 are possible"
+            yield f"published port {port.published_port} must be between 1 and 65535"
         if endpoint.mode == EndpointMode.ENDPOINT_MODE_DNSRR and port.mode != PublishMode.PUBLISH_MODE_HOST:
             yield f"port {port.published_port}: endpoint mode dnsrr cannot publish in ingress mode: use mode host"
         if port.host_ip and not (is_interface_name(port.host_ip) or _is_address(port.host_ip)):
@@ -166,20 +169,20 @@ def _endpoint(endpoint: EndpointSpec) -> Problems:
 
 def _proxy_protocol(endpoint: EndpointSpec) -> Problems:
     if endpoint.proxy_protocol > 2:
-        yield f"x-orch.proxy_protocol {endpoint.proxy_protocol}: there are versions 1 and 2"
+        yield f"x-orch.proxy_protocol {endpoint.proxy_protocol}: the version must be 1 or 2"
     tcp = [port for port in endpoint.ports if port.protocol in (0, PortProtocol.PORT_PROTOCOL_TCP)]
     if not tcp:
-        yield "x-orch.proxy_protocol is for published TCP ports, and there is none: remove it"
+        yield "x-orch.proxy_protocol requires a published TCP port: remove it"
     for port in tcp:
         if port.mode == PublishMode.PUBLISH_MODE_HOST:
             yield (
-                f"port {port.published_port or port.target_port} in mode host keeps the client's address, and gets no "
-                "header of x-orch.proxy_protocol: remove one of them"
+                f"port {port.published_port or port.target_port} in mode host keeps the client's address and "
+                "cannot use x-orch.proxy_protocol: remove one of them"
             )
 
 
 def _is_address(text: str, version: int = 0) -> bool:
-    """Whether a text is an address in its usual form, of a version if one is named."""
+    """Returns whether the text is a canonical IP address, optionally of a specific version."""
     try:
         address = ipaddress.ip_address(text)
     except ValueError:
@@ -204,18 +207,18 @@ def _task(task: TaskSpec) -> Problems:
     for attachment in task.networks:
         for text, version in ((attachment.ipv4_address, 4), (attachment.ipv6_address, 6)):
             if text and not _is_address(text, version):
-                yield f"network {attachment.target}: '{text}' is no IPv{version} address"
+                yield f"network {attachment.target}: '{text}' is not a valid IPv{version} address"
     if task.disconnect_grace_ms < 0:
         yield "x-orch.disconnect_grace cannot be negative"
 
 
 def _container(container: ContainerSpec) -> Problems:
     if not container.image:
-        yield "an image is missing"
+        yield "an image is required"
     yield from _health(container.healthcheck)
     for entry in container.env:
         if not entry or entry.startswith("=") or "\0" in entry:
-            yield f"environment: '{entry.partition('=')[0]}' is no name"
+            yield f"environment: '{entry.partition('=')[0]}' is not a valid variable name"
     targets = [posixpath.normpath(mount.target) for mount in container.mounts]
     for mount in container.mounts:
         if not mount.target.startswith("/"):
@@ -245,9 +248,9 @@ def _container(container: ContainerSpec) -> Problems:
 
 def _health(health: HealthConfig) -> Problems:
     if health.test and health.test[0] not in _HEALTH_FORMS:
-        yield f"healthcheck test begins with '{health.test[0]}': {', '.join(_HEALTH_FORMS)} are possible"
+        yield f"healthcheck test starts with '{health.test[0]}': use one of {', '.join(_HEALTH_FORMS)}"
     if len(health.test) == 1 and health.test[0] != "NONE":
-        yield f"healthcheck test {health.test[0]} lacks its command"
+        yield f"healthcheck test {health.test[0]} requires a command"
     for field in ("interval_ms", "timeout_ms", "start_interval_ms"):
         value = getattr(health, field)
         if health.HasField(field) and 0 != value < defaults.HEALTH_MIN_MS:
@@ -263,28 +266,28 @@ def _resources(resources: ResourceRequirements) -> Problems:
         ("reservations", reserved.nano_cpus, reserved.memory_bytes),
     ):
         if cpus and cpus < defaults.MIN_NANO_CPUS:
-            yield f"resources.{label}.cpus: at least {defaults.MIN_NANO_CPUS / 1e9:g} is possible"
+            yield f"resources.{label}.cpus must be at least {defaults.MIN_NANO_CPUS / 1e9:g}"
         if memory and memory < defaults.MIN_MEMORY_BYTES:
-            yield f"resources.{label}.memory: at least {defaults.MIN_MEMORY_BYTES // defaults.MIB} MiB are possible"
+            yield f"resources.{label}.memory must be at least {defaults.MIN_MEMORY_BYTES // defaults.MIB} MiB"
     if limits.pids < 0:
-        yield "resources.limits.pids cannot be negative (0 is no limit)"
+        yield "resources.limits.pids cannot be negative (0 means unlimited)"
 
 
 def _restart(policy: RestartPolicy) -> Problems:
     if policy.delay_ms < 0 or policy.window_ms < 0 or policy.max_delay_ms < 0:
-        yield "restart_policy: delay, window and the longest delay cannot be negative"
+        yield "restart_policy: delay, window and maximum delay cannot be negative"
 
 
 def network(spec: NetworkSpec) -> Problems:
-    """Problems of a network."""
+    """Yields the problems with a network."""
     yield from _object_name(spec.annotations.name, "network", defaults.SECRET_NAME_LENGTH)
     yield from network_drivers.problems(spec)
     has = {4: not spec.disable_ipv4, 6: spec.enable_ipv6}
     if not any(has.values()):
-        yield "it has neither IPv4 nor IPv6: leave one of them"
+        yield "it has neither IPv4 nor IPv6: enable at least one"
     least = defaults.NETWORK_MTU_MIN_IPV6 if spec.enable_ipv6 else defaults.NETWORK_MTU_MIN
     if spec.mtu and not least <= spec.mtu <= defaults.NETWORK_MTU_MAX:
-        yield f"mtu {spec.mtu}: {least} to {defaults.NETWORK_MTU_MAX} bytes{' with IPv6' * has[6]} are possible"
+        yield f"mtu {spec.mtu}: the range is {least} to {defaults.NETWORK_MTU_MAX} bytes{' with IPv6' * has[6]}"
     versions = []
     for pool in spec.ipam.pools:
         if not pool.subnet:
@@ -298,7 +301,7 @@ def network(spec: NetworkSpec) -> Problems:
             continue
         versions.append(subnet.version)
         if not has[subnet.version]:
-            yield f"subnet {subnet} is of IPv{subnet.version}, which the network does not have"
+            yield f"subnet {subnet} requires IPv{subnet.version}, which the network does not have"
         yield from _pool(subnet, pool)
     yield from (f"more than one IPv{version} subnet is not supported" for version in _twice(versions))
 
@@ -306,12 +309,12 @@ def network(spec: NetworkSpec) -> Problems:
 def _pool(subnet: Subnet, pool: IpamPool) -> Problems:
     for text in filter(None, (pool.gateway, *pool.auxiliary_addresses.values())):
         if not _is_address(text, subnet.version) or ipaddress.ip_address(text) not in subnet:
-            yield f"'{text}' is no address of {subnet}"
+            yield f"'{text}' is not an address in {subnet}"
     if pool.ip_range:
         try:
             part = ipaddress.ip_network(pool.ip_range)
         except ValueError as error:
-            yield f"'{pool.ip_range}' is no range of addresses ({error})"
+            yield f"'{pool.ip_range}' is not a valid address range ({error})"
             return
         if part.version != subnet.version or not part.subnet_of(subnet):  # type: ignore[arg-type]  # one version by now
             yield f"ip_range {part} is not in {subnet}"
@@ -319,16 +322,19 @@ def _pool(subnet: Subnet, pool: IpamPool) -> Problems:
 
 def _object_name(name: str, label: str, limit: int) -> Problems:
     if not _OBJECT_NAME.match(name) or len(name) > limit:
-        yield f"'{name}' is no name for a {label}: letters, digits, and . - _ inside, at most {limit} characters"
+        yield (
+            f"'{name}' is not a valid {label} name: use up to {limit} letters, digits and . - _, starting and "
+            "ending with a letter or digit"
+        )
 
 
 def secret(spec: SecretSpec) -> Problems:
-    """Problems of a secret."""
+    """Yields the problems with a secret."""
     yield from _object_name(spec.annotations.name, "secret", defaults.SECRET_NAME_LENGTH)
     if not spec.data:
         yield "it has no content"
     if len(spec.data) >= defaults.SECRET_BYTES:
-        yield f"it has {len(spec.data)} bytes: fewer than {defaults.SECRET_BYTES} are possible"
+        yield f"it has {len(spec.data)} bytes but must have fewer than {defaults.SECRET_BYTES}"
     yield from _template(spec)
     if spec.registry:
         yield from _login(spec)
@@ -337,14 +343,14 @@ def secret(spec: SecretSpec) -> Problems:
 def _login(spec: SecretSpec) -> Problems:
     name = spec.annotations.name
     if name != login_name(spec.registry, stack_of(name)):
-        yield f"'{name}' is no name for a login of {spec.registry}: make it with orch login --cluster"
+        yield f"'{name}' is not a valid name for {spec.registry} credentials: use orch login --cluster"
     try:
         login = RegistryLogin.FromString(spec.data)
     except DecodeError:
-        yield "its content is no login"
+        yield "it does not contain registry credentials"
         return
     if login.registry != spec.registry or not (login.identity_token or (login.username and login.password)):
-        yield f"its content is no login for {spec.registry}"
+        yield f"it does not contain credentials for {spec.registry}"
 
 
 def _template(spec: SecretSpec | ConfigSpec) -> Problems:
@@ -353,39 +359,39 @@ def _template(spec: SecretSpec | ConfigSpec) -> Problems:
 
 
 def config(spec: ConfigSpec) -> Problems:
-    """Problems of a config."""
+    """Yields the problems with a config."""
     yield from _object_name(spec.annotations.name, "config", defaults.SECRET_NAME_LENGTH)
     if len(spec.data) >= defaults.CONFIG_BYTES:
-        yield f"it has {len(spec.data)} bytes: fewer than {defaults.CONFIG_BYTES} are possible"
+        yield f"it has {len(spec.data)} bytes but must have fewer than {defaults.CONFIG_BYTES}"
     yield from _template(spec)
 
 
 def volume(spec: VolumeSpec) -> Problems:
-    """Problems of a volume."""
+    """Yields the problems with a volume."""
     if not VOLUME_NAME.match(name := spec.annotations.name):
         yield f"'{name}' is not a valid volume name: use up to 255 letters, digits and . - _, a letter or digit first"
 
 
 def policy(rules: PolicyRules) -> Problems:
-    """Problems of the policy rules of the cluster or a node."""
+    """Yields the problems with the policy rules of the cluster or a node."""
     yield from filter(None, map(privileges.privilege_problem, (*rules.allow, *rules.deny)))
     for word in sorted(set(map(privileges.normalize, rules.allow)) & set(map(privileges.normalize, rules.deny))):
         yield f"{word!r} is both allowed and denied"
 
 
 def cluster(spec: ClusterSpec) -> Problems:
-    """Problems of what people set for the whole cluster; 0 stands for the default."""
+    """Yields the problems with the cluster settings. A value of 0 selects the default."""
     yield from policy(spec.policy)
     lifetime_ms = spec.ca.node_certificate_lifetime_ms
     if lifetime_ms and not (
         defaults.NODE_CERTIFICATE_MIN_LIFETIME_MS <= lifetime_ms <= defaults.ROOT_CERTIFICATE_LIFETIME_MS
     ):
-        yield "a node's certificate lives an hour at least, and no longer than the root certificate (20 years)"
+        yield "the node certificate lifetime must be between an hour and that of the root certificate (20 years)"
     period_ms = spec.dispatcher.heartbeat_period_ms
     if period_ms and not defaults.HEARTBEAT_PERIOD_MIN_MS <= period_ms <= defaults.HEARTBEAT_PERIOD_MAX_MS:
         yield (
-            f"the heartbeat period is {defaults.HEARTBEAT_PERIOD_MIN_MS / 1000:g} s at least "
-            f"and {defaults.HEARTBEAT_PERIOD_MAX_MS / 1000:g} s at most"
+            f"the heartbeat period must be between {defaults.HEARTBEAT_PERIOD_MIN_MS / 1000:g} s and "
+            f"{defaults.HEARTBEAT_PERIOD_MAX_MS / 1000:g} s"
         )
     if spec.orchestration.task_history_limit > defaults.TASK_HISTORY_MAX:
         yield f"at most {defaults.TASK_HISTORY_MAX} old tasks are kept per slot; a negative number keeps all"
@@ -394,7 +400,7 @@ def cluster(spec: ClusterSpec) -> Problems:
 
 
 def _published_twice(services: Iterable[ServiceSpec]) -> Problems:
-    """Services of one stack cannot publish one port, unless each does so on the nodes of its own tasks."""
+    """Yields port conflicts within a stack. Services may share a port only if all use host mode."""
     seen = ClusterPorts()
     for spec in services:
         for port in spec.endpoint.ports:
@@ -413,4 +419,4 @@ def _dependencies(spec: StackSpec) -> Problems:
     try:
         graphlib.TopologicalSorter(edges).prepare()
     except graphlib.CycleError as error:
-        yield f"services depend on each other in a circle: {' -> '.join(reversed(error.args[1]))}"
+        yield f"services have a dependency cycle: {' -> '.join(reversed(error.args[1]))}"

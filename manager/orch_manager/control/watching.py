@@ -1,4 +1,4 @@
-"""`Control.Watch`: objects as they are, a marker, then every change."""
+"""Serves `Control.Watch`: a snapshot of the objects, an end marker, then every change."""
 
 from __future__ import annotations
 
@@ -24,10 +24,10 @@ _ACTIONS: Final = {
 
 
 async def watch(store: Store, request: WatchRequest) -> AsyncIterator[WatchEvent]:
-    """Events until the caller leaves, who has waited for a read barrier.
+    """Streams events until the client disconnects. The caller must pass a read barrier first.
 
     Raises:
-        Unavailable: the caller reads too slowly, or the manager stops.
+        Unavailable: the client reads too slowly, or the manager is stopping.
     """
     kinds: Sequence[Kind] = [kind_of(number) for number in request.kinds] or KINDS
     matches = visible_matches(store, request.filters)
@@ -45,11 +45,13 @@ async def watch(store: Store, request: WatchRequest) -> AsyncIterator[WatchEvent
         yield WatchEvent(action=WatchAction.WATCH_ACTION_SNAPSHOT_END, index=index)
         async for event in events:
             if isinstance(event, Resync):
-                raise Unavailable("cannot go on watching", "the changes were not read fast enough", "watch anew")
+                raise Unavailable(
+                    "the watch was interrupted", "the changes were not read fast enough", "start a new watch"
+                )
             item_now = event.new or event.old
-            # An object's stack may be gone by now: what it matched before tells as well.
+            # Also match the old version, because the object's stack may have been deleted.
             if item_now is not None and (matches(item_now) or (event.old is not None and matches(event.old))):
                 yield WatchEvent(
                     action=_ACTIONS[event.action], object=view_of(item_now, brief=request.brief), index=event.index
                 )
-    raise Unavailable("cannot go on watching", "the manager stops", "watch anew")
+    raise Unavailable("the watch was interrupted", "the manager is stopping", "start a new watch")

@@ -1,11 +1,10 @@
-"""The control loops, run on the leader only, and what drives them.
+"""Runs the control loops on the leader.
 
-Every loop has one shape (`ControlLoop`): it is told the state once (`reset`), then every change (`observe`), and is
-asked to `step`. The driver steps all loops one after the other, in the order in which data flows (orchestrate,
-allocate, schedule, tidy), inside one transaction: a failed task, its replacement, the replacement's address and its
-node cost one sync of the log, not four.
+Each `ControlLoop` loads the state in `reset`, receives every change in `observe`, and acts in `step`. The loops run in
+data-flow order (orchestrate, allocate, schedule, clean up) within one transaction. Shutting down a failed task and
+creating, allocating and scheduling its replacement therefore takes one log sync instead of four.
 
-Nothing a loop keeps is truth: `reset` rebuilds it from the store, and does so whenever a write fails or is repeated.
+A loop's own state is only a cache. It is rebuilt from the store whenever a write fails or is retried.
 """
 
 from __future__ import annotations
@@ -28,49 +27,49 @@ from orch_proto import defaults
 from orch_raft.errors import ProposalOutcomeUnknown, ProposalQueueFull
 
 _log = logs.get("loops")
-#: Longest sleep when nothing is due: a clock that jumped is noticed by then.
+#: The longest idle wait, which limits how long a clock step can go unnoticed.
 _LONGEST_WAIT_S: Final = 30.0
-#: Pause after a refused step; it doubles while steps keep failing.
+#: The delay after a failed step. It doubles with each consecutive failure.
 _RETRY_S: Final = 0.1
 _LONGEST_RETRY_S: Final = 2.0
-#: Shortest time between two steps. In a deploy each batch of statuses changes the same services, and a step looks at
-#: all tasks of each; the first change of a quiet time is dealt with at once.
+#: The minimum interval between steps. During a deploy, every status batch would otherwise rescan all tasks of the same
+#: services. The first change after an idle period is handled immediately.
 _STEP_INTERVAL_S: Final = 0.02
 
 
 class ControlLoop(Protocol):
-    """One concern of the manager: watches, decides, writes."""
+    """A reconciler that observes changes and writes its decisions to the store."""
 
     def reset(self, reader: StoreReader) -> None:
-        """Forget everything; learn the state from `reader`."""
+        """Rebuilds the loop's state from `reader`."""
         ...
 
     def observe(self, kind: Kind, object_id: str, old: StoreObject | None, new: StoreObject | None) -> None:
-        """An object changed: by anybody, this loop's own writes included."""
+        """Handles a change to an object, including changes made by this loop."""
         ...
 
     def step(self, workspace: Workspace) -> int | None:
-        """Do what is to be done now.
+        """Performs the work that is due.
 
         Returns:
-            Unix milliseconds at which to step again though nothing has changed; None: not before a change.
+            The Unix time in milliseconds at which to step again, or None to wait for a change.
         """
         ...
 
     def has_work(self) -> bool:
-        """True when something was observed that `step` has not dealt with."""
+        """Returns whether any observed change still needs a step."""
         ...
 
 
 class LoopDriver:
-    """Steps the loops while this manager leads.
+    """The runner that steps the control loops while this manager is the leader.
 
     Args:
-        store: read and written.
-        loops: in the order in which they step.
-        clock: what time it is.
-        ids: for new objects.
-        on_step: told the seconds each step took, for metrics.
+        store: the cluster state.
+        loops: the loops, in execution order.
+        clock: the time source.
+        ids: generates object IDs.
+        on_step: called with the duration of each step in seconds, for metrics.
     """
 
     def __init__(
@@ -93,10 +92,10 @@ class LoopDriver:
         self._began = False
 
     async def run(self) -> None:
-        """Step until cancelled, or until the store refuses writes for good.
+        """Steps the loops until cancelled or until the store stops accepting writes.
 
         Raises:
-            NotLeader, EngineStopped, FatalError: leadership or the engine ended.
+            NotLeader, EngineStopped, FatalError: leadership was lost, or the engine stopped.
         """
         signal = self._store.signal()
         loop = asyncio.get_running_loop()
@@ -130,7 +129,7 @@ class LoopDriver:
             loop.observe(kind, object_id, old, new)
 
     def _catch_up(self, watch: Watch) -> None:
-        """Tells the loops what was committed; the echo of their own last step they know already."""
+        """Delivers committed changes to the loops, skipping their own writes from the last step."""
         for event in watch.drain():
             if isinstance(event, Resync):
                 self._reset(self._store)
@@ -142,7 +141,7 @@ class LoopDriver:
                 self._tell(event.kind, event.object_id, event.old, event.new)
 
     async def _once(self, watch: Watch) -> bool:
-        """One step, when one is due; returns whether there was."""
+        """Runs a step if one is due, and returns whether it did."""
         self._catch_up(watch)
         due = self._deadline_ms is not None and self._deadline_ms <= self._clock.unix_ms()
         if not due and not any(loop.has_work() for loop in self._loops):
@@ -151,7 +150,7 @@ class LoopDriver:
         try:
             await self._store.update(lambda transaction: self._step(transaction, watch), reason="control loops")
         except (TransactionError, StoreBusy, ProposalOutcomeUnknown, ProposalQueueFull) as error:
-            _log.warning("step refused, starting over", error=error)
+            _log.warning("control_loops.step_failed", error=error)
             await asyncio.sleep(self._retry_s)
             self._retry_s = min(2 * self._retry_s, _LONGEST_RETRY_S)
             watch.drain()
@@ -162,7 +161,7 @@ class LoopDriver:
         return True
 
     def _step(self, transaction: Transaction, watch: Watch) -> None:
-        """Steps every loop in one transaction. May be run again by the store, with the first run's writes undone."""
+        """Steps every loop in one transaction. The store may discard the writes and call this again."""
         started = time.perf_counter()
         if self._began:
             self._own.clear()  # The first run was undone, so these objects were changed by another writer.

@@ -1,6 +1,5 @@
-"""Speaks with the agents: one stream each, assignments down as differences, statuses up in batches.
+"""Communicates with agents over one stream each, sending assignment changes and receiving status batches.
 
-`service` serves the streams, `session` is one of them, `assignments` works out what a node must know, `endpoints`
-what it must know of services, `statuses` what may be believed of what it says, `liveness` who is still there, `calls`
-puts questions to it.
+`service` serves the streams, and `registry` tracks their sessions. `assignments` and `endpoints` compute what each node
+needs. `statuses` validates reports, `liveness` tracks heartbeats, and `calls` sends requests to nodes.
 """

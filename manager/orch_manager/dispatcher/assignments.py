@@ -1,7 +1,7 @@
-"""What one node must know, and the differences to what it was told: its tasks, what they need, and no more.
+"""Computes incremental assignments for one node: its tasks and only the objects that they need.
 
-A task stays assigned until it is deleted (its logs and exit are still asked for); the secrets, configs and networks it
-needs only until it has ended.
+A task stays assigned until it is deleted, so that its logs and exit status remain available. Its secrets, configs and
+networks are withdrawn as soon as it finishes.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ _UPDATE: Final = AssignmentAction.ASSIGNMENT_ACTION_UPDATE
 _REMOVE: Final = AssignmentAction.ASSIGNMENT_ACTION_REMOVE
 #: A kind and an id.
 Key = tuple[Kind, str]
-#: Configs may be large: a message stays well below the largest one.
+#: Configs can be large, so stay well below the message size limit.
 _MESSAGE_BYTES: Final = defaults.MESSAGE_BYTES // 2
 
 
@@ -52,25 +52,25 @@ def _needs(reader: StoreReader, task: Task) -> frozenset[Key]:
 
 
 class NodeAssignments:
-    """The state of one session's assignments.
+    """The assignments sent during one session, and the changes that are still pending.
 
     Args:
-        node_id: whose.
-        reader: the store.
-        book: descriptions of services.
+        node_id: the session's node.
+        reader: the cluster state.
+        book: the shared cache of service endpoints.
     """
 
     def __init__(self, node_id: str, reader: StoreReader, book: EndpointBook) -> None:
         self._node_id = node_id
         self._reader = reader
         self._book = book
-        #: What was told of each task that may change: its desired state, and whose limits it is to have.
+        #: The desired state and limits version last sent for each task.
         self._tasks: dict[str, tuple[int, int]] = {}
         self._needs: dict[str, frozenset[Key]] = {}
         self._users: Counter[Key] = Counter()
         self._objects: dict[Key, int] = {}
         self._services: dict[str, ServiceEndpoints] = {}
-        #: The network that this node has for the published ports of a service, by service.
+        #: The ingress network assigned to this node for each service with published ports.
         self._meshed: dict[str, str] = {}
         self._subnets: ClusterSubnets | None = None
         self._policy: AssignedPolicy | None = None
@@ -79,7 +79,7 @@ class NodeAssignments:
         self._dirty_services: dict[str, None] = {}
 
     def mark_everything(self) -> None:
-        """Compare everything: at the start, and when events were lost."""
+        """Marks everything as changed, at the start of a session or after lost events."""
         self._dirty_tasks.update(dict.fromkeys(task.id for task in self._reader.find(Task, node_id=self._node_id)))
         self._dirty_tasks.update(dict.fromkeys(self._tasks))
         self._dirty_objects.update(dict.fromkeys(self._objects))
@@ -87,7 +87,7 @@ class NodeAssignments:
         self._dirty_services.update(dict.fromkeys(self._services))
 
     def observe(self, kind: Kind, object_id: str, old: StoreObject | None, new: StoreObject | None) -> bool:
-        """Notes a change; True when it may concern this node."""
+        """Records a change and returns whether it may affect this node."""
         task = new if isinstance(new, Task) else old
         if isinstance(task, Task):
             if task.node_id != self._node_id or not self._concerns_agent(old, new):
@@ -114,7 +114,7 @@ class NodeAssignments:
 
     @staticmethod
     def _concerns_agent(old: StoreObject | None, new: StoreObject | None) -> bool:
-        """False for what the agent said itself, unless it said that the task ended."""
+        """Returns whether a change affects the assignments. Status reports do only if the task has finished."""
         if not isinstance(old, Task) or not isinstance(new, Task):
             return True
         return (
@@ -125,13 +125,13 @@ class NodeAssignments:
         )
 
     def refuse(self, task_id: str) -> None:
-        """The agent has a task that is not to be: it is told to give it up."""
+        """Queues the removal of a task that the agent should not have."""
         self._tasks.setdefault(task_id, (0, 0))
         self._dirty_tasks[task_id] = None
 
     def service_changed(self, service_id: str) -> bool:
-        """Notes that a service's description changed; True when this node may have to be told."""
-        # A service that this node knows is described when it is told: at each of many changes it would cost too much.
+        """Records a change to a service's endpoints and returns whether this node may need it."""
+        # For a service that the node already has, defer the costly rebuild until the change is sent.
         if service_id not in self._services:
             described = self._book.get(service_id)
             if described is None or not self._interested(described):
@@ -141,18 +141,18 @@ class NodeAssignments:
 
     @property
     def services_wait(self) -> bool:
-        """Whether changes of services have not been told yet."""
+        """Whether any service changes are still unsent."""
         return bool(self._dirty_services)
 
     def _interested(self, described: ServiceEndpoints) -> bool:
         return bool(described.ports) or any(self._users[(Network, on.network_id)] > 0 for on in described.networks)
 
     def changes(self, *, with_services: bool = True) -> list[AssignmentChange]:
-        """The differences since the last call, in an order that an agent can apply.
+        """Returns the changes since the last call, in the order in which the agent must apply them.
 
         Args:
-            with_services: False leaves changes of services for a later call, but for those on networks that this node
-                did not need before: a task must find them when it starts.
+            with_services: if False, service changes are deferred unless the node's networks have changed. A task must
+                be able to find its peers when it starts.
         """
         touched: dict[Key, None] = {}
         tasks = [change for task_id in self._dirty_tasks if (change := self._task_change(task_id, touched))]
@@ -165,7 +165,7 @@ class NodeAssignments:
         return [*brought, *tasks, *services, *taken]
 
     def _touch_meshed_networks(self, touched: dict[Key, None]) -> None:
-        """A node that answers on a published port needs the port's network, whether it has tasks in it or not."""
+        """Assigns the networks behind ingress ports, which every node needs even if it has no tasks on them."""
         for service_id in self._dirty_services:
             described = self._book.get(service_id)
             after = meshed_network(described) if described is not None else ""
@@ -254,7 +254,7 @@ def _wrap(item: StoreObject) -> Assignment:
 def in_messages(
     changes: list[AssignmentChange], *, complete: bool, applies_to: str, results_in: str
 ) -> Iterator[AssignmentSet]:
-    """The changes in sets of bounded size; all but the last one say that more follows."""
+    """Splits changes into size-limited messages. All but the last have `more` set."""
     kind = (
         AssignmentSetType.ASSIGNMENT_SET_TYPE_COMPLETE
         if complete

@@ -1,4 +1,4 @@
-"""Small questions to nodes, over their sessions."""
+"""Sends short requests to nodes over their sessions."""
 
 from __future__ import annotations
 
@@ -15,42 +15,38 @@ from orch_rpc.errors import OrchError, Unavailable
 
 
 class NodeCallClient:
-    """Asks one node or all ready ones.
-
-    Args:
-        hub: has the sessions.
-    """
+    """A client for calling one node or several at once."""
 
     def __init__(self, hub: Hub) -> None:
         self._hub = hub
 
     def ready_nodes(self) -> list[Node]:
-        """The nodes that can be asked."""
+        """Returns the ready nodes that have a session."""
         nodes = (node for node in self._hub.store.all(Node) if node.status.state == NodeState.NODE_STATE_READY)
         return [node for node in nodes if node.id in self._hub.sessions]
 
     def awaited_nodes(self) -> list[Node]:
-        """The nodes that are thought to be up, and have not attached to this leader yet."""
+        """Returns the ready nodes that have not attached to this leader yet."""
         nodes = (node for node in self._hub.store.all(Node) if node.status.state == NodeState.NODE_STATE_READY)
         return [node for node in nodes if node.id not in self._hub.sessions]
 
     async def ask(self, node_id: str, call: NodeCall, *, timeout_s: float | None = None) -> NodeCallResult:
-        """Puts a question to a node, which has so long for it, or the usual time for its kind.
+        """Sends a request to a node. The default timeout depends on the kind of request.
 
         Raises:
-            Unavailable: the node is not attached, or does not answer in time.
+            Unavailable: the node is not attached or does not respond in time.
         """
         session = self._hub.sessions.get(node_id)
         if session is None:
-            advice = "check that orchd runs there: orch node ls"
-            raise Unavailable(f"cannot ask node {node_id}", "its agent is not attached", advice)
+            advice = "check that orchd is running there: orch node ls"
+            raise Unavailable(f"cannot query node {node_id}", "its agent is not attached", advice)
         question = NodeCall()
         question.CopyFrom(call)
         question.call_id = self._hub.ids.new()
         return await session.call(question, call_timeout_s(call) if timeout_s is None else timeout_s)
 
     async def ask_all(self, nodes: Sequence[Node], call: NodeCall) -> list[NodeResponse]:
-        """Asks several nodes at once. A node that does not answer has an error in its place."""
+        """Calls several nodes concurrently. Failures are returned as error results."""
         return list(await asyncio.gather(*(self._answer(node, call) for node in nodes)))
 
     async def _answer(self, node: Node, call: NodeCall) -> NodeResponse:

@@ -1,4 +1,4 @@
-"""Two nodes cannot take traffic between tasks at one address: half of the packets would reach the wrong one."""
+"""Keeps data-path addresses unique, so that overlay traffic cannot reach the wrong node."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ def why_taken(reader: StoreReader, node_id: str, address: str, source: str = "")
             continue
         is_up = other.status.state == NodeState.NODE_STATE_READY and not other.status.restored
         if is_up or not (is_entitled or (source and source == other.status.address)):
-            return f"its data-path address {wanted} is that of node {other.description.hostname or other.id}"
+            return f"its data-path address {wanted} belongs to node {other.description.hostname or other.id}"
     return ""
 
 

@@ -1,8 +1,8 @@
-"""Which nodes may still give new connections to tasks that are to be stopped. Pure.
+"""Tracks which nodes may still send new connections to stopping tasks.
 
-A task leaves the balancers of all nodes before it is stopped. Each node that knows its service is told, confirms, and
-with the last confirmation the task's own node hears that it may go on. What is not heard in time does no harm: that
-node waits for the task's stop delay at most.
+A task is removed from every node's load balancer before it stops. Each affected node confirms the change, and after the
+last confirmation the task's own node may proceed. A lost confirmation is harmless, because that node waits no longer
+than the task's stop delay.
 """
 
 from __future__ import annotations
@@ -12,25 +12,25 @@ from collections.abc import Collection, Iterable
 
 
 class Partings:
-    """The tasks that leave, and whom each waits for."""
+    """The draining tasks and the confirmations that they are waiting for."""
 
     def __init__(self) -> None:
-        #: Of each leaving task its node, and how many nodes have not confirmed.
+        #: For each draining task, its node and the number of outstanding confirmations.
         self._leaving: dict[str, tuple[str, int]] = {}
-        #: By node: what it has not been told yet, and what it was told in which of its assignment sets.
+        #: For each node, the drains not yet sent, and those sent in each assignment set.
         self._untold: dict[str, list[str]] = {}
         self._told: dict[str, deque[tuple[int, list[str]]]] = {}
 
     def begin(self, task_id: str, node_id: str, balancers: Collection[str]) -> bool:
-        """A task leaves.
+        """Starts draining a task.
 
         Args:
-            task_id: which.
-            node_id: where it runs.
-            balancers: the nodes that will be told that it gets no more traffic.
+            task_id: the task.
+            node_id: the node that runs it.
+            balancers: the nodes that must stop sending it traffic.
 
         Returns:
-            whether nobody has to be waited for.
+            True if no confirmation is needed.
         """
         if balancers:
             self._leaving[task_id] = (node_id, len(balancers))
@@ -39,14 +39,14 @@ class Partings:
         return not balancers
 
     def told(self, node_id: str, number: int) -> bool:
-        """All that was known until now is in a node's assignment set of this number; True when it has to confirm."""
+        """Records that assignment set `number` carries a node's pending drains. Returns whether there were any."""
         task_ids = self._untold.pop(node_id, None)
         if task_ids:
             self._told.setdefault(node_id, deque()).append((number, task_ids))
         return bool(task_ids)
 
     def confirmed(self, node_id: str, number: int) -> dict[str, list[str]]:
-        """A node's network is as its set of this number says. Returns the tasks that may be stopped now, by node."""
+        """Records that a node has applied set `number`. Returns the tasks that may now stop, by node."""
         free: dict[str, list[str]] = {}
         waiting = self._told.get(node_id, ())
         while waiting and waiting[0][0] <= number:
@@ -59,18 +59,18 @@ class Partings:
         return free
 
     def lost(self, node_id: str) -> None:
-        """A node's session ended: nobody can say when it lets go. The tasks that wait for it wait out their delay."""
+        """Handles a closed session. Tasks that needed its confirmation wait for their full stop delay."""
         self.forget(self._untold.pop(node_id, ()))
         for _, task_ids in self._told.pop(node_id, ()):
             self.forget(task_ids)
 
     def forget(self, task_ids: Iterable[str]) -> None:
-        """Nobody waits for word of these tasks any more."""
+        """Stops tracking these tasks."""
         for task_id in task_ids:
             self._leaving.pop(task_id, None)
 
     def clear(self) -> None:
-        """Another leadership begins."""
+        """Discards all state when a new term starts."""
         self._leaving.clear()
         self._untold.clear()
         self._told.clear()

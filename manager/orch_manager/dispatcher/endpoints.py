@@ -1,4 +1,4 @@
-"""What the nodes' networks must know of each service: names, virtual addresses, the tasks that may be given traffic."""
+"""Builds the service discovery data for nodes: names, virtual IPs and the tasks that may receive traffic."""
 
 from __future__ import annotations
 
@@ -14,14 +14,14 @@ from orch_proto.types_pb2 import EndpointMode, HealthState, PublishMode
 
 
 def alias_in_stack(service: Service, stack: Stack | None) -> str:
-    """The name that neighbours in the stack use: "web" of "shop_web"; empty outside a stack."""
+    """Returns a service's short name, such as "web" for "shop_web", or an empty string outside a stack."""
     name = service.spec.annotations.name
     prefix = f"{stack.annotations.name}_" if stack is not None else ""
     return name.removeprefix(prefix) if prefix and name.startswith(prefix) else ""
 
 
 def gets_traffic(task: Task) -> bool:
-    """Whether a task is in the balancers: healthy, and wanted."""
+    """Returns whether a task belongs in the load balancers: running, healthy and not being stopped."""
     return (
         task.status.state == states.RUNNING
         and task.desired_state <= states.RUNNING
@@ -34,7 +34,7 @@ def _is_on_network(task: Task) -> bool:
 
 
 def describe(reader: StoreReader, service: Service) -> ServiceEndpoints:
-    """A service as it is now."""
+    """Returns the current endpoints of a service."""
     spec = service.spec
     described = ServiceEndpoints(
         service_id=service.id,
@@ -62,7 +62,7 @@ def describe(reader: StoreReader, service: Service) -> ServiceEndpoints:
         )
     for task in sorted(reader.find(Task, service_id=service.id), key=lambda each: (each.slot, each.id)):
         node = reader.get(Node, task.node_id)
-        # What runs on a node that is not heard of may be there still, but traffic for it would be lost.
+        # Tasks on an unreachable node may still be running, but traffic sent to them would be lost.
         if _is_on_network(task) and node is not None and states.node_is_up(node):
             _know_left_networks(reader, task, described, on, short)
             _add_task(task, node, on)
@@ -82,9 +82,9 @@ def describe(reader: StoreReader, service: Service) -> ServiceEndpoints:
 def _know_left_networks(
     reader: StoreReader, task: Task, described: ServiceEndpoints, on: dict[str, ServiceOnNetwork], short: str
 ) -> None:
-    """A task from before an update may be in a network that its service has left: it is known there until it ends.
+    """Adds networks that the service has left but that an old task is still attached to.
 
-    The virtual address there has gone, so the service's names lead to its tasks.
+    The service has no virtual IP there any more, so its names resolve directly to the tasks.
     """
     for attachment in task.networks:
         if attachment.network_id not in on and reader.get(Network, attachment.network_id) is not None:
@@ -94,7 +94,7 @@ def _know_left_networks(
 
 
 def _ingress_network(reader: StoreReader, described: ServiceEndpoints) -> str:
-    """The network by which published ports reach the tasks: that with most of them, as an update moves them."""
+    """Returns the network for published ports. An update may move tasks, so the one with the most tasks wins."""
     if not described.ports:
         return ""
     open_ones = []
@@ -106,7 +106,7 @@ def _ingress_network(reader: StoreReader, described: ServiceEndpoints) -> str:
 
 
 def meshed_network(described: ServiceEndpoints) -> str:
-    """The network that every node needs, as it answers on the service's published ports; empty when there is none."""
+    """Returns the network that every node needs for the service's ingress ports, or an empty string."""
     is_meshed = any(port.mode != PublishMode.PUBLISH_MODE_HOST for port in described.ports)
     return described.ingress_network_id if is_meshed else ""
 
@@ -133,7 +133,7 @@ def _add_task(task: Task, node: Node, on: dict[str, ServiceOnNetwork]) -> None:
 
 
 class EndpointBook:
-    """Every service's description, worked out when asked for and kept until it changes; shared by all sessions."""
+    """A lazily filled cache of service endpoints, shared by all sessions."""
 
     def __init__(self, reader: StoreReader) -> None:
         self._reader = reader
@@ -148,24 +148,24 @@ class EndpointBook:
         return self._subnets
 
     def get(self, service_id: str) -> ServiceEndpoints | None:
-        """The service now; None when it is gone."""
+        """Returns a service's endpoints, or None if it does not exist."""
         if service_id not in self._described:
             service = self._reader.get(Service, service_id)
             self._described[service_id] = describe(self._reader, service) if service is not None else None
         return self._described[service_id]
 
     def forget(self, service_id: str) -> None:
-        """The service or one of its endpoints changed."""
+        """Invalidates one service."""
         self._described.pop(service_id, None)
 
     def clear(self) -> None:
-        """Anything may have changed."""
+        """Invalidates everything."""
         self._described.clear()
         self._subnets = None
 
 
 def changes_endpoints(old: Task | None, new: Task | None) -> bool:
-    """True when a change of a task changes its service's description."""
+    """Returns whether a task change affects its service's endpoints."""
     return _part_in_network(old) != _part_in_network(new)
 
 

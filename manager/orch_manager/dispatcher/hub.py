@@ -1,4 +1,4 @@
-"""All sessions of this leader: who is attached, who is overdue, and what each change means for whom."""
+"""Tracks the leader's agent sessions, routes store changes to them, and marks silent nodes as down."""
 
 from __future__ import annotations
 
@@ -53,13 +53,13 @@ _LET_GO_ITEMS = 1_000
 
 
 class Hub:
-    """See the module.
+    """The agent sessions of this leader.
 
     Args:
-        store: read and written.
-        clock: what time it is.
-        ids: for sessions.
-        heartbeat_period_ms: of the agents.
+        store: the cluster state.
+        clock: the time source.
+        ids: generates session IDs.
+        heartbeat_period_ms: the interval between agent heartbeats.
     """
 
     def __init__(self, store: Store, *, clock: Clock, ids: IdSource, heartbeat_period_ms: int) -> None:
@@ -78,11 +78,11 @@ class Hub:
     # ---- leadership --------------------------------------------------------------------------------
 
     def set_heartbeat_period(self, period_ms: int) -> None:
-        """The cluster's own heartbeat period; takes effect for those that are heard of from now on."""
+        """Sets the heartbeat period. It applies to each node from its next heartbeat."""
         self.liveness.set_period(period_ms)
 
     async def run(self) -> None:
-        """Serves agents until cancelled; only the leader's hub runs."""
+        """Serves agents until cancelled. Runs only on the leader."""
         now_s = self.clock.monotonic_s()
         self.book.clear()
         self.liveness.clear()
@@ -99,7 +99,7 @@ class Hub:
         finally:
             self.leading = False
             for session in list(self.sessions.values()):
-                session.end("this manager leads no longer", reconnect=True)
+                session.end("this manager is no longer the leader", reconnect=True)
 
     # ---- changes -----------------------------------------------------------------------------------
 
@@ -145,7 +145,7 @@ class Hub:
                 session.mark_assignments()  # the policy may have changed
             return
         if event.kind is Network:
-            # A name or subnet that changed concerns the services on it.
+            # A changed name or subnet affects every service on the network.
             self.book.clear()
         if event.kind is Node:
             self._node_changed(event)
@@ -155,22 +155,22 @@ class Hub:
                 session.mark_assignments()
 
     def _service_changed(self, service_id: str) -> list[str]:
-        """Has every node told that has to know; returns which."""
+        """Queues an endpoint update for every interested node, and returns their IDs."""
         self.book.forget(service_id)
         told = [session for session in self.sessions.values() if session.assignments.service_changed(service_id)]
         for session in told:
             session.mark_assignments()
         return [session.node_id for session in told]
 
-    # ---- tasks that leave ----------------------------------------------------------------------------
+    # ---- connection draining ----
 
     def _part(self, task: Task, balancers: list[str]) -> None:
-        """A task that runs is to be stopped, or is unhealthy: its node waits until the others have let go of it."""
+        """Starts draining a stopping or unhealthy task. Its node waits until no other node sends it traffic."""
         service = self.store.get(Service, task.service_id)
         if service is None or service.pending_delete:
             self._let_go(task.node_id, [task.id], at_once=True)
         elif balancers and (
-            # Who asked for names goes on to use the addresses for a while; who is not attached cannot confirm.
+            # DNS clients cache addresses and detached nodes cannot confirm, so the full stop delay applies.
             service.spec.endpoint.mode == EndpointMode.ENDPOINT_MODE_DNSRR or self.liveness.awaited > len(self.sessions)
         ):
             return
@@ -178,7 +178,7 @@ class Hub:
             self._let_go(task.node_id, [task.id])
 
     def confirmed(self, node_id: str, number: int) -> None:
-        """A node's network is as its assignment set of this number says."""
+        """Records that a node has applied assignment set `number` to its network."""
         for owner_id, task_ids in self.partings.confirmed(node_id, number).items():
             self._let_go(owner_id, task_ids)
 
@@ -211,28 +211,27 @@ class Hub:
             session.mark_assignments()  # the policy may have changed
 
     def _data_paths_changed(self) -> None:
-        """Every node is told where overlay traffic of all nodes comes from and goes to."""
+        """Sends the current data-path addresses and keys to every node."""
         for service in self.store.all(Service):
             self._service_changed(service.id)
 
-    # ---- agents come and go --------------------------------------------------------------------------
+    # ---- registration ----
 
     async def register(
         self, node_id: str, description: NodeDescription, address: str, highest_term: int
     ) -> AgentSession:
-        """Admits an agent: its node becomes READY.
+        """Opens a session for an agent and marks its node READY.
 
         Raises:
-            Unavailable: this manager does not lead.
-            NotFound: no such node is in the cluster.
-            FailedPrecondition: the agent has obeyed a newer leader than this one, or another node has its data-path
-                address.
+            Unavailable: this manager is not the leader.
+            NotFound: the node is not in the cluster.
+            FailedPrecondition: the agent has seen a newer term, or another node has its data-path address.
         """
         if not self.leading:
-            raise Unavailable("cannot attach here", "this manager does not lead", "attach to the leader")
+            raise Unavailable("cannot attach here", "this manager is not the leader", "attach to the leader")
         if highest_term > self.store.term:
-            why = f"the agent has obeyed term {highest_term}, this leader's is {self.store.term}"
-            raise FailedPrecondition(f"cannot attach node {node_id}", why, "attach to the present leader")
+            why = f"the agent has seen term {highest_term}, but this leader is in term {self.store.term}"
+            raise FailedPrecondition(f"cannot attach node {node_id}", why, "attach to the current leader")
         if self.store.get(Node, node_id) is None:
             advice = "join the cluster again: orch cluster join"
             raise NotFound(f"cannot attach node {node_id}", "it is not in the cluster", advice)
@@ -248,7 +247,7 @@ class Hub:
         session = AgentSession(self.ids.new(), node_id, NodeAssignments(node_id, self.store, self.book))
         session.assignments.mark_everything()
         self.sessions[node_id] = session
-        _log.info("node attached", node=node_id, hostname=description.hostname, session=session.session_id)
+        _log.info("node.attached", node=node_id, hostname=description.hostname, session=session.session_id)
         return session
 
     def _refuse_taken(self, node_id: str, why: str) -> None:
@@ -262,7 +261,7 @@ class Hub:
             raise FailedPrecondition(f"cannot attach node {node_id}", why, advice)
 
     def _write_ready(self, transaction: Transaction, node_id: str, description: NodeDescription, address: str) -> str:
-        """Writes what the node says; or, when another has its data-path address, only that. Returns this reason."""
+        """Stores a node's description. If its data-path address is taken, marks it down and returns the reason."""
         description = accepted_description(node_id, description)
         node = transaction.edit(Node, node_id)
         before = node.SerializeToString(deterministic=True)
@@ -296,19 +295,19 @@ class Hub:
         return ""
 
     async def describe(self, node_id: str, description: NodeDescription) -> None:
-        """The agent described its node anew."""
+        """Stores an updated description from an agent."""
         why = await self.store.update(
             lambda transaction: self._write_ready(transaction, node_id, description, ""), reason="node described"
         )
         self._refuse_taken(node_id, why)
 
     def unregister(self, session: AgentSession) -> None:
-        """A stream ended. The node stays READY until its grace is over: agents restart."""
+        """Closes a session. The node stays READY during the grace period, so that its agent can restart."""
         session.closed()
         if self.sessions.get(session.node_id) is session:
             del self.sessions[session.node_id]
             self.partings.lost(session.node_id)
-            _log.info("node detached", node=session.node_id, session=session.session_id)
+            _log.info("node.detached", node=session.node_id, session=session.session_id)
 
     async def left(self, session: AgentSession, reason: NodeStopReason.ValueType = NODE_STOP_REASON_NONE) -> None:
         """Marks a node down at once, because its agent has stopped all tasks and is about to exit."""
@@ -320,7 +319,7 @@ class Hub:
     # ---- liveness ------------------------------------------------------------------------------------
 
     def heard(self, node_id: str) -> None:
-        """A node gave a sign of life."""
+        """Extends a node's heartbeat deadline."""
         if self.liveness.heard(node_id, self.clock.monotonic_s()):
             self._liveness_changed.set()
 
@@ -350,7 +349,7 @@ class Hub:
         def write(transaction: Transaction) -> None:
             for node_id in node_ids:
                 if transaction.get(Node, node_id) is None or self.liveness.expects(node_id):
-                    continue  # removed, or heard of after all
+                    continue  # removed, or a heartbeat has arrived in the meantime
                 node = transaction.edit(Node, node_id)
                 node.status.state = NodeState.NODE_STATE_DOWN
                 node.description.stop_reason = stop_reason or node.description.stop_reason
@@ -361,14 +360,14 @@ class Hub:
         try:
             await self.store.update(write, reason="nodes down")
         except (StoreError, ProposalOutcomeUnknown, ProposalQueueFull) as error:
-            _log.warning("cannot write that nodes are down, trying again", nodes=list(node_ids), error=error)
+            _log.warning("node.mark_down_failed", nodes=list(node_ids), error=error)
             for node_id in node_ids:
                 self.liveness.try_again(node_id, self.clock.monotonic_s())
             return
         for node_id in node_ids:
             if self.liveness.expects(node_id):
                 continue
-            _log.warning("node is down", node=node_id, reason=why)
+            _log.warning("node.down", node=node_id, reason=why)
             session = self.sessions.get(node_id)
             if session is not None:
                 session.end(why, reconnect=reconnect)
@@ -380,7 +379,7 @@ def _record_refusal(node: Node, why: str) -> None:
 
 
 def _is_leaving(task: Task | None) -> bool:
-    """Whether a task that runs is in no balancer any more, as it is to end."""
+    """Returns whether a running task should no longer receive traffic."""
     return task is not None and task.status.state == states.RUNNING and not gets_traffic(task)
 
 
@@ -389,5 +388,5 @@ def _data_path(node: Node) -> tuple[str, bytes]:
 
 
 def _concerns_node(old: Node, new: Node) -> bool:
-    """Whether a change of its own object is something that the node must know: its role, or that it must renew."""
+    """Returns whether the agent must be notified: its spec, role or certificate state has changed."""
     return old.spec != new.spec or old.role != new.role or old.certificate.state != new.certificate.state

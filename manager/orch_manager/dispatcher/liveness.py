@@ -1,4 +1,4 @@
-"""Who is still there: a node whose heartbeats stay away is DOWN. Nothing of a heartbeat touches the store."""
+"""Detects nodes that miss their heartbeats. Heartbeats are never written to the store."""
 
 from __future__ import annotations
 
@@ -7,16 +7,16 @@ from typing import Final
 from orch_manager.clock import IdSource
 from orch_proto import defaults
 
-#: A leader that looks so much later than it meant to has been asleep; shorter delays are a busy host's.
+#: A check this late means that the leader was suspended. Shorter delays are normal on a busy host.
 _STALL_S: Final = 1.0
 
 
 class Liveness:
-    """The time by which each node must be heard of again. Pure: told the time, told of heartbeats.
+    """The heartbeat deadline of each node. The caller supplies the time.
 
     Args:
-        ids: for the jitter that keeps a thousand agents from speaking at once.
-        period_ms: of heartbeats.
+        ids: provides jitter, so that agents do not send heartbeats simultaneously.
+        period_ms: the heartbeat period.
     """
 
     def __init__(self, ids: IdSource, period_ms: int = defaults.HEARTBEAT_PERIOD_MS) -> None:
@@ -25,7 +25,7 @@ class Liveness:
         self._due_s: dict[str, float] = {}
 
     def set_period(self, period_ms: int) -> None:
-        """Another heartbeat period; what is due already stays due."""
+        """Changes the heartbeat period without moving existing deadlines."""
         self._period_ms = period_ms
 
     @property
@@ -39,41 +39,41 @@ class Liveness:
         return int(self._period_ms + self._ids.uniform(-jitter_ms, jitter_ms))
 
     def heard(self, node_id: str, now_s: float) -> bool:
-        """A node gave a sign of life; True when it is due earlier than before, so that somebody must look earlier."""
+        """Records a heartbeat. Returns True if the deadline is new or earlier, so that timers need resetting."""
         before_s, due_s = self._due_s.get(node_id), now_s + self.grace_ms / 1000
         self._due_s[node_id] = due_s
         return before_s is None or due_s < before_s
 
     def expect_first_word(self, node_id: str, now_s: float) -> None:
-        """Nothing is known of a node, as after a change of leader or when it has just joined: it has longer to come."""
+        """Sets a longer initial deadline, after a leader change or for a node that has just joined."""
         self._due_s.setdefault(node_id, now_s + self._period_ms * defaults.HEARTBEAT_GRACE_PERIODS_UNKNOWN / 1000)
 
     def try_again(self, node_id: str, now_s: float) -> None:
-        """That a node is overdue could not be written down: it is named again in a moment, unless it is heard of."""
+        """Sets a short deadline for an overdue node that could not be marked down."""
         self._due_s.setdefault(node_id, now_s + self._period_ms / 1000)
 
     def expects(self, node_id: str) -> bool:
-        """Whether a node is to be heard of by some time: it is not overdue."""
+        """Returns whether a node has a deadline, which means that it has not been reported overdue."""
         return node_id in self._due_s
 
     @property
     def awaited(self) -> int:
-        """How many nodes are to be heard of."""
+        """The number of nodes with a deadline."""
         return len(self._due_s)
 
     def clear(self) -> None:
-        """Expect nobody: what is known is from an earlier leadership."""
+        """Discards the deadlines of an earlier term."""
         self._due_s.clear()
 
     def forget(self, node_id: str) -> None:
-        """A node was removed."""
+        """Stops tracking a node."""
         self._due_s.pop(node_id, None)
 
     def overdue(self, now_s: float) -> list[str]:
-        """The nodes whose time is over; each is named once.
+        """Removes and returns the nodes whose deadline has passed.
 
-        When the first of them has been due for long, nobody was awake to look: this process had been stopped, and what
-        the nodes said meanwhile is still to be read. All get a whole grace then, and none is named.
+        A deadline that passed long ago means that this process was suspended and heartbeats are still unread. In that
+        case every node gets a full grace period and none is returned.
         """
         first_s = self.next_due_s()
         if first_s is not None and now_s - first_s > max(self._period_ms / 1000, _STALL_S):
@@ -85,5 +85,5 @@ class Liveness:
         return late
 
     def next_due_s(self) -> float | None:
-        """When the next node will be overdue."""
+        """Returns the earliest deadline, if any."""
         return min(self._due_s.values(), default=None)

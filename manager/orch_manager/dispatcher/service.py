@@ -1,4 +1,4 @@
-"""Serves `Dispatcher.Attach`: reads what an agent says, writes what it must know."""
+"""Serves `Dispatcher.Attach`: receives an agent's reports and sends its assignments."""
 # ruff: noqa: N802 - methods bear the names of the contract
 
 from __future__ import annotations
@@ -37,16 +37,16 @@ from orch_rpc.errors import Cancelled, InvalidArgument, OrchError
 
 _log = logs.get("dispatcher")
 _Context = Any
-#: Status batches that may wait for the disk; then the agent's stream is not read further.
+#: The number of uncommitted status batches at which the manager stops reading the stream.
 _WAITING_BATCHES: Final = 16
-#: Shortest time between two tellings of services: in a deploy every task that runs changes its service, and each one
-#: names all of its endpoints. The first change of a quiet time is told at once, and tasks always are.
+#: The minimum interval between endpoint updates. During a deploy, every started task would otherwise resend all
+#: endpoints of its service. Task changes, and the first change after an idle period, are sent immediately.
 _SERVICES_INTERVAL_S: Final = 0.05
 _OPEN_TIMEOUT_S: Final = defaults.NODE_CALL_TIMEOUT_MS / 1000
 
 
 class _Stream:
-    """One `Attach` call: three workers over one session."""
+    """One `Attach` call, served by a reader, a sender and a status writer."""
 
     def __init__(self, hub: Hub, session: AgentSession, context: _Context, leader: Leader) -> None:
         self._hub = hub
@@ -61,7 +61,7 @@ class _Stream:
         self._services_timer: asyncio.TimerHandle | None = None
 
     async def run(self, cluster_id: str, version: str) -> None:
-        """Serves until the agent closes, the session is ended, or something fails."""
+        """Serves the stream until either side closes it or an error occurs."""
         node = self._hub.store.get(Node, self._session.node_id)
         self._told_managers = self._leader.addresses()
         opened = SessionOpened(
@@ -95,7 +95,7 @@ class _Stream:
         message.term = self._hub.store.term
         await self._context.write(message)
 
-    # ---- up ------------------------------------------------------------------------------------------
+    # ---- agent to manager ----
 
     async def _read(self) -> None:
         node_id = self._session.node_id
@@ -109,8 +109,10 @@ class _Stream:
                 self._session.send(ManagerMessage(heartbeat=self._heartbeat_ack(message.heartbeat.sequence)))
             elif kind == "statuses":
                 if max(len(message.statuses.updates), len(message.statuses.replacements)) > defaults.STATUS_BATCH_ITEMS:
-                    what = f"cannot take the statuses of node {node_id}"
-                    raise InvalidArgument(what, f"more than {defaults.STATUS_BATCH_ITEMS} in one batch", "send less")
+                    what = f"cannot accept the statuses of node {node_id}"
+                    raise InvalidArgument(
+                        what, f"more than {defaults.STATUS_BATCH_ITEMS} in one batch", "send smaller batches"
+                    )
                 await self._batches.put(message.statuses)
             elif kind == "description":
                 await self._hub.budget.admit_description(node_id, message.description)
@@ -127,7 +129,7 @@ class _Stream:
                 raise InvalidArgument(f"cannot serve node {node_id}", "the session is open already")
 
     def _number_of(self, assignments: str) -> int:
-        """Which of this session's assignment sets is meant; 0 for none."""
+        """Returns the sequence number of an assignment set, or 0 if it is not from this session."""
         session_id, _, number = assignments.rpartition("-")
         return int(number) if session_id == self._session.session_id and number.isdecimal() else 0
 
@@ -164,15 +166,15 @@ class _Stream:
             )
         if taken.dropped:
             self._hub.dropped_statuses.update(taken.dropped)
-            _log.debug("statuses dropped", node=node_id, reasons=dict(taken.dropped))
+            _log.debug("task.statuses_dropped", node=node_id, reasons=dict(taken.dropped))
         if made:
-            _log.info("tasks made by their node", node=node_id, count=len(made), refused=len(taken.refused))
+            _log.info("task.replacements_reported", node=node_id, count=len(made), refused=len(taken.refused))
             self._session.refuse_tasks(taken.refused)
 
-    # ---- down ----------------------------------------------------------------------------------------
+    # ---- manager to agent ----
 
     async def _send(self) -> None:
-        """Writes what waits; while a write is under way, further changes gather."""
+        """Sends queued messages. Changes that arrive during a write are batched into the next one."""
         session = self._session
         while True:
             await session.wake.wait()
@@ -207,7 +209,7 @@ class _Stream:
         self._held = results_in
 
     def _changes(self, *, complete: bool) -> list[AssignmentChange]:
-        """What to tell now; services only when they are due, and a timer for those that are not."""
+        """Returns the changes to send now, and sets a timer for deferred service changes."""
         session, loop = self._session, asyncio.get_running_loop()
         now_s = loop.time()
         due = complete or now_s >= self._services_due_s
@@ -225,12 +227,12 @@ class _Stream:
 
 
 class DispatcherService(DispatcherServicer):
-    """The gRPC side of the hub.
+    """The gRPC servicer that agents attach to.
 
     Args:
-        hub: has the sessions.
-        leader: knows where agents are to go when this manager does not lead.
-        version: of this software.
+        hub: the agent sessions.
+        leader: used to redirect agents when this manager is not the leader.
+        version: the orch version.
     """
 
     def __init__(self, hub: Hub, leader: Leader, *, version: str) -> None:
@@ -239,19 +241,19 @@ class DispatcherService(DispatcherServicer):
         self._version = version
 
     async def Attach(self, request_iterator: Any, context: _Context) -> None:  # type: ignore[override]  # grpc.aio serves coroutines too
-        """One agent's stream; see dispatcher.proto."""
-        del request_iterator  # read through the context, so that reading and writing can be cancelled apart
+        """Serves one agent's stream, as defined in dispatcher.proto."""
+        del request_iterator  # use the context, so that reads and writes can be cancelled separately
         try:
             async with asyncio.timeout(_OPEN_TIMEOUT_S):
                 first = await context.read()
         except TimeoutError as error:
-            raise InvalidArgument("cannot attach", f"nothing was said in {_OPEN_TIMEOUT_S:g} s") from error
+            raise InvalidArgument("cannot attach", f"no message arrived within {_OPEN_TIMEOUT_S:g} s") from error
         if first is END_OF_STREAM or first.WhichOneof("message") != "open":
             raise InvalidArgument("cannot attach", "the first message must be `open`", "use an agent of this version")
         opening = first.open
         current_call().require_node(opening.node_id)
         if not self._hub.leading:
-            end = SessionEnd(reason="this manager does not lead", reconnect=True)
+            end = SessionEnd(reason="this manager is not the leader", reconnect=True)
             await context.write(ManagerMessage(term=self._hub.store.term, end=with_leader(end, self._leader)))
             return
         await self._hub.budget.admit_description(opening.node_id, opening.description)
@@ -265,13 +267,13 @@ class DispatcherService(DispatcherServicer):
         except OrchError:
             raise
         except grpc.aio.UsageError:
-            _log.debug("stream is gone", node=session.node_id)
+            _log.debug("session.stream_closed", node=session.node_id)
         finally:
             self._hub.unregister(session)
 
 
 def with_leader(end: SessionEnd, leader: Leader) -> SessionEnd:
-    """The end of a session, with where to go instead."""
+    """Returns a copy of the message with the addresses of the leader and the other managers."""
     told = SessionEnd()
     told.CopyFrom(end)
     found = leader.where()

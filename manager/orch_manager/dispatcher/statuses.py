@@ -1,7 +1,7 @@
-"""What may be believed of what an agent says: a node speaks for its own tasks only, and observed state only grows.
+"""Validates and stores task statuses. A node may report only its own tasks, and states only move forward.
 
-A node whose agent had no leader to ask may have replaced tasks by itself. Such a replacement is taken as long as no
-other task runs in the slot: it is made from the task that it replaces, of which the leader knows all that counts.
+An agent without a leader may replace tasks on its own. The leader adopts such a replacement unless another task is
+running in the slot. It builds the new task from its own copy of the replaced one.
 """
 
 from __future__ import annotations
@@ -46,23 +46,23 @@ def _convert_times(status: TaskStatus, convert: Callable[[int], int]) -> None:
 
 
 def refusal(task: Task | None, update: TaskStatusUpdate, node_id: str) -> str:
-    """Why a status is dropped: a metric's label; empty when it is taken."""
+    """Returns why a status is dropped, as a metric label, or an empty string if it is accepted."""
     if task is None:
         return "unknown task"
     if task.node_id != node_id:
         return "another node's task"
     if update.status.state < states.ASSIGNED or update.status.state not in TaskState.values():
-        return "not the node's to say"
+        return "invalid state"
     before, after = task.status.state, update.status.state
     if after < before:
-        return "older than what is known"
+        return "stale status"
     if after != before and states.has_ended(task):
-        return "the task has ended already"
+        return "task already finished"
     return "too large" if update.status.ByteSize() > defaults.BATCH_BYTES else ""
 
 
 def apply(transaction: Transaction, node_id: str, updates: Iterable[TaskStatusUpdate], term: int) -> Counter[str]:
-    """Writes a batch; returns how many were dropped, by reason. The last word on each task is written, once."""
+    """Writes the latest status of each task, and returns the number of dropped statuses by reason."""
     dropped: Counter[str] = Counter()
     edited: dict[str, Task] = {}
     for update in updates:
@@ -94,18 +94,18 @@ def apply(transaction: Transaction, node_id: str, updates: Iterable[TaskStatusUp
 
 
 def adoption_refusal(transaction: Transaction, node_id: str, replacement: Replacement) -> str:
-    """Why a task that an agent made by itself cannot stay; empty when it can."""
+    """Returns why an agent's replacement task cannot be adopted, or an empty string."""
     task_id = replacement.task_id
     if len(task_id) != ID_LENGTH or not task_id.isalnum() or transaction.get(Task, task_id) is not None:
-        return "its id is no fresh one"
+        return "its ID is invalid or in use"
     old = transaction.get(Task, replacement.replaces)
     if old is None or old.node_id != node_id:
-        return "what it replaces is no task of this node"
+        return "the replaced task is not on this node"
     service = transaction.get(Service, old.service_id)
     if service is None or service.pending_delete:
         return "its service is gone"
     if not states.has_ended(old):
-        return "what it replaces is not known to have ended"
+        return "the replaced task has not finished"
     return ("" if states.is_wanted(old) else _slot_refusal(transaction, old)) or _resource_refusal(transaction, old)
 
 
@@ -126,7 +126,7 @@ def _resource_refusal(transaction: Transaction, old: Task) -> str:
 
 
 def _slot_refusal(transaction: Transaction, old: Task) -> str:
-    """Why the slot of a task that the leader has replaced as well cannot be given back to its node."""
+    """Returns why a node cannot reclaim a slot that the leader has also refilled, or an empty string."""
     node = transaction.get(Node, old.node_id)
     if node is None or node.spec.availability == NODE_AVAILABILITY_DRAIN:
         return "its node is drained"
@@ -134,7 +134,7 @@ def _slot_refusal(transaction: Transaction, old: Task) -> str:
     if any(first_broken(tuple(rival.spec.placement.constraints), node) for rival in rivals):
         return "its node no longer meets the constraints"
     if not rivals:
-        return "its slot is not wanted any more"
+        return "its slot was removed"
     if any(rival.status.state >= states.RUNNING or rival.spec_version != old.spec_version for rival in rivals):
         return "its slot was given to another task"
     mine = {(attachment.network_id, address) for attachment in old.networks for address in attachment.addresses}
@@ -149,7 +149,7 @@ def _slot_refusal(transaction: Transaction, old: Task) -> str:
 
 
 def _rivals(transaction: Transaction, old: Task) -> list[Task]:
-    """The tasks that are wanted in the slot of another one."""
+    """Returns the other live tasks in a task's slot."""
     return [
         task
         for task in transaction.find(Task, slot=(old.service_id, old.slot))
@@ -159,7 +159,7 @@ def _rivals(transaction: Transaction, old: Task) -> list[Task]:
 
 @dataclass(slots=True)
 class Taken:
-    """What became of a batch: how much was dropped, by reason, and the tasks that the agent is to stop."""
+    """The result of a report: dropped statuses by reason, and the tasks that the agent must stop."""
 
     dropped: Counter[str] = field(default_factory=Counter)
     refused: list[str] = field(default_factory=list)
@@ -196,16 +196,16 @@ def take(
     updates: Sequence[TaskStatusUpdate],
     term: int,
 ) -> Taken:
-    """Writes a batch with the tasks that an agent made by itself, in order; each may replace the one before it.
+    """Writes statuses and adopts the agent's replacements in order, since each may replace the previous one.
 
-    The end of a task is written before its replacement: the address of the one becomes the other's.
+    A task's final status is written before its replacement, which inherits its addresses.
     """
     taken = Taken()
     latest = {update.task_id: update for update in updates}
     for replacement in replacements:
         known = transaction.get(Task, replacement.task_id)
         if known is not None and known.node_id == node_id:
-            continue  # told again: the first answer was lost
+            continue  # resent because the acknowledgement was lost
         end = latest.pop(replacement.replaces, None)
         if end is not None:
             taken.dropped += apply(transaction, node_id, [end], term)
@@ -227,11 +227,11 @@ def take(
 
 
 def _withdraw(transaction: Transaction, rivals: Iterable[Task]) -> None:
-    """Takes back replacements of the leader's that do not run yet: the node was faster."""
+    """Shuts down the leader's own replacements, which are not running yet."""
     for rival in rivals:
         edited = transaction.edit(Task, rival.id)
         edited.desired_state = states.SHUTDOWN
-        edited.status.message = "its slot was filled by the node of the task that it was to replace"
+        edited.status.message = "the original node has already filled its slot"
         transaction.update(edited)
 
 
@@ -246,5 +246,7 @@ def _adopted(old: Task, replacement: Replacement, now_ms: int, term: int) -> Tas
     latest_ms = now_ms + restart.backoff_ms(old.spec.restart, replacement.restart_count)
     task.not_before_unix_ms = max(0, min(replacement.not_before_unix_ms, latest_ms))
     task.restart_count = replacement.restart_count
-    states.set_status(task, states.ASSIGNED, "made by its node while no leader was there", now_ms=now_ms, term=term)
+    states.set_status(
+        task, states.ASSIGNED, "created by its node while no leader was reachable", now_ms=now_ms, term=term
+    )
     return task

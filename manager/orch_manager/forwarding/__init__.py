@@ -1,6 +1,5 @@
-"""What a manager that does not lead does with a call that only the leader can answer.
+"""Forwards calls from followers to the leader.
 
-`methods` says which method is answered where; `leader` knows who leads; `forwarder` carries a call there and its answer
-back; `vouching` keeps a leader that was replaced from answering out of its old state; `interceptor` puts all that in
-front of the local servicers.
+`methods` lists where each method is served, `leader` tracks the leader, and `forwarder` proxies calls to it.
+`leader_check` stops a deposed leader from serving stale state. `interceptor` applies all this to incoming calls.
 """

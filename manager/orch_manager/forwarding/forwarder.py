@@ -1,8 +1,8 @@
-"""Carries a call to the leader, as bytes, and its answer back.
+"""Proxies calls to the leader without decoding them.
 
-What is sent is not looked at: the leader validates and authorises, for the original caller whom the metadata names.
-Deadline and cancellation travel along. A call is made again only when it is certain that it did nothing; a write whose
-connection broke is told to its caller as what it is: of unknown outcome.
+The leader validates and authorises each call for the original caller named in the metadata. Deadlines and cancellation
+propagate. A call is retried only if it certainly had no effect. A write that loses its connection fails with an unknown
+outcome.
 """
 
 from __future__ import annotations
@@ -27,28 +27,28 @@ from orch_rpc.tls_failures import never_connected
 
 _log = logs.get("forwarding")
 _Context = Any
-#: Answers a call on this manager: request and answer as bytes.
+#: Serves a serialised request on this manager and returns the serialised response.
 Local = Callable[[bytes, _Context], Awaitable[bytes]]
-#: In the trailing metadata of a refusal: the manager that was asked does not lead, and has done nothing.
+#: A trailing metadata key that means the manager is not the leader and the call had no effect.
 NOT_LEADING: Final = "orch-not-leading"
 _FIRST_PAUSE_S: Final = 0.01
 _LAST_PAUSE_S: Final = 0.2
-#: How long a leader that leads no longer has for an answer that is under way.
+#: How long to wait for an in-flight response from a former leader.
 _LAST_WORD_S: Final = 1.0
 
 
 class _NothingDone(Exception):  # noqa: N818 - named for what is certain
-    """The call reached no leader: it may be made again."""
+    """The call had no effect and can be retried."""
 
 
 class Forwarder:
-    """See the module.
+    """A proxy to the current leader.
 
     Args:
-        leader: knows who leads.
-        channels: to the other managers.
-        on_call: told the path of each method that is carried.
-        wait_s: seconds to wait for a leader while there is none.
+        leader: tracks the current leader.
+        channels: connections to the other managers.
+        on_call: called with the path of each forwarded method.
+        wait_s: how long to wait for a leader to be elected.
     """
 
     def __init__(
@@ -64,20 +64,20 @@ class Forwarder:
         self._on_call = on_call
         self._wait_s = wait_s
 
-    # ---- one request, one answer ---------------------------------------------------------------------
+    # ---- unary calls ----
 
     async def unary(self, method: Method, request: bytes, context: _Context, *, local: Local) -> bytes:
-        """Has the leader answer, wherever it is now; waits a moment for one.
+        """Runs a unary call on the leader, waiting briefly for one if necessary.
 
         Args:
-            method: which.
-            request: serialised.
-            context: of the caller's call.
-            local: answers here; used when this manager leads.
+            method: the method to call.
+            request: the serialised request.
+            context: the context of the incoming call.
+            local: serves the call if this manager becomes the leader.
 
         Raises:
-            Unavailable: there is no leader; nothing was done.
-            OutcomeUnknown: the connection to the leader broke under a write.
+            Unavailable: there is no leader, and the call had no effect.
+            OutcomeUnknown: the connection to the leader was lost during a write.
         """
         until_s = asyncio.get_running_loop().time() + _bounded(self._wait_s, context.time_remaining())
         pause_s = _FIRST_PAUSE_S
@@ -91,8 +91,8 @@ class Forwarder:
                     return await local(request, context)
                 return await self._ask(method, found.address, request, context)
             except (NotLeading, _NothingDone) as error:
-                # It has died, has not begun to act yet, or leads no longer and we have not heard of it.
-                _log.debug("no leader there", method=method.path, address=found.address, reason=error)
+                # The presumed leader has died, is not ready yet, or has been replaced.
+                _log.debug("forwarding.retrying", method=method.path, address=found.address, reason=error)
                 last_failure = " ".join(str(error).split())
                 await asyncio.sleep(pause_s)
                 pause_s = min(pause_s * 2, _LAST_PAUSE_S)
@@ -106,11 +106,11 @@ class Forwarder:
         moved = asyncio.create_task(self._leader.moved_from(address), name="leader-moved")
         try:
             await asyncio.wait((answer, moved), return_when=asyncio.FIRST_COMPLETED)
-            # A leader that was cut off answers nobody, and no connection breaks.
+            # A partitioned leader never responds, but its connection stays open.
             await asyncio.wait((answer,), timeout=_LAST_WORD_S)
             if not answer.done():
                 self._channels.drop(parse_address(address))
-                self._broke(method, address, "another manager leads by now")
+                self._broke(method, address, "another manager has taken over")
             return answer.result()
         except grpc.aio.AioRpcError as error:
             await self._failed(method, address, error, context)
@@ -121,18 +121,18 @@ class Forwarder:
     # ---- streams -------------------------------------------------------------------------------------
 
     async def stream(self, method: Method, requests: AsyncIterator[bytes], context: _Context) -> AsyncIterator[bytes]:
-        """Joins the caller's stream with one to the leader.
+        """Proxies a stream to the leader.
 
         Raises:
-            Unavailable: there is no leader, or it moved as the stream began; nothing was done.
-            OutcomeUnknown: the connection to the leader broke under a write.
+            Unavailable: there is no leader or it has changed, and the call had no effect.
+            OutcomeUnknown: the connection to the leader was lost during a write.
         """
         until_s = asyncio.get_running_loop().time() + _bounded(self._wait_s, context.time_remaining())
         found = await self._leader.wait(until_s)
         if found is None:
             raise self._leader.nobody_leads(_what(method))
         if found.here:
-            raise Unavailable(_what(method), "this manager has become the leader this moment", "repeat it")
+            raise Unavailable(_what(method), "this manager has just become the leader", "try again")
         self._on_call(method.path)
         call = self._channels.get(parse_address(found.address)).stream_stream(method.path, None, None)(
             requests, timeout=context.time_remaining(), metadata=caller_of(context).to_metadata()
@@ -155,47 +155,47 @@ class Forwarder:
             try:
                 await self._failed(method, found.address, error, context)
             except _NothingDone as nothing:
-                raise Unavailable(_what(method), "the leader is changing; nothing was done", "repeat it") from nothing
+                raise Unavailable(_what(method), "the leader is changing; nothing was done", "try again") from nothing
         finally:
             moved.cancel()
             call.cancel()
 
-    # ---- both ----------------------------------------------------------------------------------------
+    # ---- error handling ----
 
     async def _failed(self, method: Method, address: str, error: grpc.aio.AioRpcError, context: _Context) -> NoReturn:
-        """Tells the caller what became of the call.
+        """Raises the appropriate error for a failed call.
 
         Raises:
-            _NothingDone: nothing was done.
-            OutcomeUnknown: something may have been.
-            AbortError: the leader's own answer.
+            _NothingDone: the call had no effect.
+            OutcomeUnknown: the call may have taken effect.
+            AbortError: the leader returned an error, which is passed on.
         """
         details = error.details() or ""
         trailing: Any = error.trailing_metadata() or ()
         if any(key == NOT_LEADING for key, _ in trailing):
             raise _NothingDone(details) from error
         if error.code() is not grpc.StatusCode.UNAVAILABLE or "\n" in details:
-            # The leader's own words: three parts, a line each.
+            # The error came from the leader, whose messages have three lines. Pass it on unchanged.
             await context.abort(error.code(), details)
         self._channels.drop(parse_address(address))
         if never_connected(details):
             raise _NothingDone(details) from error
-        self._broke(method, address, "the connection to it broke")
+        self._broke(method, address, "the connection was lost")
 
     @staticmethod
     def _broke(method: Method, address: str, why: str) -> NoReturn:
-        """The leader did not answer, and may have done what it was asked.
+        """Raises the appropriate error for a call that got no response.
 
         Raises:
-            _NothingDone: there was nothing to do but to answer.
-            OutcomeUnknown: a write may have been done.
+            _NothingDone: the call was read-only.
+            OutcomeUnknown: the write may have been applied.
         """
         if method.repeatable:
             raise _NothingDone(why)
         raise OutcomeUnknown(
             _what(method),
             f"the leader ({address}) did not answer: {why}",
-            "it may have been done: look at the state before repeating it",
+            "the change may have been applied: check the state before retrying",
         )
 
 
@@ -204,4 +204,4 @@ def _bounded(wait_s: float, remaining_s: float | None) -> float:
 
 
 def _what(method: Method) -> str:
-    return f"cannot have the leader answer {method.path.rpartition('/')[2]}"
+    return f"cannot forward {method.path.rpartition('/')[2]} to the leader"

@@ -1,7 +1,7 @@
-"""Puts the forwarder in front of the servicers: they are reached only where their answer counts.
+"""Routes each incoming call to the local servicer or to the leader.
 
-It stands before the interceptor that authorises, so that whoever answers has asked the table, for the original caller
-and with the request before it: the leader for what is carried to it, this manager for the rest.
+This interceptor runs before authorisation. The manager that finally serves a call therefore authorises it, with the
+original caller and the decoded request.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from orch_manager.forwarding.methods import METHODS, Method, ServedBy
 from orch_rpc.callers import FORWARDED_CALLER_KEY
 from orch_rpc.servers import with_behaviour
 
-# The stubs make the class generic, the library does not.
+# The class is generic in the type stubs but not at run time.
 if TYPE_CHECKING:
     _Interceptor = grpc.aio.ServerInterceptor[Any, Any]
 else:
@@ -29,12 +29,12 @@ _Context = Any
 
 
 class ForwardingInterceptor(_Interceptor):
-    """Answers here what is to be answered here; carries the rest to the leader.
+    """The interceptor that forwards leader-only calls.
 
     Args:
-        leader: knows who leads.
-        forwarder: carries.
-        voucher: looks after what is answered here as leader.
+        leader: tracks the current leader.
+        forwarder: proxies calls to it.
+        voucher: confirms leadership for calls that are served locally.
     """
 
     def __init__(self, leader: Leader, forwarder: Forwarder, voucher: Voucher) -> None:
@@ -55,14 +55,14 @@ class ForwardingInterceptor(_Interceptor):
         if method.vouched:
             local = with_behaviour(local, lambda behaviour: self._voucher.vouched(method, behaviour))
         if any(key == FORWARDED_CALLER_KEY for key, _ in handler_call_details.invocation_metadata or ()):
-            # Carried here as to the leader: it is not carried on, or two managers could play ball with it.
+            # Never forward a call twice, or it could loop between two managers.
             return local if method.streams and self._leader.acts_here else _refusing(local, method, self._leader)
         if method.streams:
             return local if self._leader.acts_here else self._carried_stream(method)
         return self._unary(local, method) if self._leader.acts_here else self._carried_unary(local, method)
 
     def _unary(self, local: Any, method: Method) -> Any:
-        """Answered here; carried on when it turns out that this manager leads no longer, and nothing was done."""
+        """Returns a local handler that falls back to forwarding if this manager has lost leadership."""
 
         async def behave(request: Any, context: _Context) -> Any:
             try:
@@ -103,11 +103,11 @@ def _as_bytes(local: Any) -> Callable[[bytes, _Context], Awaitable[bytes]]:
 
 
 def _refusing(local: Any, method: Method, leader: Leader) -> Any:
-    """A forwarded call: answered when this manager leads, else refused in a way that says that nothing was done."""
+    """Returns a handler for a forwarded call. A follower rejects the call and marks it as safe to retry."""
 
     async def refuse(context: _Context) -> None:
         context.set_trailing_metadata(((NOT_LEADING, "1"),))
-        raise NotLeading(f"cannot answer {method.path.rpartition('/')[2]}")
+        raise NotLeading(f"cannot serve {method.path.rpartition('/')[2]}")
 
     async def behave(request: Any, context: _Context) -> Any:
         if not leader.acts_here:

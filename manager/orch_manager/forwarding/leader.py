@@ -1,4 +1,4 @@
-"""Who leads, as this manager knows it, and since when nobody does."""
+"""Tracks the current leader, and how long the cluster has been without one."""
 
 from __future__ import annotations
 
@@ -11,26 +11,26 @@ from orch_manager.clock import Clock
 from orch_raft.engine import EngineStatus, Role
 from orch_rpc.errors import Unavailable
 
-#: A leader may be known by its id alone; its address then comes with a log entry, of which no change of leaders tells.
+#: A leader's address can arrive in a later log entry without a leadership event, so waiters also poll.
 _LOOK_AGAIN_S: Final = 0.05
 
 
 @dataclass(frozen=True, slots=True)
 class Whereabouts:
-    """Where the leader is."""
+    """The location of the leader."""
 
-    #: This manager leads, and its control loops and dispatcher run.
+    #: Whether this manager is the leader and runs the control loops and dispatcher.
     here: bool
-    #: Of the manager that leads, when it is another one.
+    #: The leader's address, if it is another manager.
     address: str = ""
 
 
 class Leader:
-    """See the module. Asked by whoever has a call for the leader, told by the process.
+    """This manager's view of the current leader.
 
     Args:
-        status: the consensus engine's.
-        clock: what time it is.
+        status: returns the status of the consensus engine.
+        clock: the time source.
     """
 
     def __init__(self, status: Callable[[], EngineStatus], *, clock: Clock) -> None:
@@ -41,7 +41,7 @@ class Leader:
         self._changed = asyncio.Event()
 
     def changed(self, *, acts_here: bool) -> None:
-        """Leadership changed, or this manager began or ceased to act as leader."""
+        """Records a leader change, or that this manager has started or stopped its leader services."""
         self._acts_here = acts_here
         if acts_here or self._status().leader_id is not None:
             self._lost_at_s = None
@@ -52,11 +52,11 @@ class Leader:
 
     @property
     def acts_here(self) -> bool:
-        """True while this manager leads and does what a leader does."""
+        """Whether this manager is the leader and has started its leader services."""
         return self._acts_here
 
     def where(self) -> Whereabouts | None:
-        """Where the leader is now; None when nobody leads, or its address is not known here."""
+        """Returns the leader's location, or None if there is no leader or its address is unknown."""
         status = self._status()
         if self._acts_here and status.role is Role.LEADER:
             return Whereabouts(here=True)
@@ -66,15 +66,15 @@ class Leader:
         return Whereabouts(here=False, address=address) if address else None
 
     def missing_for_s(self) -> float:
-        """For how many seconds no leader has been known; 0 while one is."""
+        """Returns the seconds since the leader was lost, or 0 if there is one."""
         return 0.0 if self._lost_at_s is None else max(0.0, self._clock.monotonic_s() - self._lost_at_s)
 
     def addresses(self) -> list[str]:
-        """Addresses of all managers: what agents are told."""
+        """Returns the addresses of all managers."""
         return [member.address for member in self._status().members if member.address]
 
     async def wait(self, until_s: float) -> Whereabouts | None:
-        """Where the leader is, as soon as that is known; None when it is not by `until_s`, in the event loop's time."""
+        """Waits for the leader's location. Returns None if it is still unknown at event loop time `until_s`."""
         loop = asyncio.get_running_loop()
         while True:
             changed, found = self._changed, self.where()
@@ -83,7 +83,7 @@ class Leader:
             await self._wait_for(changed, until_s)
 
     async def moved_from(self, address: str) -> None:
-        """Returns once somebody else leads than the manager at an address."""
+        """Waits until a manager other than the one at `address` is the leader."""
         while True:
             changed, found = self._changed, self.where()
             if found is not None and (found.here or found.address != address):
@@ -91,13 +91,13 @@ class Leader:
             await self._wait_for(changed)
 
     async def changes(self, *, known: bool) -> None:
-        """Returns once a leader is known, or is not, contrary to what the caller knew."""
+        """Waits until the leader is lost if `known` is set, or until one is found otherwise."""
         while (self.where() is not None) is known:
-            # Only an address may come without a change of leaders.
+            # Polling is needed only while the address is unknown.
             await (self._changed.wait() if known else self._wait_for(self._changed))
 
     async def _wait_for(self, changed: asyncio.Event, until_s: float | None = None) -> None:
-        """Returns when it is worth looking again."""
+        """Waits for a leader change or for the next poll."""
         look_again_s = asyncio.get_running_loop().time() + _LOOK_AGAIN_S
         try:
             async with asyncio.timeout_at(look_again_s if until_s is None else min(look_again_s, until_s)):
@@ -106,11 +106,11 @@ class Leader:
             pass
 
     def nobody_leads(self, what: str, last_failure: str = "") -> Unavailable:
-        """The error of a call that needs a leader while there is none.
+        """Returns the error for a call that could not reach a leader.
 
         Args:
             what: the first part of the message.
-            last_failure: why the last manager that was taken for the leader did not answer.
+            last_failure: why the last attempt failed.
         """
         if failure := self._status().failure:
             why = f"this manager is shutting down ({failure}); nothing was changed"
@@ -119,12 +119,12 @@ class Leader:
         if found is not None:
             reason = f" ({last_failure})" if last_failure else ""
             why = f"the leader ({found.address or 'this manager'}) does not answer{reason}; nothing was changed"
-            return Unavailable(what, why, "try again soon, and look at the managers with orch cluster info")
+            return Unavailable(what, why, "try again soon, and check the managers with orch cluster info")
         voters = len(self._status().members)
         needed = f"more than half of the {voters} managers must reach each other" if voters > 1 else "it is starting"
         return Unavailable(
             what,
             f"there has been no leader for {self.missing_for_s():.0f} s ({needed}); nothing was changed",
-            "try again soon, and look at the managers with `orch --stale cluster info`; tasks run on meanwhile. "
-            "If most managers are lost for good: `orch cluster recover` on one that is left",
+            "try again soon, and check the managers with `orch --stale cluster info`; tasks keep running. If "
+            "most managers are permanently lost, run `orch cluster recover` on a surviving one",
         )

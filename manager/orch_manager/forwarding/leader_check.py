@@ -1,8 +1,8 @@
-"""A leader that was replaced and has not heard of it must not answer from its old state.
+"""Prevents a deposed leader from responding with stale state.
 
-What it writes is safe: it finds no majority. But a refusal (there is no such thing, it exists already) or "nothing to
-change" needs no write. So an answer that wrote nothing is given only after a majority has confirmed that this manager
-still led, in the same term, when the answer was found: the rule of ReadIndex (Raft thesis, section 6.4).
+Its writes are safe because they cannot reach a quorum. But responses such as "not found", "already exists" and
+"unchanged" involve no write. They are sent only after a quorum confirms that this manager is still the leader in the
+same term. This is the ReadIndex rule (Raft thesis, section 6.4).
 """
 
 from __future__ import annotations
@@ -20,16 +20,16 @@ from orch_rpc.errors import OrchError, OutcomeUnknown, Unauthenticated, Unavaila
 
 _LIMIT_S: Final = defaults.LEADER_WAIT_MS / 1000
 _Behaviour = Callable[[Any, Any], Awaitable[Any]]
-#: They tell nothing of the state.
+#: Errors that do not depend on the stored state.
 _SAY_NOTHING: Final = (Unavailable, OutcomeUnknown, Unauthenticated)
 
 
 class Voucher:
-    """See the module.
+    """A wrapper for handlers that confirms leadership before they respond.
 
     Args:
-        status: the consensus engine's.
-        read_barrier: returns once a majority has confirmed that this manager's state is not old.
+        status: returns the status of the consensus engine.
+        read_barrier: waits until a quorum has confirmed that the local state is current.
     """
 
     def __init__(self, status: Callable[[], EngineStatus], read_barrier: Callable[[], Awaitable[int]]) -> None:
@@ -37,7 +37,7 @@ class Voucher:
         self._read_barrier = read_barrier
 
     def vouched(self, method: Method, behaviour: _Behaviour) -> _Behaviour:
-        """What answers a method, with this care."""
+        """Wraps a handler so that leadership is confirmed whenever it writes nothing."""
 
         async def answer(request: Any, context: Any) -> Any:
             term = self._status().term
@@ -57,20 +57,20 @@ class Voucher:
         return answer
 
     async def _confirm(self, method: Method, term: int) -> None:
-        """Returns when this manager still leads in a term.
+        """Confirms that this manager is still the leader in `term`.
 
         Raises:
-            NotLeading: it does not; nothing was done.
-            Unavailable: nobody confirms it; nothing was done.
+            NotLeading: it has lost leadership.
+            Unavailable: no quorum responded.
         """
-        what = f"cannot answer {method.path.rpartition('/')[2]}"
+        what = f"cannot serve {method.path.rpartition('/')[2]}"
         try:
             async with asyncio.timeout(_LIMIT_S):
                 with translate_errors(what):
                     await self._read_barrier()
         except TimeoutError as error:
-            why = "no majority of the managers confirmed that this one still leads; nothing was changed"
-            raise Unavailable(what, why, "try again soon, and look at the managers with orch cluster info") from error
+            why = "no majority of the managers confirmed that this one is still the leader; nothing was changed"
+            raise Unavailable(what, why, "try again soon, and check the managers with orch cluster info") from error
         status = self._status()
         if status.role is not Role.LEADER or status.term != term:
             raise NotLeading(what)

@@ -1,4 +1,4 @@
-"""Which method of the contract is answered where: one table, complete (a test compares it with the contract)."""
+"""Lists where each RPC method is served. A test checks the table against the protobuf definitions."""
 
 from __future__ import annotations
 
@@ -14,10 +14,10 @@ from orch_proto import ca_pb2, control_pb2, dispatcher_pb2, raft_pb2
 
 
 class ServedBy(Enum):
-    """Who answers a method.
+    """The manager that serves a method.
 
-    HERE: the manager that is asked. Reads wait for a read barrier there, so that they are as good as the leader's.
-    LEADER: the leader alone; the others carry the call to it.
+    HERE: the manager that receives the call. A read barrier makes its reads as current as the leader's.
+    LEADER: only the leader. Other managers forward the call.
     """
 
     HERE = "here"
@@ -26,21 +26,18 @@ class ServedBy(Enum):
 
 @dataclass(frozen=True, slots=True)
 class Method:
-    """One method."""
+    """The routing properties of an RPC method."""
 
-    #: As gRPC calls it: "/orch.v1.Control/Get".
+    #: The gRPC path, such as "/orch.v1.Control/Get".
     path: str
-    #: Who answers it.
     place: ServedBy
-    #: It changes nothing, so that a call whose connection broke may be made again.
+    #: Whether the method is read-only and can be retried after a lost connection.
     repeatable: bool
-    #: An answer for which nothing was written tells of the leader's state, which must not be old.
+    #: Whether leadership must be confirmed before a response that involved no write.
     vouched: bool
-    #: Class of what goes in.
     request_type: type[Message]
-    #: Class of what comes out.
     answer_type: type[Message]
-    #: More than one message in one of the directions.
+    #: Whether the method streams in either direction.
     streams: bool
 
 
@@ -51,10 +48,10 @@ _HERE: Final = (
     "Control/Events",
     "Control/AuditLog",
     "Control/ReportRefusal",
-    # Tells the view of the leader, or, while there is none, this manager's own.
+    # Fetches the leader's view itself, and falls back to the local view.
     "Control/ClusterInfo",
     "Control/Backup",
-    # Both tell an agent where the leader is: its stream must not pass through a third.
+    # Agents are redirected to the leader, because their streams must not pass through another manager.
     "Dispatcher/Attach",
     "Relay/Open",
     "Relay/FetchImage",
@@ -63,10 +60,10 @@ _HERE: Final = (
     "Raft/Stream",
     "Raft/Snapshot",
     "Raft/ResolveAddress",
-    # A joiner compares the answer with its token; every manager has it.
+    # Every manager has the root certificate, which a joining node verifies against its token.
     "CA/GetRootCertificate",
 )
-#: Answered by the leader, and changing nothing.
+#: Read-only methods that the leader serves.
 _LEADER_READS: Final = ("Control/PlanStack", "Control/Logs", "CA/NodeCertificateStatus", "CA/RootStatus")
 _LEADER_WRITES: Final = (
     "Control/ApplyStack",
@@ -76,7 +73,7 @@ _LEADER_WRITES: Final = (
     "Control/Remove",
     "Control/ScaleServices",
     "Control/UnlockKey",
-    # Questions to nodes, whose sessions the leader has; some of them remove images and volumes.
+    # These need the leader's agent sessions, and some of them remove images or volumes.
     "Control/CallNodes",
     "Control/Exec",
     "Control/SendToNode",
@@ -89,7 +86,7 @@ _LEADER_WRITES: Final = (
 )
 
 
-#: What they answer is not of the store: it is of nodes, whose sessions the leader has, or of the managers themselves.
+#: Methods whose response comes from nodes or from Raft membership instead of the store.
 _NOT_OF_THE_STORE: Final = frozenset(
     ("Control/Logs", "Control/CallNodes", "Control/Exec", "Control/SendToNode", "Raft/Join", "Raft/Leave")
 )

@@ -1,5 +1,5 @@
-"""The managers as members of Raft: who may be lost, who joins and leaves, and that membership follows the wanted roles.
+"""Manages Raft membership and keeps it in line with the desired node roles.
 
-`quorum` is pure arithmetic with its sentences; `view` reads the engine; `handler` answers Join and Leave;
-`joining` is the joiner's side of it; `keeper` is the leader's loop.
+`quorum` does the arithmetic, and `view` reads the members from the engine. `handler` serves Join and Leave, `joining`
+is the client side, and `reconciler` is the leader's loop.
 """

@@ -1,4 +1,4 @@
-"""Changes of the members of Raft, one at a time, and handing leadership over."""
+"""Applies Raft membership changes one at a time, and transfers leadership."""
 
 from __future__ import annotations
 
@@ -19,28 +19,24 @@ _TIMEOUT_S: Final = defaults.PROPOSAL_TIMEOUT_MS / 1000
 _TURN_S: Final = 5.0
 _PAUSE_S: Final = 0.02
 _HAND_OVER_S: Final = 2.0
-#: What passes by itself.
+#: Refusals that are temporary.
 _PASSING: Final = (RefusalReason.CHANGE_IN_FLIGHT, RefusalReason.TERM_NOT_COMMITTED)
 
 
 class Changes:
-    """See the module.
-
-    Args:
-        engine: of consensus.
-    """
+    """The serialised access to membership changes of a consensus engine."""
 
     def __init__(self, engine: ConsensusEngine) -> None:
         self._engine = engine
-        #: Held while somebody decides upon the members as they are, and changes them.
+        #: Must be held from reading the membership until the change is applied.
         self.lock = asyncio.Lock()
 
     async def make(self, action: MembershipAction, member: Member) -> None:
-        """Makes one change; to be called with the lock held.
+        """Applies one membership change. The caller must hold the lock.
 
         Raises:
-            MembershipError: it is refused; nothing was changed.
-            ProposalError: this manager leads no longer, or the outcome is unknown.
+            MembershipError: the change was rejected and had no effect.
+            ProposalError: leadership was lost, or the outcome is unknown.
         """
         until_s = asyncio.get_running_loop().time() + _TURN_S
         while True:
@@ -52,17 +48,17 @@ class Changes:
                     raise
                 await asyncio.sleep(_PAUSE_S)
             else:
-                _log.info("members changed", action=action.value, node=member.node_id, address=member.address)
+                _log.info("membership.changed", action=action.value, node=member.node_id, address=member.address)
                 return
 
     async def hand_over(self, *, unwanted: Collection[str] = ()) -> bool:
-        """Hands leadership to the voter that is furthest; False when there is nobody, or this manager does not lead.
+        """Transfers leadership to the most up-to-date voter. Returns False on a follower or without a candidate.
 
         Args:
-            unwanted: ids of nodes that should not get it.
+            unwanted: the IDs of nodes that must not become leader.
 
         Raises:
-            MembershipError: it was not taken over in time.
+            MembershipError: the transfer timed out.
         """
         status = self._engine.status()
         able = [
@@ -77,5 +73,5 @@ class Changes:
             return False
         best = max(able, key=lambda each: each.match)
         await self._engine.transfer_leadership(best.member.raft_id, timeout_s=_HAND_OVER_S)
-        _log.info("leadership handed over", node=best.member.node_id)
+        _log.info("leader.transferred", node=best.member.node_id)
         return True

@@ -1,4 +1,4 @@
-"""Channels for consensus: apart from those of calls, so that neither waits for the other."""
+"""Dedicated channels for Raft, so that consensus traffic and API calls do not delay each other."""
 
 from __future__ import annotations
 
@@ -14,10 +14,10 @@ from orch_rpc.identity import IdentitySource
 
 
 def consensus_channels(source: IdentitySource) -> Callable[[str], grpc.aio.Channel]:
-    """What makes a mutually authenticated channel to another manager, given its address.
+    """Returns a function that opens a mutual TLS channel to a manager's address.
 
     Args:
-        source: who we are; read for each channel.
+        source: this node's identity, read again for each channel.
     """
 
     def dial(address: str) -> grpc.aio.Channel:

@@ -1,4 +1,4 @@
-"""Answers managers that want to join, to leave, or to know where another one is."""
+"""Serves the Raft membership calls: Join, Leave and ResolveAddress."""
 
 from __future__ import annotations
 
@@ -31,15 +31,15 @@ _DIAL_TIMEOUT_S: Final = defaults.NODE_CALL_TIMEOUT_MS / 1000
 
 
 class MembershipHandler:
-    """See the module.
+    """The handler for membership requests from other managers.
 
     Args:
-        store: the Nodes; has the engine.
-        leader: knows who leads.
-        changes: of the members.
-        roles: what is wanted.
-        channels: to dial a joiner back.
-        own_address: where this manager is reached.
+        store: the cluster state and its consensus engine.
+        leader: tracks the current leader.
+        changes: applies membership changes.
+        roles: compares desired roles with Raft membership.
+        channels: used to check that a joining manager is reachable.
+        own_address: this manager's advertised address.
     """
 
     def __init__(
@@ -62,20 +62,20 @@ class MembershipHandler:
     # ---- join ----------------------------------------------------------------------------------------
 
     async def join(self, request: raft.RaftJoinRequest, context: _Context) -> raft.RaftJoinResponse:
-        """Admits a manager as learner; the keeper makes it a voter when it has caught up.
+        """Adds a manager as a learner. The reconciler promotes it to voter once it has caught up.
 
         Raises:
-            OrchError: it is not wanted as a manager, cannot be reached, or its id cannot be used.
+            OrchError: the node has not been promoted, is unreachable, or has an unusable member ID.
         """
         what = f"cannot admit node {request.node_id} to the managers"
         current_call().require_node(request.node_id)
         if not self._leader.acts_here:
             raise NotLeading(what)
         if not 0 < request.raft_id < 1 << 63:
-            raise InvalidArgument(what, "it names no member id", "use a manager of this version")
+            raise InvalidArgument(what, "the request has no valid member ID", "use a manager of this version")
         node = self._store.get(Node, request.node_id)
         if not is_wanted_manager(node):
-            raise FailedPrecondition(what, "it is not to be a manager", f"orch node promote {request.node_id}")
+            raise FailedPrecondition(what, "its desired role is not manager", f"orch node promote {request.node_id}")
         address = _reachable_address(request.address, context, what)
         member = Member(request.raft_id, request.node_id, str(address), Suffrage.LEARNER)
         with translate_errors(what):
@@ -83,21 +83,23 @@ class MembershipHandler:
                 try:
                     await self._admit(member, address, what)
                 except MembershipError as error:
-                    raise FailedPrecondition(what, str(error), "it tries again by itself") from error
+                    raise FailedPrecondition(what, str(error), "the node retries automatically") from error
         return self._joined(request.raft_id)
 
     async def _admit(self, member: Member, address: Address, what: str) -> None:
         status = self._store.engine.status()
         known = next((each for each in status.members if each.raft_id == member.raft_id), None)
         if known is not None and known.node_id != member.node_id:
-            raise PermissionDenied(what, "its member id is another node's", "remove the manager's state, and join anew")
+            raise PermissionDenied(
+                what, "its member ID belongs to another node", "remove the manager's state and join again"
+            )
         if known is not None and known.address == member.address:
             return
         if member.raft_id in status.removed_ids:
             raise FailedPrecondition(
                 what,
-                "this member was removed, and ids are never used again",
-                "orch cluster leave --force there, then join anew",
+                "this member was removed, and member IDs are never reused",
+                "run orch cluster leave --force on that node and join again",
             )
         await self._dial_back(member.raft_id, address, what)
         if known is not None:
@@ -105,15 +107,17 @@ class MembershipHandler:
             return
         for other in status.members:
             if other.node_id == member.node_id:
-                # Its state was lost: what that member had acknowledged must not be believed any more.
+                # The node has lost its state, so its earlier acknowledgements no longer hold.
                 why = self._roles.removal_refusal(self._store, member.node_id)
                 if why:
-                    raise FailedPrecondition(what, f"its former member cannot be removed: {why}", "bring others back")
+                    raise FailedPrecondition(
+                        what, f"its former member cannot be removed: {why}", "restore the unreachable managers"
+                    )
                 await self._changes.make(MembershipAction.REMOVE, other)
         await self._changes.make(MembershipAction.ADD_LEARNER, member)
 
     async def _dial_back(self, raft_id: int, address: Address, what: str) -> None:
-        """Whether the joiner is reached at its address: one that is not would only cost the quorum."""
+        """Checks that a joining manager is reachable. An unreachable member would endanger the quorum."""
         stub = RaftStub(self._channels.get(address))
         try:
             with rpc_errors("reach it"):
@@ -138,13 +142,13 @@ class MembershipHandler:
             )
         return answer
 
-    # ---- leave, and the rest -------------------------------------------------------------------------
+    # ---- leave and address lookup ----
 
     async def leave(self, request: raft.RaftLeaveRequest, context: _Context) -> raft.RaftLeaveResponse:
-        """A manager does not want to be one any more: the keeper takes it out.
+        """Demotes the calling manager. The reconciler then removes it from Raft.
 
         Raises:
-            FailedPrecondition: the others could not go on without it.
+            FailedPrecondition: the remaining managers would lose quorum.
         """
         del context
         what = "cannot leave the managers"
@@ -154,7 +158,7 @@ class MembershipHandler:
         def write(transaction: Transaction) -> None:
             why = self._roles.removal_refusal(transaction, member.node_id)
             if why:
-                raise FailedPrecondition(what, why, "bring unreachable managers back, or add others, first")
+                raise FailedPrecondition(what, why, "restore the unreachable managers or add new ones first")
             if transaction.get(Node, member.node_id) is not None:
                 edited = transaction.edit(Node, member.node_id)
                 edited.spec.desired_role = NodeRole.NODE_ROLE_WORKER
@@ -167,30 +171,32 @@ class MembershipHandler:
     async def resolve_address(
         self, request: raft.RaftResolveAddressRequest, context: _Context
     ) -> raft.RaftResolveAddressResponse:
-        """Where a member is reached; a joiner tells of itself before it is one.
+        """Returns a member's address. A joining manager resolves its own ID even before it is a member.
 
         Raises:
-            NotFound: no such member is known here.
+            NotFound: the member is unknown.
         """
         del context
         await asyncio.sleep(0)
         if request.raft_id == self._store.engine.status().member_id:
             return raft.RaftResolveAddressResponse(address=self._own_address)
-        return raft.RaftResolveAddressResponse(address=self._member(request.raft_id, "cannot tell its address").address)
+        return raft.RaftResolveAddressResponse(
+            address=self._member(request.raft_id, "cannot resolve the member's address").address
+        )
 
     def _member(self, raft_id: int, what: str) -> Member:
         for member in self._store.engine.status().members:
             if member.raft_id == raft_id:
                 return member
-        raise NotFound(what, f"no manager has the member id {raft_id:x}", "look at them: orch cluster info")
+        raise NotFound(what, f"no manager has the member ID {raft_id:x}", "list them with orch cluster info")
 
 
 def _reachable_address(text: str, context: _Context, what: str) -> Address:
-    """The address that a joiner tells; where it only knows that it listens everywhere, the one it is seen at."""
+    """Returns a joining manager's advertised address, or its peer address if it advertises a wildcard."""
     address = parse_address(text, "the joiner's address")
     if not address.is_unspecified:
         return address
     kind, _, rest = str(context.peer()).partition(":")
     if kind not in ("ipv4", "ipv6") or current_call().caller.forwarded_by:
-        raise InvalidArgument(what, "it does not say where it is reached", "name it: --advertise-addr ADDRESS")
+        raise InvalidArgument(what, "it advertises no usable address", "set one with --advertise-addr ADDRESS")
     return Address(rest.rpartition(":")[0].strip("[]").replace("%5B", "").replace("%5D", ""), address.port)

@@ -1,4 +1,4 @@
-"""The joiner's side: asks to be a member until it is one; asks again when its address has changed."""
+"""Requests Raft membership for this manager, or an update of its address, until it succeeds."""
 
 from __future__ import annotations
 
@@ -19,21 +19,21 @@ from orch_rpc.tls import ManagerChannels
 _log = logs.get("members")
 _FIRST_PAUSE_S: Final = 0.1
 _LAST_PAUSE_S: Final = 3.0
-#: How long an accepted joiner waits for its leader's first word before it asks again.
+#: How long an admitted manager waits for the leader's first message before retrying.
 _ADMITTED_S: Final = 3.0
 _POLL_S: Final = 0.02
 _CALL_TIMEOUT_S: Final = defaults.RPC_TIMEOUT_MS / 1000
 
 
 class Joining:
-    """See the module.
+    """The client side of joining the Raft group.
 
     Args:
-        engine: of consensus, which runs.
-        channels: to other managers.
+        engine: the running consensus engine.
+        channels: connections to other managers.
         node_id: this node.
-        address: where this manager is reached.
-        first: managers that were named on the command line.
+        address: this manager's advertised address.
+        first: the managers given on the command line, which are tried first.
     """
 
     def __init__(
@@ -64,7 +64,7 @@ class Joining:
         return others if own is None else [self._address, *others]
 
     async def run(self) -> None:
-        """Returns when this manager is a member under its address, or has nobody to ask."""
+        """Retries until this manager is a member with its current address, or knows no manager to contact."""
         pause_s = _FIRST_PAUSE_S
         turn = 0
         while not self._is_done():
@@ -76,7 +76,7 @@ class Joining:
             try:
                 await self._ask(address)
             except OrchError as error:
-                _log.warning("not admitted yet, asking again", manager=address, reason=error)
+                _log.warning("membership.join_failed", manager=address, reason=error)
                 self._channels.drop(address)
             else:
                 if await self._settled():
@@ -90,9 +90,9 @@ class Joining:
         )
         with rpc_errors(f"join the managers through {address}"):
             answer = await RaftStub(self._channels.get(address)).Join(request, timeout=_CALL_TIMEOUT_S)
-        _log.info("admitted to the managers", through=address, managers=len(answer.membership.members))
+        _log.info("membership.joined", through=address, managers=len(answer.membership.members))
         if answer.advice:
-            _log.warning("number of managers", advice=answer.advice)
+            _log.warning("membership.size_discouraged", advice=answer.advice)
 
     async def _settled(self) -> bool:
         deadline_s = asyncio.get_running_loop().time() + _ADMITTED_S

@@ -1,11 +1,9 @@
-"""The leader's loop over the managers: roles, membership, promotion of learners, and what Nodes say of it all.
+"""Reconciles Raft membership and node roles with the desired roles (SwarmKit: manager/role_manager.go).
 
-    wanted as manager      Node.role follows at once: its next certificate is a manager's, and it joins with that
-    learner caught up      becomes a voter
-    not wanted any more    leaves Raft first, then Node.role follows: its next certificate is a worker's
-    the leader unwanted    hands leadership over; the next leader does the rest
-
-(SwarmKit: manager/role_manager.go)
+- A promoted node's role changes immediately. It then obtains a manager certificate and joins as a learner.
+- A learner becomes a voter once it has caught up.
+- A demoted node leaves Raft first. Its role then changes, and it obtains a worker certificate.
+- A demoted leader transfers leadership, and its successor completes the demotion.
 """
 
 from __future__ import annotations
@@ -26,17 +24,17 @@ from orch_raft.errors import MembershipError, ProposalOutcomeUnknown, ProposalQu
 
 _log = logs.get("members")
 _PERIOD_S: Final = 0.5
-#: While a learner catches up.
+#: The period while a learner is catching up.
 _SHORT_PERIOD_S: Final = 0.05
 
 
 class MemberKeeper:
-    """See the module.
+    """The leader's loop that promotes and removes Raft members.
 
     Args:
-        store: read and written.
-        changes: of the members.
-        roles: what is wanted.
+        store: the cluster state.
+        changes: applies membership changes.
+        roles: compares desired roles with Raft membership.
     """
 
     def __init__(self, store: Store, changes: Changes, roles: Roles) -> None:
@@ -46,10 +44,10 @@ class MemberKeeper:
         self._told: dict[str, str] = {}
 
     async def run(self) -> None:
-        """Works until cancelled.
+        """Reconciles until cancelled.
 
         Raises:
-            NotLeader, EngineStopped: this manager leads no longer.
+            NotLeader, EngineStopped: this manager is no longer the leader.
         """
         signal = self._store.signal(Node)
         try:
@@ -57,7 +55,7 @@ class MemberKeeper:
                 try:
                     await self._once()
                 except (MembershipError, ProposalOutcomeUnknown, ProposalQueueFull, StoreError) as error:
-                    _log.warning("cannot keep the managers, trying again", reason=error)
+                    _log.warning("membership.reconcile_failed", reason=error)
                 learns = any(not each.votes for each in members_of(self._store.engine))
                 await signal.wait(_SHORT_PERIOD_S if learns else _PERIOD_S)
         finally:
@@ -65,7 +63,7 @@ class MemberKeeper:
 
     async def _once(self) -> None:
         if not self._store.all(Cluster):
-            return  # it is being founded
+            return  # the cluster is still being bootstrapped
         await self._write_nodes()
         async with self._changes.lock:
             for each in members_of(self._store.engine):
@@ -75,7 +73,7 @@ class MemberKeeper:
     # ---- membership ----------------------------------------------------------------------------------
 
     async def _keep(self, each: MemberView) -> None:
-        """What one member needs."""
+        """Promotes or removes one member as needed."""
         member = each.member
         progress = {peer.raft_id: peer for peer in self._store.engine.status().peers}.get(member.raft_id)
         if is_wanted_manager(self._store.get(Node, member.node_id)):
@@ -85,7 +83,7 @@ class MemberKeeper:
         why = self._roles.removal_refusal(self._store, member.node_id)
         if why:
             if self._told.get(member.node_id) != why:
-                _log.warning("a manager that is not wanted must stay", node=member.node_id, reason=why)
+                _log.warning("membership.demotion_blocked", node=member.node_id, reason=why)
             self._told[member.node_id] = why
             return
         self._told.pop(member.node_id, None)
@@ -95,10 +93,10 @@ class MemberKeeper:
             return
         await self._changes.make(MembershipAction.REMOVE, member)
 
-    # ---- what Nodes say ------------------------------------------------------------------------------
+    # ---- node objects ----
 
     async def _write_nodes(self) -> None:
-        """Roles in force, and the status of managers."""
+        """Updates the effective role and manager status of each node."""
         members = {each.member.node_id: each for each in members_of(self._store.engine)}
         wrong = [node.id for node in self._store.all(Node) if _as_it_should_be(node, members.get(node.id)) is not None]
         if not wrong:
@@ -120,7 +118,7 @@ class MemberKeeper:
 
 
 def _as_it_should_be(node: Node, member: MemberView | None) -> Node | None:
-    """The node with its role and manager status as they are; None when it says so already."""
+    """Returns the correct role and manager status for a node, or None if it is up to date."""
     right = Node()
     if member is not None or is_wanted_manager(node):
         right.role = NodeRole.NODE_ROLE_MANAGER

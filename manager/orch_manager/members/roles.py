@@ -1,4 +1,4 @@
-"""What people want of the managers against what Raft has: which change of a role is refused, and why."""
+"""Checks role changes against the current Raft membership."""
 
 from __future__ import annotations
 
@@ -11,30 +11,26 @@ from orch_raft.engine import ConsensusEngine
 
 
 def is_wanted_manager(node: Node | None) -> bool:
-    """Whether a node is to be a manager; one that was removed is not."""
+    """Returns whether a node exists and its desired role is manager."""
     if node is None:
         return False
     return (node.spec.desired_role or node.role) == NodeRole.NODE_ROLE_MANAGER
 
 
 class Roles:
-    """See the module.
-
-    Args:
-        engine: of consensus.
-    """
+    """The quorum checks for promoting and demoting nodes."""
 
     def __init__(self, engine: ConsensusEngine) -> None:
         self._engine = engine
 
     def member_of(self, node_id: str) -> MemberView | None:
-        """The member that a node is; None for a worker."""
+        """Returns a node's Raft member, or None for a worker."""
         return next((each for each in members_of(self._engine) if each.member.node_id == node_id), None)
 
     def removal_refusal(self, reader: StoreReader, node_id: str) -> str:
-        """Why a manager cannot be taken out of the managers now; empty when it can.
+        """Returns why a manager cannot leave Raft now, or an empty string.
 
-        Those that are on their way out are counted as gone.
+        Managers that are already being demoted count as removed.
         """
         member = self.member_of(node_id)
         if member is None:
@@ -48,6 +44,6 @@ class Roles:
 
     @staticmethod
     def advice(reader: StoreReader) -> list[str]:
-        """What is unwise about the number of managers that are wanted."""
+        """Returns warnings about the desired number of managers."""
         unwise = quorum.advice(sum(1 for node in reader.all(Node) if is_wanted_manager(node)))
         return [unwise] if unwise else []

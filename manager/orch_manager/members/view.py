@@ -1,4 +1,4 @@
-"""The members of Raft, with what the leader knows of each."""
+"""Reads the Raft members and their replication status from the engine."""
 
 from __future__ import annotations
 
@@ -10,16 +10,13 @@ from orch_raft.engine import ConsensusEngine, EngineStatus, Member, Role, Suffra
 
 @dataclass(frozen=True, slots=True)
 class MemberView:
-    """One member."""
+    """A Raft member and its replication status."""
 
-    #: who.
     member: Member
-    #: It is the leader.
     leads: bool
-    #: Heard of within an election timeout; known to the leader only, elsewhere False but for the manager itself and the
-    #: leader it follows.
+    #: Whether it responded within an election timeout. A follower sets this only for itself and the leader.
     reachable: bool
-    #: Last index known to be on its disk; 0 where that is not known.
+    #: The last index known to be on its disk, or 0 if unknown.
     match: int
 
     @property
@@ -29,12 +26,12 @@ class MemberView:
 
     @property
     def as_manager(self) -> MemberStatus:
-        """For the arithmetic of quorums."""
+        """The fields needed for quorum arithmetic."""
         return MemberStatus(self.member.raft_id, votes=self.votes, reachable=self.reachable)
 
 
 def members_of(engine: ConsensusEngine) -> list[MemberView]:
-    """All members, as this one sees them."""
+    """Returns all members as this manager sees them."""
     status = engine.status()
     peers = {peer.raft_id: peer for peer in status.peers}
     views = []
@@ -51,7 +48,7 @@ def members_of(engine: ConsensusEngine) -> list[MemberView]:
 
 
 def own_member(status: EngineStatus) -> Member | None:
-    """This manager's own membership; None before it has joined, and after it was removed."""
+    """Returns this manager's member, or None if it has not joined or was removed."""
     return next((member for member in status.members if member.raft_id == status.member_id), None)
 
 

@@ -1,7 +1,7 @@
-"""The standard health service (grpc.health.v1), as load balancers and probes ask for it.
+"""The standard gRPC health service (grpc.health.v1), for load balancers and probes.
 
-A manager that serves is SERVING; the service "orch.v1.Control" is SERVING only while a leader is known, so that writes
-and linearizable reads may be sent here.
+A running manager is SERVING. The service "orch.v1.Control" is SERVING only while a leader is known, because writes and
+linearizable reads need one.
 """
 
 from __future__ import annotations
@@ -20,22 +20,18 @@ _NOT_SERVING: Final = health_pb2.HealthCheckResponse.NOT_SERVING
 
 
 class Health:
-    """See the module.
-
-    Args:
-        leader: knows whether there is one.
-    """
+    """The health servicer, which reflects whether a leader is known."""
 
     def __init__(self, leader: Leader) -> None:
         self._leader = leader
         self._servicer = health_aio.HealthServicer()
 
     def add_to(self, server: grpc.aio.Server) -> None:
-        """Answers on a server."""
+        """Registers the service with a server."""
         health_pb2_grpc.add_HealthServicer_to_server(self._servicer, server)
 
     async def follow(self) -> None:
-        """Tells how it is, until cancelled."""
+        """Keeps the health status up to date until cancelled."""
         await self._servicer.set("", _SERVING)
         while True:
             known = self._leader.where() is not None
@@ -43,5 +39,5 @@ class Health:
             await self._leader.changes(known=known)
 
     async def stop(self) -> None:
-        """Whoever asks from now on, or watches, is told to go elsewhere."""
+        """Reports NOT_SERVING to all current and future clients."""
         await self._servicer.enter_graceful_shutdown()

@@ -1,6 +1,6 @@
-"""What a manager tells Prometheus; names as in docs/manager.md.
+"""The manager's Prometheus metrics, which docs/manager.md lists.
 
-Histograms and counters are fed as things happen; what can be read off the store is read when scraped.
+Histograms and counters are updated as events occur. Gauges are read from the store on each scrape.
 """
 
 from __future__ import annotations
@@ -36,13 +36,13 @@ class ManagerMetrics:
     def __init__(self) -> None:
         self.registry = CollectorRegistry()
         self.schedule_duration = self._histogram("orch_schedule_duration_seconds", "Time to place a round of tasks.")
-        self.step_duration = self._histogram(
-            "orch_control_loops_step_seconds", "Time of one step of the control loops."
+        self.step_duration = self._histogram("orch_control_loops_step_seconds", "Duration of one control loop step.")
+        self.commit_duration = self._histogram(
+            "orch_raft_commit_duration_seconds", "Time to commit and apply a proposal."
         )
-        self.commit_duration = self._histogram("orch_raft_commit_duration_seconds", "From proposal to applied.")
-        self.fsync_duration = self._histogram("orch_raft_wal_fsync_duration_seconds", "Write and sync of the log.")
+        self.fsync_duration = self._histogram("orch_raft_wal_fsync_duration_seconds", "Time to write and sync the log.")
         self.filtered = CounterMetric(
-            "orch_scheduler_filtered_total", "Nodes that a filter refused.", ["filter"], registry=self.registry
+            "orch_scheduler_filtered_total", "Nodes rejected by each filter.", ["filter"], registry=self.registry
         )
         #: Failed tasks by service id and reason. `StateCollector` exports them, and drops removed services.
         self.failures: Counter[tuple[str, str]] = Counter()
@@ -50,36 +50,38 @@ class ManagerMetrics:
             "orch_raft_proposals_failed_total", "Writes that raised an error.", ["error"], registry=self.registry
         )
         self.leader_changes = CounterMetric(
-            "orch_raft_leader_changes_total", "Changes of leader seen.", registry=self.registry
+            "orch_raft_leader_changes_total", "Leader changes observed.", registry=self.registry
         )
         self.rpc_duration = Histogram(
-            "orch_rpc_duration_seconds", "Calls served.", ["method", "code"], buckets=_FAST, registry=self.registry
+            "orch_rpc_duration_seconds",
+            "Duration of served calls.",
+            ["method", "code"],
+            buckets=_FAST,
+            registry=self.registry,
         )
         self.elections = CounterMetric(
-            "orch_raft_elections_total", "Elections that this manager stood in.", registry=self.registry
+            "orch_raft_elections_total", "Elections started by this manager.", registry=self.registry
         )
         self.snapshots_sent = CounterMetric(
-            "orch_raft_snapshots_sent_total", "Snapshots for other managers.", ["result"], registry=self.registry
+            "orch_raft_snapshots_sent_total", "Snapshots sent to other managers.", ["result"], registry=self.registry
         )
         self.snapshot_duration = self._histogram(
-            "orch_raft_snapshot_duration_seconds", "A snapshot, until it is synced and named."
+            "orch_raft_snapshot_duration_seconds", "Time to write and sync a snapshot."
         )
         self.snapshots_failed = CounterMetric(
             "orch_raft_snapshots_failed_total", "Snapshots that could not be written.", registry=self.registry
         )
         self.snapshots_installed = CounterMetric(
             "orch_raft_snapshots_installed_total",
-            "Snapshots of the leader that took the place of this manager's state.",
+            "Snapshots installed from the leader.",
             registry=self.registry,
         )
         self.log_bytes = CounterMetric(
             "orch_raft_wal_written_bytes_total", "Bytes written to the log and synced.", registry=self.registry
         )
-        self.loop_stalls = self._histogram(
-            "orch_event_loop_stall_seconds", "Stalls of the event loop: nothing was done for so long."
-        )
+        self.loop_stalls = self._histogram("orch_event_loop_stall_seconds", "Duration of event loop stalls.")
         self.forwarded = CounterMetric(
-            "orch_rpc_forwarded_total", "Calls carried to the leader.", ["method"], registry=self.registry
+            "orch_rpc_forwarded_total", "Calls forwarded to the leader.", ["method"], registry=self.registry
         )
 
     def _histogram(self, name: str, text: str) -> Histogram:
@@ -88,21 +90,21 @@ class ManagerMetrics:
     # ---- hooks ---------------------------------------------------------------------------------------
 
     def call_forwarded(self, method: str) -> None:
-        """A call is carried to the leader."""
+        """Counts a call forwarded to the leader."""
         self.forwarded.labels(method.rpartition("/")[2]).inc()
 
     def rpc_served(self, method: str, code: str, duration_s: float) -> None:
-        """A call ended."""
+        """Records a completed call."""
         self.rpc_duration.labels(method.rpartition("/")[2], code).observe(duration_s)
 
     def scheduled(self, duration_s: float, filtered: Counter[str]) -> None:
-        """A round of the scheduler ended."""
+        """Records a scheduler round."""
         self.schedule_duration.observe(duration_s)
         for name, count in filtered.items():
             self.filtered.labels(name).inc(count)
 
     def task_failed(self, task: Task) -> None:
-        """A task ended badly."""
+        """Counts a failed task."""
         reason = FailureReason.Name(task.status.reason).removeprefix("FAILURE_REASON_").lower()
         self.failures[task.service_id, reason] += 1
 
@@ -114,56 +116,56 @@ class RaftObserver(Observer):
         self._metrics = metrics
 
     def committed(self, duration_s: float) -> None:
-        """See `Observer`."""
+        """Records the latency of a commit."""
         self._metrics.commit_duration.observe(duration_s)
 
     def synced(self, duration_s: float, entries: int, size_bytes: int) -> None:
-        """See `Observer`."""
+        """Records a log sync."""
         del entries
         self._metrics.fsync_duration.observe(duration_s)
         self._metrics.log_bytes.inc(size_bytes)
 
     def snapshot_written(self, duration_s: float, size_bytes: int) -> None:
-        """See `Observer`."""
+        """Records the duration of a snapshot."""
         del size_bytes
         self._metrics.snapshot_duration.observe(duration_s)
 
     def snapshot_failed(self) -> None:
-        """See `Observer`."""
+        """Counts a failed snapshot."""
         self._metrics.snapshots_failed.inc()
 
     def snapshot_sent(self, *, ok: bool) -> None:
-        """See `Observer`."""
+        """Counts a snapshot transfer."""
         self._metrics.snapshots_sent.labels("ok" if ok else "failed").inc()
 
     def snapshot_installed(self, duration_s: float) -> None:
-        """See `Observer`."""
+        """Counts an installed snapshot."""
         del duration_s
         self._metrics.snapshots_installed.inc()
 
     def election_started(self) -> None:
-        """See `Observer`."""
+        """Counts an election."""
         self._metrics.elections.inc()
 
     def loop_stalled(self, duration_s: float) -> None:
-        """See `Observer`."""
+        """Records an event loop stall."""
         self._metrics.loop_stalls.observe(duration_s)
 
     def proposal_failed(self, error_name: str) -> None:
-        """See `Observer`."""
+        """Counts a failed proposal."""
         self._metrics.proposals_failed.labels(error_name).inc()
 
 
 class StateCollector:
-    """Reads the store when scraped.
+    """A collector that reads the store on each scrape.
 
     Args:
-        store: read.
-        clock: what time it is.
-        version: of this software.
+        store: the cluster state.
+        clock: the time source.
+        version: the orch version.
         node_id: this manager's node.
-        dropped: statuses that were not believed, by reason.
-        failures: failed tasks, by service id and reason.
+        dropped: dropped task statuses, by reason.
+        failures: failed tasks, by service ID and reason.
     """
 
     def __init__(
@@ -184,12 +186,14 @@ class StateCollector:
         self._failures = failures
 
     def describe(self) -> Iterable[Metric]:
-        """Nothing beforehand: the store may not be there yet."""
+        """Returns nothing, so that registering the collector does not read the store."""
         return ()
 
     def collect(self) -> Iterator[Metric]:
-        """All families."""
-        info = GaugeMetricFamily("orch_build_info", "1, with the version.", labels=["version", "node", "role"])
+        """Yields all metric families."""
+        info = GaugeMetricFamily(
+            "orch_build_info", "Version information; always 1.", labels=["version", "node", "role"]
+        )
         info.add_metric([self._version, self._node_id, "manager"], 1)
         yield info
         yield from self._nodes()
@@ -202,7 +206,7 @@ class StateCollector:
             objects.add_metric([SCHEMA[kind].label], count)
         yield objects
         dropped = CounterMetricFamily(
-            "orch_dispatcher_statuses_dropped", "Statuses of agents that were not believed.", labels=["reason"]
+            "orch_dispatcher_statuses_dropped", "Task statuses that were rejected.", labels=["reason"]
         )
         for reason, count in self._dropped.items():
             dropped.add_metric([reason], count)
@@ -243,9 +247,11 @@ class StateCollector:
 
     def _services(self) -> Iterator[Metric]:
         labels = ["stack", "service"]
-        desired = GaugeMetricFamily("orch_service_replicas_desired", "Replicas wanted.", labels=labels)
-        running = GaugeMetricFamily("orch_service_replicas_running", "Tasks wanted and running.", labels=labels)
-        updating = GaugeMetricFamily("orch_service_update_state", "1 for the state.", labels=[*labels, "state"])
+        desired = GaugeMetricFamily("orch_service_replicas_desired", "Desired replicas.", labels=labels)
+        running = GaugeMetricFamily("orch_service_replicas_running", "Running replicas.", labels=labels)
+        updating = GaugeMetricFamily(
+            "orch_service_update_state", "1 for the current update state.", labels=[*labels, "state"]
+        )
         required = GaugeMetricFamily("orch_job_completions_desired", "Completions a job needs.", labels=labels)
         slots = GaugeMetricFamily("orch_job_slots", "Slots of a job's current run.", labels=[*labels, "state"])
         reader: StoreReader = self._store
@@ -297,13 +303,13 @@ class StateCollector:
         for name, text, value in (
             ("orch_raft_has_leader", "1 when a leader is known.", status.leader_id is not None),
             ("orch_raft_is_leader", "1 on the leader.", status.role is Role.LEADER),
-            ("orch_raft_term", "The present term.", status.term),
+            ("orch_raft_term", "The current term.", status.term),
             ("orch_raft_commit_index", "Index of the last committed entry.", status.commit_index),
             ("orch_raft_applied_index", "Index of the last applied entry.", status.applied_index),
             ("orch_raft_last_index", "Index of the last entry of the log.", status.last_index),
             ("orch_raft_snapshot_index", "Index of the newest snapshot.", status.last_snapshot_index),
-            ("orch_raft_proposals_pending", "Writes that wait.", status.waiting_proposals),
-            ("orch_raft_tolerates", "Managers that may still be lost; known to the leader.", _tolerates(self._store)),
+            ("orch_raft_proposals_pending", "Writes waiting to be committed.", status.waiting_proposals),
+            ("orch_raft_tolerates", "Further manager failures tolerated (leader only).", _tolerates(self._store)),
         ):
             yield GaugeMetricFamily(name, text, value=float(value))
         role = GaugeMetricFamily("orch_raft_role", "1 for the role of this manager.", labels=["role"])
@@ -313,14 +319,14 @@ class StateCollector:
         yield from self._members()
 
     def _members(self) -> Iterator[Metric]:
-        """What the leader knows of the others."""
+        """Yields the member counts and, on the leader, the status of each peer."""
         members = members_of(self._store.engine)
         total = GaugeMetricFamily("orch_raft_members", "Managers by suffrage.", labels=["suffrage"])
         for suffrage in Suffrage:
             total.add_metric([suffrage.value], sum(1 for each in members if each.member.suffrage is suffrage))
         yield total
         match = GaugeMetricFamily("orch_raft_peer_match_index", "Last index on a manager's disk.", labels=["peer"])
-        reach = GaugeMetricFamily("orch_raft_peer_reachable", "1 when the leader hears a manager.", labels=["peer"])
+        reach = GaugeMetricFamily("orch_raft_peer_reachable", "1 if the leader can reach the peer.", labels=["peer"])
         for each in members if self._store.engine.status().peers else ():
             match.add_metric([each.member.node_id], each.match)
             reach.add_metric([each.member.node_id], float(each.reachable))

@@ -1,4 +1,4 @@
-"""Serves /metrics over HTTP, on the event loop: a scrape reads the store, which belongs to the loop."""
+"""Serves /metrics over HTTP. It runs on the event loop because the store is not thread-safe."""
 
 from __future__ import annotations
 
@@ -18,11 +18,11 @@ _MAX_HEADERS: Final = 100
 
 
 class MetricsServer:
-    """A small HTTP server with one page.
+    """A minimal HTTP server for /metrics.
 
     Args:
-        registry: what is told.
-        address: "127.0.0.1:9324"; empty: none.
+        registry: the metrics to expose.
+        address: an address such as "127.0.0.1:9324", or an empty string to disable the server.
     """
 
     def __init__(self, registry: CollectorRegistry, address: str) -> None:
@@ -31,7 +31,7 @@ class MetricsServer:
         self._server: asyncio.Server | None = None
 
     async def start(self) -> None:
-        """Listens. A port that is taken costs the metrics, not the manager: it is logged."""
+        """Starts listening. A failure is logged and does not stop the manager."""
         if not self._address:
             return
         host, _, port = self._address.rpartition(":")
@@ -39,7 +39,7 @@ class MetricsServer:
             serve = partial(self._serve, ConnectionLimiter(int(port)))
             self._server = await asyncio.start_server(serve, host.strip("[]"), int(port), limit=16 * 1024)
         except (OSError, ValueError) as error:
-            _log.error("metrics are not served", address=self._address, reason=error)
+            _log.error("metrics.listen_failed", address=self._address, reason=error)
 
     async def stop(self) -> None:
         """Stops listening."""
@@ -63,7 +63,7 @@ class MetricsServer:
                 writer.write(self._answer(request, headers))
                 await writer.drain()
         except (TimeoutError, OSError, ValueError, asyncio.LimitOverrunError) as error:
-            _log.debug("scrape broke off", reason=error)
+            _log.debug("metrics.scrape_failed", reason=error)
         finally:
             writer.close()
 

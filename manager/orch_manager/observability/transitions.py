@@ -1,4 +1,4 @@
-"""One log line for every transition of a task and a node, with its reason: the story of the cluster."""
+"""Logs every state transition of a task or node, with its reason."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ def _task_line(old: Task | None, new: Task | None) -> None:
     assert task is not None
     bound = _log.bind(task=task.id, service=task.service_name, slot=task.slot)
     if new is None:
-        bound.debug("task deleted")
+        bound.debug("task.deleted")
         return
     if old is None or old.status.state != new.status.state:
         bound.info(
@@ -30,7 +30,7 @@ def _task_line(old: Task | None, new: Task | None) -> None:
             reason=new.status.error or new.status.message,
         )
     elif old.status.message != new.status.message and new.status.state <= states.PENDING:
-        bound.info("task waits", reason=new.status.message)
+        bound.info("task.waiting", reason=new.status.message)
     if old is not None and old.desired_state != new.desired_state:
         bound.info(f"task wanted {states.state_name(new.desired_state)}", node=new.node_id, reason=new.status.message)
 
@@ -40,15 +40,15 @@ def _node_line(old: Node | None, new: Node | None) -> None:
         reason = node_problems(new) or new.status.message
         _log.info(f"node {node_status(new)}", node=new.id, hostname=new.description.hostname, reason=reason)
     elif new is None and old is not None:
-        _log.info("node removed", node=old.id, hostname=old.description.hostname)
+        _log.info("node.removed", node=old.id, hostname=old.description.hostname)
 
 
 async def run(store: Store) -> None:
-    """Writes lines until cancelled."""
+    """Logs transitions until cancelled."""
     with store.watch(Task, Node) as watch:
         async for event in watch:
             if isinstance(event, Resync):
-                _log.warning("transitions were missed", index=event.index)
+                _log.warning("transitions.missed", index=event.index)
             else:
                 _tell(event)
                 _audit_rejection(store, event)

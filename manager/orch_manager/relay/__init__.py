@@ -1,1 +1,1 @@
-"""Long calls to a node: the agent is told to open a stream, and the caller's frames are piped through it both ways."""
+"""Streaming calls to nodes. The agent opens a stream on request, and the manager pipes frames in both directions."""

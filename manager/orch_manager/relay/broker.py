@@ -1,4 +1,4 @@
-"""Brings together those who want a stream to a node and the streams that agents open."""
+"""Matches callers that need a stream to a node with the streams that agents open."""
 
 from __future__ import annotations
 
@@ -20,9 +20,9 @@ from orch_rpc.authorization import current_call
 from orch_rpc.errors import InvalidArgument, NotFound, ResourceExhausted, Unavailable
 
 _log = logs.get("relay")
-#: Frames that wait on each side; a slow reader slows the writer down.
+#: The frames buffered in each direction. A full queue applies backpressure.
 _QUEUE_FRAMES: Final = 16
-#: Relays open at once.
+#: The limit on concurrent relays.
 _MAX_RELAYS: Final = 500
 _OPEN_TIMEOUT_S: Final = defaults.NODE_CALL_TIMEOUT_MS / 1000
 _Context = Any
@@ -42,22 +42,22 @@ class Relay:
         self._up: asyncio.Queue[RelayOutput | None] = asyncio.Queue(maxsize=_QUEUE_FRAMES)
 
     async def send(self, message: RelayInput) -> None:
-        """Passes a frame to the node; dropped when the stream is over.
+        """Sends a frame to the node, or drops it if the stream has closed.
 
         Raises:
-            InvalidArgument: the frame is larger than allowed.
+            InvalidArgument: the frame is too large.
         """
         if len(message.data) > defaults.RELAY_CHUNK_BYTES:
             limit = defaults.RELAY_CHUNK_BYTES
             raise InvalidArgument(
-                "cannot pass data to the node", f"a frame has at most {limit} bytes", "send smaller ones"
+                "cannot send data to the node", f"a frame may have at most {limit} bytes", "send smaller ones"
             )
         frame = RelayDown(input=message)
         if not self.done.is_set():
             await _put_unless(self._down, frame, self.done)
 
     async def outputs(self) -> AsyncIterator[RelayOutput]:
-        """What the node says, until its result or error, which comes as well."""
+        """Yields the node's output, up to and including its result or error."""
         while True:
             output = await self._up.get()
             if output is None:
@@ -73,11 +73,11 @@ class Relay:
         return await self._down.get()
 
     async def take_up(self, output: RelayOutput) -> None:
-        """A frame from the node."""
+        """Queues a frame from the node."""
         await _put_unless(self._up, output, self.done)
 
     async def ended(self, error: CallError | None) -> None:
-        """The node's stream is over; with an error unless it said its last word."""
+        """Signals the end of the node's stream, with an error if it was cut short."""
         await _put_unless(self._up, RelayOutput(error=error) if error is not None else None, self.done)
 
 
@@ -96,11 +96,7 @@ async def _put_unless(queue: asyncio.Queue[_Frame], item: _Frame, over: asyncio.
 
 
 class RelayBroker:
-    """Opens relays, and serves `Relay.Open`.
-
-    Args:
-        hub: has the sessions over which agents are told.
-    """
+    """The broker that requests relays over agent sessions and serves `Relay.Open`."""
 
     def __init__(self, hub: Hub) -> None:
         self._hub = hub
@@ -113,15 +109,15 @@ class RelayBroker:
 
     @asynccontextmanager
     async def open(self, node_id: str, call: RelayCall) -> AsyncIterator[Relay]:
-        """A stream to a node for one call; cancelled at the node when the block is left.
+        """Opens a stream to a node for one call. Leaving the context cancels the call on the node.
 
         Raises:
-            Unavailable: the node is not attached, or does not open the stream in time.
-            ResourceExhausted: too many are open.
+            Unavailable: the node is not attached or does not open the stream in time.
+            ResourceExhausted: too many relays are open.
         """
         session = self._hub.sessions.get(node_id)
         if session is None:
-            advice = "check that orchd runs there: orch node ls"
+            advice = "check that orchd is running there: orch node ls"
             raise Unavailable(f"cannot reach node {node_id}", "its agent is not attached", advice)
         if len(self._relays) >= _MAX_RELAYS:
             raise ResourceExhausted(f"cannot reach node {node_id}", f"{_MAX_RELAYS} streams are open", "close some")
@@ -134,27 +130,27 @@ class RelayBroker:
                     await relay.opened.wait()
             except TimeoutError as error:
                 why = f"its agent did not open a stream in {_OPEN_TIMEOUT_S:g} s"
-                raise Unavailable(f"cannot reach node {node_id}", why, "check the node, then repeat") from error
+                raise Unavailable(f"cannot reach node {node_id}", why, "check the node and try again") from error
             yield relay
         finally:
             relay.done.set()
             self._relays.pop(relay.relay_id, None)
 
     async def serve(self, request_iterator: Any, context: _Context) -> None:
-        """The stream that an agent opened; see dispatcher.proto."""
+        """Serves a stream that an agent has opened, as defined in dispatcher.proto."""
         del request_iterator  # read through the context
         try:
             async with asyncio.timeout(_OPEN_TIMEOUT_S):
                 first = await context.read()
         except TimeoutError as error:
-            raise InvalidArgument("cannot open a relay", "nothing was said in time") from error
+            raise InvalidArgument("cannot open a relay", "no message arrived in time") from error
         if first is END_OF_STREAM or first.WhichOneof("message") != "hello":
             raise InvalidArgument("cannot open a relay", "the first message must be `hello`")
         current_call().require_node(first.hello.node_id)
         relay = self._relays.get(first.hello.relay_id)
         if relay is None or relay.node_id != first.hello.node_id or relay.opened.is_set():
             raise NotFound(
-                "cannot open a relay", f"nobody waits for {first.hello.relay_id}", "the caller has gone away"
+                "cannot open a relay", f"unknown relay {first.hello.relay_id}", "the caller has disconnected"
             )
         relay.opened.set()
         await context.write(RelayDown(call=relay.call))
@@ -168,13 +164,15 @@ class RelayBroker:
             if relay.done.is_set() and not pumps[0].done():
                 await context.write(RelayDown(input=RelayInput(cancel=True)))
         except grpc.aio.UsageError:
-            _log.debug("stream is gone", node=relay.node_id)
+            _log.debug("relay.stream_closed", node=relay.node_id)
         finally:
             for pump in pumps:
                 pump.cancel()
             await asyncio.gather(*pumps, return_exceptions=True)
             if not relay.done.is_set():
-                await relay.ended(CallError(code="UNAVAILABLE", message=f"the stream to node {relay.node_id} broke"))
+                await relay.ended(
+                    CallError(code="UNAVAILABLE", message=f"the stream to node {relay.node_id} was interrupted")
+                )
 
     @staticmethod
     async def _pump_up(relay: Relay, context: _Context) -> None:

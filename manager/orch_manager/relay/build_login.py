@@ -1,4 +1,4 @@
-"""The cluster's logins for base images of builds."""
+"""Provides the cluster's registry credentials for pulling base images during builds."""
 
 from __future__ import annotations
 
@@ -18,21 +18,21 @@ _REFERENCE_CHARACTERS: Final = 512
 
 
 def build_login(reader: StoreReader, errands: Errands, request: BuildLoginRequest) -> RegistryLogin:
-    """The cluster's login for an image's registry; an empty one if there is none.
+    """Returns the cluster's credentials for an image's registry, or an empty message.
 
-    A manager's own node has the state anyway. Another one gets it while it builds for somebody who asked the managers.
+    Manager nodes always have access. A worker has access only during a build that a manager relayed to it.
 
     Raises:
-        InvalidArgument: the name is no image's.
-        PermissionDenied: the node does not build for the cluster, or is another one than it says.
+        InvalidArgument: the image name is not valid.
+        PermissionDenied: the node has no such build, or the caller is a different node.
     """
-    what = "cannot have a login for a build"
+    what = "cannot get registry credentials for a build"
     current_call().require_node(request.node_id)
     if not 0 < len(request.reference) <= _REFERENCE_CHARACTERS:
-        raise InvalidArgument(what, f"an image's name has 1 to {_REFERENCE_CHARACTERS} characters")
+        raise InvalidArgument(what, f"an image name must have 1 to {_REFERENCE_CHARACTERS} characters")
     node = reader.get(Node, request.node_id)
     is_manager = node is not None and node.role == NodeRole.NODE_ROLE_MANAGER
     if not is_manager and not errands.builds(request.node_id):
-        advice = "build through a manager, or have docker login keep the login on the node"
-        raise PermissionDenied(what, "this worker was not told by a manager to build", advice)
+        advice = "build through a manager, or store the credentials on the node with docker login"
+        raise PermissionDenied(what, "no manager has requested a build on this worker", advice)
     return login_for(reader, request.reference) or RegistryLogin()

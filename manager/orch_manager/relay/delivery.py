@@ -1,4 +1,4 @@
-"""Images from node to node: the manager finds a node that has one, and passes its archive on."""
+"""Transfers images between nodes. The manager finds a node that has the image and relays its archive."""
 
 from __future__ import annotations
 
@@ -24,20 +24,20 @@ from orch_rpc.authorization import current_call
 from orch_rpc.errors import InvalidArgument, NotFound, OrchError, PermissionDenied, Unavailable, from_call_error
 
 _log = logs.get("images")
-#: A name of 255 and a digest.
+#: Enough for a 255-character name and a digest.
 _REFERENCE_CHARACTERS: Final = 512
-#: An id, or a name in a registry with a digest: what a task is pinned to.
+#: A pinned image: an ID, or a registry reference with a digest.
 _PINNED: Final = re.compile(r"(?:[^@\s]{1,300}@)?sha256:[0-9a-f]{64}")
 
 
 class ImageDelivery:
-    """Serves `Relay.FetchImage`.
+    """The handler for `Relay.FetchImage`.
 
     Args:
-        store: says which images a node's tasks need.
-        broker: reaches the node that has the image.
-        calls: asks who has it.
-        errands: the images that nodes were told to fetch.
+        store: the cluster state.
+        broker: opens a relay to the source node.
+        calls: finds the nodes that have an image.
+        errands: the fetches that nodes have been granted.
     """
 
     def __init__(self, store: Store, broker: RelayBroker, calls: NodeCallClient, errands: Errands) -> None:
@@ -47,12 +47,12 @@ class ImageDelivery:
         self._errands = errands
 
     async def fetch(self, request: FetchImageRequest) -> AsyncIterator[FetchImagePart]:
-        """The archive of an image, in pieces, from the first node that gives it.
+        """Streams an image archive from the first node that can supply it.
 
         Raises:
-            PermissionDenied: the node has nothing to do with the image.
-            NotFound: no other node has it, or none can give it.
-            Unavailable: the node that gave it broke off.
+            PermissionDenied: the requesting node does not need the image.
+            NotFound: no other node can supply it.
+            Unavailable: the transfer was interrupted.
         """
         what = f"cannot fetch the image {request.reference[:255]}"
         current_call().require_node(request.node_id)
@@ -80,21 +80,23 @@ class ImageDelivery:
                         elif kind == "result":
                             _log.info("image.passed", image=request.reference, bytes=passed_on, node=request.node_id)
                             return
-                raise Unavailable(what, f"node {hostname} broke off")
+                raise Unavailable(what, f"node {hostname} aborted the transfer")
             except OrchError as error:
                 if passed_on:
-                    raise Unavailable(what, f"node {hostname} broke off: {error}", "it is tried again") from error
+                    raise Unavailable(
+                        what, f"node {hostname} aborted the transfer: {error}", "it will be retried"
+                    ) from error
                 reasons.append(error)
         why = "; ".join(dict.fromkeys(str(reason).replace("\n", ": ") for reason in reasons))
         raise NotFound(what, why or "no other node has it", "build or load it, or push it to a registry")
 
     def _check(self, what: str, request: FetchImageRequest) -> None:
         if not _PINNED.fullmatch(request.image_id):
-            raise InvalidArgument(what, f"{request.image_id[:80]!r} is no id of an image, nor its name with a digest")
+            raise InvalidArgument(what, f"{request.image_id[:80]!r} is not an image ID or a name with a digest")
         if len(request.reference) > _REFERENCE_CHARACTERS:
             raise InvalidArgument(what, f"its name is longer than {_REFERENCE_CHARACTERS} characters")
         if len(request.chains_here) > defaults.FETCH_CHAINS_MAX:
-            raise InvalidArgument(what, f"more than {defaults.FETCH_CHAINS_MAX} layers were named")
+            raise InvalidArgument(what, f"the request lists more than {defaults.FETCH_CHAINS_MAX} layers")
         if self._errands.fetches(request.node_id, request.image_id):
             return
         for task in self._store.find(Task, node_id=request.node_id):
@@ -127,7 +129,7 @@ class ImageDelivery:
         answers = sorted(answers, key=lambda one: one.result.image_inspect.image.platform.architecture not in preferred)
 
         def is_right(image: ImageSummary) -> bool:
-            # To which image a name with a digest leads is checked by who gets it; each kind of machine has its own.
+            # A digest resolves to a different image on each platform, so the receiver verifies it.
             if "@" in request.image_id:
                 return not wanted or can_run(wanted, image.platform.architecture)
             return image.id == request.image_id

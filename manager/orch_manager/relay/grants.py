@@ -1,4 +1,4 @@
-"""What nodes are told to do now on somebody's behalf: it lets them ask for what that takes."""
+"""Temporary grants that let a node fetch an image or credentials while it serves a client's call."""
 
 from __future__ import annotations
 
@@ -13,14 +13,14 @@ _BUILD: Final = "build"
 
 
 class Errands:
-    """In the leader's memory, as every such call passes through it."""
+    """The active grants. They are kept in the leader's memory, because it relays every such call."""
 
     def __init__(self) -> None:
         self._now: Counter[tuple[str, str]] = Counter()
 
     @contextmanager
     def told(self, node_id: str, call: RelayCall) -> Iterator[None]:
-        """While the block lasts, the node is about what the call says."""
+        """Grants a node the access that a call needs, for the duration of the context."""
         errand = node_id, _BUILD if call.HasField("image_build") else call.image_fetch.image_id
         self._now[errand] += 1
         try:
@@ -31,9 +31,9 @@ class Errands:
                 del self._now[errand]
 
     def fetches(self, node_id: str, image_id: str) -> bool:
-        """Whether the node was told to fetch an image."""
+        """Returns whether a node has a grant to fetch an image."""
         return (node_id, image_id) in self._now
 
     def builds(self, node_id: str) -> bool:
-        """Whether the node was told to build."""
+        """Returns whether a node has a grant for a build."""
         return (node_id, _BUILD) in self._now

@@ -1,4 +1,4 @@
-"""Merges log lines of several nodes by their time, within a window: nothing waits for a node that is silent."""
+"""Merges log lines from several nodes by timestamp. A time window keeps silent nodes from blocking the output."""
 
 from __future__ import annotations
 
@@ -11,17 +11,17 @@ from typing import Final
 
 from orch_proto.node_pb2 import LogLine
 
-#: How long a line may wait for an older one of another node.
+#: How long a line waits for older lines from other nodes.
 WINDOW_S: Final = 1.0
-#: Lines held at most; then the oldest go at once.
+#: The buffer limit, above which the oldest lines are released immediately.
 _HELD_LINES: Final = 10_000
 
 
 class LineMerger:
-    """Takes lines of nodes, gives them in order of their time.
+    """A buffer that orders log lines by timestamp.
 
     Args:
-        now_s: the clock.
+        now_s: returns monotonic seconds.
     """
 
     def __init__(self, now_s: Callable[[], float] = time.monotonic) -> None:
@@ -35,15 +35,15 @@ class LineMerger:
 
     @property
     def finished(self) -> bool:
-        """True when every stream has given its last line and all were taken."""
+        """Whether all streams have closed and all lines have been taken."""
         return not self._open and not self._held
 
     def begin(self, node_id: str) -> None:
-        """Lines will come on one more stream of a node."""
+        """Registers a stream from a node."""
         self._open[node_id] += 1
 
     def add(self, node_id: str, lines: Iterable[LogLine]) -> None:
-        """Lines of one node."""
+        """Buffers lines from a node."""
         arrived_s = self._now_s()
         for line in lines:
             self._sequence += 1
@@ -51,13 +51,13 @@ class LineMerger:
             heapq.heappush(self._held, (line.timestamp_unix_ns, self._sequence, arrived_s, line))
 
     def finish(self, node_id: str) -> None:
-        """One of a node's streams has no further line."""
+        """Records that one of a node's streams has closed."""
         self._open[node_id] -= 1
         if not self._open[node_id]:
             del self._open[node_id]
 
     def wait_s(self) -> float | None:
-        """How long to wait for further lines before `take` gives more; None: until some come."""
+        """Returns the seconds until `take` releases the next line, or None if the buffer is empty."""
         if not self._held:
             return None
         return max(0.0, min(arrived_s for _, _, arrived_s, _ in self._held[:1]) + WINDOW_S - self._now_s())

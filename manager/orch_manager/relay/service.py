@@ -1,4 +1,4 @@
-"""What agents ask for by streams of their own: relays for others, and images for themselves."""
+"""The gRPC service that agents call to open relays and to obtain images and credentials."""
 # ruff: noqa: N802 - methods bear the names of the contract
 
 from __future__ import annotations
@@ -24,13 +24,13 @@ from orch_proto.node_pb2 import RegistryLogin
 
 
 class RelayService(RelayServicer):
-    """Serves the service `Relay`.
+    """The servicer for `Relay`, which dispatcher.proto defines.
 
     Args:
-        store: says which images are wanted.
+        store: the cluster state.
         broker: serves `Open`.
         delivery: serves `FetchImage`.
-        errands: says which nodes build.
+        errands: the builds that nodes have been granted.
     """
 
     def __init__(self, store: Store, broker: RelayBroker, delivery: ImageDelivery, errands: Errands) -> None:
@@ -40,21 +40,21 @@ class RelayService(RelayServicer):
         self._errands = errands
 
     async def Open(self, request_iterator: Any, context: Any) -> None:  # type: ignore[override]  # grpc.aio serves coroutines too
-        """See dispatcher.proto."""
+        """Connects an agent's stream to the waiting caller."""
         await self._broker.serve(request_iterator, context)
 
     async def FetchImage(self, request: FetchImageRequest, context: Any) -> AsyncIterator[FetchImagePart]:
-        """See dispatcher.proto."""
+        """Streams an image from another node."""
         del context
         async for part in self._delivery.fetch(request):
             yield part
 
     async def WantedImages(self, request: WantedImagesRequest, context: Any) -> WantedImagesResponse:
-        """See dispatcher.proto."""
+        """Returns which of a node's images the cluster still uses."""
         del context
         return wanted_images(self._store, request)
 
     async def BuildLogin(self, request: BuildLoginRequest, context: Any) -> RegistryLogin:
-        """See dispatcher.proto."""
+        """Returns registry credentials for a build."""
         del context
         return build_login(self._store, self._errands, request)

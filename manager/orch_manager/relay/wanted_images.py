@@ -1,4 +1,4 @@
-"""Which images the cluster still wants: what services run, what they would go back to, and what tasks have."""
+"""Finds the images that garbage collection must keep: those of services, their rollback targets and live tasks."""
 
 from __future__ import annotations
 
@@ -19,15 +19,17 @@ _LIBRARY = "library/"
 
 
 def wanted_images(reader: StoreReader, request: WantedImagesRequest) -> WantedImagesResponse:
-    """The ids of those of a node's images that somebody wants. It learns nothing of others.
+    """Returns the IDs of the listed images that are in use. Reveals nothing about other images.
 
     Raises:
-        InvalidArgument: too many images are asked about.
-        PermissionDenied: the caller is another node.
+        InvalidArgument: the request lists too many images.
+        PermissionDenied: the caller is a different node.
     """
     current_call().require_node(request.node_id)
     if len(request.images) > defaults.WANTED_IMAGES_MAX:
-        raise InvalidArgument("cannot say which images are wanted", f"at most {defaults.WANTED_IMAGES_MAX} at once")
+        raise InvalidArgument(
+            "cannot check which images are in use", f"the limit is {defaults.WANTED_IMAGES_MAX} per request"
+        )
     digests: set[str] = set()
     names: set[str] = set()
     for container in _containers(reader):
@@ -56,6 +58,6 @@ def _containers(reader: StoreReader) -> Iterator[ContainerSpec]:
 
 
 def _plain(name: str) -> str:
-    """A name as it is compared: `docker.io/library/web` and `web:latest` are one."""
+    """Normalises an image name, so that `docker.io/library/web` equals `web:latest`."""
     short = name.removeprefix(_DEFAULT_REGISTRY).removeprefix(_LIBRARY)
     return short if ":" in short.rpartition("/")[2] or "@" in short else f"{short}:latest"

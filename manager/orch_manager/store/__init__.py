@@ -1,5 +1,5 @@
-"""The store: every object of the cluster in memory, written through consensus.
+"""The store keeps every cluster object in memory and replicates writes through Raft.
 
-Reads are synchronous on the event loop and see what is committed. Writes are functions run against a
-`Transaction`. Changes are told to watchers. `store.Store` joins the parts.
+Reads are synchronous and see committed state. Writes are functions that run against a `Transaction`. Watchers are
+notified of every change. Start reading at `store.Store`.
 """

@@ -1,8 +1,7 @@
-"""Log entries of the store: several transactions each, applied the same way on every member.
+"""Encodes and applies the store's log entries, deterministically on every member.
 
-An entry is a sequence of StoreChanges messages, each after its length in four bytes. Every transaction is checked
-again as it is applied, against the state at that point of the log: should an earlier write whose outcome was
-unknown have come in between, the transaction is refused as a whole, on every member alike.
+An entry is a sequence of StoreChanges messages, each with a four-byte length prefix. Every transaction is validated
+again when it is applied. If it conflicts with an earlier write whose outcome was unknown, all members reject it.
 """
 
 import struct
@@ -23,7 +22,7 @@ from orch_proto.objects_pb2 import (
 )
 
 _LENGTH = struct.Struct(">I")
-#: What a transaction costs in an entry besides its message.
+#: The framing overhead of each transaction in an entry.
 FRAME_BYTES = _LENGTH.size
 
 
@@ -41,25 +40,23 @@ class Event:
 
     #: The message class.
     kind: Kind
-    #: Of the object.
     object_id: str
-    #: What happened.
     action: Action
-    #: The object before, None when created.
+    #: The previous version, or None if the object was created.
     old: StoreObject | None
-    #: The object now, None when deleted.
+    #: The new version, or None if the object was deleted.
     new: StoreObject | None
-    #: Of the write.
+    #: The log index of the write.
     index: int
 
 
 def encode_entry(transactions: Sequence[bytes]) -> bytes:
-    """The log entry of serialised StoreChanges."""
+    """Joins serialised StoreChanges messages into a log entry."""
     return b"".join(_LENGTH.pack(len(each)) + each for each in transactions)
 
 
 def decode_entry(data: bytes) -> list[StoreChanges]:
-    """The transactions of a log entry. Raises ValueError or DecodeError when it is not one."""
+    """Returns the transactions in a log entry. Raises ValueError or DecodeError if it is malformed."""
     transactions: list[StoreChanges] = []
     offset = 0
     while offset < len(data):
@@ -73,7 +70,7 @@ def decode_entry(data: bytes) -> list[StoreChanges]:
 
 
 def apply_transaction(state: State, changes: StoreChanges, index: int) -> list[Event] | TransactionError:
-    """Make all changes of a transaction, or none; return the events, or why it was refused."""
+    """Applies a transaction atomically. Returns its events, or the error that rejected it."""
     events: list[Event] = []
     try:
         for change in changes.changes:

@@ -1,28 +1,16 @@
-"""Why the store refuses.
+"""The errors of the store.
 
-StoreError
-├── TransactionError     raised inside a transaction; nothing of it is written
-│   ├── ObjectNotFound   the object to change does not exist
-│   ├── AlreadyExists    an object with this id exists
-│   ├── NameTaken        another object of this kind has this name
-│   ├── OutOfDate        the object was changed since the version that the change is based on
-│   └── TransactionTooLarge
-├── StoreBusy            the queue of writers is full, or did not move in time; nothing was written
-├── SnapshotUnreadable   a snapshot of the store is of a newer version, or incomplete
-├── ObjectMutated        a defect: somebody edited an object that the store had handed out
-└── UnknownIndex         a defect: a look-up by an index that is not declared
-
-Besides these, `Store.update` raises the ProposalErrors of the consensus engine: NotLeader, EngineStopped and
-ProposalQueueFull say that nothing was written, OutcomeUnknown that it may have been.
+`Store.update` also raises the consensus engine's proposal errors. After NotLeader, EngineStopped or ProposalQueueFull,
+nothing was written. After ProposalOutcomeUnknown, the write may have been applied.
 """
 
 
 class StoreError(Exception):
-    """Base of every error of the store."""
+    """The base class of all store errors."""
 
 
 class TransactionError(StoreError):
-    """A transaction was refused, the whole of it."""
+    """A transaction was rejected, and none of its changes were written."""
 
 
 class ObjectNotFound(TransactionError):
@@ -30,8 +18,7 @@ class ObjectNotFound(TransactionError):
 
     def __init__(self, kind: str, object_id: str) -> None:
         super().__init__(
-            f"cannot change {kind} {object_id}: it does not exist, or was removed meanwhile; "
-            f"list the {kind}s and try again"
+            f"cannot change {kind} {object_id}: it does not exist or has been removed; list the {kind}s and try again"
         )
 
 
@@ -39,16 +26,16 @@ class DuplicateId(TransactionError):
     """An object with this id exists."""
 
     def __init__(self, kind: str, object_id: str) -> None:
-        super().__init__(f"cannot create {kind} {object_id}: an object with this id exists; use another id")
+        super().__init__(f"cannot create {kind} {object_id}: an object with this ID exists; use another ID")
 
 
 class NameTaken(TransactionError):
-    """Another object of the kind has the name."""
+    """Another object of the same kind has this name."""
 
     def __init__(self, kind: str, name: str, holder_id: str) -> None:
         self.kind = kind
         self.name = name
-        #: Id of the one that has it.
+        #: The ID of that object.
         self.holder_id = holder_id
         super().__init__(
             f"cannot name a {kind} {name!r}: {kind} {holder_id} has this name; "
@@ -76,14 +63,14 @@ class TransactionTooLarge(TransactionError):
 
 
 class StoreBusy(StoreError):
-    """A write was not begun."""
+    """The write queue is full or did not advance in time. Nothing was written."""
 
     def __init__(self, why: str) -> None:
         super().__init__(f"cannot write to the store: {why}; nothing was written, try again later")
 
 
 class SnapshotUnreadable(StoreError):
-    """A snapshot's content is not what this version can read."""
+    """A snapshot is incomplete or was written by a newer version."""
 
     def __init__(self, why: str) -> None:
         super().__init__(
@@ -93,7 +80,7 @@ class SnapshotUnreadable(StoreError):
 
 
 class ObjectMutated(StoreError):
-    """A defect: an object that belongs to the store was edited in place."""
+    """A stored object was modified in place, which is a bug."""
 
     def __init__(self, kind: str, object_id: str) -> None:
         super().__init__(
@@ -103,7 +90,7 @@ class ObjectMutated(StoreError):
 
 
 class UnknownIndex(StoreError):
-    """A defect: the kind has no such index."""
+    """A lookup used an undeclared index, which is a bug."""
 
     def __init__(self, kind: str, index: str, known: list[str]) -> None:
         super().__init__(f"{kind} has no index {index!r}: it has {', '.join(known)}; declare it in schema.py")

@@ -1,7 +1,7 @@
-"""Carries a transaction that is too large for one log entry in several, and keeps it atomic.
+"""Splits a large transaction across several log entries while keeping it atomic.
 
-Every member collects the fragments and applies the transaction with the last one. Each fragment names the index of the
-one before it. Any other entry in between, such as the first write of a new leader, discards what was collected.
+Every member collects the fragments and applies the transaction with the last one. Each fragment names the index of its
+predecessor. Any other entry in between, such as a new leader's first write, discards the collected fragments.
 """
 
 import struct
@@ -41,7 +41,7 @@ class Reassembler:
     """Joins fragments as they are applied."""
 
     def __init__(self, fragments: Sequence[bytes] = ()) -> None:
-        #: Of the unfinished transaction. They are replicated state, so snapshots include them.
+        #: The fragments received so far. They are replicated state, so snapshots include them.
         self.fragments = tuple(fragments)
 
     def add(self, entry: bytes, last_index: int) -> bytes:

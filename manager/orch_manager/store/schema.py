@@ -1,4 +1,4 @@
-"""The kinds of objects and the indexes over them: the one table that says how each can be found."""
+"""Defines the kinds of stored objects and their indexes."""
 
 from collections.abc import Callable
 from dataclasses import dataclass, field
@@ -12,29 +12,29 @@ from orch_proto.types_pb2 import ObjectKind
 StoreObject = Cluster | Node | Stack | Service | Task | Network | Secret | Config | Volume
 #: A kind is named by its message class, one of those in `SCHEMA`: `store.get(Task, task_id)`.
 Kind = type[StoreObject]
-#: A kind as the key of a mapping; mypy does not take the type of a type variable for one of a union of types.
+#: A kind used as a mapping key. mypy does not accept `type[T]` where `Kind` is expected.
 AnyKind = type[Message]
 T = TypeVar("T", bound=StoreObject)
 
-#: Version of the layout of snapshots and log entries; a manager refuses a newer one.
+#: The format version of snapshots and log entries. A manager rejects newer versions.
 SCHEMA_VERSION = 1
 #: The unique index of a kind, where it has one.
 NAME = "name"
-#: The keys under which an object stands in an index: none, one or several.
+#: An object's keys in one index. There may be any number.
 Keys = tuple[object, ...]
 
 
 @dataclass(frozen=True, slots=True)
 class KindSchema:
-    """What the store knows of a kind."""
+    """The identifiers and indexes of one kind of object."""
 
-    #: In messages.
+    #: The enum value on the wire.
     number: ObjectKind.ValueType
-    #: Name in sentences, and field of `Object`.
+    #: The display name, which is also the field name in `Object`.
     label: str
-    #: For each index, what gives an object's keys.
+    #: The key function of each index.
     indexes: dict[str, Callable[[Any], Keys]] = field(default_factory=dict)
-    #: Names of the indexes in which a key belongs to one object alone.
+    #: The names of the unique indexes.
     unique: frozenset[str] = frozenset()
 
 
@@ -110,34 +110,34 @@ _BY_NUMBER: dict[int, Kind] = {SCHEMA[kind].number: kind for kind in KINDS}
 
 
 def label(kind: AnyKind) -> str:
-    """What a kind is called in sentences."""
+    """Returns the display name of a kind."""
     return SCHEMA[kind].label
 
 
 def kind_of_number(number: int) -> Kind:
-    """The kind with an ObjectKind's number. Raises KeyError for a number of a newer version."""
+    """Returns the message class for an `ObjectKind`. Raises KeyError if it is unknown."""
     return _BY_NUMBER[number]
 
 
 def wrap(item: StoreObject, into: Object) -> None:
-    """Copy an object into the wrapper that holds any of them."""
+    """Copies an object into the generic `Object` wrapper."""
     getattr(into, SCHEMA[type(item)].label).CopyFrom(item)
 
 
 def unwrap(wrapper: Object) -> StoreObject:
-    """A copy of the object in a wrapper, which does not keep the wrapper's memory alive.
+    """Returns a copy of the wrapped object, so that the wrapper's memory can be freed.
 
     Raises:
-        ValueError: it holds none, or one of a kind of a newer version.
+        ValueError: the wrapper is empty or holds an unknown kind.
     """
     name = wrapper.WhichOneof("object")
     if name is None:
-        raise ValueError("it holds an object of no kind that this version knows")
+        raise ValueError("it holds an object of an unknown kind")
     return copy_of(cast("StoreObject", getattr(wrapper, name)))
 
 
 def copy_of(item: T) -> T:
-    """A copy that may be edited."""
+    """Returns an editable copy."""
     duplicate = type(item)()
     duplicate.CopyFrom(item)  # type: ignore[arg-type]  # both are of type T, which mypy sees as the whole union
     return duplicate

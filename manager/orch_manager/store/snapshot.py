@@ -1,4 +1,4 @@
-"""The store's part of a snapshot: a StoreSnapshotHeader, then every object, each after its length in four bytes."""
+"""The store's snapshot format: a StoreSnapshotHeader and then every object, each with a four-byte length prefix."""
 
 import struct
 from collections.abc import Callable, Sequence
@@ -13,14 +13,14 @@ from orch_proto.defaults import TRANSACTION_BYTES
 from orch_proto.objects_pb2 import Object, StoreSnapshotHeader
 
 _LENGTH = struct.Struct(">I")
-#: An object, or the fragments in the header, are at most one transaction.
+#: Neither an object nor the header's fragments can be larger than a transaction.
 _MAX_OBJECT_BYTES = TRANSACTION_BYTES
 
 
 def snapshot_writer(state: State, applied_index: int, fragments: Sequence[bytes] = ()) -> Callable[[BinaryIO], None]:
-    """Take a view of the state now; return what writes it out, which may run in another thread.
+    """Captures the current state and returns a function that writes it, possibly in another thread.
 
-    Objects are never edited, so a list of them is a consistent view.
+    Stored objects are immutable, so a list of them is a consistent view.
     """
     items: list[StoreObject] = [item for table in state.tables.values() for item in table.objects.values()]
 
@@ -38,22 +38,22 @@ def snapshot_writer(state: State, applied_index: int, fragments: Sequence[bytes]
 
 
 def read_snapshot(stream: BinaryIO) -> tuple[StoreSnapshotHeader, Sequence[StoreObject]]:
-    """Read a snapshot: its header and its objects.
+    """Reads the header and objects of a snapshot.
 
     Raises:
-        SnapshotUnreadable: it is of a newer version, or incomplete.
+        SnapshotUnreadable: it is incomplete or was written by a newer version.
     """
     try:
         header = StoreSnapshotHeader.FromString(_take(stream))
         if header.schema_version > SCHEMA_VERSION:
             raise SnapshotUnreadable(
-                f"it is of schema version {header.schema_version}, and this version of orch reads {SCHEMA_VERSION}"
+                f"it has schema version {header.schema_version}, but this version of orch reads {SCHEMA_VERSION}"
             )
         items = [unwrap(Object.FromString(_take(stream))) for _ in range(header.object_count)]
     except (DecodeError, ValueError) as error:
         raise SnapshotUnreadable(str(error)) from error
     if stream.read(1):
-        raise SnapshotUnreadable(f"bytes follow its {header.object_count} objects")
+        raise SnapshotUnreadable(f"unexpected bytes follow its {header.object_count} objects")
     return header, items
 
 
@@ -64,9 +64,9 @@ def _put(stream: BinaryIO, data: bytes) -> None:
 def _take(stream: BinaryIO) -> bytes:
     head = stream.read(_LENGTH.size)
     if len(head) < _LENGTH.size:
-        raise ValueError("it ends early")
+        raise ValueError("it is truncated")
     (size,) = _LENGTH.unpack(head)
     data = stream.read(size) if size <= _MAX_OBJECT_BYTES else b""
     if len(data) != size:
-        raise ValueError("it ends early, or an object's length is absurd")
+        raise ValueError("it is truncated, or an object has an invalid length")
     return data

@@ -1,8 +1,8 @@
-"""The store: committed state, one writer at a time, watchers.
+"""The store: committed state, serialised writes and change notifications.
 
-Writers hand in functions. All that wait are run, one after the other, against the latest state, and what they change
-becomes one log entry; while that is written and synced, the next ones gather. So many small writes share each sync,
-and each is still atomic. An object's version is the entry's index, so its second writer waits for the next entry.
+Writers submit functions, which run in order against the latest state. Their changes are batched into one log entry, and
+the next batch accumulates while that entry is synced. Many small writes thus share a sync, and each stays atomic. An
+object's version is the entry's index, so a second write to the same object waits for the next entry.
 """
 
 import asyncio
@@ -36,11 +36,11 @@ from orch_raft.errors import EngineStopped, NotLeader, ProposalError, ProposalOu
 _log = logs.get("store")
 R = TypeVar("R")
 
-#: Writers that may wait; bounds memory, more are refused.
+#: The size of the write queue. Further writes are rejected.
 MAX_WAITING_UPDATES = 10_000
-#: Time the functions of one batch may hold the event loop, unless a single one takes longer.
+#: How long one batch may block the event loop. A single function can exceed this.
 _BATCH_BUDGET_S = 0.01
-#: Pause before asking again whether a write of unknown outcome has settled.
+#: The delay between attempts to resolve a write with an unknown outcome.
 _SETTLE_RETRY_S = 0.1
 
 
@@ -50,7 +50,7 @@ def _wall_clock_unix_ms() -> int:
 
 @dataclass(slots=True, eq=False)
 class _Update:
-    """A function that waits to be run, or whose changes wait to be committed."""
+    """A queued write function and its eventual result."""
 
     function: Callable[[Transaction], Any]
     reason: str
@@ -63,14 +63,13 @@ class _Update:
 class _Batch:
     """Updates that share a log entry."""
 
-    #: Those that write, one for each of the `transactions`.
+    #: The updates that write, in the same order as `transactions`.
     updates: list[_Update] = field(default_factory=list)
-    #: What they write, as it goes into the log.
+    #: Their serialised changes.
     transactions: list[bytes] = field(default_factory=list)
-    #: Of those that ran after one of these and write nothing. They saw what is not committed yet, so they are told when
-    #: it is.
+    #: The results of read-only updates that saw uncommitted changes. They are delivered after the commit.
     answers: list[tuple[_Update, Any, Exception | None]] = field(default_factory=list)
-    #: Of the transactions.
+    #: The total size of the transactions.
     size_bytes: int = 0
     #: How many objects they change.
     changes: int = 0
@@ -78,7 +77,7 @@ class _Batch:
     written: set[tuple[AnyKind, str]] = field(default_factory=set)
 
     def answer(self, update: _Update, result: Any, error: Exception | None = None) -> None:
-        """Tells an update that writes nothing its result or its error, as soon as that rests on what is committed."""
+        """Delivers the outcome of a read-only update, or defers it if it depends on uncommitted changes."""
         if self.transactions:
             self.answers.append((update, result, error))
         else:
@@ -86,12 +85,12 @@ class _Batch:
 
 
 class Store:
-    """Every object of the cluster. Used from one event loop.
+    """The replicated store of all cluster objects. It must be used from a single event loop.
 
     Args:
-        make_engine: builds the consensus engine that this store, its state machine, writes through.
-        clock_unix_ms: the time that writes carry.
-        verify: look, at every write, for objects that a reader has edited in place; for tests.
+        make_engine: creates the consensus engine, with this store as its state machine.
+        clock_unix_ms: returns the timestamp for writes.
+        verify: check on every write that the object was not modified in place. Meant for tests.
     """
 
     def __init__(
@@ -113,20 +112,20 @@ class Store:
         self._writer: asyncio.Task[None] | None = None
         self.engine = make_engine(self)
 
-    # ---- life ------------------------------------------------------------------------------------
+    # ---- lifecycle ----
 
     async def start(self) -> None:
-        """Start the engine, which brings the state back, and take writes.
+        """Starts the engine, restores the state and starts accepting writes.
 
         Raises:
             StorageError, FatalError: see `ConsensusEngine.start`.
-            SnapshotUnreadable: the snapshot is of a newer version.
+            SnapshotUnreadable: the snapshot was written by a newer version.
         """
         await self.engine.start()
         self._writer = asyncio.create_task(self._write_batches(), name="store-writer")
 
     async def stop(self) -> None:
-        """Finish the write under way, refuse those that wait, end every watch, stop the engine."""
+        """Stops the engine, finishes the current write, rejects queued writes and closes all watches."""
         self._stopping = True
         self._work.set()
         await self.engine.stop()
@@ -140,45 +139,45 @@ class Store:
 
     @property
     def index(self) -> int:
-        """Index of the latest entry of the store that was applied."""
+        """The index of the last entry applied to the store."""
         return self._index
 
     @property
     def term(self) -> int:
-        """The present term; goes into every message to an agent."""
+        """The current Raft term, which every message to an agent carries."""
         return self.engine.status().term
 
     def get(self, kind: type[T], object_id: str) -> T | None:
-        """The object with an id. Shared with all readers: not to be edited."""
+        """Returns an object by ID. It is shared and must not be modified."""
         return self._state.get(kind, object_id)
 
     def find(self, kind: type[T], **keys: object) -> list[T]:
-        """The objects that stand under every key, e.g. `find(Task, service_id=..., desired_state=...)`.
+        """Returns the objects that match every key, as in `find(Task, service_id=..., desired_state=...)`.
 
         Raises:
-            UnknownIndex: the kind has no index of that name (`schema.py` lists them).
+            UnknownIndex: `schema.py` declares no such index for the kind.
         """
         return self._state.find(kind, **keys)
 
     def all(self, kind: type[T]) -> list[T]:
-        """Every object of a kind. Shared with all readers: not to be edited."""
+        """Returns all objects of a kind. They are shared and must not be modified."""
         return self._state.all(kind)
 
     def size_of(self, kind: type[T], object_id: str) -> int:
-        """Returns the bytes that writing an object takes; 0 if it does not exist."""
+        """Returns an object's serialised size in bytes, or 0 if it does not exist."""
         item = self._state.get(kind, object_id)
         return 0 if item is None else item.ByteSize()
 
     def counts(self) -> dict[Kind, int]:
-        """Number of objects of each kind."""
+        """Returns the number of objects of each kind."""
         return self._state.counts()
 
     async def read_barrier(self) -> int:
-        """Return once reads are linearizable. Raises ProposalError when this member cannot vouch for that."""
+        """Waits until reads are linearizable. Raises ProposalError if that cannot be confirmed."""
         return await self.engine.read_barrier()
 
     def check_unedited(self) -> None:
-        """With `verify`: raise ObjectMutated if any object was edited in place."""
+        """Raises ObjectMutated if `verify` is set and any object was modified in place."""
         self._state.check_unedited()
 
     # ---- watching --------------------------------------------------------------------------------
@@ -189,13 +188,13 @@ class Store:
         predicate: Callable[[Event], bool] | None = None,
         queue_events: int = WATCH_QUEUE_EVENTS,
     ) -> Watch:
-        """Events of some kinds (none named: all) from now on. Close it when done."""
+        """Returns a watch on the given kinds, or on all kinds by default. The caller must close it."""
         return self._feed.watch(kinds, predicate, queue_events)
 
     def view_and_watch(
         self, view: Callable[[StoreReader], R], *kinds: Kind, predicate: Callable[[Event], bool] | None = None
     ) -> tuple[R, Watch]:
-        """Read, and watch from exactly that state on: no event is missed or seen twice."""
+        """Reads the state and starts a watch atomically, so that no event is missed or duplicated."""
         watch = self.watch(*kinds, predicate=predicate)
         try:
             return view(self._state), watch
@@ -204,7 +203,7 @@ class Store:
             raise
 
     def signal(self, *kinds: Kind) -> ChangeSignal:
-        """A coalesced wake-up for changes of some kinds (none named: all). Close it when done."""
+        """Returns a change signal for the given kinds, or for all kinds by default. The caller must close it."""
         return self._feed.signal(kinds)
 
     # ---- writing ---------------------------------------------------------------------------------
@@ -216,27 +215,26 @@ class Store:
         reason: str,
         timeout_s: float = PROPOSAL_TIMEOUT_MS / 1000,
     ) -> R:
-        """Run a function against the latest state, and commit what it changes: all of it or nothing.
+        """Runs a function against the latest state and commits its changes atomically.
 
-        The function runs on the event loop, must not wait, and may be run more than once: it must have no effect but
-        through its transaction and its result. Objects in its result that it wrote bear no true version; read
-        them from the store afterwards.
+        The function runs on the event loop and may run more than once, so it must not block or have side effects.
+        Objects that it writes do not have their final version yet; read them from the store afterwards.
 
         Args:
-            function: what to do.
-            reason: what for, a few words for the log and the audit trail.
-            timeout_s: bounds the wait, in the queue and for the commit.
+            function: reads and writes through the transaction.
+            reason: a short description for the log and the audit trail.
+            timeout_s: the limit for queueing and committing together.
 
         Raises:
-            TransactionError: refused; see `errors.py`.
+            TransactionError: the transaction was rejected.
             StoreBusy, NotLeader, EngineStopped, ProposalQueueFull: nothing was written.
-            ProposalOutcomeUnknown: it may have been written.
-            Exception: whatever the function raises; nothing was written.
+            ProposalOutcomeUnknown: the changes may have been written.
+            Exception: anything that the function raises. Nothing was written.
         """
         if self._stopping or self._writer is None:
             raise EngineStopped("the store was stopped" if self._stopping else "the store was not started")
         if len(self._waiting) >= MAX_WAITING_UPDATES:
-            raise StoreBusy(f"{len(self._waiting)} writers wait already")
+            raise StoreBusy(f"{len(self._waiting)} writes are already queued")
         loop = asyncio.get_running_loop()
         update = _Update(function, reason, loop.create_future())
         self._waiting.append(update)
@@ -252,12 +250,12 @@ class Store:
 
     def _expire(self, update: _Update, timeout_s: float) -> None:
         if update in self._waiting:
-            _fail(update, StoreBusy(f"its turn did not come within {timeout_s:g} s"))
+            _fail(update, StoreBusy(f"the write was still queued after {timeout_s:g} s"))
         else:
             _fail(update, ProposalOutcomeUnknown(f"it was not committed within {timeout_s:g} s"))
 
     async def _write_batches(self) -> None:
-        """Run and commit what waits, batch by batch, until stopped."""
+        """Runs and commits queued updates in batches until the store stops."""
         while not self._stopping:
             await self._work.wait()
             self._work.clear()
@@ -269,7 +267,7 @@ class Store:
                     await asyncio.sleep(0)
 
     def _run_waiting(self) -> _Batch:
-        """Run the functions that wait, until they fill an entry."""
+        """Runs queued updates until they fill a log entry."""
         overlay = PendingState(self._state)
         now_unix_ms = self._clock_unix_ms()
         batch = _Batch()
@@ -284,12 +282,12 @@ class Store:
         return batch
 
     def _run(self, update: _Update, batch: _Batch, transaction: Transaction) -> bool:
-        """Run one function; False when its changes do not fit into the batch, so that it must run again in the next."""
+        """Runs one update. Returns False if it does not fit into this batch and must run again in the next."""
         try:
             result = update.function(transaction)
             if inspect.iscoroutine(result):
                 result.close()
-                raise TypeError("a function given to the store must not be async: it runs at one moment of the state")  # noqa: TRY301  # one place undoes and tells
+                raise TypeError("a function given to the store must not be async")  # noqa: TRY301  # one place undoes and tells
             changes = transaction.changes
             if not changes.changes:
                 batch.answer(update, result)
@@ -305,7 +303,7 @@ class Store:
             batch.answer(update, None, error)
             return True
         if batch.transactions and batch.size_bytes + size_bytes > ENTRY_BYTES:
-            return False  # the overlay ends with the batch, and these changes with it
+            return False  # the pending state is discarded with the batch, so no rollback is needed
         written = transaction.written
         if not batch.written.isdisjoint(written):
             return False  # both changes would get the same version
@@ -318,7 +316,7 @@ class Store:
         return True
 
     async def _commit(self, batch: _Batch) -> None:
-        """Propose a batch and tell its writers what became of it."""
+        """Proposes a batch and delivers the outcome to its writers."""
         try:
             applied = await fragments.propose(self.engine, encode_entry(batch.transactions))
         except ProposalError as error:
@@ -340,22 +338,22 @@ class Store:
             _tell(update, result, refusal)
 
     def _run_again(self, batch: _Batch) -> None:
-        """Runs again, when the state is settled, what wrote nothing and rested on what may not have been written."""
+        """Requeues the read-only updates that depended on changes which may not have been committed."""
         for update, _, _ in reversed(batch.answers):
             self._waiting.appendleft(update)
         batch.answers.clear()
 
     async def _settle(self) -> None:
-        """After a write of unknown outcome, wait until it is applied or can never be.
+        """Waits until a write with an unknown outcome has been either applied or lost.
 
-        An empty entry goes behind it in the log. Functions that ran before that could decide on a state that the
-        unknown write is about to change.
+        It does so by committing an empty entry. Until then, an update could act on state that the write is about to
+        change.
         """
         while not self._stopping:
             try:
                 await self.engine.propose(b"", timeout_s=PROPOSAL_TIMEOUT_MS / 1000)
             except (EngineStopped, NotLeader):
-                return  # a member leads, and takes proposals, only after it has applied its whole log
+                return  # a new leader applies its whole log before it accepts proposals
             except ProposalError as error:
                 _log.warning("store.write_outcome_unknown", error=error)
                 while self._waiting:
@@ -367,7 +365,7 @@ class Store:
     # ---- the engine's state machine --------------------------------------------------------------
 
     def apply(self, index: int, term: int, data: bytes) -> tuple[TransactionError | None, ...]:
-        """Apply a log entry; the result says of each transaction why it was refused, or None."""
+        """Applies a log entry. Returns each transaction's error, or None where it succeeded."""
         del term
         outcomes: list[TransactionError | None] = []
         events: list[Event] = []
@@ -383,11 +381,11 @@ class Store:
         return tuple(outcomes)
 
     def snapshot(self) -> Callable[[BinaryIO], None]:
-        """A view of the state now, to be written out in another thread."""
+        """Captures the current state and returns a function that writes it from another thread."""
         return snapshot_writer(self._state, self._index, self._reassembler.fragments)
 
     def restore(self, stream: BinaryIO) -> Callable[[], None]:
-        """Read a snapshot, in another thread; return what puts it in the place of the state."""
+        """Reads a snapshot in a worker thread and returns a function that installs it."""
         header, items = read_snapshot(stream)
         index = header.applied_index
         state = State(verify=self._verify)

@@ -1,4 +1,4 @@
-"""Tables of objects with their indexes. An object in a table is never edited, only replaced."""
+"""Indexed tables of objects. Stored objects are replaced, never modified."""
 
 import hashlib
 from collections.abc import Iterable
@@ -9,18 +9,18 @@ from orch_manager.store.schema import KINDS, SCHEMA, AnyKind, Keys, Kind, StoreO
 
 
 class StoreReader(Protocol):
-    """What the store and a transaction have in common: decisions that only read take this."""
+    """The read interface shared by the store and its transactions."""
 
     def get(self, kind: type[T], object_id: str) -> T | None:
-        """The object with an id."""
+        """Returns an object by ID, or None."""
         ...
 
     def find(self, kind: type[T], **keys: object) -> list[T]:
-        """The objects that stand under every one of the keys, each in the index of its name."""
+        """Returns the objects that match every key. Each keyword names an index."""
         ...
 
     def all(self, kind: type[T]) -> list[T]:
-        """Every object of a kind."""
+        """Returns all objects of a kind."""
         ...
 
 
@@ -33,12 +33,12 @@ class Table:
         self._schema = SCHEMA[kind]
         self._indexes: dict[str, dict[object, dict[str, Any]]] = {name: {} for name in self._schema.indexes}
         self._key_functions = tuple(self._schema.indexes.values())
-        #: Under which keys each object stands, index by index.
+        #: The keys of each object in each index.
         self._keys: dict[str, tuple[Keys, ...]] = {}
         self._no_keys: tuple[Keys, ...] = ((),) * len(self._indexes)
 
     def put(self, item: StoreObject) -> StoreObject | None:
-        """Add an object or put it in the place of the one with its id, which is returned."""
+        """Adds or replaces an object, and returns the previous version."""
         item_id = item.id
         old = self.objects.get(item_id)
         self.objects[item_id] = item
@@ -57,7 +57,7 @@ class Table:
         return cast("StoreObject | None", old)
 
     def remove(self, object_id: str) -> StoreObject | None:
-        """Remove and return the object with an id, if there is one."""
+        """Removes and returns an object, if it exists."""
         old = self.objects.pop(object_id, None)
         if old is not None:
             for index, keys in zip(self._indexes.values(), self._keys.pop(object_id), strict=True):
@@ -66,7 +66,7 @@ class Table:
         return cast("StoreObject | None", old)
 
     def under(self, index: str, key: object) -> dict[str, Any]:
-        """The objects under a key, by id; not to be changed.
+        """Returns the objects with an index key, by ID. The result must not be modified.
 
         Raises:
             UnknownIndex: the kind has no such index.
@@ -77,7 +77,7 @@ class Table:
         return by_key.get(key, _NOTHING)
 
     def find(self, keys: dict[str, object]) -> list[Any]:
-        """The objects that stand under every key."""
+        """Returns the objects that match every key."""
         (first_index, first_key), *others = keys.items()
         found = self.under(first_index, first_key)
         if not others:
@@ -98,10 +98,10 @@ def _drop(index: dict[object, dict[str, Any]], key: object, object_id: str) -> N
 
 
 class State:
-    """Every table: the committed state.
+    """The committed state, with one table per kind.
 
     Args:
-        verify: remember a digest of each object, so that `check_unedited` finds one that was edited in place.
+        verify: keep a digest of each object, so that `check_unedited` can detect in-place changes.
     """
 
     def __init__(self, *, verify: bool = False) -> None:
@@ -109,19 +109,19 @@ class State:
         self._digests: dict[tuple[AnyKind, str], bytes] | None = {} if verify else None
 
     def get(self, kind: type[T], object_id: str) -> T | None:
-        """See `StoreReader.get`."""
+        """Returns an object by ID, or None."""
         return cast("T | None", self.tables[kind].objects.get(object_id))
 
     def find(self, kind: type[T], **keys: object) -> list[T]:
-        """See `StoreReader.find`."""
+        """Returns the objects that match every key."""
         return self.tables[kind].find(keys) if keys else self.all(kind)
 
     def all(self, kind: type[T]) -> list[T]:
-        """See `StoreReader.all`."""
+        """Returns all objects of a kind."""
         return list(self.tables[kind].objects.values())
 
     def put(self, item: StoreObject) -> StoreObject | None:
-        """Add or replace an object; return the one it replaced."""
+        """Adds or replaces an object, and returns the previous version."""
         kind = type(item)
         if self._digests is not None:
             self._check(kind, item.id)
@@ -129,21 +129,21 @@ class State:
         return self.tables[kind].put(item)
 
     def remove(self, kind: AnyKind, object_id: str) -> StoreObject | None:
-        """Remove an object; return it."""
+        """Removes and returns an object, if it exists."""
         if self._digests is not None:
             self._check(kind, object_id)
             self._digests.pop((kind, object_id), None)
         return self.tables[kind].remove(object_id)
 
     def counts(self) -> dict[Kind, int]:
-        """Number of objects of each kind."""
+        """Returns the number of objects of each kind."""
         return {kind: len(self.tables[kind].objects) for kind in KINDS}
 
     def check_unedited(self, kinds: Iterable[Kind] = KINDS) -> None:
-        """Look for objects that were edited in place. Does nothing unless made with `verify`.
+        """Checks for in-place changes. Does nothing unless `verify` is set.
 
         Raises:
-            ObjectMutated: one was.
+            ObjectMutated: an object was modified in place.
         """
         for kind in kinds:
             for object_id in self.tables[kind].objects:

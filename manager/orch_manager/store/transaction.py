@@ -1,8 +1,7 @@
-"""A transaction: reads that see its own writes, over the committed state and the transactions before it in its batch.
+"""Transactions, which see the committed state, earlier transactions of their batch, and their own writes.
 
-The objects it puts down are copies marked with `PENDING_VERSION`: their true version is the index of the entry
-that will carry them, which is not known yet. An update that is based on such an object carries the mark, and
-applies only if the same entry made that version (`changes.py`).
+Written objects carry `PENDING_VERSION`, because their real version is a log index that is not known yet. An update
+based on such an object applies only if the same entry wrote that version (see `changes.py`).
 """
 
 from dataclasses import dataclass, field
@@ -20,27 +19,27 @@ from orch_proto.objects_pb2 import (
     StoreChanges,
 )
 
-#: Stands in an object's version while the entry that writes it has no index.
+#: The placeholder version of an object whose log entry has no index yet.
 PENDING_VERSION = 2**64 - 1
 
 
 class PendingState:
-    """Uncommitted objects over the committed state. Every change can be taken back."""
+    """An overlay of uncommitted, reversible changes on top of another state."""
 
     def __init__(self, base: StoreReader) -> None:
         self._base = base
         self._tables: dict[AnyKind, Table] = {}
-        #: Ids whose truth is in the overlay; absent from its table means removed.
+        #: The IDs that the overlay overrides. One that is missing from its table has been deleted.
         self._covered: dict[AnyKind, set[str]] = {kind: set() for kind in KINDS}
 
     def get(self, kind: type[T], object_id: str) -> T | None:
-        """See `StoreReader.get`."""
+        """Returns an object by ID, or None. It is shared and must not be modified."""
         if object_id in self._covered[kind]:
             return cast("T | None", self._tables[kind].objects.get(object_id))
         return self._base.get(kind, object_id)
 
     def find(self, kind: type[T], **keys: object) -> list[T]:
-        """See `StoreReader.find`."""
+        """Returns the objects that match every key."""
         covered = self._covered[kind]
         found = self._base.find(kind, **keys)
         if not covered:
@@ -50,11 +49,11 @@ class PendingState:
         return [item for item in found if item.id not in covered] + pending
 
     def all(self, kind: type[T]) -> list[T]:
-        """See `StoreReader.all`."""
+        """Returns all objects of a kind."""
         return self.find(kind)
 
     def set(self, kind: AnyKind, object_id: str, item: StoreObject | None) -> "Undo":
-        """Put an object down, or None to remove it; return what takes this back."""
+        """Stores an object, or deletes it if `item` is None. Returns an undo record."""
         table = self._tables.setdefault(kind, Table(kind))
         covered = self._covered[kind]
         undo = Undo(kind, object_id, object_id in covered, table.objects.get(object_id))
@@ -66,7 +65,7 @@ class PendingState:
         return undo
 
     def take_back(self, undo: "Undo") -> None:
-        """Undo the latest `set` that was not taken back."""
+        """Reverts a `set`. Changes must be reverted in reverse order."""
         table = self._tables[undo.kind]
         if undo.item is None:
             table.remove(undo.object_id)
@@ -102,7 +101,7 @@ class Transaction:
 
     @property
     def written(self) -> set[tuple[AnyKind, str]]:
-        """Kind and id of every object that this transaction creates, updates or deletes."""
+        """The kind and ID of every object that this transaction creates, updates or deletes."""
         return {(undo.kind, undo.object_id) for undo in self._undo}
 
     def get(self, kind: type[T], object_id: str) -> T | None:
@@ -122,10 +121,10 @@ class Transaction:
         return self._overlay.all(kind)
 
     def edit(self, kind: type[T], object_id: str) -> T:
-        """A copy of an object, to be edited and handed to `update`.
+        """Returns a copy of an object to modify and pass to `update`.
 
         Raises:
-            ObjectNotFound: there is none.
+            ObjectNotFound: the object does not exist.
         """
         current = self._overlay.get(kind, object_id)
         if current is None:
@@ -133,16 +132,16 @@ class Transaction:
         return copy_of(current)
 
     def create(self, item: StoreObject) -> None:
-        """Add an object. Its `meta` is set by the store.
+        """Adds an object. The store sets its `meta`.
 
         Raises:
-            ValueError: it has no id.
-            DuplicateId: its id is in use.
+            ValueError: it has no ID.
+            DuplicateId: its ID is in use.
             NameTaken: its name is in use.
         """
         kind = type(item)
         if not item.id:
-            raise ValueError(f"cannot create a {label(kind)} without an id: give it one first")
+            raise ValueError(f"cannot create a {label(kind)} without an ID")
         if self._overlay.get(kind, item.id) is not None:
             raise DuplicateId(label(kind), item.id)
         self._check_unique(kind, item)
@@ -152,15 +151,15 @@ class Transaction:
         self._put(kind, fresh, CHANGE_ACTION_CREATE, base_version=0)
 
     def update(self, item: StoreObject, *, created_at_unix_ms: int = 0) -> None:
-        """Replace an object by an edited copy of it, based on the version in the copy's `meta`.
+        """Replaces an object with a modified copy, provided that the version in the copy's `meta` is current.
 
-        The creation time stays, unless `created_at_unix_ms` corrects it after a clock step.
+        The creation time is preserved, unless `created_at_unix_ms` corrects it after a clock step.
 
         Raises:
-            ObjectNotFound: there is no object with its id.
-            VersionConflict: the object was changed since that version.
+            ObjectNotFound: the object does not exist.
+            VersionConflict: the object has changed since that version.
             NameTaken: its new name is in use.
-            ObjectMutated: it is the store's own object, not a copy.
+            ObjectMutated: `item` is the stored object instead of a copy.
         """
         kind = type(item)
         current = self._overlay.get(kind, item.id)
@@ -178,10 +177,10 @@ class Transaction:
         self._put(kind, fresh, CHANGE_ACTION_UPDATE, base_version=base_version)
 
     def delete(self, kind: type[T], object_id: str) -> None:
-        """Remove an object.
+        """Deletes an object.
 
         Raises:
-            ObjectNotFound: there is none with this id.
+            ObjectNotFound: the object does not exist.
         """
         if self._overlay.get(kind, object_id) is None:
             raise ObjectNotFound(label(kind), object_id)
@@ -189,7 +188,7 @@ class Transaction:
         self.changes.changes.add(action=CHANGE_ACTION_DELETE, kind=SCHEMA[kind].number, id=object_id)
 
     def roll_back(self) -> None:
-        """Take every write back. Called by the store."""
+        """Reverts every write. Called by the store."""
         while self._undo:
             self._overlay.take_back(self._undo.pop())
 

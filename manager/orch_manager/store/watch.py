@@ -1,7 +1,7 @@
-"""Watching the store: every event in a bounded queue, or just a wake-up.
+"""Change notifications, either as a queue of events or as a simple wake-up signal.
 
-Nothing here waits for a watcher. One that falls behind by more than its queue holds loses the queue, is given a
-`Resync`, and must read the state anew.
+The store never waits for a watcher. If a queue overflows, its events are replaced by a `Resync` and the watcher must
+read the state again.
 """
 
 import asyncio
@@ -18,17 +18,17 @@ from orch_proto.defaults import WATCH_QUEUE_EVENTS
 
 @dataclass(frozen=True, slots=True)
 class Resync:
-    """Events were lost, up to this index: read the state again; the events that follow go on from there."""
+    """A notice that events were lost and the watcher must read the state again."""
 
-    #: The state now, which the next read sees, is at least this new.
+    #: The next read sees at least this log index.
     index: int
 
 
 class Watch(AsyncIterator[Event | Resync]):
-    """The events of some kinds, in order, from the moment it was made. Ends when closed, or with the store.
+    """An ordered stream of events that ends when it is closed or the store stops.
 
-    Close it (`with`, or `close`) when done. What was read after a `Resync` may include the events that follow it: an
-    object's version tells.
+    Use it as a context manager, or call `close`. State read after a `Resync` may already include later events; compare
+    object versions to detect that.
     """
 
     def __init__(
@@ -55,7 +55,7 @@ class Watch(AsyncIterator[Event | Resync]):
         self.close()
 
     def close(self) -> None:
-        """Stop receiving. What is queued can still be read."""
+        """Stops receiving events. Queued events remain readable."""
         self._closed = True
         self._wake.set()
         self._feed.watches.discard(self)
@@ -69,33 +69,33 @@ class Watch(AsyncIterator[Event | Resync]):
         return self._queue.popleft()
 
     def drain(self) -> list[Event | Resync]:
-        """Everything queued, at once, without waiting."""
+        """Removes and returns all queued events without waiting."""
         events = list(self._queue)
         self._queue.clear()
         return events
 
     def offer(self, event: Event) -> None:
-        """Queue an event that concerns this watch. Called by the feed."""
+        """Queues an event if it matches this watch. Called by the feed."""
         if event.kind not in self._kinds or (self._predicate is not None and not self._predicate(event)):
             return
         if len(self._queue) >= self._queue_events:
             self.resync(event.index)
         elif self._queue and isinstance(first := self._queue[0], Resync) and len(self._queue) == 1:
-            # Nothing was read since: what it will read includes this event.
+            # The watcher has not resynchronised yet, so its next read will include this event.
             self._queue[0] = Resync(max(first.index, event.index))
         else:
             self._queue.append(event)
         self._wake.set()
 
     def resync(self, index: int) -> None:
-        """Drop the queue for a `Resync`. Called by the feed."""
+        """Replaces the queued events with a `Resync`. Called by the feed."""
         self._queue.clear()
         self._queue.append(Resync(index))
         self._wake.set()
 
 
 class ChangeSignal:
-    """A coalesced wake-up: something of some kinds changed since the last wait. Costs next to nothing per change."""
+    """A cheap, coalescing notification that objects of certain kinds have changed."""
 
     def __init__(self, feed: "ChangeFeed", kinds: frozenset[Kind]) -> None:
         self._feed = feed
@@ -112,7 +112,7 @@ class ChangeSignal:
         return changed
 
     async def wait(self, timeout_s: float | None = None) -> frozenset[Kind]:
-        """Wait until something changed, or `timeout_s` has passed; then as `take`. Empty: nothing did, or closed."""
+        """Waits for a change and returns the changed kinds. The result is empty after a timeout or `close`."""
         if self.closed:
             return self.take()
         try:
@@ -123,20 +123,20 @@ class ChangeSignal:
         return self.take()
 
     def close(self) -> None:
-        """Stop receiving, and wake the waiter."""
+        """Stops receiving changes and wakes the waiter."""
         self.closed = True
         self._feed.signals.discard(self)
         self._wake.set()
 
     def notify(self, kinds: Iterable[Kind]) -> None:
-        """Note what changed. Called by the feed."""
+        """Records the kinds that changed. Called by the feed."""
         if relevant := self._kinds.intersection(kinds):
             self._changed.update(relevant)
             self._wake.set()
 
 
 class ChangeFeed:
-    """Hands committed events to watches and signals."""
+    """The publisher of committed events to watches and signals."""
 
     def __init__(self) -> None:
         self.watches: set[Watch] = set()
@@ -148,19 +148,19 @@ class ChangeFeed:
         predicate: Callable[[Event], bool] | None = None,
         queue_events: int = WATCH_QUEUE_EVENTS,
     ) -> Watch:
-        """A new watch; no kinds means all."""
+        """Creates a watch on the given kinds, or on all kinds by default."""
         watch = Watch(self, frozenset(kinds) or frozenset(KINDS), predicate, queue_events)
         self.watches.add(watch)
         return watch
 
     def signal(self, kinds: Iterable[Kind] = ()) -> ChangeSignal:
-        """A new signal; no kinds means all."""
+        """Creates a signal for the given kinds, or for all kinds by default."""
         signal = ChangeSignal(self, frozenset(kinds) or frozenset(KINDS))
         self.signals.add(signal)
         return signal
 
     def publish(self, events: Iterable[Event]) -> None:
-        """Hand out the events of one log entry."""
+        """Publishes the events of one log entry."""
         events = tuple(events)
         for watch in self.watches:
             for event in events:
@@ -171,14 +171,14 @@ class ChangeFeed:
                 signal.notify(kinds)
 
     def resync(self, index: int) -> None:
-        """Tell everybody that the whole state was replaced."""
+        """Notifies all subscribers that the whole state was replaced."""
         for watch in self.watches:
             watch.resync(index)
         for signal in self.signals:
             signal.notify(KINDS)
 
     def close(self) -> None:
-        """End every watch and wake every signal."""
+        """Closes all watches and signals."""
         for watch in tuple(self.watches):
             watch.close()
         for signal in tuple(self.signals):

@@ -1,4 +1,4 @@
-"""Tells whoever answers a call whether the store was written for it."""
+"""Tracks whether the current call has written to the store."""
 
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -8,9 +8,9 @@ from dataclasses import dataclass
 
 @dataclass(slots=True)
 class Writes:
-    """Of one call."""
+    """The write activity of one call."""
 
-    #: Something was committed for it.
+    #: Whether any write was committed.
     any: bool = False
 
 
@@ -19,7 +19,7 @@ _of_this_call: ContextVar[Writes | None] = ContextVar("writes", default=None)
 
 @contextmanager
 def observed_writes() -> Iterator[Writes]:
-    """Notices what is written in this context, and in the tasks that are made from it."""
+    """Tracks the writes of this context and of the asyncio tasks that it spawns."""
     writes = Writes()
     token = _of_this_call.set(writes)
     try:
@@ -29,7 +29,7 @@ def observed_writes() -> Iterator[Writes]:
 
 
 def note_write() -> None:
-    """The store was written in this context."""
+    """Records a write in the current context."""
     writes = _of_this_call.get()
     if writes is not None:
         writes.any = True

@@ -1,1 +1,1 @@
-"""Deploying a stack: validated, resolved, compared, then written in one transaction. A plan stops before that."""
+"""Stack deploys: validate, resolve, compare, then write in one transaction. A plan skips the write."""

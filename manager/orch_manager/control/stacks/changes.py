@@ -1,4 +1,4 @@
-"""Comparing specifications: which fields differ, and whether that replaces tasks."""
+"""Compares specs to find the fields that differ and whether they require new tasks."""
 
 from __future__ import annotations
 
@@ -13,22 +13,22 @@ from google.protobuf.message import Message
 from orch_manager.control.volume_options import hide_passwords
 from orch_proto.control_pb2 import FieldChange
 
-#: Fields of a service that tasks are made from; placement alone keeps tasks whose node still fits, and
-#: limits alone are changed in place.
+#: The service fields that tasks are created from. A placement change keeps tasks whose node still qualifies, and limits
+#: change in place.
 _TASK_FIELDS: Final = ("task.", "endpoint.ports", "endpoint.mode")
 _NO_RESTART: Final = ("task.placement", "task.resources.limits", "task.disconnect_grace_ms")
-#: Values that must not be shown: an environment often holds passwords.
+#: Fields whose values are hidden because they often contain passwords.
 _HIDDEN: Final = ("task.container.env", "data", "driver_options")
 _LONGEST_VALUE: Final = 200
 
 
 def restarts_tasks(path: str) -> bool:
-    """True when a change of this field of a service replaces its tasks."""
+    """Returns whether changing this service field replaces the tasks."""
     return path.startswith(_TASK_FIELDS) and not path.startswith(_NO_RESTART)
 
 
 def field_changes(old: Message, new: Message) -> list[FieldChange]:
-    """Every field that differs, by its path; values are shortened, and hidden where they may be secret."""
+    """Returns the fields that differ. Long values are truncated and sensitive ones are hidden."""
     return [
         FieldChange(
             path=path,

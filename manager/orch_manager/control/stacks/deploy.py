@@ -1,6 +1,6 @@
-"""What deploying a stack changes: pure, from the present state, the wanted stack and the images' digests.
+"""Computes the changes of a stack deploy from the current state, the desired stack and the image digests.
 
-Applying and planning share this, so that a plan never says other than what a deploy does.
+The code has no side effects. Both apply and plan use it, so a plan always matches the deploy.
 """
 
 from __future__ import annotations
@@ -40,13 +40,13 @@ from orch_proto.objects_pb2 import Config, Network, Node, Secret, Service, Stack
 from orch_proto.specs_pb2 import ConfigSpec, NetworkSpec, SecretSpec, ServiceSpec, StackSpec
 from orch_rpc.errors import AlreadyExists, FailedPrecondition, InvalidArgument, NotFound, OutOfDate
 
-#: Longest source text kept with a version.
+#: The size limit of the source text stored with a stack version.
 _SOURCE_CHARACTERS: Final = 64 * 1024
 
 
 @dataclass(slots=True)
 class Deployment:
-    """The result: what to write, in order, and what to tell."""
+    """The objects that a deploy writes, in order, and the changes that it reports."""
 
     stack_id: str
     version: int
@@ -58,25 +58,25 @@ class Deployment:
 
     @property
     def changed(self) -> bool:
-        """False when the stack is already as wanted."""
+        """Whether the deploy writes anything."""
         return bool(self.creates or self.updates or self.deletes)
 
     def note(self, kind: ChangeKind.ValueType, item: StoreObject, fields: Iterable[Any] = ()) -> None:
-        """Adds a line to what is told."""
+        """Adds a change to the report."""
         schema = SCHEMA[type(item)]
         name = item.annotations.name if isinstance(item, Stack) else item.spec.annotations.name  # type: ignore[union-attr]
         self.changes.append(ObjectChange(change=kind, kind=schema.number, id=item.id, name=name, fields=fields))
 
 
 class Deployer:
-    """Works out one deployment.
+    """The computation of a single deployment.
 
     Args:
-        reader: the state; a transaction when it is to be applied.
-        request: the wanted stack, valid by itself.
-        pins: the very images, by reference.
-        ids: for new objects.
-        now_ms: stands in versions and update statuses.
+        reader: the cluster state; a transaction if the result will be applied.
+        request: the desired stack, already validated.
+        pins: the pinned images, by reference.
+        ids: generates object IDs.
+        now_ms: the Unix time recorded in versions and update statuses.
     """
 
     def __init__(
@@ -105,12 +105,12 @@ class Deployer:
         self._result = Deployment(self._stack.id if self._stack else ids.new(), 0)
 
     def work_out(self) -> Deployment:
-        """The deployment.
+        """Computes the deployment.
 
         Raises:
-            FailedPrecondition: the stack is being removed, or something it needs is not there or in use.
-            OutOfDate: the stack is no longer at the version the request names.
-            AlreadyExists: a name belongs to somebody else.
+            FailedPrecondition: the stack is being removed, or a resource that it needs is missing or in use.
+            OutOfDate: the stack is no longer at the version in the request.
+            AlreadyExists: a name belongs to an object outside the stack.
             NotFound: an external object does not exist.
         """
         self._resolve_externals()
@@ -126,7 +126,7 @@ class Deployer:
             self._service(service)
         self._leftovers()
         self._write_stack()
-        # Resuming is no new version of the stack: nothing that was asked for has changed.
+        # Added last because resuming changes no spec and must not create a stack version.
         self._result.updates += self._resumed
         for item in (*self._result.creates, *self._result.updates):
             if isinstance(item, Service) and is_job(item):
@@ -142,7 +142,7 @@ class Deployer:
         version = stack.current.number if stack is not None else 0
         if self._request.if_version and version != self._request.if_version:
             why = f"it is at version {version}, not {self._request.if_version}"
-            raise OutOfDate(self._what, why, "look at it again, then repeat")
+            raise OutOfDate(self._what, why, "review the current version and try again")
         return stack
 
     def _write_stack(self) -> None:
@@ -172,7 +172,7 @@ class Deployer:
         stack.current.CopyFrom(version)
         self._result.updates.append(stack)
 
-    # ---- whose is a name -----------------------------------------------------------------------------
+    # ---- name ownership ----
 
     def _resolve_externals(self) -> None:
         externals: tuple[tuple[Any, Iterable[str], dict[str, str]], ...] = (
@@ -192,7 +192,7 @@ class Deployer:
                 known[name] = found.id
 
     def _own(self, kind: Any, name: str) -> Any:
-        """The present object of this name, which must be this stack's; None when the name is free."""
+        """Returns this stack's object with that name, or None. Raises AlreadyExists if it has another owner."""
         found = next(iter(self._reader.find(kind, name=name)), None)
         if found is None or (self._stack is not None and found.stack_id == self._stack.id):
             return found
@@ -223,8 +223,8 @@ class Deployer:
         fixed = [change.path for change in differing if not change.path.startswith("annotations.labels")]
         if fixed:
             self._result.warnings.append(
-                f"network {spec.annotations.name} stays as it is: {', '.join(fixed)} of a network cannot change; "
-                "remove the stack first to have it made anew"
+                f"network {spec.annotations.name} is unchanged: {', '.join(fixed)} of a network cannot "
+                "change; remove the stack first to recreate it"
             )
             spec, differing = present.spec, []
         if differing or present.pending_delete:
@@ -237,7 +237,7 @@ class Deployer:
         self._result.note(ChangeKind.CHANGE_KIND_NONE, present)
 
     def _content(self, kind: Any, spec: SecretSpec | ConfigSpec, known: dict[str, str]) -> None:
-        """A secret or config: content never changes; new content is a new object under the name."""
+        """Deploys a secret or config. Content is immutable, so new content creates an object that takes the name."""
         name = spec.annotations.name
         digest = hashlib.sha256(spec.data).hexdigest() if kind is Config else ""
         present: Any = self._own(kind, name)
@@ -264,7 +264,7 @@ class Deployer:
         self._result.note(change, fresh)
 
     def _volume(self, spec: Any) -> None:
-        """Volumes hold people's data: one of this name that lost its stack is taken up again."""
+        """Deploys a volume. An existing volume without a stack is adopted, which preserves its data."""
         found = next(iter(self._reader.find(Volume, name=spec.annotations.name)), None)
         if found is not None and found.stack_id not in ("", self._result.stack_id):
             self._own(Volume, spec.annotations.name)
@@ -288,7 +288,7 @@ class Deployer:
         present: Service | None = self._own(Service, name)
         if present is not None and present.pending_delete:
             raise FailedPrecondition(
-                self._what, f"service {name} is being removed", "wait until it is gone, then repeat"
+                self._what, f"service {name} is being removed", "wait until it is gone and try again"
             )
         if present is not None:
             refuse_other_mode(present, spec, self._what)
@@ -316,7 +316,7 @@ class Deployer:
             self._result.note(ChangeKind.CHANGE_KIND_UPDATE, edited, [change])
         elif present.spec == spec:
             if present.waits_for:
-                # What it waits for may have been deployed otherwise: this deploy counts, not the one before.
+                # Restart the wait, because this deploy may have changed the dependencies.
                 anew = copy_of(present)
                 begin_waiting(anew, self._now_ms)
                 self._resumed.append(anew)
@@ -346,7 +346,7 @@ class Deployer:
         return is_job(service) and not jobs.is_under_way(service, self._reader.find(Task, service_id=service.id))
 
     def _check_addresses(self, spec: ServiceSpec) -> None:
-        """Refuses fixed addresses that cannot be had, also since two services of the stack name one."""
+        """Rejects static addresses that are unavailable or requested by two services of the stack."""
         name = spec.annotations.name
         present: Service | None = self._own(Service, name)
         try:
@@ -357,11 +357,11 @@ class Deployer:
             for address in filter(None, (attachment.ipv4_address, attachment.ipv6_address)):
                 owner = self._fixed.setdefault((attachment.target, address), name)
                 if owner != name:
-                    why = f"service {name}: address {address} is named by service {owner} too"
+                    why = f"service {name}: address {address} is also requested by service {owner}"
                     raise FailedPrecondition(self._what, why, "choose another one")
 
     def resolved(self, wanted: ServiceSpec) -> ServiceSpec:
-        """A service's specification with ids in the place of names, and its image pinned."""
+        """Returns a copy of a service spec with names resolved to IDs and images pinned."""
         spec = copy_spec(wanted)
         name = spec.annotations.name
         container = spec.task.container
@@ -382,7 +382,7 @@ class Deployer:
         return known[name]
 
     def _refuse_impossible_reservations(self, spec: ServiceSpec) -> None:
-        """What no node has at all can never be placed; what is merely taken now may be, so that waits instead.
+        """Rejects reservations that exceed every node's capacity. Resources that are merely in use are accepted.
 
         Raises:
             FailedPrecondition: the service reserves more than the largest node has.
@@ -405,7 +405,7 @@ class Deployer:
                     "lower deploy.resources.reservations, or add a node that is large enough; nothing was changed",
                 )
 
-    # ---- what the file lacks -------------------------------------------------------------------------
+    # ---- objects missing from the file ----
 
     def _leftovers(self) -> None:
         if self._stack is None:
@@ -416,7 +416,7 @@ class Deployer:
             if name in wanted or service.pending_delete:
                 continue
             if not self._request.prune:
-                self._result.warnings.append(f"service {name} is not in the file and goes on: --prune removes it")
+                self._result.warnings.append(f"service {name} is not in the file and keeps running: --prune removes it")
                 continue
             edited = copy_of(service)
             edited.pending_delete = True
@@ -442,7 +442,7 @@ class Deployer:
 
 
 def in_order(services: Iterable[ServiceSpec]) -> list[ServiceSpec]:
-    """By name, but for those that others depend on, which come before these."""
+    """Sorts services by name, with dependencies before their dependents."""
     left = {each.annotations.name: each for each in sorted(services, key=lambda each: each.annotations.name)}
     ordered: list[ServiceSpec] = []
 
@@ -459,17 +459,17 @@ def in_order(services: Iterable[ServiceSpec]) -> list[ServiceSpec]:
 
 
 def copy_spec(spec: ServiceSpec) -> ServiceSpec:
-    """A copy to be changed."""
+    """Returns an editable copy of a spec."""
     copied = ServiceSpec()
     copied.CopyFrom(spec)
     return copied
 
 
 def refuse_other_mode(service: Service, spec: ServiceSpec, what: str) -> None:
-    """A service stays replicated or global for life, as in Swarm: the slots of its tasks mean something else then.
+    """Rejects a change of service mode, as Swarm does, because slots have a different meaning in each mode.
 
     Raises:
-        FailedPrecondition: the new specification has another mode.
+        FailedPrecondition: the new spec has a different mode.
     """
     modes = [(each.mode.WhichOneof("mode") or "replicated").replace("_", "-") for each in (service.spec, spec)]
     if modes[0] != modes[1]:
@@ -492,7 +492,7 @@ def _amount(label: str, value: int) -> str:
 
 
 def _without_data(spec: StackSpec) -> StackSpec:
-    """The stack as its history keeps it: without the content of secrets and configs."""
+    """Returns a copy of the spec for the stack history, without the content of secrets and configs."""
     kept = StackSpec()
     kept.CopyFrom(spec)
     for item in [*kept.secrets, *kept.configs]:

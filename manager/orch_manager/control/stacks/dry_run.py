@@ -69,7 +69,7 @@ class _Rollout:
         self._plan.replaced = len(outdated)
 
     def _new_task(self, slot: Slot) -> Task:
-        """A task with those of the allocator's additions that the scheduler reads."""
+        """Returns a new task, including the allocated fields that the scheduler reads."""
         service = self._situation.service
         task = states.new_task(service, slot, task_id=f"{service.id}-{slot}", now_ms=self._situation.now_ms, term=0)
         task.endpoint.ports.extend(service.spec.endpoint.ports)
@@ -94,7 +94,7 @@ class _Rollout:
         return list(self._pending.values())
 
     def record(self, placement: Placement) -> None:
-        """Takes the scheduler's decision on one of those tasks."""
+        """Records the scheduler's decision for a pending task."""
         if not placement.node_id:
             self._plan.explanation = self._plan.explanation or placement.reason
             return

@@ -1,7 +1,7 @@
-"""Which image a reference names, asked of the nodes: a deploy runs what was there when it was made, everywhere.
+"""Pins image references at deploy time, so that every node runs the same image.
 
-What is on no node is looked up in its registry, by one of the nodes, and pinned to the digest found there; the nodes
-that run it pull that. What came from a registry is pinned in the same way, what was built or loaded by its own id.
+The nodes are queried first. If none has the image, one of them resolves it in its registry. Images from a registry are
+pinned by digest. Images that were built or loaded are pinned by ID.
 """
 
 from __future__ import annotations
@@ -17,32 +17,32 @@ from orch_proto.node_pb2 import ImageInspectCall, ImageResolveCall, ImageSummary
 from orch_proto.specs_pb2 import NodeRole, TaskSpec
 from orch_rpc.errors import FailedPrecondition, OrchError, Unavailable
 
-#: How long a deploy waits for nodes to attach, as after a restart of the manager, or a change of leader.
+#: How long a deploy waits for nodes to attach, for example after a manager restart or leader change.
 _ATTACH_WAIT_S: Final = 5.0
 #: How long it waits for them if every image was found. They may have newer ones, but they may also be dead.
 _NEWER_WAIT_S: Final = 1.0
 _POLL_S: Final = 0.02
-#: How long a node may take to ask a registry, and how many nodes are asked to, one after the other.
+#: The timeout of a registry lookup, and how many nodes try it in turn.
 _REGISTRY_WAIT_S: Final = 15.0
 _REGISTRY_NODES: Final = 2
 
 
 @dataclass(frozen=True, slots=True)
 class Pin:
-    """The very image that a reference means."""
+    """The exact image that a reference resolves to."""
 
-    #: Digest of the image's configuration, or its name in a registry with a digest.
+    #: The image ID, or a registry reference with a digest.
     digest: str
-    #: The only kind of machine that can run it; empty: each finds its own by the digest.
+    #: The required architecture. Empty if each node selects its own variant from the digest.
     architecture: str = ""
 
     @staticmethod
     def of(spec: TaskSpec) -> Pin:
-        """What a task is pinned to."""
+        """Returns the pin recorded in a task spec."""
         return Pin(spec.container.image_digest, spec.placement.image_architecture)
 
     def put_on(self, spec: TaskSpec) -> None:
-        """Have a task run this."""
+        """Records this pin in a task spec."""
         spec.container.image_digest = self.digest
         if self.architecture or spec.placement.image_architecture:
             spec.placement.image_architecture = self.architecture
@@ -64,9 +64,9 @@ def apply_pins(pins: Mapping[str, Pin], spec: TaskSpec) -> None:
 
 @dataclass(slots=True)
 class ImageFacts:
-    """What the nodes know of the images of a deploy."""
+    """The result of resolving the images of a deploy."""
 
-    #: By reference.
+    #: The pin for each image reference.
     pins: dict[str, Pin] = field(default_factory=dict)
     warnings: list[str] = field(default_factory=list)
 
@@ -81,21 +81,20 @@ async def look_up(
     offline: bool = False,
     login_for: Callable[[str], RegistryLogin | None] = lambda _image: None,
 ) -> ImageFacts:
-    """Asks all ready nodes for all images at once.
+    """Resolves image references by querying all ready nodes concurrently.
 
     Args:
-        calls: to ask with.
-        policies: images as people wrote them, each with its service's pull_policy: `always` asks the registry first,
-            `never` not at all.
+        calls: sends requests to nodes.
+        policies: the pull_policy of each reference. `always` tries the registry first, and `never` skips it.
         what: the first part of error messages.
-        kept: pins that stand already and need not be asked for.
-        running: pins that are gone on with, and told, where a registry does not answer.
-        offline: contact no registry. Its images keep their running pin, or get a placeholder.
-        login_for: gives the cluster's login for an image's registry.
+        kept: existing pins that need no lookup.
+        running: fallback pins, used with a warning if a registry does not respond.
+        offline: skip registries. Their images keep their running pin or get a placeholder.
+        login_for: returns the cluster's credentials for an image's registry.
 
     Raises:
-        FailedPrecondition: an image is on no node and in no registry.
-        Unavailable: no node can be asked.
+        FailedPrecondition: an image was not found on any node or in its registry.
+        Unavailable: no node is ready.
     """
     facts = ImageFacts(pins=dict(kept))
     wanted = sorted(policies.keys() - kept.keys())
@@ -104,7 +103,7 @@ async def look_up(
     started_s = asyncio.get_running_loop().time()
     await _wait_for_nodes(calls, what)
     while True:
-        # Those that are on their way to a new leader may have what the others lack.
+        # Nodes that are still connecting to a new leader may have images that the others lack.
         all_asked = not calls.awaited_nodes()
         found = await asyncio.gather(*(_find(calls, reference, running or {}) for reference in wanted))
         missing = [reference for reference, images in zip(wanted, found, strict=True) if not images]
@@ -134,7 +133,7 @@ async def look_up(
         elif isinstance(answer, OrchError) and (present := (running or {}).get(reference)):
             facts.pins[reference] = present
             facts.warnings.append(
-                f"{answer.why}; goes on with what the stack runs, {present.digest.rpartition('@')[2][:19]}"
+                f"{answer.why}; keeping the image that the stack runs, {present.digest.rpartition('@')[2][:19]}"
             )
         elif reference not in doubtful:
             raise answer
@@ -147,7 +146,7 @@ async def look_up(
 
 
 def _pin_latest(facts: ImageFacts, reference: str, images: list[ImageSummary]) -> None:
-    """Pins the image that was given the name last."""
+    """Pins the most recently tagged image."""
     # The creation time only decides between tags from older versions of orch: builds inherit it from the cache.
     latest = max(images, key=lambda image: (image.tagged_at_unix_ms, image.created_at_unix_ms, image.id))
     # A registry digest is preferred to the id, because it also works on other platforms.
@@ -166,9 +165,9 @@ def _pin_latest(facts: ImageFacts, reference: str, images: list[ImageSummary]) -
 
 
 def _pin(reference: str, image: ImageSummary) -> str:
-    """By which nodes that lack the image find it: its name in a registry with the digest, else its id.
+    """Returns the identifier that other nodes fetch the image by: its registry digest, or else its ID.
 
-    Nodes name an index before the manifest that it led them to, so that it holds for machines of other kinds too.
+    Nodes list an index before its manifests, so the first digest also works on other platforms.
     """
     repository = reference.partition("@")[0]
     if ":" in repository.rpartition("/")[2]:
@@ -179,13 +178,13 @@ def _pin(reference: str, image: ImageSummary) -> str:
 
 
 async def _ask_registry(calls: NodeCallClient, reference: str, what: str, login: RegistryLogin | None) -> str:
-    """What the registry of a reference has now. A login is shown to managers' own nodes only, which have it anyway.
+    """Resolves a reference in its registry. Credentials go only to manager nodes, which have them anyway.
 
     Raises:
-        FailedPrecondition: it says that there is none, or cannot be asked.
+        FailedPrecondition: the image does not exist, or the registry is unreachable.
     """
     call = NodeCall(image_resolve=ImageResolveCall(reference=reference, login=login))
-    why = "no node could ask its registry"
+    why = "no node could reach its registry"
     nodes = [node for node in calls.ready_nodes() if login is None or node.role == NodeRole.NODE_ROLE_MANAGER]
     nodes.sort(key=lambda node: node.role != NodeRole.NODE_ROLE_MANAGER)  # a worker could answer with any digest
     for node in nodes[:_REGISTRY_NODES]:
@@ -196,23 +195,21 @@ async def _ask_registry(calls: NodeCallClient, reference: str, what: str, login:
             continue
         if result.WhichOneof("result") == "image_resolve":
             return result.image_resolve.pinned_reference
-        why = " ".join(result.error.message.split()) or "it did not say why"
+        why = " ".join(result.error.message.split()) or "no reason given"
         if result.error.code == "NOT_FOUND":
             break
-    raise FailedPrecondition(what, f"the registry of image {reference} did not give it: {why}", _advice(reference))
+    raise FailedPrecondition(what, f"cannot resolve image {reference} in its registry: {why}", _advice(reference))
 
 
 def _advice(reference: str) -> str:
-    return f"correct the name, build it with orch image build -t {reference} FOLDER, or bring it with orch image load"
+    return f"check the name, build it with orch image build -t {reference} DIRECTORY, or load it with orch image load"
 
 
 async def _wait_for_nodes(calls: NodeCallClient, what: str) -> None:
     deadline_s = asyncio.get_running_loop().time() + _ATTACH_WAIT_S
     while not calls.ready_nodes():
         if asyncio.get_running_loop().time() >= deadline_s:
-            raise Unavailable(
-                what, "no node is ready, so that no image can be found", "look at orch node ls, then repeat"
-            )
+            raise Unavailable(what, "no node is ready to look up images", "check orch node ls and try again")
         await asyncio.sleep(_POLL_S)
 
 

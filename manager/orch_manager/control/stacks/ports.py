@@ -1,4 +1,4 @@
-"""Published ports that others have already: services, or programs of the nodes, which are asked."""
+"""Detects published ports that are already used by other services or by programs on the nodes."""
 
 from __future__ import annotations
 
@@ -32,10 +32,10 @@ class PortCheck:
         return taken
 
     def check(self, spec: ServiceSpec, service_id: str, what: str) -> None:
-        """Refuses a port that another service has.
+        """Rejects ports that another service publishes.
 
         Raises:
-            FailedPrecondition: naming the owner.
+            FailedPrecondition: a port is taken. The message names its owner.
         """
         refuse_data_path_port(self._reader, spec, what)
         for port in spec.endpoint.ports:
@@ -54,7 +54,7 @@ def check_ports(reader: StoreReader, spec: ServiceSpec, service_id: str, what: s
 
 
 def new_ports(reader: StoreReader, specs: Iterable[ServiceSpec]) -> list[tuple[str, PortConfig]]:
-    """The ports that services would publish and do not publish yet, each with its service's name."""
+    """Returns the service name and port of each port that is not published yet."""
     present = {
         (service.spec.annotations.name, port.SerializeToString())
         for service in reader.all(Service)
@@ -69,18 +69,18 @@ def new_ports(reader: StoreReader, specs: Iterable[ServiceSpec]) -> list[tuple[s
 
 
 async def refuse_taken(calls: NodeCallClient, wanted: Sequence[tuple[str, PortConfig]], what: str) -> list[str]:
-    """Asks all ready nodes whether ports are free there. One that does not answer says nothing against them.
+    """Checks that ports are free on all ready nodes. Nodes that do not respond are ignored.
 
     Args:
-        calls: to ask with.
-        wanted: names of services with a port each.
+        calls: sends requests to nodes.
+        wanted: pairs of service name and port.
         what: the first part of error messages.
 
     Returns:
-        warnings: of ports at addresses that no node has now.
+        Warnings about ports bound to addresses that no node currently has.
 
     Raises:
-        FailedPrecondition: a program has a port on some node, of a port in host mode on every one.
+        FailedPrecondition: a program uses an ingress port on any node, or a host-mode port on every node.
     """
     if not wanted:
         return []
@@ -91,15 +91,17 @@ async def refuse_taken(calls: NodeCallClient, wanted: Sequence[tuple[str, PortCo
     for number, (service, port) in enumerate(wanted):
         name = f"{port.published_port}/{protocol_name(port.protocol)}"
         if why := _why_taken(answers, number, everywhere=port.mode == PublishMode.PUBLISH_MODE_HOST):
-            advice = "publish another port, or end that program"
+            advice = "publish another port, or stop that program"
             raise FailedPrecondition(what, f"service {service}: port {name} is taken by {why}", advice)
         if answers and all(each.result.ports_try.trials[number].lacks_address for each in answers):
-            warnings.append(f"service {service}: no node has {port.host_ip} now, where port {name} is to be published")
+            warnings.append(
+                f"service {service}: no node has {port.host_ip}, the address that port {name} is published on"
+            )
     return warnings
 
 
 def _why_taken(answers: Sequence[NodeResponse], number: int, *, everywhere: bool) -> str:
-    """Who has a port where; empty when it can be published. ``everywhere``: one free node is enough."""
+    """Describes the programs that block a port, if any. With `everywhere`, one free node is enough."""
     holders = [
         f"{trial.holder} on node {each.node_hostname}"
         for each in answers

@@ -1,4 +1,4 @@
-"""Which networks, secrets and configs ``--prune`` removes. They are marked here and deleted by `keepers.removal`."""
+"""Marks the networks, secrets and configs that ``--prune`` removes. `cleanup.removal` deletes them."""
 
 from __future__ import annotations
 

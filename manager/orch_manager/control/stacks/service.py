@@ -1,4 +1,4 @@
-"""Apply, plan and remove stacks: the asynchronous shell around `deploy`."""
+"""Applies, plans and removes stacks. This module does the I/O around `deploy`."""
 
 from __future__ import annotations
 
@@ -41,13 +41,13 @@ _log = logs.get("control")
 
 
 class Stacks:
-    """See the module.
+    """The handler for stack requests.
 
     Args:
-        store: read and written.
-        calls: to ask nodes for images.
-        clock: what time it is.
-        ids: for new objects.
+        store: the cluster state.
+        calls: queries nodes for images and ports.
+        clock: the time source.
+        ids: generates object IDs.
     """
 
     def __init__(self, store: Store, calls: NodeCallClient, *, clock: Clock, ids: IdSource) -> None:
@@ -57,10 +57,10 @@ class Stacks:
         self._ids = ids
 
     async def apply(self, request: ApplyStackRequest) -> ApplyStackResponse:
-        """Makes the stack as wanted, in one transaction, or changes nothing.
+        """Deploys a stack atomically.
 
         Raises:
-            OrchError: what is wrong with it, or why it could not be written.
+            OrchError: the stack is invalid or could not be written.
         """
         what = f"cannot deploy stack {request.spec.name}"
         facts = await self._prepare(request, what)
@@ -78,7 +78,7 @@ class Stacks:
         with translate_errors(what):
             deployment = await self._store.update(rechecked(request, write), reason=f"deploy {request.spec.name}")
         if deployment.changed:
-            _log.info("stack deployed", stack=request.spec.name, version=deployment.version, author=request.author)
+            _log.info("stack.deployed", stack=request.spec.name, version=deployment.version, author=request.author)
         return ApplyStackResponse(
             stack_id=deployment.stack_id,
             version=deployment.version,
@@ -88,14 +88,14 @@ class Stacks:
         )
 
     async def plan(self, request: ApplyStackRequest, *, read_only: bool = False) -> PlanStackResponse:
-        """What `apply` would do, and where the new tasks would run.
+        """Returns what `apply` would change and where the new tasks would run.
 
         Args:
-            request: the wanted stack.
+            request: the desired stack.
             read_only: the caller may not deploy, so the plan must reveal nothing that a reader cannot see.
 
         Raises:
-            OrchError: as `apply`.
+            OrchError: in the same cases as `apply`.
         """
         what = f"cannot plan stack {request.spec.name}"
         facts = await self._prepare(request, what, unbuilt=request.images_to_build, read_only=read_only)
@@ -112,17 +112,17 @@ class Stacks:
         )
 
     async def remove(self, request: RemoveStackRequest) -> RemoveStackResponse:
-        """Begins the removal: the stack is gone when its last object is.
+        """Marks a stack for removal. The control loops delete it after its last object.
 
         Raises:
-            NotFound: there is no such stack.
+            NotFound: the stack does not exist.
         """
         what = f"cannot remove stack {request.name}"
 
         def write(transaction: Transaction) -> RemoveStackResponse:
             found = transaction.find(Stack, name=request.name)
             if not found:
-                raise NotFound(what, "there is no stack of this name", "look at them: orch stack ls")
+                raise NotFound(what, "there is no stack with this name", "list them with orch stack ls")
             answer = RemoveStackResponse(stack_id=found[0].id)
             free_bytes = defaults.STACK_BYTES  # the control loops mark the services that do not fit
             for service in transaction.find(Service, stack_id=found[0].id):
@@ -147,28 +147,28 @@ class Stacks:
 
         with translate_errors(what):
             answer = await self._store.update(write, reason=f"remove stack {request.name}")
-        _log.info("stack is being removed", stack=request.name)
+        _log.info("stack.removing", stack=request.name)
         return answer
 
-    # ---- what both do --------------------------------------------------------------------------------
+    # ---- shared by apply and plan ----
 
     async def _prepare(
         self, request: ApplyStackRequest, what: str, *, unbuilt: Sequence[str] = (), read_only: bool = False
     ) -> ImageFacts:
-        """Validates the stack by itself, tries it out against the present state, asks nodes for images and ports."""
+        """Validates the stack, checks it against the current state, and queries the nodes for images and ports."""
         problems = list(validation.stack(request.spec))
         if problems:
-            raise InvalidArgument(what, "; ".join(problems), "correct the stack file, then repeat")
+            raise InvalidArgument(what, "; ".join(problems), "fix the stack file and try again")
         if request.resolve_image not in ("", "always", "changed", "never"):
             raise InvalidArgument(what, f"resolve_image is '{request.resolve_image}'", "use always, changed or never")
         running = self._running_pins(request)
         kept = running if request.resolve_image in ("changed", "never") else {}
         kept = {**dict.fromkeys(unbuilt, Pin("(to be built)")), **kept}
-        # Refusals that need no image come before a node is asked.
+        # Fail early on errors that do not depend on images.
         if not read_only:
             self._work_out(self._store, request, ImageFacts(pins=dict(kept)))
         containers = [each for service in request.spec.services for each in all_images(service.task.container)]
-        # Where services of one image differ, the one that asks for more counts.
+        # If services share an image, the most eager pull policy wins.
         containers.sort(key=lambda one: (one.pull_policy == "always", one.pull_policy != "never"))
         images = {container.image: container.pull_policy for container in containers}
         facts = await look_up(
@@ -190,7 +190,7 @@ class Stacks:
         return facts
 
     def _running_pins(self, request: ApplyStackRequest) -> dict[str, Pin]:
-        """What the services run whose image stays the same reference."""
+        """Returns the current pins of the image references that this deploy leaves unchanged."""
         present = {service.spec.annotations.name: service for service in self._store.all(Service)}
         running = {}
         for spec in request.spec.services:

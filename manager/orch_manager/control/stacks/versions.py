@@ -1,4 +1,4 @@
-"""What a new specification does to a service: its version, the target of a rollback, and its update status. Pure."""
+"""Computes how a new spec changes a service's version, rollback target and update status."""
 
 from __future__ import annotations
 

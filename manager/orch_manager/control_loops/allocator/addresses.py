@@ -1,4 +1,4 @@
-"""Subnets and the addresses in them. Pure; rebuilt from the store at any time."""
+"""Tracks subnets and their addresses. This state can be rebuilt from the store at any time."""
 
 from __future__ import annotations
 
@@ -11,11 +11,11 @@ from orch_proto.types_pb2 import IpamPool
 
 Address = ipaddress.IPv4Address | ipaddress.IPv6Address
 
-#: What a user's own subnet may have, by version: room for some tasks beside the network's own addresses.
+#: Allowed prefix lengths of user-defined subnets, by IP version. The smallest subnet still fits a few tasks.
 _PREFIX_LENGTHS = {4: (8, 29), 6: (16, 125)}
 
 
-LOOK_AT_NETWORKS = "look at the networks: orch network ls"
+LOOK_AT_NETWORKS = "check the networks with orch network ls"
 
 
 class NoAddress(Exception):  # noqa: N818 - says what there is not
@@ -29,13 +29,13 @@ class NoAddress(Exception):  # noqa: N818 - says what there is not
 def choose_subnet(
     pools: Sequence[str], prefix_length: int, used: Iterable[Subnet], avoid: Iterable[str] = ()
 ) -> Subnet:
-    """The first free subnet of the pools.
+    """Returns the first free subnet in the pools.
 
     Args:
-        pools: blocks of one address family to cut from: "10.0.0.0/8".
-        prefix_length: of the subnet.
-        used: subnets in use; the result overlaps none.
-        avoid: addresses of hosts that must stay reachable.
+        pools: CIDR blocks of one address family, such as "10.0.0.0/8".
+        prefix_length: the size of the subnet.
+        used: subnets that the result must not overlap.
+        avoid: host addresses that must stay reachable.
 
     Raises:
         NoAddress: every subnet is taken.
@@ -51,29 +51,29 @@ def choose_subnet(
         if position + size - 1 <= int(block.broadcast_address):
             return type(block)((position, prefix_length))
     raise NoAddress(
-        f"no free subnet of /{prefix_length} in {', '.join(pools)}: remove networks that are not used, or name a subnet"
+        f"no free subnet of /{prefix_length} in {', '.join(pools)}: remove unused networks, or specify a subnet"
     )
 
 
 def check_subnet(text: str, used: Iterable[tuple[str, Subnet]]) -> Subnet:
-    """A subnet that a user asked for.
+    """Parses and validates a user-defined subnet.
 
     Args:
-        text: "10.5.0.0/24" or "fd00:5::/64".
-        used: subnets in use, each with the name of its network.
+        text: a CIDR block, such as "10.5.0.0/24" or "fd00:5::/64".
+        used: pairs of network name and subnet that are already in use.
 
     Raises:
-        NoAddress: it is no subnet, too small, not for tasks, or overlaps one in use.
+        NoAddress: the subnet is malformed, has an invalid size, is reserved, or overlaps another.
     """
     try:
         network = ipaddress.ip_network(text)
     except ValueError as error:
-        raise NoAddress(f"'{text}' is no subnet: {error}") from error
+        raise NoAddress(f"'{text}' is not a valid subnet: {error}") from error
     low, high = _PREFIX_LENGTHS[network.version]
     if not low <= network.prefixlen <= high:
-        raise NoAddress(f"subnet {text} has a prefix length of {network.prefixlen}: {low} to {high} are possible")
+        raise NoAddress(f"subnet {text} has a prefix length of {network.prefixlen}: the range is {low} to {high}")
     if network.is_link_local or network.is_loopback or network.is_multicast:
-        raise NoAddress(f"subnet {text} has a meaning of its own in every host: use a private one")
+        raise NoAddress(f"subnet {text} is reserved for special use: choose a private subnet")
     for name, other in used:
         if other.overlaps(network):
             raise NoAddress(f"subnet {text} overlaps {other} of network {name}")
@@ -87,7 +87,7 @@ class _Range:
 
 
 class AddressBook:
-    """The addresses of one subnet: who has which. An address that came back is given out again as late as possible."""
+    """The address allocations of one subnet. Released addresses are reused as late as possible."""
 
     def __init__(self, pool: IpamPool) -> None:
         self.subnet: Subnet = ipaddress.ip_network(pool.subnet)
@@ -116,7 +116,7 @@ class AddressBook:
         return owner in self._held
 
     def claim(self, owner: str, address: str) -> bool:
-        """Notes that an owner has an address, as the store says. False when another one has it or it lies outside."""
+        """Records an allocation. Returns False if the address has another owner or is outside the subnet."""
         number = int(self._address(address.partition("/")[0]))
         if self._address(number) not in self.subnet or self._owner.get(number, owner) != owner:
             return False
@@ -126,22 +126,22 @@ class AddressBook:
         return True
 
     def release(self, owner: str) -> None:
-        """Takes back what an owner has; nothing when it has nothing."""
+        """Releases the owner's address, if any."""
         number = self._held.pop(owner, None)
         if number is not None:
             del self._owner[number]
 
     def reserve(self, addresses: Iterable[str]) -> None:
-        """Never gives out these, as somebody else has them: the nodes themselves, where a subnet is theirs too."""
+        """Excludes addresses from allocation, such as those of nodes on the same subnet."""
         for address in addresses:
             if isinstance(number := ipaddress.ip_address(address), self._address):
                 self._owner.setdefault(int(number), "network")
 
     def allocate(self, owner: str) -> str:
-        """A free address, without prefix length; the same one when the owner has one already.
+        """Returns the owner's address without a prefix length, allocating one if necessary.
 
         Raises:
-            NoAddress: all are taken.
+            NoAddress: the subnet is exhausted.
         """
         if owner in self._held:
             return str(self._address(self._held[owner]))
@@ -156,7 +156,7 @@ class AddressBook:
         raise NoAddress(f"no free address in {self.subnet} ({len(self._held)} in use): use a larger subnet")
 
     def with_prefix(self, address: str) -> str:
-        """The address as an interface carries it."""
+        """Returns the address in CIDR notation."""
         return f"{address}/{self.subnet.prefixlen}"
 
 
@@ -189,24 +189,24 @@ class NetworkBook:
         return [book for book in self._books if parsed in book.subnet]
 
     def claim(self, owner: str, address: str) -> bool:
-        """Notes that an owner has an address. False when another one has it or no subnet of the network covers it."""
+        """Records an allocation. Returns False if the address has another owner or is outside the network."""
         return any(book.claim(owner, address) for book in self._covering(address))
 
     def reserve(self, addresses: Collection[str]) -> None:
-        """Never gives out these; see `AddressBook.reserve`."""
+        """Excludes addresses from allocation in every subnet."""
         for book in self._books:
             book.reserve(addresses)
 
     def release(self, owner: str) -> None:
-        """Takes back what an owner has."""
+        """Releases the owner's addresses."""
         for book in self._books:
             book.release(owner)
 
     def allocate(self, owner: str) -> list[str]:
-        """An address of each family, IPv4 first, without prefix length; those that the owner has already, if any.
+        """Returns the owner's address in each family, IPv4 first, allocating them if necessary.
 
         Raises:
-            NoAddress: all of a family are taken.
+            NoAddress: one of the families is exhausted.
         """
         # The newest subnet comes first: an older one is nearly full, and would reuse a released address at once.
         return [
@@ -216,5 +216,5 @@ class NetworkBook:
         ]
 
     def with_prefix(self, address: str) -> str:
-        """The address as an interface carries it."""
+        """Returns the address in CIDR notation."""
         return self._covering(address)[0].with_prefix(address)

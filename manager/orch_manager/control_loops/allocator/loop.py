@@ -1,8 +1,7 @@
-"""The allocator's control loop: subnets for networks, addresses and ports for services, addresses for tasks.
+"""The allocator assigns subnets to networks, virtual IPs and ports to services, and addresses to tasks.
 
-A task that has them goes from NEW to PENDING.
-
-What cannot be had stands as a sentence in the task's message and is tried again when something was given back.
+A fully allocated task moves from NEW to PENDING. If allocation fails, the task's status message explains why, and the
+allocator retries when a resource is released.
 """
 # ruff: noqa: ARG002 - every loop has the same methods
 
@@ -33,7 +32,7 @@ from orch_proto.types_pb2 import EndpointMode, IpamPool, NetworkAttachment, Netw
 
 
 class Allocator:
-    """See the module. A `ControlLoop`."""
+    """The control loop that allocates network resources."""
 
     def __init__(self) -> None:
         self._books: dict[str, NetworkBook] = {}
@@ -41,7 +40,7 @@ class Allocator:
         self._networks: set[str] = set()
         self._services: set[str] = set()
         self._tasks: dict[str, None] = {}
-        #: Networks, services and tasks that found nothing, until something is given back.
+        #: Networks, services and tasks whose allocation failed. They are retried when a resource is released.
         self._starved_networks: set[str] = set()
         self._starved_services: set[str] = set()
         self._stuck: dict[str, None] = {}
@@ -51,10 +50,10 @@ class Allocator:
         self._cannot_grow: set[str] = set()
         self._data_path_port = 0
 
-    # ---- the loop's shape --------------------------------------------------------------------------
+    # ---- ControlLoop interface ----
 
     def reset(self, reader: StoreReader) -> None:
-        """Rebuilds the books from what the store says was given out."""
+        """Rebuilds the allocations from the store."""
         self.__init__()  # type: ignore[misc]  # starting over is what reset means
         for cluster in reader.all(Cluster):
             self.observe(Cluster, cluster.id, None, cluster)
@@ -66,7 +65,7 @@ class Allocator:
             self.observe(Task, task.id, None, task)
 
     def observe(self, kind: Kind, object_id: str, old: StoreObject | None, new: StoreObject | None) -> None:
-        """Keeps the books, and notes what asks for something."""
+        """Updates the allocations and queues the objects that need resources."""
         if isinstance(new, Task) or isinstance(old, Task):
             self._observe_task(object_id, new if isinstance(new, Task) else None)
         elif isinstance(new, Service) or isinstance(old, Service):
@@ -81,11 +80,11 @@ class Allocator:
             self._networks.update(self._books)
 
     def has_work(self) -> bool:
-        """True when something waits to be given out."""
+        """Returns whether any allocation is pending."""
         return bool(self._networks or self._services or self._tasks)
 
     def step(self, workspace: Workspace) -> int | None:
-        """Networks first, then services, then tasks: each needs the one before."""
+        """Allocates in dependency order: networks, then services, then tasks."""
         for network_id in sorted(self._networks):
             if not workspace.may_touch(Network, network_id):
                 return None
@@ -109,7 +108,7 @@ class Allocator:
             self._allocate_task(workspace, task_id)
         return None
 
-    # ---- what changed ------------------------------------------------------------------------------
+    # ---- change tracking ----
 
     def _observe_network(self, network_id: str, network: Network | None) -> None:
         if network is None:
@@ -169,7 +168,7 @@ class Allocator:
             self._stuck.pop(task_id, None)
 
     def _retry_stuck(self) -> None:
-        """Something came free or came to be: those that found nothing may ask again."""
+        """Requeues failed services and tasks after a resource has become available."""
         self._services |= self._starved_services
         self._starved_services.clear()
         if self._stuck:
@@ -198,7 +197,7 @@ class Allocator:
         try:
             pools = [self._choose_pool(workspace, network, used, each) for each in wanted_versions(network.spec)]
         except NoAddress:
-            # The tasks on it say what they wait for.
+            # The network's tasks report the failure in their status.
             self._starved_networks.add(network_id)
             return
         edited.ipam.driver = network.spec.ipam.driver or "default"
@@ -250,7 +249,7 @@ class Allocator:
         present = list(endpoint.ports)
         ports, why = self._ports.allocate(service_id, service.spec.endpoint.ports, present)
         if why:
-            # Ports are checked at apply; two racing deploys can still meet here. Tasks stay NEW and say so.
+            # Ports are checked at deploy time, but concurrent deploys can still conflict. The tasks stay NEW.
             self._starved_services.add(service_id)
             return
         del endpoint.ports[:]
@@ -309,27 +308,27 @@ class Allocator:
                 states.set_status(waiting, states.NEW, why, now_ms=workspace.now_ms, term=workspace.term)
                 workspace.put(waiting)
             return
-        states.set_status(edited, states.PENDING, "waits for a node", now_ms=workspace.now_ms, term=workspace.term)
+        states.set_status(edited, states.PENDING, "waiting for a node", now_ms=workspace.now_ms, term=workspace.term)
         workspace.put(edited)
 
     def _attach(self, workspace: Workspace, task: Task, service: Service | None) -> str:
-        """Gives a task its addresses and its copy of the service's endpoint; why not, when something is missing."""
+        """Gives a task its addresses and the service endpoint. Returns why that failed, or an empty string."""
         if service is not None:
             wanted, given = service.spec.endpoint.ports, service.endpoint.ports
             if len(wanted) != len(given):
                 owner_id = next((owner for port in wanted if (owner := self._ports.owner_of(port, service.id))), "")
                 holder = workspace.get(Service, owner_id)
                 return (
-                    f"waits for its published port, which service {holder.spec.annotations.name} has"
+                    f"waiting for its published port, which service {holder.spec.annotations.name} is using"
                     if holder is not None
-                    else self._vip_failures.get(service.id, "waits for its published ports")
+                    else self._vip_failures.get(service.id, "waiting for its published ports")
                 )
             task.endpoint.CopyFrom(service.endpoint)
         del task.networks[:]
         for wish in task.spec.networks:
             network = workspace.get(Network, wish.target)
             if network is None:
-                return f"waits for network {wish.target}, which is not there"
+                return f"waiting for network {wish.target}, which does not exist"
             attachment = NetworkAttachment(network_id=network.id, interface_name=wish.interface_name)
             attachment.aliases.extend(wish.aliases)
             attachment.driver_options.update(wish.driver_options)
@@ -347,17 +346,17 @@ class Allocator:
 
 
 def _no_subnet(network_name: str) -> str:
-    return f"waits for a subnet of network {network_name}: no address pool has one left"
+    return f"waiting for a subnet of network {network_name}: the address pools are exhausted"
 
 
 def _take_addresses(
     book: NetworkBook, task_id: str, wish: NetworkAttachmentConfig, attachment: NetworkAttachment
 ) -> str:
-    """An address of each family that the network has; why not, when one cannot be had."""
+    """Allocates an address in each of the network's families. Returns why that failed, or an empty string."""
     owner = f"task {task_id}"
     for wanted in filter(None, (wish.ipv4_address, wish.ipv6_address)):
         if not book.claim(owner, wanted):
-            return f"waits for address {wanted}, which is in use or not in {book}"
+            return f"waiting for address {wanted}, which is in use or not in {book}"
     try:
         attachment.addresses.extend(map(book.with_prefix, book.allocate(owner)))
     except NoAddress as error:

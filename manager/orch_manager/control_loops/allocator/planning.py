@@ -1,6 +1,6 @@
-"""Whether networks and fixed addresses can be had, before anything is written: the allocator's rules, asked ahead.
+"""Checks that subnets and static addresses are available before anything is written.
 
-Two racing deploys may still meet in the allocator; tasks then wait and say for what.
+Concurrent deploys can still conflict in the allocator. Their tasks then wait and report the reason.
 """
 
 from __future__ import annotations
@@ -25,12 +25,12 @@ from orch_proto.types_pb2 import IpamPool, PortConfig, PortProtocol
 
 IPV4: Final = 4
 IPV6: Final = 6
-#: What nodes do not take by one address family for a network of the other; connections of TCP they do.
+#: Protocols that nodes cannot proxy between IPv4 and IPv6. Only TCP is proxied.
 _NOT_PASSED_ON: Final = (PortProtocol.PORT_PROTOCOL_UDP, PortProtocol.PORT_PROTOCOL_SCTP)
 
 
 def host_addresses(reader: StoreReader) -> list[str]:
-    """Addresses of the nodes: a subnet over them would cut the nodes off."""
+    """Returns the node addresses. A subnet that covered one would make that node unreachable."""
     found = set()
     for node in reader.all(Node):
         for text in (node.status.address, node.description.data_path_address):
@@ -42,7 +42,7 @@ def host_addresses(reader: StoreReader) -> list[str]:
 
 
 def pools_of(cluster: Cluster, version: int) -> tuple[list[str], int]:
-    """The blocks that subnets of IPv4 or IPv6 are cut from, and their prefix length."""
+    """Returns the cluster's address pools for an IP version, and the prefix length of their subnets."""
     pools = [text for text in cluster.spec.network.address_pools if ipaddress.ip_network(text).version == version]
     if version == IPV6:
         return pools or [unique_local_pool(cluster.id)], defaults.SUBNET_PREFIX_LENGTH_IPV6
@@ -120,28 +120,24 @@ def additional_pool(reader: StoreReader, network: Network) -> IpamPool | None:
 
 
 def unique_local_pool(cluster_id: str) -> str:
-    """A cluster's own /48 of unique local addresses (RFC 4193), whose 40 random bits follow from its id."""
+    """Returns the cluster's unique local /48 (RFC 4193), whose 40 random bits are derived from the cluster ID."""
     digest = hashlib.sha256(f"orch {cluster_id}".encode()).digest()
     return str(ipaddress.IPv6Network((b"\xfd" + digest[:5] + bytes(10), 48)))
 
 
 def wanted_versions(spec: NetworkSpec) -> list[int]:
-    """The address families of a network."""
+    """Returns the IP versions that a network enables."""
     return [version for version, wanted in ((IPV4, not spec.disable_ipv4), (IPV6, spec.enable_ipv6)) if wanted]
 
 
 def pool_asked(spec: NetworkSpec, version: int) -> IpamPool:
-    """What a network's specification says of one family; an empty pool if it leaves that to the cluster."""
+    """Returns the pool that a spec requests for an IP version. It is empty if the cluster chooses the subnet."""
     asked = (pool for pool in spec.ipam.pools if pool.subnet and ipaddress.ip_network(pool.subnet).version == version)
     return next(asked, IpamPool())
 
 
 class SubnetPlan:
-    """The subnets that are taken, and those that a plan would take beside them.
-
-    Args:
-        reader: the store.
-    """
+    """The subnets in use, plus those that a pending request would allocate."""
 
     def __init__(self, reader: StoreReader) -> None:
         self._reader = reader
@@ -149,16 +145,16 @@ class SubnetPlan:
         for network in reader.all(Network):
             stack = reader.get(Stack, network.stack_id)
             if network.pending_delete or (stack is not None and stack.pending_delete):
-                continue  # what it has comes free in a moment, and who needs it waits for that
+                continue  # its subnets are about to be released, and a new network can wait for them
             pools = network.ipam.pools or network.spec.ipam.pools
             name = network.spec.annotations.name
             self._used += [(name, ipaddress.ip_network(pool.subnet, strict=False)) for pool in pools if pool.subnet]
 
     def take(self, spec: NetworkSpec) -> None:
-        """Takes a new network's subnets, one per family: the one that it names, or the next of the pools.
+        """Reserves one subnet per family for a new network: the requested one, or the next free one.
 
         Raises:
-            NoAddress: it overlaps another, would cover a node's address, or the pools are exhausted.
+            NoAddress: the subnet overlaps another or covers a node address, or the pools are exhausted.
         """
         check_holders(self._reader, [spec], f"network {spec.annotations.name}")
         for version in wanted_versions(spec):
@@ -170,7 +166,7 @@ class SubnetPlan:
         if asked:
             subnet = check_subnet(asked, self._used)
             if spec.driver in features.DIRECT_DRIVERS:
-                hosts = []  # the subnet is the nodes' own, and what they have of it is not given out
+                hosts = []  # the nodes share this subnet, and the allocator skips their addresses
             covered = next((host for host in hosts if ipaddress.ip_address(host) in subnet), None)
             if covered is not None:
                 raise NoAddress(f"subnet {asked} covers {covered}, the address of a node, which would be cut off")
@@ -179,10 +175,10 @@ class SubnetPlan:
 
 
 def check_holders(reader: StoreReader, networks: Sequence[NetworkSpec], what: str) -> None:
-    """Refuses networks that no single node can hold.
+    """Checks that at least one node supports all of the networks.
 
     Raises:
-        NoAddress: with the reason of each kind of node.
+        NoAddress: no node does. The message lists the missing features.
     """
     needs = tuple(dict.fromkeys(need for network in networks for need in features.required_features(network)))
     nodes = reader.all(Node)
@@ -193,17 +189,17 @@ def check_holders(reader: StoreReader, networks: Sequence[NetworkSpec], what: st
         reasons = "; ".join(
             f"{why} on {count} node{'s' if count > 1 else ''}" for why, count in Counter(lacking).items()
         )
-        advice = "orch node inspect NODE tells what a node has; nothing was changed"
-        raise NoAddress(f"no node can hold {what} ({reasons})", advice)
+        advice = "orch node inspect NODE lists a node's features; nothing was changed"
+        raise NoAddress(f"no node supports {what} ({reasons})", advice)
 
 
 def check_attachments(
     reader: StoreReader, spec: ServiceSpec, networks: dict[str, NetworkSpec], service_id: str = ""
 ) -> None:
-    """Checks all that a service asks of its networks. For arguments see `check_fixed_addresses`.
+    """Validates a service's network attachments. Takes the same arguments as `check_fixed_addresses`.
 
     Raises:
-        NoAddress: an address cannot be had, no node can hold the networks, or none of them can publish its ports.
+        NoAddress: an address is unavailable, no node supports the networks, or the ports cannot be published.
     """
     check_fixed_addresses(reader, spec, networks, service_id)
     specs = [_network(reader, each.target, networks) for each in spec.task.networks]
@@ -212,8 +208,8 @@ def check_attachments(
     if spec.endpoint.ports and direct and len(direct) == len(specs):
         name = direct[0].annotations.name
         raise NoAddress(
-            f"its ports cannot be published through network {name}, on which tasks answer at addresses of their own: "
-            "remove the ports, or add an overlay network"
+            f"its ports cannot be published through network {name}, where tasks are reached directly: remove "
+            "the ports, or add an overlay network"
         )
     outward = next((each for each in specs if not each.internal and each not in direct), None)
     if outward is not None:
@@ -228,16 +224,16 @@ def _network(reader: StoreReader, network_id: str, planned: Mapping[str, Network
 def check_fixed_addresses(
     reader: StoreReader, spec: ServiceSpec, networks: dict[str, NetworkSpec], service_id: str = ""
 ) -> None:
-    """Checks the fixed addresses of a service: one task each, inside the subnet, and nobody else's.
+    """Checks that each static address is free, lies in its subnet and is used by a single task.
 
     Args:
-        reader: the store.
-        spec: with ids of networks as targets.
-        networks: those that a plan would make, by id.
-        service_id: the service itself, if it is there already.
+        reader: the cluster state.
+        spec: the service, with network IDs as targets.
+        networks: the networks that the same request creates, by ID.
+        service_id: the service's ID, if it already exists.
 
     Raises:
-        NoAddress: an address cannot be had.
+        NoAddress: an address is unavailable.
     """
     for attachment in spec.task.networks:
         network = _network(reader, attachment.target, networks)
@@ -245,11 +241,13 @@ def check_fixed_addresses(
             address = ipaddress.ip_address(text)
             _check_in_network(address, network)
             if network.driver in features.DIRECT_DRIVERS and text in host_addresses(reader):
-                raise NoAddress(f"address {address} is a node's own on network {network.annotations.name}")
+                raise NoAddress(f"address {address} belongs to a node on network {network.annotations.name}")
             if spec.mode.WhichOneof("mode") in ("global", "global_job"):
-                raise NoAddress(f"address {address} is for one task, and a global service has one on every node")
+                raise NoAddress(f"address {address} is for one task, but a global service has one on every node")
             if concurrent_tasks(spec) > 1:
-                raise NoAddress(f"address {address} is for one task, and {concurrent_tasks(spec)} replicas are wanted")
+                raise NoAddress(
+                    f"address {address} is for one task, but the service has {concurrent_tasks(spec)} replicas"
+                )
             _check_free(reader, text, attachment.target, service_id)
 
 
@@ -260,7 +258,7 @@ def _check_published(ports: Iterable[PortConfig], network: NetworkSpec) -> None:
         version = ipaddress.ip_address(port.host_ip).version
         if version not in wanted_versions(network):
             raise NoAddress(
-                f"port {port.target_port} cannot be published at {port.host_ip}: it leads through network "
+                f"port {port.target_port} cannot be published at {port.host_ip}: it is routed through network "
                 f"{network.annotations.name}, which has no IPv{version}"
             )
 
@@ -270,8 +268,8 @@ def _check_in_network(address: Address, network: NetworkSpec) -> None:
     pool = pool_asked(network, address.version)
     if not pool.subnet:
         raise NoAddress(
-            f"address {address} needs a subnet of its own on network {name}: name one of IPv{address.version}, "
-            "or remove it"
+            f"address {address} needs a subnet on network {name}: specify an IPv{address.version} subnet, or "
+            "remove the address"
         )
     subnet = ipaddress.ip_network(pool.subnet, strict=False)
     gateway = pool.gateway or str(subnet.network_address + 1)
@@ -279,7 +277,7 @@ def _check_in_network(address: Address, network: NetworkSpec) -> None:
         raise NoAddress(f"address {address} is not in {subnet} of network {name}")
     own = (subnet.network_address, subnet.broadcast_address, ipaddress.ip_address(gateway))
     if address in own:
-        raise NoAddress(f"address {address} is the network's own on {name}: it is its gateway, first or last one")
+        raise NoAddress(f"address {address} is reserved on {name}: it is the gateway, network or broadcast address")
 
 
 def _check_free(reader: StoreReader, address: str, network_id: str, service_id: str) -> None:

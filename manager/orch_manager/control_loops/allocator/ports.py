@@ -1,4 +1,4 @@
-"""Published ports: one service a port, cluster-wide in ingress mode. Pure."""
+"""Allocates published ports. An ingress port belongs to a single service across the cluster."""
 
 from __future__ import annotations
 
@@ -10,40 +10,43 @@ from orch_proto.types_pb2 import PortConfig, PortProtocol
 
 
 def protocol_name(protocol: PortProtocol.ValueType) -> str:
-    """A protocol as people write it: tcp."""
+    """Returns the display name of a protocol, such as "tcp"."""
     return PortProtocol.Name(protocol).removeprefix("PORT_PROTOCOL_").lower() if protocol else "tcp"
 
 
 class PortBook:
-    """Which service has which port."""
+    """The published ports of all services."""
 
     def __init__(self) -> None:
         self._held: dict[str, list[PortConfig]] = {}
         self._ports = ClusterPorts()
 
     def owner_of(self, port: PortConfig, besides: str = "") -> str:
-        """Id of the service that has a port which excludes this one; empty when it is free."""
+        """Returns the ID of the service with a conflicting port, or an empty string."""
         return self._ports.owner_of(port, besides)
 
     def hold(self, service_id: str, ports: Sequence[PortConfig]) -> None:
-        """Notes what the store says a service has, instead of what it had."""
+        """Replaces the ports recorded for a service."""
         self.release(service_id)
         self._held[service_id] = list(ports)
         self._ports.add(ports, service_id)
 
     def release(self, service_id: str) -> None:
-        """Takes back a service's ports."""
+        """Releases a service's ports."""
         self._ports.discard(self._held.pop(service_id, ()), service_id)
 
     def allocate(
         self, service_id: str, wanted: Sequence[PortConfig], present: Sequence[PortConfig]
     ) -> tuple[list[PortConfig], str]:
-        """The ports of a service with every published port filled in, and why one cannot be had (empty: all can).
+        """Allocates a service's published ports.
 
         Args:
-            service_id: whose.
-            wanted: from its specification; published port 0 asks for a dynamic one.
-            present: what it has now; dynamic ones are kept.
+            service_id: the owner.
+            wanted: the ports in its spec. Published port 0 requests a dynamic port.
+            present: its current ports, whose dynamic numbers are preserved.
+
+        Returns:
+            The allocated ports, and the reason for a failure or an empty string.
         """
         named = {host_port_of(port)[1:] for port in wanted if port.published_port}
         kept: dict[tuple[int, int, int, str], list[int]] = {}
@@ -64,8 +67,8 @@ class PortBook:
                 port.published_port = before.pop(0) if before else next(free[host_port_of(port)[1]], 0)
                 if not port.published_port:
                     return [], (
-                        f"no port is left between {defaults.DYNAMIC_PORT_FIRST} and {defaults.DYNAMIC_PORT_LAST}: "
-                        "name a published port"
+                        f"no port is left between {defaults.DYNAMIC_PORT_FIRST} and "
+                        f"{defaults.DYNAMIC_PORT_LAST}: specify a published port"
                     )
             elif owner := self.owner_of(port, service_id):
                 return [], f"port {port.published_port}/{protocol_name(port.protocol)} is published by service {owner}"
@@ -84,5 +87,5 @@ class PortBook:
 
 
 def _kind(port: PortConfig) -> tuple[int, int, int, str]:
-    """What tells ports apart that leave their number to the cluster."""
+    """Returns the key that identifies a dynamic port across updates."""
     return port.target_port, port.protocol, port.mode, port.host_ip

@@ -1,1 +1,1 @@
-"""The loops that tidy: old tasks, services and stacks being removed, tasks of nodes that stay away."""
+"""Housekeeping loops for old tasks, removed objects, lost nodes, timestamps and volume claims."""

@@ -1,4 +1,4 @@
-"""The node keeper: tasks of a node that stays away for a day are ORPHANED, so that what they held is given back."""
+"""Marks tasks ORPHANED once their node has been down for a day, which releases their resources."""
 # ruff: noqa: ARG002 - every loop has the same methods
 
 from __future__ import annotations
@@ -12,14 +12,14 @@ from orch_proto.objects_pb2 import Node, NodeState, Task
 
 
 class NodeKeeper:
-    """A `ControlLoop`."""
+    """The control loop that orphans the tasks of lost nodes."""
 
     def __init__(self) -> None:
         self._due_ms: dict[str, int] = {}
         self._lost: set[str] = set()
 
     def reset(self, reader: StoreReader) -> None:
-        """Learns which nodes are down, and whose nodes are gone."""
+        """Finds the nodes that are down or have been removed."""
         self._due_ms.clear()
         self._lost.clear()
         for node in reader.all(Node):
@@ -29,7 +29,7 @@ class NodeKeeper:
         }
 
     def observe(self, kind: Kind, object_id: str, old: StoreObject | None, new: StoreObject | None) -> None:
-        """Notes when a node went down or away."""
+        """Tracks nodes that go down or are removed."""
         if isinstance(new, Node):
             if new.status.state == NodeState.NODE_STATE_DOWN:
                 self._due_ms[object_id] = new.status.since_unix_ms + defaults.ORPHANED_AFTER_MS
@@ -44,11 +44,11 @@ class NodeKeeper:
         return bool(self._lost)
 
     def step(self, workspace: Workspace) -> int | None:
-        """Marks the tasks of nodes whose time is over."""
+        """Orphans the tasks of nodes that were removed or have been down for too long."""
         due = {node_id for node_id, at_ms in self._due_ms.items() if at_ms <= workspace.now_ms}
         for node_id in sorted(due | self._lost):
             for task in workspace.find(Task, node_id=node_id):
-                # Of a global service: nobody takes the slot over, so nobody would ever clear up its history.
+                # A global task's slot disappears with its node, so the reaper would never trim its history.
                 is_forgotten = node_id in self._lost and not task.slot
                 if states.has_ended(task) and not is_forgotten:
                     continue

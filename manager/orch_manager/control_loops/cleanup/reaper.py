@@ -1,6 +1,6 @@
-"""The task reaper: deletes tasks that are to be removed once nothing of them runs, and keeps the last few of each slot.
+"""Deletes removed tasks once they have stopped, and trims the task history of each slot.
 
-(SwarmKit: manager/orchestrator/taskreaper/task_reaper.go)
+See SwarmKit: manager/orchestrator/taskreaper/task_reaper.go.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from orch_proto.objects_pb2 import Cluster, Node, NodeState, Service, Task
 
 
 class TaskReaper:
-    """A `ControlLoop`."""
+    """The control loop that deletes old tasks."""
 
     def __init__(self) -> None:
         self._candidates: dict[str, None] = {}
@@ -23,13 +23,13 @@ class TaskReaper:
         self._removing: set[str] = set()
 
     def reset(self, reader: StoreReader) -> None:
-        """Looks at every task."""
+        """Scans all tasks."""
         self.__init__()  # type: ignore[misc]  # starting over is what reset means
         for task in reader.all(Task):
             self.observe(Task, task.id, None, task)
 
     def observe(self, kind: Kind, object_id: str, old: StoreObject | None, new: StoreObject | None) -> None:
-        """Notes tasks that may be deleted now, and slots that grew."""
+        """Queues tasks that may be deletable and slots whose history has grown."""
         if isinstance(new, Task):
             if states.is_wanted(new):
                 if old is None:
@@ -43,15 +43,15 @@ class TaskReaper:
             self._candidates.pop(object_id, None)
             self._removing.discard(object_id)
         elif kind is Node:
-            # A node that went down or away holds up no removal.
+            # A node that is down or removed no longer delays the removal of its tasks.
             self._candidates.update(dict.fromkeys(self._removing))
 
     def has_work(self) -> bool:
-        """True when there is something to look at."""
+        """Returns whether any task or slot is queued."""
         return bool(self._candidates or self._slots)
 
     def step(self, workspace: Workspace) -> int | None:
-        """Deletes what may go."""
+        """Deletes queued tasks and trims queued slots."""
         for task_id in list(self._candidates):
             if not workspace.may_touch(Task, task_id):
                 return None
@@ -72,7 +72,7 @@ class TaskReaper:
 
 
 def _deletable(workspace: Workspace, task: Task) -> bool:
-    """True for tasks of which nothing is left to stop, and nothing to show."""
+    """Returns whether a task needs neither to be stopped nor to be kept as history."""
     if task.status.state < states.ASSIGNED:
         return True
     if task.desired_state != states.REMOVE:
@@ -80,19 +80,19 @@ def _deletable(workspace: Workspace, task: Task) -> bool:
     if states.is_stopped(task):
         return True
     node = workspace.get(Node, task.node_id)
-    # The complete set of assignments that a returning node gets lacks the task: it is given up there then.
+    # If the node returns, it stops the task because its assignments no longer include it.
     return node is None or node.status.state == NodeState.NODE_STATE_DOWN
 
 
 def _trim(workspace: Workspace, slot: tuple[str, int]) -> None:
-    """Deletes the oldest ended tasks of a slot beyond the history's limit; slot 0 stands for one on each node."""
+    """Deletes a slot's oldest finished tasks beyond the history limit. Slot 0 is trimmed per node."""
     cluster = next(iter(workspace.all(Cluster)), None)
     limit = states.history_limit(cluster, defaults.TASK_HISTORY)
     if limit < 0:
         return
     service = workspace.get(Service, slot[0])
     if service is not None:
-        # The restart policy counts attempts on what is kept.
+        # The restart policy counts attempts in the history.
         limit = max(
             limit,
             min(int(service.spec.task.restart.max_attempts) + 1, 100) if service.spec.task.restart.max_attempts else 0,
@@ -108,7 +108,7 @@ def _trim(workspace: Workspace, slot: tuple[str, int]) -> None:
         ended.sort(key=lambda task: (task.meta.created_at_unix_ms or workspace.now_ms, task.id))
         # A job's completion may be reported after the task was replaced. It must outlive the replacement.
         ended.sort(key=lambda task: (task.job_iteration, states.completed_job(task)))
-        # The last one says that the slot's work is done: without it the program would be run again.
+        # The last task records that the slot is done. Without it, the slot would run again.
         kept = limit if place in live and not states.completed_job(ended[-1]) else max(limit, 1)
         for task in ended[: max(0, len(ended) - kept)]:
             if workspace.may_touch(Task, task.id):

@@ -1,4 +1,4 @@
-"""Removal: a service goes after its last task, a stack's other objects after its services, its name last of all."""
+"""Deletes objects in dependency order: services after their tasks, then a stack's other objects, then the stack."""
 # ruff: noqa: ARG002 - every loop has the same methods
 
 from __future__ import annotations
@@ -16,22 +16,22 @@ from orch_proto.objects_pb2 import Config, Network, Secret, Service, Stack, Task
 
 
 class RemovalLoop:
-    """A `ControlLoop`."""
+    """The control loop that deletes objects marked for removal."""
 
     def __init__(self) -> None:
         self._dirty = False
-        #: True while a replaced or pruned secret or config waits for its last user to go.
+        #: Whether a replaced or pruned secret or config is still in use.
         self._superseded = False
-        #: True while a network that is to go waits for the last task in it.
+        #: Whether a network marked for removal still has tasks.
         self._emptying = False
 
     def reset(self, reader: StoreReader) -> None:
-        """There may be something half removed."""
+        """Schedules a full scan, in case a removal was interrupted."""
         self._dirty = True
         self._superseded = True
 
     def observe(self, kind: Kind, object_id: str, old: StoreObject | None, new: StoreObject | None) -> None:
-        """Wakes when something goes, or is to go."""
+        """Schedules a scan when an object is deleted or marked for removal."""
         if isinstance(new, (Service, Stack, Network)):
             self._dirty = self._dirty or new.pending_delete
         elif new is None and kind in (Task, Service):
@@ -43,11 +43,11 @@ class RemovalLoop:
             self._dirty = True
 
     def has_work(self) -> bool:
-        """True when something may be ready to go."""
+        """Returns whether a scan is due."""
         return self._dirty
 
     def step(self, workspace: Workspace) -> int | None:
-        """Deletes what nothing depends on any more."""
+        """Deletes the marked objects that are no longer in use."""
         if not self._dirty:
             return None
         self._dirty = False
@@ -81,7 +81,7 @@ class RemovalLoop:
             workspace.put(edited)
 
     def _drop_networks(self, workspace: Workspace) -> None:
-        """Deletes the networks that are to go and that no service names, and no task from before an update is in."""
+        """Deletes marked networks that no service or task uses."""
         parting = [network for network in workspace.all(Network) if network.pending_delete]
         self._emptying = False
         if not parting:
@@ -116,7 +116,7 @@ class RemovalLoop:
         self._superseded = left
 
     def _remove_rest(self, workspace: Workspace, stack: Stack) -> None:
-        """Networks, secrets and configs of the stack, then the stack. Volumes hold people's data: they stay."""
+        """Deletes a stack with its networks, secrets and configs. Volumes are kept because they hold user data."""
         users = _networks_in_use(workspace)
         kept = False
         for kind in (Network, Secret, Config):
@@ -144,7 +144,7 @@ def _is_obsolete(item: Secret | Config) -> bool:
 
 
 def _ids_in_use(workspace: Workspace) -> set[str]:
-    """Ids of the networks, secrets and configs that a task, a service or the rollback of an unfinished update needs."""
+    """Returns the IDs of the networks, secrets and configs that tasks, services or possible rollbacks need."""
     services = workspace.all(Service)
     tasks = [task for task in workspace.all(Task) if not states.has_ended(task)]
     specs = [service.spec.task for service in services] + [task.spec for task in tasks]

@@ -44,7 +44,10 @@ _FIELDS: Final[dict[Kind, tuple[str, ...]]] = {
 
 
 class TimestampKeeper:
-    """A `ControlLoop`. It steps first and fills each transaction until it is done, so no loop acts on mixed times."""
+    """The control loop that corrects timestamps after a clock step.
+
+    It runs first and fills each transaction until it is done, so no other loop sees a mix of old and new times.
+    """
 
     def __init__(self, clock: Clock) -> None:
         self._clock = clock

@@ -26,7 +26,7 @@ _Key = tuple[str, str, int]
 
 
 class VolumeClaimRecorder:
-    """A `ControlLoop`. It steps first, so that a claim is recorded before its task is replaced."""
+    """The control loop that records volume claims. It runs early, before a claiming task can be replaced."""
 
     def __init__(self) -> None:
         #: The node id of each claim that is still to be recorded.

@@ -1,5 +1,5 @@
-"""Keeps each service as specified: as many tasks as wanted, of the newest version, replaced when they end.
+"""Reconciles services: maintains the desired number of tasks, updates them, and replaces those that exit.
 
-`slots` decides on one replicated service, `orch_model.restart` whether and when a task is replaced, `updating` which
-slots change next; all pure. `loop` feeds them. `jobs` replaces `slots` and `updating` for the job modes.
+`slots` decides which tasks a service needs, `orch_model.restart` when a task is replaced, and `rolling_update` which
+slots are updated next. `jobs` handles the job modes instead. All of them are pure; `loop` applies their decisions.
 """

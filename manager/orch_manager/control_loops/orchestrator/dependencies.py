@@ -1,7 +1,7 @@
-"""Whether the services that a service depends on are far enough for it to begin. Pure.
+"""Decides whether a service's dependencies are ready.
 
-Compose's conditions (its specification, ``depends_on``), asked when a stack is deployed: before the first tasks are
-made, and before those of a new version. A dependency that fails later holds up nothing.
+The conditions of ``depends_on`` (Compose Specification) are checked at deploy time, before the first tasks of each
+version are created. A dependency that fails later blocks nothing.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from orch_model.modes import Slot, desired_tasks, is_global, slot_of
 from orch_proto.objects_pb2 import Service, Task
 from orch_proto.types_pb2 import Dependency, DependencyCondition, UpdateState
 
-#: A service by its name, with all of its tasks; None if there is none.
+#: Looks up a service and its tasks by name. Returns None if it does not exist.
 Find = Callable[[str], tuple[Service, Iterable[Task]] | None]
 
 _IN_WORDS = {
@@ -24,16 +24,16 @@ _IN_WORDS = {
 
 
 def awaited(service: Service, find: Find) -> str:
-    """What the service has to wait for, for people: "waits for shop_db to be healthy (1 of 3)"; empty: nothing."""
+    """Returns a message such as "waits for shop_db to be healthy (1 of 3)", or an empty string if all is ready."""
     for dependency in service.spec.depends_on:
         found = find(dependency.service)
         if found is None:
-            continue  # removed since: what is not there is not waited for
+            continue  # a removed dependency no longer blocks
         other, condition = found[0], dependency.condition
         if other.update_status.state in (*PAUSED, *TAKEN_BACK) and _is_since(other, service):
             if not dependency.required:
                 continue
-            return f"waits for {dependency.service}, whose update went wrong"
+            return f"waits for {dependency.service}, whose update failed"
         tasks = [task for task in _of_this_run(*found) if _is_of(task, other)]
         wanted = desired_tasks(other)
         ready = {slot_of(task) for task in tasks if _was_far_enough(task, condition)}
@@ -48,12 +48,12 @@ def awaited(service: Service, find: Find) -> str:
 
 
 def _is_since(other: Service, service: Service) -> bool:
-    """True when the other's update began with the deploy for which the service waits, or later."""
+    """Returns whether the dependency's update started with or after the deploy of the waiting service."""
     return 0 < service.waits_since_unix_ms <= other.update_status.started_at_unix_ms
 
 
 def _of_this_run(service: Service, tasks: Iterable[Task]) -> list[Task]:
-    """Without what ended before another version ran: a version that is gone back to has its work to do again."""
+    """Filters out tasks that finished before another version ran. A restored version must run again."""
     present = list(tasks)
     others: dict[Slot, int] = {}
     for task in present:
@@ -68,17 +68,17 @@ def _of_this_run(service: Service, tasks: Iterable[Task]) -> list[Task]:
 
 
 def _is_of(task: Task, service: Service) -> bool:
-    """Whether a task stands for the service as it is: of its present version, or of one that an ended update left."""
+    """Returns whether a task has the current version, or was left in place by a paused or completed update."""
     if task.spec_version == service.spec_version:
         return True
     state = service.update_status.state
-    # A paused update leaves slots as they were, one of a global service nodes that take no new tasks.
+    # A paused update leaves old tasks, and a global update skips nodes that accept no new tasks.
     is_left = state in PAUSED or (is_global(service) and state == UpdateState.UPDATE_STATE_COMPLETED)
     return is_left and states.is_wanted(task)
 
 
 def _was_far_enough(task: Task, condition: DependencyCondition.ValueType) -> bool:
-    """Whether the task has met the condition once: a replica that fails later, again and again, holds up nobody."""
+    """Returns whether a task has ever met the condition, so that a later crash loop does not block dependents."""
     if states.completed_job(task):
         return True
     if condition == DependencyCondition.DEPENDENCY_CONDITION_COMPLETED_SUCCESSFULLY:
@@ -91,18 +91,18 @@ def _was_far_enough(task: Task, condition: DependencyCondition.ValueType) -> boo
 
 
 def _is_far_enough(task: Task, condition: DependencyCondition.ValueType) -> bool:
-    """Whether it meets the condition now, or has done its work."""
+    """Returns whether a task meets the condition now or has completed."""
     is_up = states.is_wanted(task) and states.STARTING <= task.status.state <= states.RUNNING
     return _was_far_enough(task, condition) and (is_up or task.status.state == states.COMPLETE)
 
 
 def begin_waiting(service: Service, now_ms: int) -> None:
-    """Has the tasks of the service's present version wait until the orchestrator has looked."""
+    """Holds back the service's new tasks until the orchestrator has checked its dependencies."""
     service.waits_since_unix_ms = now_ms
-    service.waits_for = "waits for what it depends on" if service.spec.depends_on else ""
+    service.waits_for = "waits for its dependencies" if service.spec.depends_on else ""
 
 
 def restarts_with(dependencies: Iterable[Dependency], replaced: Iterable[str]) -> bool:
-    """True when a service is to be restarted since one that it depends on gets new tasks (``restart: true``)."""
+    """Returns whether a dependency with ``restart: true`` gets new tasks."""
     names = set(replaced)
     return any(dependency.restart and dependency.service in names for dependency in dependencies)

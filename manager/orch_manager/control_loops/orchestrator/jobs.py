@@ -82,7 +82,7 @@ def decide(situation: Situation) -> Decisions:
 
 
 def _stop_reason(task: Task, run: Mapping[Slot, JobSlot], situation: Situation, decisions: Decisions) -> str:
-    """Returns why a wanted task must be shut down; empty if it stays."""
+    """Returns why a live task must be shut down, or an empty string."""
     if task.spec_version != situation.service.spec_version:
         return "a new run of the job has started"
     if not is_active(task):

@@ -1,4 +1,4 @@
-"""The orchestrator's control loop: turns the pure decisions on each changed service into writes."""
+"""The orchestrator's control loop, which applies the decisions for each changed service."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from orch_proto.types_pb2 import UpdateState
 
 
 class _Nodes(Mapping[str, Node]):
-    """The nodes of a workspace, looked up when asked for."""
+    """A lazy mapping from node ID to node."""
 
     def __init__(self, workspace: Workspace) -> None:
         self._workspace = workspace
@@ -43,10 +43,10 @@ class _Nodes(Mapping[str, Node]):
 
 
 class Orchestrator:
-    """See the module. A `ControlLoop`.
+    """The control loop that reconciles services with their tasks.
 
     Args:
-        on_failure: told the reason of every task that ended badly, for metrics.
+        on_failure: called with each task that fails, for metrics.
         leading_for_ms: returns how long this manager has been the leader.
     """
 
@@ -61,14 +61,14 @@ class Orchestrator:
         self._waiting: set[str] = set()
 
     def reset(self, reader: StoreReader) -> None:
-        """Every service may need something."""
+        """Queues every service for reconciliation."""
         self._wake_ms.clear()
         services = reader.all(Service)
         self._dirty = dict.fromkeys(service.id for service in services)
         self._waiting = {service.id for service in services if service.waits_for}
 
     def observe(self, kind: Kind, object_id: str, old: StoreObject | None, new: StoreObject | None) -> None:
-        """Notes which services a change concerns."""
+        """Queues the services that a change affects."""
         if kind in (Task, Service):
             self._dirty.update(dict.fromkeys(self._waiting))
         task = new if isinstance(new, Task) else old
@@ -93,11 +93,11 @@ class Orchestrator:
     _dirty_nodes = False
 
     def has_work(self) -> bool:
-        """True when a service must be looked at."""
+        """Returns whether any service needs reconciling."""
         return bool(self._dirty) or self._dirty_nodes
 
     def step(self, workspace: Workspace) -> int | None:
-        """Looks at every service that changed or whose time has come."""
+        """Reconciles every service that has changed or has a timer due."""
         if self._dirty_nodes:
             self._dirty_nodes = False
             self._dirty.update(dict.fromkeys(service.id for service in workspace.all(Service)))
@@ -130,7 +130,7 @@ class Orchestrator:
             _ask_others(workspace, service)
         situation = self._situation(workspace, service.id)
         assert situation is not None
-        service = situation.service  # it may wait no more
+        service = situation.service  # its dependencies may have become ready
         if is_global(service):
             _note_nodes(workspace, service, len(_global_nodes(situation)))
         if is_job(service):
@@ -152,11 +152,11 @@ class Orchestrator:
         self._carry_out(workspace, service, decisions)
 
     def _carry_out(self, workspace: Workspace, service: Service, decisions: Decisions) -> bool:
-        """Writes the decisions; False when the step had no room for all of them: the rest comes in the next."""
+        """Applies decisions. Returns False if the transaction is full and the rest must wait for the next step."""
         if decisions.wake_ms is not None:
             self._wake_ms[service.id] = min(decisions.wake_ms, self._wake_ms.get(service.id, decisions.wake_ms))
         for position, action in enumerate(decisions.actions):
-            # An old task and its replacement are written together: never one without the other.
+            # A task's shutdown and its replacement must be committed together.
             paired = isinstance(action, SetDesired) and any(
                 isinstance(later, Create) and later.slot == slot_of(action.task)
                 for later in decisions.actions[position + 1 :][:4]
@@ -186,14 +186,14 @@ class Orchestrator:
             _set_desired(workspace, SetDesired(task, states.REMOVE, "its service is being removed"))
 
     def _remove_orphans(self, workspace: Workspace, service_id: str) -> None:
-        """Tasks whose service is gone (a leader that fell in between): nobody wants them."""
+        """Removes tasks whose service no longer exists, for example after a leader failed during a removal."""
         for task in workspace.find(Task, service_id=service_id):
             if task.desired_state < states.REMOVE and workspace.may_touch(Task, task.id):
                 _set_desired(workspace, SetDesired(task, states.REMOVE, "its service is gone"))
 
 
 def _matters(old: Task | None, new: Task | None) -> bool:
-    """True when a change of a task can change a decision: it came, went, ran, stopped, or is wanted otherwise."""
+    """Returns whether a task change can affect the orchestrator's decisions."""
     if old is None or new is None:
         return True
     if old.desired_state != new.desired_state or old.status.limits != new.status.limits:
@@ -205,7 +205,7 @@ def _matters(old: Task | None, new: Task | None) -> bool:
 
 
 def _ask_others(workspace: Workspace, service: Service) -> None:
-    """Writes what a service waits for, or that it waits no more."""
+    """Updates the service's `waits_for` from the state of its dependencies."""
 
     def find(name: str) -> tuple[Service, list[Task]] | None:
         other = next(iter(workspace.find(Service, name=name)), None)
@@ -223,7 +223,7 @@ def _ask_others(workspace: Workspace, service: Service) -> None:
     edited = workspace.edit(service)
     edited.waits_for = why
     if not why and edited.update_status.state == UpdateState.UPDATE_STATE_UPDATING:
-        # The time that it waited is not the update's.
+        # Time spent waiting for dependencies does not count towards the update.
         edited.update_status.started_at_unix_ms = workspace.now_ms
     workspace.put(edited)
 
@@ -252,7 +252,7 @@ def _note_run(workspace: Workspace, service_id: str) -> None:
 
 
 def _note_nodes(workspace: Workspace, service: Service, count: int) -> None:
-    """Writes how many tasks a global service is to have: those who wait for it, and lists, cannot know."""
+    """Records a global service's desired task count, which clients cannot compute themselves."""
     if service.HasField("global_nodes") and service.global_nodes == count:
         return
     edited = workspace.edit(service)
@@ -292,7 +292,7 @@ def _set_desired(workspace: Workspace, action: SetDesired) -> None:
         return
     task = workspace.edit(current)
     task.desired_state = action.desired_state
-    # What the agent last said stands; why it is no longer wanted is told where nothing else is.
+    # A finished task keeps the agent's last message. Otherwise, record why it is being stopped.
     if not states.has_ended(task) and action.desired_state > states.RUNNING:
         states.set_message(task, action.reason)
     workspace.put(task)
@@ -307,10 +307,10 @@ def _write_update_state(workspace: Workspace, service: Service, change: rolling_
         failed_spec = current.spec
         replicas = current.spec.mode
         edited.spec.CopyFrom(current.previous_spec)
-        # People scale while an update runs: the count is theirs, not the old version's.
+        # Keep the current replica count: the user may have scaled the service during the update.
         edited.spec.mode.CopyFrom(replicas)
         edited.previous_spec.CopyFrom(failed_spec)
-        # Slots that the update has not reached run this version still: they stay.
+        # Reuse the version number, so that slots the update has not reached are left alone.
         edited.spec_version = current.previous_spec_version
         edited.previous_spec_version = current.spec_version
         status.started_at_unix_ms = workspace.now_ms

@@ -1,8 +1,8 @@
-"""Which slots of a service change to its new version next, and what becomes of an update that goes wrong. Pure.
+"""Decides which slots to update next and how to handle a failing update.
 
-Level-triggered: everything is read off the tasks and the service's update status, so that a new leader goes on where
-the old one was. Semantics are Swarm's (SwarmKit: manager/orchestrator/update/updater.go) and a deadline: a slot that
-does not run in time has failed.
+The logic is pure and level-triggered. It reads only the tasks and the update status, so a new leader resumes where the
+old one stopped. It follows Swarm (SwarmKit: manager/orchestrator/update/updater.go) and adds a progress deadline, after
+which a slot that is not running has failed.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ TAKEN_BACK = (
 
 @dataclass(frozen=True, slots=True)
 class SetUpdateState:
-    """A new update status for the service; `roll_back` puts the previous specification back as well."""
+    """A new update status. With `roll_back`, the previous spec is also restored."""
 
     state: UpdateState.ValueType
     message: str
@@ -47,21 +47,21 @@ class SetUpdateState:
 
 @dataclass(frozen=True, slots=True)
 class _Progress:
-    """How far the slots of an update are."""
+    """The slots of an update, grouped by progress."""
 
     outdated: list[Slot]
     in_flight: list[Slot]
     failed: list[Slot]
     #: Slots that the update is done with, including failed ones.
     settled: list[Slot]
-    #: Nodes of a global service that are not heard of, and have an older task.
+    #: Unreachable nodes that still have an old task of a global service.
     away: list[Slot]
     #: When the last slot came up, 0 before the first.
     last_up_ms: int
 
 
 def config_in_force(situation: Situation) -> UpdateConfig:
-    """The configuration of the update, or of the rollback while one is under way."""
+    """Returns the rollback configuration during a rollback, and the update configuration otherwise."""
     service = situation.service
     rolling_back = service.update_status.state in (
         UpdateState.UPDATE_STATE_ROLLBACK_STARTED,
@@ -77,10 +77,10 @@ def _deadline_ms(config: UpdateConfig) -> int:
 
 
 def _failed_in_update(task: Task, config: UpdateConfig, started_ms: int) -> bool:
-    """True when a task of the new version failed, since the update began, before it was up for the monitored time."""
+    """Returns whether a new task failed during this update and within its monitoring period."""
     if not states.failed(task) or restart.was_lost(task) or task.status.timestamp_unix_ms < started_ms:
         return False
-    # Of a task without a health check the word that it ran may have been overtaken by that of its end.
+    # Without a health check, a task can exit before its RUNNING status is ever reported.
     has_check = task.status.health.state != HealthState.HEALTH_STATE_NONE
     up_ms = task.running_since_unix_ms or (0 if has_check else task.status.container.started_at_unix_ms)
     return not up_ms or task.status.timestamp_unix_ms - up_ms <= monitor_ms(config)
@@ -157,12 +157,12 @@ def _measure(  # noqa: PLR0912 - one branch for each state of a slot
         elif live and not states.node_is_up(situation.nodes.get(live[0].node_id)):
             progress.away.append(slot)
         elif slots.is_exhausted(slot):
-            progress.settled.append(slot)  # the new version has done its work, or is not tried again
+            progress.settled.append(slot)  # the new task has completed or will not be restarted
     return replace(progress, last_up_ms=last_up)
 
 
 def decide(situation: Situation) -> tuple[Decisions, SetUpdateState | None]:
-    """What the update of a service needs done now; a change of its status is written before anything else."""
+    """Returns the next actions of an update. A status change must be written before any further action."""
     slots, decisions = Slots(situation), Decisions()
     status = situation.service.update_status
     config = config_in_force(situation)
@@ -191,7 +191,7 @@ def _stop_blocking_tasks(slots: Slots, decisions: Decisions) -> None:
     """Frees a start-first update that found no room and was then changed to stop-first."""
     for live in (tasks for slot, tasks in slots.live.items() if slots.takes_new(slot)):
         if any(task.status.state == states.PENDING and not slots.is_outdated(task) for task in live):
-            reason = "makes room for its replacement"
+            reason = "making room for its replacement"
             decisions.actions += [SetDesired(task, states.SHUTDOWN, reason) for task in live if slots.is_outdated(task)]
 
 
@@ -221,7 +221,7 @@ def _any_running(tasks: Iterable[Task]) -> bool:
 
 
 def _takes_limits(slots: Slots, task: Task) -> bool:
-    """True when a running task needs new limits only, which its node has not refused yet."""
+    """Returns whether a running task only needs new limits, and its node has not rejected them."""
     service = slots.situation.service
     keeps_memory = service.spec.task.resources.limits.memory_bytes == task.spec.resources.limits.memory_bytes
     return (
@@ -250,7 +250,7 @@ def _change_slot(slots: Slots, slot: Slot, config: UpdateConfig, decisions: Deci
 
 
 def _judge(slots: Slots, config: UpdateConfig, progress: _Progress, decisions: Decisions) -> SetUpdateState | None:
-    """The end of an update, good or bad; None while it goes on."""
+    """Returns the new status if the update has completed or failed, or None while it is in progress."""
     situation = slots.situation
     rolling_back = situation.service.update_status.state == UpdateState.UPDATE_STATE_ROLLBACK_STARTED
     if progress.failed and len(progress.failed) / max(1, slots.wanted) > config.max_failure_ratio:

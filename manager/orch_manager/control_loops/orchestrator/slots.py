@@ -1,14 +1,15 @@
-"""What one service needs done: pure, from any soup of tasks.
+"""Decides which tasks of a service to create, start and stop. The logic is pure and accepts any set of tasks.
 
-Rules (SwarmKit: manager/orchestrator/replicated, /global, /restart, /update):
-- a slot holds one live task, but for a start-first update, where old and new run together until the new one runs;
-- a task that ended, or whose node is gone, drained, or down for longer than the service's grace, is set to SHUTDOWN and
-  replaced in one write;
-- a new task waits in READY until its delay has passed and the slot's old tasks have stopped (`restart.stop_wait_ms`);
-- scaling down removes what does not run first, then what crowds a node;
-- while a service waits for another one it has no further tasks; those that it has are looked after;
-- a global service has a slot per node that takes tasks and meets its constraints. Its tasks never move: they end with
-  their node's suitability, and come again with it.
+The rules follow SwarmKit (manager/orchestrator/replicated, /global, /restart, /update):
+
+- A slot has one live task. In a start-first update, the old task stays until the new one is running.
+- A task is shut down and replaced in one write if it exits, or if its node is removed, drained, or down for longer than
+  the service's grace period.
+- A new task waits in READY until its delay has passed and the slot's old tasks have stopped (`restart.stop_wait_ms`).
+- Scaling down first removes tasks that are not running, then tasks on the most crowded nodes.
+- A service that is waiting for a dependency gets no additional tasks, but its existing tasks are maintained.
+- A global service has one slot per eligible node. Its tasks never move: they stop when the node becomes ineligible and
+  are recreated when it qualifies again.
 """
 
 from __future__ import annotations
@@ -31,7 +32,7 @@ from orch_proto.types_pb2 import TaskState
 
 @dataclass(frozen=True, slots=True)
 class Create:
-    """Make a task of the service as it is now."""
+    """An action that creates a task from the service's current spec."""
 
     slot: Slot
     reason: str
@@ -42,7 +43,7 @@ class Create:
 
 @dataclass(frozen=True, slots=True)
 class SetDesired:
-    """Change what is wanted of a task."""
+    """An action that changes a task's desired state."""
 
     task: Task
     desired_state: TaskState.ValueType
@@ -51,14 +52,14 @@ class SetDesired:
 
 @dataclass(frozen=True, slots=True)
 class SetLimits:
-    """Give a running task the limits of the service as it is now."""
+    """An action that applies the service's current limits to a running task."""
 
     task: Task
 
 
 @dataclass(frozen=True, slots=True)
 class SetPlacement:
-    """Give the service's new placement to a task whose node already meets it."""
+    """An action that applies a new placement to a task whose node already satisfies it."""
 
     task: Task
 
@@ -68,19 +69,19 @@ Action = Create | SetDesired | SetLimits | SetPlacement
 
 @dataclass(slots=True)
 class Decisions:
-    """What is to be done now, and when to look again without any change."""
+    """The actions to apply now, and when to reconcile again if nothing changes."""
 
     actions: list[Action] = field(default_factory=list)
     wake_ms: int | None = None
 
     def wake_at(self, at_ms: int) -> None:
-        """Look again at this time, or earlier."""
+        """Requests another reconciliation no later than `at_ms`."""
         self.wake_ms = at_ms if self.wake_ms is None else min(self.wake_ms, at_ms)
 
 
 @dataclass(frozen=True, slots=True)
 class Situation:
-    """All that a decision on one service looks at."""
+    """The input to all decisions about one service."""
 
     service: Service
     tasks: Sequence[Task]
@@ -88,18 +89,18 @@ class Situation:
     now_ms: int
     #: When this leader took over. Time before that does not count against a task: it may be a clock difference.
     leading_since_ms: int = 0
-    #: Another memory limit then needs new tasks, because the scheduler enforces the quota.
+    #: If set, changing the memory limit requires new tasks, because the scheduler enforces the quota.
     has_memory_quota: bool = False
 
 
 class Slots:
-    """The tasks of a service by slot, sorted into what is live, ended and outdated."""
+    """The tasks of a service, grouped by slot."""
 
     def __init__(self, situation: Situation) -> None:
         self.situation = situation
-        #: The version that tasks are to stand for: the newest, or the one before while that waits for other services.
+        #: The version that tasks should run: the latest, or the previous one while dependencies are not ready.
         self.spec, self.version = version_in_force(situation.service)
-        #: Of a global service: the nodes that are to run it now.
+        #: The eligible nodes of a global service, or None for other modes.
         self.nodes = nodes_for(situation.service, situation.nodes) if is_global(situation.service) else None
         self.wanted = wanted_replicas(situation.service) if self.nodes is None else len(self.nodes)
         self.all: dict[Slot, list[Task]] = {}
@@ -111,14 +112,14 @@ class Slots:
                 self.live.setdefault(slot, []).append(task)
 
     def name(self, slot: Slot) -> str:
-        """For people: "slot 3", or "node worker-1"."""
+        """Returns a display name, such as "slot 3" or "node worker-1"."""
         if isinstance(slot, int):
             return f"slot {slot}"
         node = self.situation.nodes.get(slot)
         return f"node {(node.description.hostname if node else '') or slot}"
 
     def is_outdated(self, task: Task) -> bool:
-        """True when a task does not stand for the version in force."""
+        """Returns whether a task needs updating to the effective version."""
         if task.spec_version != self.version or states.refused_limits(task):
             return True
         return task.id in self.misplaced
@@ -144,7 +145,7 @@ class Slots:
         return moving
 
     def stopping(self, slot: Slot, given_up: set[str]) -> list[Task]:
-        """Returns the slot's unwanted tasks that may still run on a reachable node, including those just given up."""
+        """Returns the slot's stopping tasks on reachable nodes, including those shut down in this round."""
         return [
             task
             for task in self.all.get(slot, ())
@@ -154,11 +155,11 @@ class Slots:
         ]
 
     def takes_new(self, slot: Slot) -> bool:
-        """False for a node that is paused, say: the global service's task there stays as it is."""
+        """Returns whether a slot accepts a new task. A global slot on a paused node, for example, does not."""
         return self.nodes is None or slot in self.nodes
 
     def is_exhausted(self, slot: Slot) -> bool:
-        """True when the slot's last task ended by itself and its policy wants no other."""
+        """Returns whether the slot's last task has exited and the restart policy allows no replacement."""
         last = states.newest(self.all.get(slot, ()))
         if (
             last is None
@@ -170,27 +171,27 @@ class Slots:
             return False
         if self.nodes is None:
             return True
-        # It may have ended while its node was away, and nobody has asked the policy yet.
+        # The task may have exited while its node was unreachable, before the policy was consulted.
         policy = self.situation.service.spec.task.restart
         return not restart.decide_restart(last, self.all[slot], policy, last.status.timestamp_unix_ms).restart
 
 
 def version_in_force(service: Service) -> tuple[ServiceSpec, int]:
-    """What new tasks are made from: the specification and its version."""
+    """Returns the spec and version that new tasks are created from."""
     if service.waits_for and service.HasField("previous_spec"):
         return service.previous_spec, service.previous_spec_version
     return service.spec, service.spec_version
 
 
 def wanted_replicas(service: Service) -> int:
-    """How many tasks a replicated service is to have."""
+    """Returns the desired task count of a replicated service."""
     if service.pending_delete:
         return 0
     return concurrent_tasks(service.spec)
 
 
 def nodes_for(service: Service, nodes: Mapping[str, Node]) -> list[str]:
-    """The nodes that a global service has to have a task on, by id: those that take tasks and meet its constraints."""
+    """Returns the IDs of the nodes that accept tasks and satisfy a global service's constraints."""
     if service.pending_delete:
         return []
     constraints = tuple(service.spec.task.placement.constraints)
@@ -200,7 +201,7 @@ def nodes_for(service: Service, nodes: Mapping[str, Node]) -> list[str]:
 
 
 def meant_nodes(situation: Situation) -> set[str]:
-    """The nodes that a global service is to run on: also those that keep its task and would take no new one."""
+    """Returns a global service's eligible nodes, plus those that keep their task but accept no new one."""
     keeping = {
         task.node_id
         for task in situation.tasks
@@ -210,14 +211,14 @@ def meant_nodes(situation: Situation) -> set[str]:
 
 
 def _unsuitable(task: Task, situation: Situation) -> str:
-    """Why a task of a global service is on the wrong node, as the service is now; empty when it is not."""
+    """Returns why a global task's node violates the service's current constraints, or an empty string."""
     node = situation.nodes.get(task.node_id)
     broken = first_broken(tuple(situation.service.spec.task.placement.constraints), node) if node is not None else ""
     return f"node {node.description.hostname or node.id} does not meet {broken}" if node is not None and broken else ""
 
 
 def node_trouble(task: Task, situation: Situation) -> tuple[str, int]:
-    """Why a task must leave its node (empty: it may stay), and when to ask again while a grace runs (0: no need)."""
+    """Returns why a task must leave its node (or ""), and when a running grace period expires (or 0)."""
     node = situation.nodes.get(task.node_id)
     if node is None:
         return "its node was removed" if task.node_id else "", 0
@@ -231,14 +232,14 @@ def node_trouble(task: Task, situation: Situation) -> tuple[str, int]:
     if broken:
         return f"node {name} no longer meets {broken}", 0
     if node.status.state == NodeState.NODE_STATE_DOWN:
-        # The service's grace as it is now: people change it while a node is away.
+        # Read the grace period from the service, because users may change it while a node is down.
         until = node.status.since_unix_ms + situation.service.spec.task.disconnect_grace_ms
         return (f"node {name} is down", 0) if situation.now_ms >= until else ("", until)
     return "", 0
 
 
 def decide(situation: Situation) -> Decisions:
-    """Everything but the choice of slots to update, which is `updating.decide`'s."""
+    """Returns the next actions for a service, except for those that `rolling_update.decide` chooses."""
     slots = Slots(situation)
     decisions = Decisions()
     replaced = _replace_ended(slots, decisions)
@@ -261,14 +262,14 @@ def decide(situation: Situation) -> Decisions:
 
 
 def _replace_ended(slots: Slots, decisions: Decisions) -> set[str]:
-    """Sets ended tasks to SHUTDOWN, with a replacement where the policy wants one. Ids of the tasks given up."""
+    """Shuts down exited and evicted tasks, and replaces them if the policy allows. Returns their IDs."""
     situation, given_up = slots.situation, set()
     for slot, live in sorted(slots.live.items()):
         leaving: list[tuple[Task, str]] = []
         for task in live:
             if states.has_ended(task):
                 if _is_early(task, situation.now_ms) and not slots.is_outdated(task):
-                    # Rejected while it was prepared in advance: the delay is to be waited out all the same.
+                    # It was rejected while being prepared in advance. The restart delay still applies.
                     decisions.wake_at(task.not_before_unix_ms)
                 else:
                     # A task that its node stopped has not failed.
@@ -285,7 +286,7 @@ def _replace_ended(slots: Slots, decisions: Decisions) -> set[str]:
         given_up |= {task.id for task, _ in leaving}
         staying = [task for task in live if task.id not in given_up and not slots.is_outdated(task)]
         last = max(leaving, key=lambda pair: (not slots.is_outdated(pair[0]), pair[0].meta.created_at_unix_ms))
-        # A task of a global service does not move: its node gets another one when it takes tasks (`_match_nodes`).
+        # Global tasks do not move. `_match_nodes` creates a new one when the node is eligible again.
         surplus = len(slots.live) > slots.wanted if slots.nodes is None else slot not in slots.nodes
         create, reason = (None, "") if staying or surplus else _replacement(slots, slot, *last)
         for task, why in leaving:
@@ -306,10 +307,10 @@ def _replacement(slots: Slots, slot: Slot, task: Task, why: str) -> tuple[Create
     if not verdict.restart:
         return None, f"not restarted: {verdict.reason}"
     if why:
-        # Moved, not failed: neither the delay nor the back-off applies.
+        # The task is being moved and has not failed, so no delay or backoff applies.
         return Create(slot, f"replaces a task: {why}"), why
     if slots.is_outdated(task) and task.spec_version != slots.version:
-        return Create(slot, "replaces an ended task of an older version"), verdict.reason
+        return Create(slot, "replaces a finished task of an older version"), verdict.reason
     if not verdict.delay_ms:
         return Create(slot, f"replaces: {verdict.reason}", restart_count=verdict.count), verdict.reason
     until = situation.now_ms + verdict.delay_ms
@@ -321,7 +322,7 @@ def _replacement(slots: Slots, slot: Slot, task: Task, why: str) -> tuple[Create
 
 
 def _settle_doubles(slots: Slots, decisions: Decisions, given_up: set[str]) -> None:
-    """Of several live tasks in a slot keeps one; an old version stays until the new one runs (start-first)."""
+    """Keeps one live task per slot. In a start-first update, the old task stays until the new one runs."""
     for live in slots.live.values():
         left = [task for task in live if task.id not in given_up]
         if len(left) < 2:
@@ -359,14 +360,14 @@ def raise_ready(slots: Slots, decisions: Decisions, given_up: set[str]) -> None:
             if situation.now_ms < give_up_waiting_ms:
                 decisions.wake_at(give_up_waiting_ms)
                 continue
-            decisions.actions.append(SetDesired(task, states.RUNNING, "its turn has come"))
+            decisions.actions.append(SetDesired(task, states.RUNNING, "ready to start"))
 
 
 # ---- the number of slots -----------------------------------------------------------------------------
 
 
 def _match_nodes(slots: Slots, nodes: Sequence[str], decisions: Decisions) -> None:
-    """A task for every node that is to have one and has none, and none where the service is not wanted any more."""
+    """Creates missing tasks on eligible nodes, and stops tasks on nodes that no longer qualify."""
     replaced = {action.slot for action in decisions.actions if isinstance(action, Create)}
     for node_id in () if slots.situation.service.waits_for else nodes:
         if node_id in slots.live or node_id in replaced or slots.is_exhausted(node_id):
@@ -381,7 +382,7 @@ def _match_nodes(slots: Slots, nodes: Sequence[str], decisions: Decisions) -> No
 def _match_count(slots: Slots, decisions: Decisions) -> None:
     wanted = slots.wanted
     replaced = {action.slot for action in decisions.actions if isinstance(action, Create)}
-    # A slot whose task has just been found ended, and is not restarted, keeps its place: it is done.
+    # A slot whose task has exited and will not be restarted still counts as occupied.
     occupied: set[Slot] = set(slots.live) | replaced | {slot for slot in slots.all if slots.is_exhausted(slot)}
     if len(occupied) > wanted:
         _remove_slots(slots, decisions, occupied, len(occupied) - wanted)
@@ -397,7 +398,7 @@ def _match_count(slots: Slots, decisions: Decisions) -> None:
 
 
 def _remove_slots(slots: Slots, decisions: Decisions, occupied: set[Slot], surplus: int) -> None:
-    """Gives up whole slots: what does not run, then from the nodes with most of its tasks, then the highest."""
+    """Removes surplus slots: idle ones first, then those on the most crowded nodes, highest slot first."""
     per_node: Counter[str] = Counter()
     best: dict[Slot, Task] = {}
     for slot in occupied:

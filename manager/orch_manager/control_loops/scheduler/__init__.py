@@ -1,1 +1,1 @@
-"""Chooses a node for each task: filters that explain themselves, then spread."""
+"""Assigns tasks to nodes: filters out unsuitable nodes, then spreads the tasks over the rest."""

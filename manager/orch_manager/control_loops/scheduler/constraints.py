@@ -1,7 +1,7 @@
-"""Placement constraints: `node.labels.zone == eu-1`.
+"""Placement constraints, such as `node.labels.zone == eu-1`.
 
-Semantics are Swarm's (SwarmKit: manager/constraint/constraint.go): only == and !=, values compare without case, all
-must hold; a label that a node lacks is the empty string, so != holds for it.
+The semantics follow Swarm (SwarmKit: manager/constraint/constraint.go). The operators are == and !=, values are
+case-insensitive, and all constraints must hold. A missing label counts as an empty string, so it satisfies !=.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ _LABEL_PREFIXES = ("node.labels.", "engine.labels.")
 
 
 class ConstraintSyntaxError(ValueError):
-    """A constraint that cannot be understood; the text says why and what is possible."""
+    """A constraint cannot be parsed."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -77,10 +77,10 @@ def _value_of(node: Node, key: str) -> str:  # noqa: PLR0911 - one answer a key
 
 @lru_cache(maxsize=1024)
 def parse(text: str) -> Constraint:
-    """One constraint from its text.
+    """Parses a constraint.
 
     Raises:
-        ConstraintSyntaxError: it has no ==/!=, an unknown key, or a value with characters that are not allowed.
+        ConstraintSyntaxError: the operator is missing, the key is unknown, or the value is invalid.
     """
     match = _SYNTAX.match(text)
     if match is None:
@@ -93,7 +93,7 @@ def parse(text: str) -> Constraint:
         key = lowered
     elif not any(lowered.startswith(prefix) and len(key) > len(prefix) for prefix in _LABEL_PREFIXES):
         known = ", ".join((*_PLAIN_KEYS, *(f"{prefix}NAME" for prefix in _LABEL_PREFIXES)))
-        raise ConstraintSyntaxError(f"'{text}': there is no key '{key}': the keys are {known}")
+        raise ConstraintSyntaxError(f"'{text}': unknown key '{key}': the keys are {known}")
     else:
         prefix = next(prefix for prefix in _LABEL_PREFIXES if lowered.startswith(prefix))
         key = prefix + key[len(prefix) :]
@@ -105,12 +105,12 @@ def parse(text: str) -> Constraint:
         except ValueError as error:
             raise ConstraintSyntaxError(f"'{text}': {value} is neither an address nor a CIDR block") from error
     if key == "node.role" and value.lower() not in ("manager", "worker"):
-        raise ConstraintSyntaxError(f"'{text}': a role is manager or worker")
+        raise ConstraintSyntaxError(f"'{text}': the role must be manager or worker")
     return Constraint(key, match["operator"] == "==", value)
 
 
 def first_broken(texts: tuple[str, ...], node: Node) -> str:
-    """The first constraint that the node does not meet; empty when it meets all."""
+    """Returns the first constraint that the node violates, or an empty string."""
     for text in texts:
         try:
             constraint = parse(text)
@@ -122,15 +122,15 @@ def first_broken(texts: tuple[str, ...], node: Node) -> str:
 
 
 def check_preference(descriptor: str) -> str:
-    """Why a spread preference cannot be understood; empty when it can."""
+    """Returns why a spread preference is invalid, or an empty string."""
     if descriptor in ("node.id", "node.hostname"):
         return ""
     if descriptor.startswith(_LABEL_PREFIXES) and len(descriptor.split(".", 2)[2]) > 0:
         return ""
     known = "node.labels.NAME, engine.labels.NAME, node.id or node.hostname"
-    return f"'{descriptor}' is no preference: spread goes over {known}"
+    return f"'{descriptor}' is not valid: spread over {known}"
 
 
 def preference_value(node: Node, descriptor: str) -> str:
-    """The branch that a node belongs to under a spread preference; nodes without the label form the branch ''."""
+    """Returns a node's value for a spread preference. Nodes without the label share the empty value."""
     return _value_of(node, descriptor)

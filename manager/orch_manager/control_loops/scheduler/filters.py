@@ -1,4 +1,4 @@
-"""The filters a node must pass, each refusing with a reason; in Swarm's order (SwarmKit: scheduler/filter.go)."""
+"""The node filters, in Swarm's order (SwarmKit: scheduler/filter.go). Each returns a rejection reason or ""."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from orch_proto.objects_pb2 import Node, Task
 
 @dataclass(frozen=True, slots=True)
 class Requirements:
-    """What the tasks of a group ask of a node, worked out once."""
+    """The precomputed requirements that a group of tasks places on a node."""
 
     service_id: str
     spec_version: int
@@ -43,7 +43,7 @@ class Requirements:
 
     @staticmethod
     def of(task: Task) -> Requirements:
-        """The demand of a task; identical for all tasks of a service version."""
+        """Returns a task's requirements, which all tasks of a service version share."""
         placement, reserved = task.spec.placement, task.spec.resources.reservations
         return Requirements(
             service_id=task.service_id,
@@ -137,7 +137,7 @@ def _max_replicas(demand: Requirements, info: NodeInfo) -> str:
 
 
 Filter = Callable[[Requirements, NodeInfo], str]
-#: Name (a metric's label) and function, in the order in which they are asked.
+#: The metric label and function of each filter, in evaluation order.
 FILTERS: Final[tuple[tuple[str, Filter], ...]] = (
     ("ready", _ready),
     ("resource", _resources),
@@ -150,14 +150,14 @@ FILTERS: Final[tuple[tuple[str, Filter], ...]] = (
     ("host-port", _host_ports),
     ("max-replicas", _max_replicas),
 )
-#: Those whose answer changes when a task of the same group is placed on the node.
+#: The filters whose result can change when a task of the same group is placed on the node.
 _CHANGED_BY_PLACING: Final = tuple(
     check for name, check in FILTERS if name in ("resource", "host-port", "max-replicas")
 )
 
 
 def refusal(demand: Requirements, info: NodeInfo) -> tuple[str, str]:
-    """The first filter that refuses the node, and why; two empty strings when it may take the task."""
+    """Returns the name and reason of the first filter that rejects the node, or two empty strings."""
     for name, check in FILTERS:
         reason = check(demand, info)
         if reason:
@@ -172,7 +172,7 @@ def may_fit_after_stops(demand: Requirements, info: NodeInfo) -> bool:
 
 
 def may_fit_after_recovery(demand: Requirements, info: NodeInfo) -> bool:
-    """Whether only the problems that a node reports keep the task away. They may pass by themselves."""
+    """Returns whether a node is rejected only for its reported problems, which may be temporary."""
     problems = info.node.description.problems
     if not problems or _ready(demand, info) != ", ".join(problems):
         return False
@@ -180,13 +180,13 @@ def may_fit_after_recovery(demand: Requirements, info: NodeInfo) -> bool:
 
 
 def meets_placement(demand: Requirements, node: Node) -> bool:
-    """Whether a node meets the constraints and platforms of a demand, whatever runs on it."""
+    """Returns whether a node satisfies the constraints and platforms, regardless of its load."""
     info = NodeInfo(node)
     return not (_constraints(demand, info) or _platform(demand, info))
 
 
 def refusal_after_placing(demand: Requirements, info: NodeInfo) -> str:
-    """Why a node that passed all filters before takes no further task of the group; empty when it does."""
+    """Returns why a previously suitable node cannot take another task of the group, or an empty string."""
     for check in _CHANGED_BY_PLACING:
         reason = check(demand, info)
         if reason:
@@ -195,7 +195,7 @@ def refusal_after_placing(demand: Requirements, info: NodeInfo) -> str:
 
 
 def explain(reasons: Counter[str]) -> str:
-    """The sentence that a task without a place carries: "no suitable node (insufficient memory on 1 node)"."""
+    """Formats the status of an unplaced task, such as "no suitable node (insufficient memory on 1 node)"."""
     if not reasons:
         return "no suitable node (the cluster has no nodes)"
     parts = [f"{reason} on {count} node{'s' if count > 1 else ''}" for reason, count in sorted(reasons.items())]

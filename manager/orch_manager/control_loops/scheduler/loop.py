@@ -1,4 +1,4 @@
-"""The scheduler's control loop: PENDING tasks get a node, or a message that says why none suits."""
+"""Assigns PENDING tasks to nodes, or records why no node is suitable."""
 # ruff: noqa: ARG002 - every loop has the same methods
 
 from __future__ import annotations
@@ -20,14 +20,14 @@ from orch_proto.objects_pb2 import Cluster, Node, Task
 
 
 def _ignore(_seconds: float, _filtered: Counter[str]) -> None:
-    """For those who do not measure."""
+    """Discards the measurements of a round."""
 
 
 class Scheduler:
-    """See the module. A `ControlLoop`.
+    """The control loop that assigns tasks to nodes.
 
     Args:
-        on_round: told of every round: its seconds, and how many nodes each filter refused.
+        on_round: called with each round's duration in seconds and the number of nodes that each filter rejected.
     """
 
     def __init__(self, on_round: Callable[[float, Counter[str]], None] = _ignore) -> None:
@@ -38,7 +38,7 @@ class Scheduler:
         self._now_ms = 0
 
     def reset(self, reader: StoreReader) -> None:
-        """Counts anew what is on each node."""
+        """Rebuilds the resource usage of every node."""
         self._nodes = NodeSet(cluster_rules(reader))
         self._pending.clear()
         self._unplaced.clear()
@@ -48,7 +48,7 @@ class Scheduler:
             self._observe_task(task.id, None, task)
 
     def observe(self, kind: Kind, object_id: str, old: StoreObject | None, new: StoreObject | None) -> None:
-        """Keeps the count, and wakes the tasks that found no place when room or a node appears."""
+        """Updates resource usage, and retries unplaced tasks when capacity may have become available."""
         if isinstance(new, Task) or isinstance(old, Task):
             self._observe_task(object_id, old, new if isinstance(new, Task) else None)
         elif isinstance(new, Cluster):
@@ -86,11 +86,11 @@ class Scheduler:
             self._unplaced.clear()
 
     def has_work(self) -> bool:
-        """True when a task waits for a first or a new try."""
+        """Returns whether any task is queued for placement."""
         return bool(self._pending)
 
     def step(self, workspace: Workspace) -> int | None:
-        """Places what waits, as far as the step has room."""
+        """Places as many queued tasks as fit into the transaction."""
         self._now_ms = workspace.now_ms
         chosen: list[Task] = []
         added_bytes = 0

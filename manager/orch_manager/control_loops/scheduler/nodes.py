@@ -1,4 +1,4 @@
-"""What the scheduler knows of each node: room left, tasks by service, ports taken, recent failures."""
+"""The scheduler's view of each node: free resources, tasks per service, used ports and recent failures."""
 
 from __future__ import annotations
 
@@ -18,12 +18,12 @@ from orch_proto.types_pb2 import GenericResource, PortConfig, PublishMode
 
 
 def host_ports(ports: Iterable[PortConfig]) -> list[HostPort]:
-    """The ports that a task takes on its own node."""
+    """Returns the host-mode ports that a task occupies on its node."""
     return [host_port_of(port) for port in ports if port.mode == PublishMode.PUBLISH_MODE_HOST and port.published_port]
 
 
 class NodeInfo:
-    """One node and what is on it."""
+    """A node and the resources that its tasks use."""
 
     __slots__ = (
         "_failures",
@@ -42,7 +42,7 @@ class NodeInfo:
         #: Kept up to date by `NodeSet`.
         self.policy = Policy(())
         self._held: dict[str, tuple[Task, bool]] = {}
-        #: Wanted tasks of each service: what spread looks at.
+        #: The number of live tasks per service, used for spreading.
         self.by_service: Counter[str] = Counter()
         self.total = 0
         self.ports = PortIndex()
@@ -52,7 +52,7 @@ class NodeInfo:
         self.set_node(node)
 
     def set_node(self, node: Node) -> None:
-        """Takes a new version of the node; its capacity may have changed."""
+        """Updates the node and recomputes its free capacity."""
         self.node = node
         self.cpu_free = node.description.resources.nano_cpus
         self.memory_free_bytes = node.description.resources.memory_bytes
@@ -61,7 +61,7 @@ class NodeInfo:
             self.memory_free_bytes -= task.spec.resources.reservations.memory_bytes
 
     def put(self, task: Task) -> None:
-        """Counts a task of this node, in its newest version."""
+        """Adds or updates a task on this node."""
         self.drop(task.id)
         if states.has_ended(task):
             return
@@ -76,7 +76,7 @@ class NodeInfo:
             self.ports.add(port, task.id)
 
     def drop(self, task_id: str) -> None:
-        """Forgets a task; nothing when it was not here."""
+        """Removes a task, if present."""
         held = self._held.pop(task_id, None)
         if held is None:
             return
@@ -102,7 +102,7 @@ class NodeInfo:
         times.append(at_ms)
 
     def is_faulty(self, service_id: str, spec_version: int, now_ms: int) -> bool:
-        """True when this service version failed here too often lately: the node is then the last choice."""
+        """Returns whether this service version has recently failed here so often that the node ranks last."""
         times = self._failures.get((service_id, spec_version))
         if times is None:
             return False
@@ -113,11 +113,11 @@ class NodeInfo:
 
     @property
     def has_stopping_tasks(self) -> bool:
-        """Whether tasks that were told to stop still hold resources and ports here."""
+        """Whether stopping tasks still hold resources and ports here."""
         return len(self._held) > self.total
 
     def is_stopping_slot_of(self, task: Task) -> bool:
-        """Whether an earlier task of the same slot was told to stop here and has not ended yet."""
+        """Returns whether an earlier task of the same slot is still stopping here."""
         return self.has_stopping_tasks and any(
             not wanted and other.slot == task.slot and other.service_name == task.service_name
             for other, wanted in self._held.values()
@@ -125,12 +125,12 @@ class NodeInfo:
 
     @property
     def task_ids(self) -> Iterable[str]:
-        """Ids of the tasks that take room here."""
+        """The IDs of the tasks that hold resources here."""
         return self._held.keys()
 
 
 class NodeSet:
-    """All nodes. Fed with every version of nodes and tasks, in order; feeding the same twice changes nothing."""
+    """The scheduler's view of all nodes. Updates must arrive in order and are idempotent."""
 
     def __init__(self, cluster_rules: PolicyRules | None = None) -> None:
         self._cluster_rules = cluster_rules
@@ -140,7 +140,7 @@ class NodeSet:
         self._failed: set[str] = set()
 
     def put_node(self, node: Node) -> None:
-        """A node was made or changed."""
+        """Adds or updates a node."""
         self.volumes.put_node(node)
         info = self.infos.get(node.id)
         if info is None:
@@ -156,7 +156,7 @@ class NodeSet:
             info.policy = Policy.of_node(info.node, rules)
 
     def drop_node(self, node_id: str) -> None:
-        """A node is gone."""
+        """Removes a node."""
         self.volumes.drop(node_id)
         info = self.infos.pop(node_id, None)
         for task_id in list(info.task_ids) if info else ():
@@ -164,11 +164,11 @@ class NodeSet:
             self._where.pop(task_id, None)
 
     def put_task(self, task: Task, now_ms: int) -> None:
-        """A task was made or changed."""
+        """Adds or updates a task."""
         before = self._where.get(task.id)
         if before is not None and before != task.node_id and before in self.infos:
             self.infos[before].drop(task.id)
-        # A task of a global service names its node from the beginning, and is there once that was found to suit it.
+        # A global task has a node ID from the start, but uses no resources until it is assigned.
         info = self.infos.get(task.node_id) if task.status.state >= states.ASSIGNED else None
         if info is None:
             self.volumes.drop(task.id)
@@ -183,7 +183,7 @@ class NodeSet:
             info.note_failure(task.service_id, task.spec_version, min(at_ms, now_ms))
 
     def drop_task(self, task_id: str) -> None:
-        """A task is gone from the store."""
+        """Removes a task."""
         node_id = self._where.pop(task_id, None)
         self._failed.discard(task_id)
         self.volumes.drop(task_id)

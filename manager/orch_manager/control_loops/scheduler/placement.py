@@ -1,8 +1,8 @@
-"""The decision itself, pure: tasks and nodes in, placements and reasons out.
+"""Chooses a node for each task, without any I/O.
 
-Tasks of one service version are placed as a group: nodes are filtered once, then each task goes to the best node of a
-heap. Ranking is Swarm's: faulty nodes last, then fewest tasks of the service, then fewest tasks in all; a preference
-spreads over its branches first (SwarmKit: manager/scheduler/scheduler.go, decision_tree.go).
+Tasks of one service version are placed as a group. The nodes are filtered once, and each task takes the best node from
+a heap. As in Swarm, faulty nodes rank last, and the rest are ordered by tasks of the service, then by total tasks.
+Spread preferences take precedence (SwarmKit: manager/scheduler/scheduler.go, decision_tree.go).
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ from orch_proto.types_pb2 import GenericResource, TaskState
 
 @dataclass(frozen=True, slots=True)
 class Placement:
-    """Where a task goes; no node id: nowhere, for `reason`."""
+    """The node chosen for a task. If `node_id` is empty, `reason` explains why."""
 
     task: Task
     node_id: str
@@ -58,7 +58,7 @@ def _rank(demand: Requirements, info: NodeInfo, now_ms: int) -> _Rank:
 
 
 class _Branch:
-    """One value of a spread preference: the nodes or further branches under it, and the tasks of the service there."""
+    """A branch of the spread tree: its nodes or sub-branches, and the service's task count."""
 
     def __init__(self) -> None:
         self.tasks = 0
@@ -91,7 +91,7 @@ def _heapify(branch: _Branch) -> None:
 
 
 def _pick(root: _Branch) -> tuple[list[_Branch], _Rank] | None:
-    """The best node: in each level the branch with the fewest tasks of the service. The path to it, and its rank."""
+    """Pops the best node, following the least loaded branch at each level. Returns its path and rank."""
     path = [root]
     while path[-1].branches:
         living = [(child.tasks, value) for value, child in path[-1].branches.items() if not child.empty()]
@@ -104,7 +104,7 @@ def _pick(root: _Branch) -> tuple[list[_Branch], _Rank] | None:
 
 
 def _candidates(task: Task, nodes: NodeSet) -> Iterable[NodeInfo]:
-    """The node that the task is for, if it is one of a global service; else all."""
+    """Returns the preassigned node of a global task, or all nodes for other tasks."""
     if not task.node_id:
         return nodes.infos.values()
     info = nodes.infos.get(task.node_id)
@@ -192,9 +192,9 @@ def place(tasks: Iterable[Task], nodes: NodeSet, now_ms: int) -> PlacementResult
     """Chooses a node for each task.
 
     Args:
-        tasks: PENDING tasks; those of one service version are treated as identical.
-        nodes: changed as the tasks are placed, so that no later one overcommits; a dry run passes a set of its own.
-        now_ms: for the memory of faulty nodes.
+        tasks: PENDING tasks. Those of one service version are treated as identical.
+        nodes: updated with each placement to prevent overcommitting. A dry run passes its own copy.
+        now_ms: the Unix time, used to expire recorded failures.
     """
     groups: dict[tuple[str, int, bytes, str], list[Task]] = {}
     for task in tasks:

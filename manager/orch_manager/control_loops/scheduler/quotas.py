@@ -30,7 +30,7 @@ class _Account:
     def refusal_reason(self, task: Task) -> str:
         if lacks_memory_limit(self.quota, task.spec):
             return f"the quota for {self.quota.prefix}* requires a memory limit"
-        # Without figures: each new message rewrites all waiting tasks.
+        # The message omits usage figures, because each new message rewrites all waiting tasks.
         is_over = excess(self.quota, self._used, self._with(task))
         return f"the quota for {self.quota.prefix}* is used up (see orch quota ls)" if is_over else ""
 
@@ -48,7 +48,7 @@ class _Account:
 
 
 def _slot_usage(memory_bytes: list[int]) -> Usage:
-    """The smallest of several tasks in a slot is free, so that an update can proceed under a full quota."""
+    """Returns a slot's usage. The smallest of several tasks is free, so that updates work under a full quota."""
     charged = sorted(memory_bytes)[1:] or memory_bytes
     return Usage(len(charged), sum(charged))
 
