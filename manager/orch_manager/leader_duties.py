@@ -108,7 +108,9 @@ class Leading:
         loops = (
             TimestampKeeper(self._clock),
             VolumeClaimRecorder(),
-            Orchestrator(self._metrics.task_failed, lambda: round((self._clock.monotonic_s() - began_s) * 1000)),
+            Orchestrator(
+                self._metrics.task_failed, lambda: round((self._clock.monotonic_s() - began_s) * 1000), ids=self._ids
+            ),
             Allocator(),
             Scheduler(self._metrics.scheduled),
             NodeKeeper(),
@@ -116,9 +118,7 @@ class Leading:
             RemovalLoop(),
             CertificateRotation(),
         )
-        driver = LoopDriver(
-            self._store, loops, clock=self._clock, ids=self._ids, on_step=self._metrics.step_duration.observe
-        )
+        driver = LoopDriver(self._store, loops, clock=self._clock, on_step=self._metrics.step_duration.observe)
         try:
             async with asyncio.TaskGroup() as group:
                 group.create_task(self._hub.run(), name="dispatcher")

@@ -332,7 +332,7 @@ class Manager:
             self.leader.changed(acts_here=False)
             await self.leading.stop()
             if change.is_leader:
-                _log.info("leads", term=change.term)
+                _log.info("leader.started", term=change.term)
                 self.leading.start()
                 self.leader.changed(acts_here=True)
 

@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from typing import Any, Final
 
-from orch_manager import task_states as states
+from orch_manager import task_states
 from orch_manager.control.volume_options import hide_passwords
-from orch_manager.labels import NAMESPACE_LABEL
+from orch_manager.objects import NAMESPACE_LABEL
 from orch_manager.store.schema import SCHEMA, Kind, StoreObject, copy_of, kind_of_number
 from orch_manager.store.tables import StoreReader
 from orch_model.modes import slot_of
@@ -88,7 +88,7 @@ def resolve(reader: StoreReader, kind: Kind, reference: str) -> Any:
     if kind is Task and named:
         # Old tasks share the slot's name. Prefer the live task, then the newest.
         newest = max(named, key=lambda item: item.meta.created_at_unix_ms)
-        named = [item for item in named if states.is_wanted(item)] or [newest]  # type: ignore[arg-type]
+        named = [item for item in named if task_states.is_wanted(item)] or [newest]  # type: ignore[arg-type]
     found = named or [item for item in every if item.id.startswith(reference)]
     if not found:
         raise NotFound(what, f"no {label} has this name or ID", look)
@@ -195,9 +195,9 @@ def _service_mode(item: StoreObject) -> set[str]:
 def _desired(item: StoreObject) -> set[str]:
     if not isinstance(item, Task):
         return set()
-    name = states.state_name(item.desired_state)
+    name = task_states.state_name(item.desired_state)
     # Docker's filter values are running, shutdown and accepted.
-    return {name, "running"} if states.is_wanted(item) else {name, "shutdown"}
+    return {name, "running"} if task_states.is_wanted(item) else {name, "shutdown"}
 
 
 def _role(item: StoreObject) -> set[str]:

@@ -8,7 +8,7 @@ from __future__ import annotations
 import statistics
 import time
 
-from orch_manager import task_states as states
+from orch_manager import task_states
 from orch_manager.control_loops.scheduler.nodes import NodeSet
 from orch_manager.control_loops.scheduler.placement import place
 from orch_proto.objects_pb2 import Node, NodeState, Task
@@ -36,8 +36,10 @@ def wishes(count: int, *, services: int, spread: bool) -> list[Task]:
     """Tasks of some services, each with a constraint and a reservation."""
     tasks = []
     for number in range(count):
-        task = Task(id=f"t{number}", service_id=f"s{number % services}", spec_version=1, desired_state=states.RUNNING)
-        task.status.state = states.PENDING
+        task = Task(
+            id=f"t{number}", service_id=f"s{number % services}", spec_version=1, desired_state=task_states.RUNNING
+        )
+        task.status.state = task_states.PENDING
         task.spec.resources.reservations.memory_bytes = 16 << 20
         task.spec.placement.constraints.append("node.labels.zone != z3")
         if spread:

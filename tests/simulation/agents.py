@@ -8,7 +8,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 
 from orch_agent.worker import offline_restarts
-from orch_manager import task_states as states
+from orch_manager import task_states
 from orch_manager.clock import IdSource
 from orch_manager.dispatcher import statuses
 from orch_manager.dispatcher.hub import Hub
@@ -50,7 +50,7 @@ class _Local:
     """A task as the node has it."""
 
     task: Task
-    state: TaskState.ValueType = states.ASSIGNED
+    state: TaskState.ValueType = task_states.ASSIGNED
     started_ms: int = 0
     ended_ms: int = 0
     work: asyncio.Task[None] | None = None
@@ -81,7 +81,7 @@ class SimulatedAgent:
 
     def running(self) -> list[str]:
         """Ids of the tasks whose program runs now."""
-        return [task_id for task_id, local in self._local.items() if local.state == states.RUNNING]
+        return [task_id for task_id, local in self._local.items() if local.state == task_states.RUNNING]
 
     def end_programs(self, state: TaskState.ValueType) -> None:
         """Makes every running program end in the given state."""
@@ -113,7 +113,7 @@ class SimulatedAgent:
                 local = self._local[task_id]
                 raised = Task()
                 raised.CopyFrom(local.task)
-                raised.desired_state = states.RUNNING
+                raised.desired_state = task_states.RUNNING
                 local.task = raised
 
     def _as_it_is(self, local: _Local) -> Task:
@@ -187,7 +187,7 @@ class SimulatedAgent:
             )
             session.refuse_tasks(taken.refused)
             self._made.clear()
-            self._told |= {update.task_id for update in updates if update.status.state > states.RUNNING}
+            self._told |= {update.task_id for update in updates if update.status.state > task_states.RUNNING}
         except (StoreError, ProposalError):
             for update in updates:
                 self._pending.setdefault(update.task_id, update.status)
@@ -226,31 +226,31 @@ class SimulatedAgent:
     async def _run(self, local: _Local) -> None:
         """The task's state machine."""
         loop = asyncio.get_running_loop()
-        while local.state <= states.RUNNING:
+        while local.state <= task_states.RUNNING:
             await asyncio.sleep(self._chance.uniform(0.1, 1.0) * self.behaviour.step_s)
-            if local.task.desired_state > states.RUNNING:
-                if local.state == states.RUNNING and self.behaviour.stop_s:
+            if local.task.desired_state > task_states.RUNNING:
+                if local.state == task_states.RUNNING and self.behaviour.stop_s:
                     await asyncio.sleep(self.behaviour.stop_s)
-                self._say(local, states.SHUTDOWN)
+                self._say(local, task_states.SHUTDOWN)
                 return
-            if local.state == states.RUNNING:
+            if local.state == task_states.RUNNING:
                 if (
                     self.behaviour.crash_each_s
                     and self._chance.random() < self.behaviour.step_s / self.behaviour.crash_each_s
                 ):
-                    self._say(local, states.FAILED, "crashed")
+                    self._say(local, task_states.FAILED, "crashed")
                     return
                 await asyncio.sleep(self.behaviour.step_s)
                 continue
-            if local.state >= states.READY and local.task.desired_state < states.RUNNING:
+            if local.state >= task_states.READY and local.task.desired_state < task_states.RUNNING:
                 await asyncio.sleep(0.02)
                 continue
             broken = self.behaviour.broken_env in local.task.spec.container.env
             if broken or self._chance.random() < self.behaviour.fail_starting:
-                self._say(local, self._chance.choice((states.FAILED, states.REJECTED)), "did not start")
+                self._say(local, self._chance.choice((task_states.FAILED, task_states.REJECTED)), "did not start")
                 return
             following = next(step for step in STEPS if step > local.state)
-            if following == states.RUNNING:
+            if following == task_states.RUNNING:
                 local.started_ms = int(loop.time() * 1000)
             self._say(local, following)
 
@@ -262,7 +262,7 @@ class SimulatedAgent:
 
     def _say(self, local: _Local, state: TaskState.ValueType, error: str = "") -> None:
         local.state = state
-        if state > states.RUNNING:
+        if state > task_states.RUNNING:
             local.ended_ms = int(asyncio.get_running_loop().time() * 1000)
         status = self._status(local, "")
         status.error = error

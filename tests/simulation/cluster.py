@@ -7,7 +7,7 @@ import random
 from contextlib import suppress
 from pathlib import Path
 
-from orch_manager import task_states as states
+from orch_manager import task_states
 from orch_manager.clock import IdSource
 from orch_manager.process import Manager, ManagerOptions
 from orch_manager.store.schema import unwrap
@@ -160,12 +160,12 @@ class SimulatedCluster:
             name = service_now.spec.annotations.name
             if service_now.pending_delete:
                 return f"{name} is being removed"
-            tasks = [task for task in self.store.find(Task, service_id=service_now.id) if states.is_wanted(task)]
+            tasks = [task for task in self.store.find(Task, service_id=service_now.id) if task_states.is_wanted(task)]
             up = [
                 task
                 for task in tasks
-                if task.status.state == states.RUNNING
-                and task.desired_state == states.RUNNING
+                if task.status.state == task_states.RUNNING
+                and task.desired_state == task_states.RUNNING
                 and task.spec_version == service_now.spec_version
             ]
             wanted = len(self.agents) if is_global(service_now) else service_now.spec.mode.replicated.replicas

@@ -5,7 +5,7 @@ from __future__ import annotations
 import ipaddress
 from collections import Counter
 
-from orch_manager import task_states as states
+from orch_manager import task_states
 from orch_manager.store.changes import Event
 from orch_manager.store.tables import StoreReader
 from orch_manager.store.watch import Resync, Watch
@@ -41,11 +41,11 @@ class Invariants:
             self.broken.append(f"task {new.id}: desired state fell from {old.desired_state} to {new.desired_state}")
         if old.node_id and old.node_id != new.node_id:
             self.broken.append(f"task {new.id}: moved from {old.node_id} to {new.node_id}")
-        if states.has_ended(old) and new.status.state != old.status.state:
+        if task_states.has_ended(old) and new.status.state != old.status.state:
             self.broken.append(f"task {new.id}: ended twice, {old.status.state} and {new.status.state}")
 
     def _slots(self, reader: StoreReader) -> None:
-        live = Counter((task.service_id, slot_of(task)) for task in reader.all(Task) if states.is_wanted(task))
+        live = Counter((task.service_id, slot_of(task)) for task in reader.all(Task) if task_states.is_wanted(task))
         for (service_id, slot), count in live.items():
             service = reader.get(Service, service_id)
             start_first = service is not None and service.spec.update.order == UpdateOrder.UPDATE_ORDER_START_FIRST
@@ -71,7 +71,7 @@ class Invariants:
         owners += [
             (attachment.network_id, address.partition("/")[0], f"task {task.id}")
             for task in reader.all(Task)
-            if not states.has_ended(task)
+            if not task_states.has_ended(task)
             for attachment in task.networks
             for address in attachment.addresses
         ]
@@ -91,7 +91,7 @@ class Invariants:
     def _resources(self, reader: StoreReader) -> None:
         used: Counter[str] = Counter()
         for task in reader.all(Task):
-            if states.holds_resources(task):
+            if task_states.holds_resources(task):
                 used[task.node_id] += task.spec.resources.reservations.memory_bytes
         for node in reader.all(Node):
             if used[node.id] > node.description.resources.memory_bytes:

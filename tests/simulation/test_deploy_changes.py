@@ -10,7 +10,7 @@ from contextlib import asynccontextmanager
 import pytest
 from google.protobuf import text_format
 
-from orch_manager import task_states as states
+from orch_manager import task_states
 from orch_proto import types_pb2 as types
 from orch_proto.control_pb2 import CHANGE_KIND_REPLACE, ApplyStackRequest, PlacementPlan, UpdateRequest
 from orch_proto.objects_pb2 import Config, Network, Secret, Service, Task
@@ -52,7 +52,7 @@ class Cluster(SimulatedCluster):
         return self.store.find(Service, name="shop_web")[0]
 
     def running(self) -> dict[str, str]:
-        return {task.id: task.node_id for task in self.store.all(Task) if task.status.state == states.RUNNING}
+        return {task.id: task.node_id for task in self.store.all(Task) if task.status.state == task_states.RUNNING}
 
     def counts(self) -> list[int]:
         return [len(self.store.all(Network)), len(self.store.all(Secret)), len(self.store.all(Config))]
@@ -114,8 +114,8 @@ def test_a_plan_predicts_the_deploy(before: str, after: str, expected: str) -> N
             (plan,) = answer.placements or [PlacementPlan()]
             await cluster.deploy(shop(after))
             assert dict(plan.by_node) == Counter(node for key, node in cluster.running().items() if key not in old)
-            wanted = filter(states.is_wanted, cluster.store.all(Task))
-            reasons = {task.status.message for task in wanted if task.status.state == states.PENDING}
+            wanted = filter(task_states.is_wanted, cluster.store.all(Task))
+            reasons = {task.status.message for task in wanted if task.status.state == task_states.PENDING}
             assert reasons == ({plan.explanation} if plan.unplaced else set())
             assert ("disk==ssd" in plan.explanation) == (NOWHERE in after)
             change = answer.changes[-1]

@@ -8,7 +8,7 @@ from functools import partial
 import pytest
 from google.protobuf import text_format
 
-from orch_manager import task_states as states
+from orch_manager import task_states
 from orch_manager.clock import ID_LENGTH
 from orch_manager.dispatcher import statuses
 from orch_manager.store.transaction import Transaction
@@ -69,7 +69,7 @@ def test_reported_problems_are_short_and_printable(problems: list[str]) -> None:
         await cluster.manager.hub.describe("node0", NodeDescription(problems=problems))
         await cluster.scale("shop_web", 2)
         await asyncio.sleep(2)
-        (pending,) = (task for task in cluster.store.all(Task) if task.status.state == states.PENDING)
+        (pending,) = (task for task in cluster.store.all(Task) if task.status.state == task_states.PENDING)
         await cluster.finish()
         size_bytes = pending.ByteSize()
         assert size_bytes < 5_000
@@ -110,10 +110,10 @@ def test_an_evicted_worker_cannot_take_a_slot_back(eviction: str) -> None:
         spec.task.container.env.append("VERSION=2")
         await cluster.apply(stack(spec))
         await cluster.converge()
-        (task,) = filter(states.is_wanted, cluster.store.all(Task))
+        (task,) = filter(task_states.is_wanted, cluster.store.all(Task))
         await cluster.store.update(evict, reason="evict")
         await asyncio.sleep(30)
-        forged = Replacement(task_id="n" * ID_LENGTH, replaces=task.id, desired_state=states.RUNNING)
+        forged = Replacement(task_id="n" * ID_LENGTH, replaces=task.id, desired_state=task_states.RUNNING)
         take = partial(statuses.take, node_id="node0", replacements=[forged], updates=[], term=1)
         taken = await cluster.store.update(take, reason="statuses")
         await cluster.finish()

@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Awaitable, Callable
 
 from orch_cli.output.services import replicas_text
-from orch_manager import task_states as states
+from orch_manager import task_states
 from orch_manager.store.transaction import Transaction
 from orch_model.generic_resources import parse_offers
 from orch_proto.control_pb2 import ApplyStackRequest
@@ -36,7 +36,7 @@ class JobCluster(SimulatedCluster):
         await self.apply(stack(*specs))
         await asyncio.sleep(2)
 
-    async def end_programs(self, state: TaskState.ValueType = states.COMPLETE) -> None:
+    async def end_programs(self, state: TaskState.ValueType = task_states.COMPLETE) -> None:
         for agent in self.agents:
             agent.end_programs(state)
         await asyncio.sleep(2)
@@ -51,7 +51,7 @@ class JobCluster(SimulatedCluster):
         await asyncio.sleep(2)
 
     def running(self) -> list[Task]:
-        return [task for task in self.store.all(Task) if task.status.state == states.RUNNING]
+        return [task for task in self.store.all(Task) if task.status.state == task_states.RUNNING]
 
     def status(self, name: str = "shop_job") -> str:
         (found,) = self.store.find(Service, name=name)
@@ -79,7 +79,7 @@ def simulated(scenario: Callable[[JobCluster], Awaitable[None]]) -> Callable[[],
 async def test_completions_and_concurrency(cluster: JobCluster) -> None:
     """Every slot completes once, within the concurrency limit, across failures and a manager restart."""
     await cluster.deploy(job(3, max_concurrent=2))
-    await cluster.end_programs(states.FAILED)
+    await cluster.end_programs(task_states.FAILED)
     assert cluster.status() == "2/2 (0/3 completed)"
     await cluster.end_programs()
     await cluster.stop()
@@ -97,8 +97,8 @@ async def test_permanent_failure(cluster: JobCluster) -> None:
     spec = job(1)
     spec.task.restart.max_attempts, spec.task.restart.window_ms = 1, 5000
     await cluster.deploy(spec)
-    await cluster.end_programs(states.FAILED)
-    await cluster.end_programs(states.FAILED)
+    await cluster.end_programs(task_states.FAILED)
+    await cluster.end_programs(task_states.FAILED)
     await asyncio.sleep(5)
     await cluster.set_availability("node1", NODE_AVAILABILITY_DRAIN)
     assert cluster.status() == "0/0 (0/1 completed, 1 failed)"
@@ -157,7 +157,7 @@ async def test_late_completion(cluster: JobCluster) -> None:
     cluster.agents[0].connected = False
     await asyncio.sleep(25)
     assert cluster.agents[1].running()
-    cluster.agents[0].end_programs(states.COMPLETE)
+    cluster.agents[0].end_programs(task_states.COMPLETE)
     cluster.agents[0].connected = True
     await asyncio.sleep(3)
     assert cluster.status() == "0/0 (1/1 completed)"
@@ -183,8 +183,8 @@ async def test_without_managers(cluster: JobCluster) -> None:
     replicated.annotations.name = "shop_replicated"
     await cluster.deploy(job(None), replicated)
     await cluster.stop()
-    cluster.agents[0].end_programs(states.COMPLETE)
-    cluster.agents[1].end_programs(states.FAILED)
+    cluster.agents[0].end_programs(task_states.COMPLETE)
+    cluster.agents[1].end_programs(task_states.FAILED)
     await asyncio.sleep(20)
     running = [len(agent.running()) for agent in cluster.agents]
     await cluster.start()

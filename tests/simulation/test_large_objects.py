@@ -5,7 +5,7 @@ from operator import methodcaller
 
 import pytest
 
-from orch_manager import task_states as states
+from orch_manager import task_states
 from orch_manager.store import store
 from orch_proto.control_pb2 import RemoveRequest, UpdateRequest
 from orch_proto.objects_pb2 import Node, Stack, Task
@@ -95,7 +95,7 @@ def test_a_node_with_large_tasks_can_be_retired(monkeypatch: pytest.MonkeyPatch,
             await cluster.converge()
             assert len(survivor.running()) == 24
         assert cluster.store.get(Node, worker.id) is None
-        assert all(states.has_ended(task) for task in cluster.store.find(Task, node_id=worker.id))
+        assert all(task_states.has_ended(task) for task in cluster.store.find(Task, node_id=worker.id))
         await cluster.finish()
 
     run(story())

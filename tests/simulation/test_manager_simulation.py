@@ -9,7 +9,7 @@ from itertools import pairwise
 
 import pytest
 
-from orch_manager import task_states as states
+from orch_manager import task_states
 from orch_manager.store.errors import StoreError
 from orch_manager.store.transaction import Transaction
 from orch_proto.objects_pb2 import Cluster, Config, Node, NodeState, Service, Stack, Task
@@ -156,7 +156,7 @@ def test_a_service_is_restarted_with_one_that_it_depends_on_when_it_says_so() ->
             return stack(database, web, other)
 
         def running() -> dict[str, set[str]]:
-            tasks = [task for task in cluster.store.all(Task) if task.desired_state == states.RUNNING]
+            tasks = [task for task in cluster.store.all(Task) if task.desired_state == task_states.RUNNING]
             return {name: {t.id for t in tasks if t.service_name == f"shop_{name}"} for name in ("web", "other")}
 
         await cluster.apply(wanted("1"))

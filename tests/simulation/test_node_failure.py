@@ -8,7 +8,7 @@ from collections.abc import Iterable
 
 import pytest
 
-from orch_manager import task_states as states
+from orch_manager import task_states
 from orch_manager.dispatcher.endpoints import describe
 from orch_manager.store.transaction import Transaction
 from orch_proto import defaults
@@ -98,7 +98,7 @@ def test_what_was_last_seen_of_a_task_on_a_lost_node_stays_as_it_was_seen() -> N
         for task_id in lost:
             task = cluster.store.get(Task, task_id)
             assert task is not None
-            assert (task.status.state, task.desired_state) == (states.RUNNING, states.SHUTDOWN)
+            assert (task.status.state, task.desired_state) == (task_states.RUNNING, task_states.SHUTDOWN)
             assert task.status.message == "node node0 is down"
         assert len(cluster.agents[1].running()) == 4
         cluster.agents[0].connected = True
@@ -157,7 +157,7 @@ def test_services_of_one_node_wait_each_for_their_own_grace() -> None:
         before = {task.id for task in cluster.store.all(Task) if task.service_name == "shop_db"}
         cluster.agents[0].connected = False
         await asyncio.sleep(DOWN_S + 5)
-        moved = [task for task in cluster.store.all(Task) if states.is_wanted(task) and task.node_id == "node1"]
+        moved = [task for task in cluster.store.all(Task) if task_states.is_wanted(task) and task.node_id == "node1"]
         assert sum(task.service_name == "shop_web" for task in moved) == 2
         cluster.agents[0].connected = True
         await cluster.converge()
@@ -266,12 +266,12 @@ def test_agents_without_managers_replace_what_ends_and_the_next_leader_takes_it_
         assert running.isdisjoint(before)
         await cluster.start()
         await cluster.converge()
-        wanted = {task.id for task in cluster.store.all(Task) if states.is_wanted(task)}
+        wanted = {task.id for task in cluster.store.all(Task) if task_states.is_wanted(task)}
         assert wanted == running, "nothing was restarted because the managers are back"
         replaced = [task for task in cluster.store.all(Task) if task.replaces]
         assert all(task.restart_count for task in replaced)
         ended = [task for task in cluster.store.all(Task) if task.id in before]
-        assert {task.status.state for task in ended} <= {states.FAILED}
+        assert {task.status.state for task in ended} <= {task_states.FAILED}
         await cluster.finish()
 
     run(story())
@@ -335,7 +335,7 @@ def test_an_agent_alone_keeps_to_the_restart_policy() -> None:
         await asyncio.sleep(60)
         tasks = [task for task in cluster.store.all(Task) if task.service_name == "shop_thrice"]
         assert len(tasks) == 4, "the first and three more"
-        assert all(states.has_ended(task) for task in cluster.store.all(Task))
+        assert all(task_states.has_ended(task) for task in cluster.store.all(Task))
         await cluster.finish()
 
     run(story())
@@ -351,12 +351,12 @@ def test_tasks_of_a_node_that_stays_away_for_a_day_are_orphaned() -> None:
         await asyncio.sleep(DOWN_S + 5)
         await been_down_for(cluster, defaults.ORPHANED_AFTER_MS - 30_000)
         await asyncio.sleep(25)
-        assert any(states.holds_resources(task) for task in cluster.store.all(Task) if task.id in lost)
+        assert any(task_states.holds_resources(task) for task in cluster.store.all(Task) if task.id in lost)
         await asyncio.sleep(10)
         orphans = [task for task in cluster.store.all(Task) if task.id in lost]
-        assert {task.status.state for task in orphans} == {states.ORPHANED}
+        assert {task.status.state for task in orphans} == {task_states.ORPHANED}
         assert {task.status.message for task in orphans} == {"its node has been down for a day"}
-        assert not any(states.holds_resources(task) for task in orphans)
+        assert not any(task_states.holds_resources(task) for task in orphans)
         cluster.agents[0].connected = True
         await cluster.converge()
         assert not cluster.agents[0].running()

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from orch_manager import task_states as states
+from orch_manager import task_states
 from orch_manager.store.schema import copy_of
 from orch_proto import defaults
 from orch_proto import types_pb2 as types
@@ -34,7 +34,7 @@ class QuotaCluster(SimulatedCluster):
         spec = ClusterSpec(quotas=[Quota(prefix=prefix, **limits)])
         await self.update(types.OBJECT_KIND_CLUSTER, "cluster", spec=Spec(cluster=spec))
 
-    async def settled(self, state: types.TaskState.ValueType = states.RUNNING) -> list[Task]:
+    async def settled(self, state: types.TaskState.ValueType = task_states.RUNNING) -> list[Task]:
         await asyncio.sleep(10)
         return [task for task in self.store.all(Task) if task.status.state == state]
 
@@ -126,7 +126,7 @@ async def test_a_growing_global_service(cluster: QuotaCluster) -> None:
     for node in map(copy_of, cluster.store.all(Node)):
         node.spec.annotations.labels["web"] = "yes"
         await cluster.store.update(lambda transaction: transaction.update(node), reason="test")  # noqa: B023
-    (waiting,) = await cluster.settled(states.PENDING)
+    (waiting,) = await cluster.settled(task_states.PENDING)
     assert "quota for shop*" in waiting.status.message
     await cluster.set_quota(tasks=3)
     await cluster.converge()
@@ -143,7 +143,7 @@ async def test_a_slow_update_does_not_free_memory(cluster: QuotaCluster) -> None
     slow.update.parallelism, slow.update.delay_ms = 1, 3_600_000
     await cluster.apply(stack(slow, sized(1, 280, "other")))
     assert sum(task.spec.resources.limits.memory_bytes for task in await cluster.settled()) <= 310 * MIB
-    assert [task.service_name for task in await cluster.settled(states.PENDING)] == ["shop_other"]
+    assert [task.service_name for task in await cluster.settled(task_states.PENDING)] == ["shop_other"]
 
 
 @simulated

@@ -7,7 +7,7 @@ from operator import methodcaller
 
 import pytest
 
-from orch_manager import task_states as states
+from orch_manager import task_states
 from orch_manager.dispatcher.statuses import to_leader_time
 from orch_model import restart
 from orch_proto import types_pb2 as types
@@ -83,7 +83,7 @@ def test_a_restart_delay_keeps_its_length(monkeypatch: pytest.MonkeyPatch, offse
 
     async def story() -> None:
         async with deployed(shop(ONE + FIRST + DELAY)) as cluster:
-            cluster.agents[0].end_programs(states.FAILED)
+            cluster.agents[0].end_programs(task_states.FAILED)
             await asyncio.sleep(2)
             if new_leader:
                 await cluster.stop()
@@ -129,6 +129,6 @@ def test_reported_times_are_converted(offset_ms: int) -> None:
 
 def test_power_loss_is_not_a_program_failure() -> None:
     """A lost task is replaced without a delay, and uses none of ``max_attempts``."""
-    task = Task(restart_count=9, status=types.TaskStatus(state=states.FAILED, reason=types.FAILURE_REASON_LOST))
+    task = Task(restart_count=9, status=types.TaskStatus(state=task_states.FAILED, reason=types.FAILURE_REASON_LOST))
     verdict = restart.decide_restart(task, [task], types.RestartPolicy(max_attempts=1), 0)
     assert (verdict.restart, verdict.delay_ms, verdict.count) == (True, 0, 0)

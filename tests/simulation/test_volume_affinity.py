@@ -8,7 +8,7 @@ from collections.abc import Awaitable, Callable
 import pytest
 
 from orch_cli.deploy.convergence import is_unplaced
-from orch_manager import task_states as states
+from orch_manager import task_states
 from orch_manager.control.volume_claims import drop_claims
 from orch_manager.control_loops.scheduler.volumes import stays_with_volumes
 from orch_manager.store.transaction import Transaction
@@ -51,7 +51,7 @@ async def deploy(cluster: SimulatedCluster, *services: ServiceSpec) -> None:
 
 def tasks(cluster: SimulatedCluster, name: str = "db") -> list[Task]:
     found = [task for task in cluster.store.all(Task) if task.service_name == f"shop_{name}"]
-    return sorted(filter(states.is_wanted, found), key=lambda task: task.slot)
+    return sorted(filter(task_states.is_wanted, found), key=lambda task: task.slot)
 
 
 def places(cluster: SimulatedCluster, name: str = "db") -> list[str]:
@@ -233,7 +233,7 @@ async def test_the_claims_of_a_job_are_bounded(cluster: SimulatedCluster) -> Non
     await cluster.apply(stack(job))
     for _ in range(2):
         await asyncio.sleep(2)
-        cluster.agents[0].end_programs(states.COMPLETE)
+        cluster.agents[0].end_programs(task_states.COMPLETE)
     volumes = [claim.volume for node in cluster.store.all(Node) for claim in node.volume_claims]
     assert volumes.count("work") == defaults.JOB_VOLUME_CLAIMS
     assert sum(volume.startswith("part-") for volume in volumes) == count

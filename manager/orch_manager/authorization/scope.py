@@ -13,11 +13,11 @@ import ipaddress
 from collections.abc import Callable, Collection, Iterable, Mapping
 from typing import Any, Final, TypeVar
 
-from orch_manager import task_states as states
+from orch_manager import task_states
 from orch_manager.authorization.ownership import out_of_scope, owns, owns_name
 from orch_manager.control.log_targets import find_target
 from orch_manager.control_loops.allocator.planning import cluster_range_check
-from orch_manager.labels import NAMESPACE_LABEL
+from orch_manager.objects import NAMESPACE_LABEL
 from orch_manager.queries import kind_of, label_of, name_of, resolve
 from orch_manager.store.schema import Kind, StoreObject
 from orch_manager.store.tables import StoreReader
@@ -173,7 +173,7 @@ class StackScope:
         if not request.HasField("start"):
             return
         # A command has all the rights of its task, which an admin may have deployed.
-        for task in filter(states.is_wanted, self._target(prefix, request.start.target)):
+        for task in filter(task_states.is_wanted, self._target(prefix, request.start.target)):
             self._task(prefix, task.spec, f"cannot access task {name_of(task)}")
 
     # ---- objects -------------------------------------------------------------------------------------

@@ -7,9 +7,9 @@
 from __future__ import annotations
 
 from orch_manager.ca import roots
-from orch_manager.store.schema import Kind, StoreObject
+from orch_manager.store.schema import Kind, StoreObject, copy_of
 from orch_manager.store.tables import StoreReader
-from orch_manager.store.workspace import Workspace
+from orch_manager.store.transaction import Transaction
 from orch_model.support import logs
 from orch_proto.ca_pb2 import RootPhase
 from orch_proto.objects_pb2 import Cluster, IssuanceState, Node
@@ -45,48 +45,48 @@ class CertificateRotation:
         """True when there is something to look at."""
         return self._dirty
 
-    def step(self, workspace: Workspace) -> int | None:
+    def step(self, transaction: Transaction) -> int | None:
         """Marks the nodes that must renew; begins the next phase when none is left; forgets removed nodes in time."""
         self._dirty = False
         due_ms: int | None = None
-        for cluster in workspace.all(Cluster):
+        for cluster in transaction.all(Cluster):
             if cluster.root_ca.key_pem:
-                self._look_at_nodes(workspace, cluster)
-            due_ms = self._forget_removed(workspace, workspace.get(Cluster, cluster.id) or cluster)
+                self._look_at_nodes(transaction, cluster)
+            due_ms = self._forget_removed(transaction, transaction.get(Cluster, cluster.id) or cluster)
         return due_ms
 
-    def _look_at_nodes(self, workspace: Workspace, cluster: Cluster) -> None:
+    def _look_at_nodes(self, transaction: Transaction, cluster: Cluster) -> None:
         wanted = roots.wanted(cluster.root_ca)
         complete = True
-        for node in workspace.all(Node):
+        for node in transaction.all(Node):
             if wanted.is_met_by(node):
                 continue
             complete = False
             if node.certificate.state == IssuanceState.ISSUANCE_STATE_ROTATE:
                 continue
-            if not workspace.may_touch(Node, node.id):
+            if not transaction.can_stage(Node, node.id):
                 self._dirty = True
                 return
-            edited = workspace.edit(node)
+            edited = copy_of(node)
             edited.certificate.state = IssuanceState.ISSUANCE_STATE_ROTATE
-            workspace.put(edited)
+            transaction.stage(edited)
             _log.info("node must renew its certificate", node=node.id)
         phase = roots.phase_of(cluster.root_ca)
-        if complete and phase != RootPhase.ROOT_PHASE_STEADY and workspace.may_touch(Cluster, cluster.id):
-            edited_cluster = workspace.edit(cluster)
+        if complete and phase != RootPhase.ROOT_PHASE_STEADY and transaction.can_stage(Cluster, cluster.id):
+            edited_cluster = copy_of(cluster)
             edited_cluster.root_ca.CopyFrom(roots.next_phase(cluster.root_ca))
-            workspace.put(edited_cluster)
+            transaction.stage(edited_cluster)
             ended = RootPhase.Name(phase).removeprefix("ROOT_PHASE_").lower()
             _log.info("root rotation goes on", cluster=cluster.id, ended=ended)
             self._dirty = True
 
     @staticmethod
-    def _forget_removed(workspace: Workspace, cluster: Cluster) -> int | None:
+    def _forget_removed(transaction: Transaction, cluster: Cluster) -> int | None:
         """Ids whose certificates have expired need no memory."""
-        kept = [each for each in cluster.removed_nodes if each.not_after_unix_ms > workspace.now_ms]
-        if len(kept) != len(cluster.removed_nodes) and workspace.may_touch(Cluster, cluster.id):
-            edited = workspace.edit(cluster)
+        kept = [each for each in cluster.removed_nodes if each.not_after_unix_ms > transaction.now_unix_ms]
+        if len(kept) != len(cluster.removed_nodes) and transaction.can_stage(Cluster, cluster.id):
+            edited = copy_of(cluster)
             del edited.removed_nodes[:]
             edited.removed_nodes.extend(kept)
-            workspace.put(edited)
+            transaction.stage(edited)
         return min((each.not_after_unix_ms for each in kept), default=None)

@@ -10,7 +10,7 @@ from collections.abc import AsyncIterator, Sequence
 from dataclasses import replace
 from typing import Final
 
-from orch_manager import task_states as states
+from orch_manager import task_states
 from orch_manager.clock import Clock
 from orch_manager.control.quotas import quota_usage
 from orch_manager.control.unlocking import UnlockKeys
@@ -134,7 +134,9 @@ class ClusterApi:
             if (problems := node_problems(node))
         )
         answer.nodes_by_state.update(Counter(node_status(node) for node in nodes.values()))
-        answer.tasks_by_state.update(Counter(states.state_name(task.status.state) for task in self._store.all(Task)))
+        answer.tasks_by_state.update(
+            Counter(task_states.state_name(task.status.state) for task in self._store.all(Task))
+        )
         return answer
 
     @staticmethod

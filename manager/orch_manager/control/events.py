@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator
 
-from orch_manager import task_states as states
+from orch_manager import task_states
 from orch_manager.authorization.ownership import visible_matches
-from orch_manager.labels import NAMESPACE_LABEL
+from orch_manager.objects import NAMESPACE_LABEL
 from orch_manager.queries import labels_of, name_of
 from orch_manager.store.changes import Action, Event
 from orch_manager.store.schema import SCHEMA
@@ -20,9 +20,9 @@ from orch_rpc.errors import InvalidArgument, Unavailable
 
 def _task_words(old: Task | None, new: Task) -> tuple[str, str]:
     if old is None or old.status.state != new.status.state:
-        return states.state_name(new.status.state), new.status.error or new.status.message
+        return task_states.state_name(new.status.state), new.status.error or new.status.message
     if old.desired_state != new.desired_state:
-        return f"desired {states.state_name(new.desired_state)}", new.status.message
+        return f"desired {task_states.state_name(new.desired_state)}", new.status.message
     if old.status.health.state != new.status.health.state:
         return "health changed", new.status.health.last_output
     if old.status.message != new.status.message:

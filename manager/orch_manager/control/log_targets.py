@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from orch_manager import task_states as states
+from orch_manager import task_states
 from orch_manager.queries import resolve, tasks_within_stacks
 from orch_manager.store.tables import StoreReader
 from orch_proto.control_pb2 import LogsRequest
@@ -67,11 +67,13 @@ class LogTargets:
             return True
         if any(self._reader.get(Service, service_id) is not None for service_id in self._service_ids):
             return True
-        return any(self._is_readable(task) or states.is_wanted(task) for task in self._untaken())
+        return any(self._is_readable(task) or task_states.is_wanted(task) for task in self._untaken())
 
     def _is_readable(self, task: Task) -> bool:
         # An agent that has not received the task yet would report that there is nothing to follow.
-        return task.status.state > states.ASSIGNED or (task.status.state == states.ASSIGNED and not self._follow)
+        return task.status.state > task_states.ASSIGNED or (
+            task.status.state == task_states.ASSIGNED and not self._follow
+        )
 
     def _untaken(self) -> list[Task]:
         found = self._reader.find(Task, stack_id=self._stack_id) if self._stack_id else []

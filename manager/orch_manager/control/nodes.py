@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from orch_manager import task_states as states
+from orch_manager import task_states
 from orch_manager.members.changes import Changes
 from orch_manager.members.roles import Roles, is_wanted_manager
 from orch_manager.node_names import check_node_name, rename_notice
@@ -89,6 +89,6 @@ def removal_refusal(node: Node, *, force: bool) -> tuple[str, str] | None:
         return None
     if is_wanted_manager(node) or node.role == NodeRole.NODE_ROLE_MANAGER:
         return "it is a manager", "demote it first (orch node demote), or use --force"
-    if states.node_is_up(node):
+    if task_states.node_is_up(node):
         return "it is not down", "stop orchd or run orch cluster leave on that node, or use --force"
     return None

@@ -6,7 +6,7 @@ import hashlib
 from collections.abc import Callable, Collection
 from typing import Any, Final
 
-from orch_manager import task_states as states
+from orch_manager import task_states
 from orch_manager.authorization.scope import rechecked
 from orch_manager.ca.revocation import remember_removed
 from orch_manager.clock import Clock, IdSource
@@ -28,8 +28,8 @@ from orch_manager.control_loops.orchestrator.dependencies import begin_waiting
 from orch_manager.control_loops.orchestrator.rolling_update import TAKEN_BACK
 from orch_manager.dispatcher.calls import NodeCallClient
 from orch_manager.errors import translate_errors
+from orch_manager.objects import missing_references, referenced_ids
 from orch_manager.queries import kind_of, label_of, name_of, resolve
-from orch_manager.references import missing_references, referenced_ids
 from orch_manager.registry_logins import login_for, refuse_login
 from orch_manager.store.schema import Kind, StoreObject
 from orch_manager.store.store import Store
@@ -105,7 +105,9 @@ class Objects:
         """
         label = request.spec.WhichOneof("spec")
         if label not in _MADE_BY_PEOPLE:
-            raise InvalidArgument("cannot create the object", f"a {label or 'nothing'} is not created this way")
+            raise InvalidArgument(
+                "cannot create the object", f"a {label} cannot be created this way" if label else "the spec is empty"
+            )
         spec = getattr(request.spec, label)
         what = f"cannot create {label} {spec.annotations.name}"
         _check(label, spec, what)
@@ -115,7 +117,7 @@ class Objects:
         write = rechecked(request, lambda transaction: self._write_new(transaction, label, spec, object_id, what))
         with translate_errors(what):
             written = await self._store.update(write, reason=f"create {label}")
-        _log.info("created", kind=label, name=spec.annotations.name, id=object_id)
+        _log.info("object.created", kind=label, name=spec.annotations.name, id=object_id)
         return self._as_it_is(written)
 
     def _write_new(self, transaction: Transaction, label: str, spec: Any, object_id: str, what: str) -> StoreObject:
@@ -199,7 +201,7 @@ class Objects:
 
         with translate_errors(what):
             written, warnings = await self._store.update(rechecked(request, write), reason=f"update {label_of(kind)}")
-        _log.info("updated", kind=label_of(kind), name=name_of(present), id=present.id)
+        _log.info("object.updated", kind=label_of(kind), name=name_of(present), id=present.id)
         updated = self._as_it_is(written)
         if isinstance(present, Node) and isinstance(updated, Node):
             return updated, warnings + self._nodes.warnings(self._store, present, updated)
@@ -209,7 +211,7 @@ class Objects:
     def _new_spec(spec: Spec, kind: Kind, what: str) -> Any:
         label = spec.WhichOneof("spec")
         if label is None or _KINDS.get(label) is not kind:
-            raise InvalidArgument(what, f"the specification is of a {label or 'nothing'}")
+            raise InvalidArgument(what, f"the spec describes a {label}" if label else "the spec is empty")
         return getattr(spec, label)
 
     @staticmethod
@@ -371,7 +373,7 @@ class Objects:
             if node is not None:
                 await self._nodes.leave_managers(self._store, node, what, force=request.force)
             object_id, name = await self._store.update(rechecked(request, write), reason=f"remove {label_of(kind)}")
-        _log.info("removed", kind=label_of(kind), name=name, id=object_id)
+        _log.info("object.removed", kind=label_of(kind), name=name, id=object_id)
         return object_id, name, warnings + self._nodes.warnings(self._store, node, None)
 
 
@@ -387,7 +389,7 @@ def _check(label: str, spec: Any, what: str) -> None:
     problems += spec_size_problems(spec)
     if label in ("secret", "config") and not spec.data:
         # A request that only updates labels carries no content.
-        problems = [problem for problem in problems if problem != "it has no content"]
+        problems = [problem for problem in problems if problem != validation.NO_CONTENT]
     if problems:
         raise InvalidArgument(what, "; ".join(problems), "fix the spec and try again")
 
@@ -433,7 +435,7 @@ def _in_use(reader: StoreReader, item: StoreObject, *, force: bool) -> str:  # n
             if item.id in referenced_ids(service.spec.task)
         }
         if isinstance(item, Network):
-            users |= {task.service_name for task in reader.all(Task) if item.id in states.networks_of(task)}
+            users |= {task.service_name for task in reader.all(Task) if item.id in task_states.networks_of(task)}
         return _used_by(users)
     if isinstance(item, Volume):
         name = item.spec.annotations.name

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from orch_manager.cluster_policy import cluster_rules
+from orch_manager.objects import cluster_rules
 from orch_manager.store.tables import StoreReader
 from orch_model import privileges
 from orch_model.network.features import required_features

@@ -8,9 +8,10 @@ from collections.abc import AsyncIterator
 from contextlib import suppress
 from typing import Any, Final
 
-from orch_manager import task_states as states
+from orch_manager import task_states
 from orch_manager.authorization.image_scope import confine_image_call
 from orch_manager.control.log_targets import LogTargets, find_target
+from orch_manager.dispatcher.session import END_OF_STREAM
 from orch_manager.image_sources import record_source
 from orch_manager.queries import name_of, resolve
 from orch_manager.registry_logins import login_for
@@ -18,7 +19,6 @@ from orch_manager.relay.broker import Relay, RelayBroker
 from orch_manager.relay.grants import Errands
 from orch_manager.relay.merge import LineMerger
 from orch_manager.store.store import Store
-from orch_manager.streaming import END_OF_STREAM
 from orch_proto.control_pb2 import LogsRequest
 from orch_proto.node_pb2 import CallError, LogLine, LogLines, LogsCall, LogsOptions, RelayCall, RelayOutput
 from orch_proto.objects_pb2 import Node, Task
@@ -168,8 +168,8 @@ class Streams:
     def _running_task(self, target: str, *, alone: bool) -> Task:
         """Returns the target's running task with the lowest slot. With `alone`, several matches are an error."""
         what = f"cannot reach '{target}'"
-        tasks = [task for task in find_target(self._store, target)[1] if states.is_wanted(task)]
-        running = [task for task in tasks if task.status.state in (states.RUNNING, states.STARTING)]
+        tasks = [task for task in find_target(self._store, target)[1] if task_states.is_wanted(task)]
+        running = [task for task in tasks if task.status.state in (task_states.RUNNING, task_states.STARTING)]
         if not running:
             raise FailedPrecondition(what, "none of its tasks is running", "check them with orch ps")
         if alone and len(running) > 1:

@@ -60,6 +60,8 @@ from orch_proto.types_pb2 import (
 _Value = TypeVar("_Value")
 #: Problems as sentences without a full stop.
 Problems = Iterator[str]
+NO_CONTENT: Final = "it has no content"
+
 _SERVICE_NAME: Final = re.compile(r"^[a-zA-Z0-9]([-_a-zA-Z0-9]*[a-zA-Z0-9])?$")
 _OBJECT_NAME: Final = re.compile(r"^[a-zA-Z0-9]+(?:[a-zA-Z0-9._-]*[a-zA-Z0-9])?$")
 _STACK_NAME: Final = re.compile(r"^[a-z0-9][a-z0-9_-]*$")
@@ -332,7 +334,7 @@ def secret(spec: SecretSpec) -> Problems:
     """Yields the problems with a secret."""
     yield from _object_name(spec.annotations.name, "secret", defaults.SECRET_NAME_LENGTH)
     if not spec.data:
-        yield "it has no content"
+        yield NO_CONTENT
     if len(spec.data) >= defaults.SECRET_BYTES:
         yield f"it has {len(spec.data)} bytes but must have fewer than {defaults.SECRET_BYTES}"
     yield from _template(spec)

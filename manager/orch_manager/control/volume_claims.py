@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from orch_manager import task_states as states
-from orch_manager.cluster_policy import cluster_rules
+from orch_manager import task_states
 from orch_manager.control_loops.cleanup.volume_claims import set_claims
 from orch_manager.control_loops.scheduler.affinity import Affinities
 from orch_manager.control_loops.scheduler.nodes import NodeSet
 from orch_manager.control_loops.scheduler.volumes import local_volumes
+from orch_manager.objects import cluster_rules
 from orch_manager.store.tables import StoreReader
 from orch_manager.store.transaction import Transaction
 from orch_proto.objects_pb2 import Node, Service, Task
@@ -86,7 +86,7 @@ def _dependents(reader: StoreReader, node: Node) -> dict[str, set[str]]:
     for service in reader.all(Service):
         if service.pending_delete or service.spec.task.placement.ignore_volume_location:
             continue
-        for task in filter(states.is_wanted, reader.find(Task, service_id=service.id)):
+        for task in filter(task_states.is_wanted, reader.find(Task, service_id=service.id)):
             volumes = held.intersection(local_volumes(task))
             if volumes and node.id in (
                 (task.node_id,) if task.node_id else Affinities([task], nodes).of(task).node_ids

@@ -14,16 +14,14 @@ import time
 from collections.abc import Callable, Sequence
 from typing import Final, Protocol
 
-from orch_manager.clock import Clock, IdSource
+from orch_manager.clock import Clock
 from orch_manager.store.errors import StoreBusy, TransactionError
 from orch_manager.store.schema import Kind, StoreObject
 from orch_manager.store.store import Store
 from orch_manager.store.tables import StoreReader
 from orch_manager.store.transaction import Transaction
 from orch_manager.store.watch import Resync, Watch
-from orch_manager.store.workspace import Workspace
 from orch_model.support import logs
-from orch_proto import defaults
 from orch_raft.errors import ProposalOutcomeUnknown, ProposalQueueFull
 
 _log = logs.get("loops")
@@ -48,7 +46,7 @@ class ControlLoop(Protocol):
         """Handles a change to an object, including changes made by this loop."""
         ...
 
-    def step(self, workspace: Workspace) -> int | None:
+    def step(self, transaction: Transaction) -> int | None:
         """Performs the work that is due.
 
         Returns:
@@ -68,7 +66,6 @@ class LoopDriver:
         store: the cluster state.
         loops: the loops, in execution order.
         clock: the time source.
-        ids: generates object IDs.
         on_step: called with the duration of each step in seconds, for metrics.
     """
 
@@ -78,13 +75,11 @@ class LoopDriver:
         loops: Sequence[ControlLoop],
         *,
         clock: Clock,
-        ids: IdSource,
         on_step: Callable[[float], None] = lambda _seconds: None,
     ) -> None:
         self._store = store
         self._loops = loops
         self._clock = clock
-        self._ids = ids
         self._on_step = on_step
         self._retry_s = _RETRY_S
         self._deadline_ms: int | None = None
@@ -169,11 +164,9 @@ class LoopDriver:
         if self._began:
             self._reset(transaction)
         self._began = True
-        workspace = Workspace(
-            transaction, term=self._store.term, ids=self._ids, room=defaults.TRANSACTION_CHANGES, on_write=self._tell
-        )
-        deadlines = [loop.step(workspace) for loop in self._loops]
+        transaction.term, transaction.on_stage = self._store.term, self._tell
+        deadlines = [loop.step(transaction) for loop in self._loops]
         self._deadline_ms = min((deadline for deadline in deadlines if deadline is not None), default=None)
-        workspace.flush()
-        self._own = set(workspace.touched)
+        transaction.flush()
+        self._own = set(transaction.staged)
         self._on_step(time.perf_counter() - started)

@@ -10,9 +10,9 @@ from collections import Counter
 from collections.abc import Iterator
 from typing import Final
 
-from orch_manager import task_states as states
-from orch_manager.cluster_policy import cluster_rules
+from orch_manager import task_states
 from orch_manager.dispatcher.endpoints import EndpointBook, meshed_network
+from orch_manager.objects import cluster_rules
 from orch_manager.registry_logins import login_secret, stack_name
 from orch_manager.store.schema import Kind, StoreObject
 from orch_manager.store.tables import StoreReader
@@ -39,7 +39,7 @@ _MESSAGE_BYTES: Final = defaults.MESSAGE_BYTES // 2
 
 
 def _needs(reader: StoreReader, task: Task) -> frozenset[Key]:
-    if states.has_ended(task):
+    if task_states.has_ended(task):
         return frozenset()
     container = task.spec.container
     keys: set[Key] = {(Network, attachment.network_id) for attachment in task.networks}
@@ -120,8 +120,8 @@ class NodeAssignments:
         return (
             old.desired_state != new.desired_state
             or old.limits_version != new.limits_version
-            or (old.status.state < states.ASSIGNED) != (new.status.state < states.ASSIGNED)
-            or states.has_ended(old) != states.has_ended(new)
+            or (old.status.state < task_states.ASSIGNED) != (new.status.state < task_states.ASSIGNED)
+            or task_states.has_ended(old) != task_states.has_ended(new)
         )
 
     def refuse(self, task_id: str) -> None:
@@ -184,7 +184,7 @@ class NodeAssignments:
 
     def _task_change(self, task_id: str, touched: dict[Key, None]) -> AssignmentChange | None:
         task = self._reader.get(Task, task_id)
-        mine = task is not None and task.node_id == self._node_id and task.status.state >= states.ASSIGNED
+        mine = task is not None and task.node_id == self._node_id and task.status.state >= task_states.ASSIGNED
         needs = _needs(self._reader, task) if task is not None and mine else frozenset()
         before = self._needs.pop(task_id, frozenset())
         if needs:

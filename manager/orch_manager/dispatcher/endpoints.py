@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from orch_manager import task_states as states
+from orch_manager import task_states
 from orch_manager.store.tables import StoreReader
 from orch_model.modes import slot_of
 from orch_model.network.addressing import by_family
@@ -23,14 +23,14 @@ def alias_in_stack(service: Service, stack: Stack | None) -> str:
 def gets_traffic(task: Task) -> bool:
     """Returns whether a task belongs in the load balancers: running, healthy and not being stopped."""
     return (
-        task.status.state == states.RUNNING
-        and task.desired_state <= states.RUNNING
+        task.status.state == task_states.RUNNING
+        and task.desired_state <= task_states.RUNNING
         and task.status.health.state != HealthState.HEALTH_STATE_UNHEALTHY
     )
 
 
 def _is_on_network(task: Task) -> bool:
-    return task.status.state >= states.ASSIGNED and not states.has_ended(task)
+    return task.status.state >= task_states.ASSIGNED and not task_states.has_ended(task)
 
 
 def describe(reader: StoreReader, service: Service) -> ServiceEndpoints:
@@ -63,7 +63,7 @@ def describe(reader: StoreReader, service: Service) -> ServiceEndpoints:
     for task in sorted(reader.find(Task, service_id=service.id), key=lambda each: (each.slot, each.id)):
         node = reader.get(Node, task.node_id)
         # Tasks on an unreachable node may still be running, but traffic sent to them would be lost.
-        if _is_on_network(task) and node is not None and states.node_is_up(node):
+        if _is_on_network(task) and node is not None and task_states.node_is_up(node):
             _know_left_networks(reader, task, described, on, short)
             _add_task(task, node, on)
     described.ingress_network_id = _ingress_network(reader, described)

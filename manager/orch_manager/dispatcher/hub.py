@@ -7,7 +7,7 @@ from collections import Counter
 from collections.abc import Sequence
 from contextlib import suppress
 
-from orch_manager import task_states as states
+from orch_manager import task_states
 from orch_manager.clock import Clock, IdSource
 from orch_manager.dispatcher.assignments import NodeAssignments
 from orch_manager.dispatcher.data_paths import why_taken
@@ -132,7 +132,7 @@ class Hub:
             told = self._service_changed(task.service_id) if changes_endpoints(before, after) else []
             if _is_leaving(after) and not _is_leaving(before):
                 self._part(task, told if before is not None and gets_traffic(before) else [])
-            elif after is None or states.has_ended(after):
+            elif after is None or task_states.has_ended(after):
                 self.partings.forget([task.id])
             return
         if event.kind is Service:
@@ -201,7 +201,7 @@ class Hub:
         if not isinstance(old, Node):
             self.liveness.expect_first_word(event.object_id, self.clock.monotonic_s())
             self._liveness_changed.set()
-        elif states.node_is_up(old) != states.node_is_up(event.new):
+        elif task_states.node_is_up(old) != task_states.node_is_up(event.new):
             for service_id in {task.service_id for task in self.store.find(Task, node_id=event.object_id)}:
                 self._service_changed(service_id)
         if not isinstance(old, Node) or _data_path(old) != _data_path(event.new):
@@ -313,7 +313,7 @@ class Hub:
         """Marks a node down at once, because its agent has stopped all tasks and is about to exit."""
         reason = reason or NODE_STOP_REASON_LEAVE
         self.liveness.forget(session.node_id)
-        why = f"it {states.stop_phrase(reason, is_down=True)}"
+        why = f"it {task_states.stop_phrase(reason, is_down=True)}"
         await self._mark_down([session.node_id], why=why, reconnect=False, stop_reason=reason)
 
     # ---- liveness ------------------------------------------------------------------------------------
@@ -380,7 +380,7 @@ def _record_refusal(node: Node, why: str) -> None:
 
 def _is_leaving(task: Task | None) -> bool:
     """Returns whether a running task should no longer receive traffic."""
-    return task is not None and task.status.state == states.RUNNING and not gets_traffic(task)
+    return task is not None and task.status.state == task_states.RUNNING and not gets_traffic(task)
 
 
 def _data_path(node: Node) -> tuple[str, bytes]:

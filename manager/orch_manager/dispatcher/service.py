@@ -12,10 +12,9 @@ import grpc.aio
 from orch_manager.dispatcher import statuses
 from orch_manager.dispatcher.assignments import in_messages
 from orch_manager.dispatcher.hub import Hub
-from orch_manager.dispatcher.session import AgentSession, ended_error
+from orch_manager.dispatcher.session import END_OF_STREAM, AgentSession, ended_error
 from orch_manager.errors import translate_errors
 from orch_manager.forwarding.leader import Leader
-from orch_manager.streaming import END_OF_STREAM
 from orch_model.support import logs
 from orch_proto import defaults
 from orch_proto.dispatcher_pb2 import (

@@ -5,13 +5,17 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from collections.abc import Iterable
-from typing import Final
+from typing import Any, Final
+
+import grpc
 
 from orch_manager.dispatcher.assignments import NodeAssignments
 from orch_proto.dispatcher_pb2 import ManagerMessage, SessionEnd
 from orch_proto.node_pb2 import NodeCall, NodeCallResult
 from orch_rpc.errors import Cancelled, ResourceExhausted, Unavailable
 
+#: The value that `context.read()` returns once the peer has closed its side of a stream.
+END_OF_STREAM: Final[Any] = grpc.aio.EOF  # type: ignore[attr-defined]  # missing in the stubs
 #: The session is closed if an agent leaves this many messages unread.
 _OUTBOX_MESSAGES: Final = 1_000
 #: The limit on concurrent calls to one node.
@@ -104,7 +108,7 @@ class AgentSession:
         for answer in self._calls.values():
             if not answer.done():
                 answer.set_exception(
-                    Unavailable(f"cannot query node {self.node_id}", "its agent disconnected", "repeat")
+                    Unavailable(f"cannot query node {self.node_id}", "its agent disconnected", "try again")
                 )
         self._calls.clear()
 

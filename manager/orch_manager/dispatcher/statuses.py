@@ -10,7 +10,7 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 
-from orch_manager import task_states as states
+from orch_manager import task_states
 from orch_manager.clock import ID_LENGTH
 from orch_manager.control_loops.scheduler.constraints import first_broken
 from orch_manager.store.store import Store
@@ -51,12 +51,12 @@ def refusal(task: Task | None, update: TaskStatusUpdate, node_id: str) -> str:
         return "unknown task"
     if task.node_id != node_id:
         return "another node's task"
-    if update.status.state < states.ASSIGNED or update.status.state not in TaskState.values():
+    if update.status.state < task_states.ASSIGNED or update.status.state not in TaskState.values():
         return "invalid state"
     before, after = task.status.state, update.status.state
     if after < before:
         return "stale status"
-    if after != before and states.has_ended(task):
+    if after != before and task_states.has_ended(task):
         return "task already finished"
     return "too large" if update.status.ByteSize() > defaults.BATCH_BYTES else ""
 
@@ -84,7 +84,7 @@ def apply(transaction: Transaction, node_id: str, updates: Iterable[TaskStatusUp
         _convert_times(current.status, lambda at_ms: max(1, min(at_ms, transaction.now_unix_ms)))
         if started_ms and current.status.container.started_at_unix_ms:
             current.status.container.started_at_unix_ms = started_ms
-        if update.status.state == states.RUNNING and not current.running_since_unix_ms:
+        if update.status.state == task_states.RUNNING and not current.running_since_unix_ms:
             current.running_since_unix_ms = current.status.timestamp_unix_ms
         current.status.applied_by = node_id
         current.status.term = term
@@ -104,9 +104,11 @@ def adoption_refusal(transaction: Transaction, node_id: str, replacement: Replac
     service = transaction.get(Service, old.service_id)
     if service is None or service.pending_delete:
         return "its service is gone"
-    if not states.has_ended(old):
+    if not task_states.has_ended(old):
         return "the replaced task has not finished"
-    return ("" if states.is_wanted(old) else _slot_refusal(transaction, old)) or _resource_refusal(transaction, old)
+    return ("" if task_states.is_wanted(old) else _slot_refusal(transaction, old)) or _resource_refusal(
+        transaction, old
+    )
 
 
 def _resource_refusal(transaction: Transaction, old: Task) -> str:
@@ -114,11 +116,11 @@ def _resource_refusal(transaction: Transaction, old: Task) -> str:
     node = transaction.get(Node, old.node_id)
     if node is None or not old.assigned_resources:
         return ""
-    withdrawn = set() if states.is_wanted(old) else {rival.id for rival in _rivals(transaction, old)}
+    withdrawn = set() if task_states.is_wanted(old) else {rival.id for rival in _rivals(transaction, old)}
     taken = [
         each
         for task in transaction.find(Task, node_id=node.id)
-        if states.holds_resources(task) and task.id not in withdrawn
+        if task_states.holds_resources(task) and task.id not in withdrawn
         for each in task.assigned_resources
     ]
     is_free = generic_resources.are_free(old.assigned_resources, node.description.resources.generic, taken)
@@ -135,11 +137,11 @@ def _slot_refusal(transaction: Transaction, old: Task) -> str:
         return "its node no longer meets the constraints"
     if not rivals:
         return "its slot was removed"
-    if any(rival.status.state >= states.RUNNING or rival.spec_version != old.spec_version for rival in rivals):
+    if any(rival.status.state >= task_states.RUNNING or rival.spec_version != old.spec_version for rival in rivals):
         return "its slot was given to another task"
     mine = {(attachment.network_id, address) for attachment in old.networks for address in attachment.addresses}
     for other in transaction.all(Task):
-        if not states.has_ended(other) and any(
+        if not task_states.has_ended(other) and any(
             (attachment.network_id, address) in mine
             for attachment in other.networks
             for address in attachment.addresses
@@ -153,7 +155,7 @@ def _rivals(transaction: Transaction, old: Task) -> list[Task]:
     return [
         task
         for task in transaction.find(Task, slot=(old.service_id, old.slot))
-        if states.is_wanted(task) and task.id != old.id and (task.slot or task.node_id == old.node_id)
+        if task_states.is_wanted(task) and task.id != old.id and (task.slot or task.node_id == old.node_id)
     ]
 
 
@@ -216,8 +218,8 @@ def take(
             latest.pop(replacement.task_id, None)
             continue
         old = transaction.edit(Task, replacement.replaces)
-        if states.is_wanted(old):
-            old.desired_state = states.SHUTDOWN
+        if task_states.is_wanted(old):
+            old.desired_state = task_states.SHUTDOWN
             transaction.update(old)
         else:
             _withdraw(transaction, _rivals(transaction, old))
@@ -230,7 +232,7 @@ def _withdraw(transaction: Transaction, rivals: Iterable[Task]) -> None:
     """Shuts down the leader's own replacements, which are not running yet."""
     for rival in rivals:
         edited = transaction.edit(Task, rival.id)
-        edited.desired_state = states.SHUTDOWN
+        edited.desired_state = task_states.SHUTDOWN
         edited.status.message = "the original node has already filled its slot"
         transaction.update(edited)
 
@@ -242,11 +244,11 @@ def _adopted(old: Task, replacement: Replacement, now_ms: int, term: int) -> Tas
         task.ClearField(name)
     task.id = replacement.task_id
     task.replaces = old.id
-    task.desired_state = states.RUNNING if replacement.desired_state == states.RUNNING else states.READY
+    task.desired_state = task_states.RUNNING if replacement.desired_state == task_states.RUNNING else task_states.READY
     latest_ms = now_ms + restart.backoff_ms(old.spec.restart, replacement.restart_count)
     task.not_before_unix_ms = max(0, min(replacement.not_before_unix_ms, latest_ms))
     task.restart_count = replacement.restart_count
-    states.set_status(
-        task, states.ASSIGNED, "created by its node while no leader was reachable", now_ms=now_ms, term=term
+    task_states.set_status(
+        task, task_states.ASSIGNED, "created by its node while no leader was reachable", now_ms=now_ms, term=term
     )
     return task

@@ -13,7 +13,7 @@ from prometheus_client import CollectorRegistry, Histogram
 from prometheus_client import Counter as CounterMetric
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
 
-from orch_manager import task_states as states
+from orch_manager import task_states
 from orch_manager.clock import Clock
 from orch_manager.members import quorum
 from orch_manager.members.view import members_of
@@ -232,11 +232,11 @@ class StateCollector:
 
     def _tasks(self) -> Iterator[Metric]:
         family = GaugeMetricFamily("orch_tasks", "Tasks by observed state.", labels=["state"])
-        counted: Counter[str] = Counter({states.state_name(state): 0 for state in TaskState.values()})
+        counted: Counter[str] = Counter({task_states.state_name(state): 0 for state in TaskState.values()})
         oldest_ms, now_ms = 0, self._clock.unix_ms()
         for task in self._store.all(Task):
-            counted[states.state_name(task.status.state)] += 1
-            if task.status.state <= states.PENDING and states.is_wanted(task):
+            counted[task_states.state_name(task.status.state)] += 1
+            if task.status.state <= task_states.PENDING and task_states.is_wanted(task):
                 oldest_ms = max(oldest_ms, now_ms - task.meta.created_at_unix_ms)
         for state, count in counted.items():
             family.add_metric([state], count)
@@ -270,7 +270,7 @@ class StateCollector:
             alive = sum(
                 1
                 for task in reader.find(Task, service_id=service.id)
-                if task.status.state == states.RUNNING and states.is_wanted(task)
+                if task.status.state == task_states.RUNNING and task_states.is_wanted(task)
             )
             running.add_metric(named, alive)
             if service.update_status.state:

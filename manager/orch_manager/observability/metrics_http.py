@@ -69,9 +69,9 @@ class MetricsServer:
 
     def _answer(self, request: list[str], headers: dict[str, str]) -> bytes:
         if len(request) < 2 or request[0] not in ("GET", "HEAD"):
-            return _response("405 Method Not Allowed", "text/plain", b"only GET is possible\n")
+            return _response("405 Method Not Allowed", "text/plain", b"only GET and HEAD are supported\n")
         if request[1].partition("?")[0] != "/metrics":
-            return _response("404 Not Found", "text/plain", b"the page is /metrics\n")
+            return _response("404 Not Found", "text/plain", b"metrics are at /metrics\n")
         encode, content_type = choose_encoder(headers.get("accept", ""))
         body = encode(self._registry)
         return _response("200 OK", content_type, body if request[0] == "GET" else b"")

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from orch_manager import task_states as states
+from orch_manager import task_states
 from orch_manager.store.changes import Event
 from orch_manager.store.store import Store
 from orch_manager.store.watch import Resync
@@ -25,20 +25,26 @@ def _task_line(old: Task | None, new: Task | None) -> None:
         return
     if old is None or old.status.state != new.status.state:
         bound.info(
-            f"task {states.state_name(new.status.state)}",
+            "task.state",
+            state=task_states.state_name(new.status.state),
             node=new.node_id,
             reason=new.status.error or new.status.message,
         )
-    elif old.status.message != new.status.message and new.status.state <= states.PENDING:
+    elif old.status.message != new.status.message and new.status.state <= task_states.PENDING:
         bound.info("task.waiting", reason=new.status.message)
     if old is not None and old.desired_state != new.desired_state:
-        bound.info(f"task wanted {states.state_name(new.desired_state)}", node=new.node_id, reason=new.status.message)
+        bound.info(
+            "task.desired_state",
+            state=task_states.state_name(new.desired_state),
+            node=new.node_id,
+            reason=new.status.message,
+        )
 
 
 def _node_line(old: Node | None, new: Node | None) -> None:
     if new is not None and (old is None or node_status(old) != node_status(new)):
         reason = node_problems(new) or new.status.message
-        _log.info(f"node {node_status(new)}", node=new.id, hostname=new.description.hostname, reason=reason)
+        _log.info("node.state", state=node_status(new), node=new.id, hostname=new.description.hostname, reason=reason)
     elif new is None and old is not None:
         _log.info("node.removed", node=old.id, hostname=old.description.hostname)
 
@@ -57,9 +63,14 @@ async def run(store: Store) -> None:
 def _audit_rejection(store: Store, event: Event) -> None:
     """Adds a task that its node has just rejected to the audit log. Some checks run as late as the start."""
     old, task = event.old, event.new
-    if not isinstance(old, Task) or not isinstance(task, Task) or states.has_ended(old) or not states.failed(task):
+    if (
+        not isinstance(old, Task)
+        or not isinstance(task, Task)
+        or task_states.has_ended(old)
+        or not task_states.failed(task)
+    ):
         return
-    if task.status.state == states.REJECTED or task.status.reason in (FAILURE_REASON_MOUNT, FAILURE_REASON_START):
+    if task.status.state == task_states.REJECTED or task.status.reason in (FAILURE_REASON_MOUNT, FAILURE_REASON_START):
         node = store.get(Node, task.node_id)
         caller = Caller(CallerKind.WORKER, task.node_id, address=node.status.address if node else "")
         record_refusal("Node/StartTask", caller, f"task {task.id} of service {task.service_name}", task.status.error)

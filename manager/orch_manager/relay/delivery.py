@@ -7,7 +7,7 @@ import re
 from collections.abc import AsyncIterator
 from typing import Final
 
-from orch_manager import task_states as states
+from orch_manager import task_states
 from orch_manager.dispatcher.calls import NodeCallClient
 from orch_manager.relay.broker import RelayBroker
 from orch_manager.relay.grants import Errands
@@ -78,7 +78,7 @@ class ImageDelivery:
                         elif kind == "error":
                             raise from_call_error(output.error.code, output.error.message)
                         elif kind == "result":
-                            _log.info("image.passed", image=request.reference, bytes=passed_on, node=request.node_id)
+                            _log.info("image.relayed", image=request.reference, bytes=passed_on, node=request.node_id)
                             return
                 raise Unavailable(what, f"node {hostname} aborted the transfer")
             except OrchError as error:
@@ -101,7 +101,7 @@ class ImageDelivery:
             return
         for task in self._store.find(Task, node_id=request.node_id):
             digests = [each.image_digest for each in all_images(task.spec.container)]
-            if request.image_id in digests and states.is_wanted(task):
+            if request.image_id in digests and task_states.is_wanted(task):
                 return
         raise PermissionDenied(what, f"no task on node {request.node_id} runs it")
 
@@ -123,7 +123,7 @@ class ImageDelivery:
         preferred = {
             normal_architecture(platform.architecture)
             for task in self._store.find(Task, node_id=request.node_id)
-            if task.spec.container.image_digest == request.image_id and states.is_wanted(task)
+            if task.spec.container.image_digest == request.image_id and task_states.is_wanted(task)
             for platform in task.spec.placement.platforms
         } or {wanted}
         answers = sorted(answers, key=lambda one: one.result.image_inspect.image.platform.architecture not in preferred)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from orch_manager import task_states as states
+from orch_manager import task_states
 from orch_manager.store.tables import StoreReader
 from orch_model.image_mounts import all_images
 from orch_proto import defaults
@@ -53,7 +53,7 @@ def _containers(reader: StoreReader) -> Iterator[ContainerSpec]:
         yield from all_images(service.spec.task.container)
         yield from all_images(service.previous_spec.task.container)
     for task in reader.all(Task):
-        if states.is_wanted(task):
+        if task_states.is_wanted(task):
             yield from all_images(task.spec.container)
 
 

@@ -4,12 +4,14 @@ Written objects carry `PENDING_VERSION`, because their real version is a log ind
 based on such an object applies only if the same entry wrote that version (see `changes.py`).
 """
 
-from dataclasses import dataclass, field
+from collections.abc import Callable
+from dataclasses import dataclass
 from typing import cast
 
 from orch_manager.store.errors import DuplicateId, NameTaken, ObjectMutated, ObjectNotFound, VersionConflict
-from orch_manager.store.schema import KINDS, SCHEMA, AnyKind, StoreObject, T, copy_of, label, wrap
+from orch_manager.store.schema import KINDS, SCHEMA, AnyKind, Kind, StoreObject, T, copy_of, label, wrap
 from orch_manager.store.tables import StoreReader, Table
+from orch_proto import defaults
 from orch_proto.objects_pb2 import (
     CHANGE_ACTION_CREATE,
     CHANGE_ACTION_DELETE,
@@ -21,6 +23,11 @@ from orch_proto.objects_pb2 import (
 
 #: The placeholder version of an object whose log entry has no index yet.
 PENDING_VERSION = 2**64 - 1
+#: The objects that can still be staged beyond the byte limit, so that a task and its replacement stay together.
+_SPARE_OBJECTS = 3
+
+#: Receives the kind, ID, old version and new version of a written object.
+WriteListener = Callable[[Kind, str, StoreObject | None, StoreObject | None], None]
 
 
 class PendingState:
@@ -54,7 +61,9 @@ class PendingState:
 
     def set(self, kind: AnyKind, object_id: str, item: StoreObject | None) -> "Undo":
         """Stores an object, or deletes it if `item` is None. Returns an undo record."""
-        table = self._tables.setdefault(kind, Table(kind))
+        if kind not in self._tables:
+            self._tables[kind] = Table(kind)
+        table = self._tables[kind]
         covered = self._covered[kind]
         undo = Undo(kind, object_id, object_id in covered, table.objects.get(object_id))
         covered.add(object_id)
@@ -85,40 +94,35 @@ class Undo:
     item: StoreObject | None
 
 
-@dataclass(slots=True)
-class Transaction:
-    """What a function given to `Store.update` reads and writes through. Not to be used after that function returned."""
+class Transaction(PendingState):
+    """The state that a function passed to `Store.update` reads and writes. It is invalid once the function returns.
 
-    _overlay: PendingState
-    _now_unix_ms: int
-    changes: StoreChanges = field(default_factory=StoreChanges)
-    _undo: list[Undo] = field(default_factory=list)
+    `create`, `update` and `delete` validate and record each change immediately. The control loops write the same
+    object several times per step, so they use `stage` and `stage_delete`, and `flush` records only the final version.
 
-    @property
-    def now_unix_ms(self) -> int:
-        """The time that this transaction's writes carry."""
-        return self._now_unix_ms
+    Args:
+        batch: the uncommitted changes of the batch. The transaction shares them and adds its own.
+        now_unix_ms: the timestamp of the writes.
+    """
+
+    def __init__(self, batch: PendingState, now_unix_ms: int) -> None:
+        self._base, self._tables, self._covered = batch._base, batch._tables, batch._covered
+        self.now_unix_ms = now_unix_ms
+        self.changes = StoreChanges()
+        #: The leader's term, for the task statuses that the control loops write.
+        self.term = 0
+        #: Called after every staged write.
+        self.on_stage: WriteListener = lambda *_: None
+        #: The staged objects, each with its version from before it was first staged.
+        self.staged: dict[tuple[Kind, str], StoreObject | None] = {}
+        self._staged_bytes = 0
+        self._staged_limit = defaults.TRANSACTION_CHANGES
+        self._undo: list[Undo] = []
 
     @property
     def written(self) -> set[tuple[AnyKind, str]]:
         """The kind and ID of every object that this transaction creates, updates or deletes."""
         return {(undo.kind, undo.object_id) for undo in self._undo}
-
-    def get(self, kind: type[T], object_id: str) -> T | None:
-        """The object with an id, own writes included. Shared with all readers: not to be edited."""
-        return self._overlay.get(kind, object_id)
-
-    def find(self, kind: type[T], **keys: object) -> list[T]:
-        """The objects that stand under every key, own writes included. Not to be edited.
-
-        Raises:
-            UnknownIndex: the kind has no index of that name.
-        """
-        return self._overlay.find(kind, **keys)
-
-    def all(self, kind: type[T]) -> list[T]:
-        """Every object of a kind, own writes included. Not to be edited."""
-        return self._overlay.all(kind)
 
     def edit(self, kind: type[T], object_id: str) -> T:
         """Returns a copy of an object to modify and pass to `update`.
@@ -126,7 +130,7 @@ class Transaction:
         Raises:
             ObjectNotFound: the object does not exist.
         """
-        current = self._overlay.get(kind, object_id)
+        current = self.get(kind, object_id)
         if current is None:
             raise ObjectNotFound(label(kind), object_id)
         return copy_of(current)
@@ -142,18 +146,12 @@ class Transaction:
         kind = type(item)
         if not item.id:
             raise ValueError(f"cannot create a {label(kind)} without an ID")
-        if self._overlay.get(kind, item.id) is not None:
+        if self.get(kind, item.id) is not None:
             raise DuplicateId(label(kind), item.id)
-        self._check_unique(kind, item)
-        fresh = copy_of(item)
-        fresh.meta.Clear()
-        fresh.meta.created_at_unix_ms = self._now_unix_ms
-        self._put(kind, fresh, CHANGE_ACTION_CREATE, base_version=0)
+        self._record_create(item)
 
-    def update(self, item: StoreObject, *, created_at_unix_ms: int = 0) -> None:
+    def update(self, item: StoreObject) -> None:
         """Replaces an object with a modified copy, provided that the version in the copy's `meta` is current.
-
-        The creation time is preserved, unless `created_at_unix_ms` corrects it after a clock step.
 
         Raises:
             ObjectNotFound: the object does not exist.
@@ -162,9 +160,80 @@ class Transaction:
             ObjectMutated: `item` is the stored object instead of a copy.
         """
         kind = type(item)
-        current = self._overlay.get(kind, item.id)
+        current = self.get(kind, item.id)
         if current is None:
             raise ObjectNotFound(label(kind), item.id)
+        self._record_update(current, item)
+
+    def delete(self, kind: type[T], object_id: str) -> None:
+        """Deletes an object.
+
+        Raises:
+            ObjectNotFound: the object does not exist.
+        """
+        if self.get(kind, object_id) is None:
+            raise ObjectNotFound(label(kind), object_id)
+        self._undo.append(self.set(kind, object_id, None))
+        self._record_delete(kind, object_id)
+
+    def has_room(self, objects: int = 1) -> bool:
+        """Returns whether this many more objects can be staged."""
+        return len(self.staged) + objects <= self._staged_limit
+
+    def can_stage(self, kind: Kind, object_id: str) -> bool:
+        """Returns whether an object is already staged or there is room for it."""
+        return (kind, object_id) in self.staged or self.has_room()
+
+    def stage(self, item: StoreObject) -> None:
+        """Creates or replaces an object without copying it. The caller must not modify it afterwards."""
+        if (type(item), item.id) not in self.staged:
+            self._staged_bytes += item.ByteSize()
+            if self._staged_bytes > defaults.BATCH_BYTES:
+                self._staged_limit = min(self._staged_limit, len(self.staged) + 1 + _SPARE_OBJECTS)
+        self._stage(type(item), item.id, item)
+
+    def stage_delete(self, kind: Kind, object_id: str) -> None:
+        """Deletes an existing object."""
+        self._stage(kind, object_id, None)
+
+    def flush(self) -> None:
+        """Records the final version of each staged object. Call it once, after the last staged write.
+
+        Raises:
+            TransactionError: in the same cases as `create` and `update`.
+        """
+        for (kind, object_id), original in self.staged.items():
+            item = self.get(kind, object_id)
+            if item is None:
+                if original is not None:
+                    self._record_delete(kind, object_id)
+            elif original is None:
+                self._record_create(item)
+            else:
+                # A control loop may have corrected the creation time after a clock step.
+                self._record_update(original, item, item.meta.created_at_unix_ms)
+
+    def roll_back(self) -> None:
+        """Reverts every write. Called by the store."""
+        while self._undo:
+            self.take_back(self._undo.pop())
+
+    def _stage(self, kind: Kind, object_id: str, item: StoreObject | None) -> None:
+        previous = self.get(kind, object_id)
+        self.staged.setdefault((kind, object_id), previous)
+        self._undo.append(self.set(kind, object_id, item))
+        self.on_stage(kind, object_id, previous, item)
+
+    def _record_create(self, item: StoreObject) -> None:
+        kind = type(item)
+        self._check_unique(kind, item)
+        fresh = copy_of(item)
+        fresh.meta.Clear()
+        fresh.meta.created_at_unix_ms = self.now_unix_ms
+        self._put(kind, fresh, CHANGE_ACTION_CREATE, base_version=0)
+
+    def _record_update(self, current: StoreObject, item: StoreObject, created_at_unix_ms: int = 0) -> None:
+        kind = type(item)
         if current is item:
             raise ObjectMutated(label(kind), item.id)
         base_version = item.meta.version_index
@@ -176,34 +245,21 @@ class Transaction:
         fresh.meta.created_at_unix_ms = created_at_unix_ms or current.meta.created_at_unix_ms
         self._put(kind, fresh, CHANGE_ACTION_UPDATE, base_version=base_version)
 
-    def delete(self, kind: type[T], object_id: str) -> None:
-        """Deletes an object.
-
-        Raises:
-            ObjectNotFound: the object does not exist.
-        """
-        if self._overlay.get(kind, object_id) is None:
-            raise ObjectNotFound(label(kind), object_id)
-        self._undo.append(self._overlay.set(kind, object_id, None))
+    def _record_delete(self, kind: AnyKind, object_id: str) -> None:
         self.changes.changes.add(action=CHANGE_ACTION_DELETE, kind=SCHEMA[kind].number, id=object_id)
 
-    def roll_back(self) -> None:
-        """Reverts every write. Called by the store."""
-        while self._undo:
-            self._overlay.take_back(self._undo.pop())
-
     def _put(self, kind: AnyKind, fresh: StoreObject, action: ChangeAction.ValueType, *, base_version: int) -> None:
-        fresh.meta.updated_at_unix_ms = self._now_unix_ms
+        fresh.meta.updated_at_unix_ms = self.now_unix_ms
         fresh.meta.version_index = base_version
         change: StoreChange = self.changes.changes.add(action=action)
         wrap(fresh, change.object)
         fresh.meta.version_index = PENDING_VERSION
-        self._undo.append(self._overlay.set(kind, fresh.id, fresh))
+        self._undo.append(self.set(kind, fresh.id, fresh))
 
     def _check_unique(self, kind: type[T], item: T) -> None:
         schema = SCHEMA[kind]
         for index in schema.unique:
             for key in schema.indexes[index](item):
-                for holder in self._overlay.find(kind, **{index: key}):
+                for holder in self.find(kind, **{index: key}):
                     if holder.id != item.id:
                         raise NameTaken(schema.label, str(key), holder.id)

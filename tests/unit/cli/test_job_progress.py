@@ -6,7 +6,7 @@ import pytest
 
 from orch_cli.deploy.convergence import ServiceConvergence
 from orch_cli.deploy.monitor import TaskMonitor
-from orch_manager import task_states as states
+from orch_manager import task_states
 from orch_proto.objects_pb2 import Service, Task
 from orch_proto.types_pb2 import TaskState
 
@@ -19,10 +19,10 @@ def verdict(*slots: list[TaskState.ValueType], max_attempts: int = 0) -> Service
     tasks: list[Task] = []
     for slot, attempts in enumerate(slots, 1):
         for number, state in enumerate(attempts):
-            task = states.new_task(job, slot, task_id=f"{slot}-{number}", now_ms=0, term=0)
+            task = task_states.new_task(job, slot, task_id=f"{slot}-{number}", now_ms=0, term=0)
             task.status.state, task.restart_count = state, number
-            task.status.unschedulable = state == states.PENDING
-            task.desired_state = states.SHUTDOWN if states.has_ended(task) else states.RUNNING
+            task.status.unschedulable = state == task_states.PENDING
+            task.desired_state = task_states.SHUTDOWN if task_states.has_ended(task) else task_states.RUNNING
             tasks.append(task)
     monitor = TaskMonitor()
     monitor.evaluate([job], {}, now_s=0, now_unix_s=0)
@@ -32,13 +32,13 @@ def verdict(*slots: list[TaskState.ValueType], max_attempts: int = 0) -> Service
 @pytest.mark.parametrize(
     ("first", "second", "expected"),
     [
-        ([states.COMPLETE], [states.FAILED, states.COMPLETE], ServiceConvergence.CONVERGED),
-        ([states.RUNNING], [states.RUNNING], ServiceConvergence.WORKING),
-        ([states.COMPLETE], [], ServiceConvergence.WORKING),
-        ([states.RUNNING], [states.PENDING], ServiceConvergence.WORKING),
-        ([states.COMPLETE], [states.PENDING], ServiceConvergence.UNPLACED),
-        ([states.COMPLETE], [states.FAILED] * 3 + [states.READY], ServiceConvergence.WORKING),
-        ([states.COMPLETE], [states.FAILED] * 4 + [states.READY], ServiceConvergence.FAILED),
+        ([task_states.COMPLETE], [task_states.FAILED, task_states.COMPLETE], ServiceConvergence.CONVERGED),
+        ([task_states.RUNNING], [task_states.RUNNING], ServiceConvergence.WORKING),
+        ([task_states.COMPLETE], [], ServiceConvergence.WORKING),
+        ([task_states.RUNNING], [task_states.PENDING], ServiceConvergence.WORKING),
+        ([task_states.COMPLETE], [task_states.PENDING], ServiceConvergence.UNPLACED),
+        ([task_states.COMPLETE], [task_states.FAILED] * 3 + [task_states.READY], ServiceConvergence.WORKING),
+        ([task_states.COMPLETE], [task_states.FAILED] * 4 + [task_states.READY], ServiceConvergence.FAILED),
     ],
 )
 def test_a_job_is_judged_by_its_completions(
@@ -50,5 +50,5 @@ def test_a_job_is_judged_by_its_completions(
 
 def test_limited_retries_are_awaited() -> None:
     """A job with max_attempts fails the deploy only when it has used them up."""
-    assert verdict([states.FAILED] * 5 + [states.READY], max_attempts=5) is ServiceConvergence.WORKING
-    assert verdict([states.FAILED] * 6, max_attempts=5) is ServiceConvergence.FAILED
+    assert verdict([task_states.FAILED] * 5 + [task_states.READY], max_attempts=5) is ServiceConvergence.WORKING
+    assert verdict([task_states.FAILED] * 6, max_attempts=5) is ServiceConvergence.FAILED

@@ -6,7 +6,7 @@ from collections.abc import Iterable
 
 import pytest
 
-from orch_manager import task_states as states
+from orch_manager import task_states
 from orch_manager.control.stacks.deploy import in_order
 from orch_manager.control.stacks.versions import with_new_spec
 from orch_manager.control_loops.orchestrator import rolling_update, slots
@@ -29,7 +29,7 @@ def service(name: str, replicas: int = 1, *dependencies: Dependency) -> Service:
     return made
 
 
-def task(slot: int, state: int, *, version: int = 2, desired: int = states.RUNNING, started: int = 0) -> Task:
+def task(slot: int, state: int, *, version: int = 2, desired: int = task_states.RUNNING, started: int = 0) -> Task:
     made = Task(id=f"{slot}-{state}", slot=slot, spec_version=version)
     made.status.state, made.desired_state = state, desired  # type: ignore[assignment]  # enums' numbers
     made.status.container.started_at_unix_ms = started
@@ -50,17 +50,17 @@ def wait(dependency: Dependency, tasks: Iterable[Task], *, replicas: int = 1, wa
     ("condition", "tasks", "waits"),
     [
         (STARTED, [], "waits for db to start"),
-        (STARTED, [task(1, states.STARTING)], "waits for db to start"),
-        (STARTED, [task(1, states.STARTING, started=1)], ""),
-        (STARTED, [task(1, states.RUNNING)], ""),
-        (STARTED, [task(1, states.RUNNING, version=1)], "waits for db to start"),
-        (STARTED, [task(1, states.RUNNING, desired=states.SHUTDOWN)], "waits for db to start"),
-        (HEALTHY, [task(1, states.STARTING, started=1)], "waits for db to be healthy"),
-        (HEALTHY, [task(1, states.RUNNING)], ""),
-        (HEALTHY, [task(1, states.COMPLETE, desired=states.SHUTDOWN)], "waits for db to be healthy"),
-        (COMPLETED, [task(1, states.RUNNING)], "waits for db to complete"),
-        (COMPLETED, [task(1, states.FAILED, desired=states.SHUTDOWN)], "waits for db to complete"),
-        (COMPLETED, [task(1, states.COMPLETE, desired=states.SHUTDOWN)], ""),
+        (STARTED, [task(1, task_states.STARTING)], "waits for db to start"),
+        (STARTED, [task(1, task_states.STARTING, started=1)], ""),
+        (STARTED, [task(1, task_states.RUNNING)], ""),
+        (STARTED, [task(1, task_states.RUNNING, version=1)], "waits for db to start"),
+        (STARTED, [task(1, task_states.RUNNING, desired=task_states.SHUTDOWN)], "waits for db to start"),
+        (HEALTHY, [task(1, task_states.STARTING, started=1)], "waits for db to be healthy"),
+        (HEALTHY, [task(1, task_states.RUNNING)], ""),
+        (HEALTHY, [task(1, task_states.COMPLETE, desired=task_states.SHUTDOWN)], "waits for db to be healthy"),
+        (COMPLETED, [task(1, task_states.RUNNING)], "waits for db to complete"),
+        (COMPLETED, [task(1, task_states.FAILED, desired=task_states.SHUTDOWN)], "waits for db to complete"),
+        (COMPLETED, [task(1, task_states.COMPLETE, desired=task_states.SHUTDOWN)], ""),
     ],
 )
 def test_conditions_are_composes(condition: DependencyCondition.ValueType, tasks: list[Task], waits: str) -> None:
@@ -70,7 +70,7 @@ def test_conditions_are_composes(condition: DependencyCondition.ValueType, tasks
 
 def test_all_replicas_count_and_those_that_wait_themselves_are_not_there_yet() -> None:
     """Three replicas are healthy when three are; a service whose new version waits has not begun with it."""
-    running = [task(1, states.RUNNING), task(2, states.RUNNING)]
+    running = [task(1, task_states.RUNNING), task(2, task_states.RUNNING)]
     assert wait(on(HEALTHY), running, replicas=3) == "waits for db to be healthy (2 of 3)"
     assert wait(on(HEALTHY), running, replicas=2) == ""
     assert wait(on(HEALTHY), running, replicas=2, waits_for="waits for another") != ""
@@ -78,29 +78,29 @@ def test_all_replicas_count_and_those_that_wait_themselves_are_not_there_yet() -
 
 def test_a_replica_that_fails_again_and_again_holds_up_nobody_once_it_was_healthy() -> None:
     """An urgent change of `web` does not wait for the last replica of `db`, but for one that is there."""
-    ill = task(2, states.FAILED, desired=states.SHUTDOWN)
+    ill = task(2, task_states.FAILED, desired=task_states.SHUTDOWN)
     ill.running_since_unix_ms = 1
-    assert wait(on(HEALTHY), [task(1, states.RUNNING), ill, task(2, states.READY)], replicas=2) == ""
-    assert wait(on(HEALTHY), [ill, task(2, states.READY)]) == "waits for db to be healthy"
+    assert wait(on(HEALTHY), [task(1, task_states.RUNNING), ill, task(2, task_states.READY)], replicas=2) == ""
+    assert wait(on(HEALTHY), [ill, task(2, task_states.READY)]) == "waits for db to be healthy"
 
 
 def test_what_is_not_required_holds_up_nobody_by_failing() -> None:
     """It is waited for while it comes up; when it has failed, or is gone, the service begins without it."""
-    assert wait(on(HEALTHY, required=False), [task(1, states.STARTING)]) == "waits for db to be healthy"
-    assert wait(on(HEALTHY, required=False), [task(1, states.FAILED, desired=states.SHUTDOWN)]) == ""
+    assert wait(on(HEALTHY, required=False), [task(1, task_states.STARTING)]) == "waits for db to be healthy"
+    assert wait(on(HEALTHY, required=False), [task(1, task_states.FAILED, desired=task_states.SHUTDOWN)]) == ""
     assert awaited(service("web", 1, on(HEALTHY)), lambda _name: None) == ""
 
 
 def test_a_version_that_is_gone_back_to_has_its_work_to_do_again() -> None:
     """What it completed before another version ran does not count."""
-    first = task(1, states.COMPLETE, desired=states.SHUTDOWN)
-    other = task(1, states.COMPLETE, version=1, desired=states.SHUTDOWN)
-    again = task(1, states.RUNNING)
+    first = task(1, task_states.COMPLETE, desired=task_states.SHUTDOWN)
+    other = task(1, task_states.COMPLETE, version=1, desired=task_states.SHUTDOWN)
+    again = task(1, task_states.RUNNING)
     for number, each in enumerate((first, other, again)):
         each.meta.created_at_unix_ms = number + 1
     assert wait(on(COMPLETED), [first, other]) == "waits for db to complete"
     assert wait(on(COMPLETED), [first, other, again]) == "waits for db to complete"
-    again.status.state, again.desired_state = states.COMPLETE, states.SHUTDOWN
+    again.status.state, again.desired_state = task_states.COMPLETE, task_states.SHUTDOWN
     assert wait(on(COMPLETED), [first, other, again]) == ""
 
 
@@ -111,7 +111,7 @@ def test_an_update_that_was_taken_back_holds_up_what_was_deployed_with_it() -> N
     db.update_status.state = UpdateState.UPDATE_STATE_ROLLBACK_COMPLETED
     for rolled_back_ms, why in ((20, "waits for db, whose update went wrong"), (5, "")):
         db.update_status.started_at_unix_ms = rolled_back_ms
-        assert awaited(web, lambda _name: (db, [task(1, states.RUNNING)])) == why
+        assert awaited(web, lambda _name: (db, [task(1, task_states.RUNNING)])) == why
 
 
 def test_a_paused_node_holds_up_nobody_who_waits_for_a_global_service() -> None:
@@ -119,7 +119,7 @@ def test_a_paused_node_holds_up_nobody_who_waits_for_a_global_service() -> None:
     agent = service("db")
     getattr(agent.spec.mode, "global").SetInParent()
     agent.global_nodes = 2
-    tasks = [task(0, states.RUNNING), task(0, states.RUNNING, version=1)]
+    tasks = [task(0, task_states.RUNNING), task(0, task_states.RUNNING, version=1)]
     tasks[0].node_id, tasks[1].node_id = "a", "b"
     waiting = service("web", 1, on(STARTED))
     assert awaited(waiting, lambda _name: (agent, tasks)) == "waits for db to start (1 of 2)"
@@ -133,7 +133,7 @@ def test_while_it_waits_a_service_gets_no_further_tasks_but_those_that_it_has_ar
     begin_waiting(waiting, 1)
     assert waiting.waits_for
     assert not slots.decide(Situation(waiting, [], {}, 0)).actions
-    failed = task(1, states.FAILED, version=1)
+    failed = task(1, task_states.FAILED, version=1)
     made = [each for each in slots.decide(Situation(waiting, [failed], {}, 0)).actions if isinstance(each, Create)]
     assert [each.slot for each in made] == [1]
     waiting.waits_for = ""
@@ -149,9 +149,9 @@ def test_while_a_new_version_waits_the_one_before_is_in_force() -> None:
     waiting, _ = with_new_spec(present, changed, 1)
     assert waiting.waits_for
     assert slots.version_in_force(waiting) == (present.spec, present.spec_version)
-    soup = [task(1, states.RUNNING), task(2, states.FAILED)]
+    soup = [task(1, task_states.RUNNING), task(2, task_states.FAILED)]
     made = [each for each in slots.decide(Situation(waiting, soup, {}, 0)).actions if isinstance(each, Create)]
-    assert [(each.slot, each.desired_state) for each in made] == [(2, states.READY)]
+    assert [(each.slot, each.desired_state) for each in made] == [(2, task_states.READY)]
     back, _ = with_new_spec(waiting, present.spec, 2)
     assert not back.waits_for, "what runs is what is wanted"
 
@@ -173,7 +173,7 @@ def test_an_update_of_a_program_that_ends_is_completed() -> None:
     job = service("migrate")
     job.spec.task.restart.condition = RestartCondition.RESTART_CONDITION_ON_FAILURE
     job.update_status.state = UpdateState.UPDATE_STATE_UPDATING
-    done = task(1, states.COMPLETE, desired=states.SHUTDOWN)
+    done = task(1, task_states.COMPLETE, desired=task_states.SHUTDOWN)
     _, change = rolling_update.decide(Situation(job, [done], {}, 60_000))
     assert change is not None
     assert change.state == UpdateState.UPDATE_STATE_COMPLETED

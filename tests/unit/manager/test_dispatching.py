@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from orch_manager import task_states as states
+from orch_manager import task_states
 from orch_manager.clock import IdSource
 from orch_manager.dispatcher import statuses
 from orch_manager.dispatcher.assignments import NodeAssignments, in_messages
@@ -42,9 +42,9 @@ def world() -> State:
 
 
 def running(name: str, net: str, node_id: str) -> Task:
-    task = Task(id=f"{name}-1", service_id=name, slot=1, node_id=node_id, desired_state=states.RUNNING)
+    task = Task(id=f"{name}-1", service_id=name, slot=1, node_id=node_id, desired_state=task_states.RUNNING)
     task.service_name = f"shop_{name}"
-    task.status.state = states.RUNNING
+    task.status.state = task_states.RUNNING
     task.networks.add(network_id=net, addresses=["10.0.0.5/24"])
     task.spec.container.secrets.add(secret_id=f"{name}-key")
     return task
@@ -76,7 +76,7 @@ def test_a_node_learns_what_its_tasks_need_and_no_more() -> None:
     old = state.get(Task, "web-1")
     assert old is not None
     ended = running("web", "front", "a")
-    ended.status.state = states.FAILED
+    ended.status.state = task_states.FAILED
     state.put(ended)
     assert node.observe(Task, "web-1", old, ended)
     assert told(node.changes()) == {(2, "network", "front"), (2, "secret", "web-key"), (2, "service", "web")}
@@ -94,7 +94,7 @@ def test_what_an_agent_said_is_not_echoed() -> None:
     old, new = state.get(Task, "web-1"), running("web", "front", "a")
     new.status.message = "healthy"
     assert not node.observe(Task, "web-1", old, new)
-    new.desired_state = states.SHUTDOWN
+    new.desired_state = task_states.SHUTDOWN
     state.put(new)
     assert node.observe(Task, "web-1", old, new)
     assert told(node.changes()) == {(1, "task", "web-1")}
@@ -121,7 +121,10 @@ def test_published_services_are_known_everywhere() -> None:
 
 def test_only_tasks_that_run_and_are_wanted_get_traffic() -> None:
     """A task that is to stop leaves the balancer before it stops; one that is not healthy yet is not in it."""
-    for state_now, desired in ((states.STARTING, states.RUNNING), (states.RUNNING, states.SHUTDOWN)):
+    for state_now, desired in (
+        (task_states.STARTING, task_states.RUNNING),
+        (task_states.RUNNING, task_states.SHUTDOWN),
+    ):
         state = world()
         task = running("web", "front", "a")
         task.status.state, task.desired_state = state_now, desired
@@ -178,9 +181,9 @@ def test_a_port_leads_to_the_network_where_the_tasks_are() -> None:
 def test_ways_lead_to_all_tasks_on_nodes_that_are_up() -> None:
     """A task that gets no traffic is told with its node's address, one that ended or whose node is down is not."""
     for state_now, node_state, expected in (
-        (states.STARTING, NodeState.NODE_STATE_READY, ["192.0.2.1"]),
-        (states.SHUTDOWN, NodeState.NODE_STATE_READY, []),
-        (states.STARTING, NodeState.NODE_STATE_DOWN, []),
+        (task_states.STARTING, NodeState.NODE_STATE_READY, ["192.0.2.1"]),
+        (task_states.SHUTDOWN, NodeState.NODE_STATE_READY, []),
+        (task_states.STARTING, NodeState.NODE_STATE_DOWN, []),
     ):
         state = world()
         task = running("web", "front", "a")
@@ -209,7 +212,7 @@ def test_a_service_is_known_in_a_network_that_it_has_left_until_its_last_task_th
     state.put(moved)
     replacement = running("web", "side", "b")
     replacement.id = "web-2"
-    for state_now, ingress in ((states.STARTING, "front"), (states.RUNNING, "side")):
+    for state_now, ingress in ((task_states.STARTING, "front"), (task_states.RUNNING, "side")):
         replacement.status.state = state_now
         state.put(replacement)
         described = EndpointBook(state).get("web")
@@ -220,7 +223,7 @@ def test_a_service_is_known_in_a_network_that_it_has_left_until_its_last_task_th
         assert [endpoint.task_id for endpoint in front.endpoints] == ["web-1"]
         assert (front.virtual_ip, list(front.aliases)) == ("", ["web"])
     old = running("web", "front", "a")
-    old.status.state = states.SHUTDOWN
+    old.status.state = task_states.SHUTDOWN
     state.put(old)
     described = EndpointBook(state).get("web")
     assert described is not None
@@ -256,7 +259,7 @@ def test_a_node_is_believed_about_its_own_tasks_and_forward_only() -> None:
     assert reason(704, "b") == "another node's task"
     assert reason(704, known=None) == "unknown task"
     assert reason(64) == "not the node's to say"
-    task.status.state = states.COMPLETE
+    task.status.state = task_states.COMPLETE
     assert reason(704) == "the task has ended already"
 
 
@@ -316,11 +319,13 @@ def batch_of(*made: tuple[str, str], ended: tuple[str, ...] = ()) -> StatusBatch
     """Replacements (new, old), and the tasks that ended before."""
     batch = StatusBatch()
     for task_id, replaces in made:
-        batch.replacements.add(task_id=task_id, replaces=replaces, desired_state=states.RUNNING, restart_count=1)
-        batch.updates.add(task_id=task_id).status.state = states.FAILED if task_id in ended else states.RUNNING
+        batch.replacements.add(task_id=task_id, replaces=replaces, desired_state=task_states.RUNNING, restart_count=1)
+        batch.updates.add(task_id=task_id).status.state = (
+            task_states.FAILED if task_id in ended else task_states.RUNNING
+        )
     for task_id in ended:
         if task_id not in [each[0] for each in made]:
-            batch.updates.add(task_id=task_id).status.state = states.FAILED
+            batch.updates.add(task_id=task_id).status.state = task_states.FAILED
     return batch
 
 
@@ -343,8 +348,8 @@ def test_a_task_that_its_node_made_takes_over_slot_and_address() -> None:
     old, made = transaction.get(Task, "web-1"), transaction.get(Task, fresh_id(1))
     assert old is not None
     assert made is not None
-    assert (old.status.state, old.desired_state) == (states.FAILED, states.SHUTDOWN)
-    assert (made.status.state, made.desired_state, made.slot) == (states.RUNNING, states.RUNNING, 1)
+    assert (old.status.state, old.desired_state) == (task_states.FAILED, task_states.SHUTDOWN)
+    assert (made.status.state, made.desired_state, made.slot) == (task_states.RUNNING, task_states.RUNNING, 1)
     assert (made.networks, made.replaces, made.restart_count) == (old.networks, "web-1", 1)
     written = [change.object.task.id for change in transaction.changes.changes]
     assert written.index("web-1") < written.index(fresh_id(1)), "the address is free before it is taken"
@@ -359,11 +364,11 @@ def test_a_chain_of_replacements_is_taken_whole_and_twice_is_once() -> None:
         assert taken(transaction, batch).refused == []
     found = {task.id: task for task in transaction.find(Task, service_id="web")}
     assert {task_id: task.status.state for task_id, task in found.items()} == {
-        "web-1": states.FAILED,
-        first: states.FAILED,
-        second: states.RUNNING,
+        "web-1": task_states.FAILED,
+        first: task_states.FAILED,
+        second: task_states.RUNNING,
     }
-    assert [task_id for task_id, task in found.items() if states.is_wanted(task)] == [second]
+    assert [task_id for task_id, task in found.items() if task_states.is_wanted(task)] == [second]
 
 
 def test_what_a_node_made_is_refused_when_it_is_not_its_to_make() -> None:
@@ -378,7 +383,7 @@ def test_what_a_node_made_is_refused_when_it_is_not_its_to_make() -> None:
     batch = batch_of((fresh_id(1), "web-1"), ended=("web-1",))
     replaced = world()
     old = running("web", "front", "a")
-    old.desired_state = states.SHUTDOWN
+    old.desired_state = task_states.SHUTDOWN
     replaced.put(old)
     assert "not wanted any more" in refused(batch, replaced)
     rival = running("web", "front", "b")
@@ -387,7 +392,7 @@ def test_what_a_node_made_is_refused_when_it_is_not_its_to_make() -> None:
     replaced.put(rival)
     assert "given to another" in refused(batch, replaced)
     rival = running("web", "front", "b")
-    rival.id, rival.status.state = "rival", states.STARTING
+    rival.id, rival.status.state = "rival", task_states.STARTING
     replaced.put(rival)
     assert "address was given" in refused(batch, replaced)
     transaction = transaction_on(world())
@@ -416,14 +421,17 @@ def test_a_refused_task_is_taken_back_from_its_node() -> None:
 def test_a_replacement_of_the_leader_that_does_not_run_yet_gives_way() -> None:
     """Of two replacements in one slot the running one stays: the node's."""
     state = world()
-    old, rival = running("web", "front", "a"), Task(id="rival", service_id="web", slot=1, desired_state=states.READY)
-    old.desired_state, old.status.state = states.SHUTDOWN, states.FAILED
-    rival.status.state = states.PENDING
+    old, rival = (
+        running("web", "front", "a"),
+        Task(id="rival", service_id="web", slot=1, desired_state=task_states.READY),
+    )
+    old.desired_state, old.status.state = task_states.SHUTDOWN, task_states.FAILED
+    rival.status.state = task_states.PENDING
     state.put(old)
     state.put(rival)
     transaction = transaction_on(state)
     assert taken(transaction, batch_of((fresh_id(1), "web-1"), ended=("web-1",))).refused == []
-    wanted = [task.id for task in transaction.find(Task, service_id="web") if states.is_wanted(task)]
+    wanted = [task.id for task in transaction.find(Task, service_id="web") if task_states.is_wanted(task)]
     assert wanted == [fresh_id(1)]
 
 

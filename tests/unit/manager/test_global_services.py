@@ -7,7 +7,7 @@ from collections import Counter
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from orch_manager import task_states as states
+from orch_manager import task_states
 from orch_manager.control_loops.orchestrator import rolling_update, slots
 from orch_manager.control_loops.orchestrator.slots import Create, Decisions, SetDesired, Situation
 from orch_manager.control_loops.scheduler.nodes import NodeSet
@@ -75,13 +75,13 @@ def carry_out(wanted: Service, soup: list[Task], where: dict[str, Node], now_ms:
             made.not_before_unix_ms, made.meta.created_at_unix_ms = action.not_before_ms, now_ms
             present[name] = made
     for each in present.values():
-        if not states.node_is_up(where.get(each.node_id)) or states.has_ended(each):
+        if not task_states.node_is_up(where.get(each.node_id)) or task_states.has_ended(each):
             continue
-        if each.desired_state == states.RUNNING:
-            each.status.state = states.RUNNING
-        elif each.desired_state > states.RUNNING:
-            each.status.state = states.SHUTDOWN
-    return [each for each in present.values() if each.desired_state != states.REMOVE]
+        if each.desired_state == task_states.RUNNING:
+            each.status.state = task_states.RUNNING
+        elif each.desired_state > task_states.RUNNING:
+            each.status.state = task_states.SHUTDOWN
+    return [each for each in present.values() if each.desired_state != task_states.REMOVE]
 
 
 _NODES = ("a", "b", "paused", "drained", "down", "gone")
@@ -114,7 +114,7 @@ def test_each_node_has_one_task_from_any_soup(soup: list[tuple[str, int, int, in
     ]
     for round_number in range(6):
         present = carry_out(wanted, present, where, NOW_MS + round_number * 120_000)
-    live = Counter(each.node_id for each in present if states.is_wanted(each))
+    live = Counter(each.node_id for each in present if task_states.is_wanted(each))
     assert {name: count for name, count in live.items() if name != "paused"} == {"a": 1, "b": 1}
     assert live["paused"] <= 1
     assert not slots.decide(Situation(wanted, present, where, NOW_MS + 10_000_000)).actions
@@ -124,18 +124,20 @@ def test_a_new_node_gets_a_task_and_a_drained_one_loses_its() -> None:
     """Tasks do not move: the drained node's ends without a replacement, and comes again when the node takes tasks."""
     where = cluster(node("a", DRAIN), node("b"))
     decisions = slots.decide(Situation(service(), [task("old", "a")], where, NOW_MS))
-    assert created(decisions) == [("b", states.RUNNING)]
+    assert created(decisions) == [("b", task_states.RUNNING)]
     assert given_up(decisions) == [("old", "node a-host is drained")]
     where["a"] = node("a")
-    gone = task("old", "a", state=states.SHUTDOWN, desired=states.SHUTDOWN)
+    gone = task("old", "a", state=task_states.SHUTDOWN, desired=task_states.SHUTDOWN)
     decisions = slots.decide(Situation(service(), [gone, task("new", "b")], where, NOW_MS))
-    assert created(decisions) == [("a", states.RUNNING)]
+    assert created(decisions) == [("a", task_states.RUNNING)]
 
 
 def test_a_node_whose_old_task_still_stops_gets_the_new_one_after_it() -> None:
     """Both would want the node's ports and volumes: the new one waits in READY."""
-    stopping = task("old", "a", desired=states.SHUTDOWN)
-    assert created(slots.decide(Situation(service(), [stopping], cluster(node("a")), NOW_MS))) == [("a", states.READY)]
+    stopping = task("old", "a", desired=task_states.SHUTDOWN)
+    assert created(slots.decide(Situation(service(), [stopping], cluster(node("a")), NOW_MS))) == [
+        ("a", task_states.READY)
+    ]
 
 
 def test_tighter_constraints_take_tasks_away() -> None:
@@ -149,9 +151,9 @@ def test_tighter_constraints_take_tasks_away() -> None:
 
 def test_a_task_that_completed_stays_done_if_its_policy_says_so() -> None:
     """With the condition on-failure a node whose task did its work is done; with any it is replaced."""
-    done = task("done", "a", state=states.COMPLETE, desired=states.SHUTDOWN)
+    done = task("done", "a", state=task_states.COMPLETE, desired=task_states.SHUTDOWN)
     wanted = service()
-    assert created(slots.decide(Situation(wanted, [done], cluster(node("a")), NOW_MS))) == [("a", states.RUNNING)]
+    assert created(slots.decide(Situation(wanted, [done], cluster(node("a")), NOW_MS))) == [("a", task_states.RUNNING)]
     wanted.spec.task.restart.condition = 2  # type: ignore[assignment]  # on-failure
     assert created(slots.decide(Situation(wanted, [done], cluster(node("a")), NOW_MS))) == []
 
@@ -165,7 +167,7 @@ def test_an_update_goes_from_node_to_node_and_leaves_paused_ones_alone() -> None
     soup = [task(name, name) for name in where]
     decisions, change = rolling_update.decide(Situation(wanted, soup, where, NOW_MS))
     assert change is None
-    assert created(decisions) == [("a", states.READY)]
+    assert created(decisions) == [("a", task_states.READY)]
     fresh = [task("a2", "a", version=2), task("b2", "b", version=2), task("c", "c")]
     _, change = rolling_update.decide(Situation(wanted, fresh, where, NOW_MS + 60_000))
     assert change is not None
@@ -180,11 +182,13 @@ def test_the_number_of_nodes_counts_those_that_keep_a_task() -> None:
 
 def test_a_node_that_takes_no_tasks_gets_no_replacement() -> None:
     """What fails on a paused or drained node is replaced when that takes tasks again, and holds up nothing."""
-    failed = task("x", "a", state=states.FAILED)
+    failed = task("x", "a", state=task_states.FAILED)
     for availability in (PAUSE, DRAIN):
         assert created(slots.decide(Situation(service(), [failed], cluster(node("a", availability)), NOW_MS))) == []
-    given = task("x", "a", state=states.FAILED, desired=states.SHUTDOWN)
-    assert created(slots.decide(Situation(service(), [given], cluster(node("a")), NOW_MS))) == [("a", states.RUNNING)]
+    given = task("x", "a", state=task_states.FAILED, desired=task_states.SHUTDOWN)
+    assert created(slots.decide(Situation(service(), [given], cluster(node("a")), NOW_MS))) == [
+        ("a", task_states.RUNNING)
+    ]
 
 
 def test_what_the_policy_has_given_up_stays_so() -> None:
@@ -194,7 +198,7 @@ def test_what_the_policy_has_given_up_stays_so() -> None:
     policy.max_attempts, policy.window_ms = 2, 60_000
     soup = []
     for number in range(3):
-        failed = task(f"t{number}", "a", state=states.FAILED, desired=states.SHUTDOWN)
+        failed = task(f"t{number}", "a", state=task_states.FAILED, desired=task_states.SHUTDOWN)
         failed.meta.created_at_unix_ms = NOW_MS - 30_000 + number * 6000
         failed.status.timestamp_unix_ms = failed.meta.created_at_unix_ms + 1000
         failed.restart_count = number
@@ -220,7 +224,7 @@ def test_a_failed_update_names_the_node() -> None:
     """The status says where it went wrong."""
     wanted = service(version=2)
     wanted.update_status.state = UpdateState.UPDATE_STATE_UPDATING
-    broken = task("a2", "a", version=2, state=states.FAILED)
+    broken = task("a2", "a", version=2, state=task_states.FAILED)
     broken.status.timestamp_unix_ms = NOW_MS
     _, change = rolling_update.decide(Situation(wanted, [broken], cluster(node("a")), NOW_MS))
     assert change is not None
@@ -232,16 +236,16 @@ def test_the_scheduler_places_a_task_on_its_own_node_or_says_why_not() -> None:
     nodes = NodeSet()
     for name in ("a", "b"):
         nodes.put_node(node(name))
-    waiting = [task(f"t-{name}", name, state=states.PENDING) for name in ("a", "b")]
+    waiting = [task(f"t-{name}", name, state=task_states.PENDING) for name in ("a", "b")]
     for each in waiting:
         each.endpoint.ports.append(
             PortConfig(protocol=1, target_port=80, published_port=80, mode=PublishMode.PUBLISH_MODE_HOST)
         )
         nodes.put_task(each, NOW_MS)
     assert [each.node_id for each in place(waiting, nodes, NOW_MS).placements] == ["a", "b"]
-    (refused,) = place([task("second", "a", state=states.PENDING)], nodes, NOW_MS).placements
+    (refused,) = place([task("second", "a", state=task_states.PENDING)], nodes, NOW_MS).placements
     assert refused.node_id == "a"
-    again = task("third", "a", state=states.PENDING)
+    again = task("third", "a", state=task_states.PENDING)
     again.endpoint.CopyFrom(waiting[0].endpoint)
     (refused,) = place([again], nodes, NOW_MS).placements
     assert (refused.node_id, refused.reason) == ("", "no suitable node (host port 80 in use on 1 node)")

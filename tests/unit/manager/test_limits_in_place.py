@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from orch_manager import task_states as states
+from orch_manager import task_states
 from orch_manager.control.stacks.changes import field_changes
 from orch_manager.control.stacks.versions import with_new_spec
 from orch_manager.control_loops.orchestrator import rolling_update
@@ -21,10 +21,11 @@ def a_service(replicas: int = 2) -> tuple[Service, list[Task]]:
     service.spec.task.container.image = "web:1"
     service.spec.task.resources.limits.memory_bytes = 64 << 20
     tasks = [
-        states.new_task(service, slot, task_id=f"t{slot}", now_ms=NOW_MS, term=1) for slot in range(1, replicas + 1)
+        task_states.new_task(service, slot, task_id=f"t{slot}", now_ms=NOW_MS, term=1)
+        for slot in range(1, replicas + 1)
     ]
     for task in tasks:
-        task.status.state = states.RUNNING
+        task.status.state = task_states.RUNNING
         task.node_id = "node"
     return service, tasks
 

@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from orch_manager import task_states as states
+from orch_manager import task_states
 from orch_manager.control_loops.orchestrator import slots
 from orch_manager.control_loops.orchestrator.slots import Create, SetDesired, Situation
 from orch_model import restart
@@ -60,11 +60,11 @@ def carry_out(wanted: Service, soup: list[Task], where: dict[str, Node], now_ms:
             made.not_before_unix_ms, made.meta.created_at_unix_ms = action.not_before_ms, now_ms
             present[name] = made
     for each in present.values():
-        if each.desired_state == states.RUNNING and not states.has_ended(each):
-            each.status.state, each.node_id = states.RUNNING, "up"
-        elif each.desired_state > states.RUNNING and not states.has_ended(each):
-            each.status.state = states.SHUTDOWN
-    return [each for each in present.values() if each.desired_state != states.REMOVE]
+        if each.desired_state == task_states.RUNNING and not task_states.has_ended(each):
+            each.status.state, each.node_id = task_states.RUNNING, "up"
+        elif each.desired_state > task_states.RUNNING and not task_states.has_ended(each):
+            each.status.state = task_states.SHUTDOWN
+    return [each for each in present.values() if each.desired_state != task_states.REMOVE]
 
 
 _STATES = st.sampled_from([0, 64, 192, 384, 512, 576, 640, 704, 768])
@@ -91,14 +91,14 @@ def test_the_wanted_count_is_reached_from_any_soup(soup: list[tuple[int, int, in
     ]
     for round_number in range(6):
         present = carry_out(wanted, present, nodes(), NOW_MS + round_number * 120_000)
-    live = [each for each in present if states.is_wanted(each)]
+    live = [each for each in present if task_states.is_wanted(each)]
     done = {
         each.slot
         for each in present
         if each.slot not in {other.slot for other in live} and each.status.state in (576, 704, 768)
     }
     assert all(count == 1 for count in Counter(each.slot for each in live).values())
-    assert all(each.status.state == states.RUNNING and each.node_id == "up" for each in live)
+    assert all(each.status.state == task_states.RUNNING and each.node_id == "up" for each in live)
     # A slot whose last task ended by itself, and was set aside before, keeps its place.
     assert len(live) <= replicas <= len(live) + len(done)
     assert not slots.decide(Situation(wanted, present, nodes(), NOW_MS + 10_000_000)).actions
@@ -111,8 +111,8 @@ def test_scaling_down_takes_what_does_not_run_first_then_from_the_fullest_node()
     soup = [task("a", 1), task("b", 2, node_id="other"), task("c", 3), task("waits", 4, state=64, node_id="")]
     actions = slots.decide(Situation(service(2), soup, where, NOW_MS)).actions
     assert [(each.task.id, each.desired_state) for each in actions if isinstance(each, SetDesired)] == [
-        ("c", states.REMOVE),
-        ("waits", states.REMOVE),
+        ("c", task_states.REMOVE),
+        ("waits", task_states.REMOVE),
     ]
 
 
@@ -121,10 +121,10 @@ def test_a_failed_task_with_delay_zero_is_replaced_at_once_and_with_a_delay_wait
     wanted = service(1)
     soup = [task("a", 1, state=704)]
     create = next(a for a in slots.decide(Situation(wanted, soup, nodes(), NOW_MS)).actions if isinstance(a, Create))
-    assert create.desired_state == states.RUNNING
+    assert create.desired_state == task_states.RUNNING
     wanted.spec.task.restart.ClearField("delay_ms")
     create = next(a for a in slots.decide(Situation(wanted, soup, nodes(), NOW_MS)).actions if isinstance(a, Create))
-    assert (create.desired_state, create.not_before_ms) == (states.READY, NOW_MS + defaults.RESTART_DELAY_MS)
+    assert (create.desired_state, create.not_before_ms) == (task_states.READY, NOW_MS + defaults.RESTART_DELAY_MS)
 
 
 def test_a_replacement_waits_for_the_old_task_but_not_for_ever() -> None:
@@ -138,7 +138,7 @@ def test_a_replacement_waits_for_the_old_task_but_not_for_ever() -> None:
     for changed, at_ms in ((old, NOW_MS + 60_000), (task("old", 1, desired=640, node_id="down"), NOW_MS + 1)):
         actions = slots.decide(Situation(service(1), [changed, fresh], nodes(), at_ms)).actions
         assert [(each.task.id, each.desired_state) for each in actions if isinstance(each, SetDesired)] == [
-            ("new", states.RUNNING)
+            ("new", task_states.RUNNING)
         ]
 
 
@@ -160,9 +160,9 @@ def test_a_disconnect_grace_holds_tasks_on_a_node_that_is_down() -> None:
 @pytest.mark.parametrize(
     ("node_state", "task_state", "desired"),
     [
-        (NodeState.NODE_STATE_READY, states.RUNNING, states.READY),
-        (NodeState.NODE_STATE_READY, states.SHUTDOWN, states.RUNNING),
-        (NodeState.NODE_STATE_DOWN, states.RUNNING, states.RUNNING),
+        (NodeState.NODE_STATE_READY, task_states.RUNNING, task_states.READY),
+        (NodeState.NODE_STATE_READY, task_states.SHUTDOWN, task_states.RUNNING),
+        (NodeState.NODE_STATE_DOWN, task_states.RUNNING, task_states.RUNNING),
     ],
 )
 def test_tasks_of_a_stopping_node_are_replaced_without_grace_or_delay(
@@ -177,7 +177,7 @@ def test_tasks_of_a_stopping_node_are_replaced_without_grace_or_delay(
     _, create = slots.decide(Situation(wanted, [task("a", 1, node_id="down", state=task_state)], where, NOW_MS)).actions
     assert isinstance(create, slots.Create)
     assert (create.desired_state, create.not_before_ms, create.restart_count) == (desired, 0, 0)
-    assert states.node_takes_tasks(node)
+    assert task_states.node_takes_tasks(node)
 
 
 @given(st.integers(0, 100_000), st.integers(1, 60), st.one_of(st.none(), st.integers(0, 500_000)))
@@ -205,7 +205,7 @@ def test_a_long_run_is_no_crash_loop() -> None:
 
 def test_a_task_that_was_rejected_before_its_time_waits_out_the_delay() -> None:
     """It is prepared in advance; what cannot be prepared is tried once per delay, and not as fast as it fails."""
-    early = task("early", 1, state=states.REJECTED, desired=states.READY)
+    early = task("early", 1, state=task_states.REJECTED, desired=task_states.READY)
     early.not_before_unix_ms = NOW_MS + 5_000
     waiting = slots.decide(Situation(service(1), [early], nodes(), NOW_MS))
     assert not waiting.actions

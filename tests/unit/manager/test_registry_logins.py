@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from orch_manager import task_states as states
+from orch_manager import task_states
 from orch_manager.control import validation
 from orch_manager.dispatcher.assignments import NodeAssignments
 from orch_manager.dispatcher.endpoints import EndpointBook
@@ -29,8 +29,8 @@ def login(identifier: str, registry: str, stack: str = "", user: str = "ann") ->
 
 
 def task(identifier: str, image: str, node_id: str, stack: str = "shop") -> Task:
-    made = Task(id=identifier, node_id=node_id, desired_state=states.RUNNING, stack_id=f"{stack}-id")
-    made.status.state = states.ASSIGNED
+    made = Task(id=identifier, node_id=node_id, desired_state=task_states.RUNNING, stack_id=f"{stack}-id")
+    made.status.state = task_states.ASSIGNED
     made.spec.container.image = image
     return made
 
@@ -60,7 +60,7 @@ def test_a_node_gets_the_login_of_the_registry_that_its_task_needs(state: State)
     state.put(task("3", "web:1", "c"))
     state.put(task("4", "elsewhere.example/web:1", "d"))
     ended = task("5", "web:1", "e")
-    ended.status.state = states.FAILED
+    ended.status.state = task_states.FAILED
     state.put(ended)
     assert [secrets_of(state, node_id) for node_id in "abcde"] == [{"shops"}, {"cluster"}, {"hub"}, set(), set()]
 

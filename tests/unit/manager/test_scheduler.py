@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from orch_manager import task_states as states
+from orch_manager import task_states
 from orch_manager.control_loops.scheduler.constraints import ConstraintSyntaxError, parse
 from orch_manager.control_loops.scheduler.nodes import NodeSet
 from orch_manager.control_loops.scheduler.placement import place
@@ -33,8 +33,8 @@ def node(name: str, *, memory_mib: int = 1024, cpus: float = 4, **labels: str) -
 
 
 def pending(name: str, *, service: str = "web", memory_mib: int = 0) -> Task:
-    task = Task(id=name, service_id=service, spec_version=1, slot=1, desired_state=states.RUNNING)
-    task.status.state = states.PENDING
+    task = Task(id=name, service_id=service, spec_version=1, slot=1, desired_state=task_states.RUNNING)
+    task.status.state = task_states.PENDING
     task.spec.resources.reservations.memory_bytes = memory_mib * MIB
     return task
 
@@ -61,7 +61,7 @@ def test_the_node_with_fewest_tasks_of_the_service_wins_over_the_emptiest() -> N
     nodes = cluster(node("a"), node("b"))
     place([pending(f"other{n}", service="db") for n in range(2)], nodes, NOW_MS)
     running = pending("first")
-    running.node_id, running.status.state = "a", states.RUNNING
+    running.node_id, running.status.state = "a", task_states.RUNNING
     nodes.put_task(running, NOW_MS)
     assert where([pending("second")], nodes) == {"b": 1}
 
@@ -152,7 +152,7 @@ def test_a_node_where_a_version_keeps_failing_is_the_last_choice() -> None:
     nodes = cluster(node("a"), node("b"))
     for number in range(5):
         failed = pending(f"failed{number}")
-        failed.node_id, failed.status.state, failed.status.timestamp_unix_ms = "a", states.FAILED, NOW_MS - 1000
+        failed.node_id, failed.status.state, failed.status.timestamp_unix_ms = "a", task_states.FAILED, NOW_MS - 1000
         nodes.put_task(failed, NOW_MS)
     assert where([pending(str(number)) for number in range(3)], nodes) == {"b": 3}
     assert where([pending("other", service="db")], nodes) == {"a": 1}

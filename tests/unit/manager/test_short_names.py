@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from orch_manager.labels import NAMESPACE_LABEL
+from orch_manager.objects import NAMESPACE_LABEL
 from orch_manager.queries import tasks_within_stacks
 from orch_manager.store.tables import State
 from orch_proto.objects_pb2 import Service, Task

@@ -2,12 +2,11 @@
 
 import asyncio
 
-from orch_manager.clock import IdSource, SystemClock
+from orch_manager.clock import SystemClock
 from orch_manager.control_loops.orchestrator.loop import Orchestrator
 from orch_manager.control_loops.runner import LoopDriver
 from orch_manager.store.store import Store
 from orch_manager.store.transaction import Transaction
-from orch_manager.store.workspace import Workspace
 from orch_proto.objects_pb2 import Task
 from orch_proto.types_pb2 import TASK_STATE_FAILED, TASK_STATE_SHUTDOWN
 from unit.store.conftest import StoreBench
@@ -20,10 +19,10 @@ class StopEverything(Orchestrator):
     def has_work(self) -> bool:
         return True
 
-    def step(self, workspace: Workspace) -> None:
-        for each in map(workspace.edit, workspace.all(Task)):
+    def step(self, transaction: Transaction) -> None:
+        for each in map(transaction.edit, transaction.all(Task)):
             each.desired_state = TASK_STATE_SHUTDOWN
-            workspace.put(each)
+            transaction.stage(each)
 
 
 def report_failure(transaction: Transaction) -> None:
@@ -38,7 +37,7 @@ def test_a_repeated_step_observes_the_other_write(bench: StoreBench) -> None:
 
     async def play(store: Store) -> None:
         await store.update(create(task("t1")), reason="test")
-        driver = LoopDriver(store, [StopEverything(failures.append)], clock=SystemClock(), ids=IdSource())
+        driver = LoopDriver(store, [StopEverything(failures.append)], clock=SystemClock())
         with store.watch() as watch:
             await asyncio.gather(store.update(report_failure, reason="test"), driver._once(watch))
             await driver._once(watch)

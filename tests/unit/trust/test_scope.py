@@ -12,7 +12,7 @@ import pytest
 
 from orch_manager.authorization.ownership import hide_other_stacks
 from orch_manager.authorization.scope import StackScope, rechecked
-from orch_manager.labels import NAMESPACE_LABEL
+from orch_manager.objects import NAMESPACE_LABEL
 from orch_manager.store.tables import State
 from orch_manager.store.transaction import PendingState, Transaction
 from orch_manager.task_states import RUNNING

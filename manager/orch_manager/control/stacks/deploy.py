@@ -11,7 +11,7 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from typing import Any, Final
 
-from orch_manager import task_states as states
+from orch_manager import task_states
 from orch_manager.clock import IdSource
 from orch_manager.control.hostnames import check_hostname
 from orch_manager.control.policies import check_policies
@@ -28,7 +28,7 @@ from orch_manager.control_loops.orchestrator import jobs
 from orch_manager.control_loops.orchestrator.dependencies import begin_waiting, restarts_with
 from orch_manager.control_loops.orchestrator.rolling_update import PAUSED
 from orch_manager.control_loops.orchestrator.slots import Slots
-from orch_manager.labels import SUPERSEDED_LABEL
+from orch_manager.objects import SUPERSEDED_LABEL
 from orch_manager.registry_logins import refuse_login
 from orch_manager.store.schema import SCHEMA, Kind, StoreObject, copy_of
 from orch_manager.store.tables import StoreReader
@@ -328,7 +328,7 @@ class Deployer:
         edited, _ = with_new_spec(present, spec, self._now_ms)
         self._result.updates.append(edited)
         fields = field_changes(present.spec, spec)
-        in_place = edited.spec_version == present.spec_version or states.only_limits_differ(present.spec, spec)
+        in_place = edited.spec_version == present.spec_version or task_states.only_limits_differ(present.spec, spec)
         replaces = is_job(present) or not in_place
         placement = [change for change in fields if change.path.startswith("task.placement")]
         if placement and Slots(situation_of(self._reader, edited, self._nodes, self._now_ms)).misplaced:

@@ -8,13 +8,13 @@ from __future__ import annotations
 from collections import Counter, deque
 from collections.abc import Iterator, Mapping, Sequence
 
-from orch_manager import task_states as states
-from orch_manager.cluster_policy import cluster_rules
+from orch_manager import task_states
 from orch_manager.control_loops.orchestrator import jobs, rolling_update, slots
 from orch_manager.control_loops.orchestrator.slots import Create, SetDesired, Situation, Slots
 from orch_manager.control_loops.scheduler.filters import Requirements, explain, refusal
 from orch_manager.control_loops.scheduler.nodes import NodeSet
 from orch_manager.control_loops.scheduler.placement import Placement, place
+from orch_manager.objects import cluster_rules
 from orch_manager.store.schema import StoreObject, copy_of
 from orch_manager.store.tables import StoreReader
 from orch_model.job_runs import current_run
@@ -45,7 +45,7 @@ class _Rollout:
         stopped = {
             action.task.id
             for action in actions
-            if isinstance(action, SetDesired) and action.desired_state > states.RUNNING
+            if isinstance(action, SetDesired) and action.desired_state > task_states.RUNNING
         }
         for task_id in stopped:
             nodes.drop_task(task_id)
@@ -59,7 +59,7 @@ class _Rollout:
             self._plan.stopped += not left and slot not in self._pending
             self._old[slot] = [task for task in left if rolling_update.needs_replacement(self._slots, task)]
             current = [task for task in left if task not in self._old[slot]]
-            if current and current[0].status.state < states.ASSIGNED:
+            if current and current[0].status.state < task_states.ASSIGNED:
                 self._pending[slot] = self._new_task(slot)
                 if not rolling_update.starts_first(self._config, left):
                     self._stop_old(slot)
@@ -71,7 +71,9 @@ class _Rollout:
     def _new_task(self, slot: Slot) -> Task:
         """Returns a new task, including the allocated fields that the scheduler reads."""
         service = self._situation.service
-        task = states.new_task(service, slot, task_id=f"{service.id}-{slot}", now_ms=self._situation.now_ms, term=0)
+        task = task_states.new_task(
+            service, slot, task_id=f"{service.id}-{slot}", now_ms=self._situation.now_ms, term=0
+        )
         task.endpoint.ports.extend(service.spec.endpoint.ports)
         for attachment in task.spec.networks:
             if network := self._networks.get(attachment.target):
@@ -166,7 +168,9 @@ class DryRun:
         services = {item.id: item for item in (*reader.all(Service), *written) if isinstance(item, Service)}
         networks = {item.id: item for item in (*reader.all(Network), *written) if isinstance(item, Network)}
         for task in reader.all(Task):
-            if states.is_wanted(task) or states.has_ended(task):  # a task that is stopping is about to free its room
+            if task_states.is_wanted(task) or task_states.has_ended(
+                task
+            ):  # a task that is stopping is about to free its room
                 nodes.put_task(task, now_ms)
         self._rollouts: dict[str, _Rollout] = {}
         for service in (services[each] for each in service_ids):

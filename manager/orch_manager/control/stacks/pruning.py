@@ -4,8 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterator
 
-from orch_manager.labels import PRUNED_LABEL, SUPERSEDED_LABEL
-from orch_manager.references import referenced_ids
+from orch_manager.objects import PRUNED_LABEL, SUPERSEDED_LABEL, referenced_ids
 from orch_manager.store.schema import copy_of
 from orch_manager.store.tables import StoreReader
 from orch_proto.objects_pb2 import Config, Network, Secret, Service

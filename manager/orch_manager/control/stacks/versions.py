@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from orch_manager import task_states as states
+from orch_manager import task_states
 from orch_manager.control_loops.orchestrator import jobs
 from orch_manager.control_loops.orchestrator.dependencies import begin_waiting
 from orch_manager.control_loops.orchestrator.rolling_update import PAUSED, UNFINISHED
@@ -28,9 +28,9 @@ def with_new_spec(service: Service, spec: ServiceSpec, now_ms: int) -> tuple[Ser
     edited = copy_of(service)
     state = service.update_status.state
     has_previous = service.HasField("previous_spec")
-    new_tasks = states.needs_new_tasks(service.spec, spec)
+    new_tasks = task_states.needs_new_tasks(service.spec, spec)
     rolls = new_tasks or service.spec.task.placement != spec.task.placement
-    going_back = new_tasks and has_previous and not states.needs_new_tasks(service.previous_spec, spec)
+    going_back = new_tasks and has_previous and not task_states.needs_new_tasks(service.previous_spec, spec)
     edited.highest_spec_version = max(service.spec_version, service.previous_spec_version, service.highest_spec_version)
     if going_back:
         edited.spec_version = service.previous_spec_version  # slots that still run that version stay
@@ -58,7 +58,7 @@ def with_new_spec(service: Service, spec: ServiceSpec, now_ms: int) -> tuple[Ser
     edited.ClearField("global_nodes")  # counted again, since the constraints may differ
     if going_back and service.waits_for:
         edited.waits_for = ""  # the desired version is the one that runs
-    elif (new_tasks and not states.only_limits_differ(service.spec, spec)) or service.waits_for:
+    elif (new_tasks and not task_states.only_limits_differ(service.spec, spec)) or service.waits_for:
         begin_waiting(edited, now_ms)
     return edited, rolls
 

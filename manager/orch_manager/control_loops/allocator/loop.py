@@ -10,7 +10,7 @@ from __future__ import annotations
 import ipaddress
 from collections.abc import Iterable
 
-from orch_manager import task_states as states
+from orch_manager import task_states
 from orch_manager.control_loops.allocator.addresses import NetworkBook, NoAddress, check_subnet
 from orch_manager.control_loops.allocator.planning import (
     additional_pool,
@@ -21,9 +21,9 @@ from orch_manager.control_loops.allocator.planning import (
     wanted_versions,
 )
 from orch_manager.control_loops.allocator.ports import PortBook
-from orch_manager.store.schema import Kind, StoreObject
+from orch_manager.store.schema import Kind, StoreObject, copy_of
 from orch_manager.store.tables import StoreReader
-from orch_manager.store.workspace import Workspace
+from orch_manager.store.transaction import Transaction
 from orch_model.network import features
 from orch_model.network.routes import Subnet
 from orch_proto import defaults
@@ -83,29 +83,29 @@ class Allocator:
         """Returns whether any allocation is pending."""
         return bool(self._networks or self._services or self._tasks)
 
-    def step(self, workspace: Workspace) -> int | None:
+    def step(self, transaction: Transaction) -> int | None:
         """Allocates in dependency order: networks, then services, then tasks."""
         for network_id in sorted(self._networks):
-            if not workspace.may_touch(Network, network_id):
+            if not transaction.can_stage(Network, network_id):
                 return None
             self._networks.discard(network_id)
-            self._allocate_network(workspace, network_id)
+            self._allocate_network(transaction, network_id)
         for service_id in sorted(self._services):
-            service = workspace.get(Service, service_id)
-            if service is not None and not self._grow_full_networks(workspace, service.spec.task.networks):
+            service = transaction.get(Service, service_id)
+            if service is not None and not self._grow_full_networks(transaction, service.spec.task.networks):
                 return None
-            if not workspace.may_touch(Service, service_id):
+            if not transaction.can_stage(Service, service_id):
                 return None
             self._services.discard(service_id)
-            self._allocate_service(workspace, service_id)
+            self._allocate_service(transaction, service_id)
         for task_id in list(self._tasks):
-            task = workspace.get(Task, task_id)
-            if task is not None and not self._grow_full_networks(workspace, task.spec.networks):
+            task = transaction.get(Task, task_id)
+            if task is not None and not self._grow_full_networks(transaction, task.spec.networks):
                 return None
-            if not workspace.may_touch(Task, task_id):
+            if not transaction.can_stage(Task, task_id):
                 return None
             del self._tasks[task_id]
-            self._allocate_task(workspace, task_id)
+            self._allocate_task(transaction, task_id)
         return None
 
     # ---- change tracking ----
@@ -149,7 +149,7 @@ class Allocator:
             self._services.add(service_id)
 
     def _observe_task(self, task_id: str, task: Task | None) -> None:
-        if task is None or states.has_ended(task):
+        if task is None or task_states.has_ended(task):
             self._tasks.pop(task_id, None)
             self._stuck.pop(task_id, None)
             for book in self._books.values():
@@ -160,7 +160,7 @@ class Allocator:
             if attachment.network_id in self._books:
                 for address in attachment.addresses:
                     self._books[attachment.network_id].claim(f"task {task_id}", address)
-        if task.status.state == states.NEW and states.is_wanted(task):
+        if task.status.state == task_states.NEW and task_states.is_wanted(task):
             if task_id not in self._stuck:
                 self._tasks[task_id] = None
         else:
@@ -177,25 +177,25 @@ class Allocator:
 
     # ---- networks ----------------------------------------------------------------------------------
 
-    def _allocate_network(self, workspace: Workspace, network_id: str) -> None:
-        network = workspace.get(Network, network_id)
+    def _allocate_network(self, transaction: Transaction, network_id: str) -> None:
+        network = transaction.get(Network, network_id)
         if network is None:
             return
         if network.ipam.pools:
             if network.data_path_port != self._data_path_port:
-                moved = workspace.edit(network)
+                moved = copy_of(network)
                 moved.data_path_port = self._data_path_port
-                workspace.put(moved)
+                transaction.stage(moved)
             return
         used = [
             (other.spec.annotations.name, ipaddress.ip_network(pool.subnet))
-            for other in workspace.all(Network)
+            for other in transaction.all(Network)
             if other.id != network_id
             for pool in other.ipam.pools
         ]
-        edited = workspace.edit(network)
+        edited = copy_of(network)
         try:
-            pools = [self._choose_pool(workspace, network, used, each) for each in wanted_versions(network.spec)]
+            pools = [self._choose_pool(transaction, network, used, each) for each in wanted_versions(network.spec)]
         except NoAddress:
             # The network's tasks report the failure in their status.
             self._starved_networks.add(network_id)
@@ -203,35 +203,37 @@ class Allocator:
         edited.ipam.driver = network.spec.ipam.driver or "default"
         edited.ipam.pools.extend(pools)
         edited.data_path_port = self._data_path_port
-        taken = {other.vni for other in workspace.all(Network)}
+        taken = {other.vni for other in transaction.all(Network)}
         edited.vni = next(vni for vni in range(defaults.VNI_FIRST, defaults.VNI_DOCTOR) if vni not in taken)
-        workspace.put(edited)
+        transaction.stage(edited)
 
-    def _grow_full_networks(self, workspace: Workspace, attachments: Iterable[NetworkAttachmentConfig]) -> bool:
+    def _grow_full_networks(self, transaction: Transaction, attachments: Iterable[NetworkAttachmentConfig]) -> bool:
         """Adds a subnet to each of these networks that is full. Returns False if that needs another transaction."""
         for attachment in attachments:
-            book, network = self._books.get(attachment.target), workspace.get(Network, attachment.target)
+            book, network = self._books.get(attachment.target), transaction.get(Network, attachment.target)
             if book is None or network is None or not book.is_full or network.id in self._cannot_grow:
                 continue
-            if not workspace.may_touch(Network, network.id):
+            if not transaction.can_stage(Network, network.id):
                 return False
-            pool = additional_pool(workspace, network)
+            pool = additional_pool(transaction, network)
             if pool is None:
                 self._cannot_grow.add(network.id)
                 continue
-            grown = workspace.edit(network)
+            grown = copy_of(network)
             grown.ipam.pools.append(pool)
-            workspace.put(grown)
+            transaction.stage(grown)
         return True
 
     @staticmethod
-    def _choose_pool(workspace: Workspace, network: Network, used: list[tuple[str, Subnet]], version: int) -> IpamPool:
+    def _choose_pool(
+        transaction: Transaction, network: Network, used: list[tuple[str, Subnet]], version: int
+    ) -> IpamPool:
         pool = IpamPool()
         pool.CopyFrom(pool_asked(network.spec, version))
         if pool.subnet:
             subnet = check_subnet(pool.subnet, used)
         else:
-            subnet = automatic_subnet(workspace, version, taken_subnets(workspace))
+            subnet = automatic_subnet(transaction, version, taken_subnets(transaction))
             pool.subnet = str(subnet)
         if not pool.gateway:
             pool.gateway = str(subnet.network_address + 1)
@@ -239,12 +241,12 @@ class Allocator:
 
     # ---- services ----------------------------------------------------------------------------------
 
-    def _allocate_service(self, workspace: Workspace, service_id: str) -> None:
+    def _allocate_service(self, transaction: Transaction, service_id: str) -> None:
         self._vip_failures.pop(service_id, None)
-        service = workspace.get(Service, service_id)
+        service = transaction.get(Service, service_id)
         if service is None or service.pending_delete:
             return
-        edited = workspace.edit(service)
+        edited = copy_of(service)
         endpoint = edited.endpoint
         present = list(endpoint.ports)
         ports, why = self._ports.allocate(service_id, service.spec.endpoint.ports, present)
@@ -255,22 +257,22 @@ class Allocator:
         del endpoint.ports[:]
         endpoint.ports.extend(ports)
         endpoint.spec.CopyFrom(service.spec.endpoint)
-        if why := self._allocate_virtual_ips(workspace, edited):
+        if why := self._allocate_virtual_ips(transaction, edited):
             self._vip_failures[service_id] = why
             self._starved_services.add(service_id)
             return
         if edited.endpoint != service.endpoint:
-            workspace.put(edited)
+            transaction.stage(edited)
             self._services.discard(service_id)
         self._retry_stuck()
 
-    def _allocate_virtual_ips(self, workspace: Workspace, service: Service) -> str:
+    def _allocate_virtual_ips(self, transaction: Transaction, service: Service) -> str:
         """Fills in the addresses on each network of a service in VIP mode. Returns why that failed, or ""."""
         endpoint = service.endpoint
         wanted: dict[str, str] = {}
         if service.spec.endpoint.mode != EndpointMode.ENDPOINT_MODE_DNSRR:
             for target in service.spec.task.networks:
-                network = workspace.get(Network, target.target)
+                network = transaction.get(Network, target.target)
                 if network is not None and network.spec.driver not in features.DIRECT_DRIVERS:
                     wanted[network.id] = network.spec.annotations.name
         owner = f"service {service.id}"
@@ -292,32 +294,36 @@ class Allocator:
 
     # ---- tasks -------------------------------------------------------------------------------------
 
-    def _allocate_task(self, workspace: Workspace, task_id: str) -> None:
-        task = workspace.get(Task, task_id)
-        if task is None or task.status.state != states.NEW or not states.is_wanted(task):
+    def _allocate_task(self, transaction: Transaction, task_id: str) -> None:
+        task = transaction.get(Task, task_id)
+        if task is None or task.status.state != task_states.NEW or not task_states.is_wanted(task):
             return
-        edited = workspace.edit(task)
-        service = workspace.get(Service, task.service_id)
-        why = self._attach(workspace, edited, service)
+        edited = copy_of(task)
+        service = transaction.get(Service, task.service_id)
+        why = self._attach(transaction, edited, service)
         if why:
             self._stuck[task_id] = None
             for book in self._books.values():
                 book.release(f"task {task_id}")
             if task.status.message != why:
-                waiting = workspace.edit(task)
-                states.set_status(waiting, states.NEW, why, now_ms=workspace.now_ms, term=workspace.term)
-                workspace.put(waiting)
+                waiting = copy_of(task)
+                task_states.set_status(
+                    waiting, task_states.NEW, why, now_ms=transaction.now_unix_ms, term=transaction.term
+                )
+                transaction.stage(waiting)
             return
-        states.set_status(edited, states.PENDING, "waiting for a node", now_ms=workspace.now_ms, term=workspace.term)
-        workspace.put(edited)
+        task_states.set_status(
+            edited, task_states.PENDING, "waiting for a node", now_ms=transaction.now_unix_ms, term=transaction.term
+        )
+        transaction.stage(edited)
 
-    def _attach(self, workspace: Workspace, task: Task, service: Service | None) -> str:
+    def _attach(self, transaction: Transaction, task: Task, service: Service | None) -> str:
         """Gives a task its addresses and the service endpoint. Returns why that failed, or an empty string."""
         if service is not None:
             wanted, given = service.spec.endpoint.ports, service.endpoint.ports
             if len(wanted) != len(given):
                 owner_id = next((owner for port in wanted if (owner := self._ports.owner_of(port, service.id))), "")
-                holder = workspace.get(Service, owner_id)
+                holder = transaction.get(Service, owner_id)
                 return (
                     f"waiting for its published port, which service {holder.spec.annotations.name} is using"
                     if holder is not None
@@ -326,7 +332,7 @@ class Allocator:
             task.endpoint.CopyFrom(service.endpoint)
         del task.networks[:]
         for wish in task.spec.networks:
-            network = workspace.get(Network, wish.target)
+            network = transaction.get(Network, wish.target)
             if network is None:
                 return f"waiting for network {wish.target}, which does not exist"
             attachment = NetworkAttachment(network_id=network.id, interface_name=wish.interface_name)
@@ -337,7 +343,7 @@ class Allocator:
             if book is None:
                 return _no_subnet(network.spec.annotations.name)
             if network.spec.driver in features.DIRECT_DRIVERS:
-                book.reserve(host_addresses(workspace))
+                book.reserve(host_addresses(transaction))
             why = _take_addresses(book, task.id, wish, attachment)
             if why:
                 return f"{why} (network {network.spec.annotations.name})"

@@ -3,10 +3,10 @@
 
 from __future__ import annotations
 
-from orch_manager import task_states as states
-from orch_manager.store.schema import Kind, StoreObject
+from orch_manager import task_states
+from orch_manager.store.schema import Kind, StoreObject, copy_of
 from orch_manager.store.tables import StoreReader
-from orch_manager.store.workspace import Workspace
+from orch_manager.store.transaction import Transaction
 from orch_proto import defaults
 from orch_proto.objects_pb2 import Node, NodeState, Task
 
@@ -43,24 +43,26 @@ class NodeKeeper:
         """True when a node was removed."""
         return bool(self._lost)
 
-    def step(self, workspace: Workspace) -> int | None:
+    def step(self, transaction: Transaction) -> int | None:
         """Orphans the tasks of nodes that were removed or have been down for too long."""
-        due = {node_id for node_id, at_ms in self._due_ms.items() if at_ms <= workspace.now_ms}
+        due = {node_id for node_id, at_ms in self._due_ms.items() if at_ms <= transaction.now_unix_ms}
         for node_id in sorted(due | self._lost):
-            for task in workspace.find(Task, node_id=node_id):
+            for task in transaction.find(Task, node_id=node_id):
                 # A global task's slot disappears with its node, so the reaper would never trim its history.
                 is_forgotten = node_id in self._lost and not task.slot
-                if states.has_ended(task) and not is_forgotten:
+                if task_states.has_ended(task) and not is_forgotten:
                     continue
-                if not workspace.may_touch(Task, task.id):
-                    return workspace.now_ms
+                if not transaction.can_stage(Task, task.id):
+                    return transaction.now_unix_ms
                 if is_forgotten:
-                    workspace.delete(Task, task.id)
+                    transaction.stage_delete(Task, task.id)
                     continue
-                edited = workspace.edit(task)
+                edited = copy_of(task)
                 why = "its node was removed" if node_id in self._lost else "its node has been down for a day"
-                states.set_status(edited, states.ORPHANED, why, now_ms=workspace.now_ms, term=workspace.term)
-                workspace.put(edited)
+                task_states.set_status(
+                    edited, task_states.ORPHANED, why, now_ms=transaction.now_unix_ms, term=transaction.term
+                )
+                transaction.stage(edited)
             self._lost.discard(node_id)
             self._due_ms.pop(node_id, None)
         return min(self._due_ms.values(), default=None)

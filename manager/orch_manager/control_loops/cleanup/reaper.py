@@ -5,10 +5,10 @@ See SwarmKit: manager/orchestrator/taskreaper/task_reaper.go.
 
 from __future__ import annotations
 
-from orch_manager import task_states as states
+from orch_manager import task_states
 from orch_manager.store.schema import Kind, StoreObject
 from orch_manager.store.tables import StoreReader
-from orch_manager.store.workspace import Workspace
+from orch_manager.store.transaction import Transaction
 from orch_model.modes import Slot, slot_of
 from orch_proto import defaults
 from orch_proto.objects_pb2 import Cluster, Node, NodeState, Service, Task
@@ -31,13 +31,13 @@ class TaskReaper:
     def observe(self, kind: Kind, object_id: str, old: StoreObject | None, new: StoreObject | None) -> None:
         """Queues tasks that may be deletable and slots whose history has grown."""
         if isinstance(new, Task):
-            if states.is_wanted(new):
+            if task_states.is_wanted(new):
                 if old is None:
                     self._slots[(new.service_id, new.slot)] = None
                 return
-            if new.desired_state == states.REMOVE:
+            if new.desired_state == task_states.REMOVE:
                 self._removing.add(new.id)
-            if states.is_stopped(new) or new.desired_state == states.REMOVE:
+            if task_states.is_stopped(new) or new.desired_state == task_states.REMOVE:
                 self._candidates[new.id] = None
         elif isinstance(old, Task):
             self._candidates.pop(object_id, None)
@@ -50,47 +50,47 @@ class TaskReaper:
         """Returns whether any task or slot is queued."""
         return bool(self._candidates or self._slots)
 
-    def step(self, workspace: Workspace) -> int | None:
+    def step(self, transaction: Transaction) -> int | None:
         """Deletes queued tasks and trims queued slots."""
         for task_id in list(self._candidates):
-            if not workspace.may_touch(Task, task_id):
+            if not transaction.can_stage(Task, task_id):
                 return None
             del self._candidates[task_id]
-            task = workspace.get(Task, task_id)
-            if task is None or states.is_wanted(task):
+            task = transaction.get(Task, task_id)
+            if task is None or task_states.is_wanted(task):
                 continue
-            if _deletable(workspace, task):
-                workspace.delete(Task, task_id)
-            elif states.has_ended(task):
+            if _deletable(transaction, task):
+                transaction.stage_delete(Task, task_id)
+            elif task_states.has_ended(task):
                 self._slots[(task.service_id, task.slot)] = None
         for slot in list(self._slots):
-            if not workspace.has_room(16):
+            if not transaction.has_room(16):
                 return None
             del self._slots[slot]
-            _trim(workspace, slot)
+            _trim(transaction, slot)
         return None
 
 
-def _deletable(workspace: Workspace, task: Task) -> bool:
+def _deletable(transaction: Transaction, task: Task) -> bool:
     """Returns whether a task needs neither to be stopped nor to be kept as history."""
-    if task.status.state < states.ASSIGNED:
+    if task.status.state < task_states.ASSIGNED:
         return True
-    if task.desired_state != states.REMOVE:
+    if task.desired_state != task_states.REMOVE:
         return False
-    if states.is_stopped(task):
+    if task_states.is_stopped(task):
         return True
-    node = workspace.get(Node, task.node_id)
+    node = transaction.get(Node, task.node_id)
     # If the node returns, it stops the task because its assignments no longer include it.
     return node is None or node.status.state == NodeState.NODE_STATE_DOWN
 
 
-def _trim(workspace: Workspace, slot: tuple[str, int]) -> None:
+def _trim(transaction: Transaction, slot: tuple[str, int]) -> None:
     """Deletes a slot's oldest finished tasks beyond the history limit. Slot 0 is trimmed per node."""
-    cluster = next(iter(workspace.all(Cluster)), None)
-    limit = states.history_limit(cluster, defaults.TASK_HISTORY)
+    cluster = next(iter(transaction.all(Cluster)), None)
+    limit = task_states.history_limit(cluster, defaults.TASK_HISTORY)
     if limit < 0:
         return
-    service = workspace.get(Service, slot[0])
+    service = transaction.get(Service, slot[0])
     if service is not None:
         # The restart policy counts attempts in the history.
         limit = max(
@@ -99,17 +99,17 @@ def _trim(workspace: Workspace, slot: tuple[str, int]) -> None:
         )
     by_slot: dict[Slot, list[Task]] = {}
     live = set()
-    for task in workspace.find(Task, slot=slot):
-        if states.is_wanted(task):
+    for task in transaction.find(Task, slot=slot):
+        if task_states.is_wanted(task):
             live.add(slot_of(task))
-        elif states.is_stopped(task):
+        elif task_states.is_stopped(task):
             by_slot.setdefault(slot_of(task), []).append(task)
     for place, ended in by_slot.items():
-        ended.sort(key=lambda task: (task.meta.created_at_unix_ms or workspace.now_ms, task.id))
+        ended.sort(key=lambda task: (task.meta.created_at_unix_ms or transaction.now_unix_ms, task.id))
         # A job's completion may be reported after the task was replaced. It must outlive the replacement.
-        ended.sort(key=lambda task: (task.job_iteration, states.completed_job(task)))
+        ended.sort(key=lambda task: (task.job_iteration, task_states.completed_job(task)))
         # The last task records that the slot is done. Without it, the slot would run again.
-        kept = limit if place in live and not states.completed_job(ended[-1]) else max(limit, 1)
+        kept = limit if place in live and not task_states.completed_job(ended[-1]) else max(limit, 1)
         for task in ended[: max(0, len(ended) - kept)]:
-            if workspace.may_touch(Task, task.id):
-                workspace.delete(Task, task.id)
+            if transaction.can_stage(Task, task.id):
+                transaction.stage_delete(Task, task.id)

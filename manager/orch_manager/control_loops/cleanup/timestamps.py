@@ -15,9 +15,9 @@ from operator import attrgetter
 from typing import Final
 
 from orch_manager.clock import Clock
-from orch_manager.store.schema import Kind, StoreObject
+from orch_manager.store.schema import Kind, StoreObject, copy_of
 from orch_manager.store.tables import StoreReader
-from orch_manager.store.workspace import Workspace
+from orch_manager.store.transaction import Transaction
 from orch_model.support import logs
 from orch_proto import defaults
 from orch_proto.objects_pb2 import Node, Service, Task
@@ -79,12 +79,12 @@ class TimestampKeeper:
         """Returns whether timestamps may need a correction."""
         return bool(self._originals or self._check_future or self._step_ms())
 
-    def step(self, workspace: Workspace) -> int | None:
+    def step(self, transaction: Transaction) -> int | None:
         """Corrects as many objects as fit into the transaction."""
         if self._done == len(self._originals):
-            self._plan(workspace)
-        while self._done < len(self._originals) and workspace.has_room(1):
-            self._rewrite(workspace, self._originals[self._done])
+            self._plan(transaction)
+        while self._done < len(self._originals) and transaction.has_room(1):
+            self._rewrite(transaction, self._originals[self._done])
             self._done += 1
         return None
 
@@ -93,17 +93,17 @@ class TimestampKeeper:
         step_ms = self._clock.unix_ms() - round(self._clock.monotonic_s() * 1000) - self._offset_ms
         return step_ms if abs(step_ms) > defaults.CLOCK_TOLERANCE_MS else 0
 
-    def _plan(self, workspace: Workspace) -> None:
+    def _plan(self, transaction: Transaction) -> None:
         self._originals, self._done = [], 0
         if step_ms := self._step_ms():
             _log.warning("clock.stepped", step_ms=step_ms)
             self._offset_ms += step_ms
-            before = (self._before_step.get(item.id, item) for item in _objects(workspace))
+            before = (self._before_step.get(item.id, item) for item in _objects(transaction))
             self._originals = [item for item in before if item is not None]
             self._correct = lambda at_ms: at_ms + step_ms
         elif self._check_future:
             self._check_future = False
-            now_ms, items = workspace.now_ms, list(_objects(workspace))
+            now_ms, items = transaction.now_unix_ms, list(_objects(transaction))
             future = sorted({at for item in items for at in _timestamps(item).values() if at > now_ms}, reverse=True)
             if future and future[0] > now_ms + defaults.CLOCK_TOLERANCE_MS:
                 _log.warning("clock.behind_stored_state", by_ms=future[0] - now_ms)
@@ -112,23 +112,23 @@ class TimestampKeeper:
                 self._correct = lambda at_ms: moved.get(at_ms, at_ms)
         self._before_step.clear()
 
-    def _rewrite(self, workspace: Workspace, original: StoreObject) -> None:
+    def _rewrite(self, transaction: Transaction, original: StoreObject) -> None:
         """Corrects the timestamps that nobody has written since `original`."""
-        current = workspace.get(type(original), original.id)
+        current = transaction.get(type(original), original.id)
         if current is None:
             return
-        edited = workspace.edit(current)
+        edited = copy_of(current)
         for path, at_ms in _timestamps(original).items() & _timestamps(current).items():
             *parents, name = path.split(".")
             setattr(reduce(getattr, parents, edited), name, self._correct(at_ms))
         if isinstance(edited, Task) and edited.not_before_unix_ms:
             edited.not_before_unix_ms += edited.meta.created_at_unix_ms - current.meta.created_at_unix_ms
         if edited != current:
-            workspace.put(edited)
+            transaction.stage(edited)
 
 
-def _objects(workspace: Workspace) -> Iterable[StoreObject]:
-    return (*workspace.all(Node), *workspace.all(Service), *workspace.all(Task))
+def _objects(transaction: Transaction) -> Iterable[StoreObject]:
+    return (*transaction.all(Node), *transaction.all(Service), *transaction.all(Task))
 
 
 def _timestamps(item: StoreObject) -> dict[str, int]:

@@ -6,12 +6,12 @@ from collections import Counter
 from collections.abc import Sequence
 from typing import Final
 
-from orch_manager import task_states as states
+from orch_manager import task_states
 from orch_manager.control_loops.scheduler.volumes import local_volumes
 from orch_manager.quotas import all_quotas
-from orch_manager.store.schema import Kind, StoreObject
+from orch_manager.store.schema import Kind, StoreObject, copy_of
 from orch_manager.store.tables import StoreReader
-from orch_manager.store.workspace import Workspace
+from orch_manager.store.transaction import Transaction
 from orch_model.stack_prefix import prefix_covers
 from orch_model.support import logs
 from orch_proto import defaults
@@ -20,7 +20,7 @@ from orch_proto.specs_pb2 import NODE_AVAILABILITY_DRAIN
 
 _log = logs.get("volumes")
 #: States in which a program may have written data. A rejected task never ran, so its slot may try another node.
-_STARTED: Final = (states.STARTING, states.RUNNING, states.COMPLETE, states.FAILED)
+_STARTED: Final = (task_states.STARTING, task_states.RUNNING, task_states.COMPLETE, task_states.FAILED)
 #: Volume, service name and slot.
 _Key = tuple[str, str, int]
 
@@ -47,7 +47,7 @@ class VolumeClaimRecorder:
         """Notes the volumes of a task that has just started."""
         if kind is Node:
             self._indexed.pop(object_id, None)
-        if not isinstance(new, Task) or new.status.state not in _STARTED or not states.is_wanted(new):
+        if not isinstance(new, Task) or new.status.state not in _STARTED or not task_states.is_wanted(new):
             return
         if not isinstance(old, Task) or old.status.state not in _STARTED:
             for volume in local_volumes(new):
@@ -59,28 +59,28 @@ class VolumeClaimRecorder:
         """Whether claims wait to be recorded."""
         return bool(self._pending)
 
-    def step(self, workspace: Workspace) -> int | None:
+    def step(self, transaction: Transaction) -> int | None:
         """Adds each claim to its node and removes it from the node that had it before."""
         if not self._pending:
             return None
-        nodes = workspace.all(Node)
+        nodes = transaction.all(Node)
         usable = {node.id for node in nodes if node.spec.availability != NODE_AVAILABILITY_DRAIN}
         self._pending = {key: node_id for key, node_id in self._pending.items() if node_id in usable}
         in_use = {volume for volume, _, _ in self._pending}
         by_node: dict[str, list[_Key]] = {}
         for key, node_id in self._pending.items():
             by_node.setdefault(node_id, []).append(key)
-        prefixes = [quota.prefix for quota in all_quotas(workspace)]
+        prefixes = [quota.prefix for quota in all_quotas(transaction)]
         for node in nodes:
             if not self._is_affected(node, in_use, by_node.get(node.id, ())):
                 continue
             claims = self._updated_claims(node, in_use, by_node.get(node.id, ()), prefixes)
             if claims != list(node.volume_claims):
-                if not workspace.may_touch(Node, node.id):
-                    return workspace.now_ms
-                edited = workspace.edit(node)
+                if not transaction.can_stage(Node, node.id):
+                    return transaction.now_unix_ms
+                edited = copy_of(node)
                 set_claims(edited, claims)
-                workspace.put(edited)
+                transaction.stage(edited)
         self._pending.clear()
         self._jobs.clear()
         return None

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 
-from orch_manager import task_states as states
+from orch_manager import task_states
 from orch_manager.control_loops.orchestrator.rolling_update import PAUSED, TAKEN_BACK
 from orch_model.modes import Slot, desired_tasks, is_global, slot_of
 from orch_proto.objects_pb2 import Service, Task
@@ -40,7 +40,7 @@ def awaited(service: Service, find: Find) -> str:
         is_there = not wanted or any(_is_far_enough(task, condition) for task in tasks)
         if wanted is not None and len(ready) >= wanted and is_there and not other.waits_for:
             continue
-        if not dependency.required and any(states.failed(task) for task in tasks):
+        if not dependency.required and any(task_states.failed(task) for task in tasks):
             continue
         progress = f" ({len(ready)} of {wanted})" if wanted is not None and wanted > 1 else ""
         return f"waits for {dependency.service} {_IN_WORDS.get(dependency.condition, 'to start')}{progress}"
@@ -63,7 +63,7 @@ def _of_this_run(service: Service, tasks: Iterable[Task]) -> list[Task]:
     return [
         task
         for task in present
-        if not states.has_ended(task) or task.meta.created_at_unix_ms >= others.get(slot_of(task), 0)
+        if not task_states.has_ended(task) or task.meta.created_at_unix_ms >= others.get(slot_of(task), 0)
     ]
 
 
@@ -74,26 +74,26 @@ def _is_of(task: Task, service: Service) -> bool:
     state = service.update_status.state
     # A paused update leaves old tasks, and a global update skips nodes that accept no new tasks.
     is_left = state in PAUSED or (is_global(service) and state == UpdateState.UPDATE_STATE_COMPLETED)
-    return is_left and states.is_wanted(task)
+    return is_left and task_states.is_wanted(task)
 
 
 def _was_far_enough(task: Task, condition: DependencyCondition.ValueType) -> bool:
     """Returns whether a task has ever met the condition, so that a later crash loop does not block dependents."""
-    if states.completed_job(task):
+    if task_states.completed_job(task):
         return True
     if condition == DependencyCondition.DEPENDENCY_CONDITION_COMPLETED_SUCCESSFULLY:
-        return task.status.state == states.COMPLETE
+        return task.status.state == task_states.COMPLETE
     # A task with a health check is RUNNING when it is healthy, and STARTING before that.
     was_started = condition == DependencyCondition.DEPENDENCY_CONDITION_STARTED and bool(
         task.status.container.started_at_unix_ms
     )
-    return was_started or task.status.state == states.RUNNING or bool(task.running_since_unix_ms)
+    return was_started or task.status.state == task_states.RUNNING or bool(task.running_since_unix_ms)
 
 
 def _is_far_enough(task: Task, condition: DependencyCondition.ValueType) -> bool:
     """Returns whether a task meets the condition now or has completed."""
-    is_up = states.is_wanted(task) and states.STARTING <= task.status.state <= states.RUNNING
-    return _was_far_enough(task, condition) and (is_up or task.status.state == states.COMPLETE)
+    is_up = task_states.is_wanted(task) and task_states.STARTING <= task.status.state <= task_states.RUNNING
+    return _was_far_enough(task, condition) and (is_up or task.status.state == task_states.COMPLETE)
 
 
 def begin_waiting(service: Service, now_ms: int) -> None:

@@ -12,7 +12,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
 
-from orch_manager import task_states as states
+from orch_manager import task_states
 from orch_manager.control_loops.orchestrator import slots
 from orch_manager.control_loops.orchestrator.dependencies import begin_waiting
 from orch_manager.control_loops.orchestrator.slots import Create, Decisions, SetDesired, Situation, Slots
@@ -39,7 +39,8 @@ def with_new_run(service: Service, spec: ServiceSpec, now_ms: int) -> Service:
 def is_under_way(service: Service, tasks: Iterable[Task]) -> bool:
     """Returns whether a new run would interrupt work: a task has started, or awaits its first attempt."""
     return bool(service.waits_for) or any(
-        slot.state is SlotState.ACTIVE and (slot.task.status.state >= states.STARTING or not slot.task.restart_count)
+        slot.state is SlotState.ACTIVE
+        and (slot.task.status.state >= task_states.STARTING or not slot.task.restart_count)
         for slot in current_run(service, tasks).values()
     )
 
@@ -66,10 +67,10 @@ def decide(situation: Situation) -> Decisions:
     run = current_run(service, situation.tasks)
     total = service.spec.mode.replicated_job.total_completions
     for task in situation.tasks:
-        if task.slot > total and task.desired_state < states.REMOVE:
-            decisions.actions.append(SetDesired(task, states.REMOVE, "the job was scaled down"))
-        elif states.is_wanted(task) and (reason := _stop_reason(task, run, situation, decisions)):
-            decisions.actions.append(SetDesired(task, states.SHUTDOWN, reason))
+        if task.slot > total and task.desired_state < task_states.REMOVE:
+            decisions.actions.append(SetDesired(task, task_states.REMOVE, "the job was scaled down"))
+        elif task_states.is_wanted(task) and (reason := _stop_reason(task, run, situation, decisions)):
+            decisions.actions.append(SetDesired(task, task_states.SHUTDOWN, reason))
     if decisions.actions or service.waits_for:
         return decisions
     by_slot = Slots(situation)
@@ -86,7 +87,7 @@ def _stop_reason(task: Task, run: Mapping[Slot, JobSlot], situation: Situation, 
     if task.spec_version != situation.service.spec_version:
         return "a new run of the job has started"
     if not is_active(task):
-        if task.desired_state < states.RUNNING and task.not_before_unix_ms > situation.now_ms:
+        if task.desired_state < task_states.RUNNING and task.not_before_unix_ms > situation.now_ms:
             # It was rejected during its restart delay. The delay still applies, or retries would spin.
             decisions.wake_at(task.not_before_unix_ms)
             return ""
@@ -101,13 +102,17 @@ def _stop_reason(task: Task, run: Mapping[Slot, JobSlot], situation: Situation, 
 
 def _next_attempt(slot: Slot, previous: JobSlot | None, by_slot: Slots) -> Create:
     # `raise_ready` starts a READY task once the delay has passed and the slot's old tasks have stopped.
-    desired = states.RUNNING if all(states.is_stopped(task) for task in by_slot.all.get(slot, ())) else states.READY
+    desired = (
+        task_states.RUNNING
+        if all(task_states.is_stopped(task) for task in by_slot.all.get(slot, ()))
+        else task_states.READY
+    )
     if previous is None:
         return Create(slot, "created", desired)
-    if not states.failed(previous.task):
+    if not task_states.failed(previous.task):
         return Create(slot, "replaces an interrupted task", desired)
     verdict = retry_decision(previous.task, previous.attempts)
     if not verdict.delay_ms:
         return Create(slot, f"retries: {verdict.reason}", desired, restart_count=verdict.count)
     reason = f"retries in {verdict.delay_ms / 1000:g} s: {verdict.reason}"
-    return Create(slot, reason, states.READY, by_slot.situation.now_ms + verdict.delay_ms, verdict.count)
+    return Create(slot, reason, task_states.READY, by_slot.situation.now_ms + verdict.delay_ms, verdict.count)

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping
 
-from orch_manager import task_states as states
+from orch_manager import task_states
+from orch_manager.clock import IdSource
 from orch_manager.control_loops.orchestrator import dependencies, jobs, rolling_update, slots
 from orch_manager.control_loops.orchestrator.slots import (
     Create,
@@ -17,7 +18,7 @@ from orch_manager.control_loops.orchestrator.slots import (
 from orch_manager.quotas import has_memory_quota
 from orch_manager.store.schema import Kind, StoreObject, copy_of
 from orch_manager.store.tables import StoreReader
-from orch_manager.store.workspace import Workspace
+from orch_manager.store.transaction import Transaction
 from orch_model.modes import is_global, is_job, slot_of
 from orch_proto.objects_pb2 import Node, Service, Task
 from orch_proto.types_pb2 import UpdateState
@@ -26,20 +27,20 @@ from orch_proto.types_pb2 import UpdateState
 class _Nodes(Mapping[str, Node]):
     """A lazy mapping from node ID to node."""
 
-    def __init__(self, workspace: Workspace) -> None:
-        self._workspace = workspace
+    def __init__(self, transaction: Transaction) -> None:
+        self._transaction = transaction
 
     def __getitem__(self, node_id: str) -> Node:
-        node = self._workspace.get(Node, node_id)
+        node = self._transaction.get(Node, node_id)
         if node is None:
             raise KeyError(node_id)
         return node
 
     def __iter__(self) -> Iterator[str]:
-        return iter([node.id for node in self._workspace.all(Node)])
+        return iter([node.id for node in self._transaction.all(Node)])
 
     def __len__(self) -> int:
-        return len(self._workspace.all(Node))
+        return len(self._transaction.all(Node))
 
 
 class Orchestrator:
@@ -48,11 +49,18 @@ class Orchestrator:
     Args:
         on_failure: called with each task that fails, for metrics.
         leading_for_ms: returns how long this manager has been the leader.
+        ids: generates task IDs.
     """
 
     def __init__(
-        self, on_failure: Callable[[Task], None] = lambda _task: None, leading_for_ms: Callable[[], int] = lambda: 0
+        self,
+        on_failure: Callable[[Task], None] = lambda _task: None,
+        leading_for_ms: Callable[[], int] = lambda: 0,
+        *,
+        ids: IdSource | None = None,
     ) -> None:
+        self._ids = ids or IdSource()
+        self._dirty_nodes = False
         self._leading_for_ms = leading_for_ms
         self._on_failure = on_failure
         self._dirty: dict[str, None] = {}
@@ -75,7 +83,11 @@ class Orchestrator:
         if isinstance(task, Task):
             if _matters(old if isinstance(old, Task) else None, new if isinstance(new, Task) else None):
                 self._dirty[task.service_id] = None
-            if isinstance(new, Task) and states.failed(new) and not (isinstance(old, Task) and states.failed(old)):
+            if (
+                isinstance(new, Task)
+                and task_states.failed(new)
+                and not (isinstance(old, Task) and task_states.failed(old))
+            ):
                 self._on_failure(new)
         elif isinstance(new, Service):
             self._dirty[new.id] = None
@@ -90,68 +102,68 @@ class Orchestrator:
         elif kind is Node and not _only_claims_differ(old, new):
             self._dirty_nodes = True
 
-    _dirty_nodes = False
-
     def has_work(self) -> bool:
         """Returns whether any service needs reconciling."""
         return bool(self._dirty) or self._dirty_nodes
 
-    def step(self, workspace: Workspace) -> int | None:
+    def step(self, transaction: Transaction) -> int | None:
         """Reconciles every service that has changed or has a timer due."""
         if self._dirty_nodes:
             self._dirty_nodes = False
-            self._dirty.update(dict.fromkeys(service.id for service in workspace.all(Service)))
-        self._dirty.update(dict.fromkeys(each for each, at_ms in self._wake_ms.items() if at_ms <= workspace.now_ms))
+            self._dirty.update(dict.fromkeys(service.id for service in transaction.all(Service)))
+        self._dirty.update(
+            dict.fromkeys(each for each, at_ms in self._wake_ms.items() if at_ms <= transaction.now_unix_ms)
+        )
         for service_id in list(self._dirty):
-            if not workspace.has_room(2):
+            if not transaction.has_room(2):
                 break
             del self._dirty[service_id]
             self._wake_ms.pop(service_id, None)
-            service = workspace.get(Service, service_id)
+            service = transaction.get(Service, service_id)
             if service is None:
-                self._remove_orphans(workspace, service_id)
+                self._remove_orphans(transaction, service_id)
             else:
-                self._reconcile(workspace, service)
+                self._reconcile(transaction, service)
         return min(self._wake_ms.values(), default=None)
 
-    def _situation(self, workspace: Workspace, service_id: str) -> Situation | None:
-        service = workspace.get(Service, service_id)
+    def _situation(self, transaction: Transaction, service_id: str) -> Situation | None:
+        service = transaction.get(Service, service_id)
         if service is None:
             return None
-        tasks = workspace.find(Task, service_id=service_id)
-        since_ms, has_quota = workspace.now_ms - self._leading_for_ms(), has_memory_quota(workspace, service)
-        return Situation(service, tasks, _Nodes(workspace), workspace.now_ms, since_ms, has_quota)
+        tasks = transaction.find(Task, service_id=service_id)
+        since_ms, has_quota = transaction.now_unix_ms - self._leading_for_ms(), has_memory_quota(transaction, service)
+        return Situation(service, tasks, _Nodes(transaction), transaction.now_unix_ms, since_ms, has_quota)
 
-    def _reconcile(self, workspace: Workspace, service: Service) -> None:
+    def _reconcile(self, transaction: Transaction, service: Service) -> None:
         if service.pending_delete:
-            self._remove_tasks(workspace, service)
+            self._remove_tasks(transaction, service)
             return
         if service.waits_for:
-            _ask_others(workspace, service)
-        situation = self._situation(workspace, service.id)
+            _ask_others(transaction, service)
+        situation = self._situation(transaction, service.id)
         assert situation is not None
         service = situation.service  # its dependencies may have become ready
         if is_global(service):
-            _note_nodes(workspace, service, len(_global_nodes(situation)))
+            _note_nodes(transaction, service, len(_global_nodes(situation)))
         if is_job(service):
-            _note_run(workspace, service.id)
-            self._carry_out(workspace, service, jobs.decide(situation))
+            _note_run(transaction, service.id)
+            self._carry_out(transaction, service, jobs.decide(situation))
             return
         decisions = slots.decide(situation)
-        if not self._carry_out(workspace, service, decisions):
+        if not self._carry_out(transaction, service, decisions):
             return
-        situation = self._situation(workspace, service.id)
+        situation = self._situation(transaction, service.id)
         assert situation is not None
         if situation.service.waits_for:
             return
         decisions, change = rolling_update.decide(situation)
         if change is not None:
-            _write_update_state(workspace, service, change)
+            _write_update_state(transaction, service, change)
             self._dirty[service.id] = None
             return
-        self._carry_out(workspace, service, decisions)
+        self._carry_out(transaction, service, decisions)
 
-    def _carry_out(self, workspace: Workspace, service: Service, decisions: Decisions) -> bool:
+    def _carry_out(self, transaction: Transaction, service: Service, decisions: Decisions) -> bool:
         """Applies decisions. Returns False if the transaction is full and the rest must wait for the next step."""
         if decisions.wake_ms is not None:
             self._wake_ms[service.id] = min(decisions.wake_ms, self._wake_ms.get(service.id, decisions.wake_ms))
@@ -161,35 +173,35 @@ class Orchestrator:
                 isinstance(later, Create) and later.slot == slot_of(action.task)
                 for later in decisions.actions[position + 1 :][:4]
             )
-            if not workspace.has_room(4 if paired else 1):
+            if not transaction.has_room(4 if paired else 1):
                 self._dirty[service.id] = None
                 return False
             if isinstance(action, Create):
-                _create(workspace, service, action)
+                _create(transaction, service, action, self._ids.new())
             elif isinstance(action, SetLimits):
-                _set_limits(workspace, service, action)
+                _set_limits(transaction, service, action)
             elif isinstance(action, SetPlacement):
-                task = workspace.edit(action.task)
+                task = copy_of(action.task)
                 task.spec.placement.CopyFrom(service.spec.task.placement)
-                workspace.put(task)
+                transaction.stage(task)
             else:
-                _set_desired(workspace, action)
+                _set_desired(transaction, action)
         return True
 
-    def _remove_tasks(self, workspace: Workspace, service: Service) -> None:
-        for task in workspace.find(Task, service_id=service.id):
-            if task.desired_state >= states.REMOVE:
+    def _remove_tasks(self, transaction: Transaction, service: Service) -> None:
+        for task in transaction.find(Task, service_id=service.id):
+            if task.desired_state >= task_states.REMOVE:
                 continue
-            if not workspace.may_touch(Task, task.id):
+            if not transaction.can_stage(Task, task.id):
                 self._dirty[service.id] = None
                 return
-            _set_desired(workspace, SetDesired(task, states.REMOVE, "its service is being removed"))
+            _set_desired(transaction, SetDesired(task, task_states.REMOVE, "its service is being removed"))
 
-    def _remove_orphans(self, workspace: Workspace, service_id: str) -> None:
+    def _remove_orphans(self, transaction: Transaction, service_id: str) -> None:
         """Removes tasks whose service no longer exists, for example after a leader failed during a removal."""
-        for task in workspace.find(Task, service_id=service_id):
-            if task.desired_state < states.REMOVE and workspace.may_touch(Task, task.id):
-                _set_desired(workspace, SetDesired(task, states.REMOVE, "its service is gone"))
+        for task in transaction.find(Task, service_id=service_id):
+            if task.desired_state < task_states.REMOVE and transaction.can_stage(Task, task.id):
+                _set_desired(transaction, SetDesired(task, task_states.REMOVE, "its service is gone"))
 
 
 def _matters(old: Task | None, new: Task | None) -> bool:
@@ -201,31 +213,31 @@ def _matters(old: Task | None, new: Task | None) -> bool:
     if old.not_before_unix_ms != new.not_before_unix_ms:
         return True
     before, after = old.status.state, new.status.state
-    return before != after and after >= states.RUNNING
+    return before != after and after >= task_states.RUNNING
 
 
-def _ask_others(workspace: Workspace, service: Service) -> None:
+def _ask_others(transaction: Transaction, service: Service) -> None:
     """Updates the service's `waits_for` from the state of its dependencies."""
 
     def find(name: str) -> tuple[Service, list[Task]] | None:
-        other = next(iter(workspace.find(Service, name=name)), None)
+        other = next(iter(transaction.find(Service, name=name)), None)
         if other is None:
             return None
-        tasks = workspace.find(Task, service_id=other.id)
+        tasks = transaction.find(Task, service_id=other.id)
         if is_global(other):
-            meant = _global_nodes(Situation(other, tasks, _Nodes(workspace), workspace.now_ms))
+            meant = _global_nodes(Situation(other, tasks, _Nodes(transaction), transaction.now_unix_ms))
             tasks = [task for task in tasks if task.node_id in meant]
         return other, tasks
 
     why = dependencies.awaited(service, find)
     if why == service.waits_for:
         return
-    edited = workspace.edit(service)
+    edited = copy_of(service)
     edited.waits_for = why
     if not why and edited.update_status.state == UpdateState.UPDATE_STATE_UPDATING:
         # Time spent waiting for dependencies does not count towards the update.
-        edited.update_status.started_at_unix_ms = workspace.now_ms
-    workspace.put(edited)
+        edited.update_status.started_at_unix_ms = transaction.now_unix_ms
+    transaction.stage(edited)
 
 
 def _only_claims_differ(old: StoreObject | None, new: StoreObject | None) -> bool:
@@ -240,68 +252,68 @@ def _global_nodes(situation: Situation) -> set[str]:
     return jobs.counted_nodes(situation) if is_job(situation.service) else slots.meant_nodes(situation)
 
 
-def _note_run(workspace: Workspace, service_id: str) -> None:
+def _note_run(transaction: Transaction, service_id: str) -> None:
     """Records the number and start time of a job's run, once its dependencies let it start."""
-    service = workspace.get(Service, service_id)
+    service = transaction.get(Service, service_id)
     if service is None or service.waits_for or service.job_status.iteration == service.spec_version:
         return
-    edited = workspace.edit(service)
+    edited = copy_of(service)
     edited.job_status.iteration = service.spec_version
-    edited.job_status.last_execution_unix_ms = workspace.now_ms
-    workspace.put(edited)
+    edited.job_status.last_execution_unix_ms = transaction.now_unix_ms
+    transaction.stage(edited)
 
 
-def _note_nodes(workspace: Workspace, service: Service, count: int) -> None:
+def _note_nodes(transaction: Transaction, service: Service, count: int) -> None:
     """Records a global service's desired task count, which clients cannot compute themselves."""
     if service.HasField("global_nodes") and service.global_nodes == count:
         return
-    edited = workspace.edit(service)
+    edited = copy_of(service)
     edited.global_nodes = count
-    workspace.put(edited)
+    transaction.stage(edited)
 
 
-def _create(workspace: Workspace, service: Service, action: Create) -> None:
+def _create(transaction: Transaction, service: Service, action: Create, task_id: str) -> None:
     spec, version = slots.version_in_force(service)
     if version != service.spec_version:
         service = copy_of(service)
         service.spec.CopyFrom(spec)
         service.spec_version = version
-    task = states.new_task(
-        service, action.slot, task_id=workspace.ids.new(), now_ms=workspace.now_ms, term=workspace.term
+    task = task_states.new_task(
+        service, action.slot, task_id=task_id, now_ms=transaction.now_unix_ms, term=transaction.term
     )
     task.desired_state = action.desired_state
     task.not_before_unix_ms = action.not_before_ms
     task.restart_count = action.restart_count
     task.status.message = action.reason
-    workspace.put(task)
+    transaction.stage(task)
 
 
-def _set_limits(workspace: Workspace, service: Service, action: SetLimits) -> None:
-    current = workspace.get(Task, action.task.id)
-    if current is None or states.has_ended(current):
+def _set_limits(transaction: Transaction, service: Service, action: SetLimits) -> None:
+    current = transaction.get(Task, action.task.id)
+    if current is None or task_states.has_ended(current):
         return
-    task = workspace.edit(current)
+    task = copy_of(current)
     task.spec.resources.limits.CopyFrom(service.spec.task.resources.limits)
     task.spec_version = task.limits_version = service.spec_version
-    workspace.put(task)
+    transaction.stage(task)
 
 
-def _set_desired(workspace: Workspace, action: SetDesired) -> None:
-    current = workspace.get(Task, action.task.id)
+def _set_desired(transaction: Transaction, action: SetDesired) -> None:
+    current = transaction.get(Task, action.task.id)
     if current is None or current.desired_state >= action.desired_state:
         return
-    task = workspace.edit(current)
+    task = copy_of(current)
     task.desired_state = action.desired_state
     # A finished task keeps the agent's last message. Otherwise, record why it is being stopped.
-    if not states.has_ended(task) and action.desired_state > states.RUNNING:
-        states.set_message(task, action.reason)
-    workspace.put(task)
+    if not task_states.has_ended(task) and action.desired_state > task_states.RUNNING:
+        task_states.set_message(task, action.reason)
+    transaction.stage(task)
 
 
-def _write_update_state(workspace: Workspace, service: Service, change: rolling_update.SetUpdateState) -> None:
-    current = workspace.get(Service, service.id)
+def _write_update_state(transaction: Transaction, service: Service, change: rolling_update.SetUpdateState) -> None:
+    current = transaction.get(Service, service.id)
     assert current is not None
-    edited = workspace.edit(current)
+    edited = copy_of(current)
     status = edited.update_status
     if change.roll_back:
         failed_spec = current.spec
@@ -313,10 +325,10 @@ def _write_update_state(workspace: Workspace, service: Service, change: rolling_
         # Reuse the version number, so that slots the update has not reached are left alone.
         edited.spec_version = current.previous_spec_version
         edited.previous_spec_version = current.spec_version
-        status.started_at_unix_ms = workspace.now_ms
+        status.started_at_unix_ms = transaction.now_unix_ms
         status.completed_at_unix_ms = 0
     status.state = change.state
     status.message = change.message
     if change.state in (UpdateState.UPDATE_STATE_COMPLETED, UpdateState.UPDATE_STATE_ROLLBACK_COMPLETED):
-        status.completed_at_unix_ms = workspace.now_ms
-    workspace.put(edited)
+        status.completed_at_unix_ms = transaction.now_unix_ms
+    transaction.stage(edited)

@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from dataclasses import dataclass, replace
 
-from orch_manager import task_states as states
+from orch_manager import task_states
 from orch_manager.control_loops.orchestrator.slots import (
     Create,
     Decisions,
@@ -78,7 +78,7 @@ def _deadline_ms(config: UpdateConfig) -> int:
 
 def _failed_in_update(task: Task, config: UpdateConfig, started_ms: int) -> bool:
     """Returns whether a new task failed during this update and within its monitoring period."""
-    if not states.failed(task) or restart.was_lost(task) or task.status.timestamp_unix_ms < started_ms:
+    if not task_states.failed(task) or restart.was_lost(task) or task.status.timestamp_unix_ms < started_ms:
         return False
     # Without a health check, a task can exit before its RUNNING status is ever reported.
     has_check = task.status.health.state != HealthState.HEALTH_STATE_NONE
@@ -114,7 +114,9 @@ def _measure(  # noqa: PLR0912 - one branch for each state of a slot
         fresh = [task for task in tasks if task.spec_version == slots.version and task.spec.placement == placement]
         current = [task for task in live if not slots.is_outdated(task)]
         running = [
-            task for task in current if task.status.state == states.RUNNING and task.desired_state == states.RUNNING
+            task
+            for task in current
+            if task.status.state == task_states.RUNNING and task.desired_state == task_states.RUNNING
         ]
         overdue = False
         if not running and fresh and current:
@@ -133,7 +135,7 @@ def _measure(  # noqa: PLR0912 - one branch for each state of a slot
                 progress.in_flight.append(slot)
             elif live or slots.is_exhausted(slot):
                 progress.settled.append(slot)
-        elif running and any(states.awaits_limits(task) for task in running):
+        elif running and any(task_states.awaits_limits(task) for task in running):
             due_ms = max(started_ms, situation.leading_since_ms) + _deadline_ms(config)
             if situation.now_ms < due_ms:
                 decisions.wake_at(due_ms)
@@ -154,7 +156,7 @@ def _measure(  # noqa: PLR0912 - one branch for each state of a slot
             progress.in_flight.append(slot)
         elif live and slots.takes_new(slot):
             progress.outdated.append(slot)
-        elif live and not states.node_is_up(situation.nodes.get(live[0].node_id)):
+        elif live and not task_states.node_is_up(situation.nodes.get(live[0].node_id)):
             progress.away.append(slot)
         elif slots.is_exhausted(slot):
             progress.settled.append(slot)  # the new task has completed or will not be restarted
@@ -190,9 +192,11 @@ def decide(situation: Situation) -> tuple[Decisions, SetUpdateState | None]:
 def _stop_blocking_tasks(slots: Slots, decisions: Decisions) -> None:
     """Frees a start-first update that found no room and was then changed to stop-first."""
     for live in (tasks for slot, tasks in slots.live.items() if slots.takes_new(slot)):
-        if any(task.status.state == states.PENDING and not slots.is_outdated(task) for task in live):
+        if any(task.status.state == task_states.PENDING and not slots.is_outdated(task) for task in live):
             reason = "making room for its replacement"
-            decisions.actions += [SetDesired(task, states.SHUTDOWN, reason) for task in live if slots.is_outdated(task)]
+            decisions.actions += [
+                SetDesired(task, task_states.SHUTDOWN, reason) for task in live if slots.is_outdated(task)
+            ]
 
 
 def batch_size(config: UpdateConfig, *, outdated: int, in_flight: int) -> int:
@@ -217,7 +221,7 @@ def needs_replacement(slots: Slots, task: Task) -> bool:
 
 
 def _any_running(tasks: Iterable[Task]) -> bool:
-    return any(task.status.state == states.RUNNING for task in tasks)
+    return any(task.status.state == task_states.RUNNING for task in tasks)
 
 
 def _takes_limits(slots: Slots, task: Task) -> bool:
@@ -225,12 +229,12 @@ def _takes_limits(slots: Slots, task: Task) -> bool:
     service = slots.situation.service
     keeps_memory = service.spec.task.resources.limits.memory_bytes == task.spec.resources.limits.memory_bytes
     return (
-        task.status.state == states.RUNNING == task.desired_state
+        task.status.state == task_states.RUNNING == task.desired_state
         and (keeps_memory or not slots.situation.has_memory_quota)
         and task.id not in slots.misplaced
         and service.HasField("previous_spec")
         and task.spec_version == service.previous_spec_version
-        and states.only_limits_differ(service.previous_spec, service.spec)
+        and task_states.only_limits_differ(service.previous_spec, service.spec)
     )
 
 
@@ -239,14 +243,14 @@ def _change_slot(slots: Slots, slot: Slot, config: UpdateConfig, decisions: Deci
     if len(old) == 1 and _takes_limits(slots, old[0]):
         decisions.actions.append(SetLimits(old[0]))
         return
-    refused = next((why for task in old if (why := states.refused_limits(task))), "")
+    refused = next((why for task in old if (why := task_states.refused_limits(task))), "")
     reason = f"updated to the new version by a new task: {refused}" if refused else "updated to the new version"
     if starts_first(config, old):
         decisions.actions.append(Create(slot, reason))
         return
-    decisions.actions += [SetDesired(task, states.SHUTDOWN, reason) for task in old]
-    stopped = all(states.is_stopped(task) for task in slots.all[slot])
-    decisions.actions.append(Create(slot, reason, states.RUNNING if stopped else states.READY))
+    decisions.actions += [SetDesired(task, task_states.SHUTDOWN, reason) for task in old]
+    stopped = all(task_states.is_stopped(task) for task in slots.all[slot])
+    decisions.actions.append(Create(slot, reason, task_states.RUNNING if stopped else task_states.READY))
 
 
 def _judge(slots: Slots, config: UpdateConfig, progress: _Progress, decisions: Decisions) -> SetUpdateState | None:

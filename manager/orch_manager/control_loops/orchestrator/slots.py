@@ -19,7 +19,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cached_property
 
-from orch_manager import task_states as states
+from orch_manager import task_states
 from orch_manager.control_loops.scheduler.constraints import first_broken
 from orch_manager.control_loops.scheduler.filters import Requirements, meets_placement
 from orch_manager.control_loops.scheduler.volumes import stays_with_volumes
@@ -36,7 +36,7 @@ class Create:
 
     slot: Slot
     reason: str
-    desired_state: TaskState.ValueType = states.RUNNING
+    desired_state: TaskState.ValueType = task_states.RUNNING
     not_before_ms: int = 0
     restart_count: int = 0
 
@@ -108,7 +108,7 @@ class Slots:
         for task in situation.tasks:
             slot = slot_of(task)
             self.all.setdefault(slot, []).append(task)
-            if states.is_wanted(task):
+            if task_states.is_wanted(task):
                 self.live.setdefault(slot, []).append(task)
 
     def name(self, slot: Slot) -> str:
@@ -120,7 +120,7 @@ class Slots:
 
     def is_outdated(self, task: Task) -> bool:
         """Returns whether a task needs updating to the effective version."""
-        if task.spec_version != self.version or states.refused_limits(task):
+        if task.spec_version != self.version or task_states.refused_limits(task):
             return True
         return task.id in self.misplaced
 
@@ -149,9 +149,9 @@ class Slots:
         return [
             task
             for task in self.all.get(slot, ())
-            if (not states.is_wanted(task) or task.id in given_up)
-            and not states.is_stopped(task)
-            and states.node_is_up(self.situation.nodes.get(task.node_id))
+            if (not task_states.is_wanted(task) or task.id in given_up)
+            and not task_states.is_stopped(task)
+            and task_states.node_is_up(self.situation.nodes.get(task.node_id))
         ]
 
     def takes_new(self, slot: Slot) -> bool:
@@ -160,13 +160,13 @@ class Slots:
 
     def is_exhausted(self, slot: Slot) -> bool:
         """Returns whether the slot's last task has exited and the restart policy allows no replacement."""
-        last = states.newest(self.all.get(slot, ()))
+        last = task_states.newest(self.all.get(slot, ()))
         if (
             last is None
             or slot in self.live
-            or last.desired_state != states.SHUTDOWN
+            or last.desired_state != task_states.SHUTDOWN
             or last.spec_version != self.version
-            or last.status.state not in (states.COMPLETE, states.FAILED, states.REJECTED)
+            or last.status.state not in (task_states.COMPLETE, task_states.FAILED, task_states.REJECTED)
         ):
             return False
         if self.nodes is None:
@@ -196,7 +196,9 @@ def nodes_for(service: Service, nodes: Mapping[str, Node]) -> list[str]:
         return []
     constraints = tuple(service.spec.task.placement.constraints)
     return sorted(
-        node.id for node in nodes.values() if not states.node_takes_tasks(node) and not first_broken(constraints, node)
+        node.id
+        for node in nodes.values()
+        if not task_states.node_takes_tasks(node) and not first_broken(constraints, node)
     )
 
 
@@ -205,7 +207,7 @@ def meant_nodes(situation: Situation) -> set[str]:
     keeping = {
         task.node_id
         for task in situation.tasks
-        if states.is_wanted(task) and not node_trouble(task, situation)[0] and not _unsuitable(task, situation)
+        if task_states.is_wanted(task) and not node_trouble(task, situation)[0] and not _unsuitable(task, situation)
     }
     return keeping.union(nodes_for(situation.service, situation.nodes))
 
@@ -227,7 +229,7 @@ def node_trouble(task: Task, situation: Situation) -> tuple[str, int]:
         return f"node {name} is drained", 0
     if reason := node.description.stop_reason:
         # The disconnect grace is for tasks that may still be running. These are known to stop.
-        return f"node {name} {states.stop_phrase(reason, is_down=not states.node_is_up(node))}", 0
+        return f"node {name} {task_states.stop_phrase(reason, is_down=not task_states.node_is_up(node))}", 0
     broken = first_broken(tuple(task.spec.placement.constraints), node)
     if broken:
         return f"node {name} no longer meets {broken}", 0
@@ -250,7 +252,7 @@ def decide(situation: Situation) -> Decisions:
     else:
         _match_nodes(slots, slots.nodes, decisions)
     decisions.actions = [
-        replace(action, desired_state=states.READY)
+        replace(action, desired_state=task_states.READY)
         if isinstance(action, Create) and slots.stopping(action.slot, replaced)
         else action
         for action in decisions.actions
@@ -267,13 +269,13 @@ def _replace_ended(slots: Slots, decisions: Decisions) -> set[str]:
     for slot, live in sorted(slots.live.items()):
         leaving: list[tuple[Task, str]] = []
         for task in live:
-            if states.has_ended(task):
+            if task_states.has_ended(task):
                 if _is_early(task, situation.now_ms) and not slots.is_outdated(task):
                     # It was rejected while being prepared in advance. The restart delay still applies.
                     decisions.wake_at(task.not_before_unix_ms)
                 else:
                     # A task that its node stopped has not failed.
-                    was_stopped = task.status.state == states.SHUTDOWN
+                    was_stopped = task.status.state == task_states.SHUTDOWN
                     leaving.append((task, node_trouble(task, situation)[0] if was_stopped else ""))
                 continue
             why, ask_again_ms = node_trouble(task, situation)
@@ -290,14 +292,14 @@ def _replace_ended(slots: Slots, decisions: Decisions) -> set[str]:
         surplus = len(slots.live) > slots.wanted if slots.nodes is None else slot not in slots.nodes
         create, reason = (None, "") if staying or surplus else _replacement(slots, slot, *last)
         for task, why in leaving:
-            decisions.actions.append(SetDesired(task, states.SHUTDOWN, why or reason or "ended"))
+            decisions.actions.append(SetDesired(task, task_states.SHUTDOWN, why or reason or "ended"))
         if create is not None:
             decisions.actions.append(create)
     return given_up
 
 
 def _is_early(task: Task, now_ms: int) -> bool:
-    return task.desired_state < states.RUNNING and task.not_before_unix_ms > now_ms
+    return task.desired_state < task_states.RUNNING and task.not_before_unix_ms > now_ms
 
 
 def _replacement(slots: Slots, slot: Slot, task: Task, why: str) -> tuple[Create | None, str]:
@@ -315,7 +317,7 @@ def _replacement(slots: Slots, slot: Slot, task: Task, why: str) -> tuple[Create
         return Create(slot, f"replaces: {verdict.reason}", restart_count=verdict.count), verdict.reason
     until = situation.now_ms + verdict.delay_ms
     message = f"starts in {verdict.delay_ms / 1000:g} s: {verdict.reason}"
-    return Create(slot, message, states.READY, until, verdict.count), verdict.reason
+    return Create(slot, message, task_states.READY, until, verdict.count), verdict.reason
 
 
 # ---- two live tasks in one slot ---------------------------------------------------------------------
@@ -333,9 +335,9 @@ def _settle_doubles(slots: Slots, decisions: Decisions, given_up: set[str]) -> N
         )
         best = left[0]
         for other in left[1:]:
-            if slots.is_outdated(other) and not slots.is_outdated(best) and best.status.state != states.RUNNING:
+            if slots.is_outdated(other) and not slots.is_outdated(best) and best.status.state != task_states.RUNNING:
                 continue
-            decisions.actions.append(SetDesired(other, states.SHUTDOWN, "another task has taken its slot"))
+            decisions.actions.append(SetDesired(other, task_states.SHUTDOWN, "another task has taken its slot"))
             given_up.add(other.id)
 
 
@@ -347,7 +349,7 @@ def raise_ready(slots: Slots, decisions: Decisions, given_up: set[str]) -> None:
     situation = slots.situation
     for slot, live in slots.live.items():
         for task in live:
-            if task.desired_state >= states.RUNNING or task.id in given_up:
+            if task.desired_state >= task_states.RUNNING or task.id in given_up:
                 continue
             if task.not_before_unix_ms > situation.now_ms:
                 decisions.wake_at(task.not_before_unix_ms)
@@ -360,7 +362,7 @@ def raise_ready(slots: Slots, decisions: Decisions, given_up: set[str]) -> None:
             if situation.now_ms < give_up_waiting_ms:
                 decisions.wake_at(give_up_waiting_ms)
                 continue
-            decisions.actions.append(SetDesired(task, states.RUNNING, "ready to start"))
+            decisions.actions.append(SetDesired(task, task_states.RUNNING, "ready to start"))
 
 
 # ---- the number of slots -----------------------------------------------------------------------------
@@ -376,7 +378,7 @@ def _match_nodes(slots: Slots, nodes: Sequence[str], decisions: Decisions) -> No
     for live in slots.live.values():
         why = _unsuitable(live[0], slots.situation)
         if why:
-            decisions.actions += [SetDesired(task, states.SHUTDOWN, why) for task in live]
+            decisions.actions += [SetDesired(task, task_states.SHUTDOWN, why) for task in live]
 
 
 def _match_count(slots: Slots, decisions: Decisions) -> None:
@@ -404,12 +406,12 @@ def _remove_slots(slots: Slots, decisions: Decisions, occupied: set[Slot], surpl
     for slot in occupied:
         live = slots.live.get(slot, ())
         if live:
-            best[slot] = max(live, key=lambda task: (task.status.state == states.RUNNING, task.status.state))
-            if best[slot].status.state == states.RUNNING:
+            best[slot] = max(live, key=lambda task: (task.status.state == task_states.RUNNING, task.status.state))
+            if best[slot].status.state == task_states.RUNNING:
                 per_node[best[slot].node_id] += 1
     removed: set[Slot] = set()
     idle = sorted(
-        (slot for slot in occupied if slot not in best or best[slot].status.state != states.RUNNING), reverse=True
+        (slot for slot in occupied if slot not in best or best[slot].status.state != task_states.RUNNING), reverse=True
     )
     # Scaling up fills the lowest slots, so those must be the ones whose volumes stayed in use.
     first_to_go = sorted(occupied, reverse=True) if stays_with_volumes(slots.spec.task) else idle
@@ -430,7 +432,7 @@ def _remove_slots(slots: Slots, decisions: Decisions, occupied: set[Slot], surpl
     reason = "its service is being removed" if service.pending_delete else "the service was scaled down"
     for slot in sorted(removed):
         decisions.actions += [
-            SetDesired(task, states.REMOVE, reason)
+            SetDesired(task, task_states.REMOVE, reason)
             for task in slots.all.get(slot, ())
-            if task.desired_state < states.REMOVE
+            if task.desired_state < task_states.REMOVE
         ]

@@ -7,7 +7,7 @@ from dataclasses import dataclass, replace
 from itertools import chain
 from typing import Final
 
-from orch_manager import task_states as states
+from orch_manager import task_states
 from orch_manager.control_loops.scheduler.filters import FILTERS, Requirements, may_fit_after_stops, refusal
 from orch_manager.control_loops.scheduler.nodes import NodeInfo, NodeSet
 from orch_manager.control_loops.scheduler.volumes import Claim, local_volumes
@@ -78,12 +78,12 @@ class Affinities:
         waiting = f"waiting for volume {', '.join(affinity.volumes)} on {node}"
         name, reason = refusal(self._demand, info)
         if name == "ready":
-            state = reason if states.node_is_up(info.node) else "down"
+            state = reason if task_states.node_is_up(info.node) else "down"
             if sum(each.node.description.hostname == node for each in self._nodes.infos.values()) > 1:
                 node = info.node.id
             return f"{waiting}, which is {state}; to start elsewhere without the data: orch node drain --force {node}"
         # A node that returns may still run the task that this one replaces. A READY task is held back anyway.
-        is_blocked = may_fit_after_stops(self._demand, info) if reason else task.desired_state != states.READY
+        is_blocked = may_fit_after_stops(self._demand, info) if reason else task.desired_state != task_states.READY
         if is_blocked and self.has_claim(task) and info.is_stopping_slot_of(task):
             return f"{waiting}: the previous task is still stopping"
         return f"{waiting} ({reason}); to start elsewhere without the data, set x-orch.volume: any" if reason else ""

@@ -7,7 +7,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Final
 
-from orch_manager import task_states as states
+from orch_manager import task_states
 from orch_manager.control_loops.scheduler.constraints import first_broken
 from orch_manager.control_loops.scheduler.nodes import NodeInfo, host_ports
 from orch_model import privileges
@@ -67,7 +67,7 @@ class Requirements:
 
 
 def _ready(_demand: Requirements, info: NodeInfo) -> str:
-    return states.node_takes_tasks(info.node)
+    return task_states.node_takes_tasks(info.node)
 
 
 def _resources(demand: Requirements, info: NodeInfo) -> str:

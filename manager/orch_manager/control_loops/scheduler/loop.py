@@ -7,14 +7,14 @@ import time
 from collections import Counter
 from collections.abc import Callable
 
-from orch_manager import task_states as states
-from orch_manager.cluster_policy import cluster_rules
+from orch_manager import task_states
 from orch_manager.control_loops.scheduler.nodes import NodeSet
 from orch_manager.control_loops.scheduler.placement import place
 from orch_manager.control_loops.scheduler.quotas import within_quotas
-from orch_manager.store.schema import Kind, StoreObject
+from orch_manager.objects import cluster_rules
+from orch_manager.store.schema import Kind, StoreObject, copy_of
 from orch_manager.store.tables import StoreReader
-from orch_manager.store.workspace import Workspace
+from orch_manager.store.transaction import Transaction
 from orch_proto import defaults
 from orch_proto.objects_pb2 import Cluster, Node, Task
 
@@ -66,7 +66,7 @@ class Scheduler:
             self._nodes.drop_task(task_id)
         else:
             self._nodes.put_task(task, self._now_ms or task.status.timestamp_unix_ms)
-        if task is not None and task.status.state == states.PENDING and states.is_wanted(task):
+        if task is not None and task.status.state == task_states.PENDING and task_states.is_wanted(task):
             if task_id not in self._unplaced:
                 self._pending[task_id] = None
             return
@@ -75,7 +75,7 @@ class Scheduler:
         freed = (
             isinstance(old, Task)
             and old.node_id
-            and (task is None or states.has_ended(task) or not states.is_wanted(task))
+            and (task is None or task_states.has_ended(task) or not task_states.is_wanted(task))
         )
         if freed:
             self._retry()
@@ -89,46 +89,50 @@ class Scheduler:
         """Returns whether any task is queued for placement."""
         return bool(self._pending)
 
-    def step(self, workspace: Workspace) -> int | None:
+    def step(self, transaction: Transaction) -> int | None:
         """Places as many queued tasks as fit into the transaction."""
-        self._now_ms = workspace.now_ms
+        self._now_ms = transaction.now_unix_ms
         chosen: list[Task] = []
         added_bytes = 0
         for task_id in list(self._pending):
-            is_touched = (Task, task_id) in workspace.touched
+            is_touched = (Task, task_id) in transaction.staged
             if added_bytes > defaults.BATCH_BYTES and not is_touched:
                 break
-            if not workspace.has_room(len(chosen) + 1) and not workspace.may_touch(Task, task_id):
+            if not transaction.has_room(len(chosen) + 1) and not transaction.can_stage(Task, task_id):
                 break
             del self._pending[task_id]
-            task = workspace.get(Task, task_id)
+            task = transaction.get(Task, task_id)
             if task is not None:
                 chosen.append(task)
                 added_bytes += 0 if is_touched else task.ByteSize()
         if not chosen:
             return None
         started = time.perf_counter()
-        admitted, over_quota = within_quotas(workspace, chosen)
-        outcome = place(admitted, self._nodes, workspace.now_ms)
+        admitted, over_quota = within_quotas(transaction, chosen)
+        outcome = place(admitted, self._nodes, transaction.now_unix_ms)
         for placement in [*outcome.placements, *over_quota]:
             if placement.node_id:
-                edited = workspace.edit(placement.task)
+                edited = copy_of(placement.task)
                 edited.node_id = placement.node_id
                 edited.assigned_resources.extend(placement.resources)
-                states.set_status(
-                    edited, states.ASSIGNED, placement.reason, now_ms=workspace.now_ms, term=workspace.term
+                task_states.set_status(
+                    edited,
+                    task_states.ASSIGNED,
+                    placement.reason,
+                    now_ms=transaction.now_unix_ms,
+                    term=transaction.term,
                 )
-                workspace.put(edited)
+                transaction.stage(edited)
                 continue
             self._unplaced[placement.task.id] = None
             status, unschedulable = placement.task.status, not placement.awaits_stop
             # Only a new reason resets the flag, or every stop in a full cluster would rewrite all pending tasks.
             if status.message != placement.reason or (unschedulable and not status.unschedulable):
-                edited = workspace.edit(placement.task)
-                states.set_status(
-                    edited, states.PENDING, placement.reason, now_ms=workspace.now_ms, term=workspace.term
+                edited = copy_of(placement.task)
+                task_states.set_status(
+                    edited, task_states.PENDING, placement.reason, now_ms=transaction.now_unix_ms, term=transaction.term
                 )
                 edited.status.unschedulable = unschedulable
-                workspace.put(edited)
+                transaction.stage(edited)
         self._on_round(time.perf_counter() - started, outcome.filtered)
         return None

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import Counter, deque
 from collections.abc import Iterable
 
-from orch_manager import task_states as states
+from orch_manager import task_states
 from orch_manager.control_loops.scheduler.volumes import VolumeIndex
 from orch_model import generic_resources
 from orch_model.network.published_ports import HostPort, PortIndex, host_port_of
@@ -63,9 +63,9 @@ class NodeInfo:
     def put(self, task: Task) -> None:
         """Adds or updates a task on this node."""
         self.drop(task.id)
-        if states.has_ended(task):
+        if task_states.has_ended(task):
             return
-        wanted = states.is_wanted(task)
+        wanted = task_states.is_wanted(task)
         self._held[task.id] = (task, wanted)
         self.cpu_free -= task.spec.resources.reservations.nano_cpus
         self.memory_free_bytes -= task.spec.resources.reservations.memory_bytes
@@ -169,7 +169,7 @@ class NodeSet:
         if before is not None and before != task.node_id and before in self.infos:
             self.infos[before].drop(task.id)
         # A global task has a node ID from the start, but uses no resources until it is assigned.
-        info = self.infos.get(task.node_id) if task.status.state >= states.ASSIGNED else None
+        info = self.infos.get(task.node_id) if task.status.state >= task_states.ASSIGNED else None
         if info is None:
             self.volumes.drop(task.id)
             self._where.pop(task.id, None)
@@ -177,7 +177,7 @@ class NodeSet:
         self._where[task.id] = task.node_id
         info.put(task)
         self.volumes.put_task(task)
-        if states.failed(task) and not was_lost(task) and task.id not in self._failed:
+        if task_states.failed(task) and not was_lost(task) and task.id not in self._failed:
             self._failed.add(task.id)
             at_ms = task.status.timestamp_unix_ms or now_ms
             info.note_failure(task.service_id, task.spec_version, min(at_ms, now_ms))

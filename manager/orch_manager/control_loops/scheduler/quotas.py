@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from orch_manager import task_states as states
+from orch_manager import task_states
 from orch_manager.control_loops.scheduler.placement import Placement
 from orch_manager.quotas import Usage, all_quotas, charged_memory_bytes, excess, lacks_memory_limit, owner_name
 from orch_manager.store.tables import StoreReader
@@ -37,7 +37,7 @@ class _Account:
     def add(self, task: Task) -> None:
         self._used = self._with(task)
         self._slot(task).append(charged_memory_bytes(task.spec))
-        self.has_stopping_tasks |= not states.is_wanted(task)
+        self.has_stopping_tasks |= not task_states.is_wanted(task)
 
     def _slot(self, task: Task) -> list[int]:
         return self._memory_by_slot.setdefault((task.service_id, slot_of(task)), [])
@@ -65,7 +65,7 @@ def within_quotas(reader: StoreReader, pending: Sequence[Task]) -> tuple[Sequenc
         return [account for account in accounts if prefix_covers(account.quota.prefix, name)]
 
     for task in reader.all(Task) if accounts else ():
-        if states.holds_resources(task) and states.node_is_up(reader.get(Node, task.node_id)):
+        if task_states.holds_resources(task) and task_states.node_is_up(reader.get(Node, task.node_id)):
             for account in accounts_of(task):
                 account.add(task)
     admitted, waiting = [], []

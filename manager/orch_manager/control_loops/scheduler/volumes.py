@@ -7,7 +7,7 @@ from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from typing import Final
 
-from orch_manager import task_states as states
+from orch_manager import task_states
 from orch_model.templates.placeholders import NodeFacts, expand
 from orch_model.volume_drivers import stores_data_on_node
 from orch_proto.objects_pb2 import Node, Task
@@ -60,7 +60,7 @@ class VolumeIndex:
 
     def put_task(self, task: Task) -> None:
         """Indexes the volumes of a task for as long as it is meant to run on its node."""
-        volumes = local_volumes(task) if states.is_wanted(task) and states.holds_resources(task) else []
+        volumes = local_volumes(task) if task_states.is_wanted(task) and task_states.holds_resources(task) else []
         self._put(task.id, (Claim(volume, task.service_name, task.slot, task.node_id) for volume in volumes))
 
     def drop(self, source_id: str) -> None:

@@ -1,10 +1,33 @@
-"""The networks, secrets and configs that a task template refers to."""
+"""Helpers for reading stored objects: well-known labels, the cluster policy and references between objects."""
 
 from __future__ import annotations
-
+from typing import Final
+from __future__ import annotations
+from orch_manager.store.tables import StoreReader
+from orch_proto.objects_pb2 import Cluster
+from orch_proto.specs_pb2 import PolicyRules
+from __future__ import annotations
 from orch_manager.store.tables import StoreReader
 from orch_proto.objects_pb2 import Config, Network, Secret
 from orch_proto.specs_pb2 import TaskSpec
+
+
+
+#: The stack that an object belongs to, as in Docker.
+NAMESPACE_LABEL: Final = "com.docker.stack.namespace"
+#: Marks a secret or config that was replaced by new content. It is kept while it is in use.
+SUPERSEDED_LABEL: Final = "orch.superseded-by"
+#: Marks a secret or config that `--prune` removes once it is unused.
+PRUNED_LABEL: Final = "orch.pruned"
+
+
+
+
+def cluster_rules(reader: StoreReader) -> PolicyRules:
+    """Returns the rules that apply to all nodes."""
+    return next(iter(reader.all(Cluster)), Cluster()).spec.policy
+
+
 
 
 def referenced_ids(spec: TaskSpec) -> set[str]:
