@@ -24,7 +24,7 @@ import uvloop
 
 from orch_manager.members.channels import consensus_channels
 from orch_manager.process import Manager, ManagerOptions
-from orch_manager.startup import StartupOptions, begin
+from orch_manager.startup import StartupOptions, prepare_state
 from orch_model.support import logs
 from orch_proto import defaults
 from orch_proto.version import VERSION
@@ -85,7 +85,7 @@ async def _run(arguments: argparse.Namespace) -> None:
     transport: GrpcTransport | None = None
     if identity is not None and advertised is not None:
         transport = GrpcTransport(consensus_channels(identity), str(advertised))
-    begun = await begin(
+    begun = await prepare_state(
         StartupOptions(
             state_dir=arguments.state_dir,
             node_id=arguments.node_id,
@@ -103,7 +103,7 @@ async def _run(arguments: argparse.Namespace) -> None:
         node_id=arguments.node_id,
         version=VERSION,
         metrics_address=arguments.metrics_address,
-        founding=begun.founding,
+        initial_objects=begun.initial_objects,
         listen_address=listen,
         advertise_address=advertised,
         identity=identity,

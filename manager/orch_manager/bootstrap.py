@@ -16,7 +16,7 @@ from orch_rpc.errors import InvalidArgument
 _log = logs.get("manager")
 
 
-def read_founding_objects(path: Path) -> StoreChanges:
+def read_initial_objects(path: Path) -> StoreChanges:
     """Reads the transaction that orchd prepared for a new cluster.
 
     Raises:
@@ -32,7 +32,7 @@ def read_founding_objects(path: Path) -> StoreChanges:
     return changes
 
 
-async def write_founding_objects(store: Store, changes: StoreChanges) -> None:
+async def write_initial_objects(store: Store, changes: StoreChanges) -> None:
     """Writes the initial objects unless a cluster exists, so that an interrupted bootstrap can be retried."""
 
     def write(transaction: Transaction) -> bool:

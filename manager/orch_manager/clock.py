@@ -39,13 +39,13 @@ ID_LENGTH: Final = 25
 class IdSource:
     """A generator of random object IDs and jitter."""
 
-    def __init__(self, chance: random.Random | None = None) -> None:
-        self._chance = chance or random.SystemRandom()
+    def __init__(self, rng: random.Random | None = None) -> None:
+        self._rng = rng or random.SystemRandom()
 
     def new(self) -> str:
         """Returns a new ID."""
-        return "".join(self._chance.choices(_DIGITS, k=ID_LENGTH))
+        return "".join(self._rng.choices(_DIGITS, k=ID_LENGTH))
 
     def uniform(self, low: float, high: float) -> float:
         """Returns a random number between `low` and `high`."""
-        return self._chance.uniform(low, high)
+        return self._rng.uniform(low, high)

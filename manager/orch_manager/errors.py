@@ -10,7 +10,7 @@ from orch_raft import errors as raft_errors
 from orch_rpc import errors
 
 
-class NotLeading(errors.Unavailable):
+class LeaderRequired(errors.Unavailable):
     """A request needed the leader and had no effect. The forwarder retries it on the leader."""
 
     def __init__(self, what: str) -> None:
@@ -44,7 +44,7 @@ def translate_errors(what: str) -> Iterator[None]:
     except raft_errors.ProposalOutcomeUnknown as error:
         raise errors.OutcomeUnknown(what, str(error), "check the state before retrying") from error
     except raft_errors.NotLeader as error:
-        raise NotLeading(what) from error
+        raise LeaderRequired(what) from error
     except raft_errors.ReadUnconfirmed as error:
         advice = "try again soon; `orch --stale ...` shows what this manager knows, which may be out of date"
         raise errors.Unavailable(what, "no leader confirmed that the state is current", advice) from error

@@ -29,7 +29,7 @@ AddServicers = Callable[[grpc.aio.Server], None]
 
 
 @dataclass(frozen=True, slots=True)
-class Listening:
+class ListenOptions:
     """The addresses that a manager listens on."""
 
     #: The Unix socket for the local command line.
@@ -44,7 +44,7 @@ class Listeners:
     """The gRPC servers of a manager, started and stopped together.
 
     Args:
-        listening: the addresses to listen on.
+        options: the addresses to listen on.
         all_servicers: adds every servicer.
         joining_servicers: adds the servicers available to nodes without a certificate.
         interceptors: applied to every call.
@@ -53,20 +53,20 @@ class Listeners:
 
     def __init__(
         self,
-        listening: Listening,
+        options: ListenOptions,
         *,
         all_servicers: AddServicers,
         joining_servicers: AddServicers,
         interceptors: Sequence[Any],
         observer: CallObserver,
     ) -> None:
-        self._listening = listening
-        self._connections = ConnectionLimiter(listening.address.port if listening.address is not None else 0)
+        self._options = options
+        self._connections = ConnectionLimiter(options.address.port if options.address is not None else 0)
         interceptors = [CallLimits(self._connections.authenticated), *interceptors]
         self._main = servers.new_server(observer, interceptors=interceptors)
         all_servicers(self._main)
         self._joining: grpc.aio.Server | None = None
-        if listening.address is not None:
+        if options.address is not None:
             self._joining = servers.new_server(
                 observer,
                 interceptors=interceptors,
@@ -84,19 +84,19 @@ class Listeners:
         # The usual soft limit of 1024 descriptors is below what the connection limits allow.
         hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
         resource.setrlimit(resource.RLIMIT_NOFILE, (hard_limit, hard_limit))
-        address, identity = self._listening.address, self._listening.identity
+        address, identity = self._options.address, self._options.identity
         if address is not None and identity is not None:
             servers.bind_tls(self._main, address, mutual_server_credentials(identity, self._connections.accepted))
         if self._joining is not None and address is not None and identity is not None:
             credentials = joining_server_credentials(identity, ConnectionLimiter(address.for_joining.port).accepted)
             await servers.start_on_tls(self._joining, address.for_joining, credentials)
         # The socket comes last because its appearance signals that the manager is ready.
-        await servers.start_on_unix_socket(self._main, self._listening.socket, group=SOCKET_GROUP)
-        _log.info("manager.listening", socket=self._listening.socket, address=address or "")
+        await servers.start_on_unix_socket(self._main, self._options.socket, group=SOCKET_GROUP)
+        _log.info("manager.listening", socket=self._options.socket, address=address or "")
 
     async def stop(self) -> None:
         """Stops listening, with a short grace period for calls in progress."""
         if self._joining is not None:
             await servers.stop(self._joining, grace_s=0)
         await servers.stop(self._main, grace_s=_STOP_GRACE_S)
-        self._listening.socket.unlink(missing_ok=True)
+        self._options.socket.unlink(missing_ok=True)

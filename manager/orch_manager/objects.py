@@ -1,17 +1,10 @@
 """Helpers for reading stored objects: well-known labels, the cluster policy and references between objects."""
 
-from __future__ import annotations
 from typing import Final
-from __future__ import annotations
-from orch_manager.store.tables import StoreReader
-from orch_proto.objects_pb2 import Cluster
-from orch_proto.specs_pb2 import PolicyRules
-from __future__ import annotations
-from orch_manager.store.tables import StoreReader
-from orch_proto.objects_pb2 import Config, Network, Secret
-from orch_proto.specs_pb2 import TaskSpec
 
-
+from orch_manager.store.tables import StoreReader
+from orch_proto.objects_pb2 import Cluster, Config, Network, Secret
+from orch_proto.specs_pb2 import PolicyRules, TaskSpec
 
 #: The stack that an object belongs to, as in Docker.
 NAMESPACE_LABEL: Final = "com.docker.stack.namespace"
@@ -21,13 +14,9 @@ SUPERSEDED_LABEL: Final = "orch.superseded-by"
 PRUNED_LABEL: Final = "orch.pruned"
 
 
-
-
 def cluster_rules(reader: StoreReader) -> PolicyRules:
     """Returns the rules that apply to all nodes."""
     return next(iter(reader.all(Cluster)), Cluster()).spec.policy
-
-
 
 
 def referenced_ids(spec: TaskSpec) -> set[str]:

@@ -15,39 +15,39 @@ from orch_manager.audit.files import AuditFiles
 from orch_manager.audit.log import AuditLog
 from orch_manager.audit.reader import AuditReader
 from orch_manager.authorization.scope import StackScope
-from orch_manager.bootstrap import write_founding_objects
+from orch_manager.bootstrap import write_initial_objects
 from orch_manager.ca.revocation import DemotedManagers, RemovedNodes
 from orch_manager.ca.service import CAService
 from orch_manager.clock import Clock, IdSource, SystemClock
+from orch_manager.control.autolock import UnlockKeys, current_key
 from orch_manager.control.cluster import ClusterApi
 from orch_manager.control.nodes import NodeRules
-from orch_manager.control.objects import Objects
+from orch_manager.control.objects import ObjectApi
 from orch_manager.control.service import ControlService
-from orch_manager.control.stacks.service import Stacks
-from orch_manager.control.streams import Streams
-from orch_manager.control.unlocking import UnlockKeys, present_key
+from orch_manager.control.stacks.service import StackApi
+from orch_manager.control.streams import StreamApi
 from orch_manager.dispatcher.calls import NodeCallClient
-from orch_manager.dispatcher.hub import Hub
+from orch_manager.dispatcher.registry import SessionRegistry
 from orch_manager.dispatcher.service import DispatcherService
 from orch_manager.forwarding.forwarder import Forwarder
 from orch_manager.forwarding.interceptor import ForwardingInterceptor
-from orch_manager.forwarding.leader import Leader
-from orch_manager.forwarding.leader_check import Voucher
-from orch_manager.leader_duties import Leading
-from orch_manager.listeners import SOCKET_NAME, Listeners, Listening
-from orch_manager.members.changes import Changes
+from orch_manager.forwarding.leader import LeaderTracker
+from orch_manager.forwarding.leader_check import LeaderCheck
+from orch_manager.leader_services import LeaderServices
+from orch_manager.listeners import SOCKET_NAME, Listeners, ListenOptions
+from orch_manager.members.changes import MembershipChanger
 from orch_manager.members.handler import MembershipHandler
-from orch_manager.members.joining import Joining
+from orch_manager.members.joining import JoinClient
 from orch_manager.members.peers import Peers
-from orch_manager.members.reconciler import MemberKeeper
+from orch_manager.members.reconciler import MembershipReconciler
 from orch_manager.members.roles import Roles
-from orch_manager.members.view import leads
+from orch_manager.members.view import is_leader
 from orch_manager.observability.health import Health
 from orch_manager.observability.metrics import ManagerMetrics, RaftObserver, StateCollector
 from orch_manager.observability.metrics_http import MetricsServer
 from orch_manager.relay.broker import RelayBroker
 from orch_manager.relay.delivery import ImageDelivery
-from orch_manager.relay.grants import Errands
+from orch_manager.relay.grants import NodeGrants
 from orch_manager.relay.service import RelayService
 from orch_manager.store.store import Store
 from orch_model.support import logs
@@ -71,7 +71,7 @@ from orch_rpc.tls import ManagerChannels
 _log = logs.get("manager")
 _SEAL_CHECK_S: Final = 30.0
 #: Creates the consensus engine for a store.
-EngineMaker = Callable[[StateMachine, Observer], ConsensusEngine]
+EngineFactory = Callable[[StateMachine, Observer], ConsensusEngine]
 
 
 @dataclass(frozen=True, slots=True)
@@ -88,7 +88,7 @@ class ManagerOptions:
     #: The address for /metrics. Empty disables metrics.
     metrics_address: str = ""
     #: The initial objects of a new cluster, or None for an existing one.
-    founding: StoreChanges | None = None
+    initial_objects: StoreChanges | None = None
     #: The TCP address, or None to listen only on the Unix socket.
     listen_address: Address | None = None
     #: The address that other nodes and clients connect to.
@@ -116,7 +116,7 @@ class Manager:
     def __init__(
         self,
         options: ManagerOptions,
-        make_engine: EngineMaker,
+        make_engine: EngineFactory,
         *,
         clock: Clock | None = None,
         ids: IdSource | None = None,
@@ -127,30 +127,39 @@ class Manager:
         self.metrics = ManagerMetrics()
         observer = RaftObserver(self.metrics)
         self.store = Store(lambda machine: make_engine(machine, observer), clock_unix_ms=self._clock.unix_ms)
-        self.hub = Hub(self.store, clock=self._clock, ids=self._ids, heartbeat_period_ms=defaults.HEARTBEAT_PERIOD_MS)
-        self.leader = Leader(self.store.engine.status, clock=self._clock)
+        self.registry = SessionRegistry(
+            self.store, clock=self._clock, ids=self._ids, heartbeat_period_ms=defaults.HEARTBEAT_PERIOD_MS
+        )
+        self.leader = LeaderTracker(self.store.engine.status, clock=self._clock)
         self._health = Health(self.leader)
-        self._changes = Changes(self.store.engine)
+        self._changes = MembershipChanger(self.store.engine)
         self._roles = Roles(self.store.engine)
-        keeper = MemberKeeper(self.store, self._changes, self._roles)
-        self.leading = Leading(
-            self.store, self.hub, self.metrics, clock=self._clock, ids=self._ids, duties={"managers": keeper.run}
+        reconciler = MembershipReconciler(self.store, self._changes, self._roles)
+        self.leader_services = LeaderServices(
+            self.store,
+            self.registry,
+            self.metrics,
+            clock=self._clock,
+            ids=self._ids,
+            extra_services={"managers": reconciler.run},
         )
         self._channels = ManagerChannels(options.identity) if options.identity is not None else None
         peers = Peers(self._channels.get) if self._channels is not None else None
         audit_files = AuditFiles(options.audit_dir)
         self._audit = AuditLog(audit_files, options.node_id, self._clock.unix_ms)
-        calls = NodeCallClient(self.hub)
-        broker = RelayBroker(self.hub)
-        errands = Errands()
-        delivery = ImageDelivery(self.store, broker, calls, errands)
-        self._relays = RelayService(self.store, broker, delivery, errands)
+        calls = NodeCallClient(self.registry)
+        broker = RelayBroker(self.registry)
+        grants = NodeGrants()
+        delivery = ImageDelivery(self.store, broker, calls, grants)
+        self._relays = RelayService(self.store, broker, delivery, grants)
         self._scope = StackScope(self.store)
         self.control = ControlService(
             self.store,
-            stacks=Stacks(self.store, calls, clock=self._clock, ids=self._ids),
-            objects=Objects(self.store, calls, NodeRules(self._roles, self._changes), clock=self._clock, ids=self._ids),
-            streams=Streams(self.store, broker, errands, options.node_id),
+            stacks=StackApi(self.store, calls, clock=self._clock, ids=self._ids),
+            objects=ObjectApi(
+                self.store, calls, NodeRules(self._roles, self._changes), clock=self._clock, ids=self._ids
+            ),
+            streams=StreamApi(self.store, broker, grants, options.node_id),
             calls=calls,
             cluster=ClusterApi(
                 self.store,
@@ -164,7 +173,7 @@ class Manager:
             audit=AuditReader(self.store, audit_files, options.node_id, peers),
         )
         self._authority = CAService(self.store, clock=self._clock, ids=self._ids)
-        self._dispatcher = DispatcherService(self.hub, self.leader, version=options.version)
+        self._dispatcher = DispatcherService(self.registry, self.leader, version=options.version)
         self._metrics_server = MetricsServer(self.metrics.registry, options.metrics_address)
 
     async def run(self, stop: asyncio.Event) -> None:
@@ -182,12 +191,12 @@ class Manager:
                     clock=self._clock,
                     version=self._options.version,
                     node_id=self._options.node_id,
-                    dropped=self.hub.dropped_statuses,
+                    dropped=self.registry.dropped_statuses,
                     failures=self.metrics.failures,
                 )
             )
-            if self._options.founding is not None:
-                await write_founding_objects(self.store, self._options.founding)
+            if self._options.initial_objects is not None:
+                await write_initial_objects(self.store, self._options.initial_objects)
             with recording_to(self._audit.record):
                 await self._serve(stop)
         finally:
@@ -206,10 +215,10 @@ class Manager:
         interceptors: list[object] = [Authorization(policy)]
         if self._channels is not None:
             forwarder = Forwarder(self.leader, self._channels, on_call=self.metrics.call_forwarded)
-            voucher = Voucher(self.store.engine.status, self.store.read_barrier)
-            interceptors.insert(0, ForwardingInterceptor(self.leader, forwarder, voucher))
+            leader_check = LeaderCheck(self.store.engine.status, self.store.read_barrier)
+            interceptors.insert(0, ForwardingInterceptor(self.leader, forwarder, leader_check))
         return Listeners(
-            Listening(self._options.run_dir / SOCKET_NAME, self._options.listen_address, identity),
+            ListenOptions(self._options.run_dir / SOCKET_NAME, self._options.listen_address, identity),
             all_servicers=self._add_all,
             joining_servicers=lambda server: add_CAServicer_to_server(self._authority, server),
             interceptors=interceptors,
@@ -237,11 +246,11 @@ class Manager:
 
     async def _serve(self, stop: asyncio.Event) -> None:
         listening = self._servers()
-        lives = [
+        tasks = [
             asyncio.create_task(self._follow_leadership(), name="leadership"),
             asyncio.create_task(self.store.engine.wait_stopped(), name="engine"),
             asyncio.create_task(stop.wait(), name="stop"),
-            asyncio.create_task(self.leading.broken(), name="loops-broke"),
+            asyncio.create_task(self.leader_services.wait_crashed(), name="loops-broke"),
         ]
         others = [
             asyncio.create_task(self._keep_sealed(), name="autolock"),
@@ -249,45 +258,45 @@ class Manager:
             asyncio.create_task(self._audit.run(), name="audit"),
         ]
         try:
-            await self._settle()
+            await self._wait_for_leader_services()
             await listening.start()
             await self._metrics_server.start()
             if self._channels is not None and self._options.advertise_address is not None:
                 others.append(asyncio.create_task(self._join(self._options.advertise_address), name="join"))
-            lives += [asyncio.create_task(self._ended(others), name="others")]
-            done, _ = await asyncio.wait(lives, return_when=asyncio.FIRST_COMPLETED)
-            for life in done:
-                life.result()
+            tasks += [asyncio.create_task(self._wait_for_failure(others), name="others")]
+            done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+            for task in done:
+                task.result()
         finally:
             await self._health.stop()
-            await self._hand_over()
-            lives += others
+            await self._transfer_leadership()
+            tasks += others
             await self._metrics_server.stop()
-            for session in list(self.hub.sessions.values()):
+            for session in list(self.registry.sessions.values()):
                 session.end("this manager is stopping", reconnect=True)
             await listening.stop()
-            for life in lives:
-                life.cancel()
-            await asyncio.gather(*lives, return_exceptions=True)
-            await self.leading.stop()
+            for task in tasks:
+                task.cancel()
+            await asyncio.gather(*tasks, return_exceptions=True)
+            await self.leader_services.stop()
             if self._channels is not None:
                 await self._channels.close()
 
     @staticmethod
-    async def _ended(others: list[asyncio.Task[None]]) -> None:
+    async def _wait_for_failure(others: list[asyncio.Task[None]]) -> None:
         """Waits until one of the tasks fails. Never returns if they all succeed."""
         await asyncio.gather(*others)
         await asyncio.Event().wait()
 
-    async def _settle(self) -> None:
+    async def _wait_for_leader_services(self) -> None:
         """Waits for the leader services if this manager is already the leader, as a sole manager is."""
         status = self.store.engine.status()
-        if leads(status):
-            await self.leading.settle()
+        if is_leader(status):
+            await self.leader_services.wait_started()
 
     async def _join(self, address: Address) -> None:
         assert self._channels is not None
-        await Joining(
+        await JoinClient(
             self.store.engine,
             self._channels,
             node_id=self._options.node_id,
@@ -295,10 +304,10 @@ class Manager:
             first=self._options.join,
         ).run()
 
-    async def _hand_over(self) -> None:
+    async def _transfer_leadership(self) -> None:
         """Transfers leadership before shutdown, so that the other managers need not wait for an election."""
         try:
-            await self._changes.hand_over()
+            await self._changes.transfer_leadership()
         except RaftError as error:
             _log.warning("leader.transfer_failed", reason=error)
 
@@ -311,7 +320,7 @@ class Manager:
         with closing(self.store.signal(Cluster)) as signal:
             while True:
                 clusters = self.store.all(Cluster)
-                wanted = present_key(clusters) or None
+                wanted = current_key(clusters) or None
                 if clusters and wanted != sealed_with:
                     rotated = bool(wanted and sealed_with)
                     await engine.set_unlock_key(wanted)
@@ -329,12 +338,12 @@ class Manager:
         """Starts and stops the leader services as leadership changes, until the engine stops."""
         async for change in self.store.engine.leadership():
             self.metrics.leader_changes.inc()
-            self.leader.changed(acts_here=False)
-            await self.leading.stop()
+            self.leader.changed(is_local=False)
+            await self.leader_services.stop()
             if change.is_leader:
                 _log.info("leader.started", term=change.term)
-                self.leading.start()
-                self.leader.changed(acts_here=True)
+                self.leader_services.start()
+                self.leader.changed(is_local=True)
 
 
 def _sending_node_id(_context: object) -> str:

@@ -6,10 +6,10 @@ from collections.abc import Callable, Iterable
 from typing import Any, Final
 
 from orch_manager import task_states
-from orch_manager.control.volume_options import hide_passwords
 from orch_manager.objects import NAMESPACE_LABEL
 from orch_manager.store.schema import SCHEMA, Kind, StoreObject, copy_of, kind_of_number
 from orch_manager.store.tables import StoreReader
+from orch_manager.volume_options import hide_passwords
 from orch_model.modes import slot_of
 from orch_model.templates.placeholders import slot_name
 from orch_proto.control_pb2 import Filter
@@ -19,7 +19,7 @@ from orch_proto.types_pb2 import ObjectKind
 from orch_rpc.errors import InvalidArgument, NotFound
 
 #: The list commands that do not follow the pattern `orch KIND ls`.
-_LISTING: Final = {"task": "orch ps", "stack": "orch stack ls", "cluster": "orch cluster info"}
+_LIST_COMMANDS: Final = {"task": "orch ps", "stack": "orch stack ls", "cluster": "orch cluster info"}
 
 
 def kind_of(number: ObjectKind.ValueType) -> Kind:
@@ -68,7 +68,7 @@ def resolve(reader: StoreReader, kind: Kind, reference: str) -> Any:
     """
     label = label_of(kind)
     what = f"cannot find {label} '{reference}'"
-    look = f"list them with {_LISTING.get(label, f'orch {label} ls')}"
+    look = f"list them with {_LIST_COMMANDS.get(label, f'orch {label} ls')}"
     if not reference:
         if kind is Cluster and (clusters := reader.all(Cluster)):
             return clusters[0]
@@ -81,14 +81,14 @@ def resolve(reader: StoreReader, kind: Kind, reference: str) -> Any:
     if isinstance(next(iter(every), None), Node):
         named = named or [item for item in every if item.description.hostname == reference]  # type: ignore[union-attr]
     if kind is Service and not named:
-        named = [*services_within_stacks(reader, reference)]
+        named = [*services_by_short_name(reader, reference)]
     if kind is Task and not named:
         service_name, _, host_name = reference.partition(".")
         named = [item for item in every if item.service_name == service_name and host_name in _host_names(reader, item)]  # type: ignore[union-attr,arg-type]
     if kind is Task and named:
         # Old tasks share the slot's name. Prefer the live task, then the newest.
         newest = max(named, key=lambda item: item.meta.created_at_unix_ms)
-        named = [item for item in named if task_states.is_wanted(item)] or [newest]  # type: ignore[arg-type]
+        named = [item for item in named if task_states.should_run(item)] or [newest]  # type: ignore[arg-type]
     found = named or [item for item in every if item.id.startswith(reference)]
     if not found:
         raise NotFound(what, f"no {label} has this name or ID", look)
@@ -103,7 +103,7 @@ def _host_names(reader: StoreReader, task: Task) -> list[str]:
     return [node.description.hostname] if node is not None else []
 
 
-def services_within_stacks(reader: StoreReader, name: str) -> list[Service]:
+def services_by_short_name(reader: StoreReader, name: str) -> list[Service]:
     """Returns the service with a short name such as ``web``, as a list of at most one.
 
     Raises:
@@ -121,19 +121,33 @@ def services_within_stacks(reader: StoreReader, name: str) -> list[Service]:
     return services
 
 
-def tasks_within_stacks(reader: StoreReader, target: str) -> list[Task]:
+def tasks_by_short_name(reader: StoreReader, target: str) -> list[Task]:
     """Returns the tasks that match a short name such as ``web`` or ``web.1``.
 
     Raises:
         InvalidArgument: several stacks have such a service.
     """
     name, _, slot = target.partition(".")
-    services = services_within_stacks(reader, name)
+    services = services_by_short_name(reader, name)
     found = [task for service in services for task in reader.find(Task, service_id=service.id)]
     return [task for task in found if slot in ("", str(slot_of(task)), *_host_names(reader, task))]
 
 
-def public(item: StoreObject) -> Object:
+def find_target(reader: StoreReader, target: str) -> tuple[str, list[Task]]:
+    """Resolves a name, ID or ID prefix to a service ID and tasks. The ID is empty if the target is a task.
+
+    Raises:
+        NotFound: nothing matches.
+        InvalidArgument: the target is ambiguous.
+    """
+    try:
+        service: Service = resolve(reader, Service, target)
+    except NotFound:
+        return "", tasks_by_short_name(reader, target) or [resolve(reader, Task, target)]
+    return service.id, reader.find(Task, service_id=service.id)
+
+
+def redacted(item: StoreObject) -> Object:
     """Returns a copy of an object without secret data, keys, tokens or passwords."""
     shown = item
     if isinstance(item, Secret):
@@ -197,7 +211,7 @@ def _desired(item: StoreObject) -> set[str]:
         return set()
     name = task_states.state_name(item.desired_state)
     # Docker's filter values are running, shutdown and accepted.
-    return {name, "running"} if task_states.is_wanted(item) else {name, "shutdown"}
+    return {name, "running"} if task_states.should_run(item) else {name, "shutdown"}
 
 
 def _role(item: StoreObject) -> set[str]:

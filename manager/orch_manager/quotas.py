@@ -53,7 +53,7 @@ def lacks_memory_limit(quota: Quota, spec: TaskSpec) -> bool:
     return quota.HasField("memory_bytes") and spec.resources.limits.memory_bytes <= 0
 
 
-def excess(quota: Quota, before: Usage, after: Usage) -> str:
+def exceeded_reason(quota: Quota, before: Usage, after: Usage) -> str:
     """Describes the limit that a change exceeds; empty if there is none. Usage that does not grow always passes."""
     if quota.HasField("tasks") and after.tasks > max(quota.tasks, before.tasks):
         return f"the quota for {quota.prefix}* allows {quota.tasks} tasks, and {after.tasks} are needed"

@@ -7,9 +7,9 @@ import random
 from dataclasses import dataclass
 from pathlib import Path
 
-from orch_manager.bootstrap import read_founding_objects
-from orch_manager.control.unlocking import parse_key
-from orch_manager.process import EngineMaker
+from orch_manager.bootstrap import read_initial_objects
+from orch_manager.control.autolock import parse_key
+from orch_manager.process import EngineFactory
 from orch_model.support import logs
 from orch_proto.objects_pb2 import StoreChanges
 from orch_raft.driver import ReplicatedEngine
@@ -45,63 +45,63 @@ class PreparedState:
     """The result of preparing the state directory."""
 
     #: Creates the consensus engine for that directory.
-    make_engine: EngineMaker
+    make_engine: EngineFactory
     #: The initial objects of a new cluster, which are written unless they already exist.
-    founding: StoreChanges | None = None
+    initial_objects: StoreChanges | None = None
     #: The key that unlocked the state.
     unlock_key: bytes | None = None
 
 
-async def begin(beginning: StartupOptions, transport: Transport | None) -> PreparedState:
+async def prepare_state(options: StartupOptions, transport: Transport | None) -> PreparedState:
     """Prepares the state directory, resuming an interrupted attempt if necessary.
 
     Args:
-        beginning: the settings from orchd.
+        options: the settings from orchd.
         transport: the Raft transport to the other managers.
 
     Raises:
         StorageError: the directory is unusable.
         OrchError: the bootstrap file or unlock key cannot be read.
     """
-    return await asyncio.to_thread(_begin, beginning, transport)
+    return await asyncio.to_thread(_prepare_state, options, transport)
 
 
-def _begin(beginning: StartupOptions, transport: Transport | None) -> PreparedState:
-    folder = beginning.state_dir
-    unlock_key = _unlock_key(beginning.unlock_key_file)
-    is_new = not is_initialised(folder)
-    founding = _founding_objects(beginning.bootstrap, is_new=is_new)
-    if is_new and founding is not None:
-        bootstrap_cluster(folder, _own_member(beginning))
-    elif is_new and beginning.join:
-        prepare_joiner(folder, _new_raft_id())
-    elif not is_new and is_locked(folder):
-        check_unlock_key(folder, unlock_key or b"")
+def _prepare_state(options: StartupOptions, transport: Transport | None) -> PreparedState:
+    directory = options.state_dir
+    unlock_key = _unlock_key(options.unlock_key_file)
+    is_new = not is_initialised(directory)
+    initial_objects = _initial_objects(options.bootstrap, is_new=is_new)
+    if is_new and initial_objects is not None:
+        bootstrap_cluster(directory, _own_member(options))
+    elif is_new and options.join:
+        prepare_joiner(directory, _new_raft_id())
+    elif not is_new and is_locked(directory):
+        check_unlock_key(directory, unlock_key or b"")
     elif not is_new:
         unlock_key = None  # the state is not locked, so the key is obsolete
-    if beginning.force_new_cluster and not is_new:
-        removed = force_new_cluster(folder, unlock_key=unlock_key)
+    if options.force_new_cluster and not is_new:
+        removed = force_new_cluster(directory, unlock_key=unlock_key)
         _log.warning("cluster.recovered", removed=[member.node_id for member in removed])
 
     def make_engine(machine: StateMachine, observer: Observer) -> ConsensusEngine:
-        return ReplicatedEngine(folder, machine, transport=transport, observer=observer, unlock_key=unlock_key)
+        return ReplicatedEngine(directory, machine, transport=transport, observer=observer, unlock_key=unlock_key)
 
-    return PreparedState(make_engine, founding, unlock_key)
+    return PreparedState(make_engine, initial_objects, unlock_key)
 
 
 def _new_raft_id() -> int:
     return random.SystemRandom().getrandbits(63) or 1
 
 
-def _own_member(beginning: StartupOptions) -> Member:
-    return Member(raft_id=_new_raft_id(), node_id=beginning.node_id, address=beginning.address)
+def _own_member(options: StartupOptions) -> Member:
+    return Member(raft_id=_new_raft_id(), node_id=options.node_id, address=options.address)
 
 
-def _founding_objects(bootstrap: Path | None, *, is_new: bool) -> StoreChanges | None:
+def _initial_objects(bootstrap: Path | None, *, is_new: bool) -> StoreChanges | None:
     # A restarted manager gets the same arguments, but orchd deletes the file once the cluster exists.
     if bootstrap is None or not (is_new or bootstrap.exists()):
         return None
-    return read_founding_objects(bootstrap)
+    return read_initial_objects(bootstrap)
 
 
 def _unlock_key(file: Path | None) -> bytes | None:

@@ -33,37 +33,37 @@ def state_name(state: State.ValueType) -> str:
     return _NAMES.get(state, str(state))
 
 
-def is_wanted(task: Task) -> bool:
+def should_run(task: Task) -> bool:
     """Returns whether the task's desired state is RUNNING or an earlier one."""
     return task.desired_state <= RUNNING
 
 
-def has_ended(task: Task) -> bool:
+def is_terminal(task: Task) -> bool:
     """Returns whether the task's observed state is terminal."""
     return task.status.state > RUNNING
 
 
 def networks_of(task: Task) -> set[str]:
     """Returns the IDs of a task's networks. After an update, they may differ from those of its service."""
-    return set() if has_ended(task) else {attachment.network_id for attachment in task.networks}
+    return set() if is_terminal(task) else {attachment.network_id for attachment in task.networks}
 
 
 def holds_resources(task: Task) -> bool:
     """Returns whether the task is assigned to a node and has not finished."""
-    return task.status.state >= ASSIGNED and not has_ended(task)
+    return task.status.state >= ASSIGNED and not is_terminal(task)
 
 
 def is_stopped(task: Task) -> bool:
     """Returns whether the task has finished or was never assigned to a node."""
-    return has_ended(task) or task.status.state < ASSIGNED
+    return is_terminal(task) or task.status.state < ASSIGNED
 
 
-def failed(task: Task) -> bool:
+def has_failed(task: Task) -> bool:
     """Returns whether the task failed or was rejected."""
     return task.status.state in (FAILED, REJECTED)
 
 
-def completed_job(task: Task) -> bool:
+def is_completed_job(task: Task) -> bool:
     """Returns whether the task belongs to a job and has completed."""
     return task.status.state == COMPLETE and task.HasField("job_iteration")
 
@@ -97,7 +97,7 @@ def stop_phrase(reason: NodeStopReason.ValueType, *, is_down: bool) -> str:
     return "was shut down" if is_down else "is shutting down"
 
 
-def node_takes_tasks(node: Node) -> str:
+def unschedulable_reason(node: Node) -> str:
     """Returns why the node accepts no new tasks, or an empty string."""
     if node.status.state != NodeState.NODE_STATE_READY:
         return "not ready"
@@ -110,7 +110,7 @@ def node_takes_tasks(node: Node) -> str:
     return ", ".join(node.description.problems)
 
 
-def without_placement(spec: TaskSpec) -> bytes:
+def comparable_spec(spec: TaskSpec) -> bytes:
     """Serialises a spec for comparison, without the fields that only the manager acts on."""
     bare = TaskSpec()
     bare.CopyFrom(spec)
@@ -127,7 +127,7 @@ def needs_new_tasks(old: ServiceSpec, new: ServiceSpec) -> bool:
     The task template and published ports matter. Placement, replicas, labels and the update configuration do not
     (SwarmKit: manager/orchestrator/update/updater.go, isTaskDirty).
     """
-    if without_placement(old.task) != without_placement(new.task):
+    if comparable_spec(old.task) != comparable_spec(new.task):
         return True
     return [port.SerializeToString() for port in old.endpoint.ports] != [
         port.SerializeToString() for port in new.endpoint.ports
@@ -152,7 +152,7 @@ def awaits_limits(task: Task) -> bool:
     return bool(task.limits_version) and task.status.limits.version != task.limits_version
 
 
-def refused_limits(task: Task) -> str:
+def limits_error(task: Task) -> str:
     """Returns why the node could not apply the task's new limits, or an empty string."""
     return task.status.limits.error if task.limits_version and not awaits_limits(task) else ""
 

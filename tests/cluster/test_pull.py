@@ -43,7 +43,7 @@ def test_a_deploy_pulls_what_no_node_has_and_pins_it(clean: Playground, registry
     goes_on = clean.deploy(
         "pulls", text.replace("    deploy", "    pull_policy: always\n    hostname: new\n    deploy")
     )
-    assert "goes on with what the stack runs" in goes_on.stderr, goes_on
+    assert "keeping the image that the stack runs" in goes_on.stderr, goes_on
     assert clean.orch(*says).stdout == "second"
     on_node(clean.node, registry.start)
     never = clean.deploy("never", f"services:\n  a: {{image: {registry.host}/no:1, pull_policy: never}}\n", ok=False)

@@ -11,7 +11,7 @@ from orch_agent.worker import offline_restarts
 from orch_manager import task_states
 from orch_manager.clock import IdSource
 from orch_manager.dispatcher import statuses
-from orch_manager.dispatcher.hub import Hub
+from orch_manager.dispatcher.registry import SessionRegistry
 from orch_manager.dispatcher.session import AgentSession
 from orch_manager.store.errors import StoreError
 from orch_model.compatibility import AGENT_PROTOCOL_VERSION
@@ -122,7 +122,7 @@ class SimulatedAgent:
         task.status.CopyFrom(self._status(local, ""))
         return task
 
-    async def serve(self, hub: Hub) -> None:
+    async def serve(self, registry: SessionRegistry) -> None:
         """Attaches to a manager, again and again, until cancelled."""
         try:
             while True:
@@ -130,32 +130,32 @@ class SimulatedAgent:
                 if not self.connected:
                     continue
                 with suppress(OrchError, StoreError, ProposalError):
-                    session = await hub.register(self.node_id, self.description, "", 0)
+                    session = await registry.register(self.node_id, self.description, "", 0)
                     try:
-                        await self._session(hub, session)
+                        await self._session(registry, session)
                     finally:
-                        hub.unregister(session)
+                        registry.unregister(session)
         finally:
             await asyncio.sleep(0)
 
-    async def _session(self, hub: Hub, session: AgentSession) -> None:
+    async def _session(self, registry: SessionRegistry, session: AgentSession) -> None:
         complete = True
-        next_beat_s = hub.clock.monotonic_s()
+        next_beat_s = registry.clock.monotonic_s()
         # Whatever was said before may have been lost with the last session.
         for local in self._local.values():
             self._pending[local.task.id] = self._status(local, "reported again")
         while self.connected and session.end_reason is None:
-            self._heard_s = hub.clock.monotonic_s()
-            if hub.clock.monotonic_s() >= next_beat_s:
-                hub.heard(self.node_id)
-                next_beat_s = hub.clock.monotonic_s() + hub.liveness.next_period_ms() / 1000
+            self._heard_s = registry.clock.monotonic_s()
+            if registry.clock.monotonic_s() >= next_beat_s:
+                registry.record_heartbeat(self.node_id)
+                next_beat_s = registry.clock.monotonic_s() + registry.liveness.next_period_ms() / 1000
             for message in session.take_outbox():
                 if message.HasField("call"):
                     answer = NodeCallResult(call_id=message.call.call_id)
                     answer.image_inspect.image.id = "sha256:1"
                     session.answered(answer)
             # What it made by itself is told before it hears what it is to have.
-            await self._report(hub, session)
+            await self._report(registry, session)
             changes = session.assignments.changes()
             self._take(changes, complete=complete)
             complete = False
@@ -166,22 +166,22 @@ class SimulatedAgent:
                 each.cancel()
             self._news.clear()
 
-    async def _report(self, hub: Hub, session: AgentSession) -> None:
+    async def _report(self, registry: SessionRegistry, session: AgentSession) -> None:
         updates = [TaskStatusUpdate(task_id=task_id, status=status) for task_id, status in self._pending.items()]
         self._pending.clear()
         if not updates:
             return
         sent_ms = int(asyncio.get_running_loop().time() * 1000)
         batch = StatusBatch(updates=updates, replacements=self._made.values(), sent_at_unix_ms=sent_ms)
-        statuses.to_leader_time(batch, hub.clock.unix_ms())
+        statuses.to_leader_time(batch, registry.clock.unix_ms())
         try:
-            taken = await hub.store.update(
-                lambda transaction: statuses.take(
+            taken = await registry.store.update(
+                lambda transaction: statuses.apply_report(
                     transaction,
                     node_id=self.node_id,
                     replacements=batch.replacements,
                     updates=batch.updates,
-                    term=hub.store.term,
+                    term=registry.store.term,
                 ),
                 reason="statuses",
             )

@@ -94,7 +94,7 @@ class SimulatedCluster:
         self._tasks = [
             asyncio.create_task(self.manager.leading.run()),
             asyncio.create_task(self._check()),
-            *(asyncio.create_task(agent.serve(self.manager.hub)) for agent in self.agents),
+            *(asyncio.create_task(agent.serve(self.manager.registry)) for agent in self.agents),
         ]
 
     async def _found(self) -> None:
@@ -160,7 +160,7 @@ class SimulatedCluster:
             name = service_now.spec.annotations.name
             if service_now.pending_delete:
                 return f"{name} is being removed"
-            tasks = [task for task in self.store.find(Task, service_id=service_now.id) if task_states.is_wanted(task)]
+            tasks = [task for task in self.store.find(Task, service_id=service_now.id) if task_states.should_run(task)]
             up = [
                 task
                 for task in tasks

@@ -41,11 +41,11 @@ class Invariants:
             self.broken.append(f"task {new.id}: desired state fell from {old.desired_state} to {new.desired_state}")
         if old.node_id and old.node_id != new.node_id:
             self.broken.append(f"task {new.id}: moved from {old.node_id} to {new.node_id}")
-        if task_states.has_ended(old) and new.status.state != old.status.state:
+        if task_states.is_terminal(old) and new.status.state != old.status.state:
             self.broken.append(f"task {new.id}: ended twice, {old.status.state} and {new.status.state}")
 
     def _slots(self, reader: StoreReader) -> None:
-        live = Counter((task.service_id, slot_of(task)) for task in reader.all(Task) if task_states.is_wanted(task))
+        live = Counter((task.service_id, slot_of(task)) for task in reader.all(Task) if task_states.should_run(task))
         for (service_id, slot), count in live.items():
             service = reader.get(Service, service_id)
             start_first = service is not None and service.spec.update.order == UpdateOrder.UPDATE_ORDER_START_FIRST
@@ -71,7 +71,7 @@ class Invariants:
         owners += [
             (attachment.network_id, address.partition("/")[0], f"task {task.id}")
             for task in reader.all(Task)
-            if not task_states.has_ended(task)
+            if not task_states.is_terminal(task)
             for attachment in task.networks
             for address in attachment.addresses
         ]

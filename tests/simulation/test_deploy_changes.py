@@ -114,7 +114,7 @@ def test_a_plan_predicts_the_deploy(before: str, after: str, expected: str) -> N
             (plan,) = answer.placements or [PlacementPlan()]
             await cluster.deploy(shop(after))
             assert dict(plan.by_node) == Counter(node for key, node in cluster.running().items() if key not in old)
-            wanted = filter(task_states.is_wanted, cluster.store.all(Task))
+            wanted = filter(task_states.should_run, cluster.store.all(Task))
             reasons = {task.status.message for task in wanted if task.status.state == task_states.PENDING}
             assert reasons == ({plan.explanation} if plan.unplaced else set())
             assert ("disk==ssd" in plan.explanation) == (NOWHERE in after)

@@ -49,7 +49,9 @@ def test_extreme_values_do_not_stop_the_leader(monkeypatch: pytest.MonkeyPatch, 
         (task,) = cluster.store.all(Task)
         text = REPORTS[field].replace("OLD", task.id).replace("NEW", "n" * ID_LENGTH)
         batch = text_format.Parse(text, StatusBatch())
-        take = partial(statuses.take, node_id="node0", replacements=batch.replacements, updates=batch.updates, term=1)
+        take = partial(
+            statuses.apply_report, node_id="node0", replacements=batch.replacements, updates=batch.updates, term=1
+        )
         await cluster.store.update(take, reason="statuses")
         await asyncio.sleep(5)
         monkeypatch.setattr(LoopClock, "offset_ms", -60_000)
@@ -66,7 +68,7 @@ def test_reported_problems_are_short_and_printable(problems: list[str]) -> None:
 
     async def story() -> None:
         cluster = await running_cluster()
-        await cluster.manager.hub.describe("node0", NodeDescription(problems=problems))
+        await cluster.manager.registry.describe("node0", NodeDescription(problems=problems))
         await cluster.scale("shop_web", 2)
         await asyncio.sleep(2)
         (pending,) = (task for task in cluster.store.all(Task) if task.status.state == task_states.PENDING)
@@ -86,7 +88,7 @@ def test_huge_node_names_are_refused(template: str) -> None:
         cluster = await running_cluster()
         description = text_format.Parse(template % ("x" * 10_000), NodeDescription())
         with pytest.raises(FailedPrecondition, match="host name or platform"):
-            await cluster.manager.hub.describe("node0", description)
+            await cluster.manager.registry.describe("node0", description)
         await cluster.finish()
 
     run(story())
@@ -110,11 +112,11 @@ def test_an_evicted_worker_cannot_take_a_slot_back(eviction: str) -> None:
         spec.task.container.env.append("VERSION=2")
         await cluster.apply(stack(spec))
         await cluster.converge()
-        (task,) = filter(task_states.is_wanted, cluster.store.all(Task))
+        (task,) = filter(task_states.should_run, cluster.store.all(Task))
         await cluster.store.update(evict, reason="evict")
         await asyncio.sleep(30)
         forged = Replacement(task_id="n" * ID_LENGTH, replaces=task.id, desired_state=task_states.RUNNING)
-        take = partial(statuses.take, node_id="node0", replacements=[forged], updates=[], term=1)
+        take = partial(statuses.apply_report, node_id="node0", replacements=[forged], updates=[], term=1)
         taken = await cluster.store.update(take, reason="statuses")
         await cluster.finish()
         assert taken.refused == [forged.task_id]

@@ -95,7 +95,7 @@ def test_a_node_with_large_tasks_can_be_retired(monkeypatch: pytest.MonkeyPatch,
             await cluster.converge()
             assert len(survivor.running()) == 24
         assert cluster.store.get(Node, worker.id) is None
-        assert all(task_states.has_ended(task) for task in cluster.store.find(Task, node_id=worker.id))
+        assert all(task_states.is_terminal(task) for task in cluster.store.find(Task, node_id=worker.id))
         await cluster.finish()
 
     run(story())

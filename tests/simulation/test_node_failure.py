@@ -157,7 +157,7 @@ def test_services_of_one_node_wait_each_for_their_own_grace() -> None:
         before = {task.id for task in cluster.store.all(Task) if task.service_name == "shop_db"}
         cluster.agents[0].connected = False
         await asyncio.sleep(DOWN_S + 5)
-        moved = [task for task in cluster.store.all(Task) if task_states.is_wanted(task) and task.node_id == "node1"]
+        moved = [task for task in cluster.store.all(Task) if task_states.should_run(task) and task.node_id == "node1"]
         assert sum(task.service_name == "shop_web" for task in moved) == 2
         cluster.agents[0].connected = True
         await cluster.converge()
@@ -266,7 +266,7 @@ def test_agents_without_managers_replace_what_ends_and_the_next_leader_takes_it_
         assert running.isdisjoint(before)
         await cluster.start()
         await cluster.converge()
-        wanted = {task.id for task in cluster.store.all(Task) if task_states.is_wanted(task)}
+        wanted = {task.id for task in cluster.store.all(Task) if task_states.should_run(task)}
         assert wanted == running, "nothing was restarted because the managers are back"
         replaced = [task for task in cluster.store.all(Task) if task.replaces]
         assert all(task.restart_count for task in replaced)
@@ -335,7 +335,7 @@ def test_an_agent_alone_keeps_to_the_restart_policy() -> None:
         await asyncio.sleep(60)
         tasks = [task for task in cluster.store.all(Task) if task.service_name == "shop_thrice"]
         assert len(tasks) == 4, "the first and three more"
-        assert all(task_states.has_ended(task) for task in cluster.store.all(Task))
+        assert all(task_states.is_terminal(task) for task in cluster.store.all(Task))
         await cluster.finish()
 
     run(story())

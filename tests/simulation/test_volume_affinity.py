@@ -51,7 +51,7 @@ async def deploy(cluster: SimulatedCluster, *services: ServiceSpec) -> None:
 
 def tasks(cluster: SimulatedCluster, name: str = "db") -> list[Task]:
     found = [task for task in cluster.store.all(Task) if task.service_name == f"shop_{name}"]
-    return sorted(filter(task_states.is_wanted, found), key=lambda task: task.slot)
+    return sorted(filter(task_states.should_run, found), key=lambda task: task.slot)
 
 
 def places(cluster: SimulatedCluster, name: str = "db") -> list[str]:

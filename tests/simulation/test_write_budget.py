@@ -19,7 +19,7 @@ def test_repeated_statuses_are_throttled() -> None:
         await cluster.apply(stack(service("web", 1)))
         await cluster.converge()
         (task,) = cluster.store.all(Task)
-        budget, now_s = cluster.manager.hub.budget, cluster.manager.hub.clock.monotonic_s
+        budget, now_s = cluster.manager.registry.budget, cluster.manager.registry.clock.monotonic_s
         update = TaskStatusUpdate(task_id=task.id, status=task.status)
         update.status.message = "x" * defaults.NODE_WRITE_BYTES_PER_SECOND
         started_s = now_s()

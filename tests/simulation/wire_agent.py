@@ -32,7 +32,7 @@ NODE_ID = "node1"
 _UP = (256, 320, 384, 448, 512)
 
 
-def founding() -> StoreChanges:
+def initial_objects() -> StoreChanges:
     """What orchd writes for a new cluster."""
     cluster, node = Cluster(id="cluster"), Node(id=NODE_ID, role=NodeRole.NODE_ROLE_MANAGER)
     cluster.spec.annotations.name = "default"
@@ -69,7 +69,7 @@ class ManagerProcess:
     async def start(self) -> None:
         """Starts it and waits for its socket."""
         bootstrap = self.folder / "bootstrap.pb"
-        bootstrap.write_bytes(founding().SerializeToString())
+        bootstrap.write_bytes(initial_objects().SerializeToString())
         self.socket.unlink(missing_ok=True)
         arguments = ["--state-dir", self.folder / "state", "--run-dir", self.folder, "--node-id", NODE_ID]
         arguments += ["--bootstrap", bootstrap, "--metrics-address", "", "--log-level", "warning"]

@@ -25,10 +25,10 @@ _FIELDS: Final = tuple(field.name for field in AuditRecord.DESCRIPTOR.fields)
 
 
 class AuditFiles:
-    """The audit records in `folder`. A file is rotated before it exceeds `file_bytes`."""
+    """The audit records in `directory`. A file is rotated before it exceeds `file_bytes`."""
 
-    def __init__(self, folder: Path, *, file_bytes: int = defaults.AUDIT_FILE_BYTES) -> None:
-        self._folder = folder
+    def __init__(self, directory: Path, *, file_bytes: int = defaults.AUDIT_FILE_BYTES) -> None:
+        self._directory = directory
         self._file_bytes = file_bytes
         self._current = {category: paths[-1] for category, paths in self._by_category().items()}
         #: Sequence numbers follow the clock in microseconds, but never go back.
@@ -57,8 +57,8 @@ class AuditFiles:
         return [record for record in islice(merged, defaults.AUDIT_PAGE_RECORDS) if record.sequence <= until]
 
     def _rotate(self, category: str) -> Path:
-        self._folder.mkdir(mode=0o700, exist_ok=True)
-        path = self._folder / f"{category}.{self.last_sequence:020d}.jsonl"
+        self._directory.mkdir(mode=0o700, exist_ok=True)
+        path = self._directory / f"{category}.{self.last_sequence:020d}.jsonl"
         path.touch(mode=0o600)
         self._current[category] = path
         for old in self._by_category()[category][: -defaults.AUDIT_FILES]:
@@ -67,7 +67,7 @@ class AuditFiles:
 
     def _by_category(self) -> dict[str, list[Path]]:
         found: dict[str, list[Path]] = {}
-        for path in sorted(self._folder.glob("*.jsonl")):
+        for path in sorted(self._directory.glob("*.jsonl")):
             if match := _NAME.fullmatch(path.name):
                 found.setdefault(match[1], []).append(path)
         return found

@@ -15,7 +15,7 @@ from orch_rpc.audit import AuditEntry, write_audit_line
 from orch_rpc.callers import CallerKind, UserRole
 
 _log = logs.get("audit")
-#: Caller and method. Without the address, so that strangers cannot add keys.
+#: Caller and method. The address is excluded so that anonymous callers cannot create unlimited keys.
 _Key = tuple[str, str]
 
 

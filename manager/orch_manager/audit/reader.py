@@ -15,13 +15,13 @@ from orch_rpc.errors import OrchError
 
 
 class AuditReader:
-    """Answers `Control.AuditLog`.
+    """The handler for `Control.AuditLog`.
 
     Args:
-        store: knows the managers.
+        store: provides the list of managers.
         files: this manager's records.
         node_id: this manager's node.
-        peers: the other managers, if there can be any.
+        peers: a client for the other managers, or None for a standalone manager.
     """
 
     def __init__(self, store: Store, files: AuditFiles, node_id: str, peers: Peers | None) -> None:

@@ -15,10 +15,9 @@ from typing import Any, Final, TypeVar
 
 from orch_manager import task_states
 from orch_manager.authorization.ownership import out_of_scope, owns, owns_name
-from orch_manager.control.log_targets import find_target
 from orch_manager.control_loops.allocator.planning import cluster_range_check
 from orch_manager.objects import NAMESPACE_LABEL
-from orch_manager.queries import kind_of, label_of, name_of, resolve
+from orch_manager.queries import find_target, kind_of, label_of, name_of, resolve
 from orch_manager.store.schema import Kind, StoreObject
 from orch_manager.store.tables import StoreReader
 from orch_manager.store.transaction import Transaction
@@ -54,7 +53,7 @@ _KINDS: Final[Mapping[type, Kind]] = {
     VolumeSpec: Volume,
 }
 _CONFINED_MOUNTS: Final = (MountType.MOUNT_TYPE_VOLUME, MountType.MOUNT_TYPE_TMPFS, MountType.MOUNT_TYPE_IMAGE)
-#: The handlers of these methods answer with visible objects only (see `ownership`).
+#: The handlers of these methods return only visible objects (see `ownership`).
 _FILTERED: Final = ("Control/Get", "Control/List", "Control/Watch", "Control/Events", "Control/CallNodes")
 #: These methods concern no stack's objects.
 _UNSCOPED: Final = (
@@ -107,14 +106,14 @@ class StackScope:
         }
 
     def __call__(self, caller: Caller, method: str, request: Any) -> None:
-        """Refuses what is outside of the caller's prefix.
+        """Rejects requests outside the caller's prefix.
 
         Raises:
-            PermissionDenied: it is, or the method is none that limited users may call.
+            PermissionDenied: the request is out of scope, or limited users may not call the method.
         """
         check = self._checks.get(method)
         if check is None:
-            raise PermissionDenied(f"cannot answer {method}", f"{caller} is limited to stacks", "ask an admin")
+            raise PermissionDenied(f"cannot serve {method}", f"{caller} is limited to stacks", "ask an admin")
         check(caller.stack_prefix, request)
 
     # ---- requests ------------------------------------------------------------------------------------
@@ -173,7 +172,7 @@ class StackScope:
         if not request.HasField("start"):
             return
         # A command has all the rights of its task, which an admin may have deployed.
-        for task in filter(task_states.is_wanted, self._target(prefix, request.start.target)):
+        for task in filter(task_states.should_run, self._target(prefix, request.start.target)):
             self._task(prefix, task.spec, f"cannot access task {name_of(task)}")
 
     # ---- objects -------------------------------------------------------------------------------------
@@ -307,10 +306,10 @@ class StackScope:
             _check_labels(prefix, mount.volume.labels)
             if mount.type == MountType.MOUNT_TYPE_VOLUME and mount.source:
                 self._volume_source(prefix, mount.source)
-        for what in _powers(container):
+        for what in _escalations(container):
             raise PermissionDenied(
                 failure,
-                f"it wants {what}, and you are limited to stacks that begin with {prefix!r}",
+                f"it requests {what}, and you are limited to stacks that begin with {prefix!r}",
                 "ask an admin to do it, or leave that out",
             )
 
@@ -337,7 +336,7 @@ def _check_volume(prefix: str, spec: VolumeSpec) -> None:
         )
 
 
-def _mount_powers(container: ContainerSpec) -> Iterable[str]:
+def _unconfined_mounts(container: ContainerSpec) -> Iterable[str]:
     """Yields the mounts that can reach data outside the stack."""
     if any(mount.type not in _CONFINED_MOUNTS for mount in container.mounts):
         yield "a bind mount of the node's files"
@@ -349,9 +348,9 @@ def _mount_powers(container: ContainerSpec) -> Iterable[str]:
             yield f"options for the volume plugin {driver.name}"
 
 
-def _powers(container: ContainerSpec) -> Iterable[str]:
-    """What would let a service touch more than its own stack."""
-    yield from _mount_powers(container)
+def _escalations(container: ContainerSpec) -> Iterable[str]:
+    """Yields the privileges that would give a service access beyond its own stack."""
+    yield from _unconfined_mounts(container)
     if container.cap_add:
         yield "additional capabilities"
     if any(hook.privileged for hook in (*container.post_start, *container.pre_stop)):

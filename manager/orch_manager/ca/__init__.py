@@ -1,1 +1,1 @@
-"""The cluster's certificate authority: who gets which certificate, and how the root is changed without downtime."""
+"""The cluster's certificate authority: issuing, revocation, and root CA rotation without downtime."""

@@ -12,8 +12,8 @@ from orch_proto.objects_pb2 import Cluster, Node, RemovedNode
 from orch_proto.specs_pb2 import NodeRole
 
 
-def remember_removed(transaction: Transaction, node: Node) -> None:
-    """To be called in the transaction that deletes a Node."""
+def revoke_node(transaction: Transaction, node: Node) -> None:
+    """Revokes a node's certificate. Call this in the transaction that deletes the node."""
     if node.certificate.not_after_unix_ms <= transaction.now_unix_ms:
         return
     for cluster in transaction.all(Cluster):
@@ -23,11 +23,7 @@ def remember_removed(transaction: Transaction, node: Node) -> None:
 
 
 class RemovedNodes:
-    """Answers whether a node was removed; quick enough to be asked at every call.
-
-    Args:
-        reader: the store.
-    """
+    """A cached check for removed nodes, fast enough to run on every call."""
 
     def __init__(self, reader: StoreReader) -> None:
         self._reader = reader
@@ -44,16 +40,12 @@ class RemovedNodes:
 
 
 class DemotedManagers:
-    """Answers whether a node that shows a manager's certificate was issued a worker's since.
-
-    Args:
-        reader: the store.
-    """
+    """A check for nodes that present a manager certificate but have since been issued a worker certificate."""
 
     def __init__(self, reader: StoreReader) -> None:
         self._reader = reader
 
     def __call__(self, node_id: str) -> bool:
-        """Whether this node is a worker by now."""
+        """Returns whether the node's latest certificate has the worker role."""
         node = self._reader.get(Node, node_id)
         return node is not None and node.certificate.role == NodeRole.NODE_ROLE_WORKER

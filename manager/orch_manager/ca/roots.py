@@ -1,13 +1,13 @@
-"""Decisions of the authority as pure functions of the Cluster and Node objects.
+"""The certificate authority's decisions, as functions of the Cluster and Node objects.
 
-A change of the root goes through two phases, each ended when every node has done its part:
+A rotation from root R to root N leaves the steady phase for two others. Each ends when every node has renewed.
 
-    steady     RootCa holds the root R; tokens name R; nodes trust R.
-    renewing   RootCa.rotation holds the next root N. N signs, and what it signs comes with N's key certified by R, so
-               that those who know only R accept it. Nodes renew, and learn to trust R and N.
-    dropping   RootCa holds N, tokens name N. Nodes renew once more, and learn to trust N alone.
+- steady: RootCa holds R. Tokens name R, and nodes trust R.
+- renewing: RootCa.rotation holds N. N signs certificates and is cross-signed by R, so nodes that know only R accept
+  them. Nodes renew and trust both roots.
+- dropping: RootCa holds N, and tokens name N. Nodes renew again and trust only N.
 
-At every moment everybody accepts everybody's certificate; so connections may break and come back at any time.
+All nodes accept each other's certificates throughout, so they can reconnect at any time.
 """
 
 from __future__ import annotations
@@ -34,21 +34,21 @@ from orch_rpc.tokens import JoinToken, new_secret
 
 
 def phase_of(root_ca: RootCa) -> RootPhase.ValueType:
-    """How far a change of the root is."""
+    """Returns the current phase of root CA rotation."""
     if not root_ca.HasField("rotation"):
         return RootPhase.ROOT_PHASE_STEADY
     return RootPhase.ROOT_PHASE_DROPPING if root_ca.rotation.dropping else RootPhase.ROOT_PHASE_RENEWING
 
 
 def signing_authority(root_ca: RootCa) -> Authority:
-    """The root that signs now.
+    """Returns the root that currently signs certificates.
 
     Raises:
-        FailedPrecondition: the cluster has none.
+        FailedPrecondition: the cluster has no CA.
     """
     if not root_ca.key_pem:
         raise FailedPrecondition(
-            "cannot issue a certificate", "the cluster has no certificate authority", "make the cluster anew"
+            "cannot issue a certificate", "the cluster has no certificate authority", "recreate the cluster"
         )
     rotation = root_ca.rotation
     if phase_of(root_ca) == RootPhase.ROOT_PHASE_RENEWING:
@@ -57,21 +57,21 @@ def signing_authority(root_ca: RootCa) -> Authority:
 
 
 def trusted_roots(root_ca: RootCa) -> bytes:
-    """What nodes are told to trust now, as PEM; the root that tokens name comes first."""
+    """Returns the PEM bundle that nodes should trust. The root that tokens name comes first."""
     if phase_of(root_ca) == RootPhase.ROOT_PHASE_RENEWING:
         return join_bundle([root_ca.certificate_pem, root_ca.rotation.new_certificate_pem])
     return join_bundle([root_ca.certificate_pem])
 
 
-def begin_rotation(root_ca: RootCa, cluster_id: str, now_unix_ms: int) -> RootRotation:
-    """The beginning of a change to a fresh root.
+def start_rotation(root_ca: RootCa, cluster_id: str, now_unix_ms: int) -> RootRotation:
+    """Creates a new root and returns the initial state of the rotation.
 
     Raises:
-        FailedPrecondition: a change is under way.
+        FailedPrecondition: a rotation is already in progress.
     """
     if phase_of(root_ca) != RootPhase.ROOT_PHASE_STEADY:
         raise FailedPrecondition(
-            "cannot rotate the root certificate", "a rotation is under way", "look at it with orch cluster ca"
+            "cannot rotate the root certificate", "a rotation is under way", "check its progress with orch cluster ca"
         )
     present = signing_authority(root_ca)
     fresh = new_authority(cluster_id, now_unix_ms=now_unix_ms)
@@ -84,7 +84,7 @@ def begin_rotation(root_ca: RootCa, cluster_id: str, now_unix_ms: int) -> RootRo
 
 
 def next_phase(root_ca: RootCa) -> RootCa:
-    """The authority after every node has done what the present phase asks; the same in the steady one."""
+    """Returns a copy of the CA advanced to the next rotation phase. A steady CA is unchanged."""
     after = RootCa()
     after.CopyFrom(root_ca)
     phase = phase_of(root_ca)
@@ -102,10 +102,10 @@ def next_phase(root_ca: RootCa) -> RootCa:
 
 
 def certificate_role(node: Node) -> NodeRole.ValueType:
-    """The role that a node's next certificate gets.
+    """Returns the role for a node's next certificate.
 
-    Who is wanted as a manager gets a manager's at once, as it cannot join the managers without; who is not wanted any
-    more keeps it until it has left them (`Node.role`): a member of Raft with a worker's certificate could not leave.
+    A promoted node gets a manager certificate immediately, because it needs one to join Raft. A demoted node keeps its
+    manager certificate until it has left Raft (`Node.role`), because it also needs one to leave.
     """
     if NodeRole.NODE_ROLE_MANAGER in (node.spec.desired_role, node.role):
         return NodeRole.NODE_ROLE_MANAGER
@@ -113,16 +113,16 @@ def certificate_role(node: Node) -> NodeRole.ValueType:
 
 
 @dataclass(frozen=True, slots=True)
-class Wanted:
-    """What every node's certificate should be like; computed once for all nodes."""
+class CertificateTarget:
+    """The properties that every node certificate should have."""
 
-    #: Identifier of the key that signs now.
+    #: The ID of the current signing key.
     issuer_key_id: str
-    #: Digest of the roots that are trusted now.
+    #: The digest of the current trust bundle.
     roots_digest: str
 
     def is_met_by(self, node: Node) -> bool:
-        """True when the node has the certificate that it should have."""
+        """Returns whether a node's certificate is up to date."""
         held = node.certificate
         return (
             held.issuer_key_id == self.issuer_key_id
@@ -131,17 +131,17 @@ class Wanted:
         )
 
 
-def wanted(root_ca: RootCa) -> Wanted:
-    """What certificates should be like now."""
-    return Wanted(signing_authority(root_ca).key_id, bundle_digest(trusted_roots(root_ca)))
+def certificate_target(root_ca: RootCa) -> CertificateTarget:
+    """Returns the properties that node certificates should currently have."""
+    return CertificateTarget(signing_authority(root_ca).key_id, bundle_digest(trusted_roots(root_ca)))
 
 
 def issue_to_node(cluster: Cluster, node: Node, request_pem: bytes, now_unix_ms: int) -> NodeCertificate:
-    """Signs a node's certificate; what is to stand in its Node object.
+    """Signs a node's certificate request and returns the record for its Node object.
 
     Raises:
         InvalidArgument: the request is not valid.
-        FailedPrecondition: the cluster has no authority.
+        FailedPrecondition: the cluster has no CA.
     """
     authority = signing_authority(cluster.root_ca)
     role = certificate_role(node)
@@ -167,12 +167,12 @@ def issue_to_node(cluster: Cluster, node: Node, request_pem: bytes, now_unix_ms:
 
 
 def token_text(root_ca: RootCa, secret: str) -> str:
-    """A join token of the cluster."""
+    """Returns the join token for a secret."""
     return JoinToken(digest(root_ca.certificate_pem), secret).to_text()
 
 
 def rotate_tokens(root_ca: RootCa, *, worker: bool, manager: bool) -> None:
-    """Puts fresh secrets in the place of those named."""
+    """Replaces the secrets of the selected join tokens."""
     if worker:
         root_ca.join_tokens.worker = new_secret()
     if manager:
@@ -180,6 +180,6 @@ def rotate_tokens(root_ca: RootCa, *, worker: bool, manager: bool) -> None:
 
 
 def manager_addresses(nodes: Iterable[Node]) -> list[str]:
-    """Where managers are reached, the leader's first: "10.0.0.5:2377"."""
+    """Returns the managers' addresses, such as "10.0.0.5:2377", with the leader first."""
     managers = [node.manager for node in nodes if node.HasField("manager") and node.manager.address]
     return [each.address for each in sorted(managers, key=lambda each: (not each.leader, each.address))]

@@ -1,7 +1,4 @@
-"""The certificate keeper: has nodes renew whose certificates are not as they should be; moves a change of the root on.
-
-(SwarmKit: ca/reconciler.go)
-"""
+"""Marks outdated node certificates for renewal and advances root CA rotation (SwarmKit: ca/reconciler.go)."""
 # ruff: noqa: ARG002 - every loop has the same methods
 
 from __future__ import annotations
@@ -18,17 +15,20 @@ _log = logs.get("ca")
 
 
 class CertificateRotation:
-    """A `ControlLoop`. A node learns that it is to renew from its Node object, which is sent to it when it changes."""
+    """The control loop for certificates.
+
+    It requests a renewal by updating the Node object, which the agent receives.
+    """
 
     def __init__(self) -> None:
         self._dirty = False
 
     def reset(self, reader: StoreReader) -> None:
-        """Looks at every node in the next step."""
+        """Schedules a check of every node."""
         self._dirty = True
 
     def observe(self, kind: Kind, object_id: str, old: StoreObject | None, new: StoreObject | None) -> None:
-        """Notes changes of the authority, of roles and of certificates."""
+        """Schedules a check when the CA, a role or a certificate changes."""
         if kind is Cluster:
             changed = not isinstance(old, Cluster) or not isinstance(new, Cluster) or old.root_ca != new.root_ca
             self._dirty = self._dirty or changed
@@ -42,21 +42,21 @@ class CertificateRotation:
             self._dirty = self._dirty or not alike
 
     def has_work(self) -> bool:
-        """True when there is something to look at."""
+        """Returns whether a check is due."""
         return self._dirty
 
     def step(self, transaction: Transaction) -> int | None:
-        """Marks the nodes that must renew; begins the next phase when none is left; forgets removed nodes in time."""
+        """Marks outdated certificates, advances the rotation once none are left, and expires revocations."""
         self._dirty = False
         due_ms: int | None = None
         for cluster in transaction.all(Cluster):
             if cluster.root_ca.key_pem:
-                self._look_at_nodes(transaction, cluster)
-            due_ms = self._forget_removed(transaction, transaction.get(Cluster, cluster.id) or cluster)
+                self._check_nodes(transaction, cluster)
+            due_ms = self._expire_revocations(transaction, transaction.get(Cluster, cluster.id) or cluster)
         return due_ms
 
-    def _look_at_nodes(self, transaction: Transaction, cluster: Cluster) -> None:
-        wanted = roots.wanted(cluster.root_ca)
+    def _check_nodes(self, transaction: Transaction, cluster: Cluster) -> None:
+        wanted = roots.certificate_target(cluster.root_ca)
         complete = True
         for node in transaction.all(Node):
             if wanted.is_met_by(node):
@@ -70,19 +70,19 @@ class CertificateRotation:
             edited = copy_of(node)
             edited.certificate.state = IssuanceState.ISSUANCE_STATE_ROTATE
             transaction.stage(edited)
-            _log.info("node must renew its certificate", node=node.id)
+            _log.info("certificate.renewal_requested", node=node.id)
         phase = roots.phase_of(cluster.root_ca)
         if complete and phase != RootPhase.ROOT_PHASE_STEADY and transaction.can_stage(Cluster, cluster.id):
             edited_cluster = copy_of(cluster)
             edited_cluster.root_ca.CopyFrom(roots.next_phase(cluster.root_ca))
             transaction.stage(edited_cluster)
             ended = RootPhase.Name(phase).removeprefix("ROOT_PHASE_").lower()
-            _log.info("root rotation goes on", cluster=cluster.id, ended=ended)
+            _log.info("ca.rotation_advanced", cluster=cluster.id, ended=ended)
             self._dirty = True
 
     @staticmethod
-    def _forget_removed(transaction: Transaction, cluster: Cluster) -> int | None:
-        """Ids whose certificates have expired need no memory."""
+    def _expire_revocations(transaction: Transaction, cluster: Cluster) -> int | None:
+        """Drops the revocations of expired certificates. Returns when the next one expires."""
         kept = [each for each in cluster.removed_nodes if each.not_after_unix_ms > transaction.now_unix_ms]
         if len(kept) != len(cluster.removed_nodes) and transaction.can_stage(Cluster, cluster.id):
             edited = copy_of(cluster)

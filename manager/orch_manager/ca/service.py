@@ -1,4 +1,4 @@
-"""The gRPC side of the authority; see ca.proto. The leader signs; other managers forward."""
+"""The gRPC servicer of the CA, which ca.proto defines. Only the leader signs certificates."""
 # ruff: noqa: N802 - methods bear the names of the contract
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ _log = logs.get("ca")
 _Context = Any
 _USER_NAME: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.@-]{0,62}", re.ASCII)
 _PEM_END: Final = b"-----END CERTIFICATE-----"
-_TOKEN_ADVICE: Final = "print the present one on a manager: orch cluster token worker, or orch cluster token manager"  # noqa: S105 -- a sentence
+_TOKEN_ADVICE: Final = "print the current token on a manager: orch cluster token worker, or orch cluster token manager"  # noqa: S105 -- a sentence
 _USER_ROLES: Final = {
     ca.USER_ROLE_READ: CertificateRole.USER_READ,
     ca.USER_ROLE_DEPLOY: CertificateRole.USER_DEPLOY,
@@ -47,12 +47,12 @@ _USER_ROLES: Final = {
 
 
 class CAService(CAServicer):
-    """Issues certificates. Who may ask is decided before (`orch_rpc.access`); the caller is read from `current_call()`.
+    """The servicer that issues certificates and join tokens. `orch_rpc.access` has already authorised each call.
 
     Args:
-        store: the Cluster and the Nodes.
-        clock: what time it is.
-        ids: for new nodes.
+        store: the cluster state.
+        clock: the time source.
+        ids: generates node IDs.
     """
 
     def __init__(self, store: Store, *, clock: Clock, ids: IdSource) -> None:
@@ -65,7 +65,7 @@ class CAService(CAServicer):
     async def GetRootCertificate(
         self, request: ca.GetRootCertificateRequest, context: _Context
     ) -> ca.GetRootCertificateResponse:
-        """The root with a digest, or the one that tokens name."""
+        """Returns the root certificate with the requested digest, or by default the one that tokens name."""
         del context
         bundle = roots.trusted_roots(self._cluster(self._store).root_ca)
         each = [first(text + _PEM_END) for text in bundle.split(_PEM_END) if text.strip()]
@@ -74,33 +74,33 @@ class CAService(CAServicer):
                 return ca.GetRootCertificateResponse(certificate_pem=certificate)
         raise NotFound(
             "cannot show the root certificate",
-            "the cluster has none with this digest: the token is of another cluster, or older than the present root",
+            "the cluster has none with this digest: the token is for another cluster, or predates the current root",
             _TOKEN_ADVICE,
         )
 
     async def RotateRoot(self, request: ca.RotateRootRequest, context: _Context) -> ca.RootStatusResponse:
-        """Begins a change of the root."""
+        """Starts a root CA rotation."""
         del request, context
 
         def write(transaction: Transaction) -> None:
             cluster = transaction.edit(Cluster, self._cluster(transaction).id)
-            rotation = roots.begin_rotation(cluster.root_ca, cluster.id, self._clock.unix_ms())
+            rotation = roots.start_rotation(cluster.root_ca, cluster.id, self._clock.unix_ms())
             cluster.root_ca.rotation.CopyFrom(rotation)
             transaction.update(cluster)
 
         with translate_errors("cannot rotate the root certificate"):
             await self._store.update(write, reason="rotate the root certificate")
-        _log.info("root rotation begins")
+        _log.info("ca.rotation_started")
         return self._root_status()
 
     async def RootStatus(self, request: ca.RootStatusRequest, context: _Context) -> ca.RootStatusResponse:
-        """How far a change of the root is."""
+        """Returns the progress of root CA rotation."""
         del request, context
         return self._root_status()
 
     def _root_status(self) -> ca.RootStatusResponse:
         root_ca = self._cluster(self._store).root_ca
-        wanted = roots.wanted(root_ca)
+        wanted = roots.certificate_target(root_ca)
         nodes = self._store.all(Node)
         waiting = sorted(node.id for node in nodes if not wanted.is_met_by(node))
         authority = roots.signing_authority(root_ca)
@@ -120,12 +120,12 @@ class CAService(CAServicer):
     def _cluster(reader: StoreReader) -> Cluster:
         for cluster in reader.all(Cluster):
             return cluster
-        raise FailedPrecondition("cannot answer", "there is no cluster yet", "try again in a moment")
+        raise FailedPrecondition("cannot serve the request", "there is no cluster yet", "try again in a moment")
 
     # ---- tokens ----------------------------------------------------------------------------------------
 
     async def JoinTokens(self, request: ca.JoinTokensRequest, context: _Context) -> ca.JoinTokensResponse:
-        """Shows the tokens, after making new ones where that is asked for."""
+        """Returns the join tokens, rotating them first if requested."""
         del context
 
         def write(transaction: Transaction) -> None:
@@ -137,7 +137,7 @@ class CAService(CAServicer):
             with translate_errors("cannot rotate the join token"):
                 await self._store.update(write, reason="rotate join tokens")
         root_ca = self._cluster(self._store).root_ca
-        roots.signing_authority(root_ca)  # says so when there is none
+        roots.signing_authority(root_ca)  # raises if the cluster has no CA
         return ca.JoinTokensResponse(
             worker=roots.token_text(root_ca, root_ca.join_tokens.worker),
             manager=roots.token_text(root_ca, root_ca.join_tokens.manager),
@@ -145,10 +145,10 @@ class CAService(CAServicer):
         )
 
     def _role_of_token(self, cluster: Cluster, text: str) -> NodeRole.ValueType:
-        """The role that a token gives.
+        """Returns the role that a join token grants.
 
         Raises:
-            Unauthenticated: none.
+            Unauthenticated: the token is not valid.
         """
         what = "cannot let the node join"
         try:
@@ -156,10 +156,10 @@ class CAService(CAServicer):
         except InvalidArgument as error:
             raise Unauthenticated(what, error.why, error.advice) from error
         kept = cluster.root_ca.join_tokens
-        # Both are compared, whatever the first comparison says.
+        # Always compare both, so that timing reveals nothing.
         matches = secrets_match(token.secret, kept.worker), secrets_match(token.secret, kept.manager)
         if not any(matches):
-            why = "its token is not valid: it was rotated since it was printed, or is of another cluster"
+            why = "its token is not valid: it was rotated since it was printed, or is for another cluster"
             raise Unauthenticated(what, why, _TOKEN_ADVICE)
         return NodeRole.NODE_ROLE_MANAGER if matches[1] else NodeRole.NODE_ROLE_WORKER
 
@@ -168,7 +168,7 @@ class CAService(CAServicer):
     async def IssueNodeCertificate(
         self, request: ca.IssueNodeCertificateRequest, context: _Context
     ) -> ca.IssueNodeCertificateResponse:
-        """With a token: admits a node, or takes one back. Without: renews the caller's certificate."""
+        """Admits or readmits a node that presents a token. Without a token, renews the caller's certificate."""
         del context
         call = current_call()
 
@@ -202,7 +202,7 @@ class CAService(CAServicer):
     def _joining_node(
         self, transaction: Transaction, cluster: Cluster, request: ca.IssueNodeCertificateRequest
     ) -> Node:
-        """The node that a token admits: a new one, or the one that asked before, or was here before."""
+        """Returns the node that a token admits, which is either new or already known."""
         role = self._role_of_token(cluster, request.token)
         known = self._known_node(transaction, cluster, request)
         if known is not None:
@@ -215,12 +215,12 @@ class CAService(CAServicer):
         node.spec.availability = request.availability or NodeAvailability.NODE_AVAILABILITY_ACTIVE
         node.description.hostname = request.hostname
         node.status.state = NodeState.NODE_STATE_UNKNOWN
-        node.status.message = "has not been heard of yet"
+        node.status.message = "has not connected yet"
         return node
 
     @staticmethod
     def _known_node(transaction: Transaction, cluster: Cluster, request: ca.IssueNodeCertificateRequest) -> Node | None:
-        """A node that asks again: its first answer was lost (same request), or its certificate expired."""
+        """Returns the existing node if the request is a retry or proves ownership of an earlier certificate."""
         for node in transaction.all(Node):
             if node.certificate.csr_pem == request.csr_pem:
                 return node
@@ -235,17 +235,17 @@ class CAService(CAServicer):
         if not proven or not subject.role.is_node or subject.cluster_id != cluster.id:
             return None
         node_before = transaction.get(Node, subject.name)
-        # The root may have been rotated while the node was away: then its object tells which certificate was its own.
-        if node_before is None or not (ours or _same(node_before, request.previous_certificate_pem)):
+        # The root may have been rotated while the node was offline, so also accept its stored certificate.
+        if node_before is None or not (ours or _is_latest_certificate(node_before, request.previous_certificate_pem)):
             return None
         return node_before
 
     @staticmethod
     def _renewing_node(transaction: Transaction, caller: Caller) -> Node:
-        """The node whose certificate the caller showed."""
+        """Returns the node whose certificate the caller presented."""
         what = "cannot renew a certificate"
         if not caller.is_node:
-            raise Unauthenticated(what, f"{caller} shows no node's certificate, and no token", _TOKEN_ADVICE)
+            raise Unauthenticated(what, f"{caller} presented neither a node certificate nor a token", _TOKEN_ADVICE)
         if transaction.get(Node, caller.id) is None:
             raise Unauthenticated(what, f"node {caller.id} was removed from the cluster", "join it again with a token")
         return transaction.edit(Node, caller.id)
@@ -253,7 +253,7 @@ class CAService(CAServicer):
     async def NodeCertificateStatus(
         self, request: ca.NodeCertificateStatusRequest, context: _Context
     ) -> ca.NodeCertificateStatusResponse:
-        """What certificate a node has; a worker is told its own."""
+        """Returns a node's certificate. A worker may only request its own."""
         del context
         call = current_call()
         if call.caller.kind is CallerKind.WORKER:
@@ -267,30 +267,30 @@ class CAService(CAServicer):
         answer.certificate.ClearField("csr_pem")
         return answer
 
-    # ---- people ----------------------------------------------------------------------------------------
+    # ---- users ----
 
     async def IssueUserCertificate(
         self, request: ca.IssueUserCertificateRequest, context: _Context
     ) -> ca.IssueUserCertificateResponse:
-        """A certificate for a person."""
+        """Issues a client certificate for a user."""
         del context
         what = f"cannot issue a certificate for user {request.user!r}"
         if not _USER_NAME.fullmatch(request.user):
-            raise InvalidArgument(
-                what, "the name has characters that do not go, or not 1 to 63", "use a-z, 0-9, _ . @ -"
-            )
+            raise InvalidArgument(what, "the name must have 1 to 63 valid characters", "use a-z, 0-9, _ . @ -")
         role = _USER_ROLES.get(request.role)
         if role is None:
-            raise InvalidArgument(what, "it needs a role", "give --role admin, deploy or read")
+            raise InvalidArgument(what, "it needs a role", "pass --role admin, deploy or read")
         if request.stack_prefix and role is not CertificateRole.USER_DEPLOY:
             raise InvalidArgument(what, "only the role deploy can be limited to stacks", "leave the prefix out")
         if request.stack_prefix and not STACK_PREFIX.fullmatch(request.stack_prefix):
-            raise InvalidArgument(what, "no stack's name begins so", "use a-z, 0-9, _ and -")
+            raise InvalidArgument(what, "the stack prefix is not valid", "use a-z, 0-9, _ and -")
         lifetime_ms = request.lifetime_ms or defaults.USER_CERTIFICATE_LIFETIME_MS
         if not 0 < lifetime_ms <= defaults.USER_CERTIFICATE_MAX_LIFETIME_MS:
             days = defaults.USER_CERTIFICATE_MAX_LIFETIME_MS // 86_400_000
             raise InvalidArgument(
-                what, f"a lifetime is more than 0 and at most {days} days", "it cannot be called back"
+                what,
+                f"the lifetime must be positive and at most {days} days",
+                "choose a shorter one, because user certificates cannot be revoked",
             )
         cluster = self._cluster(self._store)
         issued = roots.signing_authority(cluster.root_ca).issue(
@@ -306,8 +306,8 @@ class CAService(CAServicer):
         )
 
 
-def _same(node: Node, certificate_pem: bytes) -> bool:
-    """Whether a certificate is the one that the node was given last."""
+def _is_latest_certificate(node: Node, certificate_pem: bytes) -> bool:
+    """Returns whether a certificate is the latest one issued to the node."""
     return bool(node.certificate.certificate_pem) and digest(node.certificate.certificate_pem) == digest(
         certificate_pem
     )

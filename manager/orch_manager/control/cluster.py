@@ -12,13 +12,13 @@ from typing import Final
 
 from orch_manager import task_states
 from orch_manager.clock import Clock
+from orch_manager.control.autolock import UnlockKeys
 from orch_manager.control.quotas import quota_usage
-from orch_manager.control.unlocking import UnlockKeys
-from orch_manager.forwarding.leader import Leader
+from orch_manager.forwarding.leader import LeaderTracker
 from orch_manager.members import quorum
 from orch_manager.members.peers import Peers
 from orch_manager.members.view import MemberView, members_of
-from orch_manager.queries import public
+from orch_manager.queries import redacted
 from orch_manager.store.store import Store
 from orch_model.nodes import node_problems, node_status
 from orch_model.support import logs
@@ -49,7 +49,7 @@ class ClusterApi:
     def __init__(
         self,
         store: Store,
-        leader: Leader,
+        leader: LeaderTracker,
         unlock_keys: UnlockKeys,
         *,
         clock: Clock,
@@ -69,7 +69,7 @@ class ClusterApi:
 
     async def info(self, *, stale: bool) -> control.ClusterInfoResponse:
         """Returns the leader's view of the cluster, or the local view if `stale` is set or there is no leader."""
-        found = self._leader.where()
+        found = self._leader.locate()
         if self._peers is None or (found is not None and found.here):
             return self._own_view()
         if stale or found is None:
@@ -101,14 +101,14 @@ class ClusterApi:
             version=self._version,
             raft_term=status.term,
             raft_index=status.applied_index,
-            tolerates=quorum.tolerates(each.as_manager for each in members),
+            tolerates=quorum.failure_tolerance(each.quorum_status for each in members),
             quota_usage=quota_usage(self._store, current_call().caller.stack_prefix),
             stacks=len(self._store.all(Stack)),
             services=len(self._store.all(Service)),
             node_id=self._node_id,
         )
         for cluster in self._store.all(Cluster)[:1]:
-            answer.cluster.CopyFrom(public(cluster).cluster)
+            answer.cluster.CopyFrom(redacted(cluster).cluster)
         for each in members:
             member = each.member
             node = nodes.get(member.node_id)
@@ -116,13 +116,13 @@ class ClusterApi:
                 raft_id=member.raft_id,
                 node_id=member.node_id,
                 address=member.address,
-                leader=each.leads,
+                leader=each.is_leader,
                 learner=member.suffrage is Suffrage.LEARNER,
                 reachable=each.reachable,
                 match_index=each.match,
                 hostname=node.description.hostname if node is not None else "",
             )
-            if each.leads:
+            if each.is_leader:
                 answer.leader_node_id = member.node_id
         if not answer.leader_node_id:
             answer.no_leader_for_ms = max(1, int(self._leader.missing_for_s() * 1000))
@@ -158,7 +158,7 @@ class ClusterApi:
                 warnings.append(
                     f"{', '.join(lost)} cannot be reached; the cluster cannot tolerate another manager failure"
                 )
-        if len(voters) > 1 and (unwise := quorum.advice(len(voters))):
+        if len(voters) > 1 and (unwise := quorum.size_warning(len(voters))):
             warnings.append(unwise)
         return warnings
 
@@ -199,4 +199,4 @@ class ClusterApi:
 
     async def unlock_key(self, action: control.UnlockKeyAction.ValueType) -> control.UnlockKeyResponse:
         """Shows or rotates the unlock key, or turns autolock on or off."""
-        return control.UnlockKeyResponse(unlock_key=await self._unlock_keys.act(action))
+        return control.UnlockKeyResponse(unlock_key=await self._unlock_keys.handle(action))

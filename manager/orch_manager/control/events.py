@@ -15,28 +15,36 @@ from orch_manager.store.watch import Resync
 from orch_model.nodes import node_problems, node_status
 from orch_proto.control_pb2 import ClusterEvent, EventsRequest
 from orch_proto.objects_pb2 import Node, Service, Task
+from orch_proto.types_pb2 import TaskStatus
 from orch_rpc.errors import InvalidArgument, Unavailable
 
 
-def _task_words(old: Task | None, new: Task) -> tuple[str, str]:
+def _task_action(old: Task | None, new: Task) -> tuple[str, str]:
     if old is None or old.status.state != new.status.state:
         return task_states.state_name(new.status.state), new.status.error or new.status.message
     if old.desired_state != new.desired_state:
         return f"desired {task_states.state_name(new.desired_state)}", new.status.message
     if old.status.health.state != new.status.health.state:
         return "health changed", new.status.health.last_output
-    if old.status.message != new.status.message:
-        # Paused, resumed, out of memory: told by the agent of a task that runs on.
-        action, _, reason = new.status.message.partition(": ")
-        return action, reason
+    return _container_action(old.status, new.status)
+
+
+def _container_action(old: TaskStatus, new: TaskStatus) -> tuple[str, str]:
+    """Returns the action and reason of a status change that leaves the task's state as it is."""
+    if old.paused != new.paused:
+        return "paused" if new.paused else "resumed", new.notice
+    if old.limits != new.limits and not new.limits.error:
+        return "limits changed", new.notice
+    if old.message != new.message:
+        return "status changed", new.message
     return "", ""
 
 
-def _words(event: Event) -> tuple[str, str]:
+def _action(event: Event) -> tuple[str, str]:
     """Returns the action and reason of an event. The action is empty if users need not see the event."""
     old, new = event.old, event.new
     if isinstance(new, Task):
-        return _task_words(old if isinstance(old, Task) else None, new)
+        return _task_action(old if isinstance(old, Task) else None, new)
     if isinstance(new, Node) and isinstance(old, Node) and node_status(old) != node_status(new):
         return node_status(new), node_problems(new) or new.status.message
     if isinstance(new, Service) and isinstance(old, Service):
@@ -67,7 +75,7 @@ async def cluster_events(store: Store, request: EventsRequest) -> AsyncIterator[
                     "the event stream was interrupted", "the events were not read fast enough", "try again"
                 )
             item = event.new or event.old
-            action, reason = _words(event)
+            action, reason = _action(event)
             if item is None or not action or not matches(item):
                 continue
             yield ClusterEvent(

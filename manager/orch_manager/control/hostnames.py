@@ -7,7 +7,7 @@ task again.
 from __future__ import annotations
 
 from orch_manager.clock import ID_LENGTH
-from orch_manager.control_loops.scheduler.constraints import first_broken
+from orch_manager.control_loops.scheduler.constraints import first_violated
 from orch_manager.store.tables import StoreReader
 from orch_model.templates.placeholders import NodeFacts, expand, hostname_problem
 from orch_proto.objects_pb2 import Node, Task
@@ -47,7 +47,7 @@ def _first_problem(reader: StoreReader, spec: ServiceSpec) -> str:
     if spec.mode.WhichOneof("mode") not in ("global", "global_job"):
         task.slot = max(1, spec.mode.replicated.replicas, spec.mode.replicated_job.total_completions)
     constraints = tuple(spec.task.placement.constraints)
-    nodes = [NodeFacts.of(node) for node in reader.all(Node) if not first_broken(constraints, node)]
+    nodes = [NodeFacts.of(node) for node in reader.all(Node) if not first_violated(constraints, node)]
     names = (expand(spec.task.container.hostname, task, node) for node in nodes or [NodeFacts(_SAMPLE_ID, "x")])
     problems = [hostname_problem(name) for name in names]
     return problems[0] if all(problems) else ""

@@ -6,7 +6,7 @@ import re
 from typing import Any, Final
 
 from orch_manager.authorization.ownership import visible_matches
-from orch_manager.queries import kind_of, public
+from orch_manager.queries import kind_of, redacted
 from orch_manager.store.schema import StoreObject
 from orch_manager.store.store import Store
 from orch_model.support.batching import by_size
@@ -43,7 +43,7 @@ def list_objects(store: Store, request: ListRequest) -> ListResponse:
 
 def view_of(item: StoreObject, *, brief: bool) -> Object:
     """Returns the public view of an object; see `ListRequest.brief` for what a brief one omits."""
-    shown = public(item)
+    shown = redacted(item)
     if not brief or not (shown.HasField("task") or shown.HasField("config")):
         return shown
     if shown.HasField("config"):

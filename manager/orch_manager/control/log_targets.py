@@ -3,25 +3,11 @@
 from __future__ import annotations
 
 from orch_manager import task_states
-from orch_manager.queries import resolve, tasks_within_stacks
+from orch_manager.queries import find_target, resolve
 from orch_manager.store.tables import StoreReader
 from orch_proto.control_pb2 import LogsRequest
 from orch_proto.objects_pb2 import Service, Stack, Task
-from orch_rpc.errors import InvalidArgument, NotFound
-
-
-def find_target(reader: StoreReader, target: str) -> tuple[str, list[Task]]:
-    """Resolves a name, ID or ID prefix to a service ID and tasks. The ID is empty if the target is a task.
-
-    Raises:
-        NotFound: nothing matches.
-        InvalidArgument: the target is ambiguous.
-    """
-    try:
-        service: Service = resolve(reader, Service, target)
-    except NotFound:
-        return "", tasks_within_stacks(reader, target) or [resolve(reader, Task, target)]
-    return service.id, reader.find(Task, service_id=service.id)
+from orch_rpc.errors import InvalidArgument
 
 
 class LogTargets:
@@ -67,7 +53,7 @@ class LogTargets:
             return True
         if any(self._reader.get(Service, service_id) is not None for service_id in self._service_ids):
             return True
-        return any(self._is_readable(task) or task_states.is_wanted(task) for task in self._untaken())
+        return any(self._is_readable(task) or task_states.should_run(task) for task in self._untaken())
 
     def _is_readable(self, task: Task) -> bool:
         # An agent that has not received the task yet would report that there is nothing to follow.

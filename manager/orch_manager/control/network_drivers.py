@@ -57,7 +57,7 @@ def _direct(spec: NetworkSpec) -> Iterator[str]:
             )
 
 
-def refuse_taken_port(reader: StoreReader, port: int, what: str) -> None:
+def check_data_path_port(reader: StoreReader, port: int, what: str) -> None:
     """Rejects a data-path port that a service publishes. Client packets would be mistaken for overlay traffic.
 
     Raises:
@@ -72,7 +72,7 @@ def refuse_taken_port(reader: StoreReader, port: int, what: str) -> None:
                 raise FailedPrecondition(what, why, "choose another port, or change the service's published port")
 
 
-def refuse_data_path_port(reader: StoreReader, spec: ServiceSpec, what: str) -> None:
+def check_reserved_ports(reader: StoreReader, spec: ServiceSpec, what: str) -> None:
     """Rejects a service that would publish the data-path port.
 
     Raises:

@@ -5,8 +5,8 @@ from __future__ import annotations
 from typing import Any
 
 from orch_manager import task_states
-from orch_manager.members.changes import Changes
-from orch_manager.members.roles import Roles, is_wanted_manager
+from orch_manager.members.changes import MembershipChanger
+from orch_manager.members.roles import Roles, should_be_manager
 from orch_manager.node_names import check_node_name, rename_notice
 from orch_manager.store.tables import StoreReader
 from orch_proto.objects_pb2 import Node
@@ -26,7 +26,7 @@ class NodeRules:
         changes: applies membership changes.
     """
 
-    def __init__(self, roles: Roles, changes: Changes) -> None:
+    def __init__(self, roles: Roles, changes: MembershipChanger) -> None:
         self._roles = roles
         self._changes = changes
 
@@ -48,46 +48,46 @@ class NodeRules:
             spec.desired_role = node.spec.desired_role or node.role
         if spec.desired_role not in (NodeRole.NODE_ROLE_MANAGER, NodeRole.NODE_ROLE_WORKER):
             raise InvalidArgument(what, "the role must be manager or worker")
-        if spec.desired_role == NodeRole.NODE_ROLE_WORKER and is_wanted_manager(node):
-            why = self._roles.removal_refusal(reader, node.id)
+        if spec.desired_role == NodeRole.NODE_ROLE_WORKER and should_be_manager(node):
+            why = self._roles.removal_problem(reader, node.id)
             if why:
                 raise FailedPrecondition(what, why, _QUORUM_ADVICE)
 
     def warnings(self, reader: StoreReader, before: Node | None, after: Node | None) -> list[str]:
         """Returns warnings about the number of managers, if this change affected it."""
-        if is_wanted_manager(before) == is_wanted_manager(after):
+        if should_be_manager(before) == should_be_manager(after):
             return []
         return self._roles.advice(reader)
 
-    async def leave_managers(self, reader: StoreReader, node: Node, what: str, *, force: bool) -> None:
+    async def remove_from_raft(self, reader: StoreReader, node: Node, what: str, *, force: bool) -> None:
         """Removes a node from Raft, if it is a member, before the node itself is removed.
 
         Raises:
             FailedPrecondition: the node cannot be removed now.
         """
-        why = removal_refusal(node, force=force)
+        why = removal_problem(node, force=force)
         if why:
             raise FailedPrecondition(what, *why)
         async with self._changes.lock:
             member = self._roles.member_of(node.id)
             if member is None:
                 return
-            if member.leads:
+            if member.is_leader:
                 raise FailedPrecondition(what, "it is the leader", f"demote it first: orch node demote {node.id}")
-            refusal = self._roles.removal_refusal(reader, node.id)
+            refusal = self._roles.removal_problem(reader, node.id)
             if refusal:
                 raise FailedPrecondition(what, refusal, _QUORUM_ADVICE)
             try:
-                await self._changes.make(MembershipAction.REMOVE, member.member)
+                await self._changes.apply(MembershipAction.REMOVE, member.member)
             except MembershipError as error:
                 raise FailedPrecondition(what, str(error), "try again") from error
 
 
-def removal_refusal(node: Node, *, force: bool) -> tuple[str, str] | None:
+def removal_problem(node: Node, *, force: bool) -> tuple[str, str] | None:
     """Returns why a node cannot be removed and what to do about it, or None if it can."""
     if force:
         return None
-    if is_wanted_manager(node) or node.role == NodeRole.NODE_ROLE_MANAGER:
+    if should_be_manager(node) or node.role == NodeRole.NODE_ROLE_MANAGER:
         return "it is a manager", "demote it first (orch node demote), or use --force"
     if task_states.node_is_up(node):
         return "it is not down", "stop orchd or run orch cluster leave on that node, or use --force"

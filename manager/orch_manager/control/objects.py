@@ -8,33 +8,33 @@ from typing import Any, Final
 
 from orch_manager import task_states
 from orch_manager.authorization.scope import rechecked
-from orch_manager.ca.revocation import remember_removed
+from orch_manager.ca.revocation import revoke_node
 from orch_manager.clock import Clock, IdSource
 from orch_manager.control import validation
 from orch_manager.control.hostnames import check_hostname
-from orch_manager.control.network_drivers import refuse_taken_port
-from orch_manager.control.nodes import NodeRules, removal_refusal
+from orch_manager.control.network_drivers import check_data_path_port
+from orch_manager.control.nodes import NodeRules, removal_problem
 from orch_manager.control.policies import check_policies
 from orch_manager.control.quotas import check_new_quotas, check_quotas
-from orch_manager.control.stacks.deploy import copy_spec, refuse_other_mode
-from orch_manager.control.stacks.images import apply_pins, look_up, pins_of
+from orch_manager.control.stacks.images import apply_pins, pins_of, resolve_images
 from orch_manager.control.stacks.ports import check_ports
+from orch_manager.control.stacks.specs import check_mode_unchanged, copy_spec
 from orch_manager.control.stacks.versions import rollback_spec, with_new_spec
 from orch_manager.control.volume_claims import apply_availability, check_node_removal
-from orch_manager.control.volume_options import inherit_drivers
-from orch_manager.control_loops.allocator.addresses import NoAddress
+from orch_manager.control_loops.allocator.addresses import AllocationError
 from orch_manager.control_loops.allocator.planning import SubnetPlan, check_attachments
-from orch_manager.control_loops.orchestrator.dependencies import begin_waiting
-from orch_manager.control_loops.orchestrator.rolling_update import TAKEN_BACK
+from orch_manager.control_loops.orchestrator.dependencies import start_waiting
+from orch_manager.control_loops.orchestrator.rolling_update import ROLLBACK_STATES
 from orch_manager.dispatcher.calls import NodeCallClient
 from orch_manager.errors import translate_errors
 from orch_manager.objects import missing_references, referenced_ids
 from orch_manager.queries import kind_of, label_of, name_of, resolve
-from orch_manager.registry_logins import login_for, refuse_login
+from orch_manager.registry_credentials import check_mountable, credentials_for
 from orch_manager.store.schema import Kind, StoreObject
 from orch_manager.store.store import Store
 from orch_manager.store.tables import StoreReader
 from orch_manager.store.transaction import Transaction
+from orch_manager.volume_options import inherit_drivers
 from orch_model.image_mounts import all_images
 from orch_model.limits import spec_size_problems
 from orch_model.modes import is_global, is_job
@@ -74,10 +74,10 @@ _CHECKS: Final[dict[str, Any]] = {
     "cluster": validation.cluster,
     "node": lambda spec: validation.policy(spec.policy),
 }
-_MADE_BY_PEOPLE: Final = frozenset(_CHECKS) - {"cluster", "node"}
+_USER_CREATABLE: Final = frozenset(_CHECKS) - {"cluster", "node"}
 
 
-class Objects:
+class ObjectApi:
     """The handler for requests that change individual objects.
 
     Args:
@@ -104,7 +104,7 @@ class Objects:
             OrchError: the spec is invalid, its name is taken, or it refers to a missing object.
         """
         label = request.spec.WhichOneof("spec")
-        if label not in _MADE_BY_PEOPLE:
+        if label not in _USER_CREATABLE:
             raise InvalidArgument(
                 "cannot create the object", f"a {label} cannot be created this way" if label else "the spec is empty"
             )
@@ -118,21 +118,21 @@ class Objects:
         with translate_errors(what):
             written = await self._store.update(write, reason=f"create {label}")
         _log.info("object.created", kind=label, name=spec.annotations.name, id=object_id)
-        return self._as_it_is(written)
+        return self._stored_version(written)
 
     def _write_new(self, transaction: Transaction, label: str, spec: Any, object_id: str, what: str) -> StoreObject:
         kind: Any = _KINDS[label]
         item: StoreObject
         if label == "network":
-            _refuse_without_address(what, lambda: SubnetPlan(transaction).take(spec))
+            _check_allocation(what, lambda: SubnetPlan(transaction).take(spec))
         if label == "service":
             check_ports(transaction, spec, "", what)
             check_policies(transaction, spec, what)
             check_hostname(transaction, spec, what)
-            _refuse_without_address(what, lambda: check_attachments(transaction, spec, {}))
+            _check_allocation(what, lambda: check_attachments(transaction, spec, {}))
             item = Service(id=object_id, spec=spec, spec_version=1)
             check_quotas(transaction, [item], what)
-            begin_waiting(item, self._clock.unix_ms())
+            start_waiting(item, self._clock.unix_ms())
         elif label == "config":
             item = kind(id=object_id, spec=spec, content_digest=hashlib.sha256(spec.data).hexdigest())
         else:
@@ -140,7 +140,7 @@ class Objects:
         transaction.create(item)
         return item
 
-    def _as_it_is(self, written: StoreObject) -> StoreObject:
+    def _stored_version(self, written: StoreObject) -> StoreObject:
         """Returns the stored version of an object that was just written. It may have changed again since."""
         item = self._store.get(type(written), written.id)
         if item is not None:
@@ -157,17 +157,17 @@ class Objects:
             attachment.target = resolve(self._store, Network, attachment.target).id
         for secret in container.secrets:
             found: Secret = resolve(self._store, Secret, secret.secret_id or secret.secret_name)
-            refuse_login(found, what)
+            check_mountable(found, what)
             secret.secret_id = found.id
         for config in container.configs:
             config.config_id = resolve(self._store, Config, config.config_id or config.config_name).id
         inherit_drivers(self._store, container)
-        facts = await look_up(
+        facts = await resolve_images(
             self._calls,
             {each.image: each.pull_policy for each in all_images(container)},
             what=what,
             kept=pins_of(resolved.task),
-            login_for=lambda image: login_for(self._store, image),
+            credentials_for=lambda image: credentials_for(self._store, image),
         )
         apply_pins(facts.pins, resolved.task)
         return resolved
@@ -187,7 +187,7 @@ class Objects:
         spec: Any = None
         if request.rollback or request.restart:
             # Only a check. The spec is computed again in the transaction, in case the service is scaled first.
-            self._spec_of_itself(present, request, what)
+            self._restart_or_rollback_spec(present, request, what)
         else:
             spec = self._new_spec(request.spec, kind, what)
             _check(label_of(kind), spec, what)
@@ -202,7 +202,7 @@ class Objects:
         with translate_errors(what):
             written, warnings = await self._store.update(rechecked(request, write), reason=f"update {label_of(kind)}")
         _log.info("object.updated", kind=label_of(kind), name=name_of(present), id=present.id)
-        updated = self._as_it_is(written)
+        updated = self._stored_version(written)
         if isinstance(present, Node) and isinstance(updated, Node):
             return updated, warnings + self._nodes.warnings(self._store, present, updated)
         return updated, []
@@ -215,7 +215,7 @@ class Objects:
         return getattr(spec, label)
 
     @staticmethod
-    def _spec_of_itself(present: StoreObject, request: UpdateRequest, what: str) -> ServiceSpec:
+    def _restart_or_rollback_spec(present: StoreObject, request: UpdateRequest, what: str) -> ServiceSpec:
         """Returns the spec for a restart or rollback, which keeps the current replica count."""
         if not isinstance(present, Service):
             raise InvalidArgument(what, "only services can be restarted or rolled back")
@@ -225,7 +225,7 @@ class Objects:
             return spec
         if not present.HasField("previous_spec"):
             raise FailedPrecondition(what, "there is no previous specification to roll back to")
-        if present.update_status.state in TAKEN_BACK:
+        if present.update_status.state in ROLLBACK_STATES:
             why = "it has been rolled back already, so another rollback would restore the abandoned version"
             raise FailedPrecondition(what, why, "deploy the version that you want")
         return rollback_spec(present)
@@ -237,7 +237,7 @@ class Objects:
             raise OutOfDate(what, "it has changed since it was read", "read it again and retry")
         if isinstance(item, Service):
             if request.rollback or request.restart:
-                spec = self._spec_of_itself(item, request, what)
+                spec = self._restart_or_rollback_spec(item, request, what)
             return self._update_service(transaction, item, spec, what, rollback=request.rollback)
         if isinstance(item, Secret) and item.spec.registry and spec.registry == item.spec.registry and spec.data:
             item.spec.CopyFrom(spec)  # credentials can change in place because no running task uses them
@@ -255,7 +255,7 @@ class Objects:
                 "use orch cluster lock for autolock, or orch cluster ca --rotate for the root CA",
             )
         if isinstance(item, Cluster) and item.spec.network.data_path_port != spec.network.data_path_port:
-            refuse_taken_port(transaction, spec.network.data_path_port, what)
+            check_data_path_port(transaction, spec.network.data_path_port, what)
         if isinstance(item, Cluster):
             check_new_quotas(transaction, spec.quotas, what)
         if isinstance(item, Node):
@@ -275,7 +275,7 @@ class Objects:
             raise FailedPrecondition(what, "it is being removed")
         if spec.annotations.name != service.spec.annotations.name:
             raise InvalidArgument(what, "a service cannot change its name", "create another service")
-        refuse_other_mode(service, spec, what)
+        check_mode_unchanged(service, spec, what)
         check_ports(transaction, spec, service.id, what)
         if not rollback:
             check_policies(transaction, spec, what)
@@ -283,7 +283,7 @@ class Objects:
         elif missing := missing_references(transaction, spec.task):
             why = f"its previous version uses what has since been removed: {', '.join(missing)}"
             raise FailedPrecondition(what, why, "deploy the earlier stack file instead")
-        _refuse_without_address(what, lambda: check_attachments(transaction, spec, {}, service.id))
+        _check_allocation(what, lambda: check_attachments(transaction, spec, {}, service.id))
         edited, _ = with_new_spec(service, spec, self._clock.unix_ms())
         check_quotas(transaction, [edited], what)
         if rollback and not is_job(service):
@@ -352,7 +352,7 @@ class Objects:
 
         def write(transaction: Transaction) -> tuple[str, str]:
             item = resolve(transaction, kind, request.reference)
-            why = _in_use(transaction, item, force=request.force)
+            why = _removal_problem(transaction, item, force=request.force)
             if why:
                 raise FailedPrecondition(what, why, "remove its users first")
             if isinstance(item, Service):
@@ -361,26 +361,26 @@ class Objects:
                 transaction.update(edited)
             else:
                 if isinstance(item, Node):
-                    remember_removed(transaction, item)
+                    revoke_node(transaction, item)
                 transaction.delete(kind, item.id)
             return item.id, name_of(item)
 
         node: Node | None = resolve(self._store, kind, request.reference) if kind is Node else None
         warnings = []
-        if node is not None and not removal_refusal(node, force=request.force):
+        if node is not None and not removal_problem(node, force=request.force):
             warnings = check_node_removal(self._store, node, what, force=request.force)
         with translate_errors(what):
             if node is not None:
-                await self._nodes.leave_managers(self._store, node, what, force=request.force)
+                await self._nodes.remove_from_raft(self._store, node, what, force=request.force)
             object_id, name = await self._store.update(rechecked(request, write), reason=f"remove {label_of(kind)}")
         _log.info("object.removed", kind=label_of(kind), name=name, id=object_id)
         return object_id, name, warnings + self._nodes.warnings(self._store, node, None)
 
 
-def _refuse_without_address(what: str, check: Callable[[], None]) -> None:
+def _check_allocation(what: str, check: Callable[[], None]) -> None:
     try:
         check()
-    except NoAddress as error:
+    except AllocationError as error:
         raise FailedPrecondition(what, str(error), error.advice) from error
 
 
@@ -421,10 +421,10 @@ def _used_by(services: Collection[str]) -> str:
     return f"it is used by service{'s' * (len(services) > 1)} {', '.join(sorted(services))}" if services else ""
 
 
-def _in_use(reader: StoreReader, item: StoreObject, *, force: bool) -> str:  # noqa: PLR0911 - one answer a kind
+def _removal_problem(reader: StoreReader, item: StoreObject, *, force: bool) -> str:  # noqa: PLR0911 - one answer a kind
     """Returns why an object cannot be removed, or an empty string."""
     if isinstance(item, Node):
-        refused = removal_refusal(item, force=force)
+        refused = removal_problem(item, force=force)
         return refused[0] if refused else ""
     if isinstance(item, Service):
         return ""

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from typing import Final
 
-from orch_manager.control_loops.scheduler.constraints import first_broken
-from orch_manager.quotas import Usage, all_quotas, charged_memory_bytes, excess, lacks_memory_limit, owner_name
+from orch_manager.control_loops.scheduler.constraints import first_violated
+from orch_manager.quotas import Usage, all_quotas, charged_memory_bytes, exceeded_reason, lacks_memory_limit, owner_name
 from orch_manager.store.schema import StoreObject
 from orch_manager.store.tables import StoreReader
 from orch_model.modes import concurrent_tasks, is_global
@@ -41,7 +41,7 @@ def check_quotas(reader: StoreReader, changed: Iterable[StoreObject], what: str,
         if why := _missing_limits(quota, new.values()):
             raise PolicyRefusal(what, why, _SET_A_LIMIT)
         old = _covered(reader, quota)
-        if why := excess(quota, _requested(reader, old.values()), _requested(reader, (old | new).values())):
+        if why := exceeded_reason(quota, _requested(reader, old.values()), _requested(reader, (old | new).values())):
             raise PolicyRefusal(what, why, "request less (see orch quota ls), or ask an admin to raise the quota")
 
 
@@ -62,7 +62,7 @@ def check_new_quotas(reader: StoreReader, quotas: Sequence[Quota], what: str) ->
         services = _covered(reader, quota).values()
         if why := _missing_limits(quota, services):
             raise FailedPrecondition(what, why, f"{_SET_A_LIMIT} first")
-        if why := excess(quota, Usage(), _requested(reader, services)):
+        if why := exceeded_reason(quota, Usage(), _requested(reader, services)):
             raise FailedPrecondition(what, why, "scale down or remove services first, or choose a higher quota")
 
 
@@ -94,6 +94,6 @@ def _requested(reader: StoreReader, services: Iterable[Service]) -> Usage:
         tasks = concurrent_tasks(service.spec)
         if is_global(service):
             constraints = tuple(service.spec.task.placement.constraints)
-            tasks = sum(not first_broken(constraints, node) for node in reader.all(Node))
+            tasks = sum(not first_violated(constraints, node) for node in reader.all(Node))
         total += Usage(tasks, tasks * charged_memory_bytes(service.spec.task))
     return total

@@ -13,14 +13,14 @@ from orch_manager.authorization.ownership import hide_other_stacks, require_visi
 from orch_manager.control.cluster import ClusterApi
 from orch_manager.control.events import cluster_events
 from orch_manager.control.listing import list_objects
-from orch_manager.control.objects import Objects
-from orch_manager.control.stacks.service import Stacks
-from orch_manager.control.streams import Streams
+from orch_manager.control.objects import ObjectApi
+from orch_manager.control.stacks.service import StackApi
+from orch_manager.control.streams import StreamApi
 from orch_manager.control.volume_claims import drop_claims
 from orch_manager.control.watching import watch
 from orch_manager.dispatcher.calls import NodeCallClient
 from orch_manager.errors import translate_errors
-from orch_manager.queries import kind_of, public, resolve
+from orch_manager.queries import kind_of, redacted, resolve
 from orch_manager.store.store import Store
 from orch_model.support.batching import by_size
 from orch_proto import control_pb2 as control
@@ -57,9 +57,9 @@ class ControlService(ControlServicer):
         self,
         store: Store,
         *,
-        stacks: Stacks,
-        objects: Objects,
-        streams: Streams,
+        stacks: StackApi,
+        objects: ObjectApi,
+        streams: StreamApi,
         calls: NodeCallClient,
         cluster: ClusterApi,
         audit: AuditReader,
@@ -114,7 +114,7 @@ class ControlService(ControlServicer):
         await self._barrier(stale=request.stale or is_stale(context))
         item = resolve(self._store, kind_of(request.kind), request.reference)
         require_visible(self._store, item)
-        return control.GetResponse(object=public(item))
+        return control.GetResponse(object=redacted(item))
 
     async def List(self, request: control.ListRequest, context: _Context) -> control.ListResponse:
         """Lists the objects of one kind."""
@@ -124,13 +124,13 @@ class ControlService(ControlServicer):
     async def Create(self, request: control.CreateRequest, context: _Context) -> control.CreateResponse:
         """Creates one object."""
         del context
-        return control.CreateResponse(object=public(await self._objects.create(request)))
+        return control.CreateResponse(object=redacted(await self._objects.create(request)))
 
     async def Update(self, request: control.UpdateRequest, context: _Context) -> control.UpdateResponse:
         """Updates one object."""
         del context
         updated, warnings = await self._objects.update(request)
-        return control.UpdateResponse(object=public(updated), warnings=warnings)
+        return control.UpdateResponse(object=redacted(updated), warnings=warnings)
 
     async def Remove(self, request: control.RemoveRequest, context: _Context) -> control.RemoveResponse:
         """Removes one object."""
@@ -144,7 +144,7 @@ class ControlService(ControlServicer):
         """Sets replica counts."""
         del context
         return control.ScaleServicesResponse(
-            services=[public(each).service for each in await self._objects.scale(request)]
+            services=[redacted(each).service for each in await self._objects.scale(request)]
         )
 
     async def Watch(self, request: control.WatchRequest, context: _Context) -> AsyncIterator[control.WatchEvent]:
@@ -198,7 +198,7 @@ class ControlService(ControlServicer):
         """Sends a short request to one node or to all ready nodes."""
         del context
         nodes = [resolve(self._store, Node, request.node)] if request.node else self._calls.ready_nodes()
-        answers = await self._calls.ask_all(nodes, request.call)
+        answers = await self._calls.call_all(nodes, request.call)
         if removed_from := [answer.node_id for answer in answers if answer.result.HasField("volume_remove")]:
             volume = request.call.volume_remove.name
             with translate_errors(f"cannot record the removal of volume {volume}"):

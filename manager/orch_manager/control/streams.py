@@ -10,13 +10,13 @@ from typing import Any, Final
 
 from orch_manager import task_states
 from orch_manager.authorization.image_scope import confine_image_call
-from orch_manager.control.log_targets import LogTargets, find_target
+from orch_manager.control.log_targets import LogTargets
 from orch_manager.dispatcher.session import END_OF_STREAM
 from orch_manager.image_sources import record_source
-from orch_manager.queries import name_of, resolve
-from orch_manager.registry_logins import login_for
+from orch_manager.queries import find_target, name_of, resolve
+from orch_manager.registry_credentials import credentials_for
 from orch_manager.relay.broker import Relay, RelayBroker
-from orch_manager.relay.grants import Errands
+from orch_manager.relay.grants import NodeGrants
 from orch_manager.relay.merge import LineMerger
 from orch_manager.store.store import Store
 from orch_proto.control_pb2 import LogsRequest
@@ -30,23 +30,23 @@ _Context = Any
 #: The number of log batches buffered for a slow client.
 _QUEUE_BATCHES: Final = 64
 #: How often to check for new tasks while following logs.
-_LOOK_EVERY_S: Final = 0.5
+_POLL_S: Final = 0.5
 
 
-class Streams:
+class StreamApi:
     """The handler for streaming requests that nodes serve.
 
     Args:
         store: the cluster state.
         broker: opens relays to nodes.
-        errands: records the temporary grants of nodes.
+        grants: records the temporary grants of nodes.
         node_id: this manager's node.
     """
 
-    def __init__(self, store: Store, broker: RelayBroker, errands: Errands, node_id: str) -> None:
+    def __init__(self, store: Store, broker: RelayBroker, grants: NodeGrants, node_id: str) -> None:
         self._store = store
         self._broker = broker
-        self._errands = errands
+        self._grants = grants
         self._node_id = node_id
 
     # ---- logs ----------------------------------------------------------------------------------------
@@ -64,7 +64,7 @@ class Streams:
         merger = LineMerger()
         readers: set[asyncio.Task[None]] = set()
 
-        def look() -> None:
+        def start_readers() -> None:
             if self._store.engine.status().term != term:
                 # The nodes have moved to the new leader, so no more lines would arrive here.
                 raise Unavailable("cannot follow the logs", "the leader has changed", "repeat the command")
@@ -72,16 +72,16 @@ class Streams:
             for task in targets.take():
                 by_node.setdefault(task.node_id, []).append(task.id)
             for node_id, task_ids in by_node.items():
-                merger.begin(node_id)
+                merger.add_stream(node_id)
                 call = RelayCall(logs=LogsCall(task_ids=sorted(task_ids), options=options))
                 reader = asyncio.create_task(self._read_node(node_id, call, queue), name="logs-of-node")
                 readers.add(reader)
                 reader.add_done_callback(readers.discard)
 
         try:
-            look()
+            start_readers()
             options.tail_lines = -1  # tasks that start later are shown in full
-            look_at_s = time.monotonic() + _LOOK_EVERY_S
+            look_at_s = time.monotonic() + _POLL_S
             while targets.may_grow or not merger.finished:
                 timeout_s = merger.wait_s()
                 if options.follow:
@@ -99,8 +99,8 @@ class Streams:
                 for batch in log_batches(merger.take()):
                     yield batch
                 if options.follow and time.monotonic() >= look_at_s:
-                    look()
-                    look_at_s = time.monotonic() + _LOOK_EVERY_S
+                    start_readers()
+                    look_at_s = time.monotonic() + _POLL_S
         finally:
             for reader in readers:
                 reader.cancel()
@@ -117,7 +117,7 @@ class Streams:
         if call.logs.options.follow and self._broker.is_awaited(node_id):
             await queue.put((node_id, [self._note(node_id, "delayed until it reconnects")]))
             while self._broker.is_awaited(node_id):  # noqa: ASYNC110 -- ends when it connects or is marked down
-                await asyncio.sleep(_LOOK_EVERY_S)
+                await asyncio.sleep(_POLL_S)
         try:
             async with self._broker.open(node_id, call) as relay:
                 async for output in relay.outputs():
@@ -156,7 +156,7 @@ class Streams:
         if first is END_OF_STREAM or first.WhichOneof("message") != "start":
             raise InvalidArgument("cannot run a command", "the first message must be `start`")
         kind = first.start.task_call.WhichOneof("call")
-        task = self._running_task(first.start.target, alone=kind in ("pause", "copy_in"))
+        task = self._running_task(first.start.target, exactly_one=kind in ("pause", "copy_in"))
         current_call().about(f"{kind or 'exec'} in task {name_of(task)} {task.id} on node {task.node_id}")
         call = RelayCall(exec=first.start.call)
         if kind is not None:
@@ -165,14 +165,14 @@ class Streams:
         async for output in self._pipe(context, task.node_id, call):
             yield output
 
-    def _running_task(self, target: str, *, alone: bool) -> Task:
-        """Returns the target's running task with the lowest slot. With `alone`, several matches are an error."""
+    def _running_task(self, target: str, *, exactly_one: bool) -> Task:
+        """Returns the target's running task with the lowest slot. With `exactly_one`, several matches are an error."""
         what = f"cannot reach '{target}'"
-        tasks = [task for task in find_target(self._store, target)[1] if task_states.is_wanted(task)]
+        tasks = [task for task in find_target(self._store, target)[1] if task_states.should_run(task)]
         running = [task for task in tasks if task.status.state in (task_states.RUNNING, task_states.STARTING)]
         if not running:
             raise FailedPrecondition(what, "none of its tasks is running", "check them with orch ps")
-        if alone and len(running) > 1:
+        if exactly_one and len(running) > 1:
             names = ", ".join(name_of(task) for task in running[:3])
             raise FailedPrecondition(what, f"it runs {len(running)} tasks", f"name one of them: {names}")
         return min(running, key=lambda task: task.slot)
@@ -190,18 +190,18 @@ class Streams:
         call.about(f"{first.start.call.WhichOneof('call')} on node {node_id}")
         confine_image_call(self._store, call.caller.stack_prefix, first.start.call)
         await record_source(self._store, node_id, first.start.call)
-        self._add_login(first.start.call)
-        with self._errands.told(node_id, first.start.call):
+        self._add_credentials(first.start.call)
+        with self._grants.granted(node_id, first.start.call):
             async for output in self._pipe(context, node_id, first.start.call):
                 yield output
 
-    def _add_login(self, call: RelayCall) -> None:
+    def _add_credentials(self, call: RelayCall) -> None:
         """Adds the cluster's registry credentials to a pull or push."""
         kind = call.WhichOneof("call")
         if kind in ("image_pull", "image_push"):
             wish = getattr(call, kind)
             wish.ClearField("login")
-            if login := login_for(self._store, wish.reference):
+            if login := credentials_for(self._store, wish.reference):
                 wish.login.CopyFrom(login)
 
     async def _pipe(self, context: _Context, node_id: str, call: RelayCall) -> AsyncIterator[RelayOutput]:

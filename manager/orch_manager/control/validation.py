@@ -16,8 +16,8 @@ from typing import Any, Final, TypeVar
 from google.protobuf.message import DecodeError
 
 from orch_manager.control import network_drivers
-from orch_manager.control_loops.allocator.addresses import NoAddress, check_subnet
-from orch_manager.control_loops.scheduler.constraints import ConstraintSyntaxError, check_preference, parse
+from orch_manager.control_loops.allocator.addresses import AllocationError, check_subnet
+from orch_manager.control_loops.scheduler.constraints import ConstraintSyntaxError, parse, preference_problem
 from orch_model import privileges
 from orch_model.generic_resources import reservation_problems
 from orch_model.limits import spec_size_problems, stack_size_problems
@@ -85,16 +85,16 @@ def stack(spec: StackSpec) -> Problems:
     )
     for label, items, check in parts:
         names = [item.annotations.name for item in items]
-        yield from (f"{label} {name} is defined twice" for name in _twice(names))
+        yield from (f"{label} {name} is defined twice" for name in _duplicates(names))
         for item in items:
             yield from (
                 f"{label} {item.annotations.name}: {problem}" for problem in (*spec_size_problems(item), *check(item))
             )
-    yield from _published_twice(spec.services)
+    yield from _port_conflicts(spec.services)
     yield from _dependencies(spec)
 
 
-def _twice(values: Iterable[_Value]) -> list[_Value]:
+def _duplicates(values: Iterable[_Value]) -> list[_Value]:
     seen: set[_Value] = set()
     return [value for value in values if value in seen or seen.add(value)]  # type: ignore[func-returns-value]
 
@@ -202,10 +202,10 @@ def _task(task: TaskSpec) -> Problems:
         except ConstraintSyntaxError as error:
             yield f"placement constraint {error}"
     for preference in task.placement.preferences:
-        if why := check_preference(preference.spread_descriptor):
+        if why := preference_problem(preference.spread_descriptor):
             yield f"placement preference {why}"
     yield from reservation_problems(task.resources.reservations.generic)
-    yield from (f"network {name} is attached twice" for name in _twice(each.target for each in task.networks))
+    yield from (f"network {name} is attached twice" for name in _duplicates(each.target for each in task.networks))
     for attachment in task.networks:
         for text, version in ((attachment.ipv4_address, 4), (attachment.ipv6_address, 6)):
             if text and not _is_address(text, version):
@@ -233,10 +233,10 @@ def _container(container: ContainerSpec) -> Problems:
             yield f"the image mount at {mount.target} names no image"
         if file_system_of(mount) and (problem := options_problem(mount.volume.driver.options)):
             yield f"driver_opts of volume {mount.source}: {problem}"
-    yield from (f"two mounts have the target {target}" for target in dict.fromkeys(_twice(targets)))
+    yield from (f"two mounts have the target {target}" for target in dict.fromkeys(_duplicates(targets)))
     files = [posixpath.join("/run/secrets", each.file.path or each.secret_name) for each in container.secrets]
     files += [posixpath.join("/", each.file.path or each.config_name) for each in container.configs]
-    yield from (f"two secrets or configs have the target {target}" for target in dict.fromkeys(_twice(files)))
+    yield from (f"two secrets or configs have the target {target}" for target in dict.fromkeys(_duplicates(files)))
     for label, value in (
         ("stop_grace_period", container.stop_grace_ms),
         ("x-orch.stop_delay", container.stop_delay_ms),
@@ -298,14 +298,14 @@ def network(spec: NetworkSpec) -> Problems:
             continue
         try:
             subnet = check_subnet(pool.subnet, ())
-        except NoAddress as error:
+        except AllocationError as error:
             yield str(error)
             continue
         versions.append(subnet.version)
         if not has[subnet.version]:
             yield f"subnet {subnet} requires IPv{subnet.version}, which the network does not have"
         yield from _pool(subnet, pool)
-    yield from (f"more than one IPv{version} subnet is not supported" for version in _twice(versions))
+    yield from (f"more than one IPv{version} subnet is not supported" for version in _duplicates(versions))
 
 
 def _pool(subnet: Subnet, pool: IpamPool) -> Problems:
@@ -339,10 +339,10 @@ def secret(spec: SecretSpec) -> Problems:
         yield f"it has {len(spec.data)} bytes but must have fewer than {defaults.SECRET_BYTES}"
     yield from _template(spec)
     if spec.registry:
-        yield from _login(spec)
+        yield from _credentials(spec)
 
 
-def _login(spec: SecretSpec) -> Problems:
+def _credentials(spec: SecretSpec) -> Problems:
     name = spec.annotations.name
     if name != login_name(spec.registry, stack_of(name)):
         yield f"'{name}' is not a valid name for {spec.registry} credentials: use orch login --cluster"
@@ -401,7 +401,7 @@ def cluster(spec: ClusterSpec) -> Problems:
         yield problem
 
 
-def _published_twice(services: Iterable[ServiceSpec]) -> Problems:
+def _port_conflicts(services: Iterable[ServiceSpec]) -> Problems:
     """Yields port conflicts within a stack. Services may share a port only if all use host mode."""
     seen = ClusterPorts()
     for spec in services:

@@ -86,10 +86,10 @@ def _dependents(reader: StoreReader, node: Node) -> dict[str, set[str]]:
     for service in reader.all(Service):
         if service.pending_delete or service.spec.task.placement.ignore_volume_location:
             continue
-        for task in filter(task_states.is_wanted, reader.find(Task, service_id=service.id)):
+        for task in filter(task_states.should_run, reader.find(Task, service_id=service.id)):
             volumes = held.intersection(local_volumes(task))
             if volumes and node.id in (
-                (task.node_id,) if task.node_id else Affinities([task], nodes).of(task).node_ids
+                (task.node_id,) if task.node_id else Affinities([task], nodes).for_task(task).node_ids
             ):
                 found.setdefault(task.service_name, set()).update(volumes)
     return found

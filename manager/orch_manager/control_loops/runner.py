@@ -59,7 +59,7 @@ class ControlLoop(Protocol):
         ...
 
 
-class LoopDriver:
+class LoopRunner:
     """The runner that steps the control loops while this manager is the leader.
 
     Args:
@@ -84,7 +84,7 @@ class LoopDriver:
         self._retry_s = _RETRY_S
         self._deadline_ms: int | None = None
         self._own: set[tuple[Kind, str]] = set()
-        self._began = False
+        self._attempted = False
 
     async def run(self) -> None:
         """Steps the loops until cancelled or until the store stops accepting writes.
@@ -99,7 +99,7 @@ class LoopDriver:
                 self._reset(self._store)
                 while True:
                     began_s = loop.time()
-                    stepped = await self._once(watch)
+                    stepped = await self._step_if_due(watch)
                     more = any(each.has_work() for each in self._loops)
                     await signal.wait(self._wait_s())
                     if stepped and not more:
@@ -119,7 +119,7 @@ class LoopDriver:
         for loop in self._loops:
             loop.reset(reader)
 
-    def _tell(self, kind: Kind, object_id: str, old: StoreObject | None, new: StoreObject | None) -> None:
+    def _notify(self, kind: Kind, object_id: str, old: StoreObject | None, new: StoreObject | None) -> None:
         for loop in self._loops:
             loop.observe(kind, object_id, old, new)
 
@@ -133,15 +133,15 @@ class LoopDriver:
             if key in self._own:
                 self._own.discard(key)
             else:
-                self._tell(event.kind, event.object_id, event.old, event.new)
+                self._notify(event.kind, event.object_id, event.old, event.new)
 
-    async def _once(self, watch: Watch) -> bool:
+    async def _step_if_due(self, watch: Watch) -> bool:
         """Runs a step if one is due, and returns whether it did."""
         self._catch_up(watch)
         due = self._deadline_ms is not None and self._deadline_ms <= self._clock.unix_ms()
         if not due and not any(loop.has_work() for loop in self._loops):
             return False
-        self._began = False
+        self._attempted = False
         try:
             await self._store.update(lambda transaction: self._step(transaction, watch), reason="control loops")
         except (TransactionError, StoreBusy, ProposalOutcomeUnknown, ProposalQueueFull) as error:
@@ -158,13 +158,13 @@ class LoopDriver:
     def _step(self, transaction: Transaction, watch: Watch) -> None:
         """Steps every loop in one transaction. The store may discard the writes and call this again."""
         started = time.perf_counter()
-        if self._began:
+        if self._attempted:
             self._own.clear()  # The first run was undone, so these objects were changed by another writer.
         self._catch_up(watch)
-        if self._began:
+        if self._attempted:
             self._reset(transaction)
-        self._began = True
-        transaction.term, transaction.on_stage = self._store.term, self._tell
+        self._attempted = True
+        transaction.term, transaction.on_stage = self._store.term, self._notify
         deadlines = [loop.step(transaction) for loop in self._loops]
         self._deadline_ms = min((deadline for deadline in deadlines if deadline is not None), default=None)
         transaction.flush()

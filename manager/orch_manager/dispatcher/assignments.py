@@ -11,9 +11,9 @@ from collections.abc import Iterator
 from typing import Final
 
 from orch_manager import task_states
-from orch_manager.dispatcher.endpoints import EndpointBook, meshed_network
+from orch_manager.dispatcher.endpoints import EndpointCache, routing_mesh_network
 from orch_manager.objects import cluster_rules
-from orch_manager.registry_logins import login_secret, stack_name
+from orch_manager.registry_credentials import credentials_secret, stack_name
 from orch_manager.store.schema import Kind, StoreObject
 from orch_manager.store.tables import StoreReader
 from orch_model.image_mounts import all_images
@@ -39,14 +39,14 @@ _MESSAGE_BYTES: Final = defaults.MESSAGE_BYTES // 2
 
 
 def _needs(reader: StoreReader, task: Task) -> frozenset[Key]:
-    if task_states.has_ended(task):
+    if task_states.is_terminal(task):
         return frozenset()
     container = task.spec.container
     keys: set[Key] = {(Network, attachment.network_id) for attachment in task.networks}
     keys |= {(Secret, secret.secret_id) for secret in container.secrets}
     keys |= {(Config, config.config_id) for config in container.configs}
     for each in all_images(container):
-        if login := login_secret(reader, each.image, stack_name(reader, task.stack_id)):
+        if login := credentials_secret(reader, each.image, stack_name(reader, task.stack_id)):
             keys.add((Secret, login.id))
     return frozenset(keys)
 
@@ -57,13 +57,13 @@ class NodeAssignments:
     Args:
         node_id: the session's node.
         reader: the cluster state.
-        book: the shared cache of service endpoints.
+        endpoints: the shared cache of service endpoints.
     """
 
-    def __init__(self, node_id: str, reader: StoreReader, book: EndpointBook) -> None:
+    def __init__(self, node_id: str, reader: StoreReader, endpoints: EndpointCache) -> None:
         self._node_id = node_id
         self._reader = reader
-        self._book = book
+        self._endpoints = endpoints
         #: The desired state and limits version last sent for each task.
         self._tasks: dict[str, tuple[int, int]] = {}
         self._needs: dict[str, frozenset[Key]] = {}
@@ -101,7 +101,7 @@ class NodeAssignments:
 
     def changed_subnets(self) -> ClusterSubnets | None:
         """Returns the cluster's subnets, or None if they are the same as at the last call."""
-        before, self._subnets = self._subnets, self._book.subnets()
+        before, self._subnets = self._subnets, self._endpoints.subnets()
         return None if before == self._subnets else self._subnets
 
     def changed_policy(self) -> AssignedPolicy | None:
@@ -121,7 +121,7 @@ class NodeAssignments:
             old.desired_state != new.desired_state
             or old.limits_version != new.limits_version
             or (old.status.state < task_states.ASSIGNED) != (new.status.state < task_states.ASSIGNED)
-            or task_states.has_ended(old) != task_states.has_ended(new)
+            or task_states.is_terminal(old) != task_states.is_terminal(new)
         )
 
     def refuse(self, task_id: str) -> None:
@@ -133,14 +133,14 @@ class NodeAssignments:
         """Records a change to a service's endpoints and returns whether this node may need it."""
         # For a service that the node already has, defer the costly rebuild until the change is sent.
         if service_id not in self._services:
-            described = self._book.get(service_id)
+            described = self._endpoints.get(service_id)
             if described is None or not self._interested(described):
                 return False
         self._dirty_services[service_id] = None
         return True
 
     @property
-    def services_wait(self) -> bool:
+    def has_pending_services(self) -> bool:
         """Whether any service changes are still unsent."""
         return bool(self._dirty_services)
 
@@ -167,8 +167,8 @@ class NodeAssignments:
     def _touch_meshed_networks(self, touched: dict[Key, None]) -> None:
         """Assigns the networks behind ingress ports, which every node needs even if it has no tasks on them."""
         for service_id in self._dirty_services:
-            described = self._book.get(service_id)
-            after = meshed_network(described) if described is not None else ""
+            described = self._endpoints.get(service_id)
+            after = routing_mesh_network(described) if described is not None else ""
             network = self._reader.get(Network, after) if after else None
             if network is None or not network.ipam.pools:
                 after = ""
@@ -225,12 +225,12 @@ class NodeAssignments:
         networks = {object_id for kind, object_id in touched if kind is Network}
         if networks:
             for service in self._reader.all(Service):
-                known = self._book.get(service.id)
+                known = self._endpoints.get(service.id)
                 if known is not None and any(on.network_id in networks for on in known.networks):
                     self._dirty_services[service.id] = None
         result = []
         for service_id in self._dirty_services:
-            described = self._book.get(service_id)
+            described = self._endpoints.get(service_id)
             if described is not None and self._interested(described):
                 if self._services.get(service_id) != described:
                     self._services[service_id] = described
@@ -251,7 +251,7 @@ def _wrap(item: StoreObject) -> Assignment:
     return Assignment(config=item)
 
 
-def in_messages(
+def split_into_messages(
     changes: list[AssignmentChange], *, complete: bool, applies_to: str, results_in: str
 ) -> Iterator[AssignmentSet]:
     """Splits changes into size-limited messages. All but the last have `more` set."""

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Sequence
 
-from orch_manager.dispatcher.hub import Hub
+from orch_manager.dispatcher.registry import SessionRegistry
 from orch_manager.image_sources import mark_unconfirmed
 from orch_model.nodes import call_timeout_s
 from orch_proto.control_pb2 import NodeResponse
@@ -17,18 +17,18 @@ from orch_rpc.errors import OrchError, Unavailable
 class NodeCallClient:
     """A client for calling one node or several at once."""
 
-    def __init__(self, hub: Hub) -> None:
-        self._hub = hub
+    def __init__(self, registry: SessionRegistry) -> None:
+        self._registry = registry
 
     def ready_nodes(self) -> list[Node]:
         """Returns the ready nodes that have a session."""
-        nodes = (node for node in self._hub.store.all(Node) if node.status.state == NodeState.NODE_STATE_READY)
-        return [node for node in nodes if node.id in self._hub.sessions]
+        nodes = (node for node in self._registry.store.all(Node) if node.status.state == NodeState.NODE_STATE_READY)
+        return [node for node in nodes if node.id in self._registry.sessions]
 
-    def awaited_nodes(self) -> list[Node]:
+    def unattached_nodes(self) -> list[Node]:
         """Returns the ready nodes that have not attached to this leader yet."""
-        nodes = (node for node in self._hub.store.all(Node) if node.status.state == NodeState.NODE_STATE_READY)
-        return [node for node in nodes if node.id not in self._hub.sessions]
+        nodes = (node for node in self._registry.store.all(Node) if node.status.state == NodeState.NODE_STATE_READY)
+        return [node for node in nodes if node.id not in self._registry.sessions]
 
     async def ask(self, node_id: str, call: NodeCall, *, timeout_s: float | None = None) -> NodeCallResult:
         """Sends a request to a node. The default timeout depends on the kind of request.
@@ -36,16 +36,16 @@ class NodeCallClient:
         Raises:
             Unavailable: the node is not attached or does not respond in time.
         """
-        session = self._hub.sessions.get(node_id)
+        session = self._registry.sessions.get(node_id)
         if session is None:
             advice = "check that orchd is running there: orch node ls"
             raise Unavailable(f"cannot query node {node_id}", "its agent is not attached", advice)
         question = NodeCall()
         question.CopyFrom(call)
-        question.call_id = self._hub.ids.new()
+        question.call_id = self._registry.ids.new()
         return await session.call(question, call_timeout_s(call) if timeout_s is None else timeout_s)
 
-    async def ask_all(self, nodes: Sequence[Node], call: NodeCall) -> list[NodeResponse]:
+    async def call_all(self, nodes: Sequence[Node], call: NodeCall) -> list[NodeResponse]:
         """Calls several nodes concurrently. Failures are returned as error results."""
         return list(await asyncio.gather(*(self._answer(node, call) for node in nodes)))
 

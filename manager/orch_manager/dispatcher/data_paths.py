@@ -10,7 +10,7 @@ from orch_proto.objects_pb2 import Node, NodeState
 from orch_proto.specs_pb2 import NODE_ROLE_MANAGER
 
 
-def why_taken(reader: StoreReader, node_id: str, address: str, source: str = "") -> str:
+def conflict_reason(reader: StoreReader, node_id: str, address: str, source: str = "") -> str:
     """Returns why a node cannot have a data-path address; empty if it can.
 
     A node that is up keeps its address. If it is down or known only from a backup, a machine that replaces it may take

@@ -30,7 +30,7 @@ def gets_traffic(task: Task) -> bool:
 
 
 def _is_on_network(task: Task) -> bool:
-    return task.status.state >= task_states.ASSIGNED and not task_states.has_ended(task)
+    return task.status.state >= task_states.ASSIGNED and not task_states.is_terminal(task)
 
 
 def describe(reader: StoreReader, service: Service) -> ServiceEndpoints:
@@ -64,10 +64,10 @@ def describe(reader: StoreReader, service: Service) -> ServiceEndpoints:
         node = reader.get(Node, task.node_id)
         # Tasks on an unreachable node may still be running, but traffic sent to them would be lost.
         if _is_on_network(task) and node is not None and task_states.node_is_up(node):
-            _know_left_networks(reader, task, described, on, short)
+            _add_former_networks(reader, task, described, on, short)
             _add_task(task, node, on)
     described.ingress_network_id = _ingress_network(reader, described)
-    if meshed_network(described):
+    if routing_mesh_network(described):
         nodes = (node.description.data_path_address for node in reader.all(Node))
         described.mesh_addresses.extend(sorted({address for address in nodes if address}))
     if any(network.spec.encrypted for each in on if (network := reader.get(Network, each)) is not None):
@@ -79,7 +79,7 @@ def describe(reader: StoreReader, service: Service) -> ServiceEndpoints:
     return described
 
 
-def _know_left_networks(
+def _add_former_networks(
     reader: StoreReader, task: Task, described: ServiceEndpoints, on: dict[str, ServiceOnNetwork], short: str
 ) -> None:
     """Adds networks that the service has left but that an old task is still attached to.
@@ -105,7 +105,7 @@ def _ingress_network(reader: StoreReader, described: ServiceEndpoints) -> str:
     return max(open_ones, key=lambda on: len(on.endpoints)).network_id if open_ones else ""
 
 
-def meshed_network(described: ServiceEndpoints) -> str:
+def routing_mesh_network(described: ServiceEndpoints) -> str:
     """Returns the network that every node needs for the service's ingress ports, or an empty string."""
     is_meshed = any(port.mode != PublishMode.PUBLISH_MODE_HOST for port in described.ports)
     return described.ingress_network_id if is_meshed else ""
@@ -132,7 +132,7 @@ def _add_task(task: Task, node: Node, on: dict[str, ServiceOnNetwork]) -> None:
             (there.endpoints if gets_traffic(task) else there.silent).append(endpoint)
 
 
-class EndpointBook:
+class EndpointCache:
     """A lazily filled cache of service endpoints, shared by all sessions."""
 
     def __init__(self, reader: StoreReader) -> None:
@@ -166,8 +166,8 @@ class EndpointBook:
 
 def changes_endpoints(old: Task | None, new: Task | None) -> bool:
     """Returns whether a task change affects its service's endpoints."""
-    return _part_in_network(old) != _part_in_network(new)
+    return _endpoint_state(old) != _endpoint_state(new)
 
 
-def _part_in_network(task: Task | None) -> tuple[bool, bool]:
+def _endpoint_state(task: Task | None) -> tuple[bool, bool]:
     return (_is_on_network(task), gets_traffic(task)) if task is not None else (False, False)

@@ -38,13 +38,13 @@ class Liveness:
         jitter_ms = min(defaults.HEARTBEAT_JITTER_MS, self._period_ms // 10)
         return int(self._period_ms + self._ids.uniform(-jitter_ms, jitter_ms))
 
-    def heard(self, node_id: str, now_s: float) -> bool:
+    def record_heartbeat(self, node_id: str, now_s: float) -> bool:
         """Records a heartbeat. Returns True if the deadline is new or earlier, so that timers need resetting."""
         before_s, due_s = self._due_s.get(node_id), now_s + self.grace_ms / 1000
         self._due_s[node_id] = due_s
         return before_s is None or due_s < before_s
 
-    def expect_first_word(self, node_id: str, now_s: float) -> None:
+    def expect_first_heartbeat(self, node_id: str, now_s: float) -> None:
         """Sets a longer initial deadline, after a leader change or for a node that has just joined."""
         self._due_s.setdefault(node_id, now_s + self._period_ms * defaults.HEARTBEAT_GRACE_PERIODS_UNKNOWN / 1000)
 

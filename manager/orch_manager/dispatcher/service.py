@@ -10,11 +10,11 @@ from typing import Any, Final
 import grpc.aio
 
 from orch_manager.dispatcher import statuses
-from orch_manager.dispatcher.assignments import in_messages
-from orch_manager.dispatcher.hub import Hub
+from orch_manager.dispatcher.assignments import split_into_messages
+from orch_manager.dispatcher.registry import SessionRegistry
 from orch_manager.dispatcher.session import END_OF_STREAM, AgentSession, ended_error
 from orch_manager.errors import translate_errors
-from orch_manager.forwarding.leader import Leader
+from orch_manager.forwarding.leader import LeaderTracker
 from orch_model.support import logs
 from orch_proto import defaults
 from orch_proto.dispatcher_pb2 import (
@@ -32,7 +32,7 @@ from orch_proto.dispatcher_pb2_grpc import DispatcherServicer
 from orch_proto.objects_pb2 import Cluster, Node
 from orch_rpc.authorization import current_call
 from orch_rpc.connection_limits import parse_peer
-from orch_rpc.errors import Cancelled, InvalidArgument, OrchError
+from orch_rpc.errors import Cancelled, InvalidArgument
 
 _log = logs.get("dispatcher")
 _Context = Any
@@ -47,29 +47,31 @@ _OPEN_TIMEOUT_S: Final = defaults.NODE_CALL_TIMEOUT_MS / 1000
 class _Stream:
     """One `Attach` call, served by a reader, a sender and a status writer."""
 
-    def __init__(self, hub: Hub, session: AgentSession, context: _Context, leader: Leader) -> None:
-        self._hub = hub
+    def __init__(
+        self, registry: SessionRegistry, session: AgentSession, context: _Context, leader: LeaderTracker
+    ) -> None:
+        self._registry = registry
         self._session = session
         self._leader = leader
-        self._told_managers: list[str] = []
+        self._sent_managers: list[str] = []
         self._context = context
         self._batches: asyncio.Queue[StatusBatch] = asyncio.Queue(maxsize=_WAITING_BATCHES)
-        self._held = ""
+        self._last_set_id = ""
         self._number = 0
         self._services_due_s = 0.0
         self._services_timer: asyncio.TimerHandle | None = None
 
     async def run(self, cluster_id: str, version: str) -> None:
         """Serves the stream until either side closes it or an error occurs."""
-        node = self._hub.store.get(Node, self._session.node_id)
-        self._told_managers = self._leader.addresses()
+        node = self._registry.store.get(Node, self._session.node_id)
+        self._sent_managers = self._leader.addresses()
         opened = SessionOpened(
             session_id=self._session.session_id,
-            heartbeat_period_ms=self._hub.liveness.next_period_ms(),
+            heartbeat_period_ms=self._registry.liveness.next_period_ms(),
             node=node,
             cluster_id=cluster_id,
             version=version,
-            managers=self._told_managers,
+            managers=self._sent_managers,
         )
         await self._write(ManagerMessage(opened=opened))
         workers = [
@@ -91,7 +93,7 @@ class _Stream:
                 raise error
 
     async def _write(self, message: ManagerMessage) -> None:
-        message.term = self._hub.store.term
+        message.term = self._registry.store.term
         await self._context.write(message)
 
     # ---- agent to manager ----
@@ -102,7 +104,7 @@ class _Stream:
             message = await self._context.read()
             if message is END_OF_STREAM:
                 return
-            self._hub.heard(node_id)
+            self._registry.record_heartbeat(node_id)
             kind = message.WhichOneof("message")
             if kind == "heartbeat":
                 self._session.send(ManagerMessage(heartbeat=self._heartbeat_ack(message.heartbeat.sequence)))
@@ -114,15 +116,15 @@ class _Stream:
                     )
                 await self._batches.put(message.statuses)
             elif kind == "description":
-                await self._hub.budget.admit_description(node_id, message.description)
+                await self._registry.budget.admit_description(node_id, message.description)
                 with translate_errors("cannot write the node's description"):
-                    await self._hub.describe(node_id, message.description)
+                    await self._registry.describe(node_id, message.description)
             elif kind == "call_result":
-                self._session.answered(message.call_result)
+                self._session.set_result(message.call_result)
             elif kind == "applied":
-                self._hub.confirmed(node_id, self._number_of(message.applied.assignments))
+                self._registry.confirmed(node_id, self._number_of(message.applied.assignments))
             elif kind == "leaving":
-                await self._hub.left(self._session, message.leaving.reason)
+                await self._registry.left(self._session, message.leaving.reason)
                 return
             elif kind == "open":
                 raise InvalidArgument(f"cannot serve node {node_id}", "the session is open already")
@@ -133,11 +135,11 @@ class _Stream:
         return int(number) if session_id == self._session.session_id and number.isdecimal() else 0
 
     def _heartbeat_ack(self, sequence: int) -> HeartbeatAck:
-        ack = HeartbeatAck(sequence=sequence, period_ms=self._hub.liveness.next_period_ms())
+        ack = HeartbeatAck(sequence=sequence, period_ms=self._registry.liveness.next_period_ms())
         managers = self._leader.addresses()
-        if managers != self._told_managers:
+        if managers != self._sent_managers:
             ack.managers.extend(managers)
-            self._told_managers = managers
+            self._sent_managers = managers
         return ack
 
     async def _write_statuses(self) -> None:
@@ -147,24 +149,24 @@ class _Stream:
             while not self._batches.empty() and len(batches) < _WAITING_BATCHES:
                 batches.append(self._batches.get_nowait())
             for batch in batches:
-                statuses.to_leader_time(batch, self._hub.clock.unix_ms())
+                statuses.to_leader_time(batch, self._registry.clock.unix_ms())
             updates = [update for batch in batches for update in batch.updates]
             made = [replacement for batch in batches for replacement in batch.replacements]
-            for part in statuses.split(self._hub.store, made, updates):
+            for part in statuses.split(self._registry.store, made, updates):
                 await self._commit_statuses(*part)
             for batch in batches:
                 self._session.send(ManagerMessage(status_ack=StatusAck(batch=batch.batch)))
 
     async def _commit_statuses(self, made: list[Replacement], updates: list[TaskStatusUpdate]) -> None:
-        node_id, store = self._session.node_id, self._hub.store
-        await self._hub.budget.admit_statuses(node_id, made, updates)
+        node_id, store = self._session.node_id, self._registry.store
+        await self._registry.budget.admit_statuses(node_id, made, updates)
         with translate_errors("cannot write the node's statuses"):
             taken = await store.update(
-                partial(statuses.take, node_id=node_id, replacements=made, updates=updates, term=store.term),
+                partial(statuses.apply_report, node_id=node_id, replacements=made, updates=updates, term=store.term),
                 reason="task statuses",
             )
         if taken.dropped:
-            self._hub.dropped_statuses.update(taken.dropped)
+            self._registry.dropped_statuses.update(taken.dropped)
             _log.debug("task.statuses_dropped", node=node_id, reasons=dict(taken.dropped))
         if made:
             _log.info("task.replacements_reported", node=node_id, count=len(made), refused=len(taken.refused))
@@ -188,35 +190,37 @@ class _Stream:
                 await self._send_assignments()
 
     async def _send_assignments(self) -> None:
-        complete = not self._held
+        complete = not self._last_set_id
         changes = self._changes(complete=complete)
-        all_told = not self._session.assignments.services_wait
-        confirm = all_told and self._hub.partings.told(self._session.node_id, self._number + 1)
+        all_told = not self._session.assignments.has_pending_services
+        confirm = all_told and self._registry.drains.mark_sent(self._session.node_id, self._number + 1)
         subnets = self._session.assignments.changed_subnets()
         policy = self._session.assignments.changed_policy()
         if not changes and subnets is None and policy is None and not complete and not confirm:
             return
         self._number += 1
         results_in = f"{self._session.session_id}-{self._number}"
-        for part in in_messages(changes, complete=complete, applies_to=self._held, results_in=results_in):
+        for part in split_into_messages(
+            changes, complete=complete, applies_to=self._last_set_id, results_in=results_in
+        ):
             part.confirm = confirm and not part.more
             if subnets is not None and not part.more:
                 part.cluster_subnets.CopyFrom(subnets)
             if policy is not None and not part.more:
                 part.policy.CopyFrom(policy)
             await self._write(ManagerMessage(assignments=part))
-        self._held = results_in
+        self._last_set_id = results_in
 
     def _changes(self, *, complete: bool) -> list[AssignmentChange]:
         """Returns the changes to send now, and sets a timer for deferred service changes."""
         session, loop = self._session, asyncio.get_running_loop()
         now_s = loop.time()
         due = complete or now_s >= self._services_due_s
-        told = due and session.assignments.services_wait
+        told = due and session.assignments.has_pending_services
         changes = session.assignments.changes(with_services=due)
         if told:
             self._services_due_s = now_s + _SERVICES_INTERVAL_S
-        if session.assignments.services_wait and self._services_timer is None:
+        if session.assignments.has_pending_services and self._services_timer is None:
             self._services_timer = loop.call_at(self._services_due_s, self._services_are_due)
         return changes
 
@@ -229,13 +233,13 @@ class DispatcherService(DispatcherServicer):
     """The gRPC servicer that agents attach to.
 
     Args:
-        hub: the agent sessions.
+        registry: the agent sessions.
         leader: used to redirect agents when this manager is not the leader.
         version: the orch version.
     """
 
-    def __init__(self, hub: Hub, leader: Leader, *, version: str) -> None:
-        self._hub = hub
+    def __init__(self, registry: SessionRegistry, leader: LeaderTracker, *, version: str) -> None:
+        self._registry = registry
         self._leader = leader
         self._version = version
 
@@ -251,31 +255,29 @@ class DispatcherService(DispatcherServicer):
             raise InvalidArgument("cannot attach", "the first message must be `open`", "use an agent of this version")
         opening = first.open
         current_call().require_node(opening.node_id)
-        if not self._hub.leading:
+        if not self._registry.is_leader:
             end = SessionEnd(reason="this manager is not the leader", reconnect=True)
-            await context.write(ManagerMessage(term=self._hub.store.term, end=with_leader(end, self._leader)))
+            await context.write(ManagerMessage(term=self._registry.store.term, end=with_leader(end, self._leader)))
             return
-        await self._hub.budget.admit_description(opening.node_id, opening.description)
+        await self._registry.budget.admit_description(opening.node_id, opening.description)
         with translate_errors(f"cannot attach node {opening.node_id}"):
-            session = await self._hub.register(
+            session = await self._registry.register(
                 opening.node_id, opening.description, parse_peer(context.peer())[0], opening.highest_term
             )
-        cluster = next(iter(self._hub.store.all(Cluster)), Cluster())
+        cluster = next(iter(self._registry.store.all(Cluster)), Cluster())
         try:
-            await _Stream(self._hub, session, context, self._leader).run(cluster.id, self._version)
-        except OrchError:
-            raise
+            await _Stream(self._registry, session, context, self._leader).run(cluster.id, self._version)
         except grpc.aio.UsageError:
             _log.debug("session.stream_closed", node=session.node_id)
         finally:
-            self._hub.unregister(session)
+            self._registry.unregister(session)
 
 
-def with_leader(end: SessionEnd, leader: Leader) -> SessionEnd:
+def with_leader(end: SessionEnd, leader: LeaderTracker) -> SessionEnd:
     """Returns a copy of the message with the addresses of the leader and the other managers."""
     told = SessionEnd()
     told.CopyFrom(end)
-    found = leader.where()
+    found = leader.locate()
     if found is not None:
         told.leader_address = found.address
     told.managers.extend(leader.addresses())

@@ -97,7 +97,7 @@ class AgentSession:
         finally:
             self._calls.pop(call.call_id, None)
 
-    def answered(self, result: NodeCallResult) -> None:
+    def set_result(self, result: NodeCallResult) -> None:
         """Completes a pending call. Late results are dropped."""
         answer = self._calls.get(result.call_id)
         if answer is not None and not answer.done():

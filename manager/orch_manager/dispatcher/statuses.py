@@ -12,7 +12,7 @@ from dataclasses import dataclass, field
 
 from orch_manager import task_states
 from orch_manager.clock import ID_LENGTH
-from orch_manager.control_loops.scheduler.constraints import first_broken
+from orch_manager.control_loops.scheduler.constraints import first_violated
 from orch_manager.store.store import Store
 from orch_manager.store.transaction import Transaction
 from orch_model import generic_resources, restart
@@ -45,7 +45,7 @@ def _convert_times(status: TaskStatus, convert: Callable[[int], int]) -> None:
         status.container.finished_at_unix_ms = convert(status.container.finished_at_unix_ms)
 
 
-def refusal(task: Task | None, update: TaskStatusUpdate, node_id: str) -> str:
+def drop_reason(task: Task | None, update: TaskStatusUpdate, node_id: str) -> str:
     """Returns why a status is dropped, as a metric label, or an empty string if it is accepted."""
     if task is None:
         return "unknown task"
@@ -56,7 +56,7 @@ def refusal(task: Task | None, update: TaskStatusUpdate, node_id: str) -> str:
     before, after = task.status.state, update.status.state
     if after < before:
         return "stale status"
-    if after != before and task_states.has_ended(task):
+    if after != before and task_states.is_terminal(task):
         return "task already finished"
     return "too large" if update.status.ByteSize() > defaults.BATCH_BYTES else ""
 
@@ -67,7 +67,7 @@ def apply(transaction: Transaction, node_id: str, updates: Iterable[TaskStatusUp
     edited: dict[str, Task] = {}
     for update in updates:
         current = edited.get(update.task_id) or transaction.get(Task, update.task_id)
-        why = refusal(current, update, node_id)
+        why = drop_reason(current, update, node_id)
         if why or current is None:
             dropped[why] += 1
             continue
@@ -93,7 +93,7 @@ def apply(transaction: Transaction, node_id: str, updates: Iterable[TaskStatusUp
     return dropped
 
 
-def adoption_refusal(transaction: Transaction, node_id: str, replacement: Replacement) -> str:
+def adoption_problem(transaction: Transaction, node_id: str, replacement: Replacement) -> str:
     """Returns why an agent's replacement task cannot be adopted, or an empty string."""
     task_id = replacement.task_id
     if len(task_id) != ID_LENGTH or not task_id.isalnum() or transaction.get(Task, task_id) is not None:
@@ -104,19 +104,19 @@ def adoption_refusal(transaction: Transaction, node_id: str, replacement: Replac
     service = transaction.get(Service, old.service_id)
     if service is None or service.pending_delete:
         return "its service is gone"
-    if not task_states.has_ended(old):
+    if not task_states.is_terminal(old):
         return "the replaced task has not finished"
-    return ("" if task_states.is_wanted(old) else _slot_refusal(transaction, old)) or _resource_refusal(
+    return ("" if task_states.should_run(old) else _slot_problem(transaction, old)) or _resource_problem(
         transaction, old
     )
 
 
-def _resource_refusal(transaction: Transaction, old: Task) -> str:
+def _resource_problem(transaction: Transaction, old: Task) -> str:
     """Returns why a replacement cannot inherit the generic resources of an ended task; empty if it can."""
     node = transaction.get(Node, old.node_id)
     if node is None or not old.assigned_resources:
         return ""
-    withdrawn = set() if task_states.is_wanted(old) else {rival.id for rival in _rivals(transaction, old)}
+    withdrawn = set() if task_states.should_run(old) else {rival.id for rival in _competing_tasks(transaction, old)}
     taken = [
         each
         for task in transaction.find(Task, node_id=node.id)
@@ -127,13 +127,13 @@ def _resource_refusal(transaction: Transaction, old: Task) -> str:
     return "" if is_free else "its generic resources were given to another task"
 
 
-def _slot_refusal(transaction: Transaction, old: Task) -> str:
+def _slot_problem(transaction: Transaction, old: Task) -> str:
     """Returns why a node cannot reclaim a slot that the leader has also refilled, or an empty string."""
     node = transaction.get(Node, old.node_id)
     if node is None or node.spec.availability == NODE_AVAILABILITY_DRAIN:
         return "its node is drained"
-    rivals = _rivals(transaction, old)
-    if any(first_broken(tuple(rival.spec.placement.constraints), node) for rival in rivals):
+    rivals = _competing_tasks(transaction, old)
+    if any(first_violated(tuple(rival.spec.placement.constraints), node) for rival in rivals):
         return "its node no longer meets the constraints"
     if not rivals:
         return "its slot was removed"
@@ -141,7 +141,7 @@ def _slot_refusal(transaction: Transaction, old: Task) -> str:
         return "its slot was given to another task"
     mine = {(attachment.network_id, address) for attachment in old.networks for address in attachment.addresses}
     for other in transaction.all(Task):
-        if not task_states.has_ended(other) and any(
+        if not task_states.is_terminal(other) and any(
             (attachment.network_id, address) in mine
             for attachment in other.networks
             for address in attachment.addresses
@@ -150,17 +150,17 @@ def _slot_refusal(transaction: Transaction, old: Task) -> str:
     return ""
 
 
-def _rivals(transaction: Transaction, old: Task) -> list[Task]:
+def _competing_tasks(transaction: Transaction, old: Task) -> list[Task]:
     """Returns the other live tasks in a task's slot."""
     return [
         task
         for task in transaction.find(Task, slot=(old.service_id, old.slot))
-        if task_states.is_wanted(task) and task.id != old.id and (task.slot or task.node_id == old.node_id)
+        if task_states.should_run(task) and task.id != old.id and (task.slot or task.node_id == old.node_id)
     ]
 
 
 @dataclass(slots=True)
-class Taken:
+class ReportResult:
     """The result of a report: dropped statuses by reason, and the tasks that the agent must stop."""
 
     dropped: Counter[str] = field(default_factory=Counter)
@@ -170,7 +170,7 @@ class Taken:
 def split(
     store: Store, replacements: Sequence[Replacement], updates: Sequence[TaskStatusUpdate]
 ) -> Iterator[tuple[list[Replacement], list[TaskStatusUpdate]]]:
-    """Splits a report into parts for `take`, by the size of the tasks that each part rewrites.
+    """Splits a report into parts for `apply_report`, by the size of the tasks that each part rewrites.
 
     A replacement stays with the status of the task that it replaces, and comes before its own status.
     """
@@ -190,19 +190,19 @@ def split(
         yield [made for made, _, _ in part if made is not None], [update for _, update, _ in part if update is not None]
 
 
-def take(
+def apply_report(
     transaction: Transaction,
     *,
     node_id: str,
     replacements: Sequence[Replacement],
     updates: Sequence[TaskStatusUpdate],
     term: int,
-) -> Taken:
+) -> ReportResult:
     """Writes statuses and adopts the agent's replacements in order, since each may replace the previous one.
 
     A task's final status is written before its replacement, which inherits its addresses.
     """
-    taken = Taken()
+    taken = ReportResult()
     latest = {update.task_id: update for update in updates}
     for replacement in replacements:
         known = transaction.get(Task, replacement.task_id)
@@ -211,18 +211,18 @@ def take(
         end = latest.pop(replacement.replaces, None)
         if end is not None:
             taken.dropped += apply(transaction, node_id, [end], term)
-        why = adoption_refusal(transaction, node_id, replacement)
+        why = adoption_problem(transaction, node_id, replacement)
         if why:
             taken.refused.append(replacement.task_id)
             taken.dropped[f"replacement: {why}"] += 1
             latest.pop(replacement.task_id, None)
             continue
         old = transaction.edit(Task, replacement.replaces)
-        if task_states.is_wanted(old):
+        if task_states.should_run(old):
             old.desired_state = task_states.SHUTDOWN
             transaction.update(old)
         else:
-            _withdraw(transaction, _rivals(transaction, old))
+            _withdraw(transaction, _competing_tasks(transaction, old))
         transaction.create(_adopted(old, replacement, transaction.now_unix_ms, term))
     taken.dropped += apply(transaction, node_id, latest.values(), term)
     return taken

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from typing import Final
 
 from orch_manager.clock import Clock
-from orch_manager.dispatcher.statuses import refusal
+from orch_manager.dispatcher.statuses import drop_reason
 from orch_manager.store.store import Store
 from orch_proto import defaults
 from orch_proto.dispatcher_pb2 import Replacement, TaskStatusUpdate
@@ -42,7 +42,7 @@ class WriteBudget:
         cost = sum(_WRITE_BYTES + self._store.size_of(Task, each.replaces) for each in replacements)
         for update in updates:
             task = self._store.get(Task, update.task_id)
-            if task is None or refusal(task, update, node_id) or update.status.state <= task.status.state:
+            if task is None or drop_reason(task, update, node_id) or update.status.state <= task.status.state:
                 cost += self._store.size_of(Task, update.task_id) + update.ByteSize()
         if cost:
             await self._spend(node_id, "task statuses", _WRITE_BYTES + cost)

@@ -14,8 +14,8 @@ from typing import Any, Final, NoReturn
 import grpc
 import grpc.aio
 
-from orch_manager.errors import NotLeading
-from orch_manager.forwarding.leader import Leader
+from orch_manager.errors import LeaderRequired
+from orch_manager.forwarding.leader import LeaderTracker
 from orch_manager.forwarding.methods import Method
 from orch_model.support import logs
 from orch_proto import defaults
@@ -28,16 +28,16 @@ from orch_rpc.tls_failures import never_connected
 _log = logs.get("forwarding")
 _Context = Any
 #: Serves a serialised request on this manager and returns the serialised response.
-Local = Callable[[bytes, _Context], Awaitable[bytes]]
+LocalHandler = Callable[[bytes, _Context], Awaitable[bytes]]
 #: A trailing metadata key that means the manager is not the leader and the call had no effect.
-NOT_LEADING: Final = "orch-not-leading"
-_FIRST_PAUSE_S: Final = 0.01
-_LAST_PAUSE_S: Final = 0.2
+NOT_LEADER_KEY: Final = "orch-not-leading"
+_MIN_BACKOFF_S: Final = 0.01
+_MAX_BACKOFF_S: Final = 0.2
 #: How long to wait for an in-flight response from a former leader.
-_LAST_WORD_S: Final = 1.0
+_FORMER_LEADER_WAIT_S: Final = 1.0
 
 
-class _NothingDone(Exception):  # noqa: N818 - named for what is certain
+class _RetryableError(Exception):
     """The call had no effect and can be retried."""
 
 
@@ -53,7 +53,7 @@ class Forwarder:
 
     def __init__(
         self,
-        leader: Leader,
+        leader: LeaderTracker,
         channels: ManagerChannels,
         *,
         on_call: Callable[[str], None] = lambda _path: None,
@@ -66,7 +66,7 @@ class Forwarder:
 
     # ---- unary calls ----
 
-    async def unary(self, method: Method, request: bytes, context: _Context, *, local: Local) -> bytes:
+    async def unary(self, method: Method, request: bytes, context: _Context, *, local: LocalHandler) -> bytes:
         """Runs a unary call on the leader, waiting briefly for one if necessary.
 
         Args:
@@ -80,40 +80,40 @@ class Forwarder:
             OutcomeUnknown: the connection to the leader was lost during a write.
         """
         until_s = asyncio.get_running_loop().time() + _bounded(self._wait_s, context.time_remaining())
-        pause_s = _FIRST_PAUSE_S
+        pause_s = _MIN_BACKOFF_S
         last_failure = ""
         while True:
             found = await self._leader.wait(until_s)
             if found is None:
-                raise self._leader.nobody_leads(_what(method), last_failure)
+                raise self._leader.no_leader_error(_failure_summary(method), last_failure)
             try:
                 if found.here:
                     return await local(request, context)
-                return await self._ask(method, found.address, request, context)
-            except (NotLeading, _NothingDone) as error:
+                return await self._call_leader(method, found.address, request, context)
+            except (LeaderRequired, _RetryableError) as error:
                 # The presumed leader has died, is not ready yet, or has been replaced.
                 _log.debug("forwarding.retrying", method=method.path, address=found.address, reason=error)
                 last_failure = " ".join(str(error).split())
                 await asyncio.sleep(pause_s)
-                pause_s = min(pause_s * 2, _LAST_PAUSE_S)
+                pause_s = min(pause_s * 2, _MAX_BACKOFF_S)
 
-    async def _ask(self, method: Method, address: str, request: bytes, context: _Context) -> bytes:
+    async def _call_leader(self, method: Method, address: str, request: bytes, context: _Context) -> bytes:
         self._on_call(method.path)
         call = self._channels.get(parse_address(address)).unary_unary(method.path, None, None)(
             request, timeout=context.time_remaining(), metadata=caller_of(context).to_metadata()
         )
         answer: asyncio.Future[bytes] = asyncio.ensure_future(call)
-        moved = asyncio.create_task(self._leader.moved_from(address), name="leader-moved")
+        moved = asyncio.create_task(self._leader.wait_until_replaced(address), name="leader-moved")
         try:
             await asyncio.wait((answer, moved), return_when=asyncio.FIRST_COMPLETED)
             # A partitioned leader never responds, but its connection stays open.
-            await asyncio.wait((answer,), timeout=_LAST_WORD_S)
+            await asyncio.wait((answer,), timeout=_FORMER_LEADER_WAIT_S)
             if not answer.done():
                 self._channels.drop(parse_address(address))
-                self._broke(method, address, "another manager has taken over")
+                self._raise_no_response(method, address, "another manager has taken over")
             return answer.result()
         except grpc.aio.AioRpcError as error:
-            await self._failed(method, address, error, context)
+            await self._raise_call_error(method, address, error, context)
         finally:
             moved.cancel()
             answer.cancel()
@@ -130,15 +130,15 @@ class Forwarder:
         until_s = asyncio.get_running_loop().time() + _bounded(self._wait_s, context.time_remaining())
         found = await self._leader.wait(until_s)
         if found is None:
-            raise self._leader.nobody_leads(_what(method))
+            raise self._leader.no_leader_error(_failure_summary(method))
         if found.here:
-            raise Unavailable(_what(method), "this manager has just become the leader", "try again")
+            raise Unavailable(_failure_summary(method), "this manager has just become the leader", "try again")
         self._on_call(method.path)
         call = self._channels.get(parse_address(found.address)).stream_stream(method.path, None, None)(
             requests, timeout=context.time_remaining(), metadata=caller_of(context).to_metadata()
         )
         # A frozen or partitioned leader leaves the stream open and silent.
-        moved = asyncio.create_task(self._leader.moved_from(found.address), name="leader-moved")
+        moved = asyncio.create_task(self._leader.wait_until_replaced(found.address), name="leader-moved")
         moved.add_done_callback(lambda _: call.cancel())
         try:
             async for answer in call:
@@ -153,47 +153,51 @@ class Forwarder:
             raise OutcomeUnknown(what, why, "check the state before repeating the command") from None
         except grpc.aio.AioRpcError as error:
             try:
-                await self._failed(method, found.address, error, context)
-            except _NothingDone as nothing:
-                raise Unavailable(_what(method), "the leader is changing; nothing was done", "try again") from nothing
+                await self._raise_call_error(method, found.address, error, context)
+            except _RetryableError as nothing:
+                raise Unavailable(
+                    _failure_summary(method), "the leader is changing; nothing was done", "try again"
+                ) from nothing
         finally:
             moved.cancel()
             call.cancel()
 
     # ---- error handling ----
 
-    async def _failed(self, method: Method, address: str, error: grpc.aio.AioRpcError, context: _Context) -> NoReturn:
+    async def _raise_call_error(
+        self, method: Method, address: str, error: grpc.aio.AioRpcError, context: _Context
+    ) -> NoReturn:
         """Raises the appropriate error for a failed call.
 
         Raises:
-            _NothingDone: the call had no effect.
+            _RetryableError: the call had no effect.
             OutcomeUnknown: the call may have taken effect.
             AbortError: the leader returned an error, which is passed on.
         """
         details = error.details() or ""
         trailing: Any = error.trailing_metadata() or ()
-        if any(key == NOT_LEADING for key, _ in trailing):
-            raise _NothingDone(details) from error
+        if any(key == NOT_LEADER_KEY for key, _ in trailing):
+            raise _RetryableError(details) from error
         if error.code() is not grpc.StatusCode.UNAVAILABLE or "\n" in details:
             # The error came from the leader, whose messages have three lines. Pass it on unchanged.
             await context.abort(error.code(), details)
         self._channels.drop(parse_address(address))
         if never_connected(details):
-            raise _NothingDone(details) from error
-        self._broke(method, address, "the connection was lost")
+            raise _RetryableError(details) from error
+        self._raise_no_response(method, address, "the connection was lost")
 
     @staticmethod
-    def _broke(method: Method, address: str, why: str) -> NoReturn:
+    def _raise_no_response(method: Method, address: str, why: str) -> NoReturn:
         """Raises the appropriate error for a call that got no response.
 
         Raises:
-            _NothingDone: the call was read-only.
+            _RetryableError: the call was read-only.
             OutcomeUnknown: the write may have been applied.
         """
         if method.repeatable:
-            raise _NothingDone(why)
+            raise _RetryableError(why)
         raise OutcomeUnknown(
-            _what(method),
+            _failure_summary(method),
             f"the leader ({address}) did not answer: {why}",
             "the change may have been applied: check the state before retrying",
         )
@@ -203,5 +207,5 @@ def _bounded(wait_s: float, remaining_s: float | None) -> float:
     return wait_s if remaining_s is None else min(wait_s, max(0.0, remaining_s * 0.9))
 
 
-def _what(method: Method) -> str:
+def _failure_summary(method: Method) -> str:
     return f"cannot forward {method.path.rpartition('/')[2]} to the leader"

@@ -12,10 +12,10 @@ from typing import TYPE_CHECKING, Any
 import grpc
 import grpc.aio
 
-from orch_manager.errors import NotLeading
-from orch_manager.forwarding.forwarder import NOT_LEADING, Forwarder
-from orch_manager.forwarding.leader import Leader
-from orch_manager.forwarding.leader_check import Voucher
+from orch_manager.errors import LeaderRequired
+from orch_manager.forwarding.forwarder import NOT_LEADER_KEY, Forwarder
+from orch_manager.forwarding.leader import LeaderTracker
+from orch_manager.forwarding.leader_check import LeaderCheck
 from orch_manager.forwarding.methods import METHODS, Method, ServedBy
 from orch_rpc.callers import FORWARDED_CALLER_KEY
 from orch_rpc.servers import with_behaviour
@@ -34,13 +34,13 @@ class ForwardingInterceptor(_Interceptor):
     Args:
         leader: tracks the current leader.
         forwarder: proxies calls to it.
-        voucher: confirms leadership for calls that are served locally.
+        leader_check: confirms leadership for calls that are served locally.
     """
 
-    def __init__(self, leader: Leader, forwarder: Forwarder, voucher: Voucher) -> None:
+    def __init__(self, leader: LeaderTracker, forwarder: Forwarder, leader_check: LeaderCheck) -> None:
         self._leader = leader
         self._forwarder = forwarder
-        self._voucher = voucher
+        self._leader_check = leader_check
 
     async def intercept_service(
         self,
@@ -50,47 +50,47 @@ class ForwardingInterceptor(_Interceptor):
         """The handler that serves the call."""
         local = await continuation(handler_call_details)
         method = METHODS.get(str(handler_call_details.method))
-        if local is None or method is None or method.place is ServedBy.HERE:
+        if local is None or method is None or method.served_by is ServedBy.HERE:
             return local
-        if method.vouched:
-            local = with_behaviour(local, lambda behaviour: self._voucher.vouched(method, behaviour))
+        if method.needs_leader_check:
+            local = with_behaviour(local, lambda behaviour: self._leader_check.wrap(method, behaviour))
         if any(key == FORWARDED_CALLER_KEY for key, _ in handler_call_details.invocation_metadata or ()):
             # Never forward a call twice, or it could loop between two managers.
-            return local if method.streams and self._leader.acts_here else _refusing(local, method, self._leader)
+            return local if method.streams and self._leader.is_local else _leader_only(local, method, self._leader)
         if method.streams:
-            return local if self._leader.acts_here else self._carried_stream(method)
-        return self._unary(local, method) if self._leader.acts_here else self._carried_unary(local, method)
+            return local if self._leader.is_local else self._forwarded_stream(method)
+        return self._unary(local, method) if self._leader.is_local else self._forwarded_unary(local, method)
 
     def _unary(self, local: Any, method: Method) -> Any:
         """Returns a local handler that falls back to forwarding if this manager has lost leadership."""
 
-        async def behave(request: Any, context: _Context) -> Any:
+        async def handle(request: Any, context: _Context) -> Any:
             try:
                 return await local.unary_unary(request, context)
-            except NotLeading:
+            except LeaderRequired:
                 answer = await self._forwarder.unary(
                     method, request.SerializeToString(), context, local=_as_bytes(local)
                 )
-                return method.answer_type.FromString(answer)
+                return method.response_type.FromString(answer)
 
         return grpc.unary_unary_rpc_method_handler(
-            behave,
+            handle,
             request_deserializer=local.request_deserializer,
             response_serializer=local.response_serializer,
         )
 
-    def _carried_unary(self, local: Any, method: Method) -> Any:
-        async def behave(request: bytes, context: _Context) -> bytes:
+    def _forwarded_unary(self, local: Any, method: Method) -> Any:
+        async def handle(request: bytes, context: _Context) -> bytes:
             return await self._forwarder.unary(method, request, context, local=_as_bytes(local))
 
-        return grpc.unary_unary_rpc_method_handler(behave)
+        return grpc.unary_unary_rpc_method_handler(handle)
 
-    def _carried_stream(self, method: Method) -> Any:
-        async def behave(requests: AsyncIterator[bytes], context: _Context) -> AsyncIterator[bytes]:
+    def _forwarded_stream(self, method: Method) -> Any:
+        async def handle(requests: AsyncIterator[bytes], context: _Context) -> AsyncIterator[bytes]:
             async for answer in self._forwarder.stream(method, requests, context):
                 yield answer
 
-        return grpc.stream_stream_rpc_method_handler(behave)
+        return grpc.stream_stream_rpc_method_handler(handle)
 
 
 def _as_bytes(local: Any) -> Callable[[bytes, _Context], Awaitable[bytes]]:
@@ -102,28 +102,28 @@ def _as_bytes(local: Any) -> Callable[[bytes, _Context], Awaitable[bytes]]:
     return answer
 
 
-def _refusing(local: Any, method: Method, leader: Leader) -> Any:
+def _leader_only(local: Any, method: Method, leader: LeaderTracker) -> Any:
     """Returns a handler for a forwarded call. A follower rejects the call and marks it as safe to retry."""
 
     async def refuse(context: _Context) -> None:
-        context.set_trailing_metadata(((NOT_LEADING, "1"),))
-        raise NotLeading(f"cannot serve {method.path.rpartition('/')[2]}")
+        context.set_trailing_metadata(((NOT_LEADER_KEY, "1"),))
+        raise LeaderRequired(f"cannot serve {method.path.rpartition('/')[2]}")
 
-    async def behave(request: Any, context: _Context) -> Any:
-        if not leader.acts_here:
+    async def handle(request: Any, context: _Context) -> Any:
+        if not leader.is_local:
             await refuse(context)
         try:
             return await local.unary_unary(request, context)
-        except NotLeading:
-            context.set_trailing_metadata(((NOT_LEADING, "1"),))
+        except LeaderRequired:
+            context.set_trailing_metadata(((NOT_LEADER_KEY, "1"),))
             raise
 
-    async def behave_streaming(_requests: AsyncIterator[bytes], context: _Context) -> AsyncIterator[bytes]:
+    async def handle_stream(_requests: AsyncIterator[bytes], context: _Context) -> AsyncIterator[bytes]:
         await refuse(context)
         yield b""
 
     if method.streams:
-        return grpc.stream_stream_rpc_method_handler(behave_streaming)
+        return grpc.stream_stream_rpc_method_handler(handle_stream)
     return grpc.unary_unary_rpc_method_handler(
-        behave, request_deserializer=local.request_deserializer, response_serializer=local.response_serializer
+        handle, request_deserializer=local.request_deserializer, response_serializer=local.response_serializer
     )

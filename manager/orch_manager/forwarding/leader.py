@@ -12,11 +12,11 @@ from orch_raft.engine import EngineStatus, Role
 from orch_rpc.errors import Unavailable
 
 #: A leader's address can arrive in a later log entry without a leadership event, so waiters also poll.
-_LOOK_AGAIN_S: Final = 0.05
+_POLL_S: Final = 0.05
 
 
 @dataclass(frozen=True, slots=True)
-class Whereabouts:
+class LeaderLocation:
     """The location of the leader."""
 
     #: Whether this manager is the leader and runs the control loops and dispatcher.
@@ -25,7 +25,7 @@ class Whereabouts:
     address: str = ""
 
 
-class Leader:
+class LeaderTracker:
     """This manager's view of the current leader.
 
     Args:
@@ -36,14 +36,14 @@ class Leader:
     def __init__(self, status: Callable[[], EngineStatus], *, clock: Clock) -> None:
         self._status = status
         self._clock = clock
-        self._acts_here = False
+        self._is_local = False
         self._lost_at_s: float | None = clock.monotonic_s()
         self._changed = asyncio.Event()
 
-    def changed(self, *, acts_here: bool) -> None:
+    def changed(self, *, is_local: bool) -> None:
         """Records a leader change, or that this manager has started or stopped its leader services."""
-        self._acts_here = acts_here
-        if acts_here or self._status().leader_id is not None:
+        self._is_local = is_local
+        if is_local or self._status().leader_id is not None:
             self._lost_at_s = None
         elif self._lost_at_s is None:
             self._lost_at_s = self._clock.monotonic_s()
@@ -51,19 +51,19 @@ class Leader:
         changed.set()
 
     @property
-    def acts_here(self) -> bool:
+    def is_local(self) -> bool:
         """Whether this manager is the leader and has started its leader services."""
-        return self._acts_here
+        return self._is_local
 
-    def where(self) -> Whereabouts | None:
+    def locate(self) -> LeaderLocation | None:
         """Returns the leader's location, or None if there is no leader or its address is unknown."""
         status = self._status()
-        if self._acts_here and status.role is Role.LEADER:
-            return Whereabouts(here=True)
+        if self._is_local and status.role is Role.LEADER:
+            return LeaderLocation(here=True)
         if status.leader_id is None or status.leader_id == status.member_id:
             return None
         address = next((member.address for member in status.members if member.raft_id == status.leader_id), "")
-        return Whereabouts(here=False, address=address) if address else None
+        return LeaderLocation(here=False, address=address) if address else None
 
     def missing_for_s(self) -> float:
         """Returns the seconds since the leader was lost, or 0 if there is one."""
@@ -73,39 +73,39 @@ class Leader:
         """Returns the addresses of all managers."""
         return [member.address for member in self._status().members if member.address]
 
-    async def wait(self, until_s: float) -> Whereabouts | None:
+    async def wait(self, until_s: float) -> LeaderLocation | None:
         """Waits for the leader's location. Returns None if it is still unknown at event loop time `until_s`."""
         loop = asyncio.get_running_loop()
         while True:
-            changed, found = self._changed, self.where()
+            changed, found = self._changed, self.locate()
             if found is not None or self._status().failure or loop.time() >= until_s:
                 return found
             await self._wait_for(changed, until_s)
 
-    async def moved_from(self, address: str) -> None:
+    async def wait_until_replaced(self, address: str) -> None:
         """Waits until a manager other than the one at `address` is the leader."""
         while True:
-            changed, found = self._changed, self.where()
+            changed, found = self._changed, self.locate()
             if found is not None and (found.here or found.address != address):
                 return
             await self._wait_for(changed)
 
     async def changes(self, *, known: bool) -> None:
         """Waits until the leader is lost if `known` is set, or until one is found otherwise."""
-        while (self.where() is not None) is known:
+        while (self.locate() is not None) is known:
             # Polling is needed only while the address is unknown.
             await (self._changed.wait() if known else self._wait_for(self._changed))
 
     async def _wait_for(self, changed: asyncio.Event, until_s: float | None = None) -> None:
         """Waits for a leader change or for the next poll."""
-        look_again_s = asyncio.get_running_loop().time() + _LOOK_AGAIN_S
+        look_again_s = asyncio.get_running_loop().time() + _POLL_S
         try:
             async with asyncio.timeout_at(look_again_s if until_s is None else min(look_again_s, until_s)):
                 await changed.wait()
         except TimeoutError:
             pass
 
-    def nobody_leads(self, what: str, last_failure: str = "") -> Unavailable:
+    def no_leader_error(self, what: str, last_failure: str = "") -> Unavailable:
         """Returns the error for a call that could not reach a leader.
 
         Args:
@@ -115,7 +115,7 @@ class Leader:
         if failure := self._status().failure:
             why = f"this manager is shutting down ({failure}); nothing was changed"
             return Unavailable(what, why, "repeat the command on another manager")
-        found = self.where()
+        found = self.locate()
         if found is not None:
             reason = f" ({last_failure})" if last_failure else ""
             why = f"the leader ({found.address or 'this manager'}) does not answer{reason}; nothing was changed"

@@ -11,7 +11,7 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from typing import Any, Final
 
-from orch_manager.errors import NotLeading, translate_errors
+from orch_manager.errors import LeaderRequired, translate_errors
 from orch_manager.forwarding.methods import Method
 from orch_manager.store.writes import observed_writes
 from orch_proto import defaults
@@ -19,12 +19,12 @@ from orch_raft.engine import EngineStatus, Role
 from orch_rpc.errors import OrchError, OutcomeUnknown, Unauthenticated, Unavailable
 
 _LIMIT_S: Final = defaults.LEADER_WAIT_MS / 1000
-_Behaviour = Callable[[Any, Any], Awaitable[Any]]
+_Handler = Callable[[Any, Any], Awaitable[Any]]
 #: Errors that do not depend on the stored state.
-_SAY_NOTHING: Final = (Unavailable, OutcomeUnknown, Unauthenticated)
+_STATELESS_ERRORS: Final = (Unavailable, OutcomeUnknown, Unauthenticated)
 
 
-class Voucher:
+class LeaderCheck:
     """A wrapper for handlers that confirms leadership before they respond.
 
     Args:
@@ -36,7 +36,7 @@ class Voucher:
         self._status = status
         self._read_barrier = read_barrier
 
-    def vouched(self, method: Method, behaviour: _Behaviour) -> _Behaviour:
+    def wrap(self, method: Method, behaviour: _Handler) -> _Handler:
         """Wraps a handler so that leadership is confirmed whenever it writes nothing."""
 
         async def answer(request: Any, context: Any) -> Any:
@@ -44,7 +44,7 @@ class Voucher:
             with observed_writes() as writes:
                 try:
                     reply = await behaviour(request, context)
-                except _SAY_NOTHING:
+                except _STATELESS_ERRORS:
                     raise
                 except OrchError:
                     if not writes.any:
@@ -60,7 +60,7 @@ class Voucher:
         """Confirms that this manager is still the leader in `term`.
 
         Raises:
-            NotLeading: it has lost leadership.
+            LeaderRequired: it has lost leadership.
             Unavailable: no quorum responded.
         """
         what = f"cannot serve {method.path.rpartition('/')[2]}"
@@ -73,4 +73,4 @@ class Voucher:
             raise Unavailable(what, why, "try again soon, and check the managers with orch cluster info") from error
         status = self._status()
         if status.role is not Role.LEADER or status.term != term:
-            raise NotLeading(what)
+            raise LeaderRequired(what)

@@ -30,13 +30,12 @@ class Method:
 
     #: The gRPC path, such as "/orch.v1.Control/Get".
     path: str
-    place: ServedBy
+    served_by: ServedBy
     #: Whether the method is read-only and can be retried after a lost connection.
     repeatable: bool
     #: Whether leadership must be confirmed before a response that involved no write.
-    vouched: bool
-    request_type: type[Message]
-    answer_type: type[Message]
+    needs_leader_check: bool
+    response_type: type[Message]
     #: Whether the method streams in either direction.
     streams: bool
 
@@ -87,12 +86,12 @@ _LEADER_WRITES: Final = (
 
 
 #: Methods whose response comes from nodes or from Raft membership instead of the store.
-_NOT_OF_THE_STORE: Final = frozenset(
+_NO_LEADER_CHECK: Final = frozenset(
     ("Control/Logs", "Control/CallNodes", "Control/Exec", "Control/SendToNode", "Raft/Join", "Raft/Leave")
 )
 
 
-def _methods_of_the_contract() -> dict[str, MethodDescriptor]:
+def _declared_methods() -> dict[str, MethodDescriptor]:
     return {
         f"{service.name}/{method.name}": method
         for file in (control_pb2, dispatcher_pb2, ca_pb2, raft_pb2)
@@ -102,9 +101,9 @@ def _methods_of_the_contract() -> dict[str, MethodDescriptor]:
 
 
 def _table() -> dict[str, Method]:
-    contract = _methods_of_the_contract()
+    contract = _declared_methods()
     table = {}
-    for names, place, repeatable in (
+    for names, served_by, repeatable in (
         (_HERE, ServedBy.HERE, True),
         (_LEADER_READS, ServedBy.LEADER, True),
         (_LEADER_WRITES, ServedBy.LEADER, False),
@@ -114,10 +113,9 @@ def _table() -> dict[str, Method]:
             path = f"/{described.containing_service.full_name}/{described.name}"
             table[path] = Method(
                 path,
-                place,
+                served_by,
                 repeatable,
-                place is ServedBy.LEADER and name not in _NOT_OF_THE_STORE,
-                message_factory.GetMessageClass(described.input_type),
+                served_by is ServedBy.LEADER and name not in _NO_LEADER_CHECK,
                 message_factory.GetMessageClass(described.output_type),
                 bool(described.client_streaming or described.server_streaming),
             )

@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Collection
 from typing import Final
 
-from orch_manager.members.view import leads, members_of
+from orch_manager.members.view import is_leader, members_of
 from orch_model.support import logs
 from orch_proto import defaults
 from orch_raft.core.ready import RefusalReason
@@ -16,14 +16,14 @@ from orch_raft.errors import MembershipError
 _log = logs.get("members")
 _TIMEOUT_S: Final = defaults.PROPOSAL_TIMEOUT_MS / 1000
 #: How long a change waits for the one before it, and for a new leader's first entry.
-_TURN_S: Final = 5.0
+_RETRY_TIMEOUT_S: Final = 5.0
 _PAUSE_S: Final = 0.02
-_HAND_OVER_S: Final = 2.0
+_TRANSFER_TIMEOUT_S: Final = 2.0
 #: Refusals that are temporary.
-_PASSING: Final = (RefusalReason.CHANGE_IN_FLIGHT, RefusalReason.TERM_NOT_COMMITTED)
+_TRANSIENT: Final = (RefusalReason.CHANGE_IN_FLIGHT, RefusalReason.TERM_NOT_COMMITTED)
 
 
-class Changes:
+class MembershipChanger:
     """The serialised access to membership changes of a consensus engine."""
 
     def __init__(self, engine: ConsensusEngine) -> None:
@@ -31,19 +31,19 @@ class Changes:
         #: Must be held from reading the membership until the change is applied.
         self.lock = asyncio.Lock()
 
-    async def make(self, action: MembershipAction, member: Member) -> None:
+    async def apply(self, action: MembershipAction, member: Member) -> None:
         """Applies one membership change. The caller must hold the lock.
 
         Raises:
             MembershipError: the change was rejected and had no effect.
             ProposalError: leadership was lost, or the outcome is unknown.
         """
-        until_s = asyncio.get_running_loop().time() + _TURN_S
+        until_s = asyncio.get_running_loop().time() + _RETRY_TIMEOUT_S
         while True:
             try:
                 await self._engine.change_membership(MembershipChange(action, member), timeout_s=_TIMEOUT_S)
             except MembershipError as error:
-                passing = any(reason.value in str(error) for reason in _PASSING)
+                passing = any(reason.value in str(error) for reason in _TRANSIENT)
                 if not passing or asyncio.get_running_loop().time() >= until_s:
                     raise
                 await asyncio.sleep(_PAUSE_S)
@@ -51,11 +51,11 @@ class Changes:
                 _log.info("membership.changed", action=action.value, node=member.node_id, address=member.address)
                 return
 
-    async def hand_over(self, *, unwanted: Collection[str] = ()) -> bool:
+    async def transfer_leadership(self, *, excluded: Collection[str] = ()) -> bool:
         """Transfers leadership to the most up-to-date voter. Returns False on a follower or without a candidate.
 
         Args:
-            unwanted: the IDs of nodes that must not become leader.
+            excluded: the IDs of nodes that must not become leader.
 
         Raises:
             MembershipError: the transfer timed out.
@@ -67,11 +67,11 @@ class Changes:
             if each.votes
             and each.reachable
             and each.member.raft_id != status.member_id
-            and each.member.node_id not in unwanted
+            and each.member.node_id not in excluded
         ]
-        if not leads(status) or not able:
+        if not is_leader(status) or not able:
             return False
         best = max(able, key=lambda each: each.match)
-        await self._engine.transfer_leadership(best.member.raft_id, timeout_s=_HAND_OVER_S)
+        await self._engine.transfer_leadership(best.member.raft_id, timeout_s=_TRANSFER_TIMEOUT_S)
         _log.info("leader.transferred", node=best.member.node_id)
         return True

@@ -5,11 +5,11 @@ from __future__ import annotations
 import asyncio
 from typing import Any, Final
 
-from orch_manager.errors import NotLeading, translate_errors
-from orch_manager.forwarding.leader import Leader
+from orch_manager.errors import LeaderRequired, translate_errors
+from orch_manager.forwarding.leader import LeaderTracker
 from orch_manager.members import quorum
-from orch_manager.members.changes import Changes
-from orch_manager.members.roles import Roles, is_wanted_manager
+from orch_manager.members.changes import MembershipChanger
+from orch_manager.members.roles import Roles, should_be_manager
 from orch_manager.store.store import Store
 from orch_manager.store.transaction import Transaction
 from orch_model.support import logs
@@ -45,8 +45,8 @@ class MembershipHandler:
     def __init__(
         self,
         store: Store,
-        leader: Leader,
-        changes: Changes,
+        leader: LeaderTracker,
+        changes: MembershipChanger,
         roles: Roles,
         *,
         channels: ManagerChannels,
@@ -69,12 +69,12 @@ class MembershipHandler:
         """
         what = f"cannot admit node {request.node_id} to the managers"
         current_call().require_node(request.node_id)
-        if not self._leader.acts_here:
-            raise NotLeading(what)
+        if not self._leader.is_local:
+            raise LeaderRequired(what)
         if not 0 < request.raft_id < 1 << 63:
             raise InvalidArgument(what, "the request has no valid member ID", "use a manager of this version")
         node = self._store.get(Node, request.node_id)
-        if not is_wanted_manager(node):
+        if not should_be_manager(node):
             raise FailedPrecondition(what, "its desired role is not manager", f"orch node promote {request.node_id}")
         address = _reachable_address(request.address, context, what)
         member = Member(request.raft_id, request.node_id, str(address), Suffrage.LEARNER)
@@ -103,18 +103,18 @@ class MembershipHandler:
             )
         await self._dial_back(member.raft_id, address, what)
         if known is not None:
-            await self._changes.make(MembershipAction.UPDATE_ADDRESS, member)
+            await self._changes.apply(MembershipAction.UPDATE_ADDRESS, member)
             return
         for other in status.members:
             if other.node_id == member.node_id:
                 # The node has lost its state, so its earlier acknowledgements no longer hold.
-                why = self._roles.removal_refusal(self._store, member.node_id)
+                why = self._roles.removal_problem(self._store, member.node_id)
                 if why:
                     raise FailedPrecondition(
                         what, f"its former member cannot be removed: {why}", "restore the unreachable managers"
                     )
-                await self._changes.make(MembershipAction.REMOVE, other)
-        await self._changes.make(MembershipAction.ADD_LEARNER, member)
+                await self._changes.apply(MembershipAction.REMOVE, other)
+        await self._changes.apply(MembershipAction.ADD_LEARNER, member)
 
     async def _dial_back(self, raft_id: int, address: Address, what: str) -> None:
         """Checks that a joining manager is reachable. An unreachable member would endanger the quorum."""
@@ -132,7 +132,7 @@ class MembershipHandler:
 
     def _joined(self, raft_id: int) -> raft.RaftJoinResponse:
         members = self._store.engine.status().members
-        answer = raft.RaftJoinResponse(raft_id=raft_id, advice=quorum.advice(len(members)))
+        answer = raft.RaftJoinResponse(raft_id=raft_id, advice=quorum.size_warning(len(members)))
         for member in members:
             answer.membership.members.add(
                 raft_id=member.raft_id,
@@ -156,7 +156,7 @@ class MembershipHandler:
         current_call().require_node(member.node_id)
 
         def write(transaction: Transaction) -> None:
-            why = self._roles.removal_refusal(transaction, member.node_id)
+            why = self._roles.removal_problem(transaction, member.node_id)
             if why:
                 raise FailedPrecondition(what, why, "restore the unreachable managers or add new ones first")
             if transaction.get(Node, member.node_id) is not None:

@@ -17,15 +17,15 @@ from orch_rpc.errors import OrchError, rpc_errors
 from orch_rpc.tls import ManagerChannels
 
 _log = logs.get("members")
-_FIRST_PAUSE_S: Final = 0.1
-_LAST_PAUSE_S: Final = 3.0
+_MIN_BACKOFF_S: Final = 0.1
+_MAX_BACKOFF_S: Final = 3.0
 #: How long an admitted manager waits for the leader's first message before retrying.
 _ADMITTED_S: Final = 3.0
 _POLL_S: Final = 0.02
 _CALL_TIMEOUT_S: Final = defaults.RPC_TIMEOUT_MS / 1000
 
 
-class Joining:
+class JoinClient:
     """The client side of joining the Raft group.
 
     Args:
@@ -65,7 +65,7 @@ class Joining:
 
     async def run(self) -> None:
         """Retries until this manager is a member with its current address, or knows no manager to contact."""
-        pause_s = _FIRST_PAUSE_S
+        pause_s = _MIN_BACKOFF_S
         turn = 0
         while not self._is_done():
             managers = self._managers()
@@ -74,17 +74,17 @@ class Joining:
             address = managers[turn % len(managers)]
             turn += 1
             try:
-                await self._ask(address)
+                await self._request_join(address)
             except OrchError as error:
                 _log.warning("membership.join_failed", manager=address, reason=error)
                 self._channels.drop(address)
             else:
-                if await self._settled():
+                if await self._wait_until_member():
                     return
             await asyncio.sleep(pause_s)
-            pause_s = min(pause_s * 2, _LAST_PAUSE_S)
+            pause_s = min(pause_s * 2, _MAX_BACKOFF_S)
 
-    async def _ask(self, address: Address) -> None:
+    async def _request_join(self, address: Address) -> None:
         request = RaftJoinRequest(
             node_id=self._node_id, address=str(self._address), raft_id=self._engine.status().member_id
         )
@@ -94,7 +94,7 @@ class Joining:
         if answer.advice:
             _log.warning("membership.size_discouraged", advice=answer.advice)
 
-    async def _settled(self) -> bool:
+    async def _wait_until_member(self) -> bool:
         deadline_s = asyncio.get_running_loop().time() + _ADMITTED_S
         while not self._is_done():
             if asyncio.get_running_loop().time() > deadline_s:

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from typing import Final
 
 #: More managers slow down every write for little extra safety (CIS benchmark 7.1).
-MOST_ADVISED: Final = 7
+MAX_RECOMMENDED: Final = 7
 
 
 @dataclass(frozen=True, slots=True)
@@ -26,14 +26,14 @@ def quorum(voters: int) -> int:
     return voters // 2 + 1
 
 
-def tolerates(managers: Iterable[MemberStatus]) -> int:
+def failure_tolerance(managers: Iterable[MemberStatus]) -> int:
     """Returns how many more managers can fail, counting unreachable ones as failed. Never negative."""
     voters = [manager for manager in managers if manager.votes]
     reachable = sum(1 for manager in voters if manager.reachable)
     return max(0, reachable - quorum(len(voters))) if voters else 0
 
 
-def removal_refusal(managers: Iterable[MemberStatus], raft_id: int) -> str:
+def removal_problem(managers: Iterable[MemberStatus], raft_id: int) -> str:
     """Returns why a manager cannot be removed or demoted, or an empty string.
 
     A quorum of the remaining managers must be reachable (SwarmKit: CanRemoveMember).
@@ -55,10 +55,10 @@ def removal_refusal(managers: Iterable[MemberStatus], raft_id: int) -> str:
     return ""
 
 
-def advice(voters: int) -> str:
+def size_warning(voters: int) -> str:
     """Returns a warning if the number of managers is even or too high, or an empty string."""
-    if voters > MOST_ADVISED:
-        return f"{voters} managers: every write waits for {quorum(voters)} of them; use at most {MOST_ADVISED}"
+    if voters > MAX_RECOMMENDED:
+        return f"{voters} managers: every write waits for {quorum(voters)} of them; use at most {MAX_RECOMMENDED}"
     if voters % 2:
         return ""
     lost = voters - quorum(voters)

@@ -10,8 +10,8 @@ from __future__ import annotations
 
 from typing import Final
 
-from orch_manager.members.changes import Changes
-from orch_manager.members.roles import Roles, is_wanted_manager
+from orch_manager.members.changes import MembershipChanger
+from orch_manager.members.roles import Roles, should_be_manager
 from orch_manager.members.view import MemberView, members_of
 from orch_manager.store.errors import StoreError
 from orch_manager.store.store import Store
@@ -28,7 +28,7 @@ _PERIOD_S: Final = 0.5
 _SHORT_PERIOD_S: Final = 0.05
 
 
-class MemberKeeper:
+class MembershipReconciler:
     """The leader's loop that promotes and removes Raft members.
 
     Args:
@@ -37,11 +37,11 @@ class MemberKeeper:
         roles: compares desired roles with Raft membership.
     """
 
-    def __init__(self, store: Store, changes: Changes, roles: Roles) -> None:
+    def __init__(self, store: Store, changes: MembershipChanger, roles: Roles) -> None:
         self._store = store
         self._changes = changes
         self._roles = roles
-        self._told: dict[str, str] = {}
+        self._logged_problems: dict[str, str] = {}
 
     async def run(self) -> None:
         """Reconciles until cancelled.
@@ -53,7 +53,7 @@ class MemberKeeper:
         try:
             while True:
                 try:
-                    await self._once()
+                    await self._reconcile()
                 except (MembershipError, ProposalOutcomeUnknown, ProposalQueueFull, StoreError) as error:
                     _log.warning("membership.reconcile_failed", reason=error)
                 learns = any(not each.votes for each in members_of(self._store.engine))
@@ -61,51 +61,51 @@ class MemberKeeper:
         finally:
             signal.close()
 
-    async def _once(self) -> None:
+    async def _reconcile(self) -> None:
         if not self._store.all(Cluster):
             return  # the cluster is still being bootstrapped
         await self._write_nodes()
         async with self._changes.lock:
             for each in members_of(self._store.engine):
-                await self._keep(each)
+                await self._reconcile_member(each)
         await self._write_nodes()
 
     # ---- membership ----------------------------------------------------------------------------------
 
-    async def _keep(self, each: MemberView) -> None:
+    async def _reconcile_member(self, each: MemberView) -> None:
         """Promotes or removes one member as needed."""
         member = each.member
         progress = {peer.raft_id: peer for peer in self._store.engine.status().peers}.get(member.raft_id)
-        if is_wanted_manager(self._store.get(Node, member.node_id)):
+        if should_be_manager(self._store.get(Node, member.node_id)):
             if not each.votes and progress is not None and progress.caught_up:
-                await self._changes.make(MembershipAction.PROMOTE, member)
+                await self._changes.apply(MembershipAction.PROMOTE, member)
             return
-        why = self._roles.removal_refusal(self._store, member.node_id)
+        why = self._roles.removal_problem(self._store, member.node_id)
         if why:
-            if self._told.get(member.node_id) != why:
+            if self._logged_problems.get(member.node_id) != why:
                 _log.warning("membership.demotion_blocked", node=member.node_id, reason=why)
-            self._told[member.node_id] = why
+            self._logged_problems[member.node_id] = why
             return
-        self._told.pop(member.node_id, None)
-        if each.leads:
-            unwanted = {node.id for node in self._store.all(Node) if not is_wanted_manager(node)}
-            await self._changes.hand_over(unwanted=unwanted)
+        self._logged_problems.pop(member.node_id, None)
+        if each.is_leader:
+            excluded = {node.id for node in self._store.all(Node) if not should_be_manager(node)}
+            await self._changes.transfer_leadership(excluded=excluded)
             return
-        await self._changes.make(MembershipAction.REMOVE, member)
+        await self._changes.apply(MembershipAction.REMOVE, member)
 
     # ---- node objects ----
 
     async def _write_nodes(self) -> None:
         """Updates the effective role and manager status of each node."""
         members = {each.member.node_id: each for each in members_of(self._store.engine)}
-        wrong = [node.id for node in self._store.all(Node) if _as_it_should_be(node, members.get(node.id)) is not None]
+        wrong = [node.id for node in self._store.all(Node) if _corrected_node(node, members.get(node.id)) is not None]
         if not wrong:
             return
 
         def write(transaction: Transaction) -> None:
             for node_id in wrong:
                 node = transaction.get(Node, node_id)
-                right = _as_it_should_be(node, members.get(node_id)) if node is not None else None
+                right = _corrected_node(node, members.get(node_id)) if node is not None else None
                 if right is not None:
                     edited = transaction.edit(Node, node_id)
                     edited.role = right.role
@@ -117,10 +117,10 @@ class MemberKeeper:
         await self._store.update(write, reason="managers")
 
 
-def _as_it_should_be(node: Node, member: MemberView | None) -> Node | None:
+def _corrected_node(node: Node, member: MemberView | None) -> Node | None:
     """Returns the correct role and manager status for a node, or None if it is up to date."""
     right = Node()
-    if member is not None or is_wanted_manager(node):
+    if member is not None or should_be_manager(node):
         right.role = NodeRole.NODE_ROLE_MANAGER
     else:
         right.role = NodeRole.NODE_ROLE_WORKER
@@ -130,7 +130,7 @@ def _as_it_should_be(node: Node, member: MemberView | None) -> Node | None:
             ManagerStatus(
                 raft_id=member.member.raft_id,
                 address=member.member.address,
-                leader=member.leads,
+                leader=member.is_leader,
                 reachability=reachable,
             )
         )

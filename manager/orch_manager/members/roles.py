@@ -10,7 +10,7 @@ from orch_proto.specs_pb2 import NodeRole
 from orch_raft.engine import ConsensusEngine
 
 
-def is_wanted_manager(node: Node | None) -> bool:
+def should_be_manager(node: Node | None) -> bool:
     """Returns whether a node exists and its desired role is manager."""
     if node is None:
         return False
@@ -27,7 +27,7 @@ class Roles:
         """Returns a node's Raft member, or None for a worker."""
         return next((each for each in members_of(self._engine) if each.member.node_id == node_id), None)
 
-    def removal_refusal(self, reader: StoreReader, node_id: str) -> str:
+    def removal_problem(self, reader: StoreReader, node_id: str) -> str:
         """Returns why a manager cannot leave Raft now, or an empty string.
 
         Managers that are already being demoted count as removed.
@@ -36,14 +36,14 @@ class Roles:
         if member is None:
             return ""
         staying = [
-            each.as_manager
+            each.quorum_status
             for each in members_of(self._engine)
-            if each.member.node_id == node_id or is_wanted_manager(reader.get(Node, each.member.node_id))
+            if each.member.node_id == node_id or should_be_manager(reader.get(Node, each.member.node_id))
         ]
-        return quorum.removal_refusal(staying, member.member.raft_id)
+        return quorum.removal_problem(staying, member.member.raft_id)
 
     @staticmethod
     def advice(reader: StoreReader) -> list[str]:
         """Returns warnings about the desired number of managers."""
-        unwise = quorum.advice(sum(1 for node in reader.all(Node) if is_wanted_manager(node)))
+        unwise = quorum.size_warning(sum(1 for node in reader.all(Node) if should_be_manager(node)))
         return [unwise] if unwise else []

@@ -13,7 +13,7 @@ class MemberView:
     """A Raft member and its replication status."""
 
     member: Member
-    leads: bool
+    is_leader: bool
     #: Whether it responded within an election timeout. A follower sets this only for itself and the leader.
     reachable: bool
     #: The last index known to be on its disk, or 0 if unknown.
@@ -25,7 +25,7 @@ class MemberView:
         return self.member.suffrage is Suffrage.VOTER
 
     @property
-    def as_manager(self) -> MemberStatus:
+    def quorum_status(self) -> MemberStatus:
         """The fields needed for quorum arithmetic."""
         return MemberStatus(self.member.raft_id, votes=self.votes, reachable=self.reachable)
 
@@ -37,13 +37,13 @@ def members_of(engine: ConsensusEngine) -> list[MemberView]:
     views = []
     for member in status.members:
         peer = peers.get(member.raft_id)
-        leads = member.raft_id == status.leader_id
+        is_leader = member.raft_id == status.leader_id
         if member.raft_id == status.member_id:
-            views.append(MemberView(member, leads, reachable=True, match=status.last_index))
+            views.append(MemberView(member, is_leader, reachable=True, match=status.last_index))
         elif peer is not None:
-            views.append(MemberView(member, leads, peer.reachable, peer.match_index))
+            views.append(MemberView(member, is_leader, peer.reachable, peer.match_index))
         else:
-            views.append(MemberView(member, leads, reachable=leads, match=0))
+            views.append(MemberView(member, is_leader, reachable=is_leader, match=0))
     return views
 
 
@@ -52,6 +52,6 @@ def own_member(status: EngineStatus) -> Member | None:
     return next((member for member in status.members if member.raft_id == status.member_id), None)
 
 
-def leads(status: EngineStatus) -> bool:
+def is_leader(status: EngineStatus) -> bool:
     """Whether this member is the leader, as Raft sees it."""
     return status.role is Role.LEADER

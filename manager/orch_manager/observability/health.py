@@ -12,7 +12,7 @@ import grpc.aio
 from grpc_health.v1 import health_pb2, health_pb2_grpc
 from grpc_health.v1.health import aio as health_aio  # type: ignore[attr-defined]  # the stubs leave it out
 
-from orch_manager.forwarding.leader import Leader
+from orch_manager.forwarding.leader import LeaderTracker
 
 CONTROL: Final = "orch.v1.Control"
 _SERVING: Final = health_pb2.HealthCheckResponse.SERVING
@@ -22,7 +22,7 @@ _NOT_SERVING: Final = health_pb2.HealthCheckResponse.NOT_SERVING
 class Health:
     """The health servicer, which reflects whether a leader is known."""
 
-    def __init__(self, leader: Leader) -> None:
+    def __init__(self, leader: LeaderTracker) -> None:
         self._leader = leader
         self._servicer = health_aio.HealthServicer()
 
@@ -34,7 +34,7 @@ class Health:
         """Keeps the health status up to date until cancelled."""
         await self._servicer.set("", _SERVING)
         while True:
-            known = self._leader.where() is not None
+            known = self._leader.locate() is not None
             await self._servicer.set(CONTROL, _SERVING if known else _NOT_SERVING)
             await self._leader.changes(known=known)
 

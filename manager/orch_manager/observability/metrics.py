@@ -236,7 +236,7 @@ class StateCollector:
         oldest_ms, now_ms = 0, self._clock.unix_ms()
         for task in self._store.all(Task):
             counted[task_states.state_name(task.status.state)] += 1
-            if task.status.state <= task_states.PENDING and task_states.is_wanted(task):
+            if task.status.state <= task_states.PENDING and task_states.should_run(task):
                 oldest_ms = max(oldest_ms, now_ms - task.meta.created_at_unix_ms)
         for state, count in counted.items():
             family.add_metric([state], count)
@@ -270,7 +270,7 @@ class StateCollector:
             alive = sum(
                 1
                 for task in reader.find(Task, service_id=service.id)
-                if task.status.state == task_states.RUNNING and task_states.is_wanted(task)
+                if task.status.state == task_states.RUNNING and task_states.should_run(task)
             )
             running.add_metric(named, alive)
             if service.update_status.state:
@@ -309,7 +309,11 @@ class StateCollector:
             ("orch_raft_last_index", "Index of the last entry of the log.", status.last_index),
             ("orch_raft_snapshot_index", "Index of the newest snapshot.", status.last_snapshot_index),
             ("orch_raft_proposals_pending", "Writes waiting to be committed.", status.waiting_proposals),
-            ("orch_raft_tolerates", "Further manager failures tolerated (leader only).", _tolerates(self._store)),
+            (
+                "orch_raft_failure_tolerance",
+                "Further manager failures tolerated (leader only).",
+                _failure_tolerance(self._store),
+            ),
         ):
             yield GaugeMetricFamily(name, text, value=float(value))
         role = GaugeMetricFamily("orch_raft_role", "1 for the role of this manager.", labels=["role"])
@@ -334,5 +338,5 @@ class StateCollector:
         yield reach
 
 
-def _tolerates(store: Store) -> int:
-    return quorum.tolerates(each.as_manager for each in members_of(store.engine))
+def _failure_tolerance(store: Store) -> int:
+    return quorum.failure_tolerance(each.quorum_status for each in members_of(store.engine))

@@ -56,7 +56,7 @@ async def run(store: Store) -> None:
             if isinstance(event, Resync):
                 _log.warning("transitions.missed", index=event.index)
             else:
-                _tell(event)
+                _log_event(event)
                 _audit_rejection(store, event)
 
 
@@ -66,8 +66,8 @@ def _audit_rejection(store: Store, event: Event) -> None:
     if (
         not isinstance(old, Task)
         or not isinstance(task, Task)
-        or task_states.has_ended(old)
-        or not task_states.failed(task)
+        or task_states.is_terminal(old)
+        or not task_states.has_failed(task)
     ):
         return
     if task.status.state == task_states.REJECTED or task.status.reason in (FAILURE_REASON_MOUNT, FAILURE_REASON_START):
@@ -76,7 +76,7 @@ def _audit_rejection(store: Store, event: Event) -> None:
         record_refusal("Node/StartTask", caller, f"task {task.id} of service {task.service_name}", task.status.error)
 
 
-def _tell(event: Event) -> None:
+def _log_event(event: Event) -> None:
     old, new = event.old, event.new
     if isinstance(new, Task) or isinstance(old, Task):
         _task_line(old if isinstance(old, Task) else None, new if isinstance(new, Task) else None)

@@ -9,7 +9,7 @@ from typing import Any, Final, TypeVar
 
 import grpc.aio
 
-from orch_manager.dispatcher.hub import Hub
+from orch_manager.dispatcher.registry import SessionRegistry
 from orch_manager.dispatcher.session import END_OF_STREAM
 from orch_model.support import logs
 from orch_proto import defaults
@@ -68,11 +68,11 @@ class Relay:
 
     # ---- the node's side -----------------------------------------------------------------------------
 
-    async def next_down(self) -> RelayDown:
+    async def next_input(self) -> RelayDown:
         """The next frame for the node."""
         return await self._down.get()
 
-    async def take_up(self, output: RelayOutput) -> None:
+    async def put_output(self, output: RelayOutput) -> None:
         """Queues a frame from the node."""
         await _put_unless(self._up, output, self.done)
 
@@ -98,14 +98,14 @@ async def _put_unless(queue: asyncio.Queue[_Frame], item: _Frame, over: asyncio.
 class RelayBroker:
     """The broker that requests relays over agent sessions and serves `Relay.Open`."""
 
-    def __init__(self, hub: Hub) -> None:
-        self._hub = hub
+    def __init__(self, registry: SessionRegistry) -> None:
+        self._registry = registry
         self._relays: dict[str, Relay] = {}
 
     def is_awaited(self, node_id: str) -> bool:
         """Whether a node counts as ready but has not connected to this leader yet."""
-        node = self._hub.store.get(Node, node_id)
-        return node is not None and node.status.state == NODE_STATE_READY and node_id not in self._hub.sessions
+        node = self._registry.store.get(Node, node_id)
+        return node is not None and node.status.state == NODE_STATE_READY and node_id not in self._registry.sessions
 
     @asynccontextmanager
     async def open(self, node_id: str, call: RelayCall) -> AsyncIterator[Relay]:
@@ -115,13 +115,13 @@ class RelayBroker:
             Unavailable: the node is not attached or does not open the stream in time.
             ResourceExhausted: too many relays are open.
         """
-        session = self._hub.sessions.get(node_id)
+        session = self._registry.sessions.get(node_id)
         if session is None:
             advice = "check that orchd is running there: orch node ls"
             raise Unavailable(f"cannot reach node {node_id}", "its agent is not attached", advice)
         if len(self._relays) >= _MAX_RELAYS:
             raise ResourceExhausted(f"cannot reach node {node_id}", f"{_MAX_RELAYS} streams are open", "close some")
-        relay = Relay(self._hub.ids.new(), node_id, call)
+        relay = Relay(self._registry.ids.new(), node_id, call)
         self._relays[relay.relay_id] = relay
         try:
             session.send(ManagerMessage(relay=RelayDirective(relay_id=relay.relay_id)))
@@ -181,9 +181,9 @@ class RelayBroker:
             if message is END_OF_STREAM:
                 return
             if message.WhichOneof("message") == "output":
-                await relay.take_up(message.output)
+                await relay.put_output(message.output)
 
     @staticmethod
     async def _pump_down(relay: Relay, context: _Context) -> None:
         while True:
-            await context.write(await relay.next_down())
+            await context.write(await relay.next_input())

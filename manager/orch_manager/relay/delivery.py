@@ -10,7 +10,7 @@ from typing import Final
 from orch_manager import task_states
 from orch_manager.dispatcher.calls import NodeCallClient
 from orch_manager.relay.broker import RelayBroker
-from orch_manager.relay.grants import Errands
+from orch_manager.relay.grants import NodeGrants
 from orch_manager.store.store import Store
 from orch_model.image_mounts import all_images
 from orch_model.platforms import can_run, normal_architecture
@@ -37,14 +37,14 @@ class ImageDelivery:
         store: the cluster state.
         broker: opens a relay to the source node.
         calls: finds the nodes that have an image.
-        errands: the fetches that nodes have been granted.
+        grants: the fetches that nodes have been granted.
     """
 
-    def __init__(self, store: Store, broker: RelayBroker, calls: NodeCallClient, errands: Errands) -> None:
+    def __init__(self, store: Store, broker: RelayBroker, calls: NodeCallClient, grants: NodeGrants) -> None:
         self._store = store
         self._broker = broker
         self._calls = calls
-        self._errands = errands
+        self._grants = grants
 
     async def fetch(self, request: FetchImageRequest) -> AsyncIterator[FetchImagePart]:
         """Streams an image archive from the first node that can supply it.
@@ -97,18 +97,18 @@ class ImageDelivery:
             raise InvalidArgument(what, f"its name is longer than {_REFERENCE_CHARACTERS} characters")
         if len(request.chains_here) > defaults.FETCH_CHAINS_MAX:
             raise InvalidArgument(what, f"the request lists more than {defaults.FETCH_CHAINS_MAX} layers")
-        if self._errands.fetches(request.node_id, request.image_id):
+        if self._grants.may_fetch(request.node_id, request.image_id):
             return
         for task in self._store.find(Task, node_id=request.node_id):
             digests = [each.image_digest for each in all_images(task.spec.container)]
-            if request.image_id in digests and task_states.is_wanted(task):
+            if request.image_id in digests and task_states.should_run(task):
                 return
         raise PermissionDenied(what, f"no task on node {request.node_id} runs it")
 
     async def _tag_time(self, request: FetchImageRequest) -> int:
         """When the requested tag was last assigned to the requested image, in Unix milliseconds; 0 if never."""
         question = NodeCall(image_inspect=ImageInspectCall(reference=request.reference))
-        answers = await self._calls.ask_all(self._calls.ready_nodes(), question)
+        answers = await self._calls.call_all(self._calls.ready_nodes(), question)
         images = [answer.result.image_inspect.image for answer in answers]
         tagged = [image for image in images if image.id == request.image_id and not image.unconfirmed]
         return max((image.tagged_at_unix_ms or 1 for image in tagged), default=0)  # older versions kept no times
@@ -116,19 +116,19 @@ class ImageDelivery:
     async def _holders(self, request: FetchImageRequest) -> list[NodeResponse]:
         nodes = [node for node in self._calls.ready_nodes() if node.id != request.node_id]
         question = NodeCall(image_inspect=ImageInspectCall(reference=request.image_id))
-        answers = await self._calls.ask_all(nodes, question)
+        answers = await self._calls.call_all(nodes, question)
         asks = self._store.get(Node, request.node_id)
         wanted = normal_architecture(asks.description.platform.architecture) if asks is not None else ""
 
         preferred = {
             normal_architecture(platform.architecture)
             for task in self._store.find(Task, node_id=request.node_id)
-            if task.spec.container.image_digest == request.image_id and task_states.is_wanted(task)
+            if task.spec.container.image_digest == request.image_id and task_states.should_run(task)
             for platform in task.spec.placement.platforms
         } or {wanted}
         answers = sorted(answers, key=lambda one: one.result.image_inspect.image.platform.architecture not in preferred)
 
-        def is_right(image: ImageSummary) -> bool:
+        def is_usable(image: ImageSummary) -> bool:
             # A digest resolves to a different image on each platform, so the receiver verifies it.
             if "@" in request.image_id:
                 return not wanted or can_run(wanted, image.platform.architecture)
@@ -137,5 +137,5 @@ class ImageDelivery:
         return [
             answer
             for answer in answers
-            if answer.result.HasField("image_inspect") and is_right(answer.result.image_inspect.image)
+            if answer.result.HasField("image_inspect") and is_usable(answer.result.image_inspect.image)
         ]

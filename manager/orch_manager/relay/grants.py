@@ -12,28 +12,28 @@ from orch_proto.node_pb2 import RelayCall
 _BUILD: Final = "build"
 
 
-class Errands:
+class NodeGrants:
     """The active grants. They are kept in the leader's memory, because it relays every such call."""
 
     def __init__(self) -> None:
-        self._now: Counter[tuple[str, str]] = Counter()
+        self._active: Counter[tuple[str, str]] = Counter()
 
     @contextmanager
-    def told(self, node_id: str, call: RelayCall) -> Iterator[None]:
+    def granted(self, node_id: str, call: RelayCall) -> Iterator[None]:
         """Grants a node the access that a call needs, for the duration of the context."""
-        errand = node_id, _BUILD if call.HasField("image_build") else call.image_fetch.image_id
-        self._now[errand] += 1
+        grant = node_id, _BUILD if call.HasField("image_build") else call.image_fetch.image_id
+        self._active[grant] += 1
         try:
             yield
         finally:
-            self._now[errand] -= 1
-            if not self._now[errand]:
-                del self._now[errand]
+            self._active[grant] -= 1
+            if not self._active[grant]:
+                del self._active[grant]
 
-    def fetches(self, node_id: str, image_id: str) -> bool:
+    def may_fetch(self, node_id: str, image_id: str) -> bool:
         """Returns whether a node has a grant to fetch an image."""
-        return (node_id, image_id) in self._now
+        return (node_id, image_id) in self._active
 
-    def builds(self, node_id: str) -> bool:
+    def may_build(self, node_id: str) -> bool:
         """Returns whether a node has a grant for a build."""
-        return (node_id, _BUILD) in self._now
+        return (node_id, _BUILD) in self._active

@@ -38,7 +38,7 @@ class LineMerger:
         """Whether all streams have closed and all lines have been taken."""
         return not self._open and not self._held
 
-    def begin(self, node_id: str) -> None:
+    def add_stream(self, node_id: str) -> None:
         """Registers a stream from a node."""
         self._open[node_id] += 1
 

@@ -7,10 +7,10 @@ from collections.abc import AsyncIterator
 from typing import Any
 
 from orch_manager.relay.broker import RelayBroker
-from orch_manager.relay.build_login import build_login
+from orch_manager.relay.build_credentials import build_credentials
 from orch_manager.relay.delivery import ImageDelivery
-from orch_manager.relay.grants import Errands
-from orch_manager.relay.wanted_images import wanted_images
+from orch_manager.relay.grants import NodeGrants
+from orch_manager.relay.images_in_use import images_in_use
 from orch_manager.store.store import Store
 from orch_proto.dispatcher_pb2 import (
     BuildLoginRequest,
@@ -30,14 +30,14 @@ class RelayService(RelayServicer):
         store: the cluster state.
         broker: serves `Open`.
         delivery: serves `FetchImage`.
-        errands: the builds that nodes have been granted.
+        grants: the builds that nodes have been granted.
     """
 
-    def __init__(self, store: Store, broker: RelayBroker, delivery: ImageDelivery, errands: Errands) -> None:
+    def __init__(self, store: Store, broker: RelayBroker, delivery: ImageDelivery, grants: NodeGrants) -> None:
         self._store = store
         self._broker = broker
         self._delivery = delivery
-        self._errands = errands
+        self._grants = grants
 
     async def Open(self, request_iterator: Any, context: Any) -> None:  # type: ignore[override]  # grpc.aio serves coroutines too
         """Connects an agent's stream to the waiting caller."""
@@ -52,9 +52,9 @@ class RelayService(RelayServicer):
     async def WantedImages(self, request: WantedImagesRequest, context: Any) -> WantedImagesResponse:
         """Returns which of a node's images the cluster still uses."""
         del context
-        return wanted_images(self._store, request)
+        return images_in_use(self._store, request)
 
     async def BuildLogin(self, request: BuildLoginRequest, context: Any) -> RegistryLogin:
         """Returns registry credentials for a build."""
         del context
-        return build_login(self._store, self._errands, request)
+        return build_credentials(self._store, self._grants, request)

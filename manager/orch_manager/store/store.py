@@ -21,7 +21,7 @@ from orch_manager.store.snapshot import read_snapshot, snapshot_writer
 from orch_manager.store.tables import State, StoreReader
 from orch_manager.store.transaction import PendingState, Transaction
 from orch_manager.store.watch import ChangeFeed, ChangeSignal, Watch
-from orch_manager.store.writes import note_write
+from orch_manager.store.writes import record_write
 from orch_model.support import logs
 from orch_proto.defaults import (
     ENTRY_BYTES,
@@ -68,7 +68,7 @@ class _Batch:
     #: Their serialised changes.
     transactions: list[bytes] = field(default_factory=list)
     #: The results of read-only updates that saw uncommitted changes. They are delivered after the commit.
-    answers: list[tuple[_Update, Any, Exception | None]] = field(default_factory=list)
+    deferred_results: list[tuple[_Update, Any, Exception | None]] = field(default_factory=list)
     #: The total size of the transactions.
     size_bytes: int = 0
     #: How many objects they change.
@@ -79,9 +79,9 @@ class _Batch:
     def answer(self, update: _Update, result: Any, error: Exception | None = None) -> None:
         """Delivers the outcome of a read-only update, or defers it if it depends on uncommitted changes."""
         if self.transactions:
-            self.answers.append((update, result, error))
+            self.deferred_results.append((update, result, error))
         else:
-            _tell(update, result, error)
+            _resolve(update, result, error)
 
 
 class Store:
@@ -176,9 +176,9 @@ class Store:
         """Waits until reads are linearizable. Raises ProposalError if that cannot be confirmed."""
         return await self.engine.read_barrier()
 
-    def check_unedited(self) -> None:
+    def check_unmodified(self) -> None:
         """Raises ObjectMutated if `verify` is set and any object was modified in place."""
-        self._state.check_unedited()
+        self._state.check_unmodified()
 
     # ---- watching --------------------------------------------------------------------------------
 
@@ -245,7 +245,7 @@ class Store:
         finally:
             timer.cancel()
         if update.wrote:
-            note_write()
+            record_write()
         return result
 
     def _expire(self, update: _Update, timeout_s: float) -> None:
@@ -325,23 +325,23 @@ class Store:
             if isinstance(error, ProposalOutcomeUnknown):
                 self._run_again(batch)
                 await self._settle()
-            for update, _, _ in batch.answers:
+            for update, _, _ in batch.deferred_results:
                 _fail(update, error)
             return
         assert isinstance(applied.result, tuple)
         for update, refusal in zip(batch.updates, applied.result, strict=True):
             update.wrote = refusal is None
-            _tell(update, update.result, refusal)
+            _resolve(update, update.result, refusal)
         if any(refusal is not None for refusal in applied.result):
             self._run_again(batch)
-        for update, result, refusal in batch.answers:
-            _tell(update, result, refusal)
+        for update, result, refusal in batch.deferred_results:
+            _resolve(update, result, refusal)
 
     def _run_again(self, batch: _Batch) -> None:
         """Requeues the read-only updates that depended on changes which may not have been committed."""
-        for update, _, _ in reversed(batch.answers):
+        for update, _, _ in reversed(batch.deferred_results):
             self._waiting.appendleft(update)
-        batch.answers.clear()
+        batch.deferred_results.clear()
 
     async def _settle(self) -> None:
         """Waits until a write with an unknown outcome has been either applied or lost.
@@ -401,7 +401,7 @@ class Store:
         return install
 
 
-def _tell(update: _Update, result: Any, error: BaseException | None) -> None:
+def _resolve(update: _Update, result: Any, error: BaseException | None) -> None:
     if error is not None:
         _fail(update, error)
     elif not update.done.done():

@@ -101,7 +101,7 @@ class State:
     """The committed state, with one table per kind.
 
     Args:
-        verify: keep a digest of each object, so that `check_unedited` can detect in-place changes.
+        verify: keep a digest of each object, so that `check_unmodified` can detect in-place changes.
     """
 
     def __init__(self, *, verify: bool = False) -> None:
@@ -139,7 +139,7 @@ class State:
         """Returns the number of objects of each kind."""
         return {kind: len(self.tables[kind].objects) for kind in KINDS}
 
-    def check_unedited(self, kinds: Iterable[Kind] = KINDS) -> None:
+    def check_unmodified(self, kinds: Iterable[Kind] = KINDS) -> None:
         """Checks for in-place changes. Does nothing unless `verify` is set.
 
         Raises:

@@ -73,7 +73,7 @@ class PendingState:
             table.put(item)
         return undo
 
-    def take_back(self, undo: "Undo") -> None:
+    def revert(self, undo: "Undo") -> None:
         """Reverts a `set`. Changes must be reverted in reverse order."""
         table = self._tables[undo.kind]
         if undo.item is None:
@@ -106,7 +106,7 @@ class Transaction(PendingState):
     """
 
     def __init__(self, batch: PendingState, now_unix_ms: int) -> None:
-        self._base, self._tables, self._covered = batch._base, batch._tables, batch._covered
+        self._base, self._tables, self._covered = batch._base, batch._tables, batch._covered  # noqa: SLF001
         self.now_unix_ms = now_unix_ms
         self.changes = StoreChanges()
         #: The leader's term, for the task statuses that the control loops write.
@@ -216,7 +216,7 @@ class Transaction(PendingState):
     def roll_back(self) -> None:
         """Reverts every write. Called by the store."""
         while self._undo:
-            self.take_back(self._undo.pop())
+            self.revert(self._undo.pop())
 
     def _stage(self, kind: Kind, object_id: str, item: StoreObject | None) -> None:
         previous = self.get(kind, object_id)

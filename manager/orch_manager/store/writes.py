@@ -14,22 +14,22 @@ class Writes:
     any: bool = False
 
 
-_of_this_call: ContextVar[Writes | None] = ContextVar("writes", default=None)
+_current_writes: ContextVar[Writes | None] = ContextVar("writes", default=None)
 
 
 @contextmanager
 def observed_writes() -> Iterator[Writes]:
     """Tracks the writes of this context and of the asyncio tasks that it spawns."""
     writes = Writes()
-    token = _of_this_call.set(writes)
+    token = _current_writes.set(writes)
     try:
         yield writes
     finally:
-        _of_this_call.reset(token)
+        _current_writes.reset(token)
 
 
-def note_write() -> None:
+def record_write() -> None:
     """Records a write in the current context."""
-    writes = _of_this_call.get()
+    writes = _current_writes.get()
     if writes is not None:
         writes.any = True

@@ -22,7 +22,7 @@ def verdict(*slots: list[TaskState.ValueType], max_attempts: int = 0) -> Service
             task = task_states.new_task(job, slot, task_id=f"{slot}-{number}", now_ms=0, term=0)
             task.status.state, task.restart_count = state, number
             task.status.unschedulable = state == task_states.PENDING
-            task.desired_state = task_states.SHUTDOWN if task_states.has_ended(task) else task_states.RUNNING
+            task.desired_state = task_states.SHUTDOWN if task_states.is_terminal(task) else task_states.RUNNING
             tasks.append(task)
     monitor = TaskMonitor()
     monitor.evaluate([job], {}, now_s=0, now_unix_s=0)

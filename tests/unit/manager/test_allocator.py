@@ -9,14 +9,14 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from orch_manager.control_loops.allocator.addresses import (
-    AddressBook,
-    NetworkBook,
-    NoAddress,
+    AllocationError,
+    NetworkAllocations,
+    SubnetAllocations,
     check_subnet,
     choose_subnet,
 )
 from orch_manager.control_loops.allocator.planning import unique_local_pool
-from orch_manager.control_loops.allocator.ports import PortBook
+from orch_manager.control_loops.allocator.ports import PortAllocations
 from orch_proto.types_pb2 import IpamPool, PortConfig, PublishMode
 
 _INGRESS = PublishMode.PUBLISH_MODE_INGRESS
@@ -27,7 +27,7 @@ _HOST = PublishMode.PUBLISH_MODE_HOST
 @given(st.lists(st.tuples(st.booleans(), st.integers(0, 40)), max_size=200))
 def test_no_address_has_two_owners(steps: list[tuple[bool, int]]) -> None:
     """Any sequence of taking and giving back: addresses lie in the subnet, differ, and are never the gateway."""
-    book = AddressBook(IpamPool(subnet="10.1.2.0/27", gateway="10.1.2.1"))
+    book = SubnetAllocations(IpamPool(subnet="10.1.2.0/27", gateway="10.1.2.1"))
     held: dict[str, str] = {}
     for take, number in steps:
         owner = f"task {number}"
@@ -37,7 +37,7 @@ def test_no_address_has_two_owners(steps: list[tuple[bool, int]]) -> None:
             continue
         try:
             address = book.allocate(owner)
-        except NoAddress:
+        except AllocationError:
             assert len(held) == 29
             continue
         assert held.setdefault(owner, address) == address
@@ -48,13 +48,13 @@ def test_no_address_has_two_owners(steps: list[tuple[bool, int]]) -> None:
 
 def test_an_address_that_came_back_is_given_out_as_late_as_possible() -> None:
     """A client that still speaks to a dead task's address must not reach its successor at once."""
-    book = AddressBook(IpamPool(subnet="10.1.2.0/28", gateway="10.1.2.1"))
+    book = SubnetAllocations(IpamPool(subnet="10.1.2.0/28", gateway="10.1.2.1"))
     first = book.allocate("a")
     book.release("a")
     others = [book.allocate(f"b{number}") for number in range(12)]
     assert first not in others
     assert book.allocate("c") == first
-    with pytest.raises(NoAddress, match="no free address in"):
+    with pytest.raises(AllocationError, match="no free address in"):
         book.allocate("d")
 
 
@@ -73,15 +73,15 @@ def test_chosen_subnets_never_overlap(lengths: list[int]) -> None:
 def test_a_subnet_avoids_the_hosts_own_addresses_and_an_empty_pool_says_so() -> None:
     """A network over a host's address would cut the host off."""
     assert str(choose_subnet(["10.0.0.0/8"], 24, [], avoid=["10.0.0.17"])) == "10.0.1.0/24"
-    with pytest.raises(NoAddress, match=r"no free subnet of /24 in 10.0.0.0/24"):
+    with pytest.raises(AllocationError, match=r"no free subnet of /24 in 10.0.0.0/24"):
         choose_subnet(["10.0.0.0/24"], 24, [ipaddress.IPv4Network("10.0.0.0/25")])
-    with pytest.raises(NoAddress, match=r"overlaps 10.0.0.0/25 of network front"):
+    with pytest.raises(AllocationError, match=r"overlaps 10.0.0.0/25 of network front"):
         check_subnet("10.0.0.0/24", [("front", ipaddress.IPv4Network("10.0.0.0/25"))])
 
 
 def test_an_ingress_port_has_one_owner_and_dynamic_ones_differ() -> None:
     """A second service is refused the port by name of the owner; dynamic ports are kept and never given twice."""
-    book = PortBook()
+    book = PortAllocations()
     ports, why = book.allocate("one", [PortConfig(target_port=80, published_port=80, mode=_INGRESS)], [])
     assert [port.published_port for port in ports] == [80]
     assert not why
@@ -101,7 +101,7 @@ def test_an_ingress_port_has_one_owner_and_dynamic_ones_differ() -> None:
 def test_a_port_of_the_mesh_is_taken_on_every_node() -> None:
     """So it excludes one in host mode, and the other way round; two in host mode may stand on different nodes."""
     host, ingress = (PortConfig(target_port=80, published_port=80, mode=mode) for mode in (_HOST, _INGRESS))
-    book = PortBook()
+    book = PortAllocations()
     assert book.allocate("one", [host], []) == ([host], "")
     assert book.allocate("two", [host], []) == ([host], "")
     assert book.allocate("three", [ingress], [])[1] == "port 80/tcp is published by service one"
@@ -118,7 +118,7 @@ def test_an_interface_may_have_any_address() -> None:
         return PortConfig(target_port=80, published_port=80, mode=_INGRESS, host_ip=host_ip)
 
     def exclude(one: PortConfig, other: PortConfig) -> bool:
-        book = PortBook()
+        book = PortAllocations()
         book.hold("a", [one])
         return bool(book.owner_of(other))
 
@@ -139,10 +139,10 @@ def test_ipv6_subnets_and_addresses_are_given_out_as_those_of_ipv4() -> None:
     second = choose_subnet([pool], 64, [first])
     assert first.prefixlen == 64
     assert not first.overlaps(second)
-    with pytest.raises(NoAddress, match="no free subnet of /64"):
+    with pytest.raises(AllocationError, match="no free subnet of /64"):
         choose_subnet([str(first)], 64, [first])
     gateway = str(first.network_address + 1)
-    book = NetworkBook(
+    book = NetworkAllocations(
         [IpamPool(subnet="10.1.2.0/28", gateway="10.1.2.1"), IpamPool(subnet=str(first), gateway=gateway)]
     )
     ipv4, ipv6 = book.allocate("a")
@@ -159,5 +159,5 @@ def test_ipv6_subnets_and_addresses_are_given_out_as_those_of_ipv4() -> None:
 @pytest.mark.parametrize("text", ["fe80::/64", "ff02::/64", "169.254.7.0/24", "127.0.0.0/16"])
 def test_subnets_with_a_meaning_of_their_own_are_refused(text: str) -> None:
     """Link-local, loopback and multicast addresses are for no task."""
-    with pytest.raises(NoAddress, match="has a meaning of its own"):
+    with pytest.raises(AllocationError, match="is reserved for special use"):
         check_subnet(text, ())

@@ -6,8 +6,8 @@ import contextvars
 
 import pytest
 
-from orch_manager.relay.build_login import build_login
-from orch_manager.relay.grants import Errands
+from orch_manager.relay.build_credentials import build_credentials
+from orch_manager.relay.grants import NodeGrants
 from orch_manager.store.tables import State
 from orch_model.registries import login_name
 from orch_proto.dispatcher_pb2 import BuildLoginRequest
@@ -35,26 +35,28 @@ def state() -> State:
     return made
 
 
-def asked(state: State, errands: Errands, node_id: str, *, by: str = "", image: str = "base:1") -> str:
+def asked(state: State, grants: NodeGrants, node_id: str, *, by: str = "", image: str = "base:1") -> str:
     def ask() -> str:
         calling_as(Caller(CallerKind.WORKER, by or node_id, "cluster1"))
-        return build_login(state, errands, BuildLoginRequest(node_id=node_id, reference=f"{HOST}/{image}")).username
+        return build_credentials(
+            state, grants, BuildLoginRequest(node_id=node_id, reference=f"{HOST}/{image}")
+        ).username
 
     return contextvars.copy_context().run(ask)
 
 
 def test_a_worker_gets_a_login_while_it_builds_for_somebody(state: State) -> None:
     """Not before, not after, and not for another errand; a manager's own node always does."""
-    errands = Errands()
-    assert asked(state, errands, "boss") == "ann"
+    grants = NodeGrants()
+    assert asked(state, grants, "boss") == "ann"
     with (
-        errands.told("hand", RelayCall(image_fetch=ImageFetchCall(image_id="sha256:1"))),
-        pytest.raises(PermissionDenied, match="not told"),
+        grants.granted("hand", RelayCall(image_fetch=ImageFetchCall(image_id="sha256:1"))),
+        pytest.raises(PermissionDenied, match="no manager has requested"),
     ):
-        asked(state, errands, "hand")
-    with errands.told("hand", RelayCall(image_build=ImageBuildCall())):
-        assert asked(state, errands, "hand") == "ann"
+        asked(state, grants, "hand")
+    with grants.granted("hand", RelayCall(image_build=ImageBuildCall())):
+        assert asked(state, grants, "hand") == "ann"
         with pytest.raises(PermissionDenied):
-            asked(state, errands, "hand", by="other")
+            asked(state, grants, "hand", by="other")
     with pytest.raises(PermissionDenied):
-        asked(state, errands, "hand")
+        asked(state, grants, "hand")

@@ -7,11 +7,11 @@ from collections.abc import Iterable
 import pytest
 
 from orch_manager import task_states
-from orch_manager.control.stacks.deploy import in_order
+from orch_manager.control.stacks.specs import in_dependency_order
 from orch_manager.control.stacks.versions import with_new_spec
 from orch_manager.control_loops.orchestrator import rolling_update, slots
-from orch_manager.control_loops.orchestrator.dependencies import awaited, begin_waiting, restarts_with
-from orch_manager.control_loops.orchestrator.slots import Create, Situation
+from orch_manager.control_loops.orchestrator.dependencies import restarts_with, start_waiting, waiting_reason
+from orch_manager.control_loops.orchestrator.slots import Create, ServiceContext
 from orch_proto.objects_pb2 import Service, Task
 from orch_proto.specs_pb2 import ServiceSpec
 from orch_proto.types_pb2 import Dependency, DependencyCondition, RestartCondition, UpdateState
@@ -43,7 +43,7 @@ def on(condition: DependencyCondition.ValueType, *, required: bool = True) -> De
 def wait(dependency: Dependency, tasks: Iterable[Task], *, replicas: int = 1, waits_for: str = "") -> str:
     db = service("db", replicas)
     db.waits_for = waits_for
-    return awaited(service("web", 1, dependency), lambda name: (db, tasks) if name == "db" else None)
+    return waiting_reason(service("web", 1, dependency), lambda name: (db, tasks) if name == "db" else None)
 
 
 @pytest.mark.parametrize(
@@ -88,7 +88,7 @@ def test_what_is_not_required_holds_up_nobody_by_failing() -> None:
     """It is waited for while it comes up; when it has failed, or is gone, the service begins without it."""
     assert wait(on(HEALTHY, required=False), [task(1, task_states.STARTING)]) == "waits for db to be healthy"
     assert wait(on(HEALTHY, required=False), [task(1, task_states.FAILED, desired=task_states.SHUTDOWN)]) == ""
-    assert awaited(service("web", 1, on(HEALTHY)), lambda _name: None) == ""
+    assert waiting_reason(service("web", 1, on(HEALTHY)), lambda _name: None) == ""
 
 
 def test_a_version_that_is_gone_back_to_has_its_work_to_do_again() -> None:
@@ -107,11 +107,11 @@ def test_a_version_that_is_gone_back_to_has_its_work_to_do_again() -> None:
 def test_an_update_that_was_taken_back_holds_up_what_was_deployed_with_it() -> None:
     """The old version is there and healthy, but the service was made for the new one."""
     db, web = service("db"), service("web", 1, on(HEALTHY))
-    begin_waiting(web, 10)
+    start_waiting(web, 10)
     db.update_status.state = UpdateState.UPDATE_STATE_ROLLBACK_COMPLETED
-    for rolled_back_ms, why in ((20, "waits for db, whose update went wrong"), (5, "")):
+    for rolled_back_ms, why in ((20, "waits for db, whose update failed"), (5, "")):
         db.update_status.started_at_unix_ms = rolled_back_ms
-        assert awaited(web, lambda _name: (db, [task(1, task_states.RUNNING)])) == why
+        assert waiting_reason(web, lambda _name: (db, [task(1, task_states.RUNNING)])) == why
 
 
 def test_a_paused_node_holds_up_nobody_who_waits_for_a_global_service() -> None:
@@ -122,22 +122,22 @@ def test_a_paused_node_holds_up_nobody_who_waits_for_a_global_service() -> None:
     tasks = [task(0, task_states.RUNNING), task(0, task_states.RUNNING, version=1)]
     tasks[0].node_id, tasks[1].node_id = "a", "b"
     waiting = service("web", 1, on(STARTED))
-    assert awaited(waiting, lambda _name: (agent, tasks)) == "waits for db to start (1 of 2)"
+    assert waiting_reason(waiting, lambda _name: (agent, tasks)) == "waits for db to start (1 of 2)"
     agent.update_status.state = UpdateState.UPDATE_STATE_COMPLETED
-    assert awaited(waiting, lambda _name: (agent, tasks)) == ""
+    assert waiting_reason(waiting, lambda _name: (agent, tasks)) == ""
 
 
 def test_while_it_waits_a_service_gets_no_further_tasks_but_those_that_it_has_are_replaced() -> None:
     """The first tasks come when the wait is over; a running service stays whole meanwhile."""
     waiting = service("web", 2, on(HEALTHY))
-    begin_waiting(waiting, 1)
+    start_waiting(waiting, 1)
     assert waiting.waits_for
-    assert not slots.decide(Situation(waiting, [], {}, 0)).actions
+    assert not slots.decide(ServiceContext(waiting, [], {}, 0)).actions
     failed = task(1, task_states.FAILED, version=1)
-    made = [each for each in slots.decide(Situation(waiting, [failed], {}, 0)).actions if isinstance(each, Create)]
+    made = [each for each in slots.decide(ServiceContext(waiting, [failed], {}, 0)).actions if isinstance(each, Create)]
     assert [each.slot for each in made] == [1]
     waiting.waits_for = ""
-    assert len(slots.decide(Situation(waiting, [], {}, 0)).actions) == 2
+    assert len(slots.decide(ServiceContext(waiting, [], {}, 0)).actions) == 2
 
 
 def test_while_a_new_version_waits_the_one_before_is_in_force() -> None:
@@ -148,9 +148,9 @@ def test_while_a_new_version_waits_the_one_before_is_in_force() -> None:
     changed.task.container.image = "web:2"
     waiting, _ = with_new_spec(present, changed, 1)
     assert waiting.waits_for
-    assert slots.version_in_force(waiting) == (present.spec, present.spec_version)
+    assert slots.effective_version(waiting) == (present.spec, present.spec_version)
     soup = [task(1, task_states.RUNNING), task(2, task_states.FAILED)]
-    made = [each for each in slots.decide(Situation(waiting, soup, {}, 0)).actions if isinstance(each, Create)]
+    made = [each for each in slots.decide(ServiceContext(waiting, soup, {}, 0)).actions if isinstance(each, Create)]
     assert [(each.slot, each.desired_state) for each in made] == [(2, task_states.READY)]
     back, _ = with_new_spec(waiting, present.spec, 2)
     assert not back.waits_for, "what runs is what is wanted"
@@ -174,7 +174,7 @@ def test_an_update_of_a_program_that_ends_is_completed() -> None:
     job.spec.task.restart.condition = RestartCondition.RESTART_CONDITION_ON_FAILURE
     job.update_status.state = UpdateState.UPDATE_STATE_UPDATING
     done = task(1, task_states.COMPLETE, desired=task_states.SHUTDOWN)
-    _, change = rolling_update.decide(Situation(job, [done], {}, 60_000))
+    _, change = rolling_update.decide(ServiceContext(job, [done], {}, 60_000))
     assert change is not None
     assert change.state == UpdateState.UPDATE_STATE_COMPLETED
 
@@ -182,6 +182,6 @@ def test_an_update_of_a_program_that_ends_is_completed() -> None:
 def test_dependencies_are_deployed_first() -> None:
     """The order is by name where nothing else is said; ``restart: true`` needs to know who gets new tasks."""
     specs = [service("a", 1, Dependency(service="c")), service("b"), service("c", 1, Dependency(service="b"))]
-    assert [each.annotations.name for each in in_order([one.spec for one in specs])] == ["b", "c", "a"]
+    assert [each.annotations.name for each in in_dependency_order([one.spec for one in specs])] == ["b", "c", "a"]
     assert restarts_with([Dependency(service="c", restart=True)], {"c"})
     assert not restarts_with([Dependency(service="c")], {"c"})

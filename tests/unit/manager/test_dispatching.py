@@ -7,9 +7,9 @@ from typing import Any
 from orch_manager import task_states
 from orch_manager.clock import IdSource
 from orch_manager.dispatcher import statuses
-from orch_manager.dispatcher.assignments import NodeAssignments, in_messages
-from orch_manager.dispatcher.data_paths import why_taken
-from orch_manager.dispatcher.endpoints import EndpointBook
+from orch_manager.dispatcher.assignments import NodeAssignments, split_into_messages
+from orch_manager.dispatcher.data_paths import conflict_reason
+from orch_manager.dispatcher.endpoints import EndpointCache
 from orch_manager.dispatcher.liveness import Liveness
 from orch_manager.store.tables import State
 from orch_manager.store.transaction import PendingState, Transaction
@@ -63,7 +63,7 @@ def told(changes: list[AssignmentChange]) -> set[tuple[int, str, str]]:
 def test_a_node_learns_what_its_tasks_need_and_no_more() -> None:
     """The other node's secret, network and service stay unknown; when the task ends, what it needed is taken back."""
     state = world()
-    book = EndpointBook(state)
+    book = EndpointCache(state)
     node = NodeAssignments("a", state, book)
     node.mark_everything()
     assert told(node.changes()) == {
@@ -88,7 +88,7 @@ def test_a_node_learns_what_its_tasks_need_and_no_more() -> None:
 def test_what_an_agent_said_is_not_echoed() -> None:
     """A mere change of status is no news to the node it came from; a change of desired state is."""
     state = world()
-    node = NodeAssignments("a", state, EndpointBook(state))
+    node = NodeAssignments("a", state, EndpointCache(state))
     node.mark_everything()
     node.changes()
     old, new = state.get(Task, "web-1"), running("web", "front", "a")
@@ -107,7 +107,7 @@ def test_published_services_are_known_everywhere() -> None:
     published.CopyFrom(state.get(Service, "web") or Service())
     published.endpoint.ports.add(target_port=80, published_port=8080)
     state.put(published)
-    book = EndpointBook(state)
+    book = EndpointCache(state)
     node = NodeAssignments("b", state, book)
     node.mark_everything()
     services = {item for item in told(node.changes()) if item[1] == "service"}
@@ -129,7 +129,7 @@ def test_only_tasks_that_run_and_are_wanted_get_traffic() -> None:
         task = running("web", "front", "a")
         task.status.state, task.desired_state = state_now, desired
         state.put(task)
-        described = EndpointBook(state).get("web")
+        described = EndpointCache(state).get("web")
         assert described is not None
         assert not described.networks[0].endpoints
 
@@ -140,7 +140,7 @@ def test_every_node_has_the_network_of_a_published_port() -> None:
     network = Network(id="front")
     network.ipam.pools.add(subnet="10.0.0.0/24", gateway="10.0.0.1")
     state.put(network)
-    book = EndpointBook(state)
+    book = EndpointCache(state)
     node = NodeAssignments("b", state, book)
     node.mark_everything()
     assert (1, "network", "front") not in told(node.changes())
@@ -167,13 +167,13 @@ def test_a_port_leads_to_the_network_where_the_tasks_are() -> None:
     for each in ("new", "front"):
         service.spec.task.networks.add(target=each)
     state.put(service)
-    described = EndpointBook(state).get("web")
+    described = EndpointCache(state).get("web")
     assert described is not None
     assert described.ingress_network_id == "front"
     replaced = running("web", "front", "a")
     replaced.networks.add(network_id="new", addresses=["10.0.9.5/24"])
     state.put(replaced)
-    described = EndpointBook(state).get("web")
+    described = EndpointCache(state).get("web")
     assert described is not None
     assert described.ingress_network_id == "new"
 
@@ -193,7 +193,7 @@ def test_ways_lead_to_all_tasks_on_nodes_that_are_up() -> None:
         node.status.state = node_state
         node.description.data_path_address = "192.0.2.1"
         state.put(node)
-        described = EndpointBook(state).get("web")
+        described = EndpointCache(state).get("web")
         assert described is not None
         assert [each.data_path_address for each in described.networks[0].silent] == expected
         assert not described.mesh_addresses
@@ -215,7 +215,7 @@ def test_a_service_is_known_in_a_network_that_it_has_left_until_its_last_task_th
     for state_now, ingress in ((task_states.STARTING, "front"), (task_states.RUNNING, "side")):
         replacement.status.state = state_now
         state.put(replacement)
-        described = EndpointBook(state).get("web")
+        described = EndpointCache(state).get("web")
         assert described is not None
         assert described.ingress_network_id == ingress
         side, front = described.networks
@@ -225,7 +225,7 @@ def test_a_service_is_known_in_a_network_that_it_has_left_until_its_last_task_th
     old = running("web", "front", "a")
     old.status.state = task_states.SHUTDOWN
     state.put(old)
-    described = EndpointBook(state).get("web")
+    described = EndpointCache(state).get("web")
     assert described is not None
     assert [on.network_id for on in described.networks] == ["side"]
 
@@ -235,13 +235,13 @@ def test_large_sets_come_in_parts() -> None:
     changes = [AssignmentChange(action=1) for _ in range(250)]
     for change in changes:
         change.assignment.config.CopyFrom(Config(id="x"))
-    parts = list(in_messages(changes, complete=True, applies_to="", results_in="s-1"))
+    parts = list(split_into_messages(changes, complete=True, applies_to="", results_in="s-1"))
     assert [(len(part.changes), part.more) for part in parts] == [(100, True), (100, True), (50, False)]
     for change in changes:
         change.assignment.config.spec.data = bytes(900_000)
-    parts = list(in_messages(changes[:5], complete=False, applies_to="s-1", results_in="s-2"))
+    parts = list(split_into_messages(changes[:5], complete=False, applies_to="s-1", results_in="s-2"))
     assert [len(part.changes) for part in parts] == [2, 2, 1]
-    assert len(list(in_messages([], complete=True, applies_to="", results_in="s-1"))) == 1
+    assert len(list(split_into_messages([], complete=True, applies_to="", results_in="s-1"))) == 1
 
 
 def test_a_node_is_believed_about_its_own_tasks_and_forward_only() -> None:
@@ -251,27 +251,27 @@ def test_a_node_is_believed_about_its_own_tasks_and_forward_only() -> None:
     def reason(state: int, node_id: str = "a", known: Task | None = task) -> str:
         update = TaskStatusUpdate(task_id="web-1")
         update.status.state = state  # type: ignore[assignment]  # an enum's number
-        return statuses.refusal(known, update, node_id)
+        return statuses.drop_reason(known, update, node_id)
 
     assert reason(704) == ""
     assert reason(512) == ""
-    assert reason(448) == "older than what is known"
+    assert reason(448) == "stale status"
     assert reason(704, "b") == "another node's task"
     assert reason(704, known=None) == "unknown task"
-    assert reason(64) == "not the node's to say"
+    assert reason(64) == "invalid state"
     task.status.state = task_states.COMPLETE
-    assert reason(704) == "the task has ended already"
+    assert reason(704) == "task already finished"
 
 
 def test_a_silent_node_is_overdue_after_three_periods_and_after_an_election_after_six() -> None:
     """Heartbeats move the deadline; each silence is told once."""
     liveness = Liveness(IdSource(), 5_000)
-    liveness.expect_first_word("a", 0.0)
-    liveness.heard("b", 0.0)
+    liveness.expect_first_heartbeat("a", 0.0)
+    liveness.record_heartbeat("b", 0.0)
     assert liveness.overdue(14.9) == []
     assert liveness.overdue(15.0) == ["b"]
     assert liveness.overdue(29.9) == []
-    liveness.heard("a", 29.9)
+    liveness.record_heartbeat("a", 29.9)
     assert liveness.overdue(44.8) == []
     assert liveness.overdue(44.9) == ["a"]
     assert not liveness.expects("a")
@@ -281,10 +281,10 @@ def test_a_silent_node_is_overdue_after_three_periods_and_after_an_election_afte
 def test_a_leader_that_was_stopped_does_not_blame_the_nodes() -> None:
     """When nobody was awake to look, every node gets a whole grace anew, and is overdue after that."""
     liveness = Liveness(IdSource(), 5_000)
-    liveness.heard("a", 0.0)
-    liveness.heard("b", 4.0)
+    liveness.record_heartbeat("a", 0.0)
+    liveness.record_heartbeat("b", 4.0)
     assert liveness.overdue(60.0) == []
-    liveness.heard("b", 61.0)
+    liveness.record_heartbeat("b", 61.0)
     assert liveness.overdue(75.0) == ["a"]
     assert liveness.overdue(76.0) == ["b"]
 
@@ -292,11 +292,11 @@ def test_a_leader_that_was_stopped_does_not_blame_the_nodes() -> None:
 def test_that_a_node_is_overdue_is_said_again_unless_it_is_heard_of() -> None:
     """When it could not be written down, the node is named again a period later."""
     liveness = Liveness(IdSource(), 5_000)
-    liveness.heard("a", 0.0)
+    liveness.record_heartbeat("a", 0.0)
     assert liveness.overdue(15.0) == ["a"]
     liveness.try_again("a", 16.0)
     assert liveness.overdue(21.0) == ["a"]
-    liveness.heard("a", 22.0)
+    liveness.record_heartbeat("a", 22.0)
     liveness.try_again("a", 22.0)
     assert liveness.overdue(30.0) == []
 
@@ -307,7 +307,7 @@ def test_a_task_on_a_node_that_is_down_gets_no_traffic() -> None:
     node = Node(id="a")
     node.status.state = NodeState.NODE_STATE_DOWN
     state.put(node)
-    described = EndpointBook(state).get("web")
+    described = EndpointCache(state).get("web")
     assert described is not None
     assert not described.networks[0].endpoints
 
@@ -333,8 +333,10 @@ def fresh_id(number: int) -> str:
     return f"{number:025}"
 
 
-def taken(transaction: Transaction, batch: StatusBatch, node_id: str = "a") -> statuses.Taken:
-    return statuses.take(transaction, node_id=node_id, replacements=batch.replacements, updates=batch.updates, term=3)
+def taken(transaction: Transaction, batch: StatusBatch, node_id: str = "a") -> statuses.ReportResult:
+    return statuses.apply_report(
+        transaction, node_id=node_id, replacements=batch.replacements, updates=batch.updates, term=3
+    )
 
 
 def transaction_on(state: State) -> Transaction:
@@ -344,7 +346,7 @@ def transaction_on(state: State) -> Transaction:
 def test_a_task_that_its_node_made_takes_over_slot_and_address() -> None:
     """The old one ended, is wanted no more, and gave its address to the new one, which runs as the node says."""
     transaction = transaction_on(world())
-    assert taken(transaction, batch_of((fresh_id(1), "web-1"), ended=("web-1",))) == statuses.Taken()
+    assert taken(transaction, batch_of((fresh_id(1), "web-1"), ended=("web-1",))) == statuses.ReportResult()
     old, made = transaction.get(Task, "web-1"), transaction.get(Task, fresh_id(1))
     assert old is not None
     assert made is not None
@@ -368,7 +370,7 @@ def test_a_chain_of_replacements_is_taken_whole_and_twice_is_once() -> None:
         first: task_states.FAILED,
         second: task_states.RUNNING,
     }
-    assert [task_id for task_id, task in found.items() if task_states.is_wanted(task)] == [second]
+    assert [task_id for task_id, task in found.items() if task_states.should_run(task)] == [second]
 
 
 def test_what_a_node_made_is_refused_when_it_is_not_its_to_make() -> None:
@@ -385,7 +387,7 @@ def test_what_a_node_made_is_refused_when_it_is_not_its_to_make() -> None:
     old = running("web", "front", "a")
     old.desired_state = task_states.SHUTDOWN
     replaced.put(old)
-    assert "not wanted any more" in refused(batch, replaced)
+    assert "slot was removed" in refused(batch, replaced)
     rival = running("web", "front", "b")
     rival.id = "rival"
     del rival.networks[:]
@@ -398,19 +400,19 @@ def test_what_a_node_made_is_refused_when_it_is_not_its_to_make() -> None:
     transaction = transaction_on(world())
     outcome = taken(transaction, batch, "b")
     assert outcome.refused == [fresh_id(1)]
-    assert outcome.dropped["replacement: what it replaces is no task of this node"] == 1
-    assert "not known to have ended" in refused(batch_of((fresh_id(1), "web-1")), world())
+    assert outcome.dropped["replacement: the replaced task is not on this node"] == 1
+    assert "has not finished" in refused(batch_of((fresh_id(1), "web-1")), world())
     going = world()
     service = Service(id="web", pending_delete=True)
     going.put(service)
     assert "service is gone" in refused(batch, going)
-    assert "no fresh one" in refused(batch_of(("db-1", "web-1"), ended=("web-1",)), world())
+    assert "invalid or in use" in refused(batch_of(("db-1", "web-1"), ended=("web-1",)), world())
 
 
 def test_a_refused_task_is_taken_back_from_its_node() -> None:
     """The removal of an assignment tells the agent to stop what it made, in a complete set as well."""
     state = world()
-    node = NodeAssignments("a", state, EndpointBook(state))
+    node = NodeAssignments("a", state, EndpointCache(state))
     node.mark_everything()
     node.refuse(fresh_id(1))
     assert (2, "task", fresh_id(1)) in told(node.changes())
@@ -431,7 +433,7 @@ def test_a_replacement_of_the_leader_that_does_not_run_yet_gives_way() -> None:
     state.put(rival)
     transaction = transaction_on(state)
     assert taken(transaction, batch_of((fresh_id(1), "web-1"), ended=("web-1",))).refused == []
-    wanted = [task.id for task in transaction.find(Task, service_id="web") if task_states.is_wanted(task)]
+    wanted = [task.id for task in transaction.find(Task, service_id="web") if task_states.should_run(task)]
     assert wanted == [fresh_id(1)]
 
 
@@ -444,14 +446,14 @@ def test_a_data_path_address_belongs_to_the_node_that_is_up() -> None:
         node.description.data_path_address = "192.0.2.1"
         node.status.state = NodeState.NODE_STATE_READY if name == "old" else NodeState.NODE_STATE_UNKNOWN
         state.put(node)
-    assert why_taken(state, "new", "192.0.2.1") == "its data-path address 192.0.2.1 is that of node old-host"
-    assert not why_taken(state, "old", "192.0.2.1")
-    assert not why_taken(state, "new", "192.0.2.2")
+    assert conflict_reason(state, "new", "192.0.2.1") == "its data-path address 192.0.2.1 belongs to node old-host"
+    assert not conflict_reason(state, "old", "192.0.2.1")
+    assert not conflict_reason(state, "new", "192.0.2.2")
     gone = Node(id="old")
     gone.description.data_path_address = "192.0.2.1"
     gone.status.state = NodeState.NODE_STATE_DOWN
     state.put(gone)
-    assert not why_taken(state, "new", "192.0.2.1")
+    assert not conflict_reason(state, "new", "192.0.2.1")
 
 
 def test_a_worker_cannot_take_the_data_path_address_of_a_node_that_is_down() -> None:
@@ -461,6 +463,6 @@ def test_a_worker_cannot_take_the_data_path_address_of_a_node_that_is_down() -> 
     old.status.state, old.status.address = NodeState.NODE_STATE_DOWN, "198.51.100.1"
     state.put(old)
     for spelling in ("192.0.2.1", "::ffff:c000:201"):
-        assert why_taken(state, "new", spelling, "192.0.2.9")
+        assert conflict_reason(state, "new", spelling, "192.0.2.9")
     for source in ("192.0.2.1", "198.51.100.1"):
-        assert not why_taken(state, "new", "192.0.2.1", source)
+        assert not conflict_reason(state, "new", "192.0.2.1", source)

@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 
 from orch_manager import task_states
 from orch_manager.control_loops.orchestrator import rolling_update, slots
-from orch_manager.control_loops.orchestrator.slots import Create, Decisions, SetDesired, Situation
+from orch_manager.control_loops.orchestrator.slots import Create, Decisions, ServiceContext, SetDesired
 from orch_manager.control_loops.scheduler.nodes import NodeSet
 from orch_manager.control_loops.scheduler.placement import place
 from orch_proto.objects_pb2 import Node, NodeState, Service, Task
@@ -57,14 +57,14 @@ def created(decisions: Decisions) -> list[tuple[object, int]]:
     return [(each.slot, each.desired_state) for each in decisions.actions if isinstance(each, Create)]
 
 
-def given_up(decisions: Decisions) -> list[tuple[str, str]]:
+def shut_down(decisions: Decisions) -> list[tuple[str, str]]:
     return [(each.task.id, each.reason) for each in decisions.actions if isinstance(each, SetDesired)]
 
 
 def carry_out(wanted: Service, soup: list[Task], where: dict[str, Node], now_ms: int) -> list[Task]:
     """One round of decisions, and nodes that do at once what is wanted if they are up."""
     present = {each.id: each for each in soup}
-    for action in slots.decide(Situation(wanted, soup, where, now_ms)).actions:
+    for action in slots.decide(ServiceContext(wanted, soup, where, now_ms)).actions:
         if isinstance(action, SetDesired):
             assert action.desired_state > present[action.task.id].desired_state, "desired state only grows"
             present[action.task.id].desired_state = action.desired_state
@@ -75,7 +75,7 @@ def carry_out(wanted: Service, soup: list[Task], where: dict[str, Node], now_ms:
             made.not_before_unix_ms, made.meta.created_at_unix_ms = action.not_before_ms, now_ms
             present[name] = made
     for each in present.values():
-        if not task_states.node_is_up(where.get(each.node_id)) or task_states.has_ended(each):
+        if not task_states.node_is_up(where.get(each.node_id)) or task_states.is_terminal(each):
             continue
         if each.desired_state == task_states.RUNNING:
             each.status.state = task_states.RUNNING
@@ -114,28 +114,28 @@ def test_each_node_has_one_task_from_any_soup(soup: list[tuple[str, int, int, in
     ]
     for round_number in range(6):
         present = carry_out(wanted, present, where, NOW_MS + round_number * 120_000)
-    live = Counter(each.node_id for each in present if task_states.is_wanted(each))
+    live = Counter(each.node_id for each in present if task_states.should_run(each))
     assert {name: count for name, count in live.items() if name != "paused"} == {"a": 1, "b": 1}
     assert live["paused"] <= 1
-    assert not slots.decide(Situation(wanted, present, where, NOW_MS + 10_000_000)).actions
+    assert not slots.decide(ServiceContext(wanted, present, where, NOW_MS + 10_000_000)).actions
 
 
 def test_a_new_node_gets_a_task_and_a_drained_one_loses_its() -> None:
     """Tasks do not move: the drained node's ends without a replacement, and comes again when the node takes tasks."""
     where = cluster(node("a", DRAIN), node("b"))
-    decisions = slots.decide(Situation(service(), [task("old", "a")], where, NOW_MS))
+    decisions = slots.decide(ServiceContext(service(), [task("old", "a")], where, NOW_MS))
     assert created(decisions) == [("b", task_states.RUNNING)]
-    assert given_up(decisions) == [("old", "node a-host is drained")]
+    assert shut_down(decisions) == [("old", "node a-host is drained")]
     where["a"] = node("a")
     gone = task("old", "a", state=task_states.SHUTDOWN, desired=task_states.SHUTDOWN)
-    decisions = slots.decide(Situation(service(), [gone, task("new", "b")], where, NOW_MS))
+    decisions = slots.decide(ServiceContext(service(), [gone, task("new", "b")], where, NOW_MS))
     assert created(decisions) == [("a", task_states.RUNNING)]
 
 
 def test_a_node_whose_old_task_still_stops_gets_the_new_one_after_it() -> None:
     """Both would want the node's ports and volumes: the new one waits in READY."""
     stopping = task("old", "a", desired=task_states.SHUTDOWN)
-    assert created(slots.decide(Situation(service(), [stopping], cluster(node("a")), NOW_MS))) == [
+    assert created(slots.decide(ServiceContext(service(), [stopping], cluster(node("a")), NOW_MS))) == [
         ("a", task_states.READY)
     ]
 
@@ -144,18 +144,20 @@ def test_tighter_constraints_take_tasks_away() -> None:
     """A node that does not meet the service's constraints any more loses its task, and gets no other."""
     where = cluster(node("a"), node("b"))
     wanted = service("node.hostname == b-host")
-    decisions = slots.decide(Situation(wanted, [task("x", "a"), task("y", "b")], where, NOW_MS))
+    decisions = slots.decide(ServiceContext(wanted, [task("x", "a"), task("y", "b")], where, NOW_MS))
     assert created(decisions) == []
-    assert [name for name, _ in given_up(decisions)] == ["x"]
+    assert [name for name, _ in shut_down(decisions)] == ["x"]
 
 
 def test_a_task_that_completed_stays_done_if_its_policy_says_so() -> None:
     """With the condition on-failure a node whose task did its work is done; with any it is replaced."""
     done = task("done", "a", state=task_states.COMPLETE, desired=task_states.SHUTDOWN)
     wanted = service()
-    assert created(slots.decide(Situation(wanted, [done], cluster(node("a")), NOW_MS))) == [("a", task_states.RUNNING)]
+    assert created(slots.decide(ServiceContext(wanted, [done], cluster(node("a")), NOW_MS))) == [
+        ("a", task_states.RUNNING)
+    ]
     wanted.spec.task.restart.condition = 2  # type: ignore[assignment]  # on-failure
-    assert created(slots.decide(Situation(wanted, [done], cluster(node("a")), NOW_MS))) == []
+    assert created(slots.decide(ServiceContext(wanted, [done], cluster(node("a")), NOW_MS))) == []
 
 
 def test_an_update_goes_from_node_to_node_and_leaves_paused_ones_alone() -> None:
@@ -165,11 +167,11 @@ def test_an_update_goes_from_node_to_node_and_leaves_paused_ones_alone() -> None
     wanted.update_status.state = UpdateState.UPDATE_STATE_UPDATING
     wanted.update_status.started_at_unix_ms = NOW_MS - 1000
     soup = [task(name, name) for name in where]
-    decisions, change = rolling_update.decide(Situation(wanted, soup, where, NOW_MS))
+    decisions, change = rolling_update.decide(ServiceContext(wanted, soup, where, NOW_MS))
     assert change is None
     assert created(decisions) == [("a", task_states.READY)]
     fresh = [task("a2", "a", version=2), task("b2", "b", version=2), task("c", "c")]
-    _, change = rolling_update.decide(Situation(wanted, fresh, where, NOW_MS + 60_000))
+    _, change = rolling_update.decide(ServiceContext(wanted, fresh, where, NOW_MS + 60_000))
     assert change is not None
     assert change.state == UpdateState.UPDATE_STATE_COMPLETED
 
@@ -177,16 +179,18 @@ def test_an_update_goes_from_node_to_node_and_leaves_paused_ones_alone() -> None
 def test_the_number_of_nodes_counts_those_that_keep_a_task() -> None:
     """A paused node with a task counts, one without does not; so do nodes that are to get one."""
     where = cluster(node("a"), node("b", PAUSE), node("c", PAUSE), node("d", DRAIN))
-    assert slots.meant_nodes(Situation(service(), [task("x", "b")], where, NOW_MS)) == {"a", "b"}
+    assert slots.target_nodes(ServiceContext(service(), [task("x", "b")], where, NOW_MS)) == {"a", "b"}
 
 
 def test_a_node_that_takes_no_tasks_gets_no_replacement() -> None:
     """What fails on a paused or drained node is replaced when that takes tasks again, and holds up nothing."""
     failed = task("x", "a", state=task_states.FAILED)
     for availability in (PAUSE, DRAIN):
-        assert created(slots.decide(Situation(service(), [failed], cluster(node("a", availability)), NOW_MS))) == []
+        assert (
+            created(slots.decide(ServiceContext(service(), [failed], cluster(node("a", availability)), NOW_MS))) == []
+        )
     given = task("x", "a", state=task_states.FAILED, desired=task_states.SHUTDOWN)
-    assert created(slots.decide(Situation(service(), [given], cluster(node("a")), NOW_MS))) == [
+    assert created(slots.decide(ServiceContext(service(), [given], cluster(node("a")), NOW_MS))) == [
         ("a", task_states.RUNNING)
     ]
 
@@ -204,7 +208,7 @@ def test_what_the_policy_has_given_up_stays_so() -> None:
         failed.restart_count = number
         soup.append(failed)
     for later_ms in (0, 600_000):
-        assert not slots.decide(Situation(wanted, soup, cluster(node("a")), NOW_MS + later_ms)).actions
+        assert not slots.decide(ServiceContext(wanted, soup, cluster(node("a")), NOW_MS + later_ms)).actions
 
 
 def test_an_update_is_not_over_while_a_node_with_the_old_version_is_away() -> None:
@@ -215,7 +219,7 @@ def test_an_update_is_not_over_while_a_node_with_the_old_version_is_away() -> No
     wanted.spec.task.disconnect_grace_ms = 3_600_000
     wanted.update_status.state = UpdateState.UPDATE_STATE_UPDATING
     _, change = rolling_update.decide(
-        Situation(wanted, [task("a2", "a", version=2), task("b1", "b")], cluster(node("a"), away), NOW_MS + 60_000)
+        ServiceContext(wanted, [task("a2", "a", version=2), task("b1", "b")], cluster(node("a"), away), NOW_MS + 60_000)
     )
     assert change is None
 
@@ -226,7 +230,7 @@ def test_a_failed_update_names_the_node() -> None:
     wanted.update_status.state = UpdateState.UPDATE_STATE_UPDATING
     broken = task("a2", "a", version=2, state=task_states.FAILED)
     broken.status.timestamp_unix_ms = NOW_MS
-    _, change = rolling_update.decide(Situation(wanted, [broken], cluster(node("a")), NOW_MS))
+    _, change = rolling_update.decide(ServiceContext(wanted, [broken], cluster(node("a")), NOW_MS))
     assert change is not None
     assert change.message == "update paused: 1 of 1 tasks failed, the first on node a-host"
 

@@ -6,7 +6,7 @@ import asyncio
 import itertools
 from typing import Any, cast
 
-from orch_manager.control.stacks.images import ImageFacts, Pin, look_up
+from orch_manager.control.stacks.images import Pin, ResolvedImages, resolve_images
 from orch_manager.dispatcher.calls import NodeCallClient
 from orch_manager.image_sources import mark_unconfirmed
 from orch_proto.control_pb2 import NodeResponse
@@ -25,7 +25,7 @@ class Nodes:
     def ready_nodes(self) -> list[Node]:
         return [Node(id=str(number)) for number, _ in enumerate(self._images)]
 
-    def awaited_nodes(self) -> list[Node]:
+    def unattached_nodes(self) -> list[Node]:
         return []
 
     async def ask(self, _node_id: str, _call: NodeCall, **_options: float) -> NodeCallResult:
@@ -33,7 +33,7 @@ class Nodes:
         result.image_resolve.pinned_reference = INDEX
         return result
 
-    async def ask_all(self, nodes: list[Node], _call: NodeCall) -> list[NodeResponse]:
+    async def call_all(self, nodes: list[Node], _call: NodeCall) -> list[NodeResponse]:
         return [
             NodeResponse(
                 node_id=node.id,
@@ -47,9 +47,9 @@ def image(identifier: str, *names: str, created: int = 1) -> ImageSummary:
     return ImageSummary(id=identifier, references=names, created_at_unix_ms=created)
 
 
-def found(*images: ImageSummary) -> ImageFacts:
+def found(*images: ImageSummary) -> ResolvedImages:
     calls: Any = cast("NodeCallClient", Nodes(*images))
-    return asyncio.run(look_up(calls, {"r.example/web:1": ""}, what="cannot deploy", kept={}))
+    return asyncio.run(resolve_images(calls, {"r.example/web:1": ""}, what="cannot deploy", kept={}))
 
 
 def test_machines_of_two_kinds_share_an_index() -> None:

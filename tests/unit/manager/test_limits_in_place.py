@@ -6,7 +6,7 @@ from orch_manager import task_states
 from orch_manager.control.stacks.changes import field_changes
 from orch_manager.control.stacks.versions import with_new_spec
 from orch_manager.control_loops.orchestrator import rolling_update
-from orch_manager.control_loops.orchestrator.slots import Action, Create, SetDesired, SetLimits, Situation
+from orch_manager.control_loops.orchestrator.slots import Action, Create, ServiceContext, SetDesired, SetLimits
 from orch_proto.objects_pb2 import Node, Service, Task
 from orch_proto.specs_pb2 import ServiceSpec
 from orch_proto.types_pb2 import UpdateState
@@ -41,7 +41,7 @@ def changed(service: Service, memory_mib: int, image: str = "web:1") -> Service:
 
 def actions(service: Service, tasks: list[Task]) -> list[Action]:
     """What the update wants done now."""
-    return rolling_update.decide(Situation(service, tasks, {"node": Node(id="node")}, NOW_MS + 1000))[0].actions
+    return rolling_update.decide(ServiceContext(service, tasks, {"node": Node(id="node")}, NOW_MS + 1000))[0].actions
 
 
 def take(service: Service, task: Task, error: str = "") -> None:
@@ -89,7 +89,7 @@ def test_a_node_that_says_nothing_fails_the_update() -> None:
     service, tasks = a_service(1)
     service = changed(service, 32)
     tasks[0].spec_version = tasks[0].limits_version = service.spec_version
-    later = Situation(service, tasks, {"node": Node(id="node")}, NOW_MS + 24 * 3600 * 1000)
+    later = ServiceContext(service, tasks, {"node": Node(id="node")}, NOW_MS + 24 * 3600 * 1000)
     change = rolling_update.decide(later)[1]
     assert change is not None
     assert change.state == UpdateState.UPDATE_STATE_PAUSED

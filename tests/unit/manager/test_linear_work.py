@@ -10,7 +10,7 @@ import pytest
 
 from orch_manager.control import validation
 from orch_manager.control.stacks.ports import PortCheck, check_ports, new_ports
-from orch_manager.control_loops.allocator.ports import PortBook
+from orch_manager.control_loops.allocator.ports import PortAllocations
 from orch_manager.control_loops.scheduler.nodes import NodeSet
 from orch_manager.control_loops.scheduler.placement import place
 from orch_manager.store.tables import State
@@ -60,7 +60,7 @@ def many_addresses(count: int) -> None:
 
 
 def dynamic_ports(count: int) -> None:
-    ports, _ = PortBook().allocate("a", [PortConfig(target_port=each + 1) for each in range(count)], [])
+    ports, _ = PortAllocations().allocate("a", [PortConfig(target_port=each + 1) for each in range(count)], [])
     assert len({port.published_port for port in ports}) == count
 
 
@@ -110,7 +110,7 @@ def test_ports_clash_where_their_addresses_may_overlap() -> None:
 
 def test_a_new_dynamic_port_avoids_those_that_are_kept() -> None:
     """A port added in front of an existing dynamic port does not get the same number."""
-    book, old = PortBook(), PortConfig(target_port=80)
+    book, old = PortAllocations(), PortConfig(target_port=80)
     present, _ = book.allocate("a", [old], [])
     (added, kept), _ = book.allocate("a", [PortConfig(target_port=81), old], present)
     assert added.published_port != kept.published_port == present[0].published_port

@@ -10,8 +10,8 @@ def test_the_last_node_to_answer_is_merged_too() -> None:
     """Lines wait for the last open stream until it has passed them, or until the window ends."""
     now_s = 0.0
     merger = LineMerger(lambda: now_s)
-    merger.begin("fast")
-    merger.begin("slow")
+    merger.add_stream("fast")
+    merger.add_stream("slow")
     merger.add("fast", [LogLine(timestamp_unix_ns=at_ns) for at_ns in (2, 4)])
     merger.finish("fast")
     assert not merger.take()

@@ -97,7 +97,7 @@ def test_refusals_change_nothing_and_say_why(tmp_path: Path) -> None:
             with (
                 pytest.raises(
                     FailedPrecondition,
-                    match=r"the registry of image absent:1 did not give it: .*build it",
+                    match=r"cannot resolve image absent:1 in its registry: .*build it",
                 ) as caught,
                 rpc_errors(),
             ):
@@ -113,9 +113,9 @@ def test_refusals_change_nothing_and_say_why(tmp_path: Path) -> None:
             ):
                 await agent.control.ApplyStack(control.ApplyStackRequest(spec=other))
             other.services[0].task.placement.constraints.append("zone == a")
-            with pytest.raises(InvalidArgument, match="there is no key 'zone'"), rpc_errors():
+            with pytest.raises(InvalidArgument, match="unknown key 'zone'"), rpc_errors():
                 await agent.control.ApplyStack(control.ApplyStackRequest(spec=other))
-            with pytest.raises(NotFound, match="no service has this name or id"), rpc_errors():
+            with pytest.raises(NotFound, match="no service has this name or ID"), rpc_errors():
                 await agent.control.Get(control.GetRequest(kind=ObjectKind.OBJECT_KIND_SERVICE, reference="nothing"))
             stacks = await agent.control.List(control.ListRequest(kind=ObjectKind.OBJECT_KIND_STACK))
             assert [each.stack.annotations.name for each in stacks.objects] == ["shop"]

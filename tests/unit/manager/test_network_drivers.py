@@ -7,9 +7,9 @@ from typing import Any
 import pytest
 
 from orch_manager.control import validation
-from orch_manager.control_loops.allocator.addresses import AddressBook, NoAddress
+from orch_manager.control_loops.allocator.addresses import AllocationError, SubnetAllocations
 from orch_manager.control_loops.allocator.planning import SubnetPlan, check_attachments
-from orch_manager.control_loops.scheduler.filters import Requirements, refusal
+from orch_manager.control_loops.scheduler.filters import Requirements, first_rejection
 from orch_manager.control_loops.scheduler.nodes import NodeInfo
 from orch_manager.store.tables import State
 from orch_manager.store.transaction import PendingState
@@ -62,14 +62,14 @@ def test_a_vlan_needs_the_interface_below_it() -> None:
 @pytest.mark.parametrize(
     ("spec", "why"),
     [
-        (lan("eth7"), r"no node can hold network lan \(no interface eth7 on 1 node; kernel has no macvlan on 1 node\)"),
+        (lan("eth7"), r"no node supports network lan \(no interface eth7 on 1 node; kernel has no macvlan on 1 node\)"),
         (lan(driver="ipvlan"), r"kernel has no ipvlan on 2 nodes"),
-        (encrypted(), r"no node can hold network safe \(kernel has no wireguard on 2 nodes\)"),
+        (encrypted(), r"no node supports network safe \(kernel has no wireguard on 2 nodes\)"),
     ],
 )
 def test_a_network_that_no_node_can_hold(cluster: Any, spec: NetworkSpec, why: str) -> None:
     """It is refused with the reason of every node."""
-    with pytest.raises(NoAddress, match=why):
+    with pytest.raises(AllocationError, match=why):
         SubnetPlan(cluster).take(spec)
 
 
@@ -82,9 +82,9 @@ def test_a_service_goes_where_its_networks_can_be(cluster: Any) -> None:
         node.spec.availability = NodeAvailability.NODE_AVAILABILITY_ACTIVE
         node.status.state = NodeState.NODE_STATE_READY
         info = NodeInfo(node)
-        assert refusal(Requirements.of(task), info) == ("policy", "macvlan not allowed")
+        assert first_rejection(Requirements.from_task(task), info) == ("policy", "macvlan not allowed")
         info.policy = Policy.of(["macvlan"])
-        answers.append(refusal(Requirements.of(task), info))
+        answers.append(first_rejection(Requirements.from_task(task), info))
     assert sorted(answers) == [("", ""), ("network", "kernel has no macvlan")]
 
 
@@ -97,7 +97,7 @@ def test_networks_that_no_node_holds_together(cluster: Any) -> None:
     service.task.networks.add(target="lan")
     check_attachments(cluster, service, {})
     service.task.networks.add(target="safe")
-    with pytest.raises(NoAddress, match="no node can hold its networks"):
+    with pytest.raises(AllocationError, match="no node supports its networks"):
         check_attachments(cluster, service, {})
 
 
@@ -108,7 +108,7 @@ def test_ports_are_not_published_through_a_wire(cluster: Any) -> None:
     service = ServiceSpec()
     service.endpoint.ports.add(target_port=80, published_port=80)
     service.task.networks.add(target="lan")
-    with pytest.raises(NoAddress, match="cannot be published through network lan"):
+    with pytest.raises(AllocationError, match="cannot be published through network lan"):
         check_attachments(cluster, service, {})
     service.task.networks.add(target="front")
     check_attachments(cluster, service, {})
@@ -120,9 +120,9 @@ def test_nodes_keep_their_addresses_on_a_shared_subnet(cluster: Any) -> None:
     cluster.set(Network, "lan", Network(id="lan", spec=lan()))
     service = ServiceSpec()
     service.task.networks.add(target="lan", ipv4_address="192.0.2.5")
-    with pytest.raises(NoAddress, match="is a node's own"):
+    with pytest.raises(AllocationError, match="belongs to a node"):
         check_attachments(cluster, service, {})
-    book = AddressBook(IpamPool(subnet="192.0.2.0/29", gateway="192.0.2.1"))
+    book = SubnetAllocations(IpamPool(subnet="192.0.2.0/29", gateway="192.0.2.1"))
     book.reserve(["192.0.2.5", "198.51.100.1"])
     assert [book.allocate(name) for name in "abcd"] == ["192.0.2.2", "192.0.2.3", "192.0.2.4", "192.0.2.6"]
 
@@ -132,13 +132,13 @@ def test_nodes_keep_their_addresses_on_a_shared_subnet(cluster: Any) -> None:
     [
         (lan(driver="weave"), "driver 'weave' is not known"),
         (lan(""), "needs the option parent"),
-        (lan("a b"), "cannot be the name of an interface"),
-        (lan(subnet=""), "needs the IPv4 subnet of that interface"),
+        (lan("a b"), "is not a valid interface name"),
+        (lan(subnet=""), "needs the IPv4 subnet of its parent interface"),
         (lan(macvlan_mode="fast"), "bridge, private, vepa, passthru are possible"),
         (lan(driver="ipvlan", ipvlan_mode="l3"), "l2 are possible"),
         (lan(driver="overlay"), "overlay networks have mtu, encrypted"),
         (NetworkSpec(driver="bridge", encrypted=True), "a bridge network cannot be encrypted"),
-        (NetworkSpec(mtu=500), "mtu 500: 576 to 65535 bytes are possible"),
+        (NetworkSpec(mtu=500), "mtu 500: the range is 576 to 65535 bytes"),
         (NetworkSpec(mtu=1279, enable_ipv6=True), "mtu 1279: 1280 to 65535 bytes with IPv6"),
     ],
 )
@@ -154,4 +154,4 @@ def test_names_that_are_taken_for_ever() -> None:
     spec = NetworkSpec()
     for name in ("host", "none", "bridge"):
         spec.annotations.name = name
-        assert ["there always" in problem for problem in validation.network(spec)] == [True]
+        assert ["predefined network" in problem for problem in validation.network(spec)] == [True]

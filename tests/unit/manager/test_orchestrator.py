@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 
 from orch_manager import task_states
 from orch_manager.control_loops.orchestrator import slots
-from orch_manager.control_loops.orchestrator.slots import Create, SetDesired, Situation
+from orch_manager.control_loops.orchestrator.slots import Create, ServiceContext, SetDesired
 from orch_model import restart
 from orch_proto import defaults
 from orch_proto.objects_pb2 import Node, NodeState, NodeStopReason, Service, Task
@@ -46,7 +46,7 @@ def task(name: str, slot: int, *, state: int = 512, desired: int = 512, node_id:
 
 def carry_out(wanted: Service, soup: list[Task], where: dict[str, Node], now_ms: int) -> list[Task]:
     """One round of decisions, and a world that then does at once what is wanted."""
-    decisions = slots.decide(Situation(wanted, soup, where, now_ms))
+    decisions = slots.decide(ServiceContext(wanted, soup, where, now_ms))
     present = {each.id: each for each in soup}
     for action in decisions.actions:
         if isinstance(action, SetDesired):
@@ -60,9 +60,9 @@ def carry_out(wanted: Service, soup: list[Task], where: dict[str, Node], now_ms:
             made.not_before_unix_ms, made.meta.created_at_unix_ms = action.not_before_ms, now_ms
             present[name] = made
     for each in present.values():
-        if each.desired_state == task_states.RUNNING and not task_states.has_ended(each):
+        if each.desired_state == task_states.RUNNING and not task_states.is_terminal(each):
             each.status.state, each.node_id = task_states.RUNNING, "up"
-        elif each.desired_state > task_states.RUNNING and not task_states.has_ended(each):
+        elif each.desired_state > task_states.RUNNING and not task_states.is_terminal(each):
             each.status.state = task_states.SHUTDOWN
     return [each for each in present.values() if each.desired_state != task_states.REMOVE]
 
@@ -91,7 +91,7 @@ def test_the_wanted_count_is_reached_from_any_soup(soup: list[tuple[int, int, in
     ]
     for round_number in range(6):
         present = carry_out(wanted, present, nodes(), NOW_MS + round_number * 120_000)
-    live = [each for each in present if task_states.is_wanted(each)]
+    live = [each for each in present if task_states.should_run(each)]
     done = {
         each.slot
         for each in present
@@ -101,7 +101,7 @@ def test_the_wanted_count_is_reached_from_any_soup(soup: list[tuple[int, int, in
     assert all(each.status.state == task_states.RUNNING and each.node_id == "up" for each in live)
     # A slot whose last task ended by itself, and was set aside before, keeps its place.
     assert len(live) <= replicas <= len(live) + len(done)
-    assert not slots.decide(Situation(wanted, present, nodes(), NOW_MS + 10_000_000)).actions
+    assert not slots.decide(ServiceContext(wanted, present, nodes(), NOW_MS + 10_000_000)).actions
 
 
 def test_scaling_down_takes_what_does_not_run_first_then_from_the_fullest_node() -> None:
@@ -109,7 +109,7 @@ def test_scaling_down_takes_what_does_not_run_first_then_from_the_fullest_node()
     where = nodes()
     where["other"] = where["up"]
     soup = [task("a", 1), task("b", 2, node_id="other"), task("c", 3), task("waits", 4, state=64, node_id="")]
-    actions = slots.decide(Situation(service(2), soup, where, NOW_MS)).actions
+    actions = slots.decide(ServiceContext(service(2), soup, where, NOW_MS)).actions
     assert [(each.task.id, each.desired_state) for each in actions if isinstance(each, SetDesired)] == [
         ("c", task_states.REMOVE),
         ("waits", task_states.REMOVE),
@@ -120,10 +120,14 @@ def test_a_failed_task_with_delay_zero_is_replaced_at_once_and_with_a_delay_wait
     """The replacement is wanted RUNNING straight away, or READY until its time has come."""
     wanted = service(1)
     soup = [task("a", 1, state=704)]
-    create = next(a for a in slots.decide(Situation(wanted, soup, nodes(), NOW_MS)).actions if isinstance(a, Create))
+    create = next(
+        a for a in slots.decide(ServiceContext(wanted, soup, nodes(), NOW_MS)).actions if isinstance(a, Create)
+    )
     assert create.desired_state == task_states.RUNNING
     wanted.spec.task.restart.ClearField("delay_ms")
-    create = next(a for a in slots.decide(Situation(wanted, soup, nodes(), NOW_MS)).actions if isinstance(a, Create))
+    create = next(
+        a for a in slots.decide(ServiceContext(wanted, soup, nodes(), NOW_MS)).actions if isinstance(a, Create)
+    )
     assert (create.desired_state, create.not_before_ms) == (task_states.READY, NOW_MS + defaults.RESTART_DELAY_MS)
 
 
@@ -132,11 +136,11 @@ def test_a_replacement_waits_for_the_old_task_but_not_for_ever() -> None:
     old = task("old", 1, desired=640)
     fresh = task("new", 1, state=384, desired=384)
     fresh.meta.created_at_unix_ms = NOW_MS
-    decisions = slots.decide(Situation(service(1), [old, fresh], nodes(), NOW_MS + 1000))
+    decisions = slots.decide(ServiceContext(service(1), [old, fresh], nodes(), NOW_MS + 1000))
     assert not decisions.actions
     assert decisions.wake_ms == NOW_MS + defaults.OLD_TASK_WAIT_MS
     for changed, at_ms in ((old, NOW_MS + 60_000), (task("old", 1, desired=640, node_id="down"), NOW_MS + 1)):
-        actions = slots.decide(Situation(service(1), [changed, fresh], nodes(), at_ms)).actions
+        actions = slots.decide(ServiceContext(service(1), [changed, fresh], nodes(), at_ms)).actions
         assert [(each.task.id, each.desired_state) for each in actions if isinstance(each, SetDesired)] == [
             ("new", task_states.RUNNING)
         ]
@@ -149,11 +153,11 @@ def test_a_disconnect_grace_holds_tasks_on_a_node_that_is_down() -> None:
     held = task("a", 1, node_id="down")
     wanted = service(1)
     wanted.spec.task.disconnect_grace_ms = 30_000
-    decisions = slots.decide(Situation(wanted, [held], where, NOW_MS + 29_999))
+    decisions = slots.decide(ServiceContext(wanted, [held], where, NOW_MS + 29_999))
     assert (decisions.actions, decisions.wake_ms) == ([], NOW_MS + 30_000)
-    assert len(slots.decide(Situation(wanted, [held], where, NOW_MS + 30_000)).actions) == 2
+    assert len(slots.decide(ServiceContext(wanted, [held], where, NOW_MS + 30_000)).actions) == 2
     where["down"].spec.availability = NodeAvailability.NODE_AVAILABILITY_DRAIN
-    assert len(slots.decide(Situation(wanted, [held], where, NOW_MS + 1)).actions) == 2, "drained: nobody waits"
+    assert len(slots.decide(ServiceContext(wanted, [held], where, NOW_MS + 1)).actions) == 2, "drained: nobody waits"
 
 
 @pytest.mark.parametrize("reason", [NodeStopReason.NODE_STOP_REASON_SHUTDOWN, NodeStopReason.NODE_STOP_REASON_LEAVE])
@@ -174,10 +178,12 @@ def test_tasks_of_a_stopping_node_are_replaced_without_grace_or_delay(
     node.status.state, node.status.since_unix_ms, node.description.stop_reason = node_state, NOW_MS, reason
     wanted = service(1)
     wanted.spec.task.disconnect_grace_ms = 600_000
-    _, create = slots.decide(Situation(wanted, [task("a", 1, node_id="down", state=task_state)], where, NOW_MS)).actions
+    _, create = slots.decide(
+        ServiceContext(wanted, [task("a", 1, node_id="down", state=task_state)], where, NOW_MS)
+    ).actions
     assert isinstance(create, slots.Create)
     assert (create.desired_state, create.not_before_ms, create.restart_count) == (desired, 0, 0)
-    assert task_states.node_takes_tasks(node)
+    assert task_states.unschedulable_reason(node)
 
 
 @given(st.integers(0, 100_000), st.integers(1, 60), st.one_of(st.none(), st.integers(0, 500_000)))
@@ -207,10 +213,10 @@ def test_a_task_that_was_rejected_before_its_time_waits_out_the_delay() -> None:
     """It is prepared in advance; what cannot be prepared is tried once per delay, and not as fast as it fails."""
     early = task("early", 1, state=task_states.REJECTED, desired=task_states.READY)
     early.not_before_unix_ms = NOW_MS + 5_000
-    waiting = slots.decide(Situation(service(1), [early], nodes(), NOW_MS))
+    waiting = slots.decide(ServiceContext(service(1), [early], nodes(), NOW_MS))
     assert not waiting.actions
     assert waiting.wake_ms == early.not_before_unix_ms
-    due = slots.decide(Situation(service(1), [early], nodes(), early.not_before_unix_ms))
+    due = slots.decide(ServiceContext(service(1), [early], nodes(), early.not_before_unix_ms))
     assert [type(action) for action in due.actions] == [SetDesired, Create]
 
 

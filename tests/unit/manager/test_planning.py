@@ -6,7 +6,7 @@ from collections.abc import Callable
 
 import pytest
 
-from orch_manager.control_loops.allocator.addresses import NoAddress
+from orch_manager.control_loops.allocator.addresses import AllocationError
 from orch_manager.control_loops.allocator.planning import SubnetPlan, check_attachments
 from orch_manager.store.tables import State
 from orch_manager.store.transaction import PendingState
@@ -64,7 +64,7 @@ def service(name: str, target: str, address: str, replicas: int = 1) -> ServiceS
 )
 def test_subnets_that_cannot_be_had(cluster: PendingState, subnet: str, why: str) -> None:
     """Each says with what it collides."""
-    with pytest.raises(NoAddress, match=why):
+    with pytest.raises(AllocationError, match=why):
         SubnetPlan(cluster).take(network("new", subnet))  # type: ignore[arg-type]  # an overlay reads as a store does
 
 
@@ -72,10 +72,10 @@ def test_networks_of_one_plan_see_each_other(cluster: PendingState) -> None:
     """Two that overlap, and one more than the pool has."""
     plan = SubnetPlan(cluster)  # type: ignore[arg-type]  # as above
     plan.take(network("one", "10.6.0.0/24"))
-    with pytest.raises(NoAddress, match=r"overlaps 10.6.0.0/24 of network one"):
+    with pytest.raises(AllocationError, match=r"overlaps 10.6.0.0/24 of network one"):
         plan.take(network("two", "10.6.0.0/25"))
     plan.take(network("three"))
-    with pytest.raises(NoAddress, match=r"no free subnet of /24 in 10.9.0.0/23"):
+    with pytest.raises(AllocationError, match=r"no free subnet of /24 in 10.9.0.0/23"):
         plan.take(network("four"))
 
 
@@ -94,12 +94,12 @@ def test_both_families_are_planned(cluster: PendingState) -> None:
     plan.take(dual)
     twin = network("twin", "fd00:5::/72")
     twin.enable_ipv6 = twin.disable_ipv4 = True
-    with pytest.raises(NoAddress, match="overlaps fd00:5::/64 of network dual"):
+    with pytest.raises(AllocationError, match="overlaps fd00:5::/64 of network dual"):
         plan.take(twin)
     web = service("web", "dual-id", "")
-    for address, why in (("fd00:6::9", "is not in fd00:5::/64"), ("fd00:5::1", "is the network's own")):
+    for address, why in (("fd00:6::9", "is not in fd00:5::/64"), ("fd00:5::1", "is reserved on")):
         web.task.networks[0].ipv6_address = address
-        with pytest.raises(NoAddress, match=why):
+        with pytest.raises(AllocationError, match=why):
             check_attachments(cluster, web, {"dual-id": dual})  # type: ignore[arg-type]  # as above
     web.task.networks[0].ipv6_address = "fd00:5::9"
     port = web.endpoint.ports.add(target_port=80, published_port=80, host_ip="::1")
@@ -108,7 +108,7 @@ def test_both_families_are_planned(cluster: PendingState) -> None:
     web.task.networks[0].ipv6_address = ""
     check_attachments(cluster, web, {"dual-id": dual})  # type: ignore[arg-type]  # as above
     port.protocol = PortProtocol.PORT_PROTOCOL_UDP
-    with pytest.raises(NoAddress, match=r"cannot be published at ::1: .* has no IPv6"):
+    with pytest.raises(AllocationError, match=r"cannot be published at ::1: .* has no IPv6"):
         check_attachments(cluster, web, {"dual-id": dual})  # type: ignore[arg-type]  # as above
 
 
@@ -116,17 +116,17 @@ def test_both_families_are_planned(cluster: PendingState) -> None:
     ("spec", "why"),
     [
         (lambda: service("web", "back-id", "10.6.0.9"), "is not in 10.5.0.0/24 of network back"),
-        (lambda: service("web", "back-id", "10.5.0.254"), "is the network's own"),
-        (lambda: service("web", "back-id", "10.5.0.0"), "is the network's own"),
+        (lambda: service("web", "back-id", "10.5.0.254"), "is reserved on"),
+        (lambda: service("web", "back-id", "10.5.0.0"), "is reserved on"),
         (lambda: service("web", "back-id", "10.5.0.2"), "is the virtual address of service db"),
         (lambda: service("web", "back-id", "10.5.0.7"), "is the fixed address of service db"),
-        (lambda: service("web", "back-id", "10.5.0.9", replicas=2), "is for one task, and 2 replicas are wanted"),
-        (lambda: service("web", "front-id", "10.9.0.9"), "needs a subnet of its own on network front"),
+        (lambda: service("web", "back-id", "10.5.0.9", replicas=2), "is for one task, but the service has 2 replicas"),
+        (lambda: service("web", "front-id", "10.9.0.9"), "needs a subnet on network front"),
     ],
 )
 def test_fixed_addresses_that_cannot_be_had(cluster: PendingState, spec: Callable[[], ServiceSpec], why: str) -> None:
     """Outside of the subnet, somebody else's, or for more than one task."""
-    with pytest.raises(NoAddress, match=why):
+    with pytest.raises(AllocationError, match=why):
         check_attachments(cluster, spec(), {})  # type: ignore[arg-type]  # as above
 
 

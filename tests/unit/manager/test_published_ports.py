@@ -7,7 +7,7 @@ from typing import Any, cast
 
 import pytest
 
-from orch_manager.control.stacks.ports import refuse_taken
+from orch_manager.control.stacks.ports import check_host_ports
 from orch_manager.dispatcher.calls import NodeCallClient
 from orch_proto.control_pb2 import NodeResponse
 from orch_proto.node_pb2 import CallError, NodeCall, NodeCallResult, PortsTryResult, PortTrial
@@ -25,7 +25,7 @@ class Nodes:
     def ready_nodes(self) -> list[Node]:
         return [Node(id=name) for name in self._trials]
 
-    async def ask_all(self, nodes: list[Node], _call: NodeCall) -> list[NodeResponse]:
+    async def call_all(self, nodes: list[Node], _call: NodeCall) -> list[NodeResponse]:
         return [
             NodeResponse(
                 node_hostname=node.id,
@@ -41,7 +41,7 @@ def asked(mode: PublishMode.ValueType, **trials: PortTrial | None) -> list[str]:
     """The warnings of a deploy that publishes port 22."""
     port = PortConfig(published_port=22, target_port=22, mode=mode, host_ip="192.0.2.1")
     calls: Any = cast("NodeCallClient", Nodes(trials))
-    return asyncio.run(refuse_taken(calls, [("shell", port)], "cannot deploy"))
+    return asyncio.run(check_host_ports(calls, [("shell", port)], "cannot deploy"))
 
 
 def test_a_port_that_a_program_has_is_refused() -> None:

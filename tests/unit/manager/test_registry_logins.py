@@ -7,9 +7,9 @@ import pytest
 from orch_manager import task_states
 from orch_manager.control import validation
 from orch_manager.dispatcher.assignments import NodeAssignments
-from orch_manager.dispatcher.endpoints import EndpointBook
-from orch_manager.queries import public
-from orch_manager.registry_logins import login_for, refuse_login
+from orch_manager.dispatcher.endpoints import EndpointCache
+from orch_manager.queries import redacted
+from orch_manager.registry_credentials import check_mountable, credentials_for
 from orch_manager.store.tables import State
 from orch_model.registries import login_name, registry_of, stack_of
 from orch_proto import defaults
@@ -48,7 +48,7 @@ def state() -> State:
 
 
 def secrets_of(state: State, node_id: str) -> set[str]:
-    node = NodeAssignments(node_id, state, EndpointBook(state))
+    node = NodeAssignments(node_id, state, EndpointCache(state))
     node.mark_everything()
     return {change.assignment.secret.id for change in node.changes() if change.assignment.HasField("secret")}
 
@@ -67,12 +67,12 @@ def test_a_node_gets_the_login_of_the_registry_that_its_task_needs(state: State)
 
 def test_a_stack_that_brings_a_login_is_looked_up_with_it(state: State) -> None:
     """Before it is stored, as its images are looked up first."""
-    coming = [login("new", HOST, "shop", user="cat").spec]
+    pending_secrets = [login("new", HOST, "shop", user="cat").spec]
     found = [
-        login_for(state, f"{HOST}/web", stack="shop", coming=coming),
-        login_for(state, f"{HOST}/web", stack="shop"),
-        login_for(state, f"{HOST}/web"),
-        login_for(state, "elsewhere.example/web"),
+        credentials_for(state, f"{HOST}/web", stack="shop", pending_secrets=pending_secrets),
+        credentials_for(state, f"{HOST}/web", stack="shop"),
+        credentials_for(state, f"{HOST}/web"),
+        credentials_for(state, "elsewhere.example/web"),
     ]
     assert [one and one.username for one in found] == ["cat", "bob", "ann", None]
 
@@ -80,9 +80,9 @@ def test_a_stack_that_brings_a_login_is_looked_up_with_it(state: State) -> None:
 def test_a_login_is_never_shown_and_never_mounted() -> None:
     """The control API hides its data, and a service that names it as a secret is refused."""
     secret = login("cluster", HOST)
-    assert b"pw" not in public(secret).SerializeToString()
+    assert b"pw" not in redacted(secret).SerializeToString()
     with pytest.raises(InvalidArgument, match="no task can read"):
-        refuse_login(secret, "cannot deploy")
+        check_mountable(secret, "cannot deploy")
 
 
 def test_what_is_no_login_is_refused() -> None:

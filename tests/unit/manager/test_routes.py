@@ -8,7 +8,7 @@ from typing import cast
 import pytest
 
 from orch_cli.doctor.subnets import subnet_clashes
-from orch_manager.control_loops.allocator.addresses import NoAddress
+from orch_manager.control_loops.allocator.addresses import AllocationError
 from orch_manager.control_loops.allocator.planning import additional_pool, automatic_subnet
 from orch_manager.store.tables import State, StoreReader
 from orch_manager.store.transaction import PendingState
@@ -45,7 +45,7 @@ def test_subnets_avoid_routes(pool: str, routes: list[str], expected: str) -> No
 def test_a_covered_pool_names_the_route() -> None:
     """A manager's route can block a custom pool. The error says which route on which node is in the way."""
     state = cluster_with("10.9.0.0/16", "10.0.0.0/8", role=NODE_ROLE_MANAGER)
-    with pytest.raises(NoAddress, match=r"10.0.0.0/8 on node n1"):
+    with pytest.raises(AllocationError, match=r"10.0.0.0/8 on node n1"):
         automatic_subnet(state, 4, [])
 
 

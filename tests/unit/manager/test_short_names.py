@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from orch_manager.objects import NAMESPACE_LABEL
-from orch_manager.queries import tasks_within_stacks
+from orch_manager.queries import tasks_by_short_name
 from orch_manager.store.tables import State
 from orch_proto.objects_pb2 import Service, Task
 from orch_rpc.errors import InvalidArgument
@@ -29,7 +29,7 @@ def test_names_without_their_stack() -> None:
     _put(state, "blog", "db", 1)
 
     def found(target: str) -> list[str]:
-        return sorted(task.id for task in tasks_within_stacks(state, target))
+        return sorted(task.id for task in tasks_by_short_name(state, target))
 
     assert found("web") == ["shop-web-1", "shop-web-2"]
     assert found("web.2") == ["shop-web-2"]

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from orch_manager.objects import NAMESPACE_LABEL
-from orch_manager.queries import public
+from orch_manager.queries import redacted
 from orch_proto import control_pb2 as control
 from orch_proto import types_pb2 as types
 from orch_proto.objects_pb2 import Secret
@@ -116,4 +116,4 @@ def test_a_reader_cannot_guess_secrets_or_probe_ports(tmp_path: Path) -> None:
 
 def test_a_digest_from_an_earlier_version_is_hidden() -> None:
     """Secrets that were stored with a digest no longer show it."""
-    assert not public(Secret(content_digest="abc")).secret.content_digest
+    assert not redacted(Secret(content_digest="abc")).secret.content_digest

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import pytest
 
-from orch_manager.authorization.scope import _powers
+from orch_manager.authorization.scope import _escalations
 from orch_manager.control import validation
 from orch_manager.control.stacks.changes import field_changes
 from orch_manager.control_loops.scheduler.nodes import NodeSet
 from orch_manager.control_loops.scheduler.placement import place
-from orch_manager.queries import public
+from orch_manager.queries import redacted
 from orch_model import privileges
 from orch_proto.objects_pb2 import NODE_STATE_READY, Node, NodeStatus, Service, Stack, StackVersion, Task, Volume
 from orch_proto.specs_pb2 import ServiceSpec, StackSpec, VolumeSpec
@@ -41,7 +41,7 @@ def test_file_systems_need_policies(kind: str, device: str, options: str, needed
     """A volume gives no access that the node's policy, or a user's limit to some stacks, denies."""
     container = mounting(type=kind, device=device, o=options).task.container
     assert ",".join(privileges.required_by_container(container)) == needed
-    assert bool(list(_powers(container))) == (kind != "tmpfs")
+    assert bool(list(_escalations(container))) == (kind != "tmpfs")
 
 
 @pytest.mark.parametrize(("options", "said"), [("bind", "needs a bind mount"), ("pass=(hidden)", "the password")])
@@ -58,8 +58,8 @@ def test_passwords_are_never_shown(secret: str) -> None:
     version = StackVersion(spec=StackSpec(services=[spec], volumes=[volume]))
     stack = Stack(current=version, history=[version])
     for item in (Service(spec=spec, previous_spec=spec), Task(spec=spec.task), Volume(spec=volume), stack):
-        assert "s3cret" not in str(public(item))
-        assert "vers=3" in str(public(item))
+        assert "s3cret" not in str(redacted(item))
+        assert "vers=3" in str(redacted(item))
         assert "s3cret" in str(item)
     assert "s3cret" not in str(field_changes(ServiceSpec(), spec) + field_changes(VolumeSpec(), volume))
 

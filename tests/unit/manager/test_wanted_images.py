@@ -6,7 +6,7 @@ import contextvars
 
 import pytest
 
-from orch_manager.relay.wanted_images import wanted_images
+from orch_manager.relay.images_in_use import images_in_use
 from orch_manager.store.tables import State
 from orch_manager.store.transaction import PendingState
 from orch_proto import defaults
@@ -53,7 +53,7 @@ def asked(cluster: PendingState, *images: ImageNames, node: str = "n1") -> list[
     def ask() -> list[str]:
         calling_as(NODE)
         request = WantedImagesRequest(node_id=node, images=images)
-        return list(wanted_images(cluster, request).ids)  # type: ignore[arg-type]  # an overlay reads as a store does
+        return list(images_in_use(cluster, request).ids)  # type: ignore[arg-type]  # an overlay reads as a store does
 
     return contextvars.copy_context().run(ask)
 
@@ -77,5 +77,5 @@ def test_a_node_asks_for_itself_and_not_for_too_many(cluster: PendingState) -> N
     """Another node's name is refused, and so is a list without end."""
     with pytest.raises(PermissionDenied):
         asked(cluster, node="n2")
-    with pytest.raises(InvalidArgument, match="at most 1000"):
+    with pytest.raises(InvalidArgument, match="the limit is 1000"):
         asked(cluster, *[ImageNames(id="x")] * (defaults.WANTED_IMAGES_MAX + 1))

@@ -43,7 +43,7 @@ def test_settings_of_the_cluster_change_while_it_runs_and_bad_ones_do_not(tmp_pa
             wrong.CopyFrom(spec)
             wrong.ca.node_certificate_lifetime_ms = 60_000
             wrong.dispatcher.heartbeat_period_ms = 1
-            with told(InvalidArgument, "lives an hour at least", "heartbeat period is 0.5 s at least"):
+            with told(InvalidArgument, "must be between an hour", "heartbeat period must be between 0.5 s"):
                 await update(node, wrong)
             wrong.CopyFrom(spec)
             wrong.autolock = True

@@ -11,9 +11,9 @@ import grpc.aio
 import pytest
 
 from orch_manager.clock import SystemClock
-from orch_manager.errors import NotLeading
-from orch_manager.forwarding.forwarder import NOT_LEADING, Forwarder
-from orch_manager.forwarding.leader import Leader
+from orch_manager.errors import LeaderRequired
+from orch_manager.forwarding.forwarder import NOT_LEADER_KEY, Forwarder
+from orch_manager.forwarding.leader import LeaderTracker
 from orch_manager.forwarding.methods import METHODS
 from orch_raft.engine import EngineStatus, Member, Role
 from orch_rpc.addresses import Address
@@ -88,12 +88,12 @@ class Scene:
 
     def __init__(self, *addresses: str, wait_s: float = 5.0) -> None:
         self.engine = Engine(*addresses)
-        self.leader = Leader(self.engine.status, clock=SystemClock())
+        self.leader = LeaderTracker(self.engine.status, clock=SystemClock())
         self._forwarder = Forwarder(self.leader, Channels(), wait_s=wait_s)  # type: ignore[arg-type]
 
     def leads(self, raft_id: int | None) -> None:
         self.engine.leader_id = raft_id
-        self.leader.changed(acts_here=raft_id == 1)
+        self.leader.changed(is_local=raft_id == 1)
 
     async def ask(self, method: Any = WRITE) -> bytes:
         async def local(_request: bytes, _context: Any) -> bytes:
@@ -150,8 +150,8 @@ def test_a_call_that_did_nothing_follows_the_leader() -> None:
 
         async def moved(_request: bytes, context: Any) -> bytes:
             scene.leads(1)
-            context.set_trailing_metadata(((NOT_LEADING, "1"),))
-            await context.abort(grpc.StatusCode.UNAVAILABLE, NotLeading("no").to_details())
+            context.set_trailing_metadata(((NOT_LEADER_KEY, "1"),))
+            await context.abort(grpc.StatusCode.UNAVAILABLE, LeaderRequired("no").to_details())
             return b""
 
         server, address = await serve(moved)
@@ -196,7 +196,7 @@ def test_a_write_whose_leader_goes_away_is_of_unknown_outcome(how: str) -> None:
                 await old.stop(None)
             scene.leads(3)
             if method is WRITE:
-                with pytest.raises(OutcomeUnknown, match="may have been done"):
+                with pytest.raises(OutcomeUnknown, match="may have been applied"):
                     await asking
             else:
                 assert await asking == b"answer"

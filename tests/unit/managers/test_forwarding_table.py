@@ -24,4 +24,4 @@ def test_what_changes_something_is_never_repeated() -> None:
     for path, method in methods.METHODS.items():
         if any(word in path for word in ("Apply", "Create", "Update", "Remove", "Scale", "Issue", "Rotate", "Exec")):
             assert not method.repeatable, path
-            assert method.place is methods.ServedBy.LEADER, path
+            assert method.served_by is methods.ServedBy.LEADER, path

@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from orch_manager.control.unlocking import parse_key
+from orch_manager.control.autolock import parse_key
 from orch_proto import control_pb2 as control
 from orch_proto.control_pb2 import UnlockKeyAction
 from orch_proto.specs_pb2 import NodeRole
@@ -154,7 +154,7 @@ async def _all_sealed(nodes: list[ManagerNode], key: str) -> bool:
 
 
 async def _data_keys_changed(nodes: list[ManagerNode]) -> bool:
-    return all("data key changed" in node.log for node in nodes)
+    return all("data_keys.rotated" in node.log for node in nodes)
 
 
 async def _none_sealed(nodes: list[ManagerNode]) -> bool:
@@ -195,7 +195,7 @@ def test_a_node_that_is_wanted_as_a_worker_is_not_admitted(tmp_path: Path) -> No
             await joiner.start()
 
             async def told_why() -> bool:
-                return "it is not to be a manager" in joiner.log
+                return "its desired role is not manager" in joiner.log
 
             await until(told_why, "it is told why")
             assert len((await cluster.nodes[0].info()).members) == 1

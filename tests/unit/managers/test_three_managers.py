@@ -80,7 +80,7 @@ def test_a_leader_that_is_stopped_hands_over_first(tmp_path: Path) -> None:
             for number in range(20):
                 await other.write(f"w{number}")
             assert await stopping == 0
-            assert "leadership handed over" in leader.log
+            assert "leader.transferred" in leader.log
             assert len(await other.names()) == 20
 
     asyncio.run(story())
@@ -140,7 +140,7 @@ def test_a_demotion_that_would_lose_the_quorum_is_refused(tmp_path: Path) -> Non
                 return any(not member.reachable for member in (await leader.info()).members)
 
             await until(noticed, "the leader knows that one is away")
-            with told(FailedPrecondition, "the quorum would be lost", "of the 2 managers that would stay, 1 can"):
+            with told(FailedPrecondition, "the quorum would be lost", "of the 2 remaining managers, 1 can"):
                 await leader.set_role(stays.node_id, NodeRole.NODE_ROLE_WORKER)
             # The one that is away may go: the others are a quorum.
             await leader.set_role(away.node_id, NodeRole.NODE_ROLE_WORKER)

@@ -48,7 +48,7 @@ class StoreBench:
             try:
                 async with asyncio.timeout(50):
                     await body(store)
-                store.check_unedited()
+                store.check_unmodified()
             finally:
                 await store.stop()
 

@@ -4,7 +4,7 @@ import asyncio
 
 from orch_manager.clock import SystemClock
 from orch_manager.control_loops.orchestrator.loop import Orchestrator
-from orch_manager.control_loops.runner import LoopDriver
+from orch_manager.control_loops.runner import LoopRunner
 from orch_manager.store.store import Store
 from orch_manager.store.transaction import Transaction
 from orch_proto.objects_pb2 import Task
@@ -37,7 +37,7 @@ def test_a_repeated_step_observes_the_other_write(bench: StoreBench) -> None:
 
     async def play(store: Store) -> None:
         await store.update(create(task("t1")), reason="test")
-        driver = LoopDriver(store, [StopEverything(failures.append)], clock=SystemClock())
+        driver = LoopRunner(store, [StopEverything(failures.append)], clock=SystemClock())
         with store.watch() as watch:
             await asyncio.gather(store.update(report_failure, reason="test"), driver._once(watch))
             await driver._once(watch)

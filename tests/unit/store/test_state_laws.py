@@ -116,7 +116,7 @@ def test_leader_and_replica_agree(entries: Sequence[Plan]) -> None:
         assert follower.apply(index, 1, data) == (None,) * len(transactions)
         assert {key: versionless(data, key) for key, data in contents(leader._state).items()} == expected
     check_indexes(leader._state)
-    leader.check_unedited()
+    leader.check_unmodified()
     assert contents(leader._state) == contents(follower._state)
     stream = io.BytesIO()
     leader.snapshot()(stream)

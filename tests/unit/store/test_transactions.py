@@ -236,7 +236,7 @@ def test_impossible_changes_are_refused(bench: StoreBench) -> None:
             await store.update(lambda tx: tx.update(task("t2")), reason="test")
         with pytest.raises(ObjectNotFound):
             await store.update(lambda tx: tx.delete(Task, "t2"), reason="test")
-        with pytest.raises(ValueError, match="without an id"):
+        with pytest.raises(ValueError, match="without an ID"):
             await store.update(create(task("")), reason="test")
         with pytest.raises(UnknownIndex, match="desired_state, node_id, service_id, slot, stack_id"):
             store.find(Task, colour="blue")
@@ -299,7 +299,7 @@ def test_editing_a_stored_object_in_place_is_noticed(bench: StoreBench) -> None:
             await store.update(lambda tx: tx.update(stored), reason="test")
         stored.node_id = "edited"
         with pytest.raises(ObjectMutated, match="task t1 was edited in place"):
-            store.check_unedited()
+            store.check_unmodified()
         stored.node_id = ""
 
     bench.run(body)

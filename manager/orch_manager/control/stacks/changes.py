@@ -10,7 +10,7 @@ from typing import Any, Final
 from google.protobuf.descriptor import FieldDescriptor
 from google.protobuf.message import Message
 
-from orch_manager.control.volume_options import hide_passwords
+from orch_manager.volume_options import hide_passwords
 from orch_proto.control_pb2 import FieldChange
 
 #: The service fields that tasks are created from. A placement change keeps tasks whose node still qualifies, and limits
@@ -32,15 +32,15 @@ def field_changes(old: Message, new: Message) -> list[FieldChange]:
     return [
         FieldChange(
             path=path,
-            old_value=_shown(path, before),
-            new_value=_shown(path, after),
+            old_value=_format_value(path, before),
+            new_value=_format_value(path, after),
             restarts_tasks=restarts_tasks(path),
         )
         for path, before, after in _differences("", old, new)
     ]
 
 
-def _shown(path: str, value: object) -> str:
+def _format_value(path: str, value: object) -> str:
     if isinstance(value, Message):
         value = copy.deepcopy(value)
         hide_passwords(value)
@@ -63,16 +63,20 @@ def _differences(prefix: str, old: Message, new: Message) -> Iterator[tuple[str,
                 yield from _differences(f"{path}.", before, after)
         elif field.has_presence and old.HasField(field.name) != new.HasField(field.name):
             # Unset means the default, which need not be zero.
-            yield (path, _word(field, before), "") if old.HasField(field.name) else (path, "", _word(field, after))
+            yield (
+                (path, _display_value(field, before), "")
+                if old.HasField(field.name)
+                else (path, "", _display_value(field, after))
+            )
         elif before != after:
-            yield path, _word(field, before), _word(field, after)
+            yield path, _display_value(field, before), _display_value(field, after)
 
 
 def _is_map(field: Any) -> bool:
     return bool(field.is_repeated and field.message_type is not None and field.message_type.GetOptions().map_entry)
 
 
-def _word(field: Any, value: Any) -> object:
+def _display_value(field: Any, value: Any) -> object:
     if field.type == FieldDescriptor.TYPE_ENUM and field.enum_type is not None:
         prefix = re.sub(r"(?<=.)(?=[A-Z])", "_", field.enum_type.name).upper()
         name = field.enum_type.values_by_number[value].name.removeprefix(f"{prefix}_")

@@ -17,27 +17,34 @@ from orch_manager.control.hostnames import check_hostname
 from orch_manager.control.policies import check_policies
 from orch_manager.control.stacks import pruning
 from orch_manager.control.stacks.changes import field_changes
-from orch_manager.control.stacks.dry_run import situation_of
+from orch_manager.control.stacks.dry_run import service_context
 from orch_manager.control.stacks.images import Pin, apply_pins
 from orch_manager.control.stacks.ports import PortCheck
+from orch_manager.control.stacks.specs import (
+    check_mode_unchanged,
+    check_reservations,
+    copy_spec,
+    in_dependency_order,
+    without_data,
+)
 from orch_manager.control.stacks.versions import with_new_spec, with_update_resumed
-from orch_manager.control.volume_options import inherit_drivers
-from orch_manager.control_loops.allocator.addresses import NoAddress
+from orch_manager.control_loops.allocator.addresses import AllocationError
 from orch_manager.control_loops.allocator.planning import SubnetPlan, check_attachments
 from orch_manager.control_loops.orchestrator import jobs
-from orch_manager.control_loops.orchestrator.dependencies import begin_waiting, restarts_with
+from orch_manager.control_loops.orchestrator.dependencies import restarts_with, start_waiting
 from orch_manager.control_loops.orchestrator.rolling_update import PAUSED
 from orch_manager.control_loops.orchestrator.slots import Slots
 from orch_manager.objects import SUPERSEDED_LABEL
-from orch_manager.registry_logins import refuse_login
+from orch_manager.registry_credentials import check_mountable
 from orch_manager.store.schema import SCHEMA, Kind, StoreObject, copy_of
 from orch_manager.store.tables import StoreReader
+from orch_manager.volume_options import inherit_drivers
 from orch_model.modes import is_job
 from orch_model.support.batching import by_size
 from orch_proto import defaults
 from orch_proto.control_pb2 import ApplyStackRequest, ChangeKind, FieldChange, ObjectChange
 from orch_proto.objects_pb2 import Config, Network, Node, Secret, Service, Stack, StackVersion, Task, Volume
-from orch_proto.specs_pb2 import ConfigSpec, NetworkSpec, SecretSpec, ServiceSpec, StackSpec
+from orch_proto.specs_pb2 import ConfigSpec, NetworkSpec, SecretSpec, ServiceSpec
 from orch_rpc.errors import AlreadyExists, FailedPrecondition, InvalidArgument, NotFound, OutOfDate
 
 #: The size limit of the source text stored with a stack version.
@@ -101,10 +108,10 @@ class Deployer:
         self._resumed: list[Service] = []
         #: Names of the services that get new tasks.
         self._replaced: set[str] = set()
-        self._stack = self._present_stack()
+        self._stack = self._current_stack()
         self._result = Deployment(self._stack.id if self._stack else ids.new(), 0)
 
-    def work_out(self) -> Deployment:
+    def compute(self) -> Deployment:
         """Computes the deployment.
 
         Raises:
@@ -122,9 +129,9 @@ class Deployer:
             self._content(Config, config, self._configs)
         for volume in self._spec.volumes:
             self._volume(volume)
-        for service in in_order(self._spec.services):
+        for service in in_dependency_order(self._spec.services):
             self._service(service)
-        self._leftovers()
+        self._handle_undeclared()
         self._write_stack()
         # Added last because resuming changes no spec and must not create a stack version.
         self._result.updates += self._resumed
@@ -135,7 +142,7 @@ class Deployer:
 
     # ---- the stack itself ----------------------------------------------------------------------------
 
-    def _present_stack(self) -> Stack | None:
+    def _current_stack(self) -> Stack | None:
         stack = next(iter(self._reader.find(Stack, name=self._spec.name)), None)
         if stack is not None and stack.pending_delete:
             raise FailedPrecondition(self._what, "it is being removed", "wait until it is gone: orch stack ls")
@@ -152,7 +159,7 @@ class Deployer:
             return
         version = StackVersion(
             number=number + 1,
-            spec=_without_data(self._spec),
+            spec=without_data(self._spec),
             source=self._request.source if len(self._request.source) <= _SOURCE_CHARACTERS else "",
             author=self._request.author,
             deployed_at_unix_ms=self._now_ms,
@@ -188,7 +195,7 @@ class Deployer:
                     advice = f"create it first: orch {label} create {name}"
                     raise NotFound(self._what, f"{label} {name} is declared external and does not exist", advice)
                 if kind is Secret:
-                    refuse_login(found, self._what)
+                    check_mountable(found, self._what)
                 known[name] = found.id
 
     def _own(self, kind: Any, name: str) -> Any:
@@ -209,7 +216,7 @@ class Deployer:
         if present is None:
             try:
                 self._subnets.take(spec)
-            except NoAddress as error:
+            except AllocationError as error:
                 why = f"network {spec.annotations.name}: {error}"
                 raise FailedPrecondition(self._what, why, error.advice) from error
             fresh = Network(id=self._ids.new(), spec=spec, stack_id=self._result.stack_id)
@@ -291,16 +298,16 @@ class Deployer:
                 self._what, f"service {name} is being removed", "wait until it is gone and try again"
             )
         if present is not None:
-            refuse_other_mode(present, spec, self._what)
+            check_mode_unchanged(present, spec, self._what)
         self._ports.check(spec, present.id if present else "", self._what)
-        self._refuse_impossible_reservations(spec)
+        check_reservations(self._reader, spec, self._what)
         check_policies(self._reader, spec, self._what, self._new_networks)
         check_hostname(self._reader, spec, self._what)
         if present is not None:
             spec.task.force_update = present.spec.task.force_update + restarts_with(spec.depends_on, self._replaced)
         if present is None:
             fresh = Service(id=self._ids.new(), spec=spec, spec_version=1, stack_id=self._result.stack_id)
-            begin_waiting(fresh, self._now_ms)
+            start_waiting(fresh, self._now_ms)
             self._result.creates.append(fresh)
             self._result.note(ChangeKind.CHANGE_KIND_CREATE, fresh)
         elif present.spec == spec and self._needs_new_run(present):
@@ -318,7 +325,7 @@ class Deployer:
             if present.waits_for:
                 # Restart the wait, because this deploy may have changed the dependencies.
                 anew = copy_of(present)
-                begin_waiting(anew, self._now_ms)
+                start_waiting(anew, self._now_ms)
                 self._resumed.append(anew)
             self._result.note(ChangeKind.CHANGE_KIND_NONE, present)
         else:
@@ -331,7 +338,7 @@ class Deployer:
         in_place = edited.spec_version == present.spec_version or task_states.only_limits_differ(present.spec, spec)
         replaces = is_job(present) or not in_place
         placement = [change for change in fields if change.path.startswith("task.placement")]
-        if placement and Slots(situation_of(self._reader, edited, self._nodes, self._now_ms)).misplaced:
+        if placement and Slots(service_context(self._reader, edited, self._nodes, self._now_ms)).misplaced:
             replaces = True
             for change in placement:
                 change.restarts_tasks = True
@@ -343,7 +350,7 @@ class Deployer:
         """Whether an unchanged service is an idle job that no earlier attempt of this request has run."""
         if self._request.request_id and self._request.request_id == service.deploy_request_id:
             return False
-        return is_job(service) and not jobs.is_under_way(service, self._reader.find(Task, service_id=service.id))
+        return is_job(service) and not jobs.is_in_progress(service, self._reader.find(Task, service_id=service.id))
 
     def _check_addresses(self, spec: ServiceSpec) -> None:
         """Rejects static addresses that are unavailable or requested by two services of the stack."""
@@ -351,7 +358,7 @@ class Deployer:
         present: Service | None = self._own(Service, name)
         try:
             check_attachments(self._reader, spec, self._new_networks, present.id if present is not None else "")
-        except NoAddress as error:
+        except AllocationError as error:
             raise FailedPrecondition(self._what, f"service {name}: {error}", error.advice) from error
         for attachment in spec.task.networks:
             for address in filter(None, (attachment.ipv4_address, attachment.ipv6_address)):
@@ -381,33 +388,9 @@ class Deployer:
             raise InvalidArgument(self._what, why, f"declare it under {label}s, or as external")
         return known[name]
 
-    def _refuse_impossible_reservations(self, spec: ServiceSpec) -> None:
-        """Rejects reservations that exceed every node's capacity. Resources that are merely in use are accepted.
-
-        Raises:
-            FailedPrecondition: the service reserves more than the largest node has.
-        """
-        reserved = spec.task.resources.reservations
-        nodes = self._reader.all(Node)
-        for label, needed, most in (
-            (
-                "memory",
-                reserved.memory_bytes,
-                max((each.description.resources.memory_bytes for each in nodes), default=0),
-            ),
-            ("CPU", reserved.nano_cpus, max((each.description.resources.nano_cpus for each in nodes), default=0)),
-        ):
-            if needed > most:
-                raise FailedPrecondition(
-                    self._what,
-                    f"service {spec.annotations.name} reserves {_amount(label, needed)} of {label}, and the largest "
-                    f"node has {_amount(label, most)}",
-                    "lower deploy.resources.reservations, or add a node that is large enough; nothing was changed",
-                )
-
     # ---- objects missing from the file ----
 
-    def _leftovers(self) -> None:
+    def _handle_undeclared(self) -> None:
         if self._stack is None:
             return
         wanted = {spec.annotations.name for spec in self._spec.services}
@@ -439,62 +422,3 @@ class Deployer:
             else:
                 self._result.updates.append(item)
                 self._result.note(ChangeKind.CHANGE_KIND_REMOVE, item)
-
-
-def in_order(services: Iterable[ServiceSpec]) -> list[ServiceSpec]:
-    """Sorts services by name, with dependencies before their dependents."""
-    left = {each.annotations.name: each for each in sorted(services, key=lambda each: each.annotations.name)}
-    ordered: list[ServiceSpec] = []
-
-    def take(name: str) -> None:
-        spec = left.pop(name, None)
-        if spec is not None:
-            for dependency in spec.depends_on:
-                take(dependency.service)
-            ordered.append(spec)
-
-    for name in list(left):
-        take(name)
-    return ordered
-
-
-def copy_spec(spec: ServiceSpec) -> ServiceSpec:
-    """Returns an editable copy of a spec."""
-    copied = ServiceSpec()
-    copied.CopyFrom(spec)
-    return copied
-
-
-def refuse_other_mode(service: Service, spec: ServiceSpec, what: str) -> None:
-    """Rejects a change of service mode, as Swarm does, because slots have a different meaning in each mode.
-
-    Raises:
-        FailedPrecondition: the new spec has a different mode.
-    """
-    modes = [(each.mode.WhichOneof("mode") or "replicated").replace("_", "-") for each in (service.spec, spec)]
-    if modes[0] != modes[1]:
-        name = spec.annotations.name
-        raise FailedPrecondition(
-            what,
-            f"service {name} is {modes[0]} and cannot become {modes[1]}",
-            f"give the new one another name, or remove this one first: orch service rm {name}",
-        )
-
-
-def _amount(label: str, value: int) -> str:
-    if label != "memory":
-        return f"{value / 1e9:g}"
-    return (
-        f"{value / (1024 * defaults.MIB):.1f} GiB"
-        if value >= 1024 * defaults.MIB
-        else f"{value / defaults.MIB:.0f} MiB"
-    )
-
-
-def _without_data(spec: StackSpec) -> StackSpec:
-    """Returns a copy of the spec for the stack history, without the content of secrets and configs."""
-    kept = StackSpec()
-    kept.CopyFrom(spec)
-    for item in [*kept.secrets, *kept.configs]:
-        item.ClearField("data")
-    return kept

@@ -10,8 +10,8 @@ from collections.abc import Iterator, Mapping, Sequence
 
 from orch_manager import task_states
 from orch_manager.control_loops.orchestrator import jobs, rolling_update, slots
-from orch_manager.control_loops.orchestrator.slots import Create, SetDesired, Situation, Slots
-from orch_manager.control_loops.scheduler.filters import Requirements, explain, refusal
+from orch_manager.control_loops.orchestrator.slots import Create, ServiceContext, SetDesired, Slots
+from orch_manager.control_loops.scheduler.filters import Requirements, explain, first_rejection
 from orch_manager.control_loops.scheduler.nodes import NodeSet
 from orch_manager.control_loops.scheduler.placement import Placement, place
 from orch_manager.objects import cluster_rules
@@ -24,24 +24,24 @@ from orch_proto.control_pb2 import PlacementPlan
 from orch_proto.objects_pb2 import Network, Node, Service, Task
 
 
-def situation_of(reader: StoreReader, service: Service, nodes: Mapping[str, Node], now_ms: int) -> Situation:
+def service_context(reader: StoreReader, service: Service, nodes: Mapping[str, Node], now_ms: int) -> ServiceContext:
     """Returns what the orchestrator will see of a service once its dependencies are ready."""
     ready = copy_of(service)
     ready.waits_for = ""
-    return Situation(ready, reader.find(Task, service_id=service.id), nodes, now_ms)
+    return ServiceContext(ready, reader.find(Task, service_id=service.id), nodes, now_ms)
 
 
 class _Rollout:
     """The tasks that one service has yet to create and replace."""
 
-    def __init__(self, situation: Situation, nodes: NodeSet, networks: Mapping[str, Network]) -> None:
-        self._situation = situation
+    def __init__(self, context: ServiceContext, nodes: NodeSet, networks: Mapping[str, Network]) -> None:
+        self._context = context
         self._nodes = nodes
         self._networks = networks
-        self._config = rolling_update.config_in_force(situation)
-        self._plan = PlacementPlan(service_name=situation.service.spec.annotations.name)
-        self._slots = Slots(situation)
-        actions = (jobs.decide if is_job(situation.service) else slots.decide)(situation).actions
+        self._config = rolling_update.effective_config(context)
+        self._plan = PlacementPlan(service_name=context.service.spec.annotations.name)
+        self._slots = Slots(context)
+        actions = (jobs.decide if is_job(context.service) else slots.decide)(context).actions
         stopped = {
             action.task.id
             for action in actions
@@ -63,17 +63,15 @@ class _Rollout:
                 self._pending[slot] = self._new_task(slot)
                 if not rolling_update.starts_first(self._config, left):
                     self._stop_old(slot)
-            elif left and not current and slot not in self._pending and self._slots.takes_new(slot):
+            elif left and not current and slot not in self._pending and self._slots.accepts_new_task(slot):
                 outdated.append(slot)
         self._queue = deque(rolling_update.in_update_order(self._slots, outdated))
         self._plan.replaced = len(outdated)
 
     def _new_task(self, slot: Slot) -> Task:
         """Returns a new task, including the allocated fields that the scheduler reads."""
-        service = self._situation.service
-        task = task_states.new_task(
-            service, slot, task_id=f"{service.id}-{slot}", now_ms=self._situation.now_ms, term=0
-        )
+        service = self._context.service
+        task = task_states.new_task(service, slot, task_id=f"{service.id}-{slot}", now_ms=self._context.now_ms, term=0)
         task.endpoint.ports.extend(service.spec.endpoint.ports)
         for attachment in task.spec.networks:
             if network := self._networks.get(attachment.target):
@@ -110,8 +108,10 @@ class _Rollout:
         """Returns the plan of the service. Slots behind a stalled batch count as unplaced."""
         self._plan.unplaced = len(self._pending) + len(self._queue)
         if self._slots.nodes == []:
-            demand = Requirements.of(self._new_task(1))
-            self._plan.explanation = explain(Counter(refusal(demand, info)[1] for info in self._nodes.infos.values()))
+            requirements = Requirements.from_task(self._new_task(1))
+            self._plan.explanation = explain(
+                Counter(first_rejection(requirements, info)[1] for info in self._nodes.infos.values())
+            )
         self._plan.blocked_by_start_first = any(map(self._fits_without_old, self._pending))
         return self._plan
 
@@ -119,8 +119,8 @@ class _Rollout:
         for old in self._old.get(slot, ()):
             if info := self._nodes.infos.get(old.node_id):
                 self._nodes.drop_task(old.id)
-                _, reason = refusal(Requirements.of(self._pending[slot]), info)
-                self._nodes.put_task(old, self._situation.now_ms)
+                _, reason = first_rejection(Requirements.from_task(self._pending[slot]), info)
+                self._nodes.put_task(old, self._context.now_ms)
                 if not reason:
                     return True
         return False
@@ -129,17 +129,17 @@ class _Rollout:
 class _JobRollout(_Rollout):
     """The remaining tasks of a job's run. Each batch completes, and frees its room, before the next one."""
 
-    def __init__(self, situation: Situation, nodes: NodeSet, networks: Mapping[str, Network]) -> None:
-        super().__init__(situation, nodes, networks)
-        due = jobs.due_slots(situation, current_run(situation.service, situation.tasks))
+    def __init__(self, context: ServiceContext, nodes: NodeSet, networks: Mapping[str, Network]) -> None:
+        super().__init__(context, nodes, networks)
+        due = jobs.due_slots(context, current_run(context.service, context.tasks))
         self._queue = deque(slot for slot in due if slot not in self._pending)
-        self._batch = list(situation.tasks)
+        self._batch = list(context.tasks)
 
     def start_batch(self) -> list[Task]:
         """Completes the previous batch. Returns all tasks that need a node."""
         for task in self._batch:
             self._nodes.drop_task(task.id)
-        while self._queue and len(self._pending) < self._slots.wanted:
+        while self._queue and len(self._pending) < self._slots.desired_count:
             slot = self._queue.popleft()
             self._pending[slot] = self._new_task(slot)
         self._plan.explanation = ""
@@ -168,19 +168,19 @@ class DryRun:
         services = {item.id: item for item in (*reader.all(Service), *written) if isinstance(item, Service)}
         networks = {item.id: item for item in (*reader.all(Network), *written) if isinstance(item, Network)}
         for task in reader.all(Task):
-            if task_states.is_wanted(task) or task_states.has_ended(
+            if task_states.should_run(task) or task_states.is_terminal(
                 task
             ):  # a task that is stopping is about to free its room
                 nodes.put_task(task, now_ms)
         self._rollouts: dict[str, _Rollout] = {}
         for service in (services[each] for each in service_ids):
-            situation = situation_of(reader, service, nodes_by_id, now_ms)
+            context = service_context(reader, service, nodes_by_id, now_ms)
             if service.pending_delete:
-                for task in situation.tasks:
+                for task in context.tasks:
                     nodes.drop_task(task.id)
             else:
                 rollout = _JobRollout if is_job(service) else _Rollout
-                self._rollouts[service.id] = rollout(situation, nodes, networks)
+                self._rollouts[service.id] = rollout(context, nodes, networks)
 
     def steps(self) -> Iterator[None]:
         """Runs the simulation, and yields after each batch so that the caller can keep its event loop responsive."""

@@ -37,11 +37,11 @@ class Pin:
     architecture: str = ""
 
     @staticmethod
-    def of(spec: TaskSpec) -> Pin:
+    def from_task(spec: TaskSpec) -> Pin:
         """Returns the pin recorded in a task spec."""
         return Pin(spec.container.image_digest, spec.placement.image_architecture)
 
-    def put_on(self, spec: TaskSpec) -> None:
+    def apply_to(self, spec: TaskSpec) -> None:
         """Records this pin in a task spec."""
         spec.container.image_digest = self.digest
         if self.architecture or spec.placement.image_architecture:
@@ -51,19 +51,19 @@ class Pin:
 def pins_of(spec: TaskSpec) -> dict[str, Pin]:
     """Returns the pins of a task's own image and of the images that it mounts, by reference."""
     pins = {mount.source: Pin(mount.image.digest) for mount in image_mounts(spec.container)}
-    pins[spec.container.image] = Pin.of(spec)
+    pins[spec.container.image] = Pin.from_task(spec)
     return {reference: pin for reference, pin in pins.items() if pin.digest}
 
 
 def apply_pins(pins: Mapping[str, Pin], spec: TaskSpec) -> None:
     """Pins a task's own image and the images that it mounts."""
-    pins.get(spec.container.image, Pin("")).put_on(spec)
+    pins.get(spec.container.image, Pin("")).apply_to(spec)
     for mount in image_mounts(spec.container):
         mount.image.digest = pins.get(mount.source, Pin("")).digest
 
 
 @dataclass(slots=True)
-class ImageFacts:
+class ResolvedImages:
     """The result of resolving the images of a deploy."""
 
     #: The pin for each image reference.
@@ -71,7 +71,7 @@ class ImageFacts:
     warnings: list[str] = field(default_factory=list)
 
 
-async def look_up(
+async def resolve_images(
     calls: NodeCallClient,
     policies: Mapping[str, str],
     *,
@@ -79,8 +79,8 @@ async def look_up(
     kept: Mapping[str, Pin],
     running: Mapping[str, Pin] | None = None,
     offline: bool = False,
-    login_for: Callable[[str], RegistryLogin | None] = lambda _image: None,
-) -> ImageFacts:
+    credentials_for: Callable[[str], RegistryLogin | None] = lambda _image: None,
+) -> ResolvedImages:
     """Resolves image references by querying all ready nodes concurrently.
 
     Args:
@@ -90,13 +90,13 @@ async def look_up(
         kept: existing pins that need no lookup.
         running: fallback pins, used with a warning if a registry does not respond.
         offline: skip registries. Their images keep their running pin or get a placeholder.
-        login_for: returns the cluster's credentials for an image's registry.
+        credentials_for: returns the cluster's credentials for an image's registry.
 
     Raises:
         FailedPrecondition: an image was not found on any node or in its registry.
         Unavailable: no node is ready.
     """
-    facts = ImageFacts(pins=dict(kept))
+    facts = ResolvedImages(pins=dict(kept))
     wanted = sorted(policies.keys() - kept.keys())
     if not wanted:
         return facts
@@ -104,7 +104,7 @@ async def look_up(
     await _wait_for_nodes(calls, what)
     while True:
         # Nodes that are still connecting to a new leader may have images that the others lack.
-        all_asked = not calls.awaited_nodes()
+        all_asked = not calls.unattached_nodes()
         found = await asyncio.gather(*(_find(calls, reference, running or {}) for reference in wanted))
         missing = [reference for reference, images in zip(wanted, found, strict=True) if not images]
         waited_s = asyncio.get_running_loop().time() - started_s
@@ -125,7 +125,8 @@ async def look_up(
     remote, unresolved = ([], asked) if offline else (asked, [])
     facts.pins.update({each: (running or {}).get(each, Pin("(not resolved)")) for each in unresolved})
     answers = await asyncio.gather(
-        *(_ask_registry(calls, reference, what, login_for(reference)) for reference in remote), return_exceptions=True
+        *(_resolve_in_registry(calls, reference, what, credentials_for(reference)) for reference in remote),
+        return_exceptions=True,
     )
     for reference, answer in zip(remote, answers, strict=True):
         if isinstance(answer, str):
@@ -145,7 +146,7 @@ async def look_up(
     return facts
 
 
-def _pin_latest(facts: ImageFacts, reference: str, images: list[ImageSummary]) -> None:
+def _pin_latest(facts: ResolvedImages, reference: str, images: list[ImageSummary]) -> None:
     """Pins the most recently tagged image."""
     # The creation time only decides between tags from older versions of orch: builds inherit it from the cache.
     latest = max(images, key=lambda image: (image.tagged_at_unix_ms, image.created_at_unix_ms, image.id))
@@ -177,7 +178,7 @@ def _pin(reference: str, image: ImageSummary) -> str:
     return next((name for name in image.references if name.startswith(f"{repository}@")), image.id)
 
 
-async def _ask_registry(calls: NodeCallClient, reference: str, what: str, login: RegistryLogin | None) -> str:
+async def _resolve_in_registry(calls: NodeCallClient, reference: str, what: str, login: RegistryLogin | None) -> str:
     """Resolves a reference in its registry. Credentials go only to manager nodes, which have them anyway.
 
     Raises:
@@ -216,7 +217,7 @@ async def _wait_for_nodes(calls: NodeCallClient, what: str) -> None:
 async def _find(calls: NodeCallClient, reference: str, running: Mapping[str, Pin]) -> list[ImageSummary]:
     """Returns the images that trusted nodes have under a name, or else those that the other nodes claim to have."""
     call = NodeCall(image_inspect=ImageInspectCall(reference=reference))
-    answers = await calls.ask_all(calls.ready_nodes(), call)
+    answers = await calls.call_all(calls.ready_nodes(), call)
     images = [
         answer.result.image_inspect.image for answer in answers if answer.result.WhichOneof("result") == "image_inspect"
     ]

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from typing import Any
 
-from orch_manager.control.volume_options import hide_passwords
-from orch_manager.queries import label_of, public
+from orch_manager.queries import label_of, redacted
 from orch_manager.store.tables import StoreReader
 from orch_manager.store.transaction import PendingState
+from orch_manager.volume_options import hide_passwords
 from orch_proto.control_pb2 import ApplyStackRequest
 from orch_proto.objects_pb2 import Secret, Service, Stack, Task, Volume
 
@@ -21,7 +21,7 @@ def masked(reader: StoreReader, request: ApplyStackRequest) -> tuple[StoreReader
         items += reader.find(Task, stack_id=stack.id)
     state = PendingState(reader)
     for item in items:
-        state.set(type(item), item.id, getattr(public(item), label_of(type(item))))
+        state.set(type(item), item.id, getattr(redacted(item), label_of(type(item))))
     wanted = ApplyStackRequest()
     wanted.CopyFrom(request)
     for secret in wanted.spec.secrets:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from functools import cached_property
 
-from orch_manager.control.network_drivers import refuse_data_path_port
+from orch_manager.control.network_drivers import check_reserved_ports
 from orch_manager.control_loops.allocator.ports import protocol_name
 from orch_manager.dispatcher.calls import NodeCallClient
 from orch_manager.store.tables import StoreReader
@@ -37,7 +37,7 @@ class PortCheck:
         Raises:
             FailedPrecondition: a port is taken. The message names its owner.
         """
-        refuse_data_path_port(self._reader, spec, what)
+        check_reserved_ports(self._reader, spec, what)
         for port in spec.endpoint.ports:
             if port.published_port and (owner_id := self._taken.owner_of(port, service_id)):
                 other = next(each for each in self._reader.all(Service) if each.id == owner_id)
@@ -68,7 +68,7 @@ def new_ports(reader: StoreReader, specs: Iterable[ServiceSpec]) -> list[tuple[s
     ]
 
 
-async def refuse_taken(calls: NodeCallClient, wanted: Sequence[tuple[str, PortConfig]], what: str) -> list[str]:
+async def check_host_ports(calls: NodeCallClient, wanted: Sequence[tuple[str, PortConfig]], what: str) -> list[str]:
     """Checks that ports are free on all ready nodes. Nodes that do not respond are ignored.
 
     Args:
@@ -85,12 +85,12 @@ async def refuse_taken(calls: NodeCallClient, wanted: Sequence[tuple[str, PortCo
     if not wanted:
         return []
     question = NodeCall(ports_try=PortsTryCall(ports=[port for _, port in wanted]))
-    answers = await calls.ask_all(calls.ready_nodes(), question)
+    answers = await calls.call_all(calls.ready_nodes(), question)
     answers = [each for each in answers if len(each.result.ports_try.trials) == len(wanted)]
     warnings = []
     for number, (service, port) in enumerate(wanted):
         name = f"{port.published_port}/{protocol_name(port.protocol)}"
-        if why := _why_taken(answers, number, everywhere=port.mode == PublishMode.PUBLISH_MODE_HOST):
+        if why := _blocking_programs(answers, number, everywhere=port.mode == PublishMode.PUBLISH_MODE_HOST):
             advice = "publish another port, or stop that program"
             raise FailedPrecondition(what, f"service {service}: port {name} is taken by {why}", advice)
         if answers and all(each.result.ports_try.trials[number].lacks_address for each in answers):
@@ -100,7 +100,7 @@ async def refuse_taken(calls: NodeCallClient, wanted: Sequence[tuple[str, PortCo
     return warnings
 
 
-def _why_taken(answers: Sequence[NodeResponse], number: int, *, everywhere: bool) -> str:
+def _blocking_programs(answers: Sequence[NodeResponse], number: int, *, everywhere: bool) -> str:
     """Describes the programs that block a port, if any. With `everywhere`, one free node is enough."""
     holders = [
         f"{trial.holder} on node {each.node_hostname}"

@@ -11,12 +11,12 @@ from orch_manager.control import validation
 from orch_manager.control.quotas import check_quotas
 from orch_manager.control.stacks.deploy import Deployer, Deployment
 from orch_manager.control.stacks.dry_run import DryRun
-from orch_manager.control.stacks.images import ImageFacts, Pin, look_up, pins_of
+from orch_manager.control.stacks.images import Pin, ResolvedImages, pins_of, resolve_images
 from orch_manager.control.stacks.masking import masked
-from orch_manager.control.stacks.ports import new_ports, refuse_taken
+from orch_manager.control.stacks.ports import check_host_ports, new_ports
 from orch_manager.dispatcher.calls import NodeCallClient
 from orch_manager.errors import translate_errors
-from orch_manager.registry_logins import login_for
+from orch_manager.registry_credentials import credentials_for
 from orch_manager.store.store import Store
 from orch_manager.store.tables import StoreReader
 from orch_manager.store.transaction import Transaction
@@ -40,7 +40,7 @@ from orch_rpc.errors import InvalidArgument, NotFound
 _log = logs.get("control")
 
 
-class Stacks:
+class StackApi:
     """The handler for stack requests.
 
     Args:
@@ -66,7 +66,7 @@ class Stacks:
         facts = await self._prepare(request, what)
 
         def write(transaction: Transaction) -> Deployment:
-            deployment = self._work_out(transaction, request, facts)
+            deployment = self._compute(transaction, request, facts)
             for kind, object_id in deployment.deletes:
                 transaction.delete(kind, object_id)
             for item in deployment.updates:
@@ -102,7 +102,7 @@ class Stacks:
         with translate_errors(what):
             await self._store.read_barrier()
         state, request = masked(self._store, request) if read_only else (self._store, request)
-        deployment = self._work_out(state, request, facts)
+        deployment = self._compute(state, request, facts)
         stack = next(iter(self._store.find(Stack, name=request.spec.name)), None)
         return PlanStackResponse(
             changes=deployment.changes,
@@ -154,7 +154,7 @@ class Stacks:
 
     async def _prepare(
         self, request: ApplyStackRequest, what: str, *, unbuilt: Sequence[str] = (), read_only: bool = False
-    ) -> ImageFacts:
+    ) -> ResolvedImages:
         """Validates the stack, checks it against the current state, and queries the nodes for images and ports."""
         problems = list(validation.stack(request.spec))
         if problems:
@@ -166,19 +166,21 @@ class Stacks:
         kept = {**dict.fromkeys(unbuilt, Pin("(to be built)")), **kept}
         # Fail early on errors that do not depend on images.
         if not read_only:
-            self._work_out(self._store, request, ImageFacts(pins=dict(kept)))
+            self._compute(self._store, request, ResolvedImages(pins=dict(kept)))
         containers = [each for service in request.spec.services for each in all_images(service.task.container)]
         # If services share an image, the most eager pull policy wins.
         containers.sort(key=lambda one: (one.pull_policy == "always", one.pull_policy != "never"))
         images = {container.image: container.pull_policy for container in containers}
-        facts = await look_up(
+        facts = await resolve_images(
             self._calls,
             images,
             what=what,
             kept=kept,
             running=running,
             offline=read_only,
-            login_for=lambda image: login_for(self._store, image, stack=request.spec.name, coming=request.spec.secrets),
+            credentials_for=lambda image: credentials_for(
+                self._store, image, stack=request.spec.name, pending_secrets=request.spec.secrets
+            ),
         )
         if read_only:
             facts.warnings.append(
@@ -186,7 +188,7 @@ class Stacks:
             )
             return facts
         ports = new_ports(self._store, request.spec.services)
-        facts.warnings += await refuse_taken(self._calls, ports, what)
+        facts.warnings += await check_host_ports(self._calls, ports, what)
         return facts
 
     def _running_pins(self, request: ApplyStackRequest) -> dict[str, Pin]:
@@ -202,9 +204,9 @@ class Stacks:
                     running[each.image] = pins[each.image]
         return running
 
-    def _work_out(self, reader: StoreReader, request: ApplyStackRequest, facts: ImageFacts) -> Deployment:
+    def _compute(self, reader: StoreReader, request: ApplyStackRequest, facts: ResolvedImages) -> Deployment:
         now_ms = self._clock.unix_ms()
-        deployment = Deployer(reader, request, facts.pins, ids=self._ids, now_ms=now_ms).work_out()
+        deployment = Deployer(reader, request, facts.pins, ids=self._ids, now_ms=now_ms).compute()
         name = request.spec.name
         check_quotas(reader, [*deployment.updates, *deployment.creates], f"cannot deploy stack {name}", stack=name)
         return deployment

@@ -6,7 +6,7 @@ from typing import Final
 
 from orch_manager import task_states
 from orch_manager.control_loops.orchestrator import jobs
-from orch_manager.control_loops.orchestrator.dependencies import begin_waiting
+from orch_manager.control_loops.orchestrator.dependencies import start_waiting
 from orch_manager.control_loops.orchestrator.rolling_update import PAUSED, UNFINISHED
 from orch_manager.store.schema import copy_of
 from orch_model.modes import is_job
@@ -59,7 +59,7 @@ def with_new_spec(service: Service, spec: ServiceSpec, now_ms: int) -> tuple[Ser
     if going_back and service.waits_for:
         edited.waits_for = ""  # the desired version is the one that runs
     elif (new_tasks and not task_states.only_limits_differ(service.spec, spec)) or service.waits_for:
-        begin_waiting(edited, now_ms)
+        start_waiting(edited, now_ms)
     return edited, rolls
 
 

@@ -15,13 +15,13 @@ Address = ipaddress.IPv4Address | ipaddress.IPv6Address
 _PREFIX_LENGTHS = {4: (8, 29), 6: (16, 125)}
 
 
-LOOK_AT_NETWORKS = "check the networks with orch network ls"
+DEFAULT_ADVICE = "check the networks with orch network ls"
 
 
-class NoAddress(Exception):  # noqa: N818 - says what there is not
-    """Nothing is left, or what was asked for cannot be had; the text says which, and ``advice`` what to do next."""
+class AllocationError(Exception):
+    """A subnet or address cannot be allocated. `advice` tells the user what to do."""
 
-    def __init__(self, why: str, advice: str = LOOK_AT_NETWORKS) -> None:
+    def __init__(self, why: str, advice: str = DEFAULT_ADVICE) -> None:
         super().__init__(why)
         self.advice = advice
 
@@ -38,7 +38,7 @@ def choose_subnet(
         avoid: host addresses that must stay reachable.
 
     Raises:
-        NoAddress: every subnet is taken.
+        AllocationError: every subnet is taken.
     """
     taken = sorted((*used, *map(ipaddress.ip_network, avoid)), key=lambda network: int(network.network_address))
     for pool in pools:
@@ -50,7 +50,7 @@ def choose_subnet(
                 position = max(position, (int(network.broadcast_address) // size + 1) * size)
         if position + size - 1 <= int(block.broadcast_address):
             return type(block)((position, prefix_length))
-    raise NoAddress(
+    raise AllocationError(
         f"no free subnet of /{prefix_length} in {', '.join(pools)}: remove unused networks, or specify a subnet"
     )
 
@@ -63,20 +63,20 @@ def check_subnet(text: str, used: Iterable[tuple[str, Subnet]]) -> Subnet:
         used: pairs of network name and subnet that are already in use.
 
     Raises:
-        NoAddress: the subnet is malformed, has an invalid size, is reserved, or overlaps another.
+        AllocationError: the subnet is malformed, has an invalid size, is reserved, or overlaps another.
     """
     try:
         network = ipaddress.ip_network(text)
     except ValueError as error:
-        raise NoAddress(f"'{text}' is not a valid subnet: {error}") from error
+        raise AllocationError(f"'{text}' is not a valid subnet: {error}") from error
     low, high = _PREFIX_LENGTHS[network.version]
     if not low <= network.prefixlen <= high:
-        raise NoAddress(f"subnet {text} has a prefix length of {network.prefixlen}: the range is {low} to {high}")
+        raise AllocationError(f"subnet {text} has a prefix length of {network.prefixlen}: the range is {low} to {high}")
     if network.is_link_local or network.is_loopback or network.is_multicast:
-        raise NoAddress(f"subnet {text} is reserved for special use: choose a private subnet")
+        raise AllocationError(f"subnet {text} is reserved for special use: choose a private subnet")
     for name, other in used:
         if other.overlaps(network):
-            raise NoAddress(f"subnet {text} overlaps {other} of network {name}")
+            raise AllocationError(f"subnet {text} overlaps {other} of network {name}")
     return network
 
 
@@ -86,7 +86,7 @@ class _Range:
     last: int
 
 
-class AddressBook:
+class SubnetAllocations:
     """The address allocations of one subnet. Released addresses are reused as late as possible."""
 
     def __init__(self, pool: IpamPool) -> None:
@@ -141,7 +141,7 @@ class AddressBook:
         """Returns the owner's address without a prefix length, allocating one if necessary.
 
         Raises:
-            NoAddress: the subnet is exhausted.
+            AllocationError: the subnet is exhausted.
         """
         if owner in self._held:
             return str(self._address(self._held[owner]))
@@ -153,66 +153,68 @@ class AddressBook:
                 self._held[owner] = number
                 self._cursor = number + 1
                 return str(self._address(number))
-        raise NoAddress(f"no free address in {self.subnet} ({len(self._held)} in use): use a larger subnet")
+        raise AllocationError(f"no free address in {self.subnet} ({len(self._held)} in use): use a larger subnet")
 
     def with_prefix(self, address: str) -> str:
         """Returns the address in CIDR notation."""
         return f"{address}/{self.subnet.prefixlen}"
 
 
-class NetworkBook:
+class NetworkAllocations:
     """The addresses of one network, in all of its subnets."""
 
     def __init__(self, pools: Iterable[IpamPool]) -> None:
-        self._books = [AddressBook(pool) for pool in pools]
+        self._allocations = [SubnetAllocations(pool) for pool in pools]
 
     def __str__(self) -> str:
-        return " or ".join(str(book.subnet) for book in self._books)
+        return " or ".join(str(allocations.subnet) for allocations in self._allocations)
 
     def extend(self, pools: Sequence[IpamPool]) -> bool:
         """Takes the network's current pools, which are only ever appended to. Returns whether any is new."""
-        added = pools[len(self._books) :]
-        self._books += map(AddressBook, added)
+        added = pools[len(self._allocations) :]
+        self._allocations += map(SubnetAllocations, added)
         return bool(added)
 
     @property
     def is_full(self) -> bool:
         """Whether the network has run out of IPv4 addresses."""
-        books = self._of_version(4)
-        return bool(books) and all(book.is_full for book in books)
+        subnets = self._of_version(4)
+        return bool(subnets) and all(allocations.is_full for allocations in subnets)
 
-    def _of_version(self, version: int) -> list[AddressBook]:
-        return [book for book in self._books if book.subnet.version == version]
+    def _of_version(self, version: int) -> list[SubnetAllocations]:
+        return [allocations for allocations in self._allocations if allocations.subnet.version == version]
 
-    def _covering(self, address: str) -> list[AddressBook]:
+    def _covering(self, address: str) -> list[SubnetAllocations]:
         parsed = ipaddress.ip_address(address.partition("/")[0])
-        return [book for book in self._books if parsed in book.subnet]
+        return [allocations for allocations in self._allocations if parsed in allocations.subnet]
 
     def claim(self, owner: str, address: str) -> bool:
         """Records an allocation. Returns False if the address has another owner or is outside the network."""
-        return any(book.claim(owner, address) for book in self._covering(address))
+        return any(allocations.claim(owner, address) for allocations in self._covering(address))
 
     def reserve(self, addresses: Collection[str]) -> None:
         """Excludes addresses from allocation in every subnet."""
-        for book in self._books:
-            book.reserve(addresses)
+        for allocations in self._allocations:
+            allocations.reserve(addresses)
 
     def release(self, owner: str) -> None:
         """Releases the owner's addresses."""
-        for book in self._books:
-            book.release(owner)
+        for allocations in self._allocations:
+            allocations.release(owner)
 
     def allocate(self, owner: str) -> list[str]:
         """Returns the owner's address in each family, IPv4 first, allocating them if necessary.
 
         Raises:
-            NoAddress: one of the families is exhausted.
+            AllocationError: one of the families is exhausted.
         """
         # The newest subnet comes first: an older one is nearly full, and would reuse a released address at once.
         return [
-            max(reversed(books), key=lambda book: (book.has_owner(owner), not book.is_full)).allocate(owner)
+            max(
+                reversed(subnets), key=lambda allocations: (allocations.has_owner(owner), not allocations.is_full)
+            ).allocate(owner)
             for version in (4, 6)
-            if (books := self._of_version(version))
+            if (subnets := self._of_version(version))
         ]
 
     def with_prefix(self, address: str) -> str:

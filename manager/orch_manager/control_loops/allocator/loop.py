@@ -11,16 +11,16 @@ import ipaddress
 from collections.abc import Iterable
 
 from orch_manager import task_states
-from orch_manager.control_loops.allocator.addresses import NetworkBook, NoAddress, check_subnet
+from orch_manager.control_loops.allocator.addresses import AllocationError, NetworkAllocations, check_subnet
 from orch_manager.control_loops.allocator.planning import (
     additional_pool,
     automatic_subnet,
     host_addresses,
-    pool_asked,
+    ip_versions,
+    requested_pool,
     taken_subnets,
-    wanted_versions,
 )
-from orch_manager.control_loops.allocator.ports import PortBook
+from orch_manager.control_loops.allocator.ports import PortAllocations
 from orch_manager.store.schema import Kind, StoreObject, copy_of
 from orch_manager.store.tables import StoreReader
 from orch_manager.store.transaction import Transaction
@@ -35,15 +35,15 @@ class Allocator:
     """The control loop that allocates network resources."""
 
     def __init__(self) -> None:
-        self._books: dict[str, NetworkBook] = {}
-        self._ports = PortBook()
+        self._allocations: dict[str, NetworkAllocations] = {}
+        self._ports = PortAllocations()
         self._networks: set[str] = set()
         self._services: set[str] = set()
         self._tasks: dict[str, None] = {}
         #: Networks, services and tasks whose allocation failed. They are retried when a resource is released.
         self._starved_networks: set[str] = set()
         self._starved_services: set[str] = set()
-        self._stuck: dict[str, None] = {}
+        self._starved_tasks: dict[str, None] = {}
         #: Why a service has no virtual address yet, by service id.
         self._vip_failures: dict[str, str] = {}
         #: Full networks that cannot grow, until a network or a route goes away.
@@ -77,7 +77,7 @@ class Allocator:
                 self._retry_subnets()
         elif isinstance(new, Cluster) and new.spec.network.data_path_port != self._data_path_port:
             self._data_path_port = new.spec.network.data_path_port
-            self._networks.update(self._books)
+            self._networks.update(self._allocations)
 
     def has_work(self) -> bool:
         """Returns whether any allocation is pending."""
@@ -112,68 +112,68 @@ class Allocator:
 
     def _observe_network(self, network_id: str, network: Network | None) -> None:
         if network is None:
-            self._books.pop(network_id, None)
+            self._allocations.pop(network_id, None)
             self._networks.discard(network_id)
             self._starved_networks.discard(network_id)
             self._retry_subnets()
         elif not network.ipam.pools:
             self._networks.add(network_id)
-        elif network_id not in self._books:
-            self._books[network_id] = NetworkBook(network.ipam.pools)
-            self._retry_stuck()
-        elif self._books[network_id].extend(network.ipam.pools):
-            self._retry_stuck()
+        elif network_id not in self._allocations:
+            self._allocations[network_id] = NetworkAllocations(network.ipam.pools)
+            self._retry_starved()
+        elif self._allocations[network_id].extend(network.ipam.pools):
+            self._retry_starved()
 
     def _retry_subnets(self) -> None:
         """Retries everything that needs a subnet, because one may have become free."""
         self._networks |= self._starved_networks
         self._starved_networks.clear()
         self._cannot_grow.clear()
-        self._retry_stuck()
+        self._retry_starved()
 
     def _observe_service(self, service_id: str, old: StoreObject | None, new: StoreObject | None) -> None:
         if not isinstance(new, Service):
             self._ports.release(service_id)
-            for book in self._books.values():
-                book.release(f"service {service_id}")
+            for allocations in self._allocations.values():
+                allocations.release(f"service {service_id}")
             self._services.discard(service_id)
             self._starved_services.discard(service_id)
             self._vip_failures.pop(service_id, None)
-            self._retry_stuck()
+            self._retry_starved()
             return
         self._ports.hold(service_id, new.endpoint.ports)
         for vip in new.endpoint.virtual_ips:
-            if vip.network_id in self._books:
-                self._books[vip.network_id].claim(f"service {service_id}", vip.address)
+            if vip.network_id in self._allocations:
+                self._allocations[vip.network_id].claim(f"service {service_id}", vip.address)
         if not isinstance(old, Service) or old.spec != new.spec or old.spec_version != new.spec_version:
             self._services.add(service_id)
 
     def _observe_task(self, task_id: str, task: Task | None) -> None:
-        if task is None or task_states.has_ended(task):
+        if task is None or task_states.is_terminal(task):
             self._tasks.pop(task_id, None)
-            self._stuck.pop(task_id, None)
-            for book in self._books.values():
-                book.release(f"task {task_id}")
-            self._retry_stuck()
+            self._starved_tasks.pop(task_id, None)
+            for allocations in self._allocations.values():
+                allocations.release(f"task {task_id}")
+            self._retry_starved()
             return
         for attachment in task.networks:
-            if attachment.network_id in self._books:
+            if attachment.network_id in self._allocations:
                 for address in attachment.addresses:
-                    self._books[attachment.network_id].claim(f"task {task_id}", address)
-        if task.status.state == task_states.NEW and task_states.is_wanted(task):
-            if task_id not in self._stuck:
+                    self._allocations[attachment.network_id].claim(f"task {task_id}", address)
+        if task.status.state == task_states.NEW and task_states.should_run(task):
+            if task_id not in self._starved_tasks:
                 self._tasks[task_id] = None
         else:
             self._tasks.pop(task_id, None)
-            self._stuck.pop(task_id, None)
+            self._starved_tasks.pop(task_id, None)
 
-    def _retry_stuck(self) -> None:
+    def _retry_starved(self) -> None:
         """Requeues failed services and tasks after a resource has become available."""
         self._services |= self._starved_services
         self._starved_services.clear()
-        if self._stuck:
-            self._tasks.update(self._stuck)
-            self._stuck.clear()
+        if self._starved_tasks:
+            self._tasks.update(self._starved_tasks)
+            self._starved_tasks.clear()
 
     # ---- networks ----------------------------------------------------------------------------------
 
@@ -195,8 +195,8 @@ class Allocator:
         ]
         edited = copy_of(network)
         try:
-            pools = [self._choose_pool(transaction, network, used, each) for each in wanted_versions(network.spec)]
-        except NoAddress:
+            pools = [self._choose_pool(transaction, network, used, each) for each in ip_versions(network.spec)]
+        except AllocationError:
             # The network's tasks report the failure in their status.
             self._starved_networks.add(network_id)
             return
@@ -210,8 +210,8 @@ class Allocator:
     def _grow_full_networks(self, transaction: Transaction, attachments: Iterable[NetworkAttachmentConfig]) -> bool:
         """Adds a subnet to each of these networks that is full. Returns False if that needs another transaction."""
         for attachment in attachments:
-            book, network = self._books.get(attachment.target), transaction.get(Network, attachment.target)
-            if book is None or network is None or not book.is_full or network.id in self._cannot_grow:
+            allocations, network = self._allocations.get(attachment.target), transaction.get(Network, attachment.target)
+            if allocations is None or network is None or not allocations.is_full or network.id in self._cannot_grow:
                 continue
             if not transaction.can_stage(Network, network.id):
                 return False
@@ -229,7 +229,7 @@ class Allocator:
         transaction: Transaction, network: Network, used: list[tuple[str, Subnet]], version: int
     ) -> IpamPool:
         pool = IpamPool()
-        pool.CopyFrom(pool_asked(network.spec, version))
+        pool.CopyFrom(requested_pool(network.spec, version))
         if pool.subnet:
             subnet = check_subnet(pool.subnet, used)
         else:
@@ -264,7 +264,7 @@ class Allocator:
         if edited.endpoint != service.endpoint:
             transaction.stage(edited)
             self._services.discard(service_id)
-        self._retry_stuck()
+        self._retry_starved()
 
     def _allocate_virtual_ips(self, transaction: Transaction, service: Service) -> str:
         """Fills in the addresses on each network of a service in VIP mode. Returns why that failed, or ""."""
@@ -278,16 +278,16 @@ class Allocator:
         owner = f"service {service.id}"
         fresh: list[VirtualIp] = []
         for network_id, name in wanted.items():
-            if network_id not in self._books:
+            if network_id not in self._allocations:
                 return _no_subnet(name)
             try:
-                addresses = self._books[network_id].allocate(owner)
-            except NoAddress as error:
+                addresses = self._allocations[network_id].allocate(owner)
+            except AllocationError as error:
                 return f"{error} (network {name})"
             fresh += (VirtualIp(network_id=network_id, address=address) for address in addresses)
         # Release last: after a failure, the stored service still uses its old addresses.
-        for network_id in self._books.keys() - wanted.keys():
-            self._books[network_id].release(owner)
+        for network_id in self._allocations.keys() - wanted.keys():
+            self._allocations[network_id].release(owner)
         del endpoint.virtual_ips[:]
         endpoint.virtual_ips.extend(fresh)
         return ""
@@ -296,15 +296,15 @@ class Allocator:
 
     def _allocate_task(self, transaction: Transaction, task_id: str) -> None:
         task = transaction.get(Task, task_id)
-        if task is None or task.status.state != task_states.NEW or not task_states.is_wanted(task):
+        if task is None or task.status.state != task_states.NEW or not task_states.should_run(task):
             return
         edited = copy_of(task)
         service = transaction.get(Service, task.service_id)
         why = self._attach(transaction, edited, service)
         if why:
-            self._stuck[task_id] = None
-            for book in self._books.values():
-                book.release(f"task {task_id}")
+            self._starved_tasks[task_id] = None
+            for allocations in self._allocations.values():
+                allocations.release(f"task {task_id}")
             if task.status.message != why:
                 waiting = copy_of(task)
                 task_states.set_status(
@@ -339,12 +339,12 @@ class Allocator:
             attachment.aliases.extend(wish.aliases)
             attachment.driver_options.update(wish.driver_options)
             attachment.needs.extend(features.required_features(network.spec))
-            book = self._books.get(network.id)
-            if book is None:
+            allocations = self._allocations.get(network.id)
+            if allocations is None:
                 return _no_subnet(network.spec.annotations.name)
             if network.spec.driver in features.DIRECT_DRIVERS:
-                book.reserve(host_addresses(transaction))
-            why = _take_addresses(book, task.id, wish, attachment)
+                allocations.reserve(host_addresses(transaction))
+            why = _take_addresses(allocations, task.id, wish, attachment)
             if why:
                 return f"{why} (network {network.spec.annotations.name})"
             task.networks.append(attachment)
@@ -356,15 +356,15 @@ def _no_subnet(network_name: str) -> str:
 
 
 def _take_addresses(
-    book: NetworkBook, task_id: str, wish: NetworkAttachmentConfig, attachment: NetworkAttachment
+    allocations: NetworkAllocations, task_id: str, wish: NetworkAttachmentConfig, attachment: NetworkAttachment
 ) -> str:
     """Allocates an address in each of the network's families. Returns why that failed, or an empty string."""
     owner = f"task {task_id}"
     for wanted in filter(None, (wish.ipv4_address, wish.ipv6_address)):
-        if not book.claim(owner, wanted):
-            return f"waiting for address {wanted}, which is in use or not in {book}"
+        if not allocations.claim(owner, wanted):
+            return f"waiting for address {wanted}, which is in use or not in {allocations}"
     try:
-        attachment.addresses.extend(map(book.with_prefix, book.allocate(owner)))
-    except NoAddress as error:
+        attachment.addresses.extend(map(allocations.with_prefix, allocations.allocate(owner)))
+    except AllocationError as error:
         return str(error)
     return ""

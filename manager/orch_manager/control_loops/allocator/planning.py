@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from typing import Final
 
-from orch_manager.control_loops.allocator.addresses import Address, NoAddress, check_subnet, choose_subnet
+from orch_manager.control_loops.allocator.addresses import Address, AllocationError, check_subnet, choose_subnet
 from orch_manager.store.tables import StoreReader
 from orch_model.modes import concurrent_tasks
 from orch_model.network import features
@@ -26,7 +26,7 @@ from orch_proto.types_pb2 import IpamPool, PortConfig, PortProtocol
 IPV4: Final = 4
 IPV6: Final = 6
 #: Protocols that nodes cannot proxy between IPv4 and IPv6. Only TCP is proxied.
-_NOT_PASSED_ON: Final = (PortProtocol.PORT_PROTOCOL_UDP, PortProtocol.PORT_PROTOCOL_SCTP)
+_NOT_PROXIED: Final = (PortProtocol.PORT_PROTOCOL_UDP, PortProtocol.PORT_PROTOCOL_SCTP)
 
 
 def host_addresses(reader: StoreReader) -> list[str]:
@@ -65,21 +65,21 @@ def automatic_subnet(reader: StoreReader, version: int, used: Sequence[Subnet], 
         preferred_length: a prefix length to try first. Longer ones follow, up to the cluster's usual length.
 
     Raises:
-        NoAddress: no subnet is free. The message names a route that is in the way, if there is one.
+        AllocationError: no subnet is free. The message names a route that is in the way, if there is one.
     """
     pools, length = pools_of(next(iter(reader.all(Cluster)), Cluster()), version)
     if has_fallback := pools == [defaults.ADDRESS_POOL]:
         pools += defaults.FALLBACK_ADDRESS_POOLS.split(", ")
     routes, hosts = nodes_by_route(reader.all(Node)), host_addresses(reader)
     for candidate in range(min(preferred_length or length, length), length + 1):
-        with suppress(NoAddress):
+        with suppress(AllocationError):
             return choose_subnet(pools, candidate, [*used, *routes], hosts)
     trusted = nodes_by_route(node for node in reader.all(Node) if node.role == NODE_ROLE_MANAGER)
-    with suppress(NoAddress):
+    with suppress(AllocationError):
         return choose_subnet(pools[-1:] if has_fallback else pools, length, [*used, *trusted], hosts)
     blocked = choose_subnet(pools, length, used, hosts)
     route = next(route for route in routes if route.overlaps(blocked))
-    raise NoAddress(
+    raise AllocationError(
         f"every free subnet in {', '.join(pools)} overlaps a route, such as {route} on node {routes[route][0]}",
         "name a subnet for the network: ipam.config in a stack file, or orch network create --subnet",
     )
@@ -109,13 +109,13 @@ def additional_pool(reader: StoreReader, network: Network) -> IpamPool | None:
     The pool has no gateway, because the network keeps its first one. The result is None if the user chose the
     network's subnet, or if no subnet is free.
     """
-    if pool_asked(network.spec, IPV4).subnet:
+    if requested_pool(network.spec, IPV4).subnet:
         return None
     subnets = (ipaddress.ip_network(pool.subnet) for pool in network.ipam.pools)
     shortest = min(subnet.prefixlen for subnet in subnets if subnet.version == IPV4)
     try:
         return IpamPool(subnet=str(automatic_subnet(reader, IPV4, taken_subnets(reader), shortest - 1)))
-    except NoAddress:
+    except AllocationError:
         return None
 
 
@@ -125,12 +125,12 @@ def unique_local_pool(cluster_id: str) -> str:
     return str(ipaddress.IPv6Network((b"\xfd" + digest[:5] + bytes(10), 48)))
 
 
-def wanted_versions(spec: NetworkSpec) -> list[int]:
+def ip_versions(spec: NetworkSpec) -> list[int]:
     """Returns the IP versions that a network enables."""
     return [version for version, wanted in ((IPV4, not spec.disable_ipv4), (IPV6, spec.enable_ipv6)) if wanted]
 
 
-def pool_asked(spec: NetworkSpec, version: int) -> IpamPool:
+def requested_pool(spec: NetworkSpec, version: int) -> IpamPool:
     """Returns the pool that a spec requests for an IP version. It is empty if the cluster chooses the subnet."""
     asked = (pool for pool in spec.ipam.pools if pool.subnet and ipaddress.ip_network(pool.subnet).version == version)
     return next(asked, IpamPool())
@@ -154,31 +154,31 @@ class SubnetPlan:
         """Reserves one subnet per family for a new network: the requested one, or the next free one.
 
         Raises:
-            NoAddress: the subnet overlaps another or covers a node address, or the pools are exhausted.
+            AllocationError: the subnet overlaps another or covers a node address, or the pools are exhausted.
         """
-        check_holders(self._reader, [spec], f"network {spec.annotations.name}")
-        for version in wanted_versions(spec):
+        check_node_support(self._reader, [spec], f"network {spec.annotations.name}")
+        for version in ip_versions(spec):
             self._used.append((spec.annotations.name, self._choose(spec, version)))
 
     def _choose(self, spec: NetworkSpec, version: int) -> Subnet:
         hosts = host_addresses(self._reader)
-        asked = pool_asked(spec, version).subnet
+        asked = requested_pool(spec, version).subnet
         if asked:
             subnet = check_subnet(asked, self._used)
             if spec.driver in features.DIRECT_DRIVERS:
                 hosts = []  # the nodes share this subnet, and the allocator skips their addresses
             covered = next((host for host in hosts if ipaddress.ip_address(host) in subnet), None)
             if covered is not None:
-                raise NoAddress(f"subnet {asked} covers {covered}, the address of a node, which would be cut off")
+                raise AllocationError(f"subnet {asked} covers {covered}, the address of a node, which would be cut off")
             return subnet
         return automatic_subnet(self._reader, version, [subnet for _, subnet in self._used])
 
 
-def check_holders(reader: StoreReader, networks: Sequence[NetworkSpec], what: str) -> None:
+def check_node_support(reader: StoreReader, networks: Sequence[NetworkSpec], what: str) -> None:
     """Checks that at least one node supports all of the networks.
 
     Raises:
-        NoAddress: no node does. The message lists the missing features.
+        AllocationError: no node does. The message lists the missing features.
     """
     needs = tuple(dict.fromkeys(need for network in networks for need in features.required_features(network)))
     nodes = reader.all(Node)
@@ -190,7 +190,7 @@ def check_holders(reader: StoreReader, networks: Sequence[NetworkSpec], what: st
             f"{why} on {count} node{'s' if count > 1 else ''}" for why, count in Counter(lacking).items()
         )
         advice = "orch node inspect NODE lists a node's features; nothing was changed"
-        raise NoAddress(f"no node supports {what} ({reasons})", advice)
+        raise AllocationError(f"no node supports {what} ({reasons})", advice)
 
 
 def check_attachments(
@@ -199,15 +199,15 @@ def check_attachments(
     """Validates a service's network attachments. Takes the same arguments as `check_fixed_addresses`.
 
     Raises:
-        NoAddress: an address is unavailable, no node supports the networks, or the ports cannot be published.
+        AllocationError: an address is unavailable, no node supports the networks, or the ports cannot be published.
     """
     check_fixed_addresses(reader, spec, networks, service_id)
     specs = [_network(reader, each.target, networks) for each in spec.task.networks]
-    check_holders(reader, specs, "its networks")
+    check_node_support(reader, specs, "its networks")
     direct = [each for each in specs if each.driver in features.DIRECT_DRIVERS]
     if spec.endpoint.ports and direct and len(direct) == len(specs):
         name = direct[0].annotations.name
-        raise NoAddress(
+        raise AllocationError(
             f"its ports cannot be published through network {name}, where tasks are reached directly: remove "
             "the ports, or add an overlay network"
         )
@@ -233,7 +233,7 @@ def check_fixed_addresses(
         service_id: the service's ID, if it already exists.
 
     Raises:
-        NoAddress: an address is unavailable.
+        AllocationError: an address is unavailable.
     """
     for attachment in spec.task.networks:
         network = _network(reader, attachment.target, networks)
@@ -241,11 +241,11 @@ def check_fixed_addresses(
             address = ipaddress.ip_address(text)
             _check_in_network(address, network)
             if network.driver in features.DIRECT_DRIVERS and text in host_addresses(reader):
-                raise NoAddress(f"address {address} belongs to a node on network {network.annotations.name}")
+                raise AllocationError(f"address {address} belongs to a node on network {network.annotations.name}")
             if spec.mode.WhichOneof("mode") in ("global", "global_job"):
-                raise NoAddress(f"address {address} is for one task, but a global service has one on every node")
+                raise AllocationError(f"address {address} is for one task, but a global service has one on every node")
             if concurrent_tasks(spec) > 1:
-                raise NoAddress(
+                raise AllocationError(
                     f"address {address} is for one task, but the service has {concurrent_tasks(spec)} replicas"
                 )
             _check_free(reader, text, attachment.target, service_id)
@@ -253,11 +253,11 @@ def check_fixed_addresses(
 
 def _check_published(ports: Iterable[PortConfig], network: NetworkSpec) -> None:
     for port in ports:
-        if port.protocol not in _NOT_PASSED_ON or not port.host_ip or is_interface_name(port.host_ip):
+        if port.protocol not in _NOT_PROXIED or not port.host_ip or is_interface_name(port.host_ip):
             continue
         version = ipaddress.ip_address(port.host_ip).version
-        if version not in wanted_versions(network):
-            raise NoAddress(
+        if version not in ip_versions(network):
+            raise AllocationError(
                 f"port {port.target_port} cannot be published at {port.host_ip}: it is routed through network "
                 f"{network.annotations.name}, which has no IPv{version}"
             )
@@ -265,19 +265,21 @@ def _check_published(ports: Iterable[PortConfig], network: NetworkSpec) -> None:
 
 def _check_in_network(address: Address, network: NetworkSpec) -> None:
     name = network.annotations.name
-    pool = pool_asked(network, address.version)
+    pool = requested_pool(network, address.version)
     if not pool.subnet:
-        raise NoAddress(
+        raise AllocationError(
             f"address {address} needs a subnet on network {name}: specify an IPv{address.version} subnet, or "
             "remove the address"
         )
     subnet = ipaddress.ip_network(pool.subnet, strict=False)
     gateway = pool.gateway or str(subnet.network_address + 1)
     if address not in subnet:
-        raise NoAddress(f"address {address} is not in {subnet} of network {name}")
+        raise AllocationError(f"address {address} is not in {subnet} of network {name}")
     own = (subnet.network_address, subnet.broadcast_address, ipaddress.ip_address(gateway))
     if address in own:
-        raise NoAddress(f"address {address} is reserved on {name}: it is the gateway, network or broadcast address")
+        raise AllocationError(
+            f"address {address} is reserved on {name}: it is the gateway, network or broadcast address"
+        )
 
 
 def _check_free(reader: StoreReader, address: str, network_id: str, service_id: str) -> None:
@@ -289,9 +291,9 @@ def _check_free(reader: StoreReader, address: str, network_id: str, service_id: 
             vip.network_id == network_id and vip.address.partition("/")[0] == address
             for vip in other.endpoint.virtual_ips
         ):
-            raise NoAddress(f"address {address} is the virtual address of service {name}")
+            raise AllocationError(f"address {address} is the virtual address of service {name}")
         if any(
             each.target == network_id and address in (each.ipv4_address, each.ipv6_address)
             for each in other.spec.task.networks
         ):
-            raise NoAddress(f"address {address} is the fixed address of service {name}")
+            raise AllocationError(f"address {address} is the fixed address of service {name}")

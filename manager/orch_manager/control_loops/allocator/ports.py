@@ -14,7 +14,7 @@ def protocol_name(protocol: PortProtocol.ValueType) -> str:
     return PortProtocol.Name(protocol).removeprefix("PORT_PROTOCOL_").lower() if protocol else "tcp"
 
 
-class PortBook:
+class PortAllocations:
     """The published ports of all services."""
 
     def __init__(self) -> None:

@@ -31,7 +31,7 @@ class TaskReaper:
     def observe(self, kind: Kind, object_id: str, old: StoreObject | None, new: StoreObject | None) -> None:
         """Queues tasks that may be deletable and slots whose history has grown."""
         if isinstance(new, Task):
-            if task_states.is_wanted(new):
+            if task_states.should_run(new):
                 if old is None:
                     self._slots[(new.service_id, new.slot)] = None
                 return
@@ -57,11 +57,11 @@ class TaskReaper:
                 return None
             del self._candidates[task_id]
             task = transaction.get(Task, task_id)
-            if task is None or task_states.is_wanted(task):
+            if task is None or task_states.should_run(task):
                 continue
             if _deletable(transaction, task):
                 transaction.stage_delete(Task, task_id)
-            elif task_states.has_ended(task):
+            elif task_states.is_terminal(task):
                 self._slots[(task.service_id, task.slot)] = None
         for slot in list(self._slots):
             if not transaction.has_room(16):
@@ -100,16 +100,16 @@ def _trim(transaction: Transaction, slot: tuple[str, int]) -> None:
     by_slot: dict[Slot, list[Task]] = {}
     live = set()
     for task in transaction.find(Task, slot=slot):
-        if task_states.is_wanted(task):
+        if task_states.should_run(task):
             live.add(slot_of(task))
         elif task_states.is_stopped(task):
             by_slot.setdefault(slot_of(task), []).append(task)
     for place, ended in by_slot.items():
         ended.sort(key=lambda task: (task.meta.created_at_unix_ms or transaction.now_unix_ms, task.id))
         # A job's completion may be reported after the task was replaced. It must outlive the replacement.
-        ended.sort(key=lambda task: (task.job_iteration, task_states.completed_job(task)))
+        ended.sort(key=lambda task: (task.job_iteration, task_states.is_completed_job(task)))
         # The last task records that the slot is done. Without it, the slot would run again.
-        kept = limit if place in live and not task_states.completed_job(ended[-1]) else max(limit, 1)
+        kept = limit if place in live and not task_states.is_completed_job(ended[-1]) else max(limit, 1)
         for task in ended[: max(0, len(ended) - kept)]:
             if transaction.can_stage(Task, task.id):
                 transaction.stage_delete(Task, task.id)

@@ -38,7 +38,7 @@ class RemovalLoop:
         elif isinstance(new, (Secret, Config)) and _is_obsolete(new):
             self._superseded = self._dirty = True
         waits = self._superseded or self._emptying
-        if waits and (isinstance(new, Service) or (isinstance(new, Task) and task_states.has_ended(new))):
+        if waits and (isinstance(new, Service) or (isinstance(new, Task) and task_states.is_terminal(new))):
             self._dirty = True
 
     def has_work(self) -> bool:
@@ -145,7 +145,7 @@ def _is_obsolete(item: Secret | Config) -> bool:
 def _ids_in_use(transaction: Transaction) -> set[str]:
     """Returns the IDs of the networks, secrets and configs that tasks, services or possible rollbacks need."""
     services = transaction.all(Service)
-    tasks = [task for task in transaction.all(Task) if not task_states.has_ended(task)]
+    tasks = [task for task in transaction.all(Task) if not task_states.is_terminal(task)]
     specs = [service.spec.task for service in services] + [task.spec for task in tasks]
     specs += [service.previous_spec.task for service in services if service.update_status.state in UNFINISHED]
     return set().union(*map(referenced_ids, specs), *map(task_states.networks_of, tasks))

@@ -43,7 +43,7 @@ _FIELDS: Final[dict[Kind, tuple[str, ...]]] = {
 }
 
 
-class TimestampKeeper:
+class TimestampCorrector:
     """The control loop that corrects timestamps after a clock step.
 
     It runs first and fills each transaction until it is done, so no other loop sees a mix of old and new times.

@@ -47,7 +47,7 @@ class VolumeClaimRecorder:
         """Notes the volumes of a task that has just started."""
         if kind is Node:
             self._indexed.pop(object_id, None)
-        if not isinstance(new, Task) or new.status.state not in _STARTED or not task_states.is_wanted(new):
+        if not isinstance(new, Task) or new.status.state not in _STARTED or not task_states.should_run(new):
             return
         if not isinstance(old, Task) or old.status.state not in _STARTED:
             for volume in local_volumes(new):

@@ -9,77 +9,77 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 
 from orch_manager import task_states
-from orch_manager.control_loops.orchestrator.rolling_update import PAUSED, TAKEN_BACK
+from orch_manager.control_loops.orchestrator.rolling_update import PAUSED, ROLLBACK_STATES
 from orch_model.modes import Slot, desired_tasks, is_global, slot_of
 from orch_proto.objects_pb2 import Service, Task
 from orch_proto.types_pb2 import Dependency, DependencyCondition, UpdateState
 
 #: Looks up a service and its tasks by name. Returns None if it does not exist.
-Find = Callable[[str], tuple[Service, Iterable[Task]] | None]
+ServiceLookup = Callable[[str], tuple[Service, Iterable[Task]] | None]
 
-_IN_WORDS = {
+_CONDITION_TEXT = {
     DependencyCondition.DEPENDENCY_CONDITION_HEALTHY: "to be healthy",
     DependencyCondition.DEPENDENCY_CONDITION_COMPLETED_SUCCESSFULLY: "to complete",
 }
 
 
-def awaited(service: Service, find: Find) -> str:
+def waiting_reason(service: Service, find: ServiceLookup) -> str:
     """Returns a message such as "waits for shop_db to be healthy (1 of 3)", or an empty string if all is ready."""
     for dependency in service.spec.depends_on:
         found = find(dependency.service)
         if found is None:
             continue  # a removed dependency no longer blocks
         other, condition = found[0], dependency.condition
-        if other.update_status.state in (*PAUSED, *TAKEN_BACK) and _is_since(other, service):
+        if other.update_status.state in (*PAUSED, *ROLLBACK_STATES) and _updated_since_deploy(other, service):
             if not dependency.required:
                 continue
             return f"waits for {dependency.service}, whose update failed"
-        tasks = [task for task in _of_this_run(*found) if _is_of(task, other)]
+        tasks = [task for task in _current_run(*found) if _is_current(task, other)]
         wanted = desired_tasks(other)
-        ready = {slot_of(task) for task in tasks if _was_far_enough(task, condition)}
-        is_there = not wanted or any(_is_far_enough(task, condition) for task in tasks)
+        ready = {slot_of(task) for task in tasks if _has_met_condition(task, condition)}
+        is_there = not wanted or any(_meets_condition(task, condition) for task in tasks)
         if wanted is not None and len(ready) >= wanted and is_there and not other.waits_for:
             continue
-        if not dependency.required and any(task_states.failed(task) for task in tasks):
+        if not dependency.required and any(task_states.has_failed(task) for task in tasks):
             continue
         progress = f" ({len(ready)} of {wanted})" if wanted is not None and wanted > 1 else ""
-        return f"waits for {dependency.service} {_IN_WORDS.get(dependency.condition, 'to start')}{progress}"
+        return f"waits for {dependency.service} {_CONDITION_TEXT.get(dependency.condition, 'to start')}{progress}"
     return ""
 
 
-def _is_since(other: Service, service: Service) -> bool:
+def _updated_since_deploy(other: Service, service: Service) -> bool:
     """Returns whether the dependency's update started with or after the deploy of the waiting service."""
     return 0 < service.waits_since_unix_ms <= other.update_status.started_at_unix_ms
 
 
-def _of_this_run(service: Service, tasks: Iterable[Task]) -> list[Task]:
+def _current_run(service: Service, tasks: Iterable[Task]) -> list[Task]:
     """Filters out tasks that finished before another version ran. A restored version must run again."""
     present = list(tasks)
     others: dict[Slot, int] = {}
     for task in present:
-        if not _is_of(task, service):
+        if not _is_current(task, service):
             slot = slot_of(task)
             others[slot] = max(others.get(slot, 0), task.meta.created_at_unix_ms)
     return [
         task
         for task in present
-        if not task_states.has_ended(task) or task.meta.created_at_unix_ms >= others.get(slot_of(task), 0)
+        if not task_states.is_terminal(task) or task.meta.created_at_unix_ms >= others.get(slot_of(task), 0)
     ]
 
 
-def _is_of(task: Task, service: Service) -> bool:
+def _is_current(task: Task, service: Service) -> bool:
     """Returns whether a task has the current version, or was left in place by a paused or completed update."""
     if task.spec_version == service.spec_version:
         return True
     state = service.update_status.state
     # A paused update leaves old tasks, and a global update skips nodes that accept no new tasks.
     is_left = state in PAUSED or (is_global(service) and state == UpdateState.UPDATE_STATE_COMPLETED)
-    return is_left and task_states.is_wanted(task)
+    return is_left and task_states.should_run(task)
 
 
-def _was_far_enough(task: Task, condition: DependencyCondition.ValueType) -> bool:
+def _has_met_condition(task: Task, condition: DependencyCondition.ValueType) -> bool:
     """Returns whether a task has ever met the condition, so that a later crash loop does not block dependents."""
-    if task_states.completed_job(task):
+    if task_states.is_completed_job(task):
         return True
     if condition == DependencyCondition.DEPENDENCY_CONDITION_COMPLETED_SUCCESSFULLY:
         return task.status.state == task_states.COMPLETE
@@ -90,13 +90,13 @@ def _was_far_enough(task: Task, condition: DependencyCondition.ValueType) -> boo
     return was_started or task.status.state == task_states.RUNNING or bool(task.running_since_unix_ms)
 
 
-def _is_far_enough(task: Task, condition: DependencyCondition.ValueType) -> bool:
+def _meets_condition(task: Task, condition: DependencyCondition.ValueType) -> bool:
     """Returns whether a task meets the condition now or has completed."""
-    is_up = task_states.is_wanted(task) and task_states.STARTING <= task.status.state <= task_states.RUNNING
-    return _was_far_enough(task, condition) and (is_up or task.status.state == task_states.COMPLETE)
+    is_up = task_states.should_run(task) and task_states.STARTING <= task.status.state <= task_states.RUNNING
+    return _has_met_condition(task, condition) and (is_up or task.status.state == task_states.COMPLETE)
 
 
-def begin_waiting(service: Service, now_ms: int) -> None:
+def start_waiting(service: Service, now_ms: int) -> None:
     """Holds back the service's new tasks until the orchestrator has checked its dependencies."""
     service.waits_since_unix_ms = now_ms
     service.waits_for = "waits for its dependencies" if service.spec.depends_on else ""

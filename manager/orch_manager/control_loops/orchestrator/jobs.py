@@ -14,8 +14,8 @@ from collections.abc import Iterable, Mapping, Sequence
 
 from orch_manager import task_states
 from orch_manager.control_loops.orchestrator import slots
-from orch_manager.control_loops.orchestrator.dependencies import begin_waiting
-from orch_manager.control_loops.orchestrator.slots import Create, Decisions, SetDesired, Situation, Slots
+from orch_manager.control_loops.orchestrator.dependencies import start_waiting
+from orch_manager.control_loops.orchestrator.slots import Create, Decisions, ServiceContext, SetDesired, Slots
 from orch_manager.store.schema import copy_of
 from orch_model.job_runs import JobSlot, SlotState, current_run, is_active, retry_decision
 from orch_model.modes import Slot, concurrent_tasks, is_global, slot_of
@@ -32,11 +32,11 @@ def with_new_run(service: Service, spec: ServiceSpec, now_ms: int) -> Service:
         edited.spec.CopyFrom(spec)
     edited.spec_version += 1
     edited.ClearField("global_nodes")
-    begin_waiting(edited, now_ms)
+    start_waiting(edited, now_ms)
     return edited
 
 
-def is_under_way(service: Service, tasks: Iterable[Task]) -> bool:
+def is_in_progress(service: Service, tasks: Iterable[Task]) -> bool:
     """Returns whether a new run would interrupt work: a task has started, or awaits its first attempt."""
     return bool(service.waits_for) or any(
         slot.state is SlotState.ACTIVE
@@ -45,63 +45,63 @@ def is_under_way(service: Service, tasks: Iterable[Task]) -> bool:
     )
 
 
-def counted_nodes(situation: Situation) -> set[str]:
+def counted_nodes(context: ServiceContext) -> set[str]:
     """Returns the ids of the nodes that a global job counts: eligible ones, and those with a task or a result."""
-    run = current_run(situation.service, situation.tasks)
+    run = current_run(context.service, context.tasks)
     started = {slot.task.node_id for slot in run.values() if slot.state is not SlotState.RETRY}
-    return started.union(slots.nodes_for(situation.service, situation.nodes))
+    return started.union(slots.eligible_nodes(context.service, context.nodes))
 
 
-def due_slots(situation: Situation, run: Mapping[Slot, JobSlot]) -> list[Slot]:
+def due_slots(context: ServiceContext, run: Mapping[Slot, JobSlot]) -> list[Slot]:
     """Returns the slots that need a first or another attempt, in the order in which they start."""
-    service = situation.service
+    service = context.service
     wanted: Sequence[Slot] = range(1, service.spec.mode.replicated_job.total_completions + 1)
     if is_global(service):
-        wanted = slots.nodes_for(service, situation.nodes)
+        wanted = slots.eligible_nodes(service, context.nodes)
     return [slot for slot in wanted if slot not in run or run[slot].state is SlotState.RETRY]
 
 
-def decide(situation: Situation) -> Decisions:
+def decide(context: ServiceContext) -> Decisions:
     """Returns the next actions for a job. Tasks are stopped first; the next round fills their slots."""
-    service, decisions = situation.service, Decisions()
-    run = current_run(service, situation.tasks)
+    service, decisions = context.service, Decisions()
+    run = current_run(service, context.tasks)
     total = service.spec.mode.replicated_job.total_completions
-    for task in situation.tasks:
+    for task in context.tasks:
         if task.slot > total and task.desired_state < task_states.REMOVE:
             decisions.actions.append(SetDesired(task, task_states.REMOVE, "the job was scaled down"))
-        elif task_states.is_wanted(task) and (reason := _stop_reason(task, run, situation, decisions)):
+        elif task_states.should_run(task) and (reason := _stop_reason(task, run, context, decisions)):
             decisions.actions.append(SetDesired(task, task_states.SHUTDOWN, reason))
     if decisions.actions or service.waits_for:
         return decisions
-    by_slot = Slots(situation)
-    slots.raise_ready(by_slot, decisions, set())
-    due = due_slots(situation, run)
+    by_slot = Slots(context)
+    slots.start_ready_tasks(by_slot, decisions, set())
+    due = due_slots(context, run)
     if not is_global(service):
         due = due[: max(0, concurrent_tasks(service.spec) - len(by_slot.live))]
     decisions.actions += [_next_attempt(slot, run.get(slot), by_slot) for slot in due if slot not in by_slot.live]
     return decisions
 
 
-def _stop_reason(task: Task, run: Mapping[Slot, JobSlot], situation: Situation, decisions: Decisions) -> str:
+def _stop_reason(task: Task, run: Mapping[Slot, JobSlot], context: ServiceContext, decisions: Decisions) -> str:
     """Returns why a live task must be shut down, or an empty string."""
-    if task.spec_version != situation.service.spec_version:
+    if task.spec_version != context.service.spec_version:
         return "a new run of the job has started"
     if not is_active(task):
-        if task.desired_state < task_states.RUNNING and task.not_before_unix_ms > situation.now_ms:
+        if task.desired_state < task_states.RUNNING and task.not_before_unix_ms > context.now_ms:
             # It was rejected during its restart delay. The delay still applies, or retries would spin.
             decisions.wake_at(task.not_before_unix_ms)
             return ""
         return "ended"
     if run[slot_of(task)].task.id != task.id:
         return "another task has taken its slot"
-    reason, ask_again_ms = slots.node_trouble(task, situation)
+    reason, ask_again_ms = slots.eviction_reason(task, context)
     if ask_again_ms:
         decisions.wake_at(ask_again_ms)
     return reason
 
 
 def _next_attempt(slot: Slot, previous: JobSlot | None, by_slot: Slots) -> Create:
-    # `raise_ready` starts a READY task once the delay has passed and the slot's old tasks have stopped.
+    # `start_ready_tasks` starts a READY task once the delay has passed and the slot's old tasks have stopped.
     desired = (
         task_states.RUNNING
         if all(task_states.is_stopped(task) for task in by_slot.all.get(slot, ()))
@@ -109,10 +109,10 @@ def _next_attempt(slot: Slot, previous: JobSlot | None, by_slot: Slots) -> Creat
     )
     if previous is None:
         return Create(slot, "created", desired)
-    if not task_states.failed(previous.task):
+    if not task_states.has_failed(previous.task):
         return Create(slot, "replaces an interrupted task", desired)
     verdict = retry_decision(previous.task, previous.attempts)
     if not verdict.delay_ms:
         return Create(slot, f"retries: {verdict.reason}", desired, restart_count=verdict.count)
     reason = f"retries in {verdict.delay_ms / 1000:g} s: {verdict.reason}"
-    return Create(slot, reason, task_states.READY, by_slot.situation.now_ms + verdict.delay_ms, verdict.count)
+    return Create(slot, reason, task_states.READY, by_slot.context.now_ms + verdict.delay_ms, verdict.count)

@@ -10,10 +10,10 @@ from orch_manager.control_loops.orchestrator import dependencies, jobs, rolling_
 from orch_manager.control_loops.orchestrator.slots import (
     Create,
     Decisions,
+    ServiceContext,
     SetDesired,
     SetLimits,
     SetPlacement,
-    Situation,
 )
 from orch_manager.quotas import has_memory_quota
 from orch_manager.store.schema import Kind, StoreObject, copy_of
@@ -48,20 +48,20 @@ class Orchestrator:
 
     Args:
         on_failure: called with each task that fails, for metrics.
-        leading_for_ms: returns how long this manager has been the leader.
+        leader_for_ms: returns how long this manager has been the leader.
         ids: generates task IDs.
     """
 
     def __init__(
         self,
         on_failure: Callable[[Task], None] = lambda _task: None,
-        leading_for_ms: Callable[[], int] = lambda: 0,
+        leader_for_ms: Callable[[], int] = lambda: 0,
         *,
         ids: IdSource | None = None,
     ) -> None:
         self._ids = ids or IdSource()
         self._dirty_nodes = False
-        self._leading_for_ms = leading_for_ms
+        self._leader_for_ms = leader_for_ms
         self._on_failure = on_failure
         self._dirty: dict[str, None] = {}
         self._wake_ms: dict[str, int] = {}
@@ -81,12 +81,12 @@ class Orchestrator:
             self._dirty.update(dict.fromkeys(self._waiting))
         task = new if isinstance(new, Task) else old
         if isinstance(task, Task):
-            if _matters(old if isinstance(old, Task) else None, new if isinstance(new, Task) else None):
+            if _affects_decisions(old if isinstance(old, Task) else None, new if isinstance(new, Task) else None):
                 self._dirty[task.service_id] = None
             if (
                 isinstance(new, Task)
-                and task_states.failed(new)
-                and not (isinstance(old, Task) and task_states.failed(old))
+                and task_states.has_failed(new)
+                and not (isinstance(old, Task) and task_states.has_failed(old))
             ):
                 self._on_failure(new)
         elif isinstance(new, Service):
@@ -126,44 +126,44 @@ class Orchestrator:
                 self._reconcile(transaction, service)
         return min(self._wake_ms.values(), default=None)
 
-    def _situation(self, transaction: Transaction, service_id: str) -> Situation | None:
+    def _context(self, transaction: Transaction, service_id: str) -> ServiceContext | None:
         service = transaction.get(Service, service_id)
         if service is None:
             return None
         tasks = transaction.find(Task, service_id=service_id)
-        since_ms, has_quota = transaction.now_unix_ms - self._leading_for_ms(), has_memory_quota(transaction, service)
-        return Situation(service, tasks, _Nodes(transaction), transaction.now_unix_ms, since_ms, has_quota)
+        since_ms, has_quota = transaction.now_unix_ms - self._leader_for_ms(), has_memory_quota(transaction, service)
+        return ServiceContext(service, tasks, _Nodes(transaction), transaction.now_unix_ms, since_ms, has_quota)
 
     def _reconcile(self, transaction: Transaction, service: Service) -> None:
         if service.pending_delete:
             self._remove_tasks(transaction, service)
             return
         if service.waits_for:
-            _ask_others(transaction, service)
-        situation = self._situation(transaction, service.id)
-        assert situation is not None
-        service = situation.service  # its dependencies may have become ready
+            _check_dependencies(transaction, service)
+        context = self._context(transaction, service.id)
+        assert context is not None
+        service = context.service  # its dependencies may have become ready
         if is_global(service):
-            _note_nodes(transaction, service, len(_global_nodes(situation)))
+            _record_node_count(transaction, service, len(_global_nodes(context)))
         if is_job(service):
-            _note_run(transaction, service.id)
-            self._carry_out(transaction, service, jobs.decide(situation))
+            _record_job_run(transaction, service.id)
+            self._apply_decisions(transaction, service, jobs.decide(context))
             return
-        decisions = slots.decide(situation)
-        if not self._carry_out(transaction, service, decisions):
+        decisions = slots.decide(context)
+        if not self._apply_decisions(transaction, service, decisions):
             return
-        situation = self._situation(transaction, service.id)
-        assert situation is not None
-        if situation.service.waits_for:
+        context = self._context(transaction, service.id)
+        assert context is not None
+        if context.service.waits_for:
             return
-        decisions, change = rolling_update.decide(situation)
+        decisions, change = rolling_update.decide(context)
         if change is not None:
             _write_update_state(transaction, service, change)
             self._dirty[service.id] = None
             return
-        self._carry_out(transaction, service, decisions)
+        self._apply_decisions(transaction, service, decisions)
 
-    def _carry_out(self, transaction: Transaction, service: Service, decisions: Decisions) -> bool:
+    def _apply_decisions(self, transaction: Transaction, service: Service, decisions: Decisions) -> bool:
         """Applies decisions. Returns False if the transaction is full and the rest must wait for the next step."""
         if decisions.wake_ms is not None:
             self._wake_ms[service.id] = min(decisions.wake_ms, self._wake_ms.get(service.id, decisions.wake_ms))
@@ -204,7 +204,7 @@ class Orchestrator:
                 _set_desired(transaction, SetDesired(task, task_states.REMOVE, "its service is gone"))
 
 
-def _matters(old: Task | None, new: Task | None) -> bool:
+def _affects_decisions(old: Task | None, new: Task | None) -> bool:
     """Returns whether a task change can affect the orchestrator's decisions."""
     if old is None or new is None:
         return True
@@ -216,7 +216,7 @@ def _matters(old: Task | None, new: Task | None) -> bool:
     return before != after and after >= task_states.RUNNING
 
 
-def _ask_others(transaction: Transaction, service: Service) -> None:
+def _check_dependencies(transaction: Transaction, service: Service) -> None:
     """Updates the service's `waits_for` from the state of its dependencies."""
 
     def find(name: str) -> tuple[Service, list[Task]] | None:
@@ -225,11 +225,11 @@ def _ask_others(transaction: Transaction, service: Service) -> None:
             return None
         tasks = transaction.find(Task, service_id=other.id)
         if is_global(other):
-            meant = _global_nodes(Situation(other, tasks, _Nodes(transaction), transaction.now_unix_ms))
+            meant = _global_nodes(ServiceContext(other, tasks, _Nodes(transaction), transaction.now_unix_ms))
             tasks = [task for task in tasks if task.node_id in meant]
         return other, tasks
 
-    why = dependencies.awaited(service, find)
+    why = dependencies.waiting_reason(service, find)
     if why == service.waits_for:
         return
     edited = copy_of(service)
@@ -248,11 +248,11 @@ def _only_claims_differ(old: StoreObject | None, new: StoreObject | None) -> boo
     return all(getattr(old, name) == getattr(new, name) for name in others)
 
 
-def _global_nodes(situation: Situation) -> set[str]:
-    return jobs.counted_nodes(situation) if is_job(situation.service) else slots.meant_nodes(situation)
+def _global_nodes(context: ServiceContext) -> set[str]:
+    return jobs.counted_nodes(context) if is_job(context.service) else slots.target_nodes(context)
 
 
-def _note_run(transaction: Transaction, service_id: str) -> None:
+def _record_job_run(transaction: Transaction, service_id: str) -> None:
     """Records the number and start time of a job's run, once its dependencies let it start."""
     service = transaction.get(Service, service_id)
     if service is None or service.waits_for or service.job_status.iteration == service.spec_version:
@@ -263,7 +263,7 @@ def _note_run(transaction: Transaction, service_id: str) -> None:
     transaction.stage(edited)
 
 
-def _note_nodes(transaction: Transaction, service: Service, count: int) -> None:
+def _record_node_count(transaction: Transaction, service: Service, count: int) -> None:
     """Records a global service's desired task count, which clients cannot compute themselves."""
     if service.HasField("global_nodes") and service.global_nodes == count:
         return
@@ -273,7 +273,7 @@ def _note_nodes(transaction: Transaction, service: Service, count: int) -> None:
 
 
 def _create(transaction: Transaction, service: Service, action: Create, task_id: str) -> None:
-    spec, version = slots.version_in_force(service)
+    spec, version = slots.effective_version(service)
     if version != service.spec_version:
         service = copy_of(service)
         service.spec.CopyFrom(spec)
@@ -290,7 +290,7 @@ def _create(transaction: Transaction, service: Service, action: Create, task_id:
 
 def _set_limits(transaction: Transaction, service: Service, action: SetLimits) -> None:
     current = transaction.get(Task, action.task.id)
-    if current is None or task_states.has_ended(current):
+    if current is None or task_states.is_terminal(current):
         return
     task = copy_of(current)
     task.spec.resources.limits.CopyFrom(service.spec.task.resources.limits)
@@ -305,7 +305,7 @@ def _set_desired(transaction: Transaction, action: SetDesired) -> None:
     task = copy_of(current)
     task.desired_state = action.desired_state
     # A finished task keeps the agent's last message. Otherwise, record why it is being stopped.
-    if not task_states.has_ended(task) and action.desired_state > task_states.RUNNING:
+    if not task_states.is_terminal(task) and action.desired_state > task_states.RUNNING:
         task_states.set_message(task, action.reason)
     transaction.stage(task)
 

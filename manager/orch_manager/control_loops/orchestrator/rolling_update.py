@@ -14,10 +14,10 @@ from orch_manager import task_states
 from orch_manager.control_loops.orchestrator.slots import (
     Create,
     Decisions,
+    ServiceContext,
     SetDesired,
     SetLimits,
     SetPlacement,
-    Situation,
     Slots,
 )
 from orch_model import restart
@@ -29,7 +29,7 @@ from orch_proto.types_pb2 import FailureAction, HealthState, UpdateConfig, Updat
 ROLLING = (UpdateState.UPDATE_STATE_UPDATING, UpdateState.UPDATE_STATE_ROLLBACK_STARTED)
 PAUSED = (UpdateState.UPDATE_STATE_PAUSED, UpdateState.UPDATE_STATE_ROLLBACK_PAUSED)
 UNFINISHED = (*ROLLING, *PAUSED)
-TAKEN_BACK = (
+ROLLBACK_STATES = (
     UpdateState.UPDATE_STATE_ROLLBACK_STARTED,
     UpdateState.UPDATE_STATE_ROLLBACK_PAUSED,
     UpdateState.UPDATE_STATE_ROLLBACK_COMPLETED,
@@ -60,9 +60,9 @@ class _Progress:
     last_up_ms: int
 
 
-def config_in_force(situation: Situation) -> UpdateConfig:
+def effective_config(context: ServiceContext) -> UpdateConfig:
     """Returns the rollback configuration during a rollback, and the update configuration otherwise."""
-    service = situation.service
+    service = context.service
     rolling_back = service.update_status.state in (
         UpdateState.UPDATE_STATE_ROLLBACK_STARTED,
         UpdateState.UPDATE_STATE_ROLLBACK_PAUSED,
@@ -78,7 +78,7 @@ def _deadline_ms(config: UpdateConfig) -> int:
 
 def _failed_in_update(task: Task, config: UpdateConfig, started_ms: int) -> bool:
     """Returns whether a new task failed during this update and within its monitoring period."""
-    if not task_states.failed(task) or restart.was_lost(task) or task.status.timestamp_unix_ms < started_ms:
+    if not task_states.has_failed(task) or restart.was_lost(task) or task.status.timestamp_unix_ms < started_ms:
         return False
     # Without a health check, a task can exit before its RUNNING status is ever reported.
     has_check = task.status.health.state != HealthState.HEALTH_STATE_NONE
@@ -98,14 +98,14 @@ def _delay_end_ms(slots: Slots, config: UpdateConfig, failures: list[Task]) -> i
         return end_ms
     # A crash loop has pushed the first failure out of the history, so `end_ms` recedes with every restart.
     begun = sum(not all(map(slots.is_outdated, tasks)) for tasks in slots.all.values())
-    return min(end_ms, slots.situation.service.update_status.started_at_unix_ms + begun * config.delay_ms)
+    return min(end_ms, slots.context.service.update_status.started_at_unix_ms + begun * config.delay_ms)
 
 
 def _measure(  # noqa: PLR0912 - one branch for each state of a slot
     slots: Slots, config: UpdateConfig, decisions: Decisions
 ) -> _Progress:
-    situation = slots.situation
-    started_ms = situation.service.update_status.started_at_unix_ms
+    context = slots.context
+    started_ms = context.service.update_status.started_at_unix_ms
     progress = _Progress([], [], [], [], [], 0)
     placement = slots.spec.task.placement
     last_up = 0
@@ -121,23 +121,23 @@ def _measure(  # noqa: PLR0912 - one branch for each state of a slot
         overdue = False
         if not running and fresh and current:
             # After a rollback, the slot's history holds tasks of this version from before the update.
-            created_ms = [task.meta.created_at_unix_ms or situation.now_ms for task in fresh]
+            created_ms = [task.meta.created_at_unix_ms or context.now_ms for task in fresh]
             first_ms = min((at_ms for at_ms in created_ms if at_ms >= started_ms), default=started_ms)
-            due_ms = max(first_ms, situation.leading_since_ms) + _deadline_ms(config)
-            overdue = situation.now_ms >= due_ms
+            due_ms = max(first_ms, context.leader_since_ms) + _deadline_ms(config)
+            overdue = context.now_ms >= due_ms
             if not overdue:
                 decisions.wake_at(due_ms)
         failures = [task for task in fresh if _failed_in_update(task, config, started_ms)]
-        if (overdue or failures) and slots.takes_new(slot):
+        if (overdue or failures) and slots.accepts_new_task(slot):
             progress.failed.append(slot)
-            if failures and situation.now_ms < (end_ms := _delay_end_ms(slots, config, failures)):
+            if failures and context.now_ms < (end_ms := _delay_end_ms(slots, config, failures)):
                 decisions.wake_at(end_ms)
                 progress.in_flight.append(slot)
             elif live or slots.is_exhausted(slot):
                 progress.settled.append(slot)
         elif running and any(task_states.awaits_limits(task) for task in running):
-            due_ms = max(started_ms, situation.leading_since_ms) + _deadline_ms(config)
-            if situation.now_ms < due_ms:
+            due_ms = max(started_ms, context.leader_since_ms) + _deadline_ms(config)
+            if context.now_ms < due_ms:
                 decisions.wake_at(due_ms)
                 progress.in_flight.append(slot)
             else:
@@ -147,30 +147,30 @@ def _measure(  # noqa: PLR0912 - one branch for each state of a slot
             up_ms = max(_up_since_ms(task) for task in running)
             last_up = max(last_up, up_ms)
             made_now = any(task.meta.created_at_unix_ms >= started_ms for task in running)
-            if made_now and situation.now_ms < up_ms + config.delay_ms:
+            if made_now and context.now_ms < up_ms + config.delay_ms:
                 decisions.wake_at(up_ms + config.delay_ms)
                 progress.in_flight.append(slot)
             else:
                 progress.settled.append(slot)
-        elif current and slots.takes_new(slot):
+        elif current and slots.accepts_new_task(slot):
             progress.in_flight.append(slot)
-        elif live and slots.takes_new(slot):
+        elif live and slots.accepts_new_task(slot):
             progress.outdated.append(slot)
-        elif live and not task_states.node_is_up(situation.nodes.get(live[0].node_id)):
+        elif live and not task_states.node_is_up(context.nodes.get(live[0].node_id)):
             progress.away.append(slot)
         elif slots.is_exhausted(slot):
             progress.settled.append(slot)  # the new task has completed or will not be restarted
     return replace(progress, last_up_ms=last_up)
 
 
-def decide(situation: Situation) -> tuple[Decisions, SetUpdateState | None]:
+def decide(context: ServiceContext) -> tuple[Decisions, SetUpdateState | None]:
     """Returns the next actions of an update. A status change must be written before any further action."""
-    slots, decisions = Slots(situation), Decisions()
-    status = situation.service.update_status
-    config = config_in_force(situation)
+    slots, decisions = Slots(context), Decisions()
+    status = context.service.update_status
+    config = effective_config(context)
     progress = _measure(slots, config, decisions)
     if status.state in ROLLING:
-        change = _judge(slots, config, progress, decisions)
+        change = _final_status(slots, config, progress, decisions)
         if change is not None:
             return Decisions(), change
     elif status.state in PAUSED:
@@ -181,7 +181,7 @@ def decide(situation: Situation) -> tuple[Decisions, SetUpdateState | None]:
         for task in live
         if task.spec.placement != slots.spec.task.placement and not slots.is_outdated(task)
     ]
-    if not starts_first(config, situation.tasks):
+    if not starts_first(config, context.tasks):
         _stop_blocking_tasks(slots, decisions)
     batch = batch_size(config, outdated=len(progress.outdated), in_flight=len(progress.in_flight))
     for slot in in_update_order(slots, progress.outdated)[:batch]:
@@ -191,7 +191,7 @@ def decide(situation: Situation) -> tuple[Decisions, SetUpdateState | None]:
 
 def _stop_blocking_tasks(slots: Slots, decisions: Decisions) -> None:
     """Frees a start-first update that found no room and was then changed to stop-first."""
-    for live in (tasks for slot, tasks in slots.live.items() if slots.takes_new(slot)):
+    for live in (tasks for slot, tasks in slots.live.items() if slots.accepts_new_task(slot)):
         if any(task.status.state == task_states.PENDING and not slots.is_outdated(task) for task in live):
             reason = "making room for its replacement"
             decisions.actions += [
@@ -217,20 +217,20 @@ def starts_first(config: UpdateConfig, old: Iterable[Task]) -> bool:
 
 def needs_replacement(slots: Slots, task: Task) -> bool:
     """Whether the update replaces a live task, instead of keeping it or changing its limits in place."""
-    return slots.is_outdated(task) and not _takes_limits(slots, task)
+    return slots.is_outdated(task) and not _can_resize_in_place(slots, task)
 
 
 def _any_running(tasks: Iterable[Task]) -> bool:
     return any(task.status.state == task_states.RUNNING for task in tasks)
 
 
-def _takes_limits(slots: Slots, task: Task) -> bool:
+def _can_resize_in_place(slots: Slots, task: Task) -> bool:
     """Returns whether a running task only needs new limits, and its node has not rejected them."""
-    service = slots.situation.service
+    service = slots.context.service
     keeps_memory = service.spec.task.resources.limits.memory_bytes == task.spec.resources.limits.memory_bytes
     return (
         task.status.state == task_states.RUNNING == task.desired_state
-        and (keeps_memory or not slots.situation.has_memory_quota)
+        and (keeps_memory or not slots.context.has_memory_quota)
         and task.id not in slots.misplaced
         and service.HasField("previous_spec")
         and task.spec_version == service.previous_spec_version
@@ -240,10 +240,10 @@ def _takes_limits(slots: Slots, task: Task) -> bool:
 
 def _change_slot(slots: Slots, slot: Slot, config: UpdateConfig, decisions: Decisions) -> None:
     old = slots.live[slot]
-    if len(old) == 1 and _takes_limits(slots, old[0]):
+    if len(old) == 1 and _can_resize_in_place(slots, old[0]):
         decisions.actions.append(SetLimits(old[0]))
         return
-    refused = next((why for task in old if (why := task_states.refused_limits(task))), "")
+    refused = next((why for task in old if (why := task_states.limits_error(task))), "")
     reason = f"updated to the new version by a new task: {refused}" if refused else "updated to the new version"
     if starts_first(config, old):
         decisions.actions.append(Create(slot, reason))
@@ -253,22 +253,24 @@ def _change_slot(slots: Slots, slot: Slot, config: UpdateConfig, decisions: Deci
     decisions.actions.append(Create(slot, reason, task_states.RUNNING if stopped else task_states.READY))
 
 
-def _judge(slots: Slots, config: UpdateConfig, progress: _Progress, decisions: Decisions) -> SetUpdateState | None:
+def _final_status(
+    slots: Slots, config: UpdateConfig, progress: _Progress, decisions: Decisions
+) -> SetUpdateState | None:
     """Returns the new status if the update has completed or failed, or None while it is in progress."""
-    situation = slots.situation
-    rolling_back = situation.service.update_status.state == UpdateState.UPDATE_STATE_ROLLBACK_STARTED
-    if progress.failed and len(progress.failed) / max(1, slots.wanted) > config.max_failure_ratio:
+    context = slots.context
+    rolling_back = context.service.update_status.state == UpdateState.UPDATE_STATE_ROLLBACK_STARTED
+    if progress.failed and len(progress.failed) / max(1, slots.desired_count) > config.max_failure_ratio:
         change = _on_failure(slots, config, progress, rolling_back=rolling_back)
         if change is not None:
             return change
-    if progress.outdated or progress.in_flight or progress.away or len(progress.settled) < slots.wanted:
+    if progress.outdated or progress.in_flight or progress.away or len(progress.settled) < slots.desired_count:
         return None
-    since_ms = max(progress.last_up_ms, situation.service.update_status.started_at_unix_ms)
+    since_ms = max(progress.last_up_ms, context.service.update_status.started_at_unix_ms)
     end_ms = since_ms + monitor_ms(config)
-    if situation.now_ms < end_ms:
+    if context.now_ms < end_ms:
         decisions.wake_at(end_ms)
         return None
-    failed = f", but {len(progress.failed)} of {slots.wanted} tasks failed" if progress.failed else ""
+    failed = f", but {len(progress.failed)} of {slots.desired_count} tasks failed" if progress.failed else ""
     if rolling_back:
         return SetUpdateState(UpdateState.UPDATE_STATE_ROLLBACK_COMPLETED, f"rollback completed{failed}")
     return SetUpdateState(UpdateState.UPDATE_STATE_COMPLETED, f"update completed{failed}")
@@ -279,11 +281,11 @@ def _on_failure(
 ) -> SetUpdateState | None:
     action = config.failure_action or FailureAction.FAILURE_ACTION_PAUSE
     where = f"{'in' if slots.nodes is None else 'on'} {slots.name(progress.failed[0])}"
-    what = f"{len(progress.failed)} of {slots.wanted} tasks failed, the first {where}"
+    what = f"{len(progress.failed)} of {slots.desired_count} tasks failed, the first {where}"
     if action == FailureAction.FAILURE_ACTION_CONTINUE:
         return None
     if rolling_back:
         return SetUpdateState(UpdateState.UPDATE_STATE_ROLLBACK_PAUSED, f"rollback paused: {what}")
-    if action == FailureAction.FAILURE_ACTION_ROLLBACK and slots.situation.service.HasField("previous_spec"):
+    if action == FailureAction.FAILURE_ACTION_ROLLBACK and slots.context.service.HasField("previous_spec"):
         return SetUpdateState(UpdateState.UPDATE_STATE_ROLLBACK_STARTED, f"rolled back: {what}", roll_back=True)
     return SetUpdateState(UpdateState.UPDATE_STATE_PAUSED, f"update paused: {what}")

@@ -20,7 +20,7 @@ from dataclasses import dataclass, field, replace
 from functools import cached_property
 
 from orch_manager import task_states
-from orch_manager.control_loops.scheduler.constraints import first_broken
+from orch_manager.control_loops.scheduler.constraints import first_violated
 from orch_manager.control_loops.scheduler.filters import Requirements, meets_placement
 from orch_manager.control_loops.scheduler.volumes import stays_with_volumes
 from orch_model import restart
@@ -80,7 +80,7 @@ class Decisions:
 
 
 @dataclass(frozen=True, slots=True)
-class Situation:
+class ServiceContext:
     """The input to all decisions about one service."""
 
     service: Service
@@ -88,7 +88,7 @@ class Situation:
     nodes: Mapping[str, Node]
     now_ms: int
     #: When this leader took over. Time before that does not count against a task: it may be a clock difference.
-    leading_since_ms: int = 0
+    leader_since_ms: int = 0
     #: If set, changing the memory limit requires new tasks, because the scheduler enforces the quota.
     has_memory_quota: bool = False
 
@@ -96,31 +96,31 @@ class Situation:
 class Slots:
     """The tasks of a service, grouped by slot."""
 
-    def __init__(self, situation: Situation) -> None:
-        self.situation = situation
+    def __init__(self, context: ServiceContext) -> None:
+        self.context = context
         #: The version that tasks should run: the latest, or the previous one while dependencies are not ready.
-        self.spec, self.version = version_in_force(situation.service)
+        self.spec, self.version = effective_version(context.service)
         #: The eligible nodes of a global service, or None for other modes.
-        self.nodes = nodes_for(situation.service, situation.nodes) if is_global(situation.service) else None
-        self.wanted = wanted_replicas(situation.service) if self.nodes is None else len(self.nodes)
+        self.nodes = eligible_nodes(context.service, context.nodes) if is_global(context.service) else None
+        self.desired_count = desired_replicas(context.service) if self.nodes is None else len(self.nodes)
         self.all: dict[Slot, list[Task]] = {}
         self.live: dict[Slot, list[Task]] = {}
-        for task in situation.tasks:
+        for task in context.tasks:
             slot = slot_of(task)
             self.all.setdefault(slot, []).append(task)
-            if task_states.is_wanted(task):
+            if task_states.should_run(task):
                 self.live.setdefault(slot, []).append(task)
 
     def name(self, slot: Slot) -> str:
         """Returns a display name, such as "slot 3" or "node worker-1"."""
         if isinstance(slot, int):
             return f"slot {slot}"
-        node = self.situation.nodes.get(slot)
+        node = self.context.nodes.get(slot)
         return f"node {(node.description.hostname if node else '') or slot}"
 
     def is_outdated(self, task: Task) -> bool:
         """Returns whether a task needs updating to the effective version."""
-        if task.spec_version != self.version or task_states.refused_limits(task):
+        if task.spec_version != self.version or task_states.limits_error(task):
             return True
         return task.id in self.misplaced
 
@@ -132,29 +132,29 @@ class Slots:
         changed = [task for task in live if task.spec.placement != placement]
         if not changed:
             return set()
-        demand = Requirements.of(Task(spec=self.spec.task))
+        requirements = Requirements.from_task(Task(spec=self.spec.task))
         staying = Counter(task.node_id for task in live if task.spec.placement == placement)
         moving = set()
         for task in sorted(changed, key=lambda task: (task.spec_version != self.version, task.slot, task.id)):
-            node = self.situation.nodes.get(task.node_id)
+            node = self.context.nodes.get(task.node_id)
             is_full = 0 < placement.max_replicas_per_node <= staying[task.node_id]
-            if node is None or is_full or not meets_placement(demand, node):
+            if node is None or is_full or not meets_placement(requirements, node):
                 moving.add(task.id)
             else:
                 staying[task.node_id] += 1
         return moving
 
-    def stopping(self, slot: Slot, given_up: set[str]) -> list[Task]:
+    def stopping(self, slot: Slot, shut_down: set[str]) -> list[Task]:
         """Returns the slot's stopping tasks on reachable nodes, including those shut down in this round."""
         return [
             task
             for task in self.all.get(slot, ())
-            if (not task_states.is_wanted(task) or task.id in given_up)
+            if (not task_states.should_run(task) or task.id in shut_down)
             and not task_states.is_stopped(task)
-            and task_states.node_is_up(self.situation.nodes.get(task.node_id))
+            and task_states.node_is_up(self.context.nodes.get(task.node_id))
         ]
 
-    def takes_new(self, slot: Slot) -> bool:
+    def accepts_new_task(self, slot: Slot) -> bool:
         """Returns whether a slot accepts a new task. A global slot on a paused node, for example, does not."""
         return self.nodes is None or slot in self.nodes
 
@@ -172,25 +172,25 @@ class Slots:
         if self.nodes is None:
             return True
         # The task may have exited while its node was unreachable, before the policy was consulted.
-        policy = self.situation.service.spec.task.restart
+        policy = self.context.service.spec.task.restart
         return not restart.decide_restart(last, self.all[slot], policy, last.status.timestamp_unix_ms).restart
 
 
-def version_in_force(service: Service) -> tuple[ServiceSpec, int]:
+def effective_version(service: Service) -> tuple[ServiceSpec, int]:
     """Returns the spec and version that new tasks are created from."""
     if service.waits_for and service.HasField("previous_spec"):
         return service.previous_spec, service.previous_spec_version
     return service.spec, service.spec_version
 
 
-def wanted_replicas(service: Service) -> int:
+def desired_replicas(service: Service) -> int:
     """Returns the desired task count of a replicated service."""
     if service.pending_delete:
         return 0
     return concurrent_tasks(service.spec)
 
 
-def nodes_for(service: Service, nodes: Mapping[str, Node]) -> list[str]:
+def eligible_nodes(service: Service, nodes: Mapping[str, Node]) -> list[str]:
     """Returns the IDs of the nodes that accept tasks and satisfy a global service's constraints."""
     if service.pending_delete:
         return []
@@ -198,30 +198,32 @@ def nodes_for(service: Service, nodes: Mapping[str, Node]) -> list[str]:
     return sorted(
         node.id
         for node in nodes.values()
-        if not task_states.node_takes_tasks(node) and not first_broken(constraints, node)
+        if not task_states.unschedulable_reason(node) and not first_violated(constraints, node)
     )
 
 
-def meant_nodes(situation: Situation) -> set[str]:
+def target_nodes(context: ServiceContext) -> set[str]:
     """Returns a global service's eligible nodes, plus those that keep their task but accept no new one."""
     keeping = {
         task.node_id
-        for task in situation.tasks
-        if task_states.is_wanted(task) and not node_trouble(task, situation)[0] and not _unsuitable(task, situation)
+        for task in context.tasks
+        if task_states.should_run(task)
+        and not eviction_reason(task, context)[0]
+        and not _constraint_problem(task, context)
     }
-    return keeping.union(nodes_for(situation.service, situation.nodes))
+    return keeping.union(eligible_nodes(context.service, context.nodes))
 
 
-def _unsuitable(task: Task, situation: Situation) -> str:
+def _constraint_problem(task: Task, context: ServiceContext) -> str:
     """Returns why a global task's node violates the service's current constraints, or an empty string."""
-    node = situation.nodes.get(task.node_id)
-    broken = first_broken(tuple(situation.service.spec.task.placement.constraints), node) if node is not None else ""
+    node = context.nodes.get(task.node_id)
+    broken = first_violated(tuple(context.service.spec.task.placement.constraints), node) if node is not None else ""
     return f"node {node.description.hostname or node.id} does not meet {broken}" if node is not None and broken else ""
 
 
-def node_trouble(task: Task, situation: Situation) -> tuple[str, int]:
+def eviction_reason(task: Task, context: ServiceContext) -> tuple[str, int]:
     """Returns why a task must leave its node (or ""), and when a running grace period expires (or 0)."""
-    node = situation.nodes.get(task.node_id)
+    node = context.nodes.get(task.node_id)
     if node is None:
         return "its node was removed" if task.node_id else "", 0
     name = node.description.hostname or node.id
@@ -230,23 +232,23 @@ def node_trouble(task: Task, situation: Situation) -> tuple[str, int]:
     if reason := node.description.stop_reason:
         # The disconnect grace is for tasks that may still be running. These are known to stop.
         return f"node {name} {task_states.stop_phrase(reason, is_down=not task_states.node_is_up(node))}", 0
-    broken = first_broken(tuple(task.spec.placement.constraints), node)
+    broken = first_violated(tuple(task.spec.placement.constraints), node)
     if broken:
         return f"node {name} no longer meets {broken}", 0
     if node.status.state == NodeState.NODE_STATE_DOWN:
         # Read the grace period from the service, because users may change it while a node is down.
-        until = node.status.since_unix_ms + situation.service.spec.task.disconnect_grace_ms
-        return (f"node {name} is down", 0) if situation.now_ms >= until else ("", until)
+        until = node.status.since_unix_ms + context.service.spec.task.disconnect_grace_ms
+        return (f"node {name} is down", 0) if context.now_ms >= until else ("", until)
     return "", 0
 
 
-def decide(situation: Situation) -> Decisions:
+def decide(context: ServiceContext) -> Decisions:
     """Returns the next actions for a service, except for those that `rolling_update.decide` chooses."""
-    slots = Slots(situation)
+    slots = Slots(context)
     decisions = Decisions()
-    replaced = _replace_ended(slots, decisions)
-    _settle_doubles(slots, decisions, replaced)
-    raise_ready(slots, decisions, replaced)
+    replaced = _replace_exited(slots, decisions)
+    _stop_duplicates(slots, decisions, replaced)
+    start_ready_tasks(slots, decisions, replaced)
     if slots.nodes is None:
         _match_count(slots, decisions)
     else:
@@ -263,39 +265,39 @@ def decide(situation: Situation) -> Decisions:
 # ---- tasks that ended or lost their node -----------------------------------------------------------
 
 
-def _replace_ended(slots: Slots, decisions: Decisions) -> set[str]:
+def _replace_exited(slots: Slots, decisions: Decisions) -> set[str]:
     """Shuts down exited and evicted tasks, and replaces them if the policy allows. Returns their IDs."""
-    situation, given_up = slots.situation, set()
+    context, shut_down = slots.context, set()
     for slot, live in sorted(slots.live.items()):
         leaving: list[tuple[Task, str]] = []
         for task in live:
-            if task_states.has_ended(task):
-                if _is_early(task, situation.now_ms) and not slots.is_outdated(task):
+            if task_states.is_terminal(task):
+                if _is_early(task, context.now_ms) and not slots.is_outdated(task):
                     # It was rejected while being prepared in advance. The restart delay still applies.
                     decisions.wake_at(task.not_before_unix_ms)
                 else:
                     # A task that its node stopped has not failed.
                     was_stopped = task.status.state == task_states.SHUTDOWN
-                    leaving.append((task, node_trouble(task, situation)[0] if was_stopped else ""))
+                    leaving.append((task, eviction_reason(task, context)[0] if was_stopped else ""))
                 continue
-            why, ask_again_ms = node_trouble(task, situation)
+            why, ask_again_ms = eviction_reason(task, context)
             if why:
                 leaving.append((task, why))
             elif ask_again_ms:
                 decisions.wake_at(ask_again_ms)
         if not leaving:
             continue
-        given_up |= {task.id for task, _ in leaving}
-        staying = [task for task in live if task.id not in given_up and not slots.is_outdated(task)]
+        shut_down |= {task.id for task, _ in leaving}
+        staying = [task for task in live if task.id not in shut_down and not slots.is_outdated(task)]
         last = max(leaving, key=lambda pair: (not slots.is_outdated(pair[0]), pair[0].meta.created_at_unix_ms))
         # Global tasks do not move. `_match_nodes` creates a new one when the node is eligible again.
-        surplus = len(slots.live) > slots.wanted if slots.nodes is None else slot not in slots.nodes
+        surplus = len(slots.live) > slots.desired_count if slots.nodes is None else slot not in slots.nodes
         create, reason = (None, "") if staying or surplus else _replacement(slots, slot, *last)
         for task, why in leaving:
             decisions.actions.append(SetDesired(task, task_states.SHUTDOWN, why or reason or "ended"))
         if create is not None:
             decisions.actions.append(create)
-    return given_up
+    return shut_down
 
 
 def _is_early(task: Task, now_ms: int) -> bool:
@@ -303,9 +305,9 @@ def _is_early(task: Task, now_ms: int) -> bool:
 
 
 def _replacement(slots: Slots, slot: Slot, task: Task, why: str) -> tuple[Create | None, str]:
-    situation = slots.situation
-    policy = situation.service.spec.task.restart
-    verdict = restart.decide_restart(task, slots.all[slot], policy, situation.now_ms)
+    context = slots.context
+    policy = context.service.spec.task.restart
+    verdict = restart.decide_restart(task, slots.all[slot], policy, context.now_ms)
     if not verdict.restart:
         return None, f"not restarted: {verdict.reason}"
     if why:
@@ -315,7 +317,7 @@ def _replacement(slots: Slots, slot: Slot, task: Task, why: str) -> tuple[Create
         return Create(slot, "replaces a finished task of an older version"), verdict.reason
     if not verdict.delay_ms:
         return Create(slot, f"replaces: {verdict.reason}", restart_count=verdict.count), verdict.reason
-    until = situation.now_ms + verdict.delay_ms
+    until = context.now_ms + verdict.delay_ms
     message = f"starts in {verdict.delay_ms / 1000:g} s: {verdict.reason}"
     return Create(slot, message, task_states.READY, until, verdict.count), verdict.reason
 
@@ -323,10 +325,10 @@ def _replacement(slots: Slots, slot: Slot, task: Task, why: str) -> tuple[Create
 # ---- two live tasks in one slot ---------------------------------------------------------------------
 
 
-def _settle_doubles(slots: Slots, decisions: Decisions, given_up: set[str]) -> None:
+def _stop_duplicates(slots: Slots, decisions: Decisions, shut_down: set[str]) -> None:
     """Keeps one live task per slot. In a start-first update, the old task stays until the new one runs."""
     for live in slots.live.values():
-        left = [task for task in live if task.id not in given_up]
+        left = [task for task in live if task.id not in shut_down]
         if len(left) < 2:
             continue
         left.sort(
@@ -338,28 +340,28 @@ def _settle_doubles(slots: Slots, decisions: Decisions, given_up: set[str]) -> N
             if slots.is_outdated(other) and not slots.is_outdated(best) and best.status.state != task_states.RUNNING:
                 continue
             decisions.actions.append(SetDesired(other, task_states.SHUTDOWN, "another task has taken its slot"))
-            given_up.add(other.id)
+            shut_down.add(other.id)
 
 
 # ---- tasks that wait in READY ------------------------------------------------------------------------
 
 
-def raise_ready(slots: Slots, decisions: Decisions, given_up: set[str]) -> None:
+def start_ready_tasks(slots: Slots, decisions: Decisions, shut_down: set[str]) -> None:
     """Lets waiting tasks run once their delay has passed and the slot's old task has stopped."""
-    situation = slots.situation
+    context = slots.context
     for slot, live in slots.live.items():
         for task in live:
-            if task.desired_state >= task_states.RUNNING or task.id in given_up:
+            if task.desired_state >= task_states.RUNNING or task.id in shut_down:
                 continue
-            if task.not_before_unix_ms > situation.now_ms:
+            if task.not_before_unix_ms > context.now_ms:
                 decisions.wake_at(task.not_before_unix_ms)
                 continue
             since_ms = max(
-                task.meta.created_at_unix_ms or situation.now_ms, task.not_before_unix_ms, situation.leading_since_ms
+                task.meta.created_at_unix_ms or context.now_ms, task.not_before_unix_ms, context.leader_since_ms
             )
-            old = slots.stopping(slot, given_up)
+            old = slots.stopping(slot, shut_down)
             give_up_waiting_ms = max((since_ms + restart.stop_wait_ms(other) for other in old), default=0)
-            if situation.now_ms < give_up_waiting_ms:
+            if context.now_ms < give_up_waiting_ms:
                 decisions.wake_at(give_up_waiting_ms)
                 continue
             decisions.actions.append(SetDesired(task, task_states.RUNNING, "ready to start"))
@@ -371,25 +373,25 @@ def raise_ready(slots: Slots, decisions: Decisions, given_up: set[str]) -> None:
 def _match_nodes(slots: Slots, nodes: Sequence[str], decisions: Decisions) -> None:
     """Creates missing tasks on eligible nodes, and stops tasks on nodes that no longer qualify."""
     replaced = {action.slot for action in decisions.actions if isinstance(action, Create)}
-    for node_id in () if slots.situation.service.waits_for else nodes:
+    for node_id in () if slots.context.service.waits_for else nodes:
         if node_id in slots.live or node_id in replaced or slots.is_exhausted(node_id):
             continue
         decisions.actions.append(Create(node_id, "created"))
     for live in slots.live.values():
-        why = _unsuitable(live[0], slots.situation)
+        why = _constraint_problem(live[0], slots.context)
         if why:
             decisions.actions += [SetDesired(task, task_states.SHUTDOWN, why) for task in live]
 
 
 def _match_count(slots: Slots, decisions: Decisions) -> None:
-    wanted = slots.wanted
+    wanted = slots.desired_count
     replaced = {action.slot for action in decisions.actions if isinstance(action, Create)}
     # A slot whose task has exited and will not be restarted still counts as occupied.
     occupied: set[Slot] = set(slots.live) | replaced | {slot for slot in slots.all if slots.is_exhausted(slot)}
     if len(occupied) > wanted:
         _remove_slots(slots, decisions, occupied, len(occupied) - wanted)
         return
-    if slots.situation.service.waits_for:
+    if slots.context.service.waits_for:
         return
     slot = 1
     for _ in range(wanted - len(occupied)):
@@ -428,7 +430,7 @@ def _remove_slots(slots: Slots, decisions: Decisions, occupied: set[Slot], surpl
         if not (isinstance(action, Create) and action.slot in removed)
         and not (isinstance(action, SetDesired) and slot_of(action.task) in removed)
     ]
-    service = slots.situation.service
+    service = slots.context.service
     reason = "its service is being removed" if service.pending_delete else "the service was scaled down"
     for slot in sorted(removed):
         decisions.actions += [

@@ -8,7 +8,7 @@ from itertools import chain
 from typing import Final
 
 from orch_manager import task_states
-from orch_manager.control_loops.scheduler.filters import FILTERS, Requirements, may_fit_after_stops, refusal
+from orch_manager.control_loops.scheduler.filters import FILTERS, Requirements, first_rejection, may_fit_after_stops
 from orch_manager.control_loops.scheduler.nodes import NodeInfo, NodeSet
 from orch_manager.control_loops.scheduler.volumes import Claim, local_volumes
 from orch_proto.objects_pb2 import Task
@@ -33,7 +33,7 @@ class Affinities:
 
     def __init__(self, tasks: Sequence[Task], nodes: NodeSet) -> None:
         example, volumes = tasks[0], local_volumes(tasks[0])
-        self._demand = Requirements.of(example)
+        self._requirements = Requirements.from_task(example)
         self._nodes = nodes
         self._own: dict[int, list[Claim]] = {}
         self._shared: dict[tuple[str, str], Claim] = {}
@@ -50,13 +50,15 @@ class Affinities:
         """Whether the task's slot has used one of its volumes before."""
         return task.slot in self._own
 
-    def of(self, task: Task) -> Affinity:
+    def for_task(self, task: Task) -> Affinity:
         """Returns the slot's own node, else nodes where other services have the volumes, else unused copies."""
         if self.has_claim(task):
             return _most_complete(self._own[task.slot])
-        demand, infos = self._demand, self._nodes.infos
+        requirements, infos = self._requirements, self._nodes.infos
         shared = [
-            claim for claim in self._shared.values() if not any(rule(demand, infos[claim.node_id]) for rule in _RULES)
+            claim
+            for claim in self._shared.values()
+            if not any(rule(requirements, infos[claim.node_id]) for rule in _RULES)
         ]
         self._unused = [claim for claim in self._unused if self._is_vacant(infos[claim.node_id])]
         return replace(_most_complete(shared or self._unused), is_shared=bool(shared))
@@ -68,22 +70,26 @@ class Affinities:
 
     def awaits_stop(self, affinity: Affinity) -> bool:
         """Whether tasks that are stopping may make room on one of the affinity's nodes."""
-        return any(may_fit_after_stops(self._demand, self._nodes.infos[node_id]) for node_id in affinity.node_ids)
+        return any(may_fit_after_stops(self._requirements, self._nodes.infos[node_id]) for node_id in affinity.node_ids)
 
     def _is_vacant(self, info: NodeInfo) -> bool:
-        return not info.by_service.get(self._demand.service_id) and not refusal(self._demand, info)[0]
+        return (
+            not info.by_service.get(self._requirements.service_id) and not first_rejection(self._requirements, info)[0]
+        )
 
     def _obstacle(self, task: Task, info: NodeInfo, affinity: Affinity) -> str:
         node = info.node.description.hostname or info.node.id
         waiting = f"waiting for volume {', '.join(affinity.volumes)} on {node}"
-        name, reason = refusal(self._demand, info)
+        name, reason = first_rejection(self._requirements, info)
         if name == "ready":
             state = reason if task_states.node_is_up(info.node) else "down"
             if sum(each.node.description.hostname == node for each in self._nodes.infos.values()) > 1:
                 node = info.node.id
             return f"{waiting}, which is {state}; to start elsewhere without the data: orch node drain --force {node}"
         # A node that returns may still run the task that this one replaces. A READY task is held back anyway.
-        is_blocked = may_fit_after_stops(self._demand, info) if reason else task.desired_state != task_states.READY
+        is_blocked = (
+            may_fit_after_stops(self._requirements, info) if reason else task.desired_state != task_states.READY
+        )
         if is_blocked and self.has_claim(task) and info.is_stopping_slot_of(task):
             return f"{waiting}: the previous task is still stopping"
         return f"{waiting} ({reason}); to start elsewhere without the data, set x-orch.volume: any" if reason else ""

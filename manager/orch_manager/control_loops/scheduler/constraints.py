@@ -109,7 +109,7 @@ def parse(text: str) -> Constraint:
     return Constraint(key, match["operator"] == "==", value)
 
 
-def first_broken(texts: tuple[str, ...], node: Node) -> str:
+def first_violated(texts: tuple[str, ...], node: Node) -> str:
     """Returns the first constraint that the node violates, or an empty string."""
     for text in texts:
         try:
@@ -121,7 +121,7 @@ def first_broken(texts: tuple[str, ...], node: Node) -> str:
     return ""
 
 
-def check_preference(descriptor: str) -> str:
+def preference_problem(descriptor: str) -> str:
     """Returns why a spread preference is invalid, or an empty string."""
     if descriptor in ("node.id", "node.hostname"):
         return ""

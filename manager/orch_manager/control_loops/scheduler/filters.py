@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from orch_manager import task_states
-from orch_manager.control_loops.scheduler.constraints import first_broken
+from orch_manager.control_loops.scheduler.constraints import first_violated
 from orch_manager.control_loops.scheduler.nodes import NodeInfo, host_ports
 from orch_model import privileges
 from orch_model.compatibility import is_older_than, required_protocol
@@ -66,16 +66,16 @@ class Requirements:
         )
 
 
-def _ready(_demand: Requirements, info: NodeInfo) -> str:
-    return task_states.node_takes_tasks(info.node)
+def _ready(_requirements: Requirements, info: NodeInfo) -> str:
+    return task_states.unschedulable_reason(info.node)
 
 
-def _resources(demand: Requirements, info: NodeInfo) -> str:
-    if demand.memory_bytes > info.memory_free_bytes:
+def _resources(requirements: Requirements, info: NodeInfo) -> str:
+    if requirements.memory_bytes > info.memory_free_bytes:
         return "insufficient memory"
-    if demand.nano_cpus > info.cpu_free:
+    if requirements.nano_cpus > info.cpu_free:
         return "insufficient CPU"
-    for kind, count in demand.generic:
+    for kind, count in requirements.generic:
         if all(each.kind != kind for each in info.node.description.resources.generic):
             return f"{kind} not offered with `orchd --generic-resource`"
         if info.free_generic(kind, count) is None:
@@ -83,55 +83,59 @@ def _resources(demand: Requirements, info: NodeInfo) -> str:
     return ""
 
 
-def _plugin(demand: Requirements, _info: NodeInfo) -> str:
-    return f"missing volume plugin {demand.volume_plugin}" if demand.volume_plugin else ""
+def _plugin(requirements: Requirements, _info: NodeInfo) -> str:
+    return f"missing volume plugin {requirements.volume_plugin}" if requirements.volume_plugin else ""
 
 
-def _constraints(demand: Requirements, info: NodeInfo) -> str:
-    broken = first_broken(demand.constraints, info.node)
+def _constraints(requirements: Requirements, info: NodeInfo) -> str:
+    broken = first_violated(requirements.constraints, info.node)
     return f"constraint {broken} not met" if broken else ""
 
 
-def _platform(demand: Requirements, info: NodeInfo) -> str:
-    if not demand.platforms and not demand.image_architecture:
+def _platform(requirements: Requirements, info: NodeInfo) -> str:
+    if not requirements.platforms and not requirements.image_architecture:
         return ""
     mine = info.node.description.platform
     architecture = normal_architecture(mine.architecture)
-    if not can_run(architecture, demand.image_architecture):
-        return f"image is for {demand.image_architecture}"
-    if not demand.platforms:
+    if not can_run(architecture, requirements.image_architecture):
+        return f"image is for {requirements.image_architecture}"
+    if not requirements.platforms:
         return ""
-    for system, wanted in demand.platforms:
+    for system, wanted in requirements.platforms:
         if system in ("", mine.os.lower()) and can_run(architecture, wanted):
             return ""
     return "unsupported platform"
 
 
-def _version(demand: Requirements, info: NodeInfo) -> str:
-    version, feature = demand.protocol
+def _version(requirements: Requirements, info: NodeInfo) -> str:
+    version, feature = requirements.protocol
     is_too_old = version and is_older_than(info.node.description.engine, version)
     return f"orch needs an upgrade for {feature}" if is_too_old else ""
 
 
-def _policy(demand: Requirements, info: NodeInfo) -> str:
-    refused = info.policy.first_refused(demand.privileges) if demand.privileges else ""
+def _policy(requirements: Requirements, info: NodeInfo) -> str:
+    refused = info.policy.first_refused(requirements.privileges) if requirements.privileges else ""
     return f"{refused} not allowed" if refused else ""
 
 
-def _networks(demand: Requirements, info: NodeInfo) -> str:
-    return features.missing_feature_reason(demand.networks, info.node.description.features) if demand.networks else ""
+def _networks(requirements: Requirements, info: NodeInfo) -> str:
+    return (
+        features.missing_feature_reason(requirements.networks, info.node.description.features)
+        if requirements.networks
+        else ""
+    )
 
 
-def _host_ports(demand: Requirements, info: NodeInfo) -> str:
-    for port in demand.ports:
+def _host_ports(requirements: Requirements, info: NodeInfo) -> str:
+    for port in requirements.ports:
         if any(info.ports.clashes(port)):
             return f"host port {port[2]} in use"
     return ""
 
 
-def _max_replicas(demand: Requirements, info: NodeInfo) -> str:
-    limit = demand.max_replicas_per_node
-    if limit and info.by_service.get(demand.service_id, 0) >= limit:
+def _max_replicas(requirements: Requirements, info: NodeInfo) -> str:
+    limit = requirements.max_replicas_per_node
+    if limit and info.by_service.get(requirements.service_id, 0) >= limit:
         return "max replicas per node reached"
     return ""
 
@@ -156,39 +160,39 @@ _CHANGED_BY_PLACING: Final = tuple(
 )
 
 
-def refusal(demand: Requirements, info: NodeInfo) -> tuple[str, str]:
+def first_rejection(requirements: Requirements, info: NodeInfo) -> tuple[str, str]:
     """Returns the name and reason of the first filter that rejects the node, or two empty strings."""
     for name, check in FILTERS:
-        reason = check(demand, info)
+        reason = check(requirements, info)
         if reason:
             return name, reason
     return "", ""
 
 
-def may_fit_after_stops(demand: Requirements, info: NodeInfo) -> bool:
+def may_fit_after_stops(requirements: Requirements, info: NodeInfo) -> bool:
     """Whether a node is stopping tasks and lacks nothing but what they may free: resources and host ports."""
     lasting = (check for _, check in FILTERS if check not in (_resources, _host_ports))
-    return info.has_stopping_tasks and not any(check(demand, info) for check in lasting)
+    return info.has_stopping_tasks and not any(check(requirements, info) for check in lasting)
 
 
-def may_fit_after_recovery(demand: Requirements, info: NodeInfo) -> bool:
+def may_fit_after_recovery(requirements: Requirements, info: NodeInfo) -> bool:
     """Returns whether a node is rejected only for its reported problems, which may be temporary."""
     problems = info.node.description.problems
-    if not problems or _ready(demand, info) != ", ".join(problems):
+    if not problems or _ready(requirements, info) != ", ".join(problems):
         return False
-    return not any(check(demand, info) for _, check in FILTERS if check is not _ready)
+    return not any(check(requirements, info) for _, check in FILTERS if check is not _ready)
 
 
-def meets_placement(demand: Requirements, node: Node) -> bool:
+def meets_placement(requirements: Requirements, node: Node) -> bool:
     """Returns whether a node satisfies the constraints and platforms, regardless of its load."""
     info = NodeInfo(node)
-    return not (_constraints(demand, info) or _platform(demand, info))
+    return not (_constraints(requirements, info) or _platform(requirements, info))
 
 
-def refusal_after_placing(demand: Requirements, info: NodeInfo) -> str:
+def rejection_after_placement(requirements: Requirements, info: NodeInfo) -> str:
     """Returns why a previously suitable node cannot take another task of the group, or an empty string."""
     for check in _CHANGED_BY_PLACING:
-        reason = check(demand, info)
+        reason = check(requirements, info)
         if reason:
             return reason
     return ""

@@ -66,7 +66,7 @@ class Scheduler:
             self._nodes.drop_task(task_id)
         else:
             self._nodes.put_task(task, self._now_ms or task.status.timestamp_unix_ms)
-        if task is not None and task.status.state == task_states.PENDING and task_states.is_wanted(task):
+        if task is not None and task.status.state == task_states.PENDING and task_states.should_run(task):
             if task_id not in self._unplaced:
                 self._pending[task_id] = None
             return
@@ -75,7 +75,7 @@ class Scheduler:
         freed = (
             isinstance(old, Task)
             and old.node_id
-            and (task is None or task_states.has_ended(task) or not task_states.is_wanted(task))
+            and (task is None or task_states.is_terminal(task) or not task_states.should_run(task))
         )
         if freed:
             self._retry()

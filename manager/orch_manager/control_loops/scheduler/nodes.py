@@ -63,9 +63,9 @@ class NodeInfo:
     def put(self, task: Task) -> None:
         """Adds or updates a task on this node."""
         self.drop(task.id)
-        if task_states.has_ended(task):
+        if task_states.is_terminal(task):
             return
-        wanted = task_states.is_wanted(task)
+        wanted = task_states.should_run(task)
         self._held[task.id] = (task, wanted)
         self.cpu_free -= task.spec.resources.reservations.nano_cpus
         self.memory_free_bytes -= task.spec.resources.reservations.memory_bytes
@@ -96,7 +96,7 @@ class NodeInfo:
         taken = (each for task, _ in self._held.values() for each in task.assigned_resources)
         return generic_resources.claim(kind, count, self.node.description.resources.generic, taken)
 
-    def note_failure(self, service_id: str, spec_version: int, at_ms: int) -> None:
+    def record_failure(self, service_id: str, spec_version: int, at_ms: int) -> None:
         """Remembers that a task of this service version failed here."""
         times = self._failures.setdefault((service_id, spec_version), deque(maxlen=defaults.FAULTY_NODE_FAILURES))
         times.append(at_ms)
@@ -177,10 +177,10 @@ class NodeSet:
         self._where[task.id] = task.node_id
         info.put(task)
         self.volumes.put_task(task)
-        if task_states.failed(task) and not was_lost(task) and task.id not in self._failed:
+        if task_states.has_failed(task) and not was_lost(task) and task.id not in self._failed:
             self._failed.add(task.id)
             at_ms = task.status.timestamp_unix_ms or now_ms
-            info.note_failure(task.service_id, task.spec_version, min(at_ms, now_ms))
+            info.record_failure(task.service_id, task.spec_version, min(at_ms, now_ms))
 
     def drop_task(self, task_id: str) -> None:
         """Removes a task."""

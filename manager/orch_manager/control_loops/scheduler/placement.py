@@ -17,10 +17,10 @@ from orch_manager.control_loops.scheduler.constraints import preference_value
 from orch_manager.control_loops.scheduler.filters import (
     Requirements,
     explain,
+    first_rejection,
     may_fit_after_recovery,
     may_fit_after_stops,
-    refusal,
-    refusal_after_placing,
+    rejection_after_placement,
 )
 from orch_manager.control_loops.scheduler.nodes import NodeInfo, NodeSet
 from orch_manager.control_loops.scheduler.volumes import local_volumes, stays_with_volumes
@@ -52,9 +52,9 @@ class PlacementResult:
 _Rank = tuple[bool, int, int, str]
 
 
-def _rank(demand: Requirements, info: NodeInfo, now_ms: int) -> _Rank:
-    faulty = info.is_faulty(demand.service_id, demand.spec_version, now_ms)
-    return faulty, info.by_service.get(demand.service_id, 0), info.total, info.node.id
+def _rank(requirements: Requirements, info: NodeInfo, now_ms: int) -> _Rank:
+    faulty = info.is_faulty(requirements.service_id, requirements.spec_version, now_ms)
+    return faulty, info.by_service.get(requirements.service_id, 0), info.total, info.node.id
 
 
 class _Branch:
@@ -70,13 +70,13 @@ class _Branch:
         return not self.heap and all(branch.empty() for branch in self.branches.values())
 
 
-def _grow(demand: Requirements, infos: Iterable[NodeInfo], now_ms: int) -> _Branch:
+def _build_tree(requirements: Requirements, infos: Iterable[NodeInfo], now_ms: int) -> _Branch:
     root = _Branch()
     for info in infos:
-        rank = _rank(demand, info, now_ms)
+        rank = _rank(requirements, info, now_ms)
         branch = root
         branch.tasks += rank[1]
-        for descriptor in demand.preferences:
+        for descriptor in requirements.preferences:
             branch = branch.branches.setdefault(preference_value(info.node, descriptor), _Branch())
             branch.tasks += rank[1]
         branch.heap.append(rank)
@@ -114,19 +114,21 @@ def _candidates(task: Task, nodes: NodeSet) -> Iterable[NodeInfo]:
 def _place_group(
     group: Sequence[Task], nodes: NodeSet, now_ms: int, outcome: PlacementResult, only: Sequence[str] = ()
 ) -> None:
-    demand = Requirements.of(group[0])
+    requirements = Requirements.from_task(group[0])
     reasons: Counter[str] = Counter()
     fitting = []
     awaits_stop = False
     for info in [nodes.infos[node_id] for node_id in only] or _candidates(group[0], nodes):
-        awaits_stop = awaits_stop or may_fit_after_stops(demand, info) or may_fit_after_recovery(demand, info)
-        name, reason = refusal(demand, info)
+        awaits_stop = (
+            awaits_stop or may_fit_after_stops(requirements, info) or may_fit_after_recovery(requirements, info)
+        )
+        name, reason = first_rejection(requirements, info)
         if reason:
             reasons[reason] += 1
             outcome.filtered[name] += 1
         else:
             fitting.append(info)
-    root = _grow(demand, fitting, now_ms)
+    root = _build_tree(requirements, fitting, now_ms)
     for task in group:
         picked = _pick(root)
         if picked is None:
@@ -136,7 +138,7 @@ def _place_group(
         info = nodes.infos[rank[3]]
         placed = Task(id=task.id, service_id=task.service_id, spec_version=task.spec_version, node_id=rank[3])
         placed.spec.resources.CopyFrom(task.spec.resources)
-        for kind, count in demand.generic:
+        for kind, count in requirements.generic:
             placed.assigned_resources.extend(info.free_generic(kind, count) or ())
         placed.endpoint.CopyFrom(task.endpoint)
         if task.spec.container.mounts:
@@ -148,11 +150,11 @@ def _place_group(
         nodes.put_task(placed, now_ms)
         for branch in path:
             branch.tasks += 1
-        again = refusal_after_placing(demand, info)
+        again = rejection_after_placement(requirements, info)
         if again:
             reasons[again] += 1
         else:
-            heapq.heappush(path[-1].heap, _rank(demand, info, now_ms))
+            heapq.heappush(path[-1].heap, _rank(requirements, info, now_ms))
         reason = f"assigned to {info.node.description.hostname or rank[3]}"
         outcome.placements.append(Placement(task, rank[3], reason, placed.assigned_resources))
 
@@ -161,7 +163,7 @@ def _place_near_data(tasks: Sequence[Task], nodes: NodeSet, now_ms: int, outcome
     """Places tasks that have the same volumes. Returns those that may run anywhere."""
     affinities = Affinities(tasks, nodes)
     queue = deque(sorted(tasks, key=affinities.has_claim, reverse=True))
-    while queue and (affinity := affinities.of(queue[0])).node_ids:
+    while queue and (affinity := affinities.for_task(queue[0])).node_ids:
         # Tasks with the same restriction go together, so that their nodes are filtered only once.
         batch = [queue.popleft() for _ in range(len(queue) if affinity.is_shared else 1)]
         if reason := affinities.waiting_reason(batch[0], affinity):

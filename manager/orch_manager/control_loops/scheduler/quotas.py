@@ -10,7 +10,7 @@ from collections.abc import Sequence
 
 from orch_manager import task_states
 from orch_manager.control_loops.scheduler.placement import Placement
-from orch_manager.quotas import Usage, all_quotas, charged_memory_bytes, excess, lacks_memory_limit, owner_name
+from orch_manager.quotas import Usage, all_quotas, charged_memory_bytes, exceeded_reason, lacks_memory_limit, owner_name
 from orch_manager.store.tables import StoreReader
 from orch_model.modes import Slot, slot_of
 from orch_model.stack_prefix import prefix_covers
@@ -31,13 +31,13 @@ class _Account:
         if lacks_memory_limit(self.quota, task.spec):
             return f"the quota for {self.quota.prefix}* requires a memory limit"
         # The message omits usage figures, because each new message rewrites all waiting tasks.
-        is_over = excess(self.quota, self._used, self._with(task))
+        is_over = exceeded_reason(self.quota, self._used, self._with(task))
         return f"the quota for {self.quota.prefix}* is used up (see orch quota ls)" if is_over else ""
 
     def add(self, task: Task) -> None:
         self._used = self._with(task)
         self._slot(task).append(charged_memory_bytes(task.spec))
-        self.has_stopping_tasks |= not task_states.is_wanted(task)
+        self.has_stopping_tasks |= not task_states.should_run(task)
 
     def _slot(self, task: Task) -> list[int]:
         return self._memory_by_slot.setdefault((task.service_id, slot_of(task)), [])

@@ -60,7 +60,7 @@ class VolumeIndex:
 
     def put_task(self, task: Task) -> None:
         """Indexes the volumes of a task for as long as it is meant to run on its node."""
-        volumes = local_volumes(task) if task_states.is_wanted(task) and task_states.holds_resources(task) else []
+        volumes = local_volumes(task) if task_states.should_run(task) and task_states.holds_resources(task) else []
         self._put(task.id, (Claim(volume, task.service_name, task.slot, task.node_id) for volume in volumes))
 
     def drop(self, source_id: str) -> None:

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import Final
 
-from orch_manager.registry_logins import login_for
-from orch_manager.relay.grants import Errands
+from orch_manager.registry_credentials import credentials_for
+from orch_manager.relay.grants import NodeGrants
 from orch_manager.store.tables import StoreReader
 from orch_proto.dispatcher_pb2 import BuildLoginRequest
 from orch_proto.node_pb2 import RegistryLogin
@@ -17,7 +17,7 @@ from orch_rpc.errors import InvalidArgument, PermissionDenied
 _REFERENCE_CHARACTERS: Final = 512
 
 
-def build_login(reader: StoreReader, errands: Errands, request: BuildLoginRequest) -> RegistryLogin:
+def build_credentials(reader: StoreReader, grants: NodeGrants, request: BuildLoginRequest) -> RegistryLogin:
     """Returns the cluster's credentials for an image's registry, or an empty message.
 
     Manager nodes always have access. A worker has access only during a build that a manager relayed to it.
@@ -32,7 +32,7 @@ def build_login(reader: StoreReader, errands: Errands, request: BuildLoginReques
         raise InvalidArgument(what, f"an image name must have 1 to {_REFERENCE_CHARACTERS} characters")
     node = reader.get(Node, request.node_id)
     is_manager = node is not None and node.role == NodeRole.NODE_ROLE_MANAGER
-    if not is_manager and not errands.builds(request.node_id):
+    if not is_manager and not grants.may_build(request.node_id):
         advice = "build through a manager, or store the credentials on the node with docker login"
         raise PermissionDenied(what, "no manager has requested a build on this worker", advice)
-    return login_for(reader, request.reference) or RegistryLogin()
+    return credentials_for(reader, request.reference) or RegistryLogin()

@@ -25,7 +25,7 @@ KEY_BYTES: Final = 32
 _PREFIX: Final = "ORCHKEY-1-"
 
 
-def key_text(key: bytes) -> str:
+def format_key(key: bytes) -> str:
     """Formats a key for display. An empty key yields an empty string."""
     return _PREFIX + base64.b32encode(key).decode().rstrip("=").lower() if key else ""
 
@@ -50,7 +50,7 @@ def parse_key(text: str) -> bytes:
     return key
 
 
-def present_key(clusters: list[Cluster]) -> bytes:
+def current_key(clusters: list[Cluster]) -> bytes:
     """Returns the current unlock key, which is empty if autolock is off."""
     for cluster in clusters[:1]:
         if cluster.spec.autolock:
@@ -64,7 +64,7 @@ class UnlockKeys:
     def __init__(self, store: Store) -> None:
         self._store = store
 
-    async def act(self, action: UnlockKeyAction.ValueType) -> str:
+    async def handle(self, action: UnlockKeyAction.ValueType) -> str:
         """Performs an action and returns the resulting key as text.
 
         Raises:
@@ -73,7 +73,7 @@ class UnlockKeys:
         """
         what = "cannot access the unlock key"
         if action == UnlockKeyAction.UNLOCK_KEY_ACTION_SHOW:
-            return key_text(present_key(self._store.all(Cluster)))
+            return format_key(current_key(self._store.all(Cluster)))
         if action not in (
             UnlockKeyAction.UNLOCK_KEY_ACTION_LOCK,
             UnlockKeyAction.UNLOCK_KEY_ACTION_ROTATE,
@@ -86,7 +86,7 @@ class UnlockKeys:
             clusters = transaction.all(Cluster)
             if not clusters:
                 raise FailedPrecondition(what, "there is no cluster", "create one with orch cluster init")
-            key = present_key(clusters)
+            key = current_key(clusters)
             edited = transaction.edit(Cluster, clusters[0].id)
             if action == UnlockKeyAction.UNLOCK_KEY_ACTION_DISABLE:
                 key = b""
@@ -106,4 +106,4 @@ class UnlockKeys:
         with translate_errors(what):
             key = await self._store.update(write, reason="unlock key")
         _log.info("autolock.changed", action=UnlockKeyAction.Name(action).removeprefix("UNLOCK_KEY_ACTION_").lower())
-        return key_text(key)
+        return format_key(key)

@@ -10,10 +10,10 @@ from contextlib import suppress
 from orch_manager import task_states
 from orch_manager.clock import Clock, IdSource
 from orch_manager.dispatcher.assignments import NodeAssignments
-from orch_manager.dispatcher.data_paths import why_taken
+from orch_manager.dispatcher.data_paths import conflict_reason
 from orch_manager.dispatcher.descriptions import accepted_description
-from orch_manager.dispatcher.draining import Partings
-from orch_manager.dispatcher.endpoints import EndpointBook, changes_endpoints, gets_traffic
+from orch_manager.dispatcher.draining import DrainTracker
+from orch_manager.dispatcher.endpoints import EndpointCache, changes_endpoints, gets_traffic
 from orch_manager.dispatcher.liveness import Liveness
 from orch_manager.dispatcher.session import AgentSession
 from orch_manager.dispatcher.write_budget import WriteBudget
@@ -49,10 +49,10 @@ from orch_rpc.callers import Caller, CallerKind
 from orch_rpc.errors import FailedPrecondition, NotFound, Unavailable
 
 _log = logs.get("dispatcher")
-_LET_GO_ITEMS = 1_000
+_DRAINED_BATCH_ITEMS = 1_000
 
 
-class Hub:
+class SessionRegistry:
     """The agent sessions of this leader.
 
     Args:
@@ -67,12 +67,12 @@ class Hub:
         self.clock = clock
         self.ids = ids
         self.liveness = Liveness(ids, heartbeat_period_ms)
-        self.book = EndpointBook(store)
+        self.endpoints = EndpointCache(store)
         self.budget = WriteBudget(store, clock)
-        self.partings = Partings()
+        self.drains = DrainTracker()
         self.sessions: dict[str, AgentSession] = {}
         self.dropped_statuses: Counter[str] = Counter()
-        self.leading = False
+        self.is_leader = False
         self._liveness_changed = asyncio.Event()
 
     # ---- leadership --------------------------------------------------------------------------------
@@ -84,20 +84,20 @@ class Hub:
     async def run(self) -> None:
         """Serves agents until cancelled. Runs only on the leader."""
         now_s = self.clock.monotonic_s()
-        self.book.clear()
+        self.endpoints.clear()
         self.liveness.clear()
-        self.partings.clear()
+        self.drains.clear()
         for node in self.store.all(Node):
             if node.status.state != NodeState.NODE_STATE_DOWN:
-                self.liveness.expect_first_word(node.id, now_s)
-        self.leading = True
+                self.liveness.expect_first_heartbeat(node.id, now_s)
+        self.is_leader = True
         try:
             with self.store.watch(Task, Service, Network, Node, Secret, Config, Cluster) as watch:
                 async with asyncio.TaskGroup() as group:
                     group.create_task(self._follow(watch), name="dispatcher-changes")
                     group.create_task(self._mark_overdue(), name="dispatcher-liveness")
         finally:
-            self.leading = False
+            self.is_leader = False
             for session in list(self.sessions.values()):
                 session.end("this manager is no longer the leader", reconnect=True)
 
@@ -116,7 +116,7 @@ class Hub:
                     self._observe(further)
 
     def _resync(self) -> None:
-        self.book.clear()
+        self.endpoints.clear()
         for session in self.sessions.values():
             session.assignments.mark_everything()
             session.mark_assignments()
@@ -130,10 +130,10 @@ class Hub:
                 session.mark_assignments()
             before, after = old if isinstance(old, Task) else None, new if isinstance(new, Task) else None
             told = self._service_changed(task.service_id) if changes_endpoints(before, after) else []
-            if _is_leaving(after) and not _is_leaving(before):
-                self._part(task, told if before is not None and gets_traffic(before) else [])
-            elif after is None or task_states.has_ended(after):
-                self.partings.forget([task.id])
+            if _is_draining(after) and not _is_draining(before):
+                self._start_drain(task, told if before is not None and gets_traffic(before) else [])
+            elif after is None or task_states.is_terminal(after):
+                self.drains.forget([task.id])
             return
         if event.kind is Service:
             self._service_changed(event.object_id)
@@ -146,7 +146,7 @@ class Hub:
             return
         if event.kind is Network:
             # A changed name or subnet affects every service on the network.
-            self.book.clear()
+            self.endpoints.clear()
         if event.kind is Node:
             self._node_changed(event)
             return
@@ -156,7 +156,7 @@ class Hub:
 
     def _service_changed(self, service_id: str) -> list[str]:
         """Queues an endpoint update for every interested node, and returns their IDs."""
-        self.book.forget(service_id)
+        self.endpoints.forget(service_id)
         told = [session for session in self.sessions.values() if session.assignments.service_changed(service_id)]
         for session in told:
             session.mark_assignments()
@@ -164,29 +164,29 @@ class Hub:
 
     # ---- connection draining ----
 
-    def _part(self, task: Task, balancers: list[str]) -> None:
+    def _start_drain(self, task: Task, balancers: list[str]) -> None:
         """Starts draining a stopping or unhealthy task. Its node waits until no other node sends it traffic."""
         service = self.store.get(Service, task.service_id)
         if service is None or service.pending_delete:
-            self._let_go(task.node_id, [task.id], at_once=True)
+            self._notify_drained(task.node_id, [task.id], at_once=True)
         elif balancers and (
             # DNS clients cache addresses and detached nodes cannot confirm, so the full stop delay applies.
             service.spec.endpoint.mode == EndpointMode.ENDPOINT_MODE_DNSRR or self.liveness.awaited > len(self.sessions)
         ):
             return
-        elif self.partings.begin(task.id, task.node_id, balancers):
-            self._let_go(task.node_id, [task.id])
+        elif self.drains.start(task.id, task.node_id, balancers):
+            self._notify_drained(task.node_id, [task.id])
 
     def confirmed(self, node_id: str, number: int) -> None:
         """Records that a node has applied assignment set `number` to its network."""
-        for owner_id, task_ids in self.partings.confirmed(node_id, number).items():
-            self._let_go(owner_id, task_ids)
+        for owner_id, task_ids in self.drains.confirmed(node_id, number).items():
+            self._notify_drained(owner_id, task_ids)
 
-    def _let_go(self, node_id: str, task_ids: Sequence[str], *, at_once: bool = False) -> None:
+    def _notify_drained(self, node_id: str, task_ids: Sequence[str], *, at_once: bool = False) -> None:
         session = self.sessions.get(node_id)
         if session is not None:
-            for first in range(0, len(task_ids), _LET_GO_ITEMS):
-                some = task_ids[first : first + _LET_GO_ITEMS]
+            for first in range(0, len(task_ids), _DRAINED_BATCH_ITEMS):
+                some = task_ids[first : first + _DRAINED_BATCH_ITEMS]
                 session.send(ManagerMessage(traffic_drained=TrafficDrained(task_ids=some, at_once=at_once)))
 
     def _node_changed(self, event: Event) -> None:
@@ -199,7 +199,7 @@ class Hub:
             return
         old = event.old
         if not isinstance(old, Node):
-            self.liveness.expect_first_word(event.object_id, self.clock.monotonic_s())
+            self.liveness.expect_first_heartbeat(event.object_id, self.clock.monotonic_s())
             self._liveness_changed.set()
         elif task_states.node_is_up(old) != task_states.node_is_up(event.new):
             for service_id in {task.service_id for task in self.store.find(Task, node_id=event.object_id)}:
@@ -227,7 +227,7 @@ class Hub:
             NotFound: the node is not in the cluster.
             FailedPrecondition: the agent has seen a newer term, or another node has its data-path address.
         """
-        if not self.leading:
+        if not self.is_leader:
             raise Unavailable("cannot attach here", "this manager is not the leader", "attach to the leader")
         if highest_term > self.store.term:
             why = f"the agent has seen term {highest_term}, but this leader is in term {self.store.term}"
@@ -238,19 +238,19 @@ class Hub:
         present = self.sessions.pop(node_id, None)
         if present is not None:
             present.end("the node has attached again", reconnect=False)
-            self.partings.lost(node_id)
-        self.heard(node_id)
+            self.drains.drop_node(node_id)
+        self.record_heartbeat(node_id)
         why = await self.store.update(
             lambda transaction: self._write_ready(transaction, node_id, description, address), reason="node attached"
         )
-        self._refuse_taken(node_id, why)
-        session = AgentSession(self.ids.new(), node_id, NodeAssignments(node_id, self.store, self.book))
+        self._raise_on_conflict(node_id, why)
+        session = AgentSession(self.ids.new(), node_id, NodeAssignments(node_id, self.store, self.endpoints))
         session.assignments.mark_everything()
         self.sessions[node_id] = session
         _log.info("node.attached", node=node_id, hostname=description.hostname, session=session.session_id)
         return session
 
-    def _refuse_taken(self, node_id: str, why: str) -> None:
+    def _raise_on_conflict(self, node_id: str, why: str) -> None:
         if why:
             self.liveness.forget(node_id)
             advice = (
@@ -265,7 +265,7 @@ class Hub:
         description = accepted_description(node_id, description)
         node = transaction.edit(Node, node_id)
         before = node.SerializeToString(deterministic=True)
-        why = why_taken(transaction, node_id, description.data_path_address, address or node.status.address)
+        why = conflict_reason(transaction, node_id, description.data_path_address, address or node.status.address)
         if why:
             if why != node.status.message:
                 _record_refusal(node, why)
@@ -299,14 +299,14 @@ class Hub:
         why = await self.store.update(
             lambda transaction: self._write_ready(transaction, node_id, description, ""), reason="node described"
         )
-        self._refuse_taken(node_id, why)
+        self._raise_on_conflict(node_id, why)
 
     def unregister(self, session: AgentSession) -> None:
         """Closes a session. The node stays READY during the grace period, so that its agent can restart."""
         session.closed()
         if self.sessions.get(session.node_id) is session:
             del self.sessions[session.node_id]
-            self.partings.lost(session.node_id)
+            self.drains.drop_node(session.node_id)
             _log.info("node.detached", node=session.node_id, session=session.session_id)
 
     async def left(self, session: AgentSession, reason: NodeStopReason.ValueType = NODE_STOP_REASON_NONE) -> None:
@@ -318,9 +318,9 @@ class Hub:
 
     # ---- liveness ------------------------------------------------------------------------------------
 
-    def heard(self, node_id: str) -> None:
+    def record_heartbeat(self, node_id: str) -> None:
         """Extends a node's heartbeat deadline."""
-        if self.liveness.heard(node_id, self.clock.monotonic_s()):
+        if self.liveness.record_heartbeat(node_id, self.clock.monotonic_s()):
             self._liveness_changed.set()
 
     async def _mark_overdue(self) -> None:
@@ -378,7 +378,7 @@ def _record_refusal(node: Node, why: str) -> None:
     record_refusal("Dispatcher/Attach", Caller(kind, node.id, address=node.status.address), f"node {node.id}", why)
 
 
-def _is_leaving(task: Task | None) -> bool:
+def _is_draining(task: Task | None) -> bool:
     """Returns whether a running task should no longer receive traffic."""
     return task is not None and task.status.state == task_states.RUNNING and not gets_traffic(task)
 

@@ -18,7 +18,7 @@ _DEFAULT_REGISTRY = "docker.io/"
 _LIBRARY = "library/"
 
 
-def wanted_images(reader: StoreReader, request: WantedImagesRequest) -> WantedImagesResponse:
+def images_in_use(reader: StoreReader, request: WantedImagesRequest) -> WantedImagesResponse:
     """Returns the IDs of the listed images that are in use. Reveals nothing about other images.
 
     Raises:
@@ -33,7 +33,7 @@ def wanted_images(reader: StoreReader, request: WantedImagesRequest) -> WantedIm
     digests: set[str] = set()
     names: set[str] = set()
     for container in _containers(reader):
-        names.add(_plain(container.image))
+        names.add(_normalized(container.image))
         for reference in (container.image_digest, container.image):
             # "sha256:…" of an image that was built, or "registry/name@sha256:…".
             digest = reference.rpartition("@")[2]
@@ -43,7 +43,7 @@ def wanted_images(reader: StoreReader, request: WantedImagesRequest) -> WantedIm
         ids=[
             image.id
             for image in request.images
-            if not digests.isdisjoint(image.digests) or any(_plain(name) in names for name in image.names)
+            if not digests.isdisjoint(image.digests) or any(_normalized(name) in names for name in image.names)
         ]
     )
 
@@ -53,11 +53,11 @@ def _containers(reader: StoreReader) -> Iterator[ContainerSpec]:
         yield from all_images(service.spec.task.container)
         yield from all_images(service.previous_spec.task.container)
     for task in reader.all(Task):
-        if task_states.is_wanted(task):
+        if task_states.should_run(task):
             yield from all_images(task.spec.container)
 
 
-def _plain(name: str) -> str:
+def _normalized(name: str) -> str:
     """Normalises an image name, so that `docker.io/library/web` equals `web:latest`."""
     short = name.removeprefix(_DEFAULT_REGISTRY).removeprefix(_LIBRARY)
     return short if ":" in short.rpartition("/")[2] or "@" in short else f"{short}:latest"

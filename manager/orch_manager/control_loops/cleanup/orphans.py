@@ -11,7 +11,7 @@ from orch_proto import defaults
 from orch_proto.objects_pb2 import Node, NodeState, Task
 
 
-class NodeKeeper:
+class OrphanMarker:
     """The control loop that orphans the tasks of lost nodes."""
 
     def __init__(self) -> None:
@@ -50,7 +50,7 @@ class NodeKeeper:
             for task in transaction.find(Task, node_id=node_id):
                 # A global task's slot disappears with its node, so the reaper would never trim its history.
                 is_forgotten = node_id in self._lost and not task.slot
-                if task_states.has_ended(task) and not is_forgotten:
+                if task_states.is_terminal(task) and not is_forgotten:
                     continue
                 if not transaction.can_stage(Task, task.id):
                     return transaction.now_unix_ms

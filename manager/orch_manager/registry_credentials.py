@@ -12,7 +12,7 @@ from orch_proto.specs_pb2 import SecretSpec
 from orch_rpc.errors import InvalidArgument
 
 
-def login_secret(reader: StoreReader, image: str, stack: str = "") -> Secret | None:
+def credentials_secret(reader: StoreReader, image: str, stack: str = "") -> Secret | None:
     """Returns the stack's secret for an image's registry, or else the cluster's. If None, nodes use their own."""
     registry = registry_of(image)
     for name in dict.fromkeys((login_name(registry, stack), login_name(registry))):
@@ -22,15 +22,15 @@ def login_secret(reader: StoreReader, image: str, stack: str = "") -> Secret | N
     return None
 
 
-def login_for(
-    reader: StoreReader, image: str, *, stack: str = "", coming: Iterable[SecretSpec] = ()
+def credentials_for(
+    reader: StoreReader, image: str, *, stack: str = "", pending_secrets: Iterable[SecretSpec] = ()
 ) -> RegistryLogin | None:
-    """Returns the credentials for an image. `coming` holds the secrets being deployed, which take precedence."""
+    """Returns the credentials for an image. `pending_secrets` holds the secrets being deployed, which take precedence."""
     registry = registry_of(image)
-    for spec in coming:
+    for spec in pending_secrets:
         if spec.registry == registry:
             return RegistryLogin.FromString(spec.data)
-    secret = login_secret(reader, image, stack)
+    secret = credentials_secret(reader, image, stack)
     return RegistryLogin.FromString(secret.spec.data) if secret is not None else None
 
 
@@ -40,7 +40,7 @@ def stack_name(reader: StoreReader, stack_id: str) -> str:
     return stack.annotations.name if stack is not None else ""
 
 
-def refuse_login(secret: Secret, what: str) -> None:
+def check_mountable(secret: Secret, what: str) -> None:
     """Checks that a service may mount a secret.
 
     Raises:
