@@ -85,7 +85,7 @@ async def _run(arguments: argparse.Namespace) -> None:
     transport: GrpcTransport | None = None
     if identity is not None and advertised is not None:
         transport = GrpcTransport(consensus_channels(identity), str(advertised))
-    begun = await prepare_state(
+    prepared = await prepare_state(
         StartupOptions(
             state_dir=arguments.state_dir,
             node_id=arguments.node_id,
@@ -103,15 +103,15 @@ async def _run(arguments: argparse.Namespace) -> None:
         node_id=arguments.node_id,
         version=VERSION,
         metrics_address=arguments.metrics_address,
-        initial_objects=begun.initial_objects,
+        initial_objects=prepared.initial_objects,
         listen_address=listen,
         advertise_address=advertised,
         identity=identity,
         join=joins,
-        unlock_key=begun.unlock_key,
+        unlock_key=prepared.unlock_key,
         transport=transport,
     )
-    await Manager(options, begun.make_engine).run(stop)
+    await Manager(options, prepared.make_engine).run(stop)
 
 
 def _die_with(parent_pid: int) -> None:

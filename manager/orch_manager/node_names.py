@@ -11,7 +11,7 @@ from orch_proto.objects_pb2 import Node
 from orch_rpc.errors import InvalidArgument, PermissionDenied
 
 _HOST_NAME: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]*", re.ASCII)
-#: Shorter names, such as "db", are too often the start of a random id.
+#: Shorter names, such as "db", are too often the start of a random ID.
 _SHORTEST_ID_PREFIX: Final = 4
 
 
@@ -26,8 +26,8 @@ def check_node_name(reader: StoreReader, node_id: str, name: str, what: str) -> 
     """
     other_name = "choose another name with --hostname"
     if len(name) > defaults.NODE_TEXT_LENGTH or not _HOST_NAME.fullmatch(name):
-        why = f"a host name has 1 to {defaults.NODE_TEXT_LENGTH} letters, digits, dots, hyphens or underscores"
-        raise InvalidArgument(what, why, other_name)
+        reason = f"a host name has 1 to {defaults.NODE_TEXT_LENGTH} letters, digits, dots, hyphens or underscores"
+        raise InvalidArgument(what, reason, other_name)
     folded = name.casefold()
     for other in reader.all(Node):
         if other.id == node_id:

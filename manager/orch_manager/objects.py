@@ -20,7 +20,7 @@ def cluster_rules(reader: StoreReader) -> PolicyRules:
 
 
 def referenced_ids(spec: TaskSpec) -> set[str]:
-    """Returns the ids of the networks, secrets and configs that a template uses."""
+    """Returns the IDs of the networks, secrets and configs that a template uses."""
     return {
         *(attachment.target for attachment in spec.networks),
         *(secret.secret_id for secret in spec.container.secrets),
@@ -31,7 +31,15 @@ def referenced_ids(spec: TaskSpec) -> set[str]:
 def missing_references(reader: StoreReader, spec: TaskSpec) -> list[str]:
     """Returns what a template uses that no longer exists, such as "secret shop_key"."""
     return [
-        *(f"secret {each.secret_name}" for each in spec.container.secrets if not reader.get(Secret, each.secret_id)),
-        *(f"config {each.config_name}" for each in spec.container.configs if not reader.get(Config, each.config_id)),
-        *(f"network {each.target}" for each in spec.networks if not reader.get(Network, each.target)),
+        *(
+            f"secret {secret.secret_name}"
+            for secret in spec.container.secrets
+            if not reader.get(Secret, secret.secret_id)
+        ),
+        *(
+            f"config {config.config_name}"
+            for config in spec.container.configs
+            if not reader.get(Config, config.config_id)
+        ),
+        *(f"network {network.target}" for network in spec.networks if not reader.get(Network, network.target)),
     ]

@@ -320,12 +320,12 @@ class Manager:
         with closing(self.store.signal(Cluster)) as signal:
             while True:
                 clusters = self.store.all(Cluster)
-                wanted = current_key(clusters) or None
-                if clusters and wanted != sealed_with:
-                    rotated = bool(wanted and sealed_with)
-                    await engine.set_unlock_key(wanted)
-                    sealed_with = wanted
-                    _log.info("data_keys.sealed" if wanted else "data_keys.unsealed", node=self._options.node_id)
+                desired = current_key(clusters) or None
+                if clusters and desired != sealed_with:
+                    rotated = bool(desired and sealed_with)
+                    await engine.set_unlock_key(desired)
+                    sealed_with = desired
+                    _log.info("data_keys.sealed" if desired else "data_keys.unsealed", node=self._options.node_id)
                     if rotated:
                         # The old unlock key and a copy of the disk would reveal the old data key.
                         await engine.rotate_data_key()

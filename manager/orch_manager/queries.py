@@ -68,32 +68,34 @@ def resolve(reader: StoreReader, kind: Kind, reference: str) -> Any:
     """
     label = label_of(kind)
     what = f"cannot find {label} '{reference}'"
-    look = f"list them with {_LIST_COMMANDS.get(label, f'orch {label} ls')}"
+    advice = f"list them with {_LIST_COMMANDS.get(label, f'orch {label} ls')}"
     if not reference:
         if kind is Cluster and (clusters := reader.all(Cluster)):
             return clusters[0]
-        raise InvalidArgument(what, "no reference was given", look)
+        raise InvalidArgument(what, "no reference was given", advice)
     exact = reader.get(kind, reference)
     if exact is not None:
         return exact
-    every = reader.all(kind)
-    named = [item for item in every if name_of(item) == reference]
-    if isinstance(next(iter(every), None), Node):
-        named = named or [item for item in every if item.description.hostname == reference]  # type: ignore[union-attr]
+    candidates = reader.all(kind)
+    named = [item for item in candidates if name_of(item) == reference]
+    if isinstance(next(iter(candidates), None), Node):
+        named = named or [item for item in candidates if item.description.hostname == reference]  # type: ignore[union-attr]
     if kind is Service and not named:
         named = [*services_by_short_name(reader, reference)]
     if kind is Task and not named:
         service_name, _, host_name = reference.partition(".")
-        named = [item for item in every if item.service_name == service_name and host_name in _host_names(reader, item)]  # type: ignore[union-attr,arg-type]
+        named = [
+            item for item in candidates if item.service_name == service_name and host_name in _host_names(reader, item)
+        ]  # type: ignore[union-attr,arg-type]
     if kind is Task and named:
         # Old tasks share the slot's name. Prefer the live task, then the newest.
         newest = max(named, key=lambda item: item.meta.created_at_unix_ms)
         named = [item for item in named if task_states.should_run(item)] or [newest]  # type: ignore[arg-type]
-    found = named or [item for item in every if item.id.startswith(reference)]
+    found = named or [item for item in candidates if item.id.startswith(reference)]
     if not found:
-        raise NotFound(what, f"no {label} has this name or ID", look)
+        raise NotFound(what, f"no {label} has this name or ID", advice)
     if len(found) > 1:
-        raise InvalidArgument(what, f"{len(found)} {label}s match", f"use a longer ID prefix; {look}")
+        raise InvalidArgument(what, f"{len(found)} {label}s match", f"use a longer ID prefix; {advice}")
     return found[0]
 
 
@@ -149,11 +151,11 @@ def find_target(reader: StoreReader, target: str) -> tuple[str, list[Task]]:
 
 def redacted(item: StoreObject) -> Object:
     """Returns a copy of an object without secret data, keys, tokens or passwords."""
-    shown = item
+    view = item
     if isinstance(item, Secret):
-        shown = copy_of(item)
-        shown.spec.ClearField("data")
-        shown.ClearField("content_digest")  # stored by earlier versions
+        view = copy_of(item)
+        view.spec.ClearField("data")
+        view.ClearField("content_digest")  # stored by earlier versions
     elif isinstance(item, Cluster):
         copied = copy_of(item)
         copied.root_ca.ClearField("key_pem")
@@ -161,30 +163,30 @@ def redacted(item: StoreObject) -> Object:
         copied.root_ca.ClearField("rotation")
         copied.ClearField("unlock_keys")
         copied.ClearField("network_keys")
-        shown = copied
+        view = copied
     elif isinstance(item, Stack):
         copied_stack = copy_of(item)
         for version in [copied_stack.current, *copied_stack.history]:
             for secret in version.spec.secrets:
                 secret.ClearField("data")
-        shown = copied_stack
+        view = copied_stack
     elif isinstance(item, Node):
         copied_node = copy_of(item)
         copied_node.certificate.ClearField("csr_pem")
-        shown = copied_node
+        view = copied_node
     wrapper = Object()
-    getattr(wrapper, label_of(type(item))).CopyFrom(shown)
+    getattr(wrapper, label_of(type(item))).CopyFrom(view)
     hide_passwords(getattr(wrapper, label_of(type(item))))
     return wrapper
 
 
-# ---- filters ---------------------------------------------------------------------------------------
+# ---- filters -----------------------------------------------------------------------------------------
 
 Predicate = Callable[[StoreObject], bool]
 
 
-def _label_matches(labels: dict[str, str], wanted: str) -> bool:
-    key, equals, value = wanted.partition("=")
+def _label_matches(labels: dict[str, str], desired: str) -> bool:
+    key, equals, value = desired.partition("=")
     return key in labels and (not equals or labels[key] == value)
 
 
@@ -220,7 +222,7 @@ def _role(item: StoreObject) -> set[str]:
     return {"manager" if item.role == NodeRole.NODE_ROLE_MANAGER else "worker"}
 
 
-def _matches(reader: StoreReader, key: str, value: str, item: StoreObject) -> bool:  # noqa: PLR0911 - one answer a key
+def _matches(reader: StoreReader, key: str, value: str, item: StoreObject) -> bool:  # noqa: PLR0911 - one return per key
     """Returns whether an object matches one filter value."""
     if key == "id":
         return item.id.startswith(value)
@@ -265,15 +267,15 @@ def predicate(reader: StoreReader, filters: Iterable[Filter]) -> Predicate:
     Raises:
         InvalidArgument: a key is unknown.
     """
-    wanted: dict[str, list[str]] = {}
+    desired: dict[str, list[str]] = {}
     for each in filters:
         if each.key not in _KEYS:
             raise InvalidArgument(
                 "cannot filter", f"there is no filter '{each.key}'", f"the filters are {', '.join(_KEYS)}"
             )
-        wanted.setdefault(each.key, []).extend(each.values)
+        desired.setdefault(each.key, []).extend(each.values)
 
     def matches(item: StoreObject) -> bool:
-        return all(any(_matches(reader, key, value, item) for value in values) for key, values in wanted.items())
+        return all(any(_matches(reader, key, value, item) for value in values) for key, values in desired.items())
 
     return matches

@@ -38,7 +38,7 @@ def owner_name(reader: StoreReader, item: Service | Task) -> str:
 
 
 def has_memory_quota(reader: StoreReader, service: Service) -> bool:
-    """Whether any quota limits the memory of a service."""
+    """Returns whether any quota limits the memory of a service."""
     limiting = (quota for quota in all_quotas(reader) if quota.HasField("memory_bytes"))
     return any(prefix_covers(quota.prefix, owner_name(reader, service)) for quota in limiting)
 
@@ -49,7 +49,7 @@ def charged_memory_bytes(spec: TaskSpec) -> int:
 
 
 def lacks_memory_limit(quota: Quota, spec: TaskSpec) -> bool:
-    """Whether a task would escape a memory quota by having no limit."""
+    """Returns whether a task would escape a memory quota by having no limit."""
     return quota.HasField("memory_bytes") and spec.resources.limits.memory_bytes <= 0
 
 
@@ -58,6 +58,6 @@ def exceeded_reason(quota: Quota, before: Usage, after: Usage) -> str:
     if quota.HasField("tasks") and after.tasks > max(quota.tasks, before.tasks):
         return f"the quota for {quota.prefix}* allows {quota.tasks} tasks, and {after.tasks} are needed"
     if quota.HasField("memory_bytes") and after.memory_bytes > max(quota.memory_bytes, before.memory_bytes):
-        allowed, needed = (f"{each / defaults.MIB:.10g} MiB" for each in (quota.memory_bytes, after.memory_bytes))
+        allowed, needed = (f"{item / defaults.MIB:.10g} MiB" for item in (quota.memory_bytes, after.memory_bytes))
         return f"the quota for {quota.prefix}* allows {allowed} of memory, and {needed} are needed"
     return ""

@@ -47,8 +47,8 @@ def check_mountable(secret: Secret, what: str) -> None:
         InvalidArgument: the secret holds registry credentials.
     """
     if secret.spec.registry:
-        why = (
+        reason = (
             f"secret {secret.spec.annotations.name} holds credentials for {secret.spec.registry}, which no task "
             "can read"
         )
-        raise InvalidArgument(what, why, "remove it from the service: nodes use it automatically when they pull")
+        raise InvalidArgument(what, reason, "remove it from the service: nodes use it automatically when they pull")

@@ -112,13 +112,13 @@ def unschedulable_reason(node: Node) -> str:
 
 def comparable_spec(spec: TaskSpec) -> bytes:
     """Serialises a spec for comparison, without the fields that only the manager acts on."""
-    bare = TaskSpec()
-    bare.CopyFrom(spec)
-    bare.ClearField("placement")
+    stripped = TaskSpec()
+    stripped.CopyFrom(spec)
+    stripped.ClearField("placement")
     if "@" in spec.container.image_digest and spec.placement.platforms:
-        bare.placement.platforms.extend(spec.placement.platforms)  # they select the image of an index
-    bare.ClearField("disconnect_grace_ms")
-    return bare.SerializeToString(deterministic=True)
+        stripped.placement.platforms.extend(spec.placement.platforms)  # they select the image of an index
+    stripped.ClearField("disconnect_grace_ms")
+    return stripped.SerializeToString(deterministic=True)
 
 
 def needs_new_tasks(old: ServiceSpec, new: ServiceSpec) -> bool:
@@ -136,15 +136,15 @@ def needs_new_tasks(old: ServiceSpec, new: ServiceSpec) -> bool:
 
 def only_limits_differ(old: ServiceSpec, new: ServiceSpec) -> bool:
     """Returns whether tasks created from `old` only need new resource limits to match `new`."""
-    bare = []
+    stripped = []
     for spec in (old, new):
         copied = ServiceSpec()
         copied.CopyFrom(spec)
         copied.task.resources.ClearField("limits")
         if not copied.task.resources.ByteSize():
             copied.task.ClearField("resources")
-        bare.append(copied)
-    return needs_new_tasks(old, new) and not needs_new_tasks(*bare)
+        stripped.append(copied)
+    return needs_new_tasks(old, new) and not needs_new_tasks(*stripped)
 
 
 def awaits_limits(task: Task) -> bool:

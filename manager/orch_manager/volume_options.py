@@ -17,7 +17,7 @@ def inherit_drivers(reader: StoreReader, container: ContainerSpec, *, defined: C
     """Gives mounts that only name a volume the driver and options that the volume was created with.
 
     Args:
-        reader: has the volumes.
+        reader: the cluster state.
         container: edited in place.
         defined: names of the volumes that the same request defines. Their mounts are complete.
     """
@@ -31,7 +31,7 @@ def inherit_drivers(reader: StoreReader, container: ContainerSpec, *, defined: C
 
 
 def hide_passwords(item: Message) -> None:
-    """Replaces the passwords in all driver options of an object, a specification or a mount, in place."""
+    """Replaces the passwords in all driver options of an object, a spec or a mount, in place."""
     for options in _driver_options(item):
         redact(options)
     for version in (item.current, *item.history) if isinstance(item, Stack) else ():

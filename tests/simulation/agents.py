@@ -60,22 +60,22 @@ class _Local:
 class SimulatedAgent:
     """One node's agent. Its programs go on while it is away from the manager."""
 
-    def __init__(self, node_id: str, chance: random.Random, behaviour: Behaviour, *, memory_bytes: int) -> None:
+    def __init__(self, node_id: str, rng: random.Random, handler: Behaviour, *, memory_bytes: int) -> None:
         self.node_id = node_id
-        self.behaviour = behaviour
+        self.behaviour = handler
         self.description = NodeDescription(
             hostname=node_id,
             platform=Platform(os="linux", architecture="amd64"),
             resources=Resources(nano_cpus=4_000_000_000, memory_bytes=memory_bytes),
             engine=EngineDescription(version="simulation", protocol_version=AGENT_PROTOCOL_VERSION),
         )
-        self._chance = chance
+        self._chance = rng
         self._local: dict[str, _Local] = {}
         self._pending: dict[str, TaskStatus] = {}
         self._news = asyncio.Event()
         self._made: dict[str, Replacement] = {}
         self._told: set[str] = set()
-        self._ids = IdSource(chance)
+        self._ids = IdSource(rng)
         self._heard_s = float("inf")
         self.connected = True
 
@@ -100,14 +100,14 @@ class SimulatedAgent:
             loop = asyncio.get_running_loop()
             if loop.time() - self._heard_s < defaults.ALONE_AFTER_MS / 1000:
                 continue
-            present = [self._as_it_is(local) for local in self._local.values()]
+            current = [self._as_it_is(local) for local in self._local.values()]
             for task in offline_restarts.replacements(
-                present, self._told, now_ms=int(loop.time() * 1000), new_id=self._ids.new
+                current, self._told, now_ms=int(loop.time() * 1000), new_id=self._ids.new
             ):
                 self._made[task.id] = offline_restarts.to_replacement(task)
                 self._drive(self._local.setdefault(task.id, _Local(task)))
             turns = offline_restarts.due_to_start(
-                present, offline_since_ms=int(self._heard_s * 1000), now_ms=int(loop.time() * 1000)
+                current, offline_since_ms=int(self._heard_s * 1000), now_ms=int(loop.time() * 1000)
             )
             for task_id in turns:
                 local = self._local[task_id]
@@ -151,9 +151,9 @@ class SimulatedAgent:
                 next_beat_s = registry.clock.monotonic_s() + registry.liveness.next_period_ms() / 1000
             for message in session.take_outbox():
                 if message.HasField("call"):
-                    answer = NodeCallResult(call_id=message.call.call_id)
-                    answer.image_inspect.image.id = "sha256:1"
-                    session.answered(answer)
+                    response = NodeCallResult(call_id=message.call.call_id)
+                    response.image_inspect.image.id = "sha256:1"
+                    session.answered(response)
             # What it made by itself is told before it hears what it is to have.
             await self._report(registry, session)
             changes = session.assignments.changes()
@@ -162,8 +162,8 @@ class SimulatedAgent:
             session.wake.clear()
             waiting = [asyncio.ensure_future(session.wake.wait()), asyncio.ensure_future(self._news.wait())]
             await asyncio.wait(waiting, timeout=0.5, return_when=asyncio.FIRST_COMPLETED)
-            for each in waiting:
-                each.cancel()
+            for item in waiting:
+                item.cancel()
             self._news.clear()
 
     async def _report(self, registry: SessionRegistry, session: AgentSession) -> None:
@@ -197,8 +197,8 @@ class SimulatedAgent:
 
     def _take(self, changes: list[AssignmentChange], *, complete: bool) -> None:
         if complete:
-            kept = {change.assignment.task.id for change in changes if change.assignment.HasField("task")}
-            for task_id in [each for each in self._local if each not in kept]:
+            retained = {change.assignment.task.id for change in changes if change.assignment.HasField("task")}
+            for task_id in [item for item in self._local if item not in retained]:
                 self._drop(task_id)
         for change in changes:
             if not change.assignment.HasField("task"):

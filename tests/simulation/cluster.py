@@ -73,8 +73,10 @@ class SimulatedCluster:
     async def start(self) -> None:
         """Starts, or starts again, the manager over the log that there is; agents attach by themselves."""
         loop = asyncio.get_running_loop()
-        nowhere = Path("/nonexistent")
-        options = ManagerOptions(run_dir=nowhere, audit_dir=nowhere / "audit", node_id="node0", version="simulation")
+        denied_everywhere = Path("/nonexistent")
+        options = ManagerOptions(
+            run_dir=denied_everywhere, audit_dir=denied_everywhere / "audit", node_id="node0", version="simulation"
+        )
         self.engine: MemoryEngine | None = None
 
         def make_engine(machine: StateMachine, _observer: Observer) -> ConsensusEngine:
@@ -168,13 +170,13 @@ class SimulatedCluster:
                 and task.desired_state == task_states.RUNNING
                 and task.spec_version == service_now.spec_version
             ]
-            wanted = len(self.agents) if is_global(service_now) else service_now.spec.mode.replicated.replicas
-            if len(up) != wanted or len(tasks) != wanted:
+            desired = len(self.agents) if is_global(service_now) else service_now.spec.mode.replicated.replicas
+            if len(up) != desired or len(tasks) != desired:
                 stuck = [
                     f"{slot_of(t)}:{t.status.state}/{t.desired_state} {t.status.message}" for t in tasks if t not in up
                 ][:5]
-                return f"{name}: {len(up)} of {wanted} run, {stuck}"
-            if is_global(service_now) and len({task.node_id for task in up}) != wanted:
+                return f"{name}: {len(up)} of {desired} run, {stuck}"
+            if is_global(service_now) and len({task.node_id for task in up}) != desired:
                 return f"{name}: some node has two tasks"
             wanted_ids |= {task.id for task in up}
         if running != wanted_ids:
@@ -189,13 +191,13 @@ class SimulatedCluster:
         """
         loop = asyncio.get_running_loop()
         deadline_s = loop.time() + within_s
-        why = self.unconverged()
-        while why and loop.time() < deadline_s:
+        reason = self.unconverged()
+        while reason and loop.time() < deadline_s:
             await asyncio.sleep(0.25)
-            why = self.unconverged()
+            reason = self.unconverged()
             self._fail_on_dead_loops()
         assert not self.invariants.broken, f"seed {self._seed}: {self.invariants.broken[:5]}"
-        assert not why, f"seed {self._seed}: not converged in {within_s} s: {why}"
+        assert not reason, f"seed {self._seed}: not converged in {within_s} s: {reason}"
 
     def _fail_on_dead_loops(self) -> None:
         for task in self._tasks:

@@ -29,11 +29,11 @@ class MemoryEngine:
     """
 
     def __init__(
-        self, log: SharedLog, machine: StateMachine, chance: random.Random, *, lost_outcomes: float = 0.0
+        self, log: SharedLog, machine: StateMachine, rng: random.Random, *, lost_outcomes: float = 0.0
     ) -> None:
         self._log = log
         self._machine = machine
-        self._chance = chance
+        self._chance = rng
         self.lost_outcomes = lost_outcomes
         self._running = False
         self._stopped = asyncio.Event()

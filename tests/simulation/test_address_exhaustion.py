@@ -27,7 +27,7 @@ def crowded(*services: ServiceSpec) -> StackSpec:
 def test_a_service_with_ports_names_the_full_network() -> None:
     """Its tasks do not blame the published ports, and start once addresses are free."""
 
-    async def story() -> None:
+    async def scenario() -> None:
         api = service("api", 1)
         api.endpoint.ports.add(target_port=80, published_port=8080)
         async with deployed(crowded(), crowded(api)) as cluster:
@@ -37,28 +37,28 @@ def test_a_service_with_ports_names_the_full_network() -> None:
             await cluster.scale("shop_web", 2)
             await cluster.converge()
 
-    run(story())
+    run(scenario())
 
 
 def test_a_service_keeps_its_virtual_address_while_it_waits() -> None:
     """The address of a service that is moving to a full network is not allocated a second time."""
 
-    async def story() -> None:
+    async def scenario() -> None:
         moving = attached("api", 0, "default")
         async with deployed(crowded(attached("api", 0, "spare")), crowded(moving)) as cluster:
             await cluster.deploy(crowded(moving, *(attached(f"other{number}", 0, "spare") for number in range(5))))
-            addresses = [vip.address for each in cluster.store.all(Service) for vip in each.endpoint.virtual_ips]
+            addresses = [vip.address for item in cluster.store.all(Service) for vip in item.endpoint.virtual_ips]
             assert len(addresses) == len(set(addresses)) == 6
 
-    run(story())
+    run(scenario())
 
 
 def test_a_partial_allocation_does_not_leak() -> None:
     """An address reserved on one network while another was full is released when the service leaves the network."""
 
-    async def story() -> None:
+    async def scenario() -> None:
         async with deployed(crowded(), crowded(attached("api", 0, "spare", "default"))) as cluster:
             await cluster.apply(crowded(attached("api", 0), attached("other", 4, "spare")))
             await cluster.converge(within_s=10)
 
-    run(story())
+    run(scenario())

@@ -15,7 +15,7 @@ from simulation.virtual_time import run
 def test_a_full_network_grows() -> None:
     """A full /24 gets another subnet although the next block is taken, and running tasks keep their addresses."""
 
-    async def story() -> None:
+    async def scenario() -> None:
         cluster = SimulatedCluster(7, nodes=3)
         await cluster.start()
         for spec in (stack(service("web", 2)), stack(service("web", 1, stack="blog"), name="blog")):
@@ -25,17 +25,17 @@ def test_a_full_network_grows() -> None:
         await cluster.scale("shop_web", 260)
         await cluster.converge(within_s=60)
         assert before < {(task.id, task.networks[0].addresses[0]) for task in cluster.store.all(Task)}
-        subnets = sorted([pool.subnet for pool in each.ipam.pools] for each in cluster.store.all(Network))
+        subnets = sorted([pool.subnet for pool in network.ipam.pools] for network in cluster.store.all(Network))
         assert subnets == [["10.0.0.0/24", "10.0.2.0/23"], ["10.0.1.0/24"]]
         await cluster.finish()
 
-    run(story())
+    run(scenario())
 
 
 def test_long_hostnames_are_refused() -> None:
     """A deploy is refused if a template makes a host name too long, even if only in the highest slot."""
 
-    async def story() -> None:
+    async def scenario() -> None:
         cluster = SimulatedCluster(7, nodes=1)
         await cluster.start()
         web = service("web", 10)
@@ -48,13 +48,13 @@ def test_long_hostnames_are_refused() -> None:
         await cluster.converge()
         await cluster.finish()
 
-    run(story())
+    run(scenario())
 
 
 def test_one_long_node_name_does_not_block_a_deploy() -> None:
     """A host name template is accepted if it fits on some node."""
 
-    async def story() -> None:
+    async def scenario() -> None:
         cluster = SimulatedCluster(7, nodes=2)
         cluster.agents[1].description.hostname = "h" * 100
         await cluster.start()
@@ -66,4 +66,4 @@ def test_one_long_node_name_does_not_block_a_deploy() -> None:
         await cluster.converge()
         await cluster.finish()
 
-    run(story())
+    run(scenario())

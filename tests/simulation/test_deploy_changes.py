@@ -107,31 +107,31 @@ async def deployed(*specs: StackSpec) -> AsyncIterator[Cluster]:
 def test_a_plan_predicts_the_deploy(before: str, after: str, expected: str) -> None:
     """New tasks run where the plan says, and wait for the reason that it gives."""
 
-    async def story() -> None:
+    async def scenario() -> None:
         async with deployed(shop(before)) as cluster:
             old = cluster.running()
-            answer = await cluster.manager.control._stacks.plan(ApplyStackRequest(spec=shop(after)))
-            (plan,) = answer.placements or [PlacementPlan()]
+            response = await cluster.manager.control._stacks.plan(ApplyStackRequest(spec=shop(after)))
+            (plan,) = response.placements or [PlacementPlan()]
             await cluster.deploy(shop(after))
             assert dict(plan.by_node) == Counter(node for key, node in cluster.running().items() if key not in old)
-            wanted = filter(task_states.should_run, cluster.store.all(Task))
-            reasons = {task.status.message for task in wanted if task.status.state == task_states.PENDING}
+            desired = filter(task_states.should_run, cluster.store.all(Task))
+            reasons = {task.status.message for task in desired if task.status.state == task_states.PENDING}
             assert reasons == ({plan.explanation} if plan.unplaced else set())
             assert ("disk==ssd" in plan.explanation) == (NOWHERE in after)
-            change = answer.changes[-1]
+            change = response.changes[-1]
             restarts = any(field.restarts_tasks for field in change.fields)
             assert (change.change == CHANGE_KIND_REPLACE) == restarts == bool(plan.replaced or plan.stopped)
             rest = PlacementPlan(service_name=plan.service_name, by_node=plan.by_node, explanation=plan.explanation)
             assert plan == text_format.Merge(expected, rest)
 
-    run(story())
+    run(scenario())
 
 
 @pytest.mark.parametrize("last", [SECOND, "", FIRST + LABEL, FIRST + START_FIRST, FIRST + GRACE, FIRST + TWO])
 def test_a_rollback_undoes_the_last_deploy_only(last: str) -> None:
     """Whichever field changed alone, a rollback does not return to the version before last."""
 
-    async def story() -> None:
+    async def scenario() -> None:
         async with deployed(shop(FIRST), shop(V2 + FIRST)) as cluster:
             spec = cluster.web.spec
             await cluster.deploy(shop(V2 + last))
@@ -140,37 +140,37 @@ def test_a_rollback_undoes_the_last_deploy_only(last: str) -> None:
             assert cluster.web.update_status.state == types.UPDATE_STATE_ROLLBACK_COMPLETED
             assert list(cluster.running().values()) == ["node0"] * 3
 
-    run(story())
+    run(scenario())
 
 
 def test_a_placement_change_has_a_deadline_and_a_failure_action() -> None:
     """A placement that no node meets is rolled back, and only the first slot is touched."""
 
-    async def story() -> None:
+    async def scenario() -> None:
         async with deployed(shop()) as cluster:
             old = cluster.running()
             await cluster.deploy(shop(NOWHERE + ROLL_BACK))
             assert cluster.web.update_status.state == types.UPDATE_STATE_ROLLBACK_COMPLETED
             assert (len(cluster.running()), len(old.keys() & cluster.running())) == (3, 2)
 
-    run(story())
+    run(scenario())
 
 
 def test_tasks_that_stay_drop_their_old_constraints() -> None:
     """A constraint that the service no longer has cannot evict a task later."""
 
-    async def story() -> None:
+    async def scenario() -> None:
         async with deployed(shop(FIRST), shop()) as cluster:
             assert [list(task.spec.placement.constraints) for task in cluster.store.all(Task)] == [[]] * 3
 
-    run(story())
+    run(scenario())
 
 
 @pytest.mark.parametrize("deadline", ["", "update {progress_deadline_ms: 5000}"])
 def test_stop_first_frees_a_stalled_update(deadline: str) -> None:
     """The plan's advice works, also after the update has paused, and the rollback target stays."""
 
-    async def story() -> None:
+    async def scenario() -> None:
         new = ONE_PER_NODE + V2 + deadline
         async with deployed(shop(ONE_PER_NODE), shop(new + START_FIRST), shop(new)) as cluster:
             assert cluster.web.update_status.state == types.UPDATE_STATE_COMPLETED
@@ -178,17 +178,17 @@ def test_stop_first_frees_a_stalled_update(deadline: str) -> None:
             # The stalled slot still has both tasks at the moment when the order changes.
             cluster.invariants.broken.remove(f"service {cluster.web.id}: 2 live tasks in slot 1")
 
-    run(story())
+    run(scenario())
 
 
 def test_a_version_number_is_never_given_to_another_template() -> None:
     """Tasks of an abandoned version cannot pass for tasks of a later one."""
 
-    async def story() -> None:
+    async def scenario() -> None:
         async with deployed(shop(), shop(V2), shop(), shop(LABEL), shop(LARGE)) as cluster:
             assert cluster.web.spec_version == 3
 
-    run(story())
+    run(scenario())
 
 
 def with_extras(content: bytes = b"one") -> StackSpec:
@@ -205,7 +205,7 @@ def with_extras(content: bytes = b"one") -> StackSpec:
 def test_prune_removes_secrets_configs_and_networks() -> None:
     """Old contents go too, and a rollback that needs a pruned object is refused."""
 
-    async def story() -> None:
+    async def scenario() -> None:
         async with deployed(with_extras(), with_extras(b"two"), with_extras(b"two")) as cluster:
             assert cluster.counts() == [2, 2, 2]
             await cluster.deploy(shop())
@@ -213,33 +213,33 @@ def test_prune_removes_secrets_configs_and_networks() -> None:
             with pytest.raises(FailedPrecondition, match="secret key, config settings, network"):
                 await cluster.roll_back()
 
-    run(story())
+    run(scenario())
 
 
 def test_a_failed_deploy_with_prune_can_roll_back() -> None:
     """Pruned objects outlive the update, and the earlier file can be deployed again."""
 
-    async def story() -> None:
+    async def scenario() -> None:
         async with deployed(with_extras(), shop(NOWHERE + ROLL_BACK + "update {parallelism: 0}")) as cluster:
             assert (cluster.counts(), len(cluster.running())) == ([2, 1, 1], 3)
             await cluster.deploy(with_extras())
             assert not any(network.pending_delete for network in cluster.store.all(Network))
             assert not cluster.store.all(Secret)[0].spec.annotations.labels
 
-    run(story())
+    run(scenario())
 
 
 def test_prune_keeps_what_another_stack_uses() -> None:
     """The deploy names the service that still needs the object."""
 
-    async def story() -> None:
+    async def scenario() -> None:
         other = stack(service("app", 1, stack="blog"), name="blog")
         other.external_secrets.append("key")
         other.services[0].task.container.secrets.add(secret_name="key")
         async with deployed(with_extras(), other) as cluster:
-            answer = await cluster.manager.control._stacks.apply(ApplyStackRequest(spec=shop(), prune=True))
-            assert answer.warnings == ["secret key is not removed: service blog_app uses it"]
+            response = await cluster.manager.control._stacks.apply(ApplyStackRequest(spec=shop(), prune=True))
+            assert response.warnings == ["secret key is not removed: service blog_app uses it"]
             await asyncio.sleep(15)
             assert cluster.counts() == [2, 1, 0]
 
-    run(story())
+    run(scenario())

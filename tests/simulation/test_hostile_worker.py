@@ -44,7 +44,7 @@ async def running_cluster() -> SimulatedCluster:
 def test_extreme_values_do_not_stop_the_leader(monkeypatch: pytest.MonkeyPatch, field: str) -> None:
     """The control loops survive the report, and a clock step after it."""
 
-    async def story() -> None:
+    async def scenario() -> None:
         cluster = await running_cluster()
         (task,) = cluster.store.all(Task)
         text = REPORTS[field].replace("OLD", task.id).replace("NEW", "n" * ID_LENGTH)
@@ -59,14 +59,14 @@ def test_extreme_values_do_not_stop_the_leader(monkeypatch: pytest.MonkeyPatch, 
         await cluster.converge()
         await cluster.finish()
 
-    run(story())
+    run(scenario())
 
 
 @pytest.mark.parametrize("problems", [["x" * 900_000], ["x"] * 100_000, ["\x1b[2J\n"]], ids=["long", "many", "escape"])
 def test_reported_problems_are_short_and_printable(problems: list[str]) -> None:
     """A node's problems are copied into every pending task, of any stack."""
 
-    async def story() -> None:
+    async def scenario() -> None:
         cluster = await running_cluster()
         await cluster.manager.registry.describe("node0", NodeDescription(problems=problems))
         await cluster.scale("shop_web", 2)
@@ -77,21 +77,21 @@ def test_reported_problems_are_short_and_printable(problems: list[str]) -> None:
         assert size_bytes < 5_000
         assert (pending.status.message + pending.status.error).isprintable()
 
-    run(story())
+    run(scenario())
 
 
 @pytest.mark.parametrize("template", ["hostname: '%s'", "platform {os: '%s'}", "platform {architecture: '%s'}"])
 def test_huge_node_names_are_refused(template: str) -> None:
     """The leader copies these values into task messages and expands them in host name templates."""
 
-    async def story() -> None:
+    async def scenario() -> None:
         cluster = await running_cluster()
         description = text_format.Parse(template % ("x" * 10_000), NodeDescription())
         with pytest.raises(FailedPrecondition, match="host name or platform"):
             await cluster.manager.registry.describe("node0", description)
         await cluster.finish()
 
-    run(story())
+    run(scenario())
 
 
 @pytest.mark.parametrize("eviction", ["drain", "label"])
@@ -106,7 +106,7 @@ def test_an_evicted_worker_cannot_take_a_slot_back(eviction: str) -> None:
             node.spec.annotations.labels["trusted"] = "no"
         transaction.update(node)
 
-    async def story() -> None:
+    async def scenario() -> None:
         cluster, spec = await running_cluster(), service("web", 1)
         spec.task.placement.constraints.append("node.labels.trusted != no")
         spec.task.container.env.append("VERSION=2")
@@ -121,4 +121,4 @@ def test_an_evicted_worker_cannot_take_a_slot_back(eviction: str) -> None:
         await cluster.finish()
         assert taken.refused == [forged.task_id]
 
-    run(story())
+    run(scenario())

@@ -19,7 +19,7 @@ def test_the_largest_service_is_deployed_updated_and_removed(monkeypatch: pytest
     """Steps are sized in bytes: none needs a transaction that holds all tasks."""
     monkeypatch.setattr(store, "TRANSACTION_BYTES", 8_000_000)
 
-    async def story() -> None:
+    async def scenario() -> None:
         cluster = SimulatedCluster(1, nodes=3)
         await cluster.start()
         for letter in "ab":
@@ -32,13 +32,13 @@ def test_the_largest_service_is_deployed_updated_and_removed(monkeypatch: pytest
         assert not cluster.store.all(Stack)
         await cluster.finish()
 
-    run(story())
+    run(scenario())
 
 
 def test_a_refused_step_is_retried_after_a_pause(monkeypatch: pytest.MonkeyPatch) -> None:
     """Virtual time only advances while the loops sleep. They recover once the step can be written."""
 
-    async def story() -> None:
+    async def scenario() -> None:
         cluster = SimulatedCluster(1, nodes=1)
         await cluster.start()
         await cluster.apply(stack(service("web", 0)))
@@ -51,14 +51,14 @@ def test_a_refused_step_is_retried_after_a_pause(monkeypatch: pytest.MonkeyPatch
         await cluster.converge()
         await cluster.finish()
 
-    run(story())
+    run(scenario())
 
 
 @pytest.mark.parametrize("steps", ["down drain remove", "drain down remove", "remove"])
 def test_a_node_with_large_tasks_can_be_retired(monkeypatch: pytest.MonkeyPatch, steps: str) -> None:
     """Tasks move off a node that is down, drained or removed, although they do not fit into one transaction."""
 
-    async def story() -> None:
+    async def scenario() -> None:
         cluster = SimulatedCluster(1, nodes=2)
         cluster.behaviour.step_s = 0.5
         await cluster.start()
@@ -66,7 +66,7 @@ def test_a_node_with_large_tasks_can_be_retired(monkeypatch: pytest.MonkeyPatch,
 
         def node() -> Node:
             copy = Node()
-            copy.CopyFrom(next(each for each in cluster.store.all(Node) if each.id == retired.node_id))
+            copy.CopyFrom(next(node for node in cluster.store.all(Node) if node.id == retired.node_id))
             return copy
 
         await asyncio.sleep(2)
@@ -98,4 +98,4 @@ def test_a_node_with_large_tasks_can_be_retired(monkeypatch: pytest.MonkeyPatch,
         assert all(task_states.is_terminal(task) for task in cluster.store.find(Task, node_id=worker.id))
         await cluster.finish()
 
-    run(story())
+    run(scenario())

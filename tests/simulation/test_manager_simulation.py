@@ -21,32 +21,32 @@ from simulation.cluster import SimulatedCluster, service, stack
 from simulation.virtual_time import run
 
 
-def random_stack(chance: random.Random) -> StackSpec:
+def random_stack(rng: random.Random) -> StackSpec:
     """A stack of one to three services, as chance has it."""
     services = []
-    for name in chance.sample(("web", "db", "worker", "watcher"), chance.randint(1, 3)):
-        spec = service(name, chance.randint(0, 6), memory_mib=chance.choice((0, 0, 16, 64)))
+    for name in rng.sample(("web", "db", "worker", "watcher"), rng.randint(1, 3)):
+        spec = service(name, rng.randint(0, 6), memory_mib=rng.choice((0, 0, 16, 64)))
         if name == "watcher":
             getattr(spec.mode, "global").SetInParent()
-        spec.task.container.env.append(f"VERSION={chance.randint(1, 3)}")
-        if chance.random() < 0.3:
+        spec.task.container.env.append(f"VERSION={rng.randint(1, 3)}")
+        if rng.random() < 0.3:
             spec.update.order = UpdateOrder.UPDATE_ORDER_START_FIRST
             # Old and new together may not fit: such an update waits for ever, as in Swarm.
             spec.task.resources.Clear()
-        if chance.random() < 0.5:
-            spec.endpoint.ports.add(target_port=80, protocol=1, mode=1, published_port=chance.choice((0, 8000)))
+        if rng.random() < 0.5:
+            spec.endpoint.ports.add(target_port=80, protocol=1, mode=1, published_port=rng.choice((0, 8000)))
         services.append(spec)
     for first, second in pairwise(services):
-        if chance.random() < 0.4:
+        if rng.random() < 0.4:
             second.depends_on.add(
                 service=first.annotations.name,
-                condition=chance.choice((1, 2)),  # type: ignore[arg-type]  # started, healthy
+                condition=rng.choice((1, 2)),  # type: ignore[arg-type]  # started, healthy
                 required=True,
-                restart=chance.random() < 0.3,
+                restart=rng.random() < 0.3,
             )
     spec = stack(*services)
-    if chance.random() < 0.5:
-        config = spec.configs.add(data=bytes([chance.randint(0, 3)]))
+    if rng.random() < 0.5:
+        config = spec.configs.add(data=bytes([rng.randint(0, 3)]))
         config.annotations.name = "shop_settings"
         services[0].task.container.configs.add(config_name="shop_settings")
         spec.services[0].CopyFrom(services[0])
@@ -57,15 +57,15 @@ async def storm(seed: int) -> None:
     """Twenty things happen to a cluster; then it is left alone, and must converge."""
     # Room for all that can be asked for on all three nodes, and not on two.
     cluster = SimulatedCluster(seed, memory_mib=576)
-    chance = random.Random(seed)
-    cluster.lost_outcomes = chance.choice((0.0, 0.0, 0.02))
-    cluster.behaviour.fail_starting = chance.choice((0.0, 0.02, 0.1))
-    cluster.behaviour.crash_each_s = chance.choice((0.0, 20.0, 5.0))
+    rng = random.Random(seed)
+    cluster.lost_outcomes = rng.choice((0.0, 0.0, 0.02))
+    cluster.behaviour.fail_starting = rng.choice((0.0, 0.02, 0.1))
+    cluster.behaviour.crash_each_s = rng.choice((0.0, 20.0, 5.0))
     await cluster.start()
     for _ in range(20):
-        await asyncio.sleep(chance.choice((0.01, 0.3, 2.0, 20.0)))
+        await asyncio.sleep(rng.choice((0.01, 0.3, 2.0, 20.0)))
         with suppress(OrchError, StoreError, ProposalError):
-            await something_happens(cluster, chance)
+            await something_happens(cluster, rng)
     cluster.lost_outcomes = 0.0
     assert cluster.engine is not None
     cluster.engine.lost_outcomes = 0.0
@@ -79,27 +79,27 @@ async def storm(seed: int) -> None:
 
 async def set_drained(cluster: SimulatedCluster, *, drained: bool) -> None:
     """Drains the first node, or makes it active."""
-    wanted = NodeAvailability.NODE_AVAILABILITY_DRAIN if drained else NodeAvailability.NODE_AVAILABILITY_ACTIVE
+    desired = NodeAvailability.NODE_AVAILABILITY_DRAIN if drained else NodeAvailability.NODE_AVAILABILITY_ACTIVE
 
     def write(transaction: Transaction) -> None:
         node = transaction.edit(Node, "node0")
-        node.spec.availability = wanted
+        node.spec.availability = desired
         transaction.update(node)
 
     await cluster.store.update(write, reason="drain")
 
 
-async def something_happens(cluster: SimulatedCluster, chance: random.Random) -> None:
+async def something_happens(cluster: SimulatedCluster, rng: random.Random) -> None:
     """One thing that people, nodes or chance do."""
-    what = chance.choice(("apply", "apply", "scale", "scale", "remove", "away", "away", "back", "restart", "drain"))
-    agent = chance.choice(cluster.agents)
+    what = rng.choice(("apply", "apply", "scale", "scale", "remove", "away", "away", "back", "restart", "drain"))
+    agent = rng.choice(cluster.agents)
     if what == "apply":
-        await cluster.apply(random_stack(chance))
+        await cluster.apply(random_stack(rng))
     elif what == "scale":
         services = cluster.store.all(Service)
         if services:
-            await cluster.scale(chance.choice(services).id, chance.randint(0, 8))
-    elif what == "remove" and chance.random() < 0.4:
+            await cluster.scale(rng.choice(services).id, rng.randint(0, 8))
+    elif what == "remove" and rng.random() < 0.4:
         await cluster.remove("shop")
     elif what == "away":
         agent.connected = False
@@ -109,7 +109,7 @@ async def something_happens(cluster: SimulatedCluster, chance: random.Random) ->
         await cluster.stop()
         await cluster.start()
     elif what == "drain":
-        await set_drained(cluster, drained=chance.random() < 0.5)
+        await set_drained(cluster, drained=rng.random() < 0.5)
 
 
 @pytest.mark.parametrize("seed", range(24))
@@ -121,7 +121,7 @@ def test_any_sequence_of_events_converges_and_breaks_no_invariant(seed: int) -> 
 def test_a_task_of_a_lost_node_is_replaced_and_given_up_when_the_node_returns() -> None:
     """A node away for its grace is DOWN, its tasks run elsewhere, and what it still runs is stopped on return."""
 
-    async def story() -> None:
+    async def scenario() -> None:
         cluster = SimulatedCluster(1, nodes=2)
         await cluster.start()
         await cluster.apply(stack(service("web", 4)))
@@ -138,17 +138,17 @@ def test_a_task_of_a_lost_node_is_replaced_and_given_up_when_the_node_returns() 
         assert not cluster.agents[0].running()
         await cluster.finish()
 
-    run(story())
+    run(scenario())
 
 
 def test_a_service_is_restarted_with_one_that_it_depends_on_when_it_says_so() -> None:
     """``restart: true``: new tasks of `db` bring new ones of `web` after them, and the same stack again none."""
 
-    async def story() -> None:
+    async def scenario() -> None:
         cluster = SimulatedCluster(3)
         await cluster.start()
 
-        def wanted(version: str) -> StackSpec:
+        def desired(version: str) -> StackSpec:
             database, web, other = service("db", 1), service("web", 2), service("other", 1)
             database.task.container.env.append(f"VERSION={version}")
             web.depends_on.add(service="shop_db", condition=2, required=True, restart=True)  # type: ignore[arg-type]
@@ -159,29 +159,29 @@ def test_a_service_is_restarted_with_one_that_it_depends_on_when_it_says_so() ->
             tasks = [task for task in cluster.store.all(Task) if task.desired_state == task_states.RUNNING]
             return {name: {t.id for t in tasks if t.service_name == f"shop_{name}"} for name in ("web", "other")}
 
-        await cluster.apply(wanted("1"))
+        await cluster.apply(desired("1"))
         await cluster.converge()
         before = running()
-        await cluster.apply(wanted("1"))
+        await cluster.apply(desired("1"))
         await cluster.converge()
         assert running() == before
-        await cluster.apply(wanted("2"))
+        await cluster.apply(desired("2"))
         await cluster.converge()
         after = running()
         assert after["other"] == before["other"]
         assert not after["web"] & before["web"]
-        await cluster.apply(wanted("2"))
+        await cluster.apply(desired("2"))
         await cluster.converge()
         assert running() == after
         await cluster.finish()
 
-    run(story())
+    run(scenario())
 
 
 def test_a_short_absence_moves_nothing() -> None:
     """A node that comes back within its grace keeps its tasks."""
 
-    async def story() -> None:
+    async def scenario() -> None:
         cluster = SimulatedCluster(2, nodes=2)
         await cluster.start()
         await cluster.apply(stack(service("web", 4)))
@@ -194,13 +194,13 @@ def test_a_short_absence_moves_nothing() -> None:
         assert {task.id for task in cluster.store.all(Task)} == before
         await cluster.finish()
 
-    run(story())
+    run(scenario())
 
 
 def test_a_restart_of_the_manager_moves_nothing() -> None:
     """Tasks run on, and are the same, when the manager was killed and started again."""
 
-    async def story() -> None:
+    async def scenario() -> None:
         cluster = SimulatedCluster(3, nodes=2)
         await cluster.start()
         await cluster.apply(stack(service("web", 5)))
@@ -214,38 +214,38 @@ def test_a_restart_of_the_manager_moves_nothing() -> None:
         await cluster.converge()
         await cluster.finish()
 
-    run(story())
+    run(scenario())
 
 
 def test_a_failing_update_stops_and_a_rollback_goes_back() -> None:
     """With pause an update of failing tasks stops after the first; with rollback the old version runs again."""
 
-    async def story(action: int, state: int) -> Service:
+    async def scenario(action: int, state: int) -> Service:
         cluster = SimulatedCluster(4, nodes=2)
         await cluster.start()
-        wanted = service("web", 4)
-        wanted.update.parallelism, wanted.update.max_failure_ratio = 1, 0.0
-        wanted.update.failure_action = action  # type: ignore[assignment]  # an enum's number
-        wanted.rollback.monitor_ms = 100
-        await cluster.apply(stack(wanted))
+        desired = service("web", 4)
+        desired.update.parallelism, desired.update.max_failure_ratio = 1, 0.0
+        desired.update.failure_action = action  # type: ignore[assignment]  # an enum's number
+        desired.rollback.monitor_ms = 100
+        await cluster.apply(stack(desired))
         await cluster.converge()
         first = {task.id for task in cluster.store.all(Task)}
         cluster.behaviour.broken_env = "BROKEN=yes"
-        wanted.task.container.env.append("BROKEN=yes")
-        await cluster.apply(stack(wanted))
+        desired.task.container.env.append("BROKEN=yes")
+        await cluster.apply(stack(desired))
         await asyncio.sleep(5)
         current = cluster.store.all(Service)[0]
         assert current.update_status.state in (state, 6), current.update_status
-        kept = [task for task in cluster.store.all(Task) if task.id in first and task.status.state == 512]
-        assert len(kept) == 3, "only the first slot was touched"
+        retained = [task for task in cluster.store.all(Task) if task.id in first and task.status.state == 512]
+        assert len(retained) == 3, "only the first slot was touched"
         await asyncio.sleep(30)
         current = cluster.store.all(Service)[0]
         await cluster.finish()
         return current
 
-    paused = run(story(1, 2))
+    paused = run(scenario(1, 2))
     assert list(paused.spec.task.container.env) == ["BROKEN=yes"]
-    rolled_back = run(story(3, 4))
+    rolled_back = run(scenario(3, 4))
     assert not rolled_back.spec.task.container.env
     assert rolled_back.update_status.state == 6
 
@@ -253,22 +253,22 @@ def test_a_failing_update_stops_and_a_rollback_goes_back() -> None:
 def test_deploying_the_same_again_resumes_a_paused_update() -> None:
     """A stack deployed again, after what made its update fail is gone, has the update go on as the same version."""
 
-    async def story() -> None:
+    async def scenario() -> None:
         cluster = SimulatedCluster(5, nodes=2)
         await cluster.start()
-        wanted = service("web", 4)
-        wanted.update.parallelism, wanted.update.max_failure_ratio = 1, 0.0
-        wanted.update.monitor_ms = 100
-        await cluster.apply(stack(wanted))
+        desired = service("web", 4)
+        desired.update.parallelism, desired.update.max_failure_ratio = 1, 0.0
+        desired.update.monitor_ms = 100
+        await cluster.apply(stack(desired))
         await cluster.converge()
         cluster.behaviour.broken_env = "NEW=yes"
-        wanted.task.container.env.append("NEW=yes")
-        await cluster.apply(stack(wanted))
+        desired.task.container.env.append("NEW=yes")
+        await cluster.apply(stack(desired))
         await asyncio.sleep(5)
         assert cluster.store.all(Service)[0].update_status.state == UpdateState.UPDATE_STATE_PAUSED
         version = cluster.store.all(Stack)[0].current.number
         cluster.behaviour.broken_env = ""
-        await cluster.apply(stack(wanted))
+        await cluster.apply(stack(desired))
         assert cluster.store.all(Service)[0].update_status.state == UpdateState.UPDATE_STATE_UPDATING
         assert cluster.store.all(Stack)[0].current.number == version
         await cluster.converge()
@@ -276,17 +276,17 @@ def test_deploying_the_same_again_resumes_a_paused_update() -> None:
         assert cluster.store.all(Service)[0].update_status.state == UpdateState.UPDATE_STATE_COMPLETED
         await cluster.finish()
 
-    run(story())
+    run(scenario())
 
 
 def test_new_content_of_a_config_rolls_its_users_and_the_old_one_goes() -> None:
     """A config with new content keeps its name; its users are replaced; the old content goes once nothing names it."""
 
-    async def story() -> None:
+    async def scenario() -> None:
         cluster = SimulatedCluster(5, nodes=1)
         await cluster.start()
 
-        def wanted(content: bytes) -> StackSpec:
+        def desired(content: bytes) -> StackSpec:
             web = service("web", 2)
             web.task.container.configs.add(config_name="shop_settings")
             spec = stack(web)
@@ -294,7 +294,7 @@ def test_new_content_of_a_config_rolls_its_users_and_the_old_one_goes() -> None:
             return spec
 
         for number in range(4):
-            await cluster.apply(wanted(b"content %d" % number))
+            await cluster.apply(desired(b"content %d" % number))
             await cluster.converge()
             await asyncio.sleep(2)
         assert cluster.store.all(Service)[0].spec_version == 4
@@ -304,13 +304,13 @@ def test_new_content_of_a_config_rolls_its_users_and_the_old_one_goes() -> None:
         assert len(cluster.store.all(Config)) == 2
         await cluster.finish()
 
-    run(story())
+    run(scenario())
 
 
 def test_a_removed_stack_leaves_nothing_and_frees_its_name() -> None:
     """After a removal no object of the stack is left, and the same stack can be deployed again."""
 
-    async def story() -> None:
+    async def scenario() -> None:
         cluster = SimulatedCluster(6, nodes=2)
         await cluster.start()
         for _ in range(2):
@@ -324,13 +324,13 @@ def test_a_removed_stack_leaves_nothing_and_frees_its_name() -> None:
             assert {kind.__name__ for kind, count in cluster.store.counts().items() if count} == {"Cluster", "Node"}
         await cluster.finish()
 
-    run(story())
+    run(scenario())
 
 
 def test_a_network_without_free_addresses_says_so_and_serves_those_it_can() -> None:
     """Tasks beyond a network's addresses wait with the reason, and get one when a task goes."""
 
-    async def story() -> None:
+    async def scenario() -> None:
         cluster = SimulatedCluster(8, nodes=2)
         await cluster.start()
         spec = stack(service("web", 8))
@@ -344,13 +344,13 @@ def test_a_network_without_free_addresses_says_so_and_serves_those_it_can() -> N
         await cluster.converge()
         await cluster.finish()
 
-    run(story())
+    run(scenario())
 
 
 def test_a_network_that_found_no_subnet_gets_one_when_another_goes() -> None:
     """A stack without one is refused; one that comes while another goes waits for what that gives back."""
 
-    async def story() -> None:
+    async def scenario() -> None:
         cluster = SimulatedCluster(9, nodes=1)
         await cluster.start()
 
@@ -371,13 +371,13 @@ def test_a_network_that_found_no_subnet_gets_one_when_another_goes() -> None:
         assert [task.service_name for task in cluster.store.all(Task)] == ["blog_web"]
         await cluster.finish()
 
-    run(story())
+    run(scenario())
 
 
 def test_hundreds_of_replicas_come_up_and_go() -> None:
     """A service of more tasks than a transaction holds is made and removed in steps."""
 
-    async def story() -> None:
+    async def scenario() -> None:
         cluster = SimulatedCluster(7, nodes=3)
         await cluster.start()
         spec = stack(service("web", 300))
@@ -389,4 +389,4 @@ def test_hundreds_of_replicas_come_up_and_go() -> None:
         assert not cluster.store.all(Task)
         await cluster.finish()
 
-    run(story())
+    run(scenario())

@@ -32,7 +32,7 @@ def web(replicas: int, *, grace_s: float = 0) -> StackSpec:
 async def running_cluster(seed: int, spec: StackSpec, *, nodes: int = 2) -> SimulatedCluster:
     cluster = SimulatedCluster(seed, nodes=nodes)
     await cluster.start()
-    while any(each.status.state != NodeState.NODE_STATE_READY for each in cluster.store.all(Node)):  # noqa: ASYNC110 -- no one tells
+    while any(item.status.state != NodeState.NODE_STATE_READY for item in cluster.store.all(Node)):  # noqa: ASYNC110 -- no one tells
         await asyncio.sleep(0.1)
     await cluster.apply(spec)
     await cluster.converge()
@@ -66,14 +66,14 @@ async def been_down_for(cluster: SimulatedCluster, time_ms: int) -> None:
 
 def traffic(cluster: SimulatedCluster) -> set[str]:
     """The nodes that the balancers send traffic to."""
-    described = describe(cluster.store, cluster.store.all(Service)[0])
-    return {endpoint.node_id for network in described.networks for endpoint in network.endpoints}
+    description = describe(cluster.store, cluster.store.all(Service)[0])
+    return {endpoint.node_id for network in description.networks for endpoint in network.endpoints}
 
 
 def test_a_node_that_is_silent_for_three_periods_is_down_and_says_why() -> None:
     """Not earlier than the grace and not a period later; its status carries the reason and the time."""
 
-    async def story() -> None:
+    async def scenario() -> None:
         cluster = await running_cluster(1, web(4))
         cluster.agents[0].connected = False
         await asyncio.sleep(DOWN_S - defaults.HEARTBEAT_PERIOD_MS / 1000 - 1)
@@ -84,13 +84,13 @@ def test_a_node_that_is_silent_for_three_periods_is_down_and_says_why() -> None:
         assert node(cluster).status.since_unix_ms
         await cluster.finish()
 
-    run(story())
+    run(scenario())
 
 
 def test_what_was_last_seen_of_a_task_on_a_lost_node_stays_as_it_was_seen() -> None:
     """Nobody writes that it stopped: it is wanted SHUTDOWN, observed RUNNING, and its replacement runs at once."""
 
-    async def story() -> None:
+    async def scenario() -> None:
         cluster = await running_cluster(2, web(4))
         lost = ids(cluster.store.find(Task, node_id="node0"))
         cluster.agents[0].connected = False
@@ -106,13 +106,13 @@ def test_what_was_last_seen_of_a_task_on_a_lost_node_stays_as_it_was_seen() -> N
         assert not cluster.agents[0].running()
         await cluster.finish()
 
-    run(story())
+    run(scenario())
 
 
 def test_a_partition_shorter_than_the_disconnect_grace_restarts_nothing() -> None:
     """A service with a grace of 1 m outlives 30 s without its node as it was; traffic goes elsewhere meanwhile."""
 
-    async def story() -> None:
+    async def scenario() -> None:
         cluster = await running_cluster(3, web(4, grace_s=60))
         before = ids(cluster.store.all(Task))
         cluster.agents[0].connected = False
@@ -126,13 +126,13 @@ def test_a_partition_shorter_than_the_disconnect_grace_restarts_nothing() -> Non
         assert traffic(cluster) == {"node0", "node1"}
         await cluster.finish()
 
-    run(story())
+    run(scenario())
 
 
 def test_after_the_disconnect_grace_tasks_are_replaced_once() -> None:
     """The grace counts from DOWN; what comes back later is stopped."""
 
-    async def story() -> None:
+    async def scenario() -> None:
         cluster = await running_cluster(4, web(4, grace_s=60))
         cluster.agents[0].connected = False
         await asyncio.sleep(DOWN_S + 55)
@@ -144,13 +144,13 @@ def test_after_the_disconnect_grace_tasks_are_replaced_once() -> None:
         assert not cluster.agents[0].running()
         await cluster.finish()
 
-    run(story())
+    run(scenario())
 
 
 def test_services_of_one_node_wait_each_for_their_own_grace() -> None:
     """One without a grace moves at once, its neighbour stays."""
 
-    async def story() -> None:
+    async def scenario() -> None:
         patient = service("db", 2)
         patient.task.disconnect_grace_ms = 60_000
         cluster = await running_cluster(5, stack(service("web", 2), patient))
@@ -165,13 +165,13 @@ def test_services_of_one_node_wait_each_for_their_own_grace() -> None:
         assert after == before
         await cluster.finish()
 
-    run(story())
+    run(scenario())
 
 
 def test_a_grace_may_be_changed_while_a_node_is_away_and_restarts_nothing() -> None:
     """A new grace is no new version of the service; it counts for the tasks that wait."""
 
-    async def story() -> None:
+    async def scenario() -> None:
         cluster = await running_cluster(6, web(4, grace_s=3600))
         cluster.agents[0].connected = False
         await asyncio.sleep(DOWN_S + 5)
@@ -186,13 +186,13 @@ def test_a_grace_may_be_changed_while_a_node_is_away_and_restarts_nothing() -> N
         await cluster.converge()
         await cluster.finish()
 
-    run(story())
+    run(scenario())
 
 
 def test_a_new_leader_marks_no_node_down_because_it_is_new() -> None:
     """Nodes that find it within the doubled grace stay READY and keep their tasks; others go DOWN after it."""
 
-    async def story() -> None:
+    async def scenario() -> None:
         cluster = await running_cluster(7, web(6), nodes=3)
         before = ids(cluster.store.all(Task))
         await cluster.stop()
@@ -209,13 +209,13 @@ def test_a_new_leader_marks_no_node_down_because_it_is_new() -> None:
         await cluster.converge()
         await cluster.finish()
 
-    run(story())
+    run(scenario())
 
 
 def test_a_disconnect_grace_runs_on_through_a_change_of_leader() -> None:
     """The new leader counts from when the node went DOWN, not from its own beginning."""
 
-    async def story() -> None:
+    async def scenario() -> None:
         cluster = await running_cluster(8, web(4, grace_s=60))
         cluster.agents[0].connected = False
         await asyncio.sleep(DOWN_S + 30)
@@ -229,13 +229,13 @@ def test_a_disconnect_grace_runs_on_through_a_change_of_leader() -> None:
         await cluster.converge()
         await cluster.finish()
 
-    run(story())
+    run(scenario())
 
 
 def test_the_loss_of_all_managers_moves_nothing() -> None:
     """After ten minutes without any manager the tasks are the ones that ran before."""
 
-    async def story() -> None:
+    async def scenario() -> None:
         cluster = await running_cluster(9, web(4))
         before = ids(cluster.store.all(Task))
         await cluster.stop()
@@ -247,13 +247,13 @@ def test_the_loss_of_all_managers_moves_nothing() -> None:
         assert ids(cluster.store.all(Task)) == before
         await cluster.finish()
 
-    run(story())
+    run(scenario())
 
 
 def test_agents_without_managers_replace_what_ends_and_the_next_leader_takes_it_in() -> None:
     """Programs that crash meanwhile run again; afterwards the leader has the tasks that run, as they are."""
 
-    async def story() -> None:
+    async def scenario() -> None:
         cluster = await running_cluster(11, web(4))
         before = ids(cluster.store.all(Task))
         await cluster.stop()
@@ -266,21 +266,21 @@ def test_agents_without_managers_replace_what_ends_and_the_next_leader_takes_it_
         assert running.isdisjoint(before)
         await cluster.start()
         await cluster.converge()
-        wanted = {task.id for task in cluster.store.all(Task) if task_states.should_run(task)}
-        assert wanted == running, "nothing was restarted because the managers are back"
+        desired = {task.id for task in cluster.store.all(Task) if task_states.should_run(task)}
+        assert desired == running, "nothing was restarted because the managers are back"
         replaced = [task for task in cluster.store.all(Task) if task.replaces]
         assert all(task.restart_count for task in replaced)
         ended = [task for task in cluster.store.all(Task) if task.id in before]
         assert {task.status.state for task in ended} <= {task_states.FAILED}
         await cluster.finish()
 
-    run(story())
+    run(scenario())
 
 
 def test_what_a_cut_off_node_made_by_itself_is_stopped_when_its_slot_was_filled_elsewhere() -> None:
     """The leader replaced the tasks of the node that was DOWN; on its return one task is left in each slot."""
 
-    async def story() -> None:
+    async def scenario() -> None:
         cluster = await running_cluster(12, web(4))
         cluster.agents[0].connected = False
         cluster.behaviour.crash_each_s = 30
@@ -293,13 +293,13 @@ def test_what_a_cut_off_node_made_by_itself_is_stopped_when_its_slot_was_filled_
         assert len(cluster.agents[1].running()) == 4
         await cluster.finish()
 
-    run(story())
+    run(scenario())
 
 
 def test_what_a_cut_off_node_made_within_the_grace_is_kept() -> None:
     """A service with a grace waits for its node; what the node restarted meanwhile fills the slots."""
 
-    async def story() -> None:
+    async def scenario() -> None:
         cluster = await running_cluster(13, web(4, grace_s=3600))
         elsewhere = set(cluster.agents[1].running())
         cluster.agents[0].connected = False
@@ -308,21 +308,21 @@ def test_what_a_cut_off_node_made_within_the_grace_is_kept() -> None:
         await asyncio.sleep(300)
         cluster.behaviour.crash_each_s = 0
         await asyncio.sleep(10)
-        made = set(cluster.agents[0].running())
-        assert len(made) == 2
+        created = set(cluster.agents[0].running())
+        assert len(created) == 2
         cluster.agents[0].connected = True
         await cluster.converge()
-        assert set(cluster.agents[0].running()) == made
+        assert set(cluster.agents[0].running()) == created
         assert len(elsewhere) == 2
         await cluster.finish()
 
-    run(story())
+    run(scenario())
 
 
 def test_an_agent_alone_keeps_to_the_restart_policy() -> None:
     """A service that is not to be restarted stays ended, and max_attempts holds without a leader as with one."""
 
-    async def story() -> None:
+    async def scenario() -> None:
         never, thrice = service("never", 2), service("thrice", 1)
         never.task.restart.condition = RestartCondition.RESTART_CONDITION_NONE
         thrice.task.restart.max_attempts = 3
@@ -338,13 +338,13 @@ def test_an_agent_alone_keeps_to_the_restart_policy() -> None:
         assert all(task_states.is_terminal(task) for task in cluster.store.all(Task))
         await cluster.finish()
 
-    run(story())
+    run(scenario())
 
 
 def test_tasks_of_a_node_that_stays_away_for_a_day_are_orphaned() -> None:
     """They give back what they held; a node that returns still later stops them."""
 
-    async def story() -> None:
+    async def scenario() -> None:
         cluster = await running_cluster(10, web(4))
         lost = ids(cluster.store.find(Task, node_id="node0"))
         cluster.agents[0].connected = False
@@ -362,24 +362,24 @@ def test_tasks_of_a_node_that_stays_away_for_a_day_are_orphaned() -> None:
         assert not cluster.agents[0].running()
         await cluster.finish()
 
-    run(story())
+    run(scenario())
 
 
 @pytest.mark.parametrize("seed", [*range(4), *(pytest.param(seed, marks=pytest.mark.long) for seed in range(4, 10))])
 def test_flapping_nodes_and_leaders_leave_one_task_in_each_slot(seed: int) -> None:
     """Nodes come and go in any rhythm, with any grace, under changing leaders: in the end each slot runs once."""
 
-    async def story() -> None:
-        chance = random.Random(seed)
-        cluster = await running_cluster(seed, web(5, grace_s=chance.choice((0, 5, 60))), nodes=3)
-        cluster.behaviour.crash_each_s = chance.choice((0, 10, 60))
+    async def scenario() -> None:
+        rng = random.Random(seed)
+        cluster = await running_cluster(seed, web(5, grace_s=rng.choice((0, 5, 60))), nodes=3)
+        cluster.behaviour.crash_each_s = rng.choice((0, 10, 60))
         for _ in range(25):
-            agent = chance.choice(cluster.agents)
+            agent = rng.choice(cluster.agents)
             agent.connected = not agent.connected
-            await asyncio.sleep(chance.choice((0.5, 4, 14, 15, 16, 40, 70)))
-            if chance.random() < 0.15:
+            await asyncio.sleep(rng.choice((0.5, 4, 14, 15, 16, 40, 70)))
+            if rng.random() < 0.15:
                 await cluster.stop()
-                await asyncio.sleep(chance.choice((0, 20, 60)))
+                await asyncio.sleep(rng.choice((0, 20, 60)))
                 await cluster.start()
         cluster.behaviour.crash_each_s = 0
         for agent in cluster.agents:
@@ -387,4 +387,4 @@ def test_flapping_nodes_and_leaders_leave_one_task_in_each_slot(seed: int) -> No
         await cluster.converge(within_s=200)
         await cluster.finish()
 
-    run(story())
+    run(scenario())

@@ -70,8 +70,8 @@ async def test_every_request_is_checked(cluster: QuotaCluster) -> None:
     control = cluster.manager.control
     for request in (
         *(
-            cluster.apply(stack(each))
-            for each in (sized(3, 10), sized(2, 51), sized(1, 0), everywhere, job, global_job)
+            cluster.apply(stack(item))
+            for item in (sized(3, 10), sized(2, 51), sized(1, 0), everywhere, job, global_job)
         ),
         control.PlanStack(ApplyStackRequest(spec=stack(sized(3, 10))), None),
         control.Create(CreateRequest(spec=Spec(service=sized(1, 10, "other"))), None),
@@ -94,7 +94,7 @@ async def test_concurrent_deploys(cluster: QuotaCluster) -> None:
         cluster.apply(stack(service("web", 2, stack=name), name=name)) for name in ("shop-1", "shop-2", "shop-3")
     )
     results = await asyncio.gather(*deploys, return_exceptions=True)
-    assert sum(isinstance(each, PolicyRefusal) for each in results) == 2
+    assert sum(isinstance(result, PolicyRefusal) for result in results) == 2
     assert len(await cluster.settled()) == 2
 
 

@@ -50,7 +50,7 @@ async def disturb(cluster: Cluster, how: str, fields: str) -> None:
     else:
         for availability in (NODE_AVAILABILITY_DRAIN, NODE_AVAILABILITY_ACTIVE) * 2:
             node = Node()
-            node.CopyFrom(next(each for each in cluster.store.all(Node) if each.id == "node0"))
+            node.CopyFrom(next(node for node in cluster.store.all(Node) if node.id == "node0"))
             node.spec.availability = availability
             await cluster.store.update(methodcaller("update", node), reason="availability")
             await asyncio.sleep(1)
@@ -63,7 +63,7 @@ async def disturb(cluster: Cluster, how: str, fields: str) -> None:
 def test_a_slot_waits_for_its_previous_task(how: str, mode: str) -> None:
     """The new task starts after the old one has stopped, even with a stop grace period of more than a minute."""
 
-    async def story() -> None:
+    async def scenario() -> None:
         fields = mode + FIRST + SLOW_STOP
         async with deployed(shop(fields)) as cluster:
             cluster.behaviour.stop_s = 90
@@ -74,14 +74,14 @@ def test_a_slot_waits_for_its_previous_task(how: str, mode: str) -> None:
                 assert len(programs(cluster)) <= 1
             assert programs(cluster) not in ([], old)
 
-    run(story())
+    run(scenario())
 
 
 @pytest.mark.parametrize(("offset_ms", "new_leader"), [(HOUR_MS, False), (-HOUR_MS, False), (-HOUR_MS, True)])
 def test_a_restart_delay_keeps_its_length(monkeypatch: pytest.MonkeyPatch, offset_ms: int, *, new_leader: bool) -> None:
     """Neither a clock step nor a leader with an earlier clock skips the delay or extends it by the difference."""
 
-    async def story() -> None:
+    async def scenario() -> None:
         async with deployed(shop(ONE + FIRST + DELAY)) as cluster:
             cluster.agents[0].end_programs(task_states.FAILED)
             await asyncio.sleep(2)
@@ -93,7 +93,7 @@ def test_a_restart_delay_keeps_its_length(monkeypatch: pytest.MonkeyPatch, offse
             assert len(programs(cluster)) == (0 if new_leader else 1)
             await cluster.converge(within_s=15)
 
-    run(story())
+    run(scenario())
 
 
 @pytest.mark.parametrize("new_leader", [False, True])
@@ -101,7 +101,7 @@ def test_a_restart_delay_keeps_its_length(monkeypatch: pytest.MonkeyPatch, offse
 def test_an_update_survives_a_clock_step(monkeypatch: pytest.MonkeyPatch, offset_ms: int, *, new_leader: bool) -> None:
     """An update neither stalls nor misses its progress deadline. The agents keep their own clocks."""
 
-    async def story() -> None:
+    async def scenario() -> None:
         async with deployed(shop()) as cluster:
             cluster.behaviour.stop_s = 4
             await cluster.apply(shop(V2))
@@ -114,7 +114,7 @@ def test_an_update_survives_a_clock_step(monkeypatch: pytest.MonkeyPatch, offset
             await asyncio.sleep(25)
             assert cluster.web.update_status.state == types.UPDATE_STATE_COMPLETED
 
-    run(story())
+    run(scenario())
 
 
 @pytest.mark.parametrize("offset_ms", [HOUR_MS, -HOUR_MS])
@@ -130,5 +130,5 @@ def test_reported_times_are_converted(offset_ms: int) -> None:
 def test_power_loss_is_not_a_program_failure() -> None:
     """A lost task is replaced without a delay, and uses none of ``max_attempts``."""
     task = Task(restart_count=9, status=types.TaskStatus(state=task_states.FAILED, reason=types.FAILURE_REASON_LOST))
-    verdict = restart.decide_restart(task, [task], types.RestartPolicy(max_attempts=1), 0)
-    assert (verdict.restart, verdict.delay_ms, verdict.count) == (True, 0, 0)
+    decision = restart.decide_restart(task, [task], types.RestartPolicy(max_attempts=1), 0)
+    assert (decision.restart, decision.delay_ms, decision.count) == (True, 0, 0)

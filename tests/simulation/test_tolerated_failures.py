@@ -36,7 +36,7 @@ def verdict(cluster: Cluster) -> ServiceConvergence:
 def test_a_failed_slot_does_not_stall_the_update(mode: str, change: str, state: str, kept: int) -> None:
     """The update reaches its end or its failure action, and is never reported as converged."""
 
-    async def story() -> None:
+    async def scenario() -> None:
         async with deployed(shop(mode)) as cluster:
             before = set(cluster.running())
             cluster.behaviour.broken_env = "V=2"
@@ -49,13 +49,13 @@ def test_a_failed_slot_does_not_stall_the_update(mode: str, change: str, state: 
             if NO_RESTART in change:
                 assert (verdict(cluster), len(cluster.store.all(Task))) == (ServiceConvergence.FAILED, 6)
 
-    run(story())
+    run(scenario())
 
 
 def test_the_delay_follows_a_failed_slot() -> None:
     """The delay applies and ends, even if the first failure has left the task history by then."""
 
-    async def story() -> None:
+    async def scenario() -> None:
         async with deployed(shop()) as cluster:
             cluster.behaviour.broken_env = "V=2"
             await cluster.deploy(shop(V2 + CONTINUE + "update {delay_ms: 20000}"))
@@ -63,13 +63,13 @@ def test_the_delay_follows_a_failed_slot() -> None:
             await asyncio.sleep(15)
             assert len(cluster.running()) == 1
 
-    run(story())
+    run(scenario())
 
 
 def test_a_rollback_that_continues_past_failures_is_not_a_success() -> None:
     """The rollback ends, and the command line reports that its tasks do not run."""
 
-    async def story() -> None:
+    async def scenario() -> None:
         tolerant = "rollback {failure_action: FAILURE_ACTION_CONTINUE}"
         async with deployed(shop(V2 + tolerant), shop(tolerant)) as cluster:
             cluster.behaviour.broken_env = "V=2"
@@ -77,4 +77,4 @@ def test_a_rollback_that_continues_past_failures_is_not_a_success() -> None:
             assert cluster.web.update_status.state == types.UPDATE_STATE_ROLLBACK_COMPLETED
             assert verdict(cluster) is ServiceConvergence.FAILED
 
-    run(story())
+    run(scenario())

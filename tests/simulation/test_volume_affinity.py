@@ -23,13 +23,13 @@ from simulation.test_node_failure import DOWN_S, running_cluster
 from simulation.virtual_time import run
 
 
-def simulated(story: Callable[[SimulatedCluster], Awaitable[None]]) -> Callable[[], None]:
+def simulated(scenario: Callable[[SimulatedCluster], Awaitable[None]]) -> Callable[[], None]:
     """Runs a test on three nodes. The data of shop_db is on node2, which is the scheduler's last choice."""
 
     async def whole() -> None:
         cluster = await running_cluster(1, stack(database(on="node2")), nodes=3)
         await deploy(cluster, database())
-        await story(cluster)
+        await scenario(cluster)
         await cluster.finish()
 
     return lambda: run(whole())

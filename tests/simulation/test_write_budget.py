@@ -13,7 +13,7 @@ from simulation.virtual_time import run
 def test_repeated_statuses_are_throttled() -> None:
     """A node that rewrites a status is held to its rate. Progress and other nodes are not delayed."""
 
-    async def story() -> None:
+    async def scenario() -> None:
         cluster = SimulatedCluster(7, nodes=1)
         await cluster.start()
         await cluster.apply(stack(service("web", 1)))
@@ -33,4 +33,4 @@ def test_repeated_statuses_are_throttled() -> None:
         assert now_s() == throttled_s
         await cluster.finish()
 
-    run(story())
+    run(scenario())

@@ -61,9 +61,9 @@ def web_stack(replicas: int) -> StackSpec:
 class ManagerProcess:
     """`python -m orch_manager` in a folder."""
 
-    def __init__(self, folder: Path) -> None:
-        self.folder = folder
-        self.socket = folder / "manager.sock"
+    def __init__(self, directory: Path) -> None:
+        self.folder = directory
+        self.socket = directory / "manager.sock"
         self._process: asyncio.subprocess.Process | None = None
 
     async def start(self) -> None:
@@ -127,12 +127,12 @@ class WireAgent:
             kind = message.WhichOneof("message")
             if kind == "call":
                 self.call_kinds.add(message.call.WhichOneof("call"))
-                answer = NodeCallResult(call_id=message.call.call_id)
+                response = NodeCallResult(call_id=message.call.call_id)
                 if message.call.image_inspect.reference.startswith("absent"):
-                    answer.error.code = "NOT_FOUND"
+                    response.error.code = "NOT_FOUND"
                 else:
-                    answer.image_inspect.image.id = "sha256:1"
-                await self._call.write(AgentMessage(call_result=answer))
+                    response.image_inspect.image.id = "sha256:1"
+                await self._call.write(AgentMessage(call_result=response))
             elif kind == "assignments":
                 await self._take(message.assignments)
             elif kind == "status_ack":
@@ -194,9 +194,9 @@ class WireAgent:
         """The tasks that are to run, once there are so many of them, in different slots."""
         async with asyncio.timeout(timeout_s):
             while True:
-                wanted = [task for task in self.tasks.values() if task.desired_state == 512]
-                if len({task.slot for task in wanted} if slots else wanted) == running == len(wanted):
-                    return wanted
+                desired = [task for task in self.tasks.values() if task.desired_state == 512]
+                if len({task.slot for task in desired} if slots else desired) == running == len(desired):
+                    return desired
                 self.told.clear()
                 await self.told.wait()
 

@@ -38,16 +38,18 @@ class AuditReader:
 
         async def ask(peers: Peers, node_id: str, address: str) -> None:
             try:
-                answer = await peers.audit_log(address, forwarded)
+                reply = await peers.audit_log(address, forwarded)
             except OrchError:
                 node = self._store.get(Node, node_id)
                 response.missing_managers.append(node.description.hostname if node else node_id)
             else:
-                found.extend((node_id, record) for record in answer.records)
+                found.extend((node_id, record) for record in reply.records)
 
         if self._peers is not None and not request.local_only:
-            others = [each.member for each in members_of(self._store.engine) if each.member.node_id != self._node_id]
-            await asyncio.gather(*(ask(self._peers, each.node_id, each.address) for each in others))
+            others = [
+                member.member for member in members_of(self._store.engine) if member.member.node_id != self._node_id
+            ]
+            await asyncio.gather(*(ask(self._peers, other.node_id, other.address) for other in others))
         for node_id, record in sorted(found, key=lambda each: each[1].sequence)[: defaults.AUDIT_PAGE_RECORDS]:
             response.records.append(record)
             response.cursors[node_id] = record.sequence

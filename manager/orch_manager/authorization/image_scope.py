@@ -36,5 +36,5 @@ def confine_image_call(reader: StoreReader, prefix: str, call: RelayCall) -> Non
 
 def _used_by_others(reader: StoreReader, prefix: str) -> tuple[str, ...]:
     others = (service for service in reader.all(Service) if not owns(reader, prefix, service))
-    names = {repository_of(each.image) for service in others for each in all_images(service.spec.task.container)}
+    names = {repository_of(source.image) for service in others for source in all_images(service.spec.task.container)}
     return tuple(sorted(name for name in names if prefix_covers(prefix, name)))

@@ -31,7 +31,7 @@ def out_of_scope(prefix: str, what: str) -> PermissionDenied:
 
 
 def owns(reader: StoreReader, prefix: str, item: StoreObject) -> bool:
-    """Whether an object is within a prefix."""
+    """Returns whether an object is within a prefix."""
     if isinstance(item, Cluster | Node):
         return False
     stack = item if isinstance(item, Stack) else reader.get(Stack, item.stack_id)
@@ -41,7 +41,7 @@ def owns(reader: StoreReader, prefix: str, item: StoreObject) -> bool:
 
 
 def owns_name(reader: StoreReader, prefix: str, kind: Kind, name: str) -> bool:
-    """Whether the object with exactly this name is within a prefix, or would be if it were created."""
+    """Returns whether the object with exactly this name is within a prefix, or would be if it were created."""
     if found := reader.find(kind, name=name):
         return all(owns(reader, prefix, item) for item in found)
     return _covers(reader, prefix, kind, name)
@@ -54,7 +54,7 @@ def _covers(reader: StoreReader, prefix: str, kind: Kind, name: str) -> bool:
         return False
     # The prefix "team_a" does not cover the stack "team", whose volume "a_data" is named "team_a_data".
     enclosing = (prefix[:index] for index, character in enumerate(prefix) if character == "_")
-    return prefix_covers(prefix, name) and not any(reader.find(Stack, name=each) for each in enclosing)
+    return prefix_covers(prefix, name) and not any(reader.find(Stack, name=item) for item in enclosing)
 
 
 def _is_visible(reader: StoreReader, prefix: str, item: StoreObject) -> bool:

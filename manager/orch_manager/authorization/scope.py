@@ -72,7 +72,7 @@ _UNSCOPED: Final = (
 def rechecked(request: Any, write: Callable[[Transaction], _Result]) -> Callable[[Transaction], _Result]:
     """Returns a write that first repeats the current call's scope check in its own transaction.
 
-    While a write waits, a name can pass to another object, or turn into the prefix of another object's id.
+    While a write waits, a name can pass to another object, or turn into the prefix of another object's ID.
     """
     call = current_call()
 
@@ -122,8 +122,8 @@ class StackScope:
         spec: StackSpec = request.spec
         _require(prefix, f"stack {spec.name}", spec.name)
         named: tuple[Any, ...] = (*spec.networks, *spec.secrets, *spec.configs, *spec.volumes, *spec.services)
-        for each in named:
-            self._definition(prefix, each)
+        for item in named:
+            self._definition(prefix, item)
         self._require_names(prefix, Secret, spec.external_secrets)
         self._require_names(prefix, Config, spec.external_configs)
         self._require_names(prefix, Network, spec.external_networks)
@@ -133,8 +133,8 @@ class StackScope:
         self._services(prefix, spec.services)
 
     def _create(self, prefix: str, request: control.CreateRequest) -> None:
-        word = request.spec.WhichOneof("spec") or ""
-        spec = getattr(request.spec, word)
+        field = request.spec.WhichOneof("spec") or ""
+        spec = getattr(request.spec, field)
         self._definition(prefix, spec)
         _check_volume(prefix, request.spec.volume)
         self._check_networks(prefix, [request.spec.network])
@@ -142,14 +142,14 @@ class StackScope:
             self._services(prefix, [spec])
 
     def _update(self, prefix: str, request: control.UpdateRequest) -> None:
-        present = resolve(self._reader, kind_of(request.kind), request.id)
-        self._require_object(prefix, present)
-        if word := request.spec.WhichOneof("spec"):
+        current = resolve(self._reader, kind_of(request.kind), request.id)
+        self._require_object(prefix, current)
+        if field := request.spec.WhichOneof("spec"):
             # Other stacks find their external volumes, secrets and configs by name.
-            self._definition(prefix, getattr(request.spec, word), present_name=name_of(present))
-        if request.rollback and isinstance(present, Service):
+            self._definition(prefix, getattr(request.spec, field), present_name=name_of(current))
+        if request.rollback and isinstance(current, Service):
             # An admin may have deployed the previous version with rights that were since withdrawn.
-            self._services(prefix, [present.previous_spec])
+            self._services(prefix, [current.previous_spec])
         _check_volume(prefix, request.spec.volume)
         self._check_networks(prefix, [request.spec.network])
         if request.spec.WhichOneof("spec") == "service":
@@ -159,8 +159,8 @@ class StackScope:
         self._require_object(prefix, resolve(self._reader, kind_of(request.kind), request.reference))
 
     def _scale(self, prefix: str, request: control.ScaleServicesRequest) -> None:
-        for each in request.scales:
-            self._require_object(prefix, resolve(self._reader, Service, each.service))
+        for scale in request.scales:
+            self._require_object(prefix, resolve(self._reader, Service, scale.service))
 
     def _logs(self, prefix: str, request: control.LogsRequest) -> None:
         if request.stack:
@@ -196,7 +196,7 @@ class StackScope:
                 raise out_of_scope(prefix, f"{label_of(kind)} {name}")
 
     def _definition(self, prefix: str, spec: Any, *, present_name: str | None = None) -> None:
-        """Checks the name and labels that a specification gives to an object."""
+        """Checks the name and labels that a spec gives to an object."""
         kind, name = _KINDS.get(type(spec)), spec.annotations.name
         if kind is None:
             raise out_of_scope(prefix, "nodes or the cluster")
@@ -206,7 +206,7 @@ class StackScope:
         _check_labels(prefix, spec.annotations.labels)
 
     def _references(self, prefix: str, kind: Kind, references: Iterable[str]) -> None:
-        """Checks what a service refers to by id, name or id prefix."""
+        """Checks what a service refers to by ID, name or ID prefix."""
         for reference in references:
             try:
                 item = resolve(self._reader, kind, reference)
@@ -238,7 +238,7 @@ class StackScope:
 
     def _check_subnets(self, prefix: str, networks: Iterable[NetworkSpec]) -> None:
         """Refuses new subnets that would cut off other stacks from addresses outside the cluster."""
-        existing = _blocked_subnets(each.spec for each in self._reader.all(Network))
+        existing = _blocked_subnets(network.spec for network in self._reader.all(Network))
         if not (added := _blocked_subnets(networks) - existing):
             return
         is_cluster_range = cluster_range_check(self._reader)
@@ -257,7 +257,7 @@ class StackScope:
 
     def _services(self, prefix: str, specs: Collection[ServiceSpec]) -> None:
         for spec in specs:
-            self._require_names(prefix, Service, (each.service for each in spec.depends_on))
+            self._require_names(prefix, Service, (item.service for item in spec.depends_on))
             self._task(prefix, spec.task, f"cannot deploy service {spec.annotations.name}")
         if any(spec.endpoint.ports for spec in specs):
             self._check_port_count(prefix, specs)
@@ -265,9 +265,9 @@ class StackScope:
 
     def _check_port_count(self, prefix: str, specs: Collection[ServiceSpec]) -> None:
         """Leaves room for other stacks in the nodes' port tables. A count that does not grow always passes."""
-        own = (each for each in self._reader.all(Service) if owns(self._reader, prefix, each))
-        before = {name_of(each): len(each.spec.endpoint.ports) for each in own}
-        total = sum((before | {each.annotations.name: len(each.endpoint.ports) for each in specs}).values())
+        own = (service for service in self._reader.all(Service) if owns(self._reader, prefix, service))
+        before = {name_of(item): len(item.spec.endpoint.ports) for item in own}
+        total = sum((before | {spec.annotations.name: len(spec.endpoint.ports) for spec in specs}).values())
         if total > max(defaults.LIMITED_USER_PORTS, sum(before.values())):
             raise PermissionDenied(
                 f"cannot publish {total} ports",
@@ -277,17 +277,17 @@ class StackScope:
 
     def _check_ports(self, prefix: str, specs: Collection[ServiceSpec]) -> None:
         """Refuses other stacks' ports. In host mode, a waiting task would take one over when its owner restarts."""
-        foreign, present = PortIndex(), set()
+        foreign, current = PortIndex(), set()
         for service in self._reader.all(Service):
             is_own = owns(self._reader, prefix, service)
             for port in (*service.endpoint.ports, *service.spec.endpoint.ports):
                 if is_own:
-                    present.add((name_of(service), host_port_of(port)))
+                    current.add((name_of(service), host_port_of(port)))
                 elif port.published_port:
                     foreign.add(host_port_of(port), service.id)
         for spec in specs:
             for port in spec.endpoint.ports:
-                if (spec.annotations.name, host_port_of(port)) not in present and any(
+                if (spec.annotations.name, host_port_of(port)) not in current and any(
                     foreign.clashes(host_port_of(port))
                 ):
                     raise PermissionDenied(
@@ -298,9 +298,9 @@ class StackScope:
 
     def _task(self, prefix: str, spec: TaskSpec, failure: str) -> None:
         container = spec.container
-        self._references(prefix, Secret, (each.secret_id or each.secret_name for each in container.secrets))
-        self._references(prefix, Config, (each.config_id or each.config_name for each in container.configs))
-        self._references(prefix, Network, (each.target for each in spec.networks))
+        self._references(prefix, Secret, (secret.secret_id or secret.secret_name for secret in container.secrets))
+        self._references(prefix, Config, (config.config_id or config.config_name for config in container.configs))
+        self._references(prefix, Network, (network.target for network in spec.networks))
         _check_labels(prefix, container.labels)
         for mount in container.mounts:
             _check_labels(prefix, mount.volume.labels)
@@ -316,8 +316,8 @@ class StackScope:
 
 def _blocked_subnets(networks: Iterable[NetworkSpec]) -> set[tuple[str, str]]:
     """Returns the network name and subnet for each chosen subnet that all routers make unreachable."""
-    routed = (each for each in networks if each.driver not in DIRECT_DRIVERS)
-    return {(each.annotations.name, pool.subnet) for each in routed for pool in each.ipam.pools if pool.subnet}
+    routed = (network for network in networks if network.driver not in DIRECT_DRIVERS)
+    return {(item.annotations.name, pool.subnet) for item in routed for pool in item.ipam.pools if pool.subnet}
 
 
 def _check_labels(prefix: str, labels: Mapping[str, str]) -> None:

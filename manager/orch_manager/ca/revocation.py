@@ -1,6 +1,6 @@
 """Nodes whose certificates say more than is true: removed ones, and managers that became workers.
 
-A certificate cannot be called back; so every manager keeps the ids of removed nodes until their certificates expire,
+A certificate cannot be called back; so every manager keeps the IDs of removed nodes until their certificates expire,
 and looks at what a manager's node was issued last (`orch_rpc.authorization.ServerPolicy`).
 """
 
@@ -31,11 +31,11 @@ class RemovedNodes:
         self._ids: frozenset[str] = frozenset()
 
     def __call__(self, node_id: str) -> bool:
-        """Whether this node was removed."""
+        """Returns whether this node was removed."""
         for cluster in self._reader.all(Cluster)[:1]:
             if cluster.meta.version_index != self._version:
                 self._version = cluster.meta.version_index
-                self._ids = frozenset(each.node_id for each in cluster.removed_nodes)
+                self._ids = frozenset(removed_node.node_id for removed_node in cluster.removed_nodes)
         return node_id in self._ids
 
 

@@ -73,12 +73,12 @@ def start_rotation(root_ca: RootCa, cluster_id: str, now_unix_ms: int) -> RootRo
         raise FailedPrecondition(
             "cannot rotate the root certificate", "a rotation is under way", "check its progress with orch cluster ca"
         )
-    present = signing_authority(root_ca)
-    fresh = new_authority(cluster_id, now_unix_ms=now_unix_ms)
+    current = signing_authority(root_ca)
+    new = new_authority(cluster_id, now_unix_ms=now_unix_ms)
     return RootRotation(
-        new_certificate_pem=fresh.certificate_pem,
-        new_key_pem=fresh.key_pem,
-        cross_signed_pem=present.cross_sign(fresh),
+        new_certificate_pem=new.certificate_pem,
+        new_key_pem=new.key_pem,
+        cross_signed_pem=current.cross_sign(new),
         started_at_unix_ms=now_unix_ms,
     )
 
@@ -98,7 +98,7 @@ def next_phase(root_ca: RootCa) -> RootCa:
     return after
 
 
-# ---- nodes -----------------------------------------------------------------------------------------
+# ---- nodes -------------------------------------------------------------------------------------------
 
 
 def certificate_role(node: Node) -> NodeRole.ValueType:
@@ -150,20 +150,20 @@ def issue_to_node(cluster: Cluster, node: Node, request_pem: bytes, now_unix_ms:
     lifetime_ms = cluster.spec.ca.node_certificate_lifetime_ms or defaults.NODE_CERTIFICATE_LIFETIME_MS
     lifetime_ms = max(lifetime_ms, defaults.NODE_CERTIFICATE_MIN_LIFETIME_MS)
     issued = authority.issue(request_pem, subject, lifetime_ms=lifetime_ms, now_unix_ms=now_unix_ms)
-    said = facts(issued)
+    details = facts(issued)
     return NodeCertificate(
         role=role,
         csr_pem=request_pem,
         state=IssuanceState.ISSUANCE_STATE_ISSUED,
         certificate_pem=issued,
         common_name=node.id,
-        not_after_unix_ms=said.not_after_unix_ms,
-        issuer_key_id=said.issuer_key_id,
+        not_after_unix_ms=details.not_after_unix_ms,
+        issuer_key_id=details.issuer_key_id,
         roots_digest=bundle_digest(trusted_roots(cluster.root_ca)),
     )
 
 
-# ---- tokens ----------------------------------------------------------------------------------------
+# ---- tokens ------------------------------------------------------------------------------------------
 
 
 def token_text(root_ca: RootCa, secret: str) -> str:
@@ -182,4 +182,4 @@ def rotate_tokens(root_ca: RootCa, *, worker: bool, manager: bool) -> None:
 def manager_addresses(nodes: Iterable[Node]) -> list[str]:
     """Returns the managers' addresses, such as "10.0.0.5:2377", with the leader first."""
     managers = [node.manager for node in nodes if node.HasField("manager") and node.manager.address]
-    return [each.address for each in sorted(managers, key=lambda each: (not each.leader, each.address))]
+    return [item.address for item in sorted(managers, key=lambda item: (not item.leader, item.address))]

@@ -33,13 +33,13 @@ class CertificateRotation:
             changed = not isinstance(old, Cluster) or not isinstance(new, Cluster) or old.root_ca != new.root_ca
             self._dirty = self._dirty or changed
         elif kind is Node:
-            alike = (
+            unchanged = (
                 isinstance(old, Node)
                 and isinstance(new, Node)
                 and old.certificate == new.certificate
                 and roots.certificate_role(old) == roots.certificate_role(new)
             )
-            self._dirty = self._dirty or not alike
+            self._dirty = self._dirty or not unchanged
 
     def has_work(self) -> bool:
         """Returns whether a check is due."""
@@ -56,10 +56,10 @@ class CertificateRotation:
         return due_ms
 
     def _check_nodes(self, transaction: Transaction, cluster: Cluster) -> None:
-        wanted = roots.certificate_target(cluster.root_ca)
+        desired = roots.certificate_target(cluster.root_ca)
         complete = True
         for node in transaction.all(Node):
-            if wanted.is_met_by(node):
+            if desired.is_met_by(node):
                 continue
             complete = False
             if node.certificate.state == IssuanceState.ISSUANCE_STATE_ROTATE:
@@ -83,10 +83,14 @@ class CertificateRotation:
     @staticmethod
     def _expire_revocations(transaction: Transaction, cluster: Cluster) -> int | None:
         """Drops the revocations of expired certificates. Returns when the next one expires."""
-        kept = [each for each in cluster.removed_nodes if each.not_after_unix_ms > transaction.now_unix_ms]
-        if len(kept) != len(cluster.removed_nodes) and transaction.can_stage(Cluster, cluster.id):
+        retained = [
+            removed_node
+            for removed_node in cluster.removed_nodes
+            if removed_node.not_after_unix_ms > transaction.now_unix_ms
+        ]
+        if len(retained) != len(cluster.removed_nodes) and transaction.can_stage(Cluster, cluster.id):
             edited = copy_of(cluster)
             del edited.removed_nodes[:]
-            edited.removed_nodes.extend(kept)
+            edited.removed_nodes.extend(retained)
             transaction.stage(edited)
-        return min((each.not_after_unix_ms for each in kept), default=None)
+        return min((item.not_after_unix_ms for item in retained), default=None)

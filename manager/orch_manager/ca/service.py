@@ -1,5 +1,5 @@
 """The gRPC servicer of the CA, which ca.proto defines. Only the leader signs certificates."""
-# ruff: noqa: N802 - methods bear the names of the contract
+# ruff: noqa: N802 - gRPC defines the method names
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ _log = logs.get("ca")
 _Context = Any
 _USER_NAME: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.@-]{0,62}", re.ASCII)
 _PEM_END: Final = b"-----END CERTIFICATE-----"
-_TOKEN_ADVICE: Final = "print the current token on a manager: orch cluster token worker, or orch cluster token manager"  # noqa: S105 -- a sentence
+_TOKEN_ADVICE: Final = "print the current token on a manager: orch cluster token worker, or orch cluster token manager"  # noqa: S105 -- not a secret
 _USER_ROLES: Final = {
     ca.USER_ROLE_READ: CertificateRole.USER_READ,
     ca.USER_ROLE_DEPLOY: CertificateRole.USER_DEPLOY,
@@ -60,7 +60,7 @@ class CAService(CAServicer):
         self._clock = clock
         self._ids = ids
 
-    # ---- roots -----------------------------------------------------------------------------------------
+    # ---- roots ---------------------------------------------------------------------------------------
 
     async def GetRootCertificate(
         self, request: ca.GetRootCertificateRequest, context: _Context
@@ -100,11 +100,11 @@ class CAService(CAServicer):
 
     def _root_status(self) -> ca.RootStatusResponse:
         root_ca = self._cluster(self._store).root_ca
-        wanted = roots.certificate_target(root_ca)
+        desired = roots.certificate_target(root_ca)
         nodes = self._store.all(Node)
-        waiting = sorted(node.id for node in nodes if not wanted.is_met_by(node))
+        waiting = sorted(node.id for node in nodes if not desired.is_met_by(node))
         authority = roots.signing_authority(root_ca)
-        ends = min(each.not_valid_after_utc for each in parse_all(authority.certificate_pem))
+        ends = min(item.not_valid_after_utc for item in parse_all(authority.certificate_pem))
         return ca.RootStatusResponse(
             phase=roots.phase_of(root_ca),
             roots_pem=roots.trusted_roots(root_ca),
@@ -122,7 +122,7 @@ class CAService(CAServicer):
             return cluster
         raise FailedPrecondition("cannot serve the request", "there is no cluster yet", "try again in a moment")
 
-    # ---- tokens ----------------------------------------------------------------------------------------
+    # ---- tokens --------------------------------------------------------------------------------------
 
     async def JoinTokens(self, request: ca.JoinTokensRequest, context: _Context) -> ca.JoinTokensResponse:
         """Returns the join tokens, rotating them first if requested."""
@@ -155,15 +155,15 @@ class CAService(CAServicer):
             token = parse_token(text)
         except InvalidArgument as error:
             raise Unauthenticated(what, error.why, error.advice) from error
-        kept = cluster.root_ca.join_tokens
+        retained = cluster.root_ca.join_tokens
         # Always compare both, so that timing reveals nothing.
-        matches = secrets_match(token.secret, kept.worker), secrets_match(token.secret, kept.manager)
+        matches = secrets_match(token.secret, retained.worker), secrets_match(token.secret, retained.manager)
         if not any(matches):
-            why = "its token is not valid: it was rotated since it was printed, or is for another cluster"
-            raise Unauthenticated(what, why, _TOKEN_ADVICE)
+            reason = "its token is not valid: it was rotated since it was printed, or is for another cluster"
+            raise Unauthenticated(what, reason, _TOKEN_ADVICE)
         return NodeRole.NODE_ROLE_MANAGER if matches[1] else NodeRole.NODE_ROLE_WORKER
 
-    # ---- nodes -----------------------------------------------------------------------------------------
+    # ---- nodes ---------------------------------------------------------------------------------------
 
     async def IssueNodeCertificate(
         self, request: ca.IssueNodeCertificateRequest, context: _Context
@@ -261,13 +261,13 @@ class CAService(CAServicer):
         node = self._store.get(Node, request.node_id)
         if node is None:
             raise NotFound("cannot show the certificate", f"there is no node {request.node_id}", "see orch node ls")
-        answer = ca.NodeCertificateStatusResponse(
+        response = ca.NodeCertificateStatusResponse(
             certificate=node.certificate, root_pem=roots.trusted_roots(self._cluster(self._store).root_ca)
         )
-        answer.certificate.ClearField("csr_pem")
-        return answer
+        response.certificate.ClearField("csr_pem")
+        return response
 
-    # ---- users ----
+    # ---- users ---------------------------------------------------------------------------------------
 
     async def IssueUserCertificate(
         self, request: ca.IssueUserCertificateRequest, context: _Context

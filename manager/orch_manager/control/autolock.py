@@ -54,7 +54,9 @@ def current_key(clusters: list[Cluster]) -> bytes:
     """Returns the current unlock key, which is empty if autolock is off."""
     for cluster in clusters[:1]:
         if cluster.spec.autolock:
-            return next((each.key for each in cluster.unlock_keys if each.subsystem == SUBSYSTEM), b"")
+            return next(
+                (unlock_key.key for unlock_key in cluster.unlock_keys if unlock_key.subsystem == SUBSYSTEM), b""
+            )
     return b""
 
 
@@ -80,7 +82,7 @@ class UnlockKeys:
             UnlockKeyAction.UNLOCK_KEY_ACTION_DISABLE,
         ):
             raise InvalidArgument(what, f"unknown action {action}")
-        fresh = secrets.token_bytes(KEY_BYTES)
+        new = secrets.token_bytes(KEY_BYTES)
 
         def write(transaction: Transaction) -> bytes:
             clusters = transaction.all(Cluster)
@@ -93,9 +95,9 @@ class UnlockKeys:
             elif action == UnlockKeyAction.UNLOCK_KEY_ACTION_ROTATE:
                 if not key:
                     raise FailedPrecondition(what, "the cluster is not locked", "lock it first: orch cluster lock")
-                key = fresh
+                key = new
             else:
-                key = key or fresh
+                key = key or new
             edited.spec.autolock = bool(key)
             del edited.unlock_keys[:]
             if key:

@@ -65,7 +65,7 @@ class ClusterApi:
         self._version = version
         self._peers = peers
 
-    # ---- status ----
+    # ---- status --------------------------------------------------------------------------------------
 
     async def info(self, *, stale: bool) -> control.ClusterInfoResponse:
         """Returns the leader's view of the cluster, or the local view if `stale` is set or there is no leader."""
@@ -75,14 +75,14 @@ class ClusterApi:
         if stale or found is None:
             return await self._probed_view(self._peers)
         try:
-            answer = await self._peers.cluster_info(found.address)
+            response = await self._peers.cluster_info(found.address)
         except OrchError as error:
             _log.warning("cluster.info_failed", address=found.address, reason=error)
-            answer = await self._probed_view(self._peers)
-            answer.warnings.append(f"the leader ({found.address}) did not respond; showing this manager's view")
-        answer.node_id = self._node_id
-        answer.version = self._version
-        return answer
+            response = await self._probed_view(self._peers)
+            response.warnings.append(f"the leader ({found.address}) did not respond; showing this manager's view")
+        response.node_id = self._node_id
+        response.version = self._version
+        return response
 
     async def _probed_view(self, peers: Peers) -> control.ClusterInfoResponse:
         """Returns the local view after probing each manager, because only the leader tracks reachability."""
@@ -97,69 +97,69 @@ class ClusterApi:
         status = self._store.engine.status()
         members = probed or members_of(self._store.engine)
         nodes = {node.id: node for node in self._store.all(Node)}
-        answer = control.ClusterInfoResponse(
+        response = control.ClusterInfoResponse(
             version=self._version,
             raft_term=status.term,
             raft_index=status.applied_index,
-            tolerates=quorum.failure_tolerance(each.quorum_status for each in members),
+            tolerates=quorum.failure_tolerance(member.quorum_status for member in members),
             quota_usage=quota_usage(self._store, current_call().caller.stack_prefix),
             stacks=len(self._store.all(Stack)),
             services=len(self._store.all(Service)),
             node_id=self._node_id,
         )
         for cluster in self._store.all(Cluster)[:1]:
-            answer.cluster.CopyFrom(redacted(cluster).cluster)
-        for each in members:
-            member = each.member
+            response.cluster.CopyFrom(redacted(cluster).cluster)
+        for item in members:
+            member = item.member
             node = nodes.get(member.node_id)
-            answer.members.add(
+            response.members.add(
                 raft_id=member.raft_id,
                 node_id=member.node_id,
                 address=member.address,
-                leader=each.is_leader,
+                leader=item.is_leader,
                 learner=member.suffrage is Suffrage.LEARNER,
-                reachable=each.reachable,
-                match_index=each.match,
+                reachable=item.reachable,
+                match_index=item.match,
                 hostname=node.description.hostname if node is not None else "",
             )
-            if each.is_leader:
-                answer.leader_node_id = member.node_id
-        if not answer.leader_node_id:
-            answer.no_leader_for_ms = max(1, int(self._leader.missing_for_s() * 1000))
-            answer.tolerates = 0
-        answer.warnings.extend(self._warnings(answer))
-        answer.warnings.extend(
+            if item.is_leader:
+                response.leader_node_id = member.node_id
+        if not response.leader_node_id:
+            response.no_leader_for_ms = max(1, int(self._leader.missing_for_s() * 1000))
+            response.tolerates = 0
+        response.warnings.extend(self._warnings(response))
+        response.warnings.extend(
             f"{node.description.hostname} cannot start tasks: {problems}"
             for node in nodes.values()
             if (problems := node_problems(node))
         )
-        answer.nodes_by_state.update(Counter(node_status(node) for node in nodes.values()))
-        answer.tasks_by_state.update(
+        response.nodes_by_state.update(Counter(node_status(node) for node in nodes.values()))
+        response.tasks_by_state.update(
             Counter(task_states.state_name(task.status.state) for task in self._store.all(Task))
         )
-        return answer
+        return response
 
     @staticmethod
-    def _warnings(answer: control.ClusterInfoResponse) -> list[str]:
-        voters = [member for member in answer.members if not member.learner]
+    def _warnings(response: control.ClusterInfoResponse) -> list[str]:
+        voters = [member for member in response.members if not member.learner]
         warnings = []
-        if not answer.leader_node_id:
+        if not response.leader_node_id:
             needed = quorum.quorum(len(voters))
             warnings.append(
                 f"there is no leader: {needed} of {len(voters)} managers must reach each other. Tasks keep "
                 "running, but nothing can be changed"
             )
             warnings.append("the counts of nodes and tasks may be out of date")
-            if answer.cluster.spec.autolock:
+            if response.cluster.spec.autolock:
                 warnings.append("a restarted manager stays unreachable until you run `orch cluster unlock` on its host")
         else:
             lost = [member.hostname or member.node_id for member in voters if not member.reachable]
-            if lost and not answer.tolerates:
+            if lost and not response.tolerates:
                 warnings.append(
                     f"{', '.join(lost)} cannot be reached; the cluster cannot tolerate another manager failure"
                 )
-        if len(voters) > 1 and (unwise := quorum.size_warning(len(voters))):
-            warnings.append(unwise)
+        if len(voters) > 1 and (warning := quorum.size_warning(len(voters))):
+            warnings.append(warning)
         return warnings
 
     # ---- backup --------------------------------------------------------------------------------------

@@ -21,10 +21,10 @@ def check_hostname(reader: StoreReader, spec: ServiceSpec, what: str, previous: 
     """Checks that the host name of the highest slot fits on a node that meets the service's constraints.
 
     Args:
-        reader: has the nodes.
+        reader: the cluster state.
         spec: the service.
         what: the operation, for the message.
-        previous: the specification that is replaced. A problem that it already had does not block other changes.
+        previous: the spec that is replaced. A problem that it already had does not block other changes.
 
     Raises:
         InvalidArgument: the name is too long.

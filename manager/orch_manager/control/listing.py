@@ -30,29 +30,29 @@ def list_objects(store: Store, request: ListRequest) -> ListResponse:
     items: list[Any] = [item for item in store.all(kind_of(request.kind)) if matches(item) and _position(item) > after]
     items.sort(key=_position)
     limit_bytes = defaults.LIST_PAGE_BYTES if request.paged else defaults.RESPONSE_BYTES
-    shown = (view_of(item, brief=request.brief) for item in items)
-    page: list[Object] = next(by_size(shown, Object.ByteSize, limit_bytes), [])
+    view = (view_of(item, brief=request.brief) for item in items)
+    page: list[Object] = next(by_size(view, Object.ByteSize, limit_bytes), [])
     response = ListResponse(objects=page, index=store.index)
     if len(page) < len(items):
         if not request.paged:
-            why = f"they exceed the limit of {limit_bytes} bytes for one response"
-            raise ResourceExhausted("cannot list the objects", why, "set `paged` in the request, or add a filter")
+            reason = f"they exceed the limit of {limit_bytes} bytes for one response"
+            raise ResourceExhausted("cannot list the objects", reason, "set `paged` in the request, or add a filter")
         response.next_page_token = "{}:{}".format(*_position(items[len(page) - 1]))
     return response
 
 
 def view_of(item: StoreObject, *, brief: bool) -> Object:
     """Returns the public view of an object; see `ListRequest.brief` for what a brief one omits."""
-    shown = redacted(item)
-    if not brief or not (shown.HasField("task") or shown.HasField("config")):
-        return shown
-    if shown.HasField("config"):
-        shown.config.spec.ClearField("data")
+    view = redacted(item)
+    if not brief or not (view.HasField("task") or view.HasField("config")):
+        return view
+    if view.HasField("config"):
+        view.config.spec.ClearField("data")
     else:
         for name in ("env", "entrypoint", "args", "labels", "oci_annotations"):
-            shown.task.spec.container.ClearField(name)
+            view.task.spec.container.ClearField(name)
     # A message keeps the memory of cleared fields for as long as it lives.
-    return Object.FromString(shown.SerializeToString())
+    return Object.FromString(view.SerializeToString())
 
 
 def _position(item: StoreObject) -> tuple[int, str]:

@@ -40,9 +40,9 @@ class LogTargets:
 
     def take(self) -> list[Task]:
         """Returns the tasks that have become readable since the last call."""
-        fresh = [task for task in self._untaken() if self._is_readable(task)]
-        self._taken.update(task.id for task in fresh)
-        return fresh
+        new = [task for task in self._untaken() if self._is_readable(task)]
+        self._taken.update(task.id for task in new)
+        return new
 
     @property
     def may_grow(self) -> bool:

@@ -47,11 +47,11 @@ def _direct(spec: NetworkSpec) -> Iterator[str]:
     parent = spec.driver_options.get("parent", "")
     if not parent:
         yield f"a {spec.driver} network needs the option parent, the host interface that its tasks attach to"
-    elif len(parent) > _LINK_NAME_LENGTH or any(sign.isspace() or sign in "/:" for sign in parent):
+    elif len(parent) > _LINK_NAME_LENGTH or any(character.isspace() or character in "/:" for character in parent):
         yield f"parent '{parent}' is not a valid interface name"
     subnets = [pool.subnet for pool in spec.ipam.pools if pool.subnet]
-    for family, is_wanted in (("IPv4", not spec.disable_ipv4), ("IPv6", spec.enable_ipv6)):
-        if is_wanted and not any((":" in subnet) is (family == "IPv6") for subnet in subnets):
+    for family, is_enabled in (("IPv4", not spec.disable_ipv4), ("IPv6", spec.enable_ipv6)):
+        if is_enabled and not any((":" in subnet) is (family == "IPv6") for subnet in subnets):
             yield (
                 f"a {spec.driver} network needs the {family} subnet of its parent interface, ideally with an ip_range"
             )
@@ -65,11 +65,11 @@ def check_data_path_port(reader: StoreReader, port: int, what: str) -> None:
     """
     taken = data_path_ports(port)
     for service in reader.all(Service):
-        for each in (*service.endpoint.ports, *service.spec.endpoint.ports):
-            if each.protocol == PortProtocol.PORT_PROTOCOL_UDP and each.published_port in taken:
+        for item in (*service.endpoint.ports, *service.spec.endpoint.ports):
+            if item.protocol == PortProtocol.PORT_PROTOCOL_UDP and item.published_port in taken:
                 name = service.spec.annotations.name
-                why = f"service {name} is published at {each.published_port}/udp"
-                raise FailedPrecondition(what, why, "choose another port, or change the service's published port")
+                reason = f"service {name} is published at {item.published_port}/udp"
+                raise FailedPrecondition(what, reason, "choose another port, or change the service's published port")
 
 
 def check_reserved_ports(reader: StoreReader, spec: ServiceSpec, what: str) -> None:
@@ -78,9 +78,9 @@ def check_reserved_ports(reader: StoreReader, spec: ServiceSpec, what: str) -> N
     Raises:
         FailedPrecondition: one of its UDP ports is used for overlay traffic.
     """
-    asked = {port.published_port for port in spec.endpoint.ports if port.protocol == PortProtocol.PORT_PROTOCOL_UDP}
-    if asked:
+    requested = {port.published_port for port in spec.endpoint.ports if port.protocol == PortProtocol.PORT_PROTOCOL_UDP}
+    if requested:
         cluster = next(iter(reader.all(Cluster)), Cluster())
-        for port in asked.intersection(data_path_ports(cluster.spec.network.data_path_port)):
-            why = f"service {spec.annotations.name}: port {port}/udp is reserved for overlay traffic"
-            raise FailedPrecondition(what, why, "publish another port")
+        for port in requested.intersection(data_path_ports(cluster.spec.network.data_path_port)):
+            reason = f"service {spec.annotations.name}: port {port}/udp is reserved for overlay traffic"
+            raise FailedPrecondition(what, reason, "publish another port")

@@ -49,9 +49,9 @@ class NodeRules:
         if spec.desired_role not in (NodeRole.NODE_ROLE_MANAGER, NodeRole.NODE_ROLE_WORKER):
             raise InvalidArgument(what, "the role must be manager or worker")
         if spec.desired_role == NodeRole.NODE_ROLE_WORKER and should_be_manager(node):
-            why = self._roles.removal_problem(reader, node.id)
-            if why:
-                raise FailedPrecondition(what, why, _QUORUM_ADVICE)
+            reason = self._roles.removal_problem(reader, node.id)
+            if reason:
+                raise FailedPrecondition(what, reason, _QUORUM_ADVICE)
 
     def warnings(self, reader: StoreReader, before: Node | None, after: Node | None) -> list[str]:
         """Returns warnings about the number of managers, if this change affected it."""
@@ -65,9 +65,9 @@ class NodeRules:
         Raises:
             FailedPrecondition: the node cannot be removed now.
         """
-        why = removal_problem(node, force=force)
-        if why:
-            raise FailedPrecondition(what, *why)
+        reason = removal_problem(node, force=force)
+        if reason:
+            raise FailedPrecondition(what, *reason)
         async with self._changes.lock:
             member = self._roles.member_of(node.id)
             if member is None:

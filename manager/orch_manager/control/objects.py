@@ -164,7 +164,7 @@ class ObjectApi:
         inherit_drivers(self._store, container)
         facts = await resolve_images(
             self._calls,
-            {each.image: each.pull_policy for each in all_images(container)},
+            {source.image: source.pull_policy for source in all_images(container)},
             what=what,
             kept=pins_of(resolved.task),
             credentials_for=lambda image: credentials_for(self._store, image),
@@ -182,12 +182,12 @@ class ObjectApi:
             OrchError: the new spec is invalid or changes an immutable field.
         """
         kind = kind_of(request.kind)
-        present = resolve(self._store, kind, request.id)
-        what = f"cannot update {label_of(kind)} {name_of(present)}"
+        current = resolve(self._store, kind, request.id)
+        what = f"cannot update {label_of(kind)} {name_of(current)}"
         spec: Any = None
         if request.rollback or request.restart:
             # Only a check. The spec is computed again in the transaction, in case the service is scaled first.
-            self._restart_or_rollback_spec(present, request, what)
+            self._restart_or_rollback_spec(current, request, what)
         else:
             spec = self._new_spec(request.spec, kind, what)
             _check(label_of(kind), spec, what)
@@ -195,16 +195,16 @@ class ObjectApi:
                 spec = await self._resolved_service(spec, what)
 
         def write(transaction: Transaction) -> tuple[StoreObject, list[str]]:
-            item: Any = transaction.edit(kind, present.id)
+            item: Any = transaction.edit(kind, current.id)
             warnings = apply_availability(transaction, item, spec, force=request.force) if kind is Node else []
             return self._write_update(transaction, request, item, spec=spec, what=what), warnings
 
         with translate_errors(what):
             written, warnings = await self._store.update(rechecked(request, write), reason=f"update {label_of(kind)}")
-        _log.info("object.updated", kind=label_of(kind), name=name_of(present), id=present.id)
+        _log.info("object.updated", kind=label_of(kind), name=name_of(current), id=current.id)
         updated = self._stored_version(written)
-        if isinstance(present, Node) and isinstance(updated, Node):
-            return updated, warnings + self._nodes.warnings(self._store, present, updated)
+        if isinstance(current, Node) and isinstance(updated, Node):
+            return updated, warnings + self._nodes.warnings(self._store, current, updated)
         return updated, []
 
     @staticmethod
@@ -215,20 +215,20 @@ class ObjectApi:
         return getattr(spec, label)
 
     @staticmethod
-    def _restart_or_rollback_spec(present: StoreObject, request: UpdateRequest, what: str) -> ServiceSpec:
+    def _restart_or_rollback_spec(current: StoreObject, request: UpdateRequest, what: str) -> ServiceSpec:
         """Returns the spec for a restart or rollback, which keeps the current replica count."""
-        if not isinstance(present, Service):
+        if not isinstance(current, Service):
             raise InvalidArgument(what, "only services can be restarted or rolled back")
         if request.restart:
-            spec = copy_spec(present.spec)
+            spec = copy_spec(current.spec)
             spec.task.force_update += 1
             return spec
-        if not present.HasField("previous_spec"):
+        if not current.HasField("previous_spec"):
             raise FailedPrecondition(what, "there is no previous specification to roll back to")
-        if present.update_status.state in ROLLBACK_STATES:
-            why = "it has been rolled back already, so another rollback would restore the abandoned version"
-            raise FailedPrecondition(what, why, "deploy the version that you want")
-        return rollback_spec(present)
+        if current.update_status.state in ROLLBACK_STATES:
+            reason = "it has been rolled back already, so another rollback would restore the abandoned version"
+            raise FailedPrecondition(what, reason, "deploy the version that you want")
+        return rollback_spec(current)
 
     def _write_update(
         self, transaction: Transaction, request: UpdateRequest, item: Any, *, spec: Any, what: str
@@ -281,8 +281,8 @@ class ObjectApi:
             check_policies(transaction, spec, what)
             check_hostname(transaction, spec, what, service.spec)
         elif missing := missing_references(transaction, spec.task):
-            why = f"its previous version uses what has since been removed: {', '.join(missing)}"
-            raise FailedPrecondition(what, why, "deploy the earlier stack file instead")
+            reason = f"its previous version uses what has since been removed: {', '.join(missing)}"
+            raise FailedPrecondition(what, reason, "deploy the earlier stack file instead")
         _check_allocation(what, lambda: check_attachments(transaction, spec, {}, service.id))
         edited, _ = with_new_spec(service, spec, self._clock.unix_ms())
         check_quotas(transaction, [edited], what)
@@ -303,27 +303,27 @@ class ObjectApi:
             NotFound: a service does not exist.
             InvalidArgument: a count is too large, or a service is global.
         """
-        names = ", ".join(each.service for each in request.scales)
+        names = ", ".join(scale.service for scale in request.scales)
         what = f"cannot scale {names or 'nothing'}"
 
         def write(transaction: Transaction) -> list[str]:
             scaled: dict[str, Service] = {}
-            for wish in request.scales:
-                found: Service = resolve(transaction, Service, wish.service)
+            for scale in request.scales:
+                found: Service = resolve(transaction, Service, scale.service)
                 if found.pending_delete:
-                    raise FailedPrecondition(what, f"service {wish.service} is being removed")
+                    raise FailedPrecondition(what, f"service {scale.service} is being removed")
                 if is_global(found):
                     raise InvalidArgument(
                         what,
-                        f"service {wish.service} is global: it runs one task on every eligible node",
+                        f"service {scale.service} is global: it runs one task on every eligible node",
                         "use placement constraints to select the nodes",
                     )
                 edited = transaction.edit(Service, found.id)
                 if is_job(found):
-                    edited.spec.mode.replicated_job.total_completions = wish.replicas
+                    edited.spec.mode.replicated_job.total_completions = scale.replicas
                     edited, _ = with_new_spec(found, edited.spec, self._clock.unix_ms())
                 else:
-                    edited.spec.mode.replicated.replicas = wish.replicas
+                    edited.spec.mode.replicated.replicas = scale.replicas
                 _check("service", edited.spec, what)
                 scaled[found.id] = edited
             check_quotas(transaction, scaled.values(), what)
@@ -334,9 +334,9 @@ class ObjectApi:
 
         with translate_errors(what):
             ids = await self._store.update(rechecked(request, write), reason="scale")
-        for wish in request.scales:
-            _log.info("service.scaled", service=wish.service, replicas=wish.replicas)
-        return [service for each in ids if (service := self._store.get(Service, each)) is not None]
+        for scale in request.scales:
+            _log.info("service.scaled", service=scale.service, replicas=scale.replicas)
+        return [service for item in ids if (service := self._store.get(Service, item)) is not None]
 
     # ---- remove --------------------------------------------------------------------------------------
 
@@ -352,9 +352,9 @@ class ObjectApi:
 
         def write(transaction: Transaction) -> tuple[str, str]:
             item = resolve(transaction, kind, request.reference)
-            why = _removal_problem(transaction, item, force=request.force)
-            if why:
-                raise FailedPrecondition(what, why, "remove its users first")
+            reason = _removal_problem(transaction, item, force=request.force)
+            if reason:
+                raise FailedPrecondition(what, reason, "remove its users first")
             if isinstance(item, Service):
                 edited = transaction.edit(Service, item.id)
                 edited.pending_delete = True
@@ -395,33 +395,33 @@ def _check(label: str, spec: Any, what: str) -> None:
 
 
 def _without_tunables(spec: ClusterSpec) -> ClusterSpec:
-    bare = ClusterSpec()
-    bare.CopyFrom(spec)
-    bare.ClearField("policy")
-    bare.ca.ClearField("node_certificate_lifetime_ms")
-    bare.dispatcher.ClearField("heartbeat_period_ms")
-    bare.orchestration.ClearField("task_history_limit")
-    bare.network.ClearField("data_path_port")
-    bare.ClearField("quotas")
+    stripped = ClusterSpec()
+    stripped.CopyFrom(spec)
+    stripped.ClearField("policy")
+    stripped.ca.ClearField("node_certificate_lifetime_ms")
+    stripped.dispatcher.ClearField("heartbeat_period_ms")
+    stripped.orchestration.ClearField("task_history_limit")
+    stripped.network.ClearField("data_path_port")
+    stripped.ClearField("quotas")
     # An empty submessage is equivalent to an absent one.
     for part in ("ca", "dispatcher", "orchestration", "network"):
-        if not getattr(bare, part).ByteSize():
-            bare.ClearField(part)
-    return bare
+        if not getattr(stripped, part).ByteSize():
+            stripped.ClearField(part)
+    return stripped
 
 
 def _without_labels(spec: Any) -> Any:
-    bare = type(spec)()
-    bare.CopyFrom(spec)
-    bare.annotations.ClearField("labels")
-    return bare
+    stripped = type(spec)()
+    stripped.CopyFrom(spec)
+    stripped.annotations.ClearField("labels")
+    return stripped
 
 
 def _used_by(services: Collection[str]) -> str:
     return f"it is used by service{'s' * (len(services) > 1)} {', '.join(sorted(services))}" if services else ""
 
 
-def _removal_problem(reader: StoreReader, item: StoreObject, *, force: bool) -> str:  # noqa: PLR0911 - one answer a kind
+def _removal_problem(reader: StoreReader, item: StoreObject, *, force: bool) -> str:  # noqa: PLR0911 - one return per kind
     """Returns why an object cannot be removed, or an empty string."""
     if isinstance(item, Node):
         refused = removal_problem(item, force=force)

@@ -31,28 +31,30 @@ def check_policies(
     """
     networks = (
         network.spec
-        if (network := reader.get(Network, each.target))
-        else (new_networks or {}).get(each.target, NetworkSpec())
-        for each in spec.task.networks
+        if (network := reader.get(Network, item.target))
+        else (new_networks or {}).get(item.target, NetworkSpec())
+        for item in spec.task.networks
     )
-    asked = privileges.required_by_container(
-        spec.task.container, (need for each in networks for need in required_features(each))
+    requested = privileges.required_by_container(
+        spec.task.container, (need for network in networks for need in required_features(network))
     )
-    if not asked:
+    if not requested:
         return
     rules = cluster_rules(reader)
     policies = [Policy.of_node(node, rules) for node in reader.all(Node)]
-    refused = [policy.first_refused(asked) for policy in policies]
+    refused = [policy.first_refused(requested) for policy in policies]
     if refused and all(refused):
-        nowhere = [word for word in asked if not any(policy.allows(word) for policy in policies)]
-        words = nowhere or [refused[0]]
+        denied_everywhere = [
+            privilege for privilege in requested if not any(policy.allows(privilege) for policy in policies)
+        ]
+        names = denied_everywhere or [refused[0]]
         causes = "".join(
             f" (to mount volume {mount.source} of type {file_system.type})"
             for mount in spec.task.container.mounts
-            if (file_system := file_system_of(mount)) and set(privileges.required_to_mount(file_system)) & set(words)
+            if (file_system := file_system_of(mount)) and set(privileges.required_to_mount(file_system)) & set(names)
         )
         raise PolicyRefusal(
             what,
-            f"service {spec.annotations.name} asks for {', '.join(words)}{causes}, which no node's policy allows",
-            how_to_allow(words),
+            f"service {spec.annotations.name} asks for {', '.join(names)}{causes}, which no node's policy allows",
+            how_to_allow(names),
         )

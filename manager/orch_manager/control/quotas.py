@@ -35,14 +35,18 @@ def check_quotas(reader: StoreReader, changed: Iterable[StoreObject], what: str,
     """
     services = [item for item in changed if isinstance(item, Service)]
     for quota in all_quotas(reader):
-        new = {each.id: each for each in services if prefix_covers(quota.prefix, stack or owner_name(reader, each))}
+        new = {
+            service.id: service
+            for service in services
+            if prefix_covers(quota.prefix, stack or owner_name(reader, service))
+        }
         if not new:
             continue
-        if why := _missing_limits(quota, new.values()):
-            raise PolicyRefusal(what, why, _SET_A_LIMIT)
+        if reason := _missing_limits(quota, new.values()):
+            raise PolicyRefusal(what, reason, _SET_A_LIMIT)
         old = _covered(reader, quota)
-        if why := exceeded_reason(quota, _requested(reader, old.values()), _requested(reader, (old | new).values())):
-            raise PolicyRefusal(what, why, "request less (see orch quota ls), or ask an admin to raise the quota")
+        if reason := exceeded_reason(quota, _requested(reader, old.values()), _requested(reader, (old | new).values())):
+            raise PolicyRefusal(what, reason, "request less (see orch quota ls), or ask an admin to raise the quota")
 
 
 def check_new_quotas(reader: StoreReader, quotas: Sequence[Quota], what: str) -> None:
@@ -54,16 +58,16 @@ def check_new_quotas(reader: StoreReader, quotas: Sequence[Quota], what: str) ->
     """
     if len({quota.prefix for quota in quotas}) != len(quotas):
         raise InvalidArgument(what, "a prefix has more than one quota", "keep one quota per prefix")
-    present = all_quotas(reader)
-    for quota in (each for each in quotas if each not in present):
+    current = all_quotas(reader)
+    for quota in (quota for quota in quotas if quota not in current):
         if not STACK_PREFIX.fullmatch(quota.prefix):
-            why = f"{quota.prefix!r} is not a valid stack prefix"
-            raise InvalidArgument(what, why, "use lowercase letters, digits, - and _, without a wildcard")
+            reason = f"{quota.prefix!r} is not a valid stack prefix"
+            raise InvalidArgument(what, reason, "use lowercase letters, digits, - and _, without a wildcard")
         services = _covered(reader, quota).values()
-        if why := _missing_limits(quota, services):
-            raise FailedPrecondition(what, why, f"{_SET_A_LIMIT} first")
-        if why := exceeded_reason(quota, Usage(), _requested(reader, services)):
-            raise FailedPrecondition(what, why, "scale down or remove services first, or choose a higher quota")
+        if reason := _missing_limits(quota, services):
+            raise FailedPrecondition(what, reason, f"{_SET_A_LIMIT} first")
+        if reason := exceeded_reason(quota, Usage(), _requested(reader, services)):
+            raise FailedPrecondition(what, reason, "scale down or remove services first, or choose a higher quota")
 
 
 def quota_usage(reader: StoreReader, caller_prefix: str) -> list[QuotaUsage]:
@@ -77,7 +81,11 @@ def quota_usage(reader: StoreReader, caller_prefix: str) -> list[QuotaUsage]:
 
 
 def _covered(reader: StoreReader, quota: Quota) -> dict[str, Service]:
-    return {each.id: each for each in reader.all(Service) if prefix_covers(quota.prefix, owner_name(reader, each))}
+    return {
+        service.id: service
+        for service in reader.all(Service)
+        if prefix_covers(quota.prefix, owner_name(reader, service))
+    }
 
 
 def _missing_limits(quota: Quota, services: Iterable[Service]) -> str:
@@ -90,7 +98,7 @@ def _missing_limits(quota: Quota, services: Iterable[Service]) -> str:
 
 def _requested(reader: StoreReader, services: Iterable[Service]) -> Usage:
     total = Usage()
-    for service in (each for each in services if not each.pending_delete):
+    for service in (service for service in services if not service.pending_delete):
         tasks = concurrent_tasks(service.spec)
         if is_global(service):
             constraints = tuple(service.spec.task.placement.constraints)

@@ -1,5 +1,5 @@
 """The gRPC servicer of the control API, which control.proto defines."""
-# ruff: noqa: N802 - methods bear the names of the contract
+# ruff: noqa: N802 - gRPC defines the method names
 
 from __future__ import annotations
 
@@ -144,7 +144,7 @@ class ControlService(ControlServicer):
         """Sets replica counts."""
         del context
         return control.ScaleServicesResponse(
-            services=[redacted(each).service for each in await self._objects.scale(request)]
+            services=[redacted(item).service for item in await self._objects.scale(request)]
         )
 
     async def Watch(self, request: control.WatchRequest, context: _Context) -> AsyncIterator[control.WatchEvent]:
@@ -198,17 +198,17 @@ class ControlService(ControlServicer):
         """Sends a short request to one node or to all ready nodes."""
         del context
         nodes = [resolve(self._store, Node, request.node)] if request.node else self._calls.ready_nodes()
-        answers = await self._calls.call_all(nodes, request.call)
-        if removed_from := [answer.node_id for answer in answers if answer.result.HasField("volume_remove")]:
+        responses = await self._calls.call_all(nodes, request.call)
+        if removed_from := [response.node_id for response in responses if response.result.HasField("volume_remove")]:
             volume = request.call.volume_remove.name
             with translate_errors(f"cannot record the removal of volume {volume}"):
                 for batch in by_size(removed_from, partial(self._store.size_of, Node)):
                     await self._store.update(
                         partial(drop_claims, volume=volume, node_ids=batch), reason="remove volume"
                     )
-        for answer in answers:
-            hide_other_stacks(self._store, answer.result)
-        return control.CallNodesResponse(answers=answers)
+        for response in responses:
+            hide_other_stacks(self._store, response.result)
+        return control.CallNodesResponse(answers=responses)
 
     async def Logs(self, request: control.LogsRequest, context: _Context) -> AsyncIterator[LogLines]:
         """Streams log lines."""

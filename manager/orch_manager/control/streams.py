@@ -81,12 +81,12 @@ class StreamApi:
         try:
             start_readers()
             options.tail_lines = -1  # tasks that start later are shown in full
-            look_at_s = time.monotonic() + _POLL_S
+            poll_at_s = time.monotonic() + _POLL_S
             while targets.may_grow or not merger.finished:
                 timeout_s = merger.wait_s()
                 if options.follow:
-                    until_look_s = max(0.0, look_at_s - time.monotonic())
-                    timeout_s = until_look_s if timeout_s is None else min(timeout_s, until_look_s)
+                    until_poll_s = max(0.0, poll_at_s - time.monotonic())
+                    timeout_s = until_poll_s if timeout_s is None else min(timeout_s, until_poll_s)
                 try:
                     async with asyncio.timeout(timeout_s):
                         item = await queue.get()
@@ -98,9 +98,9 @@ class StreamApi:
                     merger.add(item[0], map(self._named, item[1]))
                 for batch in log_batches(merger.take()):
                     yield batch
-                if options.follow and time.monotonic() >= look_at_s:
+                if options.follow and time.monotonic() >= poll_at_s:
                     start_readers()
-                    look_at_s = time.monotonic() + _POLL_S
+                    poll_at_s = time.monotonic() + _POLL_S
         finally:
             for reader in readers:
                 reader.cancel()
@@ -199,10 +199,10 @@ class StreamApi:
         """Adds the cluster's registry credentials to a pull or push."""
         kind = call.WhichOneof("call")
         if kind in ("image_pull", "image_push"):
-            wish = getattr(call, kind)
-            wish.ClearField("login")
-            if login := credentials_for(self._store, wish.reference):
-                wish.login.CopyFrom(login)
+            requested = getattr(call, kind)
+            requested.ClearField("login")
+            if login := credentials_for(self._store, requested.reference):
+                requested.login.CopyFrom(login)
 
     async def _pipe(self, context: _Context, node_id: str, call: RelayCall) -> AsyncIterator[RelayOutput]:
         async with self._broker.open(node_id, call) as relay:

@@ -202,10 +202,10 @@ def _task(task: TaskSpec) -> Problems:
         except ConstraintSyntaxError as error:
             yield f"placement constraint {error}"
     for preference in task.placement.preferences:
-        if why := preference_problem(preference.spread_descriptor):
-            yield f"placement preference {why}"
+        if reason := preference_problem(preference.spread_descriptor):
+            yield f"placement preference {reason}"
     yield from reservation_problems(task.resources.reservations.generic)
-    yield from (f"network {name} is attached twice" for name in _duplicates(each.target for each in task.networks))
+    yield from (f"network {name} is attached twice" for name in _duplicates(item.target for item in task.networks))
     for attachment in task.networks:
         for text, version in ((attachment.ipv4_address, 4), (attachment.ipv6_address, 6)):
             if text and not _is_address(text, version):
@@ -234,8 +234,8 @@ def _container(container: ContainerSpec) -> Problems:
         if file_system_of(mount) and (problem := options_problem(mount.volume.driver.options)):
             yield f"driver_opts of volume {mount.source}: {problem}"
     yield from (f"two mounts have the target {target}" for target in dict.fromkeys(_duplicates(targets)))
-    files = [posixpath.join("/run/secrets", each.file.path or each.secret_name) for each in container.secrets]
-    files += [posixpath.join("/", each.file.path or each.config_name) for each in container.configs]
+    files = [posixpath.join("/run/secrets", item.file.path or item.secret_name) for item in container.secrets]
+    files += [posixpath.join("/", item.file.path or item.config_name) for item in container.configs]
     yield from (f"two secrets or configs have the target {target}" for target in dict.fromkeys(_duplicates(files)))
     for label, value in (
         ("stop_grace_period", container.stop_grace_ms),
@@ -287,9 +287,9 @@ def network(spec: NetworkSpec) -> Problems:
     has = {4: not spec.disable_ipv4, 6: spec.enable_ipv6}
     if not any(has.values()):
         yield "it has neither IPv4 nor IPv6: enable at least one"
-    least = defaults.NETWORK_MTU_MIN_IPV6 if spec.enable_ipv6 else defaults.NETWORK_MTU_MIN
-    if spec.mtu and not least <= spec.mtu <= defaults.NETWORK_MTU_MAX:
-        yield f"mtu {spec.mtu}: the range is {least} to {defaults.NETWORK_MTU_MAX} bytes{' with IPv6' * has[6]}"
+    minimum = defaults.NETWORK_MTU_MIN_IPV6 if spec.enable_ipv6 else defaults.NETWORK_MTU_MIN
+    if spec.mtu and not minimum <= spec.mtu <= defaults.NETWORK_MTU_MAX:
+        yield f"mtu {spec.mtu}: the range is {minimum} to {defaults.NETWORK_MTU_MAX} bytes{' with IPv6' * has[6]}"
     versions = []
     for pool in spec.ipam.pools:
         if not pool.subnet:
@@ -318,7 +318,7 @@ def _pool(subnet: Subnet, pool: IpamPool) -> Problems:
         except ValueError as error:
             yield f"'{pool.ip_range}' is not a valid address range ({error})"
             return
-        if part.version != subnet.version or not part.subnet_of(subnet):  # type: ignore[arg-type]  # one version by now
+        if part.version != subnet.version or not part.subnet_of(subnet):  # type: ignore[arg-type]  # the versions match
             yield f"ip_range {part} is not in {subnet}"
 
 
@@ -412,8 +412,8 @@ def _port_conflicts(services: Iterable[ServiceSpec]) -> Problems:
 
 
 def _dependencies(spec: StackSpec) -> Problems:
-    names = {each.annotations.name for each in spec.services}
-    edges = {each.annotations.name: [needed.service for needed in each.depends_on] for each in spec.services}
+    names = {item.annotations.name for item in spec.services}
+    edges = {item.annotations.name: [needed.service for needed in item.depends_on] for item in spec.services}
     for name, needed in edges.items():
         yield from (
             f"service {name} depends on {other}, which is not in the stack" for other in needed if other not in names

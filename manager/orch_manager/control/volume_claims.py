@@ -22,8 +22,8 @@ def apply_availability(reader: StoreReader, node: Node, spec: NodeSpec, *, force
 
     Args:
         reader: the state of the cluster.
-        node: an editable copy that still has its old specification.
-        spec: the new specification.
+        node: an editable copy that still has its old spec.
+        spec: the new spec.
         force: tasks may leave their data behind.
 
     Returns:
@@ -80,8 +80,8 @@ def _dependents(reader: StoreReader, node: Node) -> dict[str, set[str]]:
     if not held:
         return {}
     nodes = NodeSet(cluster_rules(reader))
-    for each in reader.all(Node):
-        nodes.put_node(each)
+    for item in reader.all(Node):
+        nodes.put_node(item)
     found: dict[str, set[str]] = {}
     for service in reader.all(Service):
         if service.pending_delete or service.spec.task.placement.ignore_volume_location:

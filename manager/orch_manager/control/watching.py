@@ -35,10 +35,10 @@ async def watch(store: Store, request: WatchRequest) -> AsyncIterator[WatchEvent
     def view(reader: StoreReader) -> list[StoreObject]:
         return [item for kind in kinds for item in reader.all(kind) if matches(item)]
 
-    present, events = store.view_and_watch(view, *kinds)
+    current, events = store.view_and_watch(view, *kinds)
     with events:
         index = store.index
-        for item in present:
+        for item in current:
             yield WatchEvent(
                 action=WatchAction.WATCH_ACTION_SNAPSHOT, object=view_of(item, brief=request.brief), index=index
             )

@@ -98,12 +98,12 @@ class LoopRunner:
             with self._store.watch() as watch:
                 self._reset(self._store)
                 while True:
-                    began_s = loop.time()
+                    started_s = loop.time()
                     stepped = await self._step_if_due(watch)
-                    more = any(each.has_work() for each in self._loops)
+                    more = any(loop.has_work() for loop in self._loops)
                     await signal.wait(self._wait_s())
                     if stepped and not more:
-                        await asyncio.sleep(max(0.0, began_s + _STEP_INTERVAL_S - loop.time()))
+                        await asyncio.sleep(max(0.0, started_s + _STEP_INTERVAL_S - loop.time()))
         finally:
             signal.close()
 

@@ -32,7 +32,7 @@ from orch_proto.objects_pb2 import Cluster, Config, Network, Node, Secret, Servi
 
 _UPDATE: Final = AssignmentAction.ASSIGNMENT_ACTION_UPDATE
 _REMOVE: Final = AssignmentAction.ASSIGNMENT_ACTION_REMOVE
-#: A kind and an id.
+#: A kind and an ID.
 Key = tuple[Kind, str]
 #: Configs can be large, so stay well below the message size limit.
 _MESSAGE_BYTES: Final = defaults.MESSAGE_BYTES // 2
@@ -45,8 +45,8 @@ def _needs(reader: StoreReader, task: Task) -> frozenset[Key]:
     keys: set[Key] = {(Network, attachment.network_id) for attachment in task.networks}
     keys |= {(Secret, secret.secret_id) for secret in container.secrets}
     keys |= {(Config, config.config_id) for config in container.configs}
-    for each in all_images(container):
-        if login := credentials_secret(reader, each.image, stack_name(reader, task.stack_id)):
+    for source in all_images(container):
+        if login := credentials_secret(reader, source.image, stack_name(reader, task.stack_id)):
             keys.add((Secret, login.id))
     return frozenset(keys)
 
@@ -133,8 +133,8 @@ class NodeAssignments:
         """Records a change to a service's endpoints and returns whether this node may need it."""
         # For a service that the node already has, defer the costly rebuild until the change is sent.
         if service_id not in self._services:
-            described = self._endpoints.get(service_id)
-            if described is None or not self._interested(described):
+            endpoints = self._endpoints.get(service_id)
+            if endpoints is None or not self._interested(endpoints):
                 return False
         self._dirty_services[service_id] = None
         return True
@@ -144,8 +144,10 @@ class NodeAssignments:
         """Whether any service changes are still unsent."""
         return bool(self._dirty_services)
 
-    def _interested(self, described: ServiceEndpoints) -> bool:
-        return bool(described.ports) or any(self._users[(Network, on.network_id)] > 0 for on in described.networks)
+    def _interested(self, endpoints: ServiceEndpoints) -> bool:
+        return bool(endpoints.ports) or any(
+            self._users[(Network, on_network.network_id)] > 0 for on_network in endpoints.networks
+        )
 
     def changes(self, *, with_services: bool = True) -> list[AssignmentChange]:
         """Returns the changes since the last call, in the order in which the agent must apply them.
@@ -160,15 +162,15 @@ class NodeAssignments:
         with_services = with_services or any(kind is Network for kind, _ in touched)
         if with_services:
             self._touch_meshed_networks(touched)
-        brought, taken = self._object_changes(touched)
+        updated_objects, removed_objects = self._object_changes(touched)
         services = self._service_changes(touched) if with_services else []
-        return [*brought, *tasks, *services, *taken]
+        return [*updated_objects, *tasks, *services, *removed_objects]
 
     def _touch_meshed_networks(self, touched: dict[Key, None]) -> None:
         """Assigns the networks behind ingress ports, which every node needs even if it has no tasks on them."""
         for service_id in self._dirty_services:
-            described = self._endpoints.get(service_id)
-            after = routing_mesh_network(described) if described is not None else ""
+            endpoints = self._endpoints.get(service_id)
+            after = routing_mesh_network(endpoints) if endpoints is not None else ""
             network = self._reader.get(Network, after) if after else None
             if network is None or not network.ipam.pools:
                 after = ""
@@ -184,8 +186,8 @@ class NodeAssignments:
 
     def _task_change(self, task_id: str, touched: dict[Key, None]) -> AssignmentChange | None:
         task = self._reader.get(Task, task_id)
-        mine = task is not None and task.node_id == self._node_id and task.status.state >= task_states.ASSIGNED
-        needs = _needs(self._reader, task) if task is not None and mine else frozenset()
+        own = task is not None and task.node_id == self._node_id and task.status.state >= task_states.ASSIGNED
+        needs = _needs(self._reader, task) if task is not None and own else frozenset()
         before = self._needs.pop(task_id, frozenset())
         if needs:
             self._needs[task_id] = needs
@@ -195,7 +197,7 @@ class NodeAssignments:
         for key in before - needs:
             self._users[key] -= 1
             touched[key] = None
-        if task is None or not mine:
+        if task is None or not own:
             if self._tasks.pop(task_id, None) is None:
                 return None
             return AssignmentChange(action=_REMOVE, assignment=Assignment(task=Task(id=task_id)))
@@ -205,7 +207,7 @@ class NodeAssignments:
         return AssignmentChange(action=_UPDATE, assignment=Assignment(task=task))
 
     def _object_changes(self, touched: dict[Key, None]) -> tuple[list[AssignmentChange], list[AssignmentChange]]:
-        brought, taken = [], []
+        updated_objects, removed_objects = [], []
         for key in [*touched, *self._dirty_objects]:
             kind, object_id = key
             item = self._reader.get(kind, object_id)
@@ -213,28 +215,28 @@ class NodeAssignments:
                 version = item.meta.version_index
                 if self._objects.get(key) != version:
                     self._objects[key] = version
-                    brought.append(AssignmentChange(action=_UPDATE, assignment=_wrap(item)))
+                    updated_objects.append(AssignmentChange(action=_UPDATE, assignment=_wrap(item)))
             elif self._objects.pop(key, None) is not None:
-                taken.append(AssignmentChange(action=_REMOVE, assignment=_wrap(kind(id=object_id))))
+                removed_objects.append(AssignmentChange(action=_REMOVE, assignment=_wrap(kind(id=object_id))))
             if self._users[key] <= 0:
                 del self._users[key]
         self._dirty_objects.clear()
-        return brought, taken
+        return updated_objects, removed_objects
 
     def _service_changes(self, touched: dict[Key, None]) -> list[AssignmentChange]:
         networks = {object_id for kind, object_id in touched if kind is Network}
         if networks:
             for service in self._reader.all(Service):
                 known = self._endpoints.get(service.id)
-                if known is not None and any(on.network_id in networks for on in known.networks):
+                if known is not None and any(on_network.network_id in networks for on_network in known.networks):
                     self._dirty_services[service.id] = None
         result = []
         for service_id in self._dirty_services:
-            described = self._endpoints.get(service_id)
-            if described is not None and self._interested(described):
-                if self._services.get(service_id) != described:
-                    self._services[service_id] = described
-                    result.append(AssignmentChange(action=_UPDATE, assignment=Assignment(service=described)))
+            endpoints = self._endpoints.get(service_id)
+            if endpoints is not None and self._interested(endpoints):
+                if self._services.get(service_id) != endpoints:
+                    self._services[service_id] = endpoints
+                    result.append(AssignmentChange(action=_UPDATE, assignment=Assignment(service=endpoints)))
             elif self._services.pop(service_id, None) is not None:
                 gone = Assignment(service=ServiceEndpoints(service_id=service_id))
                 result.append(AssignmentChange(action=_REMOVE, assignment=gone))

@@ -40,10 +40,10 @@ class NodeCallClient:
         if session is None:
             advice = "check that orchd is running there: orch node ls"
             raise Unavailable(f"cannot query node {node_id}", "its agent is not attached", advice)
-        question = NodeCall()
-        question.CopyFrom(call)
-        question.call_id = self._registry.ids.new()
-        return await session.call(question, call_timeout_s(call) if timeout_s is None else timeout_s)
+        query = NodeCall()
+        query.CopyFrom(call)
+        query.call_id = self._registry.ids.new()
+        return await session.call(query, call_timeout_s(call) if timeout_s is None else timeout_s)
 
     async def call_all(self, nodes: Sequence[Node], call: NodeCall) -> list[NodeResponse]:
         """Calls several nodes concurrently. Failures are returned as error results."""

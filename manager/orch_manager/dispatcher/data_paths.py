@@ -17,17 +17,17 @@ def conflict_reason(reader: StoreReader, node_id: str, address: str, source: str
     over. A worker proves that by its `source` address: it connects from the data-path address, or from where the old
     node did. Otherwise any worker could capture the traffic of a rebooting node and lock it out.
     """
-    wanted = _canonical(address)
-    if not wanted:
+    desired = _canonical(address)
+    if not desired:
         return ""
     node = reader.get(Node, node_id) or Node()
-    is_entitled = node.role == NODE_ROLE_MANAGER or wanted in (source, _canonical(node.description.data_path_address))
+    is_entitled = node.role == NODE_ROLE_MANAGER or desired in (source, _canonical(node.description.data_path_address))
     for other in reader.all(Node):
-        if other.id == node_id or _canonical(other.description.data_path_address) != wanted:
+        if other.id == node_id or _canonical(other.description.data_path_address) != desired:
             continue
         is_up = other.status.state == NodeState.NODE_STATE_READY and not other.status.restored
         if is_up or not (is_entitled or (source and source == other.status.address)):
-            return f"its data-path address {wanted} belongs to node {other.description.hostname or other.id}"
+            return f"its data-path address {desired} belongs to node {other.description.hostname or other.id}"
     return ""
 
 

@@ -15,11 +15,11 @@ def accepted_description(node_id: str, reported: NodeDescription) -> NodeDescrip
     """
     what, limit = f"cannot attach node {node_id}", defaults.NODE_TEXT_LENGTH
     if reported.ByteSize() > defaults.SPEC_BYTES:
-        why = f"its description exceeds the limit of {defaults.SPEC_BYTES} bytes"
-        raise FailedPrecondition(what, why, "give it fewer labels and generic resources")
+        reason = f"its description exceeds the limit of {defaults.SPEC_BYTES} bytes"
+        raise FailedPrecondition(what, reason, "give it fewer labels and generic resources")
     if any(len(name) > limit for name in (reported.hostname, reported.platform.os, reported.platform.architecture)):
-        why = f"its host name or platform is longer than {limit} characters"
-        raise FailedPrecondition(what, why, "give orchd a shorter --hostname")
+        reason = f"its host name or platform is longer than {limit} characters"
+        raise FailedPrecondition(what, reason, "give orchd a shorter --hostname")
     accepted = NodeDescription()
     accepted.CopyFrom(reported)
     # orchd has no engine labels. A node that reports some could only be trying to attract constrained services.

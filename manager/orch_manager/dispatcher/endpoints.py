@@ -36,7 +36,7 @@ def _is_on_network(task: Task) -> bool:
 def describe(reader: StoreReader, service: Service) -> ServiceEndpoints:
     """Returns the current endpoints of a service."""
     spec = service.spec
-    described = ServiceEndpoints(
+    description = ServiceEndpoints(
         service_id=service.id,
         stack_id=service.stack_id,
         name=spec.annotations.name,
@@ -48,39 +48,39 @@ def describe(reader: StoreReader, service: Service) -> ServiceEndpoints:
     for vip in service.endpoint.virtual_ips:
         addresses.setdefault(vip.network_id, []).append(vip.address)
     short = alias_in_stack(service, reader.get(Stack, service.stack_id))
-    on: dict[str, ServiceOnNetwork] = {}
-    for wish in spec.task.networks:
-        network = reader.get(Network, wish.target)
+    on_network: dict[str, ServiceOnNetwork] = {}
+    for requested in spec.task.networks:
+        network = reader.get(Network, requested.target)
         if network is None:
             continue
-        aliases = dict.fromkeys([short, *wish.aliases])
+        aliases = dict.fromkeys([short, *requested.aliases])
         aliases.pop("", None)
-        aliases.pop(described.name, None)
+        aliases.pop(description.name, None)
         ipv4, ipv6 = by_family(addresses.get(network.id, ()))
-        on[network.id] = described.networks.add(
+        on_network[network.id] = description.networks.add(
             network_id=network.id, virtual_ip=ipv4, virtual_ip6=ipv6, aliases=list(aliases)
         )
     for task in sorted(reader.find(Task, service_id=service.id), key=lambda each: (each.slot, each.id)):
         node = reader.get(Node, task.node_id)
         # Tasks on an unreachable node may still be running, but traffic sent to them would be lost.
         if _is_on_network(task) and node is not None and task_states.node_is_up(node):
-            _add_former_networks(reader, task, described, on, short)
-            _add_task(task, node, on)
-    described.ingress_network_id = _ingress_network(reader, described)
-    if routing_mesh_network(described):
+            _add_former_networks(reader, task, description, on_network, short)
+            _add_task(task, node, on_network)
+    description.ingress_network_id = _ingress_network(reader, description)
+    if routing_mesh_network(description):
         nodes = (node.description.data_path_address for node in reader.all(Node))
-        described.mesh_addresses.extend(sorted({address for address in nodes if address}))
-    if any(network.spec.encrypted for each in on if (network := reader.get(Network, each)) is not None):
-        described.data_path_keys.extend(
+        description.mesh_addresses.extend(sorted({address for address in nodes if address}))
+    if any(network.spec.encrypted for item in on_network if (network := reader.get(Network, item)) is not None):
+        description.data_path_keys.extend(
             DataPathKey(data_path_address=node.description.data_path_address, key=node.description.data_path_key)
             for node in sorted(reader.all(Node), key=lambda each: each.id)
             if node.description.data_path_key
         )
-    return described
+    return description
 
 
 def _add_former_networks(
-    reader: StoreReader, task: Task, described: ServiceEndpoints, on: dict[str, ServiceOnNetwork], short: str
+    reader: StoreReader, task: Task, description: ServiceEndpoints, on: dict[str, ServiceOnNetwork], short: str
 ) -> None:
     """Adds networks that the service has left but that an old task is still attached to.
 
@@ -88,27 +88,27 @@ def _add_former_networks(
     """
     for attachment in task.networks:
         if attachment.network_id not in on and reader.get(Network, attachment.network_id) is not None:
-            on[attachment.network_id] = described.networks.add(
+            on[attachment.network_id] = description.networks.add(
                 network_id=attachment.network_id, aliases=[short] if short else []
             )
 
 
-def _ingress_network(reader: StoreReader, described: ServiceEndpoints) -> str:
+def _ingress_network(reader: StoreReader, description: ServiceEndpoints) -> str:
     """Returns the network for published ports. An update may move tasks, so the one with the most tasks wins."""
-    if not described.ports:
+    if not description.ports:
         return ""
-    open_ones = []
-    for on in described.networks:
+    candidates = []
+    for on in description.networks:
         network = reader.get(Network, on.network_id)
         if network is not None and not network.spec.internal and network.spec.driver not in DIRECT_DRIVERS:
-            open_ones.append(on)
-    return max(open_ones, key=lambda on: len(on.endpoints)).network_id if open_ones else ""
+            candidates.append(on)
+    return max(candidates, key=lambda on: len(on.endpoints)).network_id if candidates else ""
 
 
-def routing_mesh_network(described: ServiceEndpoints) -> str:
+def routing_mesh_network(description: ServiceEndpoints) -> str:
     """Returns the network that every node needs for the service's ingress ports, or an empty string."""
-    is_meshed = any(port.mode != PublishMode.PUBLISH_MODE_HOST for port in described.ports)
-    return described.ingress_network_id if is_meshed else ""
+    is_meshed = any(port.mode != PublishMode.PUBLISH_MODE_HOST for port in description.ports)
+    return description.ingress_network_id if is_meshed else ""
 
 
 def _add_task(task: Task, node: Node, on: dict[str, ServiceOnNetwork]) -> None:
@@ -116,8 +116,8 @@ def _add_task(task: Task, node: Node, on: dict[str, ServiceOnNetwork]) -> None:
     if hostname_problem(hostname):
         hostname = ""  # The node rejects the task and reports why. The name could be huge, so it is not sent around.
     for attachment in task.networks:
-        there = on.get(attachment.network_id)
-        if there is not None and attachment.addresses:
+        entry = on.get(attachment.network_id)
+        if entry is not None and attachment.addresses:
             ipv4, ipv6 = by_family(attachment.addresses)
             endpoint = TaskEndpoint(
                 task_id=task.id,
@@ -129,7 +129,7 @@ def _add_task(task: Task, node: Node, on: dict[str, ServiceOnNetwork]) -> None:
                 data_path_address=node.description.data_path_address,
                 given_hostname=hostname,
             )
-            (there.endpoints if gets_traffic(task) else there.silent).append(endpoint)
+            (entry.endpoints if gets_traffic(task) else entry.silent).append(endpoint)
 
 
 class EndpointCache:
@@ -143,8 +143,8 @@ class EndpointCache:
     def subnets(self) -> ClusterSubnets:
         """Returns the subnets that exist only inside the cluster. Those of macvlan and ipvlan belong to a LAN."""
         if self._subnets is None:
-            routed = (each for each in self._reader.all(Network) if each.spec.driver not in DIRECT_DRIVERS)
-            self._subnets = ClusterSubnets(subnets=sorted({pool.subnet for each in routed for pool in each.ipam.pools}))
+            routed = (network for network in self._reader.all(Network) if network.spec.driver not in DIRECT_DRIVERS)
+            self._subnets = ClusterSubnets(subnets=sorted({pool.subnet for item in routed for pool in item.ipam.pools}))
         return self._subnets
 
     def get(self, service_id: str) -> ServiceEndpoints | None:

@@ -34,7 +34,7 @@ class Liveness:
         return self._period_ms * defaults.HEARTBEAT_GRACE_PERIODS
 
     def next_period_ms(self) -> int:
-        """The time until an agent's next heartbeat."""
+        """Returns the time until an agent's next heartbeat."""
         jitter_ms = min(defaults.HEARTBEAT_JITTER_MS, self._period_ms // 10)
         return int(self._period_ms + self._ids.uniform(-jitter_ms, jitter_ms))
 

@@ -75,7 +75,7 @@ class SessionRegistry:
         self.is_leader = False
         self._liveness_changed = asyncio.Event()
 
-    # ---- leadership --------------------------------------------------------------------------------
+    # ---- leadership ----------------------------------------------------------------------------------
 
     def set_heartbeat_period(self, period_ms: int) -> None:
         """Sets the heartbeat period. It applies to each node from its next heartbeat."""
@@ -101,7 +101,7 @@ class SessionRegistry:
             for session in list(self.sessions.values()):
                 session.end("this manager is no longer the leader", reconnect=True)
 
-    # ---- changes -----------------------------------------------------------------------------------
+    # ---- changes -------------------------------------------------------------------------------------
 
     async def _follow(self, watch: Watch) -> None:
         async for event in watch:
@@ -109,11 +109,11 @@ class SessionRegistry:
                 self._resync()
                 continue
             self._observe(event)
-            for further in watch.drain():
-                if isinstance(further, Resync):
+            for queued in watch.drain():
+                if isinstance(queued, Resync):
                     self._resync()
                 else:
-                    self._observe(further)
+                    self._observe(queued)
 
     def _resync(self) -> None:
         self.endpoints.clear()
@@ -129,9 +129,9 @@ class SessionRegistry:
             if session is not None and session.assignments.observe(event.kind, event.object_id, old, new):
                 session.mark_assignments()
             before, after = old if isinstance(old, Task) else None, new if isinstance(new, Task) else None
-            told = self._service_changed(task.service_id) if changes_endpoints(before, after) else []
+            notified = self._service_changed(task.service_id) if changes_endpoints(before, after) else []
             if _is_draining(after) and not _is_draining(before):
-                self._start_drain(task, told if before is not None and gets_traffic(before) else [])
+                self._start_drain(task, notified if before is not None and gets_traffic(before) else [])
             elif after is None or task_states.is_terminal(after):
                 self.drains.forget([task.id])
             return
@@ -157,12 +157,12 @@ class SessionRegistry:
     def _service_changed(self, service_id: str) -> list[str]:
         """Queues an endpoint update for every interested node, and returns their IDs."""
         self.endpoints.forget(service_id)
-        told = [session for session in self.sessions.values() if session.assignments.service_changed(service_id)]
-        for session in told:
+        notified = [session for session in self.sessions.values() if session.assignments.service_changed(service_id)]
+        for session in notified:
             session.mark_assignments()
-        return [session.node_id for session in told]
+        return [session.node_id for session in notified]
 
-    # ---- connection draining ----
+    # ---- connection draining -------------------------------------------------------------------------
 
     def _start_drain(self, task: Task, balancers: list[str]) -> None:
         """Starts draining a stopping or unhealthy task. Its node waits until no other node sends it traffic."""
@@ -215,7 +215,7 @@ class SessionRegistry:
         for service in self.store.all(Service):
             self._service_changed(service.id)
 
-    # ---- registration ----
+    # ---- registration --------------------------------------------------------------------------------
 
     async def register(
         self, node_id: str, description: NodeDescription, address: str, highest_term: int
@@ -230,20 +230,20 @@ class SessionRegistry:
         if not self.is_leader:
             raise Unavailable("cannot attach here", "this manager is not the leader", "attach to the leader")
         if highest_term > self.store.term:
-            why = f"the agent has seen term {highest_term}, but this leader is in term {self.store.term}"
-            raise FailedPrecondition(f"cannot attach node {node_id}", why, "attach to the current leader")
+            reason = f"the agent has seen term {highest_term}, but this leader is in term {self.store.term}"
+            raise FailedPrecondition(f"cannot attach node {node_id}", reason, "attach to the current leader")
         if self.store.get(Node, node_id) is None:
             advice = "join the cluster again: orch cluster join"
             raise NotFound(f"cannot attach node {node_id}", "it is not in the cluster", advice)
-        present = self.sessions.pop(node_id, None)
-        if present is not None:
-            present.end("the node has attached again", reconnect=False)
+        current = self.sessions.pop(node_id, None)
+        if current is not None:
+            current.end("the node has attached again", reconnect=False)
             self.drains.drop_node(node_id)
         self.record_heartbeat(node_id)
-        why = await self.store.update(
+        reason = await self.store.update(
             lambda transaction: self._write_ready(transaction, node_id, description, address), reason="node attached"
         )
-        self._raise_on_conflict(node_id, why)
+        self._raise_on_conflict(node_id, reason)
         session = AgentSession(self.ids.new(), node_id, NodeAssignments(node_id, self.store, self.endpoints))
         session.assignments.mark_everything()
         self.sessions[node_id] = session
@@ -265,15 +265,15 @@ class SessionRegistry:
         description = accepted_description(node_id, description)
         node = transaction.edit(Node, node_id)
         before = node.SerializeToString(deterministic=True)
-        why = conflict_reason(transaction, node_id, description.data_path_address, address or node.status.address)
-        if why:
-            if why != node.status.message:
-                _record_refusal(node, why)
+        reason = conflict_reason(transaction, node_id, description.data_path_address, address or node.status.address)
+        if reason:
+            if reason != node.status.message:
+                _record_refusal(node, reason)
             node.status.state = NodeState.NODE_STATE_DOWN
-            node.status.message = why
+            node.status.message = reason
             if node.SerializeToString(deterministic=True) != before:
                 transaction.update(node)
-            return why
+            return reason
         reported = description.hostname
         if node.description.hostname:
             description.hostname = node.description.hostname
@@ -296,10 +296,10 @@ class SessionRegistry:
 
     async def describe(self, node_id: str, description: NodeDescription) -> None:
         """Stores an updated description from an agent."""
-        why = await self.store.update(
+        reason = await self.store.update(
             lambda transaction: self._write_ready(transaction, node_id, description, ""), reason="node described"
         )
-        self._raise_on_conflict(node_id, why)
+        self._raise_on_conflict(node_id, reason)
 
     def unregister(self, session: AgentSession) -> None:
         """Closes a session. The node stays READY during the grace period, so that its agent can restart."""
@@ -313,8 +313,8 @@ class SessionRegistry:
         """Marks a node down at once, because its agent has stopped all tasks and is about to exit."""
         reason = reason or NODE_STOP_REASON_LEAVE
         self.liveness.forget(session.node_id)
-        why = f"it {task_states.stop_phrase(reason, is_down=True)}"
-        await self._mark_down([session.node_id], why=why, reconnect=False, stop_reason=reason)
+        problem = f"it {task_states.stop_phrase(reason, is_down=True)}"
+        await self._mark_down([session.node_id], why=problem, reconnect=False, stop_reason=reason)
 
     # ---- liveness ------------------------------------------------------------------------------------
 

@@ -1,5 +1,5 @@
 """Serves `Dispatcher.Attach`: receives an agent's reports and sends its assignments."""
-# ruff: noqa: N802 - methods bear the names of the contract
+# ruff: noqa: N802 - gRPC defines the method names
 
 from __future__ import annotations
 
@@ -96,7 +96,7 @@ class _Stream:
         message.term = self._registry.store.term
         await self._context.write(message)
 
-    # ---- agent to manager ----
+    # ---- agent to manager ----------------------------------------------------------------------------
 
     async def _read(self) -> None:
         node_id = self._session.node_id
@@ -151,28 +151,30 @@ class _Stream:
             for batch in batches:
                 statuses.to_leader_time(batch, self._registry.clock.unix_ms())
             updates = [update for batch in batches for update in batch.updates]
-            made = [replacement for batch in batches for replacement in batch.replacements]
-            for part in statuses.split(self._registry.store, made, updates):
+            replacements = [replacement for batch in batches for replacement in batch.replacements]
+            for part in statuses.split(self._registry.store, replacements, updates):
                 await self._commit_statuses(*part)
             for batch in batches:
                 self._session.send(ManagerMessage(status_ack=StatusAck(batch=batch.batch)))
 
-    async def _commit_statuses(self, made: list[Replacement], updates: list[TaskStatusUpdate]) -> None:
+    async def _commit_statuses(self, replacements: list[Replacement], updates: list[TaskStatusUpdate]) -> None:
         node_id, store = self._session.node_id, self._registry.store
-        await self._registry.budget.admit_statuses(node_id, made, updates)
+        await self._registry.budget.admit_statuses(node_id, replacements, updates)
         with translate_errors("cannot write the node's statuses"):
-            taken = await store.update(
-                partial(statuses.apply_report, node_id=node_id, replacements=made, updates=updates, term=store.term),
+            result = await store.update(
+                partial(
+                    statuses.apply_report, node_id=node_id, replacements=replacements, updates=updates, term=store.term
+                ),
                 reason="task statuses",
             )
-        if taken.dropped:
-            self._registry.dropped_statuses.update(taken.dropped)
-            _log.debug("task.statuses_dropped", node=node_id, reasons=dict(taken.dropped))
-        if made:
-            _log.info("task.replacements_reported", node=node_id, count=len(made), refused=len(taken.refused))
-            self._session.refuse_tasks(taken.refused)
+        if result.dropped:
+            self._registry.dropped_statuses.update(result.dropped)
+            _log.debug("task.statuses_dropped", node=node_id, reasons=dict(result.dropped))
+        if replacements:
+            _log.info("task.replacements_reported", node=node_id, count=len(replacements), refused=len(result.refused))
+            self._session.refuse_tasks(result.refused)
 
-    # ---- manager to agent ----
+    # ---- manager to agent ----------------------------------------------------------------------------
 
     async def _send(self) -> None:
         """Sends queued messages. Changes that arrive during a write are batched into the next one."""
@@ -192,8 +194,8 @@ class _Stream:
     async def _send_assignments(self) -> None:
         complete = not self._last_set_id
         changes = self._changes(complete=complete)
-        all_told = not self._session.assignments.has_pending_services
-        confirm = all_told and self._registry.drains.mark_sent(self._session.node_id, self._number + 1)
+        all_sent = not self._session.assignments.has_pending_services
+        confirm = all_sent and self._registry.drains.mark_sent(self._session.node_id, self._number + 1)
         subnets = self._session.assignments.changed_subnets()
         policy = self._session.assignments.changed_policy()
         if not changes and subnets is None and policy is None and not complete and not confirm:
@@ -216,9 +218,9 @@ class _Stream:
         session, loop = self._session, asyncio.get_running_loop()
         now_s = loop.time()
         due = complete or now_s >= self._services_due_s
-        told = due and session.assignments.has_pending_services
+        sent = due and session.assignments.has_pending_services
         changes = session.assignments.changes(with_services=due)
-        if told:
+        if sent:
             self._services_due_s = now_s + _SERVICES_INTERVAL_S
         if session.assignments.has_pending_services and self._services_timer is None:
             self._services_timer = loop.call_at(self._services_due_s, self._services_are_due)
@@ -275,10 +277,10 @@ class DispatcherService(DispatcherServicer):
 
 def with_leader(end: SessionEnd, leader: LeaderTracker) -> SessionEnd:
     """Returns a copy of the message with the addresses of the leader and the other managers."""
-    told = SessionEnd()
-    told.CopyFrom(end)
+    sent = SessionEnd()
+    sent.CopyFrom(end)
     found = leader.locate()
     if found is not None:
-        told.leader_address = found.address
-    told.managers.extend(leader.addresses())
-    return told
+        sent.leader_address = found.address
+    sent.managers.extend(leader.addresses())
+    return sent

@@ -85,29 +85,29 @@ class AgentSession:
             raise ResourceExhausted(
                 f"cannot query node {self.node_id}", f"{_OPEN_CALLS} requests are in progress", "try again"
             )
-        answer: asyncio.Future[NodeCallResult] = asyncio.get_running_loop().create_future()
-        self._calls[call.call_id] = answer
+        response: asyncio.Future[NodeCallResult] = asyncio.get_running_loop().create_future()
+        self._calls[call.call_id] = response
         try:
             self.send(ManagerMessage(call=call))
             async with asyncio.timeout(timeout_s):
-                return await answer
+                return await response
         except TimeoutError as error:
-            why = f"no response within {timeout_s:g} s"
-            raise Unavailable(f"cannot query node {self.node_id}", why, "check the node and try again") from error
+            reason = f"no response within {timeout_s:g} s"
+            raise Unavailable(f"cannot query node {self.node_id}", reason, "check the node and try again") from error
         finally:
             self._calls.pop(call.call_id, None)
 
     def set_result(self, result: NodeCallResult) -> None:
         """Completes a pending call. Late results are dropped."""
-        answer = self._calls.get(result.call_id)
-        if answer is not None and not answer.done():
-            answer.set_result(result)
+        response = self._calls.get(result.call_id)
+        if response is not None and not response.done():
+            response.set_result(result)
 
     def closed(self) -> None:
         """Fails all pending calls after the stream has closed."""
-        for answer in self._calls.values():
-            if not answer.done():
-                answer.set_exception(
+        for response in self._calls.values():
+            if not response.done():
+                response.set_exception(
                     Unavailable(f"cannot query node {self.node_id}", "its agent disconnected", "try again")
                 )
         self._calls.clear()

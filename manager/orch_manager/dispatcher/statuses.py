@@ -67,9 +67,9 @@ def apply(transaction: Transaction, node_id: str, updates: Iterable[TaskStatusUp
     edited: dict[str, Task] = {}
     for update in updates:
         current = edited.get(update.task_id) or transaction.get(Task, update.task_id)
-        why = drop_reason(current, update, node_id)
-        if why or current is None:
-            dropped[why] += 1
+        reason = drop_reason(current, update, node_id)
+        if reason or current is None:
+            dropped[reason] += 1
             continue
         if current.status == update.status:
             continue
@@ -118,10 +118,10 @@ def _resource_problem(transaction: Transaction, old: Task) -> str:
         return ""
     withdrawn = set() if task_states.should_run(old) else {rival.id for rival in _competing_tasks(transaction, old)}
     taken = [
-        each
+        assigned_resource
         for task in transaction.find(Task, node_id=node.id)
         if task_states.holds_resources(task) and task.id not in withdrawn
-        for each in task.assigned_resources
+        for assigned_resource in task.assigned_resources
     ]
     is_free = generic_resources.are_free(old.assigned_resources, node.description.resources.generic, taken)
     return "" if is_free else "its generic resources were given to another task"
@@ -139,12 +139,10 @@ def _slot_problem(transaction: Transaction, old: Task) -> str:
         return "its slot was removed"
     if any(rival.status.state >= task_states.RUNNING or rival.spec_version != old.spec_version for rival in rivals):
         return "its slot was given to another task"
-    mine = {(attachment.network_id, address) for attachment in old.networks for address in attachment.addresses}
+    own = {(attachment.network_id, address) for attachment in old.networks for address in attachment.addresses}
     for other in transaction.all(Task):
         if not task_states.is_terminal(other) and any(
-            (attachment.network_id, address) in mine
-            for attachment in other.networks
-            for address in attachment.addresses
+            (attachment.network_id, address) in own for attachment in other.networks for address in attachment.addresses
         ):
             return "its address was given to another task"
     return ""
@@ -181,13 +179,16 @@ def split(
     def task_bytes(task_id: str) -> int:
         return store.size_of(Task, task_id) or new_sizes.get(task_id, 0)
 
-    for each in replacements:
-        new_sizes[each.task_id] = size_bytes = task_bytes(each.replaces)
+    for replacement in replacements:
+        new_sizes[replacement.task_id] = size_bytes = task_bytes(replacement.replaces)
         # The old task is written twice and the new one once.
-        items.append((each, latest.pop(each.replaces, None), 3 * size_bytes))
+        items.append((replacement, latest.pop(replacement.replaces, None), 3 * size_bytes))
     items += [(None, update, task_bytes(update.task_id) + update.ByteSize()) for update in latest.values()]
     for part in by_size(items, lambda item: item[2]):
-        yield [made for made, _, _ in part if made is not None], [update for _, update, _ in part if update is not None]
+        yield (
+            [created for created, _, _ in part if created is not None],
+            [update for _, update, _ in part if update is not None],
+        )
 
 
 def apply_report(
@@ -211,10 +212,10 @@ def apply_report(
         end = latest.pop(replacement.replaces, None)
         if end is not None:
             taken.dropped += apply(transaction, node_id, [end], term)
-        why = adoption_problem(transaction, node_id, replacement)
-        if why:
+        reason = adoption_problem(transaction, node_id, replacement)
+        if reason:
             taken.refused.append(replacement.task_id)
-            taken.dropped[f"replacement: {why}"] += 1
+            taken.dropped[f"replacement: {reason}"] += 1
             latest.pop(replacement.task_id, None)
             continue
         old = transaction.edit(Task, replacement.replaces)

@@ -39,7 +39,7 @@ class WriteBudget:
         self, node_id: str, replacements: Sequence[Replacement], updates: Sequence[TaskStatusUpdate]
     ) -> None:
         """Waits until a node may write statuses. Advancing a task is free, because a task has few states."""
-        cost = sum(_WRITE_BYTES + self._store.size_of(Task, each.replaces) for each in replacements)
+        cost = sum(_WRITE_BYTES + self._store.size_of(Task, replacement.replaces) for replacement in replacements)
         for update in updates:
             task = self._store.get(Task, update.task_id)
             if task is None or drop_reason(task, update, node_id) or update.status.state <= task.status.state:
@@ -51,7 +51,7 @@ class WriteBudget:
         while delay_s := self._rate.delay_s((node_id, kind), now_s := self._clock.monotonic_s()):
             if not self._reports.delay_s(node_id, now_s):
                 self._reports.charge(node_id, now_s)
-                why = f"it sends too many {kind}, which are delayed"
-                record_refusal("Dispatcher/Attach", current_call().caller, f"node {node_id}", why)
+                reason = f"it sends too many {kind}, which are delayed"
+                record_refusal("Dispatcher/Attach", current_call().caller, f"node {node_id}", reason)
             await asyncio.sleep(max(delay_s, 0.01))
         self._rate.charge((node_id, kind), now_s, cost_bytes)

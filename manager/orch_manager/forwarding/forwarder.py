@@ -64,7 +64,7 @@ class Forwarder:
         self._on_call = on_call
         self._wait_s = wait_s
 
-    # ---- unary calls ----
+    # ---- unary calls ---------------------------------------------------------------------------------
 
     async def unary(self, method: Method, request: bytes, context: _Context, *, local: LocalHandler) -> bytes:
         """Runs a unary call on the leader, waiting briefly for one if necessary.
@@ -102,21 +102,21 @@ class Forwarder:
         call = self._channels.get(parse_address(address)).unary_unary(method.path, None, None)(
             request, timeout=context.time_remaining(), metadata=caller_of(context).to_metadata()
         )
-        answer: asyncio.Future[bytes] = asyncio.ensure_future(call)
+        response: asyncio.Future[bytes] = asyncio.ensure_future(call)
         moved = asyncio.create_task(self._leader.wait_until_replaced(address), name="leader-moved")
         try:
-            await asyncio.wait((answer, moved), return_when=asyncio.FIRST_COMPLETED)
+            await asyncio.wait((response, moved), return_when=asyncio.FIRST_COMPLETED)
             # A partitioned leader never responds, but its connection stays open.
-            await asyncio.wait((answer,), timeout=_FORMER_LEADER_WAIT_S)
-            if not answer.done():
+            await asyncio.wait((response,), timeout=_FORMER_LEADER_WAIT_S)
+            if not response.done():
                 self._channels.drop(parse_address(address))
                 self._raise_no_response(method, address, "another manager has taken over")
-            return answer.result()
+            return response.result()
         except grpc.aio.AioRpcError as error:
             await self._raise_call_error(method, address, error, context)
         finally:
             moved.cancel()
-            answer.cancel()
+            response.cancel()
 
     # ---- streams -------------------------------------------------------------------------------------
 
@@ -141,16 +141,16 @@ class Forwarder:
         moved = asyncio.create_task(self._leader.wait_until_replaced(found.address), name="leader-moved")
         moved.add_done_callback(lambda _: call.cancel())
         try:
-            async for answer in call:
-                yield answer
+            async for response in call:
+                yield response
         except asyncio.CancelledError:
             task = asyncio.current_task()
             if not moved.done() or (task is not None and task.cancelling()):
                 raise
-            what, why = f"lost contact with the leader at {found.address}", "another manager has taken over"
+            what, reason = f"lost contact with the leader at {found.address}", "another manager has taken over"
             if method.repeatable:
-                raise Unavailable(what, why, "repeat the command") from None
-            raise OutcomeUnknown(what, why, "check the state before repeating the command") from None
+                raise Unavailable(what, reason, "repeat the command") from None
+            raise OutcomeUnknown(what, reason, "check the state before repeating the command") from None
         except grpc.aio.AioRpcError as error:
             try:
                 await self._raise_call_error(method, found.address, error, context)
@@ -162,7 +162,7 @@ class Forwarder:
             moved.cancel()
             call.cancel()
 
-    # ---- error handling ----
+    # ---- error handling ------------------------------------------------------------------------------
 
     async def _raise_call_error(
         self, method: Method, address: str, error: grpc.aio.AioRpcError, context: _Context

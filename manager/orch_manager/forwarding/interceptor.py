@@ -47,13 +47,13 @@ class ForwardingInterceptor(_Interceptor):
         continuation: Callable[[grpc.HandlerCallDetails], Awaitable[Any]],
         handler_call_details: grpc.HandlerCallDetails,
     ) -> Any:
-        """The handler that serves the call."""
+        """Returns the handler that serves the call."""
         local = await continuation(handler_call_details)
         method = METHODS.get(str(handler_call_details.method))
         if local is None or method is None or method.served_by is ServedBy.HERE:
             return local
         if method.needs_leader_check:
-            local = with_behaviour(local, lambda behaviour: self._leader_check.wrap(method, behaviour))
+            local = with_behaviour(local, lambda handler: self._leader_check.wrap(method, handler))
         if any(key == FORWARDED_CALLER_KEY for key, _ in handler_call_details.invocation_metadata or ()):
             # Never forward a call twice, or it could loop between two managers.
             return local if method.streams and self._leader.is_local else _leader_only(local, method, self._leader)
@@ -68,10 +68,10 @@ class ForwardingInterceptor(_Interceptor):
             try:
                 return await local.unary_unary(request, context)
             except LeaderRequired:
-                answer = await self._forwarder.unary(
+                response = await self._forwarder.unary(
                     method, request.SerializeToString(), context, local=_as_bytes(local)
                 )
-                return method.response_type.FromString(answer)
+                return method.response_type.FromString(response)
 
         return grpc.unary_unary_rpc_method_handler(
             handle,
@@ -87,19 +87,19 @@ class ForwardingInterceptor(_Interceptor):
 
     def _forwarded_stream(self, method: Method) -> Any:
         async def handle(requests: AsyncIterator[bytes], context: _Context) -> AsyncIterator[bytes]:
-            async for answer in self._forwarder.stream(method, requests, context):
-                yield answer
+            async for response in self._forwarder.stream(method, requests, context):
+                yield response
 
         return grpc.stream_stream_rpc_method_handler(handle)
 
 
 def _as_bytes(local: Any) -> Callable[[bytes, _Context], Awaitable[bytes]]:
-    async def answer(request: bytes, context: _Context) -> bytes:
+    async def handle(request: bytes, context: _Context) -> bytes:
         reply = await local.unary_unary(local.request_deserializer(request), context)
         serialised: bytes = local.response_serializer(reply)
         return serialised
 
-    return answer
+    return handle
 
 
 def _leader_only(local: Any, method: Method, leader: LeaderTracker) -> Any:

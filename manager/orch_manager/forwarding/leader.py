@@ -98,9 +98,9 @@ class LeaderTracker:
 
     async def _wait_for(self, changed: asyncio.Event, until_s: float | None = None) -> None:
         """Waits for a leader change or for the next poll."""
-        look_again_s = asyncio.get_running_loop().time() + _POLL_S
+        poll_at_s = asyncio.get_running_loop().time() + _POLL_S
         try:
-            async with asyncio.timeout_at(look_again_s if until_s is None else min(look_again_s, until_s)):
+            async with asyncio.timeout_at(poll_at_s if until_s is None else min(poll_at_s, until_s)):
                 await changed.wait()
         except TimeoutError:
             pass
@@ -113,13 +113,13 @@ class LeaderTracker:
             last_failure: why the last attempt failed.
         """
         if failure := self._status().failure:
-            why = f"this manager is shutting down ({failure}); nothing was changed"
-            return Unavailable(what, why, "repeat the command on another manager")
+            problem = f"this manager is shutting down ({failure}); nothing was changed"
+            return Unavailable(what, problem, "repeat the command on another manager")
         found = self.locate()
         if found is not None:
             reason = f" ({last_failure})" if last_failure else ""
-            why = f"the leader ({found.address or 'this manager'}) does not answer{reason}; nothing was changed"
-            return Unavailable(what, why, "try again soon, and check the managers with orch cluster info")
+            problem = f"the leader ({found.address or 'this manager'}) does not answer{reason}; nothing was changed"
+            return Unavailable(what, problem, "try again soon, and check the managers with orch cluster info")
         voters = len(self._status().members)
         needed = f"more than half of the {voters} managers must reach each other" if voters > 1 else "it is starting"
         return Unavailable(

@@ -36,14 +36,14 @@ class LeaderCheck:
         self._status = status
         self._read_barrier = read_barrier
 
-    def wrap(self, method: Method, behaviour: _Handler) -> _Handler:
+    def wrap(self, method: Method, handler: _Handler) -> _Handler:
         """Wraps a handler so that leadership is confirmed whenever it writes nothing."""
 
-        async def answer(request: Any, context: Any) -> Any:
+        async def handle(request: Any, context: Any) -> Any:
             term = self._status().term
             with observed_writes() as writes:
                 try:
-                    reply = await behaviour(request, context)
+                    reply = await handler(request, context)
                 except _STATELESS_ERRORS:
                     raise
                 except OrchError:
@@ -54,7 +54,7 @@ class LeaderCheck:
                 await self._confirm(method, term)
             return reply
 
-        return answer
+        return handle
 
     async def _confirm(self, method: Method, term: int) -> None:
         """Confirms that this manager is still the leader in `term`.
@@ -69,8 +69,8 @@ class LeaderCheck:
                 with translate_errors(what):
                     await self._read_barrier()
         except TimeoutError as error:
-            why = "no majority of the managers confirmed that this one is still the leader; nothing was changed"
-            raise Unavailable(what, why, "try again soon, and check the managers with orch cluster info") from error
+            reason = "no majority of the managers confirmed that this one is still the leader; nothing was changed"
+            raise Unavailable(what, reason, "try again soon, and check the managers with orch cluster info") from error
         status = self._status()
         if status.role is not Role.LEADER or status.term != term:
             raise LeaderRequired(what)

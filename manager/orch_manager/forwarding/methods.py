@@ -109,15 +109,15 @@ def _table() -> dict[str, Method]:
         (_LEADER_WRITES, ServedBy.LEADER, False),
     ):
         for name in names:
-            described = contract[name]
-            path = f"/{described.containing_service.full_name}/{described.name}"
+            description = contract[name]
+            path = f"/{description.containing_service.full_name}/{description.name}"
             table[path] = Method(
                 path,
                 served_by,
                 repeatable,
                 served_by is ServedBy.LEADER and name not in _NO_LEADER_CHECK,
-                message_factory.GetMessageClass(described.output_type),
-                bool(described.client_streaming or described.server_streaming),
+                message_factory.GetMessageClass(description.output_type),
+                bool(description.client_streaming or description.server_streaming),
             )
     return table
 

@@ -43,8 +43,8 @@ class MembershipChanger:
             try:
                 await self._engine.change_membership(MembershipChange(action, member), timeout_s=_TIMEOUT_S)
             except MembershipError as error:
-                passing = any(reason.value in str(error) for reason in _TRANSIENT)
-                if not passing or asyncio.get_running_loop().time() >= until_s:
+                is_transient = any(reason.value in str(error) for reason in _TRANSIENT)
+                if not is_transient or asyncio.get_running_loop().time() >= until_s:
                     raise
                 await asyncio.sleep(_PAUSE_S)
             else:
@@ -61,17 +61,17 @@ class MembershipChanger:
             MembershipError: the transfer timed out.
         """
         status = self._engine.status()
-        able = [
-            each
-            for each in members_of(self._engine)
-            if each.votes
-            and each.reachable
-            and each.member.raft_id != status.member_id
-            and each.member.node_id not in excluded
+        candidates = [
+            member
+            for member in members_of(self._engine)
+            if member.votes
+            and member.reachable
+            and member.member.raft_id != status.member_id
+            and member.member.node_id not in excluded
         ]
-        if not is_leader(status) or not able:
+        if not is_leader(status) or not candidates:
             return False
-        best = max(able, key=lambda each: each.match)
+        best = max(candidates, key=lambda each: each.match)
         await self._engine.transfer_leadership(best.member.raft_id, timeout_s=_TRANSFER_TIMEOUT_S)
         _log.info("leader.transferred", node=best.member.node_id)
         return True

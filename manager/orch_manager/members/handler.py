@@ -88,7 +88,7 @@ class MembershipHandler:
 
     async def _admit(self, member: Member, address: Address, what: str) -> None:
         status = self._store.engine.status()
-        known = next((each for each in status.members if each.raft_id == member.raft_id), None)
+        known = next((item for item in status.members if item.raft_id == member.raft_id), None)
         if known is not None and known.node_id != member.node_id:
             raise PermissionDenied(
                 what, "its member ID belongs to another node", "remove the manager's state and join again"
@@ -108,10 +108,10 @@ class MembershipHandler:
         for other in status.members:
             if other.node_id == member.node_id:
                 # The node has lost its state, so its earlier acknowledgements no longer hold.
-                why = self._roles.removal_problem(self._store, member.node_id)
-                if why:
+                reason = self._roles.removal_problem(self._store, member.node_id)
+                if reason:
                     raise FailedPrecondition(
-                        what, f"its former member cannot be removed: {why}", "restore the unreachable managers"
+                        what, f"its former member cannot be removed: {reason}", "restore the unreachable managers"
                     )
                 await self._changes.apply(MembershipAction.REMOVE, other)
         await self._changes.apply(MembershipAction.ADD_LEARNER, member)
@@ -132,17 +132,17 @@ class MembershipHandler:
 
     def _joined(self, raft_id: int) -> raft.RaftJoinResponse:
         members = self._store.engine.status().members
-        answer = raft.RaftJoinResponse(raft_id=raft_id, advice=quorum.size_warning(len(members)))
+        response = raft.RaftJoinResponse(raft_id=raft_id, advice=quorum.size_warning(len(members)))
         for member in members:
-            answer.membership.members.add(
+            response.membership.members.add(
                 raft_id=member.raft_id,
                 node_id=member.node_id,
                 address=member.address,
                 learner=member.suffrage is Suffrage.LEARNER,
             )
-        return answer
+        return response
 
-    # ---- leave and address lookup ----
+    # ---- leave and address lookup --------------------------------------------------------------------
 
     async def leave(self, request: raft.RaftLeaveRequest, context: _Context) -> raft.RaftLeaveResponse:
         """Demotes the calling manager. The reconciler then removes it from Raft.
@@ -156,9 +156,9 @@ class MembershipHandler:
         current_call().require_node(member.node_id)
 
         def write(transaction: Transaction) -> None:
-            why = self._roles.removal_problem(transaction, member.node_id)
-            if why:
-                raise FailedPrecondition(what, why, "restore the unreachable managers or add new ones first")
+            reason = self._roles.removal_problem(transaction, member.node_id)
+            if reason:
+                raise FailedPrecondition(what, reason, "restore the unreachable managers or add new ones first")
             if transaction.get(Node, member.node_id) is not None:
                 edited = transaction.edit(Node, member.node_id)
                 edited.spec.desired_role = NodeRole.NODE_ROLE_WORKER

@@ -58,21 +58,21 @@ class JoinClient:
     def _managers(self) -> list[Address]:
         status = self._engine.status()
         own = own_member(status)
-        known = [parse_address(each.address) for each in status.members if each.address and each != own]
-        others = [each for each in dict.fromkeys((*self._first, *known)) if each != self._address]
+        known = [parse_address(member.address) for member in status.members if member.address and member != own]
+        others = [item for item in dict.fromkeys((*self._first, *known)) if item != self._address]
         # A member whose address changed asks itself first: if it leads, the others cannot forward to it yet.
         return others if own is None else [self._address, *others]
 
     async def run(self) -> None:
         """Retries until this manager is a member with its current address, or knows no manager to contact."""
         pause_s = _MIN_BACKOFF_S
-        turn = 0
+        attempt = 0
         while not self._is_done():
             managers = self._managers()
             if not managers:
                 return
-            address = managers[turn % len(managers)]
-            turn += 1
+            address = managers[attempt % len(managers)]
+            attempt += 1
             try:
                 await self._request_join(address)
             except OrchError as error:
@@ -89,10 +89,10 @@ class JoinClient:
             node_id=self._node_id, address=str(self._address), raft_id=self._engine.status().member_id
         )
         with rpc_errors(f"join the managers through {address}"):
-            answer = await RaftStub(self._channels.get(address)).Join(request, timeout=_CALL_TIMEOUT_S)
-        _log.info("membership.joined", through=address, managers=len(answer.membership.members))
-        if answer.advice:
-            _log.warning("membership.size_discouraged", advice=answer.advice)
+            response = await RaftStub(self._channels.get(address)).Join(request, timeout=_CALL_TIMEOUT_S)
+        _log.info("membership.joined", through=address, managers=len(response.membership.members))
+        if response.advice:
+            _log.warning("membership.size_discouraged", advice=response.advice)
 
     async def _wait_until_member(self) -> bool:
         deadline_s = asyncio.get_running_loop().time() + _ADMITTED_S

@@ -38,18 +38,18 @@ def removal_problem(managers: Iterable[MemberStatus], raft_id: int) -> str:
 
     A quorum of the remaining managers must be reachable (SwarmKit: CanRemoveMember).
     """
-    every = list(managers)
-    leaving = next((manager for manager in every if manager.raft_id == raft_id), None)
+    candidates = list(managers)
+    leaving = next((manager for manager in candidates if manager.raft_id == raft_id), None)
     if leaving is None or not leaving.votes:
         return ""
-    staying = [manager for manager in every if manager.votes and manager.raft_id != raft_id]
-    if not staying:
+    remaining = [manager for manager in candidates if manager.votes and manager.raft_id != raft_id]
+    if not remaining:
         return "it is the last manager"
-    reachable = sum(1 for manager in staying if manager.reachable)
-    needed = quorum(len(staying))
+    reachable = sum(1 for manager in remaining if manager.reachable)
+    needed = quorum(len(remaining))
     if reachable < needed:
         return (
-            f"the quorum would be lost: of the {len(staying)} remaining managers, {reachable} can be reached, "
+            f"the quorum would be lost: of the {len(remaining)} remaining managers, {reachable} can be reached, "
             f"and {needed} are needed"
         )
     return ""

@@ -56,8 +56,8 @@ class MembershipReconciler:
                     await self._reconcile()
                 except (MembershipError, ProposalOutcomeUnknown, ProposalQueueFull, StoreError) as error:
                     _log.warning("membership.reconcile_failed", reason=error)
-                learns = any(not each.votes for each in members_of(self._store.engine))
-                await signal.wait(_SHORT_PERIOD_S if learns else _PERIOD_S)
+                has_learners = any(not member.votes for member in members_of(self._store.engine))
+                await signal.wait(_SHORT_PERIOD_S if has_learners else _PERIOD_S)
         finally:
             signal.close()
 
@@ -66,8 +66,8 @@ class MembershipReconciler:
             return  # the cluster is still being bootstrapped
         await self._write_nodes()
         async with self._changes.lock:
-            for each in members_of(self._store.engine):
-                await self._reconcile_member(each)
+            for member in members_of(self._store.engine):
+                await self._reconcile_member(member)
         await self._write_nodes()
 
     # ---- membership ----------------------------------------------------------------------------------
@@ -80,11 +80,11 @@ class MembershipReconciler:
             if not each.votes and progress is not None and progress.caught_up:
                 await self._changes.apply(MembershipAction.PROMOTE, member)
             return
-        why = self._roles.removal_problem(self._store, member.node_id)
-        if why:
-            if self._logged_problems.get(member.node_id) != why:
-                _log.warning("membership.demotion_blocked", node=member.node_id, reason=why)
-            self._logged_problems[member.node_id] = why
+        reason = self._roles.removal_problem(self._store, member.node_id)
+        if reason:
+            if self._logged_problems.get(member.node_id) != reason:
+                _log.warning("membership.demotion_blocked", node=member.node_id, reason=reason)
+            self._logged_problems[member.node_id] = reason
             return
         self._logged_problems.pop(member.node_id, None)
         if each.is_leader:
@@ -93,25 +93,27 @@ class MembershipReconciler:
             return
         await self._changes.apply(MembershipAction.REMOVE, member)
 
-    # ---- node objects ----
+    # ---- node objects --------------------------------------------------------------------------------
 
     async def _write_nodes(self) -> None:
         """Updates the effective role and manager status of each node."""
-        members = {each.member.node_id: each for each in members_of(self._store.engine)}
-        wrong = [node.id for node in self._store.all(Node) if _corrected_node(node, members.get(node.id)) is not None]
-        if not wrong:
+        members = {member.member.node_id: member for member in members_of(self._store.engine)}
+        outdated = [
+            node.id for node in self._store.all(Node) if _corrected_node(node, members.get(node.id)) is not None
+        ]
+        if not outdated:
             return
 
         def write(transaction: Transaction) -> None:
-            for node_id in wrong:
+            for node_id in outdated:
                 node = transaction.get(Node, node_id)
-                right = _corrected_node(node, members.get(node_id)) if node is not None else None
-                if right is not None:
+                corrected = _corrected_node(node, members.get(node_id)) if node is not None else None
+                if corrected is not None:
                     edited = transaction.edit(Node, node_id)
-                    edited.role = right.role
+                    edited.role = corrected.role
                     edited.ClearField("manager")
-                    if right.HasField("manager"):
-                        edited.manager.CopyFrom(right.manager)
+                    if corrected.HasField("manager"):
+                        edited.manager.CopyFrom(corrected.manager)
                     transaction.update(edited)
 
         await self._store.update(write, reason="managers")
@@ -119,14 +121,14 @@ class MembershipReconciler:
 
 def _corrected_node(node: Node, member: MemberView | None) -> Node | None:
     """Returns the correct role and manager status for a node, or None if it is up to date."""
-    right = Node()
+    corrected = Node()
     if member is not None or should_be_manager(node):
-        right.role = NodeRole.NODE_ROLE_MANAGER
+        corrected.role = NodeRole.NODE_ROLE_MANAGER
     else:
-        right.role = NodeRole.NODE_ROLE_WORKER
+        corrected.role = NodeRole.NODE_ROLE_WORKER
     if member is not None:
         reachable = Reachability.REACHABILITY_REACHABLE if member.reachable else Reachability.REACHABILITY_UNREACHABLE
-        right.manager.CopyFrom(
+        corrected.manager.CopyFrom(
             ManagerStatus(
                 raft_id=member.member.raft_id,
                 address=member.member.address,
@@ -134,5 +136,5 @@ def _corrected_node(node: Node, member: MemberView | None) -> Node | None:
                 reachability=reachable,
             )
         )
-    same = node.role == right.role and node.HasField("manager") == right.HasField("manager")
-    return None if same and node.manager == right.manager else right
+    same = node.role == corrected.role and node.HasField("manager") == corrected.HasField("manager")
+    return None if same and node.manager == corrected.manager else corrected

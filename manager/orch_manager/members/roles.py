@@ -25,7 +25,7 @@ class Roles:
 
     def member_of(self, node_id: str) -> MemberView | None:
         """Returns a node's Raft member, or None for a worker."""
-        return next((each for each in members_of(self._engine) if each.member.node_id == node_id), None)
+        return next((member for member in members_of(self._engine) if member.member.node_id == node_id), None)
 
     def removal_problem(self, reader: StoreReader, node_id: str) -> str:
         """Returns why a manager cannot leave Raft now, or an empty string.
@@ -35,15 +35,15 @@ class Roles:
         member = self.member_of(node_id)
         if member is None:
             return ""
-        staying = [
-            each.quorum_status
-            for each in members_of(self._engine)
-            if each.member.node_id == node_id or should_be_manager(reader.get(Node, each.member.node_id))
+        remaining = [
+            member.quorum_status
+            for member in members_of(self._engine)
+            if member.member.node_id == node_id or should_be_manager(reader.get(Node, member.member.node_id))
         ]
-        return quorum.removal_problem(staying, member.member.raft_id)
+        return quorum.removal_problem(remaining, member.member.raft_id)
 
     @staticmethod
     def advice(reader: StoreReader) -> list[str]:
         """Returns warnings about the desired number of managers."""
-        unwise = quorum.size_warning(sum(1 for node in reader.all(Node) if should_be_manager(node)))
-        return [unwise] if unwise else []
+        warning = quorum.size_warning(sum(1 for node in reader.all(Node) if should_be_manager(node)))
+        return [warning] if warning else []

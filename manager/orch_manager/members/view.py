@@ -53,5 +53,5 @@ def own_member(status: EngineStatus) -> Member | None:
 
 
 def is_leader(status: EngineStatus) -> bool:
-    """Whether this member is the leader, as Raft sees it."""
+    """Returns whether this member is the leader, as Raft sees it."""
     return status.role is Role.LEADER

@@ -44,7 +44,7 @@ class ManagerMetrics:
         self.filtered = CounterMetric(
             "orch_scheduler_filtered_total", "Nodes rejected by each filter.", ["filter"], registry=self.registry
         )
-        #: Failed tasks by service id and reason. `StateCollector` exports them, and drops removed services.
+        #: Failed tasks by service ID and reason. `StateCollector` exports them, and drops removed services.
         self.failures: Counter[tuple[str, str]] = Counter()
         self.proposals_failed = CounterMetric(
             "orch_raft_proposals_failed_total", "Writes that raised an error.", ["error"], registry=self.registry
@@ -221,10 +221,10 @@ class StateCollector:
         for node in nodes:
             # A replaced host and its successor share a name, and Prometheus drops duplicate series.
             name = node.description.hostname if names[node.description.hostname] == 1 else ""
-            present = node_status(node)
-            counted[present] += 1
+            current = node_status(node)
+            counted[current] += 1
             for state in NODE_STATUSES:
-                one_hot.add_metric([name or node.id, state], float(state == present))
+                one_hot.add_metric([name or node.id, state], float(state == current))
         for state, count in counted.items():
             total.add_metric([state], count)
         yield one_hot
@@ -317,8 +317,8 @@ class StateCollector:
         ):
             yield GaugeMetricFamily(name, text, value=float(value))
         role = GaugeMetricFamily("orch_raft_role", "1 for the role of this manager.", labels=["role"])
-        for each in Role:
-            role.add_metric([each.value], float(each is status.role))
+        for item in Role:
+            role.add_metric([item.value], float(item is status.role))
         yield role
         yield from self._members()
 
@@ -327,16 +327,16 @@ class StateCollector:
         members = members_of(self._store.engine)
         total = GaugeMetricFamily("orch_raft_members", "Managers by suffrage.", labels=["suffrage"])
         for suffrage in Suffrage:
-            total.add_metric([suffrage.value], sum(1 for each in members if each.member.suffrage is suffrage))
+            total.add_metric([suffrage.value], sum(1 for member in members if member.member.suffrage is suffrage))
         yield total
         match = GaugeMetricFamily("orch_raft_peer_match_index", "Last index on a manager's disk.", labels=["peer"])
         reach = GaugeMetricFamily("orch_raft_peer_reachable", "1 if the leader can reach the peer.", labels=["peer"])
-        for each in members if self._store.engine.status().peers else ():
-            match.add_metric([each.member.node_id], each.match)
-            reach.add_metric([each.member.node_id], float(each.reachable))
+        for item in members if self._store.engine.status().peers else ():
+            match.add_metric([item.member.node_id], item.match)
+            reach.add_metric([item.member.node_id], float(item.reachable))
         yield match
         yield reach
 
 
 def _failure_tolerance(store: Store) -> int:
-    return quorum.failure_tolerance(each.quorum_status for each in members_of(store.engine))
+    return quorum.failure_tolerance(member.quorum_status for member in members_of(store.engine))

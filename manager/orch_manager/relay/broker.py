@@ -69,7 +69,7 @@ class Relay:
     # ---- the node's side -----------------------------------------------------------------------------
 
     async def next_input(self) -> RelayDown:
-        """The next frame for the node."""
+        """Returns the next frame for the node."""
         return await self._down.get()
 
     async def put_output(self, output: RelayOutput) -> None:
@@ -103,7 +103,7 @@ class RelayBroker:
         self._relays: dict[str, Relay] = {}
 
     def is_awaited(self, node_id: str) -> bool:
-        """Whether a node counts as ready but has not connected to this leader yet."""
+        """Returns whether a node counts as ready but has not connected to this leader yet."""
         node = self._registry.store.get(Node, node_id)
         return node is not None and node.status.state == NODE_STATE_READY and node_id not in self._registry.sessions
 
@@ -129,8 +129,8 @@ class RelayBroker:
                 async with asyncio.timeout(_OPEN_TIMEOUT_S):
                     await relay.opened.wait()
             except TimeoutError as error:
-                why = f"its agent did not open a stream in {_OPEN_TIMEOUT_S:g} s"
-                raise Unavailable(f"cannot reach node {node_id}", why, "check the node and try again") from error
+                reason = f"its agent did not open a stream in {_OPEN_TIMEOUT_S:g} s"
+                raise Unavailable(f"cannot reach node {node_id}", reason, "check the node and try again") from error
             yield relay
         finally:
             relay.done.set()

@@ -59,36 +59,36 @@ class ImageDelivery:
         self._check(what, request)
         reasons: list[OrchError] = []
         holders, tagged_at_unix_ms = await asyncio.gather(self._holders(request), self._tag_time(request))
-        present = set(request.chains_here)
+        current = set(request.chains_here)
         for holder in holders:
             node_id, hostname, image = holder.node_id, holder.node_hostname, holder.result.image_inspect
             layers = zip(image.chain_ids, image.layer_bytes, strict=False)  # older nodes send no chain ids
-            size_bytes = sum(size for chain_id, size in layers if chain_id not in present)
+            size_bytes = sum(size for chain_id, size in layers if chain_id not in current)
             source = ImageSource(hostname=hostname, estimated_bytes=size_bytes, tagged_at_unix_ms=tagged_at_unix_ms)
             yield FetchImagePart(source=source)
-            passed_on = 0
+            sent_bytes = 0
             call = ImageSaveCall(references=[request.image_id], chains_here=request.chains_here, offline=True)
             try:
                 async with self._broker.open(node_id, RelayCall(image_save=call)) as relay:
                     async for output in relay.outputs():
                         kind = output.WhichOneof("output")
                         if kind == "data":
-                            passed_on += len(output.data)
+                            sent_bytes += len(output.data)
                             yield FetchImagePart(data=output.data)
                         elif kind == "error":
                             raise from_call_error(output.error.code, output.error.message)
                         elif kind == "result":
-                            _log.info("image.relayed", image=request.reference, bytes=passed_on, node=request.node_id)
+                            _log.info("image.relayed", image=request.reference, bytes=sent_bytes, node=request.node_id)
                             return
                 raise Unavailable(what, f"node {hostname} aborted the transfer")
             except OrchError as error:
-                if passed_on:
+                if sent_bytes:
                     raise Unavailable(
                         what, f"node {hostname} aborted the transfer: {error}", "it will be retried"
                     ) from error
                 reasons.append(error)
-        why = "; ".join(dict.fromkeys(str(reason).replace("\n", ": ") for reason in reasons))
-        raise NotFound(what, why or "no other node has it", "build or load it, or push it to a registry")
+        problem = "; ".join(dict.fromkeys(str(reason).replace("\n", ": ") for reason in reasons))
+        raise NotFound(what, problem or "no other node has it", "build or load it, or push it to a registry")
 
     def _check(self, what: str, request: FetchImageRequest) -> None:
         if not _PINNED.fullmatch(request.image_id):
@@ -100,42 +100,44 @@ class ImageDelivery:
         if self._grants.may_fetch(request.node_id, request.image_id):
             return
         for task in self._store.find(Task, node_id=request.node_id):
-            digests = [each.image_digest for each in all_images(task.spec.container)]
+            digests = [source.image_digest for source in all_images(task.spec.container)]
             if request.image_id in digests and task_states.should_run(task):
                 return
         raise PermissionDenied(what, f"no task on node {request.node_id} runs it")
 
     async def _tag_time(self, request: FetchImageRequest) -> int:
-        """When the requested tag was last assigned to the requested image, in Unix milliseconds; 0 if never."""
-        question = NodeCall(image_inspect=ImageInspectCall(reference=request.reference))
-        answers = await self._calls.call_all(self._calls.ready_nodes(), question)
-        images = [answer.result.image_inspect.image for answer in answers]
+        """Returns when the requested tag was last assigned to the requested image, in Unix milliseconds; 0 if never."""
+        query = NodeCall(image_inspect=ImageInspectCall(reference=request.reference))
+        responses = await self._calls.call_all(self._calls.ready_nodes(), query)
+        images = [response.result.image_inspect.image for response in responses]
         tagged = [image for image in images if image.id == request.image_id and not image.unconfirmed]
         return max((image.tagged_at_unix_ms or 1 for image in tagged), default=0)  # older versions kept no times
 
     async def _holders(self, request: FetchImageRequest) -> list[NodeResponse]:
         nodes = [node for node in self._calls.ready_nodes() if node.id != request.node_id]
-        question = NodeCall(image_inspect=ImageInspectCall(reference=request.image_id))
-        answers = await self._calls.call_all(nodes, question)
-        asks = self._store.get(Node, request.node_id)
-        wanted = normal_architecture(asks.description.platform.architecture) if asks is not None else ""
+        query = NodeCall(image_inspect=ImageInspectCall(reference=request.image_id))
+        responses = await self._calls.call_all(nodes, query)
+        requester = self._store.get(Node, request.node_id)
+        desired = normal_architecture(requester.description.platform.architecture) if requester is not None else ""
 
         preferred = {
             normal_architecture(platform.architecture)
             for task in self._store.find(Task, node_id=request.node_id)
             if task.spec.container.image_digest == request.image_id and task_states.should_run(task)
             for platform in task.spec.placement.platforms
-        } or {wanted}
-        answers = sorted(answers, key=lambda one: one.result.image_inspect.image.platform.architecture not in preferred)
+        } or {desired}
+        responses = sorted(
+            responses, key=lambda item: item.result.image_inspect.image.platform.architecture not in preferred
+        )
 
         def is_usable(image: ImageSummary) -> bool:
             # A digest resolves to a different image on each platform, so the receiver verifies it.
             if "@" in request.image_id:
-                return not wanted or can_run(wanted, image.platform.architecture)
+                return not desired or can_run(desired, image.platform.architecture)
             return image.id == request.image_id
 
         return [
-            answer
-            for answer in answers
-            if answer.result.HasField("image_inspect") and is_usable(answer.result.image_inspect.image)
+            response
+            for response in responses
+            if response.result.HasField("image_inspect") and is_usable(response.result.image_inspect.image)
         ]

@@ -1,5 +1,5 @@
 """The gRPC service that agents call to open relays and to obtain images and credentials."""
-# ruff: noqa: N802 - methods bear the names of the contract
+# ruff: noqa: N802 - gRPC defines the method names
 
 from __future__ import annotations
 

@@ -52,7 +52,7 @@ class Event:
 
 def encode_entry(transactions: Sequence[bytes]) -> bytes:
     """Joins serialised StoreChanges messages into a log entry."""
-    return b"".join(_LENGTH.pack(len(each)) + each for each in transactions)
+    return b"".join(_LENGTH.pack(len(transaction)) + transaction for transaction in transactions)
 
 
 def decode_entry(data: bytes) -> list[StoreChanges]:
@@ -74,7 +74,7 @@ def apply_transaction(state: State, changes: StoreChanges, index: int) -> list[E
     events: list[Event] = []
     try:
         for change in changes.changes:
-            events.append(_apply_change(state, change, index))  # noqa: PERF401  # what is done already must be undone
+            events.append(_apply_change(state, change, index))  # noqa: PERF401  # the partial list is needed to undo
     except TransactionError as refusal:
         _undo(state, events)
         return refusal

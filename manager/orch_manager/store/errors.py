@@ -23,7 +23,7 @@ class ObjectNotFound(TransactionError):
 
 
 class DuplicateId(TransactionError):
-    """An object with this id exists."""
+    """An object with this ID exists."""
 
     def __init__(self, kind: str, object_id: str) -> None:
         super().__init__(f"cannot create {kind} {object_id}: an object with this ID exists; use another ID")

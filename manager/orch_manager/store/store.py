@@ -73,7 +73,7 @@ class _Batch:
     size_bytes: int = 0
     #: How many objects they change.
     changes: int = 0
-    #: Kind and id of those objects.
+    #: Kind and ID of those objects.
     written: set[tuple[AnyKind, str]] = field(default_factory=set)
 
     def answer(self, update: _Update, result: Any, error: Exception | None = None) -> None:
@@ -112,7 +112,7 @@ class Store:
         self._writer: asyncio.Task[None] | None = None
         self.engine = make_engine(self)
 
-    # ---- lifecycle ----
+    # ---- lifecycle -----------------------------------------------------------------------------------
 
     async def start(self) -> None:
         """Starts the engine, restores the state and starts accepting writes.
@@ -135,7 +135,7 @@ class Store:
             _fail(self._waiting.popleft(), EngineStopped("the store was stopped"))
         self._feed.close()
 
-    # ---- reading ---------------------------------------------------------------------------------
+    # ---- reading -------------------------------------------------------------------------------------
 
     @property
     def index(self) -> int:
@@ -180,7 +180,7 @@ class Store:
         """Raises ObjectMutated if `verify` is set and any object was modified in place."""
         self._state.check_unmodified()
 
-    # ---- watching --------------------------------------------------------------------------------
+    # ---- watching ------------------------------------------------------------------------------------
 
     def watch(
         self,
@@ -206,7 +206,7 @@ class Store:
         """Returns a change signal for the given kinds, or for all kinds by default. The caller must close it."""
         return self._feed.signal(kinds)
 
-    # ---- writing ---------------------------------------------------------------------------------
+    # ---- writing -------------------------------------------------------------------------------------
 
     async def update(
         self,
@@ -287,7 +287,7 @@ class Store:
             result = update.function(transaction)
             if inspect.iscoroutine(result):
                 result.close()
-                raise TypeError("a function given to the store must not be async")  # noqa: TRY301  # one place undoes and tells
+                raise TypeError("a function given to the store must not be async")  # noqa: TRY301  # rolled back below
             changes = transaction.changes
             if not changes.changes:
                 batch.answer(update, result)
@@ -297,7 +297,7 @@ class Store:
             data = changes.SerializeToString()
             size_bytes = FRAME_BYTES + len(data)
             if size_bytes > TRANSACTION_BYTES:
-                raise TransactionTooLarge(size_bytes, TRANSACTION_BYTES)  # noqa: TRY301  # one place undoes and tells
+                raise TransactionTooLarge(size_bytes, TRANSACTION_BYTES)  # noqa: TRY301  # rolled back below
         except Exception as error:
             transaction.roll_back()
             batch.answer(update, None, error)
@@ -362,7 +362,7 @@ class Store:
             else:
                 return
 
-    # ---- the engine's state machine --------------------------------------------------------------
+    # ---- the engine's state machine ------------------------------------------------------------------
 
     def apply(self, index: int, term: int, data: bytes) -> tuple[TransactionError | None, ...]:
         """Applies a log entry. Returns each transaction's error, or None where it succeeded."""
@@ -370,12 +370,12 @@ class Store:
         outcomes: list[TransactionError | None] = []
         events: list[Event] = []
         for changes in decode_entry(self._reassembler.add(data, self._index)):
-            made = apply_transaction(self._state, changes, index)
-            if isinstance(made, TransactionError):
-                outcomes.append(made)
+            outcome = apply_transaction(self._state, changes, index)
+            if isinstance(outcome, TransactionError):
+                outcomes.append(outcome)
             else:
                 outcomes.append(None)
-                events += made
+                events += outcome
         self._index = index
         self._feed.publish(events)
         return tuple(outcomes)

@@ -25,7 +25,7 @@ class StoreReader(Protocol):
 
 
 class Table:
-    """The objects of one kind, by id and by each index."""
+    """The objects of one kind, by ID and by each index."""
 
     def __init__(self, kind: AnyKind) -> None:
         self.kind = kind

@@ -227,10 +227,10 @@ class Transaction(PendingState):
     def _record_create(self, item: StoreObject) -> None:
         kind = type(item)
         self._check_unique(kind, item)
-        fresh = copy_of(item)
-        fresh.meta.Clear()
-        fresh.meta.created_at_unix_ms = self.now_unix_ms
-        self._put(kind, fresh, CHANGE_ACTION_CREATE, base_version=0)
+        new = copy_of(item)
+        new.meta.Clear()
+        new.meta.created_at_unix_ms = self.now_unix_ms
+        self._put(kind, new, CHANGE_ACTION_CREATE, base_version=0)
 
     def _record_update(self, current: StoreObject, item: StoreObject, created_at_unix_ms: int = 0) -> None:
         kind = type(item)
@@ -240,21 +240,21 @@ class Transaction(PendingState):
         if base_version != current.meta.version_index:
             raise VersionConflict(label(kind), item.id)
         self._check_unique(kind, item)
-        fresh = copy_of(item)
-        fresh.meta.CopyFrom(current.meta)
-        fresh.meta.created_at_unix_ms = created_at_unix_ms or current.meta.created_at_unix_ms
-        self._put(kind, fresh, CHANGE_ACTION_UPDATE, base_version=base_version)
+        new = copy_of(item)
+        new.meta.CopyFrom(current.meta)
+        new.meta.created_at_unix_ms = created_at_unix_ms or current.meta.created_at_unix_ms
+        self._put(kind, new, CHANGE_ACTION_UPDATE, base_version=base_version)
 
     def _record_delete(self, kind: AnyKind, object_id: str) -> None:
         self.changes.changes.add(action=CHANGE_ACTION_DELETE, kind=SCHEMA[kind].number, id=object_id)
 
-    def _put(self, kind: AnyKind, fresh: StoreObject, action: ChangeAction.ValueType, *, base_version: int) -> None:
-        fresh.meta.updated_at_unix_ms = self.now_unix_ms
-        fresh.meta.version_index = base_version
+    def _put(self, kind: AnyKind, new: StoreObject, action: ChangeAction.ValueType, *, base_version: int) -> None:
+        new.meta.updated_at_unix_ms = self.now_unix_ms
+        new.meta.version_index = base_version
         change: StoreChange = self.changes.changes.add(action=action)
-        wrap(fresh, change.object)
-        fresh.meta.version_index = PENDING_VERSION
-        self._undo.append(self.set(kind, fresh.id, fresh))
+        wrap(new, change.object)
+        new.meta.version_index = PENDING_VERSION
+        self._undo.append(self.set(kind, new.id, new))
 
     def _check_unique(self, kind: type[T], item: T) -> None:
         schema = SCHEMA[kind]

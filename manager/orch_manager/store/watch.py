@@ -105,7 +105,7 @@ class ChangeSignal:
         self.closed = False
 
     def take(self) -> frozenset[Kind]:
-        """The kinds that changed since the last call."""
+        """Returns the kinds that changed since the last call."""
         changed = frozenset(self._changed)
         self._changed.clear()
         self._wake.clear()

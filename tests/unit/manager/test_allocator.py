@@ -64,10 +64,10 @@ def test_chosen_subnets_never_overlap(lengths: list[int]) -> None:
     """Subnets of any sizes cut from one pool are disjoint and inside it."""
     used: list[ipaddress.IPv4Network] = []
     for length in lengths:
-        fresh = choose_subnet(["10.8.0.0/16"], length, used)
-        assert fresh.subnet_of(ipaddress.IPv4Network("10.8.0.0/16"))
-        assert not any(fresh.overlaps(other) for other in used)
-        used.append(fresh)
+        new = choose_subnet(["10.8.0.0/16"], length, used)
+        assert new.subnet_of(ipaddress.IPv4Network("10.8.0.0/16"))
+        assert not any(new.overlaps(other) for other in used)
+        used.append(new)
 
 
 def test_a_subnet_avoids_the_hosts_own_addresses_and_an_empty_pool_says_so() -> None:
@@ -82,17 +82,17 @@ def test_a_subnet_avoids_the_hosts_own_addresses_and_an_empty_pool_says_so() -> 
 def test_an_ingress_port_has_one_owner_and_dynamic_ones_differ() -> None:
     """A second service is refused the port by name of the owner; dynamic ports are kept and never given twice."""
     book = PortAllocations()
-    ports, why = book.allocate("one", [PortConfig(target_port=80, published_port=80, mode=_INGRESS)], [])
+    ports, reason = book.allocate("one", [PortConfig(target_port=80, published_port=80, mode=_INGRESS)], [])
     assert [port.published_port for port in ports] == [80]
-    assert not why
-    _, why = book.allocate("two", [PortConfig(target_port=80, published_port=80, mode=_INGRESS)], [])
-    assert why == "port 80/tcp is published by service one"
-    wish = [PortConfig(target_port=81, mode=_INGRESS), PortConfig(target_port=82, mode=_INGRESS)]
-    first, _ = book.allocate("three", wish, [])
-    second, _ = book.allocate("four", wish, [])
+    assert not reason
+    _, reason = book.allocate("two", [PortConfig(target_port=80, published_port=80, mode=_INGRESS)], [])
+    assert reason == "port 80/tcp is published by service one"
+    requested = [PortConfig(target_port=81, mode=_INGRESS), PortConfig(target_port=82, mode=_INGRESS)]
+    first, _ = book.allocate("three", requested, [])
+    second, _ = book.allocate("four", requested, [])
     numbers = [port.published_port for port in (*first, *second)]
     assert numbers == [30000, 30001, 30002, 30003]
-    again, _ = book.allocate("three", wish, first)
+    again, _ = book.allocate("three", requested, first)
     assert [port.published_port for port in again] == numbers[:2]
     book.release("one")
     assert not book.allocate("two", [PortConfig(target_port=80, published_port=80, mode=_INGRESS)], [])[1]
@@ -105,10 +105,10 @@ def test_a_port_of_the_mesh_is_taken_on_every_node() -> None:
     assert book.allocate("one", [host], []) == ([host], "")
     assert book.allocate("two", [host], []) == ([host], "")
     assert book.allocate("three", [ingress], [])[1] == "port 80/tcp is published by service one"
-    wish = PortConfig(target_port=80, mode=_HOST)
-    first, second = (book.allocate(name, [wish, wish], [])[0] for name in ("four", "five"))
+    requested = PortConfig(target_port=80, mode=_HOST)
+    first, second = (book.allocate(name, [requested, requested], [])[0] for name in ("four", "five"))
     assert len({port.published_port for port in (*first, *second)}) == 4, "dynamic ones are nobody else's in any mode"
-    assert book.allocate("four", [wish, wish], first)[0] == first
+    assert book.allocate("four", [requested, requested], first)[0] == first
 
 
 def test_an_interface_may_have_any_address() -> None:

@@ -20,12 +20,12 @@ def entry(caller: Caller, subject: str, *, denied: bool = False) -> audit.AuditE
     return audit.entry_for("Control/Create", caller, subject, PermissionDenied("no") if denied else None)
 
 
-def open_log(folder: Path, now_ms: int = 1000, file_bytes: int = 100_000) -> AuditLog:
-    return AuditLog(AuditFiles(folder, file_bytes=file_bytes), "manager1", lambda: now_ms)
+def open_log(directory: Path, now_ms: int = 1000, file_bytes: int = 100_000) -> AuditLog:
+    return AuditLog(AuditFiles(directory, file_bytes=file_bytes), "manager1", lambda: now_ms)
 
 
-def stored(folder: Path, after: int = 0) -> list[AuditRecord]:
-    files = AuditFiles(folder)
+def stored(directory: Path, after: int = 0) -> list[AuditRecord]:
+    files = AuditFiles(directory)
     return files.read(after, files.last_sequence)
 
 
@@ -37,10 +37,10 @@ def test_a_flood_erases_only_its_own_category(tmp_path: Path) -> None:
     for number in range(50):
         log.record(entry(DAVE, str(number), denied=True))
     records = stored(tmp_path)
-    assert [each.object for each in (*records[:2], records[-1])] == ["allowed", "denied", "49"]
+    assert [item.object for item in (*records[:2], records[-1])] == ["allowed", "denied", "49"]
     found = [path.stat() for path in tmp_path.iterdir()]
     assert len(found) == defaults.AUDIT_FILES + 2
-    assert all(each.st_size <= 600 and each.st_mode & 0o777 == 0o600 for each in found)
+    assert all(item.st_size <= 600 and item.st_mode & 0o777 == 0o600 for item in found)
     for index, record in enumerate(records):
         assert stored(tmp_path, record.sequence) == records[index + 1 :]
 

@@ -24,15 +24,15 @@ HOST = "registry.example"
 @pytest.fixture
 def state() -> State:
     """A manager, a worker, and a login."""
-    made = State()
-    made.put(Node(id="boss", role=NodeRole.NODE_ROLE_MANAGER))
-    made.put(Node(id="hand", role=NodeRole.NODE_ROLE_WORKER))
+    created = State()
+    created.put(Node(id="boss", role=NodeRole.NODE_ROLE_MANAGER))
+    created.put(Node(id="hand", role=NodeRole.NODE_ROLE_WORKER))
     secret = Secret(id="login")
     secret.spec.annotations.name = login_name(HOST)
     secret.spec.registry = HOST
     secret.spec.data = RegistryLogin(registry=HOST, username="ann", password="pw").SerializeToString()
-    made.put(secret)
-    return made
+    created.put(secret)
+    return created
 
 
 def asked(state: State, grants: NodeGrants, node_id: str, *, by: str = "", image: str = "base:1") -> str:

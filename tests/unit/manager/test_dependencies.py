@@ -22,18 +22,18 @@ COMPLETED = DependencyCondition.DEPENDENCY_CONDITION_COMPLETED_SUCCESSFULLY
 
 
 def service(name: str, replicas: int = 1, *dependencies: Dependency) -> Service:
-    made = Service(id=name, spec_version=2)
-    made.spec.annotations.name = name
-    made.spec.mode.replicated.replicas = replicas
-    made.spec.depends_on.extend(dependencies)
-    return made
+    created = Service(id=name, spec_version=2)
+    created.spec.annotations.name = name
+    created.spec.mode.replicated.replicas = replicas
+    created.spec.depends_on.extend(dependencies)
+    return created
 
 
 def task(slot: int, state: int, *, version: int = 2, desired: int = task_states.RUNNING, started: int = 0) -> Task:
-    made = Task(id=f"{slot}-{state}", slot=slot, spec_version=version)
-    made.status.state, made.desired_state = state, desired  # type: ignore[assignment]  # enums' numbers
-    made.status.container.started_at_unix_ms = started
-    return made
+    created = Task(id=f"{slot}-{state}", slot=slot, spec_version=version)
+    created.status.state, created.desired_state = state, desired  # type: ignore[assignment]  # enums' numbers
+    created.status.container.started_at_unix_ms = started
+    return created
 
 
 def on(condition: DependencyCondition.ValueType, *, required: bool = True) -> Dependency:
@@ -109,9 +109,9 @@ def test_an_update_that_was_taken_back_holds_up_what_was_deployed_with_it() -> N
     db, web = service("db"), service("web", 1, on(HEALTHY))
     start_waiting(web, 10)
     db.update_status.state = UpdateState.UPDATE_STATE_ROLLBACK_COMPLETED
-    for rolled_back_ms, why in ((20, "waits for db, whose update failed"), (5, "")):
+    for rolled_back_ms, reason in ((20, "waits for db, whose update failed"), (5, "")):
         db.update_status.started_at_unix_ms = rolled_back_ms
-        assert waiting_reason(web, lambda _name: (db, [task(1, task_states.RUNNING)])) == why
+        assert waiting_reason(web, lambda _name: (db, [task(1, task_states.RUNNING)])) == reason
 
 
 def test_a_paused_node_holds_up_nobody_who_waits_for_a_global_service() -> None:
@@ -134,38 +134,46 @@ def test_while_it_waits_a_service_gets_no_further_tasks_but_those_that_it_has_ar
     assert waiting.waits_for
     assert not slots.decide(ServiceContext(waiting, [], {}, 0)).actions
     failed = task(1, task_states.FAILED, version=1)
-    made = [each for each in slots.decide(ServiceContext(waiting, [failed], {}, 0)).actions if isinstance(each, Create)]
-    assert [each.slot for each in made] == [1]
+    created = [
+        action
+        for action in slots.decide(ServiceContext(waiting, [failed], {}, 0)).actions
+        if isinstance(action, Create)
+    ]
+    assert [item.slot for item in created] == [1]
     waiting.waits_for = ""
     assert len(slots.decide(ServiceContext(waiting, [], {}, 0)).actions) == 2
 
 
 def test_while_a_new_version_waits_the_one_before_is_in_force() -> None:
     """Its tasks are not outdated, and what fails of them is replaced by the same, after the usual delay."""
-    present = service("web", 2, on(HEALTHY))
+    current = service("web", 2, on(HEALTHY))
     changed = ServiceSpec()
-    changed.CopyFrom(present.spec)
+    changed.CopyFrom(current.spec)
     changed.task.container.image = "web:2"
-    waiting, _ = with_new_spec(present, changed, 1)
+    waiting, _ = with_new_spec(current, changed, 1)
     assert waiting.waits_for
-    assert slots.effective_version(waiting) == (present.spec, present.spec_version)
-    soup = [task(1, task_states.RUNNING), task(2, task_states.FAILED)]
-    made = [each for each in slots.decide(ServiceContext(waiting, soup, {}, 0)).actions if isinstance(each, Create)]
-    assert [(each.slot, each.desired_state) for each in made] == [(2, task_states.READY)]
-    back, _ = with_new_spec(waiting, present.spec, 2)
+    assert slots.effective_version(waiting) == (current.spec, current.spec_version)
+    arbitrary_tasks = [task(1, task_states.RUNNING), task(2, task_states.FAILED)]
+    created = [
+        action
+        for action in slots.decide(ServiceContext(waiting, arbitrary_tasks, {}, 0)).actions
+        if isinstance(action, Create)
+    ]
+    assert [(item.slot, item.desired_state) for item in created] == [(2, task_states.READY)]
+    back, _ = with_new_spec(waiting, current.spec, 2)
     assert not back.waits_for, "what runs is what is wanted"
 
 
 def test_a_new_version_waits_and_a_scale_does_not() -> None:
     """What makes no new tasks of the present ones needs no dependency."""
-    present = service("web", 1, on(HEALTHY))
+    current = service("web", 1, on(HEALTHY))
     scaled, changed = ServiceSpec(), ServiceSpec()
     for spec in (scaled, changed):
-        spec.CopyFrom(present.spec)
+        spec.CopyFrom(current.spec)
     scaled.mode.replicated.replicas = 3
     changed.task.container.image = "web:2"
-    assert with_new_spec(present, scaled, 0)[0].waits_for == ""
-    assert with_new_spec(present, changed, 0)[0].waits_for != ""
+    assert with_new_spec(current, scaled, 0)[0].waits_for == ""
+    assert with_new_spec(current, changed, 0)[0].waits_for != ""
 
 
 def test_an_update_of_a_program_that_ends_is_completed() -> None:
@@ -182,6 +190,6 @@ def test_an_update_of_a_program_that_ends_is_completed() -> None:
 def test_dependencies_are_deployed_first() -> None:
     """The order is by name where nothing else is said; ``restart: true`` needs to know who gets new tasks."""
     specs = [service("a", 1, Dependency(service="c")), service("b"), service("c", 1, Dependency(service="b"))]
-    assert [each.annotations.name for each in in_dependency_order([one.spec for one in specs])] == ["b", "c", "a"]
+    assert [each.annotations.name for each in in_dependency_order([item.spec for item in specs])] == ["b", "c", "a"]
     assert restarts_with([Dependency(service="c", restart=True)], {"c"})
     assert not restarts_with([Dependency(service="c")], {"c"})

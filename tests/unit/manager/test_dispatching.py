@@ -112,11 +112,11 @@ def test_published_services_are_known_everywhere() -> None:
     node.mark_everything()
     services = {item for item in told(node.changes()) if item[1] == "service"}
     assert services == {(1, "service", "web"), (1, "service", "db")}
-    described = book.get("web")
-    assert described is not None
-    assert described.ingress_network_id == "front"
-    assert [each.address for each in described.networks[0].endpoints] == ["10.0.0.5"]
-    assert list(described.networks[0].aliases) == ["web", "also"]
+    description = book.get("web")
+    assert description is not None
+    assert description.ingress_network_id == "front"
+    assert [endpoint.address for endpoint in description.networks[0].endpoints] == ["10.0.0.5"]
+    assert list(description.networks[0].aliases) == ["web", "also"]
 
 
 def test_only_tasks_that_run_and_are_wanted_get_traffic() -> None:
@@ -129,9 +129,9 @@ def test_only_tasks_that_run_and_are_wanted_get_traffic() -> None:
         task = running("web", "front", "a")
         task.status.state, task.desired_state = state_now, desired
         state.put(task)
-        described = EndpointCache(state).get("web")
-        assert described is not None
-        assert not described.networks[0].endpoints
+        description = EndpointCache(state).get("web")
+        assert description is not None
+        assert not description.networks[0].endpoints
 
 
 def test_every_node_has_the_network_of_a_published_port() -> None:
@@ -164,18 +164,18 @@ def test_a_port_leads_to_the_network_where_the_tasks_are() -> None:
     service = Service.FromString(before_update.SerializeToString())
     service.endpoint.ports.add(target_port=80, published_port=8080)
     service.spec.task.ClearField("networks")
-    for each in ("new", "front"):
-        service.spec.task.networks.add(target=each)
+    for item in ("new", "front"):
+        service.spec.task.networks.add(target=item)
     state.put(service)
-    described = EndpointCache(state).get("web")
-    assert described is not None
-    assert described.ingress_network_id == "front"
+    description = EndpointCache(state).get("web")
+    assert description is not None
+    assert description.ingress_network_id == "front"
     replaced = running("web", "front", "a")
     replaced.networks.add(network_id="new", addresses=["10.0.9.5/24"])
     state.put(replaced)
-    described = EndpointCache(state).get("web")
-    assert described is not None
-    assert described.ingress_network_id == "new"
+    description = EndpointCache(state).get("web")
+    assert description is not None
+    assert description.ingress_network_id == "new"
 
 
 def test_ways_lead_to_all_tasks_on_nodes_that_are_up() -> None:
@@ -193,10 +193,10 @@ def test_ways_lead_to_all_tasks_on_nodes_that_are_up() -> None:
         node.status.state = node_state
         node.description.data_path_address = "192.0.2.1"
         state.put(node)
-        described = EndpointCache(state).get("web")
-        assert described is not None
-        assert [each.data_path_address for each in described.networks[0].silent] == expected
-        assert not described.mesh_addresses
+        description = EndpointCache(state).get("web")
+        assert description is not None
+        assert [item.data_path_address for item in description.networks[0].silent] == expected
+        assert not description.mesh_addresses
 
 
 def test_a_service_is_known_in_a_network_that_it_has_left_until_its_last_task_there_ends() -> None:
@@ -215,19 +215,19 @@ def test_a_service_is_known_in_a_network_that_it_has_left_until_its_last_task_th
     for state_now, ingress in ((task_states.STARTING, "front"), (task_states.RUNNING, "side")):
         replacement.status.state = state_now
         state.put(replacement)
-        described = EndpointCache(state).get("web")
-        assert described is not None
-        assert described.ingress_network_id == ingress
-        side, front = described.networks
+        description = EndpointCache(state).get("web")
+        assert description is not None
+        assert description.ingress_network_id == ingress
+        side, front = description.networks
         assert (side.network_id, front.network_id) == ("side", "front")
         assert [endpoint.task_id for endpoint in front.endpoints] == ["web-1"]
         assert (front.virtual_ip, list(front.aliases)) == ("", ["web"])
     old = running("web", "front", "a")
     old.status.state = task_states.SHUTDOWN
     state.put(old)
-    described = EndpointCache(state).get("web")
-    assert described is not None
-    assert [on.network_id for on in described.networks] == ["side"]
+    description = EndpointCache(state).get("web")
+    assert description is not None
+    assert [on_network.network_id for on_network in description.networks] == ["side"]
 
 
 def test_large_sets_come_in_parts() -> None:
@@ -307,24 +307,24 @@ def test_a_task_on_a_node_that_is_down_gets_no_traffic() -> None:
     node = Node(id="a")
     node.status.state = NodeState.NODE_STATE_DOWN
     state.put(node)
-    described = EndpointCache(state).get("web")
-    assert described is not None
-    assert not described.networks[0].endpoints
+    description = EndpointCache(state).get("web")
+    assert description is not None
+    assert not description.networks[0].endpoints
 
 
 # ---- tasks that an agent made by itself ------------------------------------------------------------
 
 
-def batch_of(*made: tuple[str, str], ended: tuple[str, ...] = ()) -> StatusBatch:
+def batch_of(*created: tuple[str, str], ended: tuple[str, ...] = ()) -> StatusBatch:
     """Replacements (new, old), and the tasks that ended before."""
     batch = StatusBatch()
-    for task_id, replaces in made:
+    for task_id, replaces in created:
         batch.replacements.add(task_id=task_id, replaces=replaces, desired_state=task_states.RUNNING, restart_count=1)
         batch.updates.add(task_id=task_id).status.state = (
             task_states.FAILED if task_id in ended else task_states.RUNNING
         )
     for task_id in ended:
-        if task_id not in [each[0] for each in made]:
+        if task_id not in [item[0] for item in created]:
             batch.updates.add(task_id=task_id).status.state = task_states.FAILED
     return batch
 
@@ -347,12 +347,12 @@ def test_a_task_that_its_node_made_takes_over_slot_and_address() -> None:
     """The old one ended, is wanted no more, and gave its address to the new one, which runs as the node says."""
     transaction = transaction_on(world())
     assert taken(transaction, batch_of((fresh_id(1), "web-1"), ended=("web-1",))) == statuses.ReportResult()
-    old, made = transaction.get(Task, "web-1"), transaction.get(Task, fresh_id(1))
+    old, created = transaction.get(Task, "web-1"), transaction.get(Task, fresh_id(1))
     assert old is not None
-    assert made is not None
+    assert created is not None
     assert (old.status.state, old.desired_state) == (task_states.FAILED, task_states.SHUTDOWN)
-    assert (made.status.state, made.desired_state, made.slot) == (task_states.RUNNING, task_states.RUNNING, 1)
-    assert (made.networks, made.replaces, made.restart_count) == (old.networks, "web-1", 1)
+    assert (created.status.state, created.desired_state, created.slot) == (task_states.RUNNING, task_states.RUNNING, 1)
+    assert (created.networks, created.replaces, created.restart_count) == (old.networks, "web-1", 1)
     written = [change.object.task.id for change in transaction.changes.changes]
     assert written.index("web-1") < written.index(fresh_id(1)), "the address is free before it is taken"
 
@@ -379,7 +379,7 @@ def test_what_a_node_made_is_refused_when_it_is_not_its_to_make() -> None:
     def refused(batch: StatusBatch, state: State, node_id: str = "a") -> str:
         transaction = transaction_on(state)
         outcome = taken(transaction, batch, node_id)
-        assert outcome.refused == [one.task_id for one in batch.replacements]
+        assert outcome.refused == [item.task_id for item in batch.replacements]
         return next(iter(outcome.dropped))
 
     batch = batch_of((fresh_id(1), "web-1"), ended=("web-1",))
@@ -433,8 +433,8 @@ def test_a_replacement_of_the_leader_that_does_not_run_yet_gives_way() -> None:
     state.put(rival)
     transaction = transaction_on(state)
     assert taken(transaction, batch_of((fresh_id(1), "web-1"), ended=("web-1",))).refused == []
-    wanted = [task.id for task in transaction.find(Task, service_id="web") if task_states.should_run(task)]
-    assert wanted == [fresh_id(1)]
+    desired = [task.id for task in transaction.find(Task, service_id="web") if task_states.should_run(task)]
+    assert desired == [fresh_id(1)]
 
 
 def test_a_data_path_address_belongs_to_the_node_that_is_up() -> None:

@@ -9,5 +9,5 @@ from orch_proto.types_pb2 import FAILURE_ACTION_ROLLBACK, UPDATE_ORDER_START_FIR
 def test_enum_values_are_shown_as_in_a_stack_file() -> None:
     """A value has no type prefix, and an unset one is empty."""
     new = UpdateConfig(failure_action=FAILURE_ACTION_ROLLBACK, order=UPDATE_ORDER_START_FIRST)
-    shown = [(change.old_value, change.new_value) for change in field_changes(UpdateConfig(), new)]
-    assert shown == [("", "rollback"), ("", "start-first")]
+    view = [(change.old_value, change.new_value) for change in field_changes(UpdateConfig(), new)]
+    assert view == [("", "rollback"), ("", "start-first")]

@@ -42,7 +42,7 @@ def node(name: str, availability: NodeAvailability.ValueType = ACTIVE, state: in
 
 
 def cluster(*nodes: Node) -> dict[str, Node]:
-    return {each.id: each for each in nodes}
+    return {item.id: item for item in nodes}
 
 
 def task(name: str, node_id: str, *, state: int = 512, desired: int = 512, version: int = 1) -> Task:
@@ -54,34 +54,34 @@ def task(name: str, node_id: str, *, state: int = 512, desired: int = 512, versi
 
 
 def created(decisions: Decisions) -> list[tuple[object, int]]:
-    return [(each.slot, each.desired_state) for each in decisions.actions if isinstance(each, Create)]
+    return [(action.slot, action.desired_state) for action in decisions.actions if isinstance(action, Create)]
 
 
 def shut_down(decisions: Decisions) -> list[tuple[str, str]]:
-    return [(each.task.id, each.reason) for each in decisions.actions if isinstance(each, SetDesired)]
+    return [(action.task.id, action.reason) for action in decisions.actions if isinstance(action, SetDesired)]
 
 
-def carry_out(wanted: Service, soup: list[Task], where: dict[str, Node], now_ms: int) -> list[Task]:
+def carry_out(desired: Service, arbitrary_tasks: list[Task], where: dict[str, Node], now_ms: int) -> list[Task]:
     """One round of decisions, and nodes that do at once what is wanted if they are up."""
-    present = {each.id: each for each in soup}
-    for action in slots.decide(ServiceContext(wanted, soup, where, now_ms)).actions:
+    current = {item.id: item for item in arbitrary_tasks}
+    for action in slots.decide(ServiceContext(desired, arbitrary_tasks, where, now_ms)).actions:
         if isinstance(action, SetDesired):
-            assert action.desired_state > present[action.task.id].desired_state, "desired state only grows"
-            present[action.task.id].desired_state = action.desired_state
+            assert action.desired_state > current[action.task.id].desired_state, "desired state only grows"
+            current[action.task.id].desired_state = action.desired_state
         elif isinstance(action, Create):
             assert isinstance(action.slot, str)
-            name = f"new{len(present)}-{now_ms}"
-            made = task(name, action.slot, state=0, desired=action.desired_state, version=wanted.spec_version)
+            name = f"new{len(current)}-{now_ms}"
+            made = task(name, action.slot, state=0, desired=action.desired_state, version=desired.spec_version)
             made.not_before_unix_ms, made.meta.created_at_unix_ms = action.not_before_ms, now_ms
-            present[name] = made
-    for each in present.values():
-        if not task_states.node_is_up(where.get(each.node_id)) or task_states.is_terminal(each):
+            current[name] = made
+    for item in current.values():
+        if not task_states.node_is_up(where.get(item.node_id)) or task_states.is_terminal(item):
             continue
-        if each.desired_state == task_states.RUNNING:
-            each.status.state = task_states.RUNNING
-        elif each.desired_state > task_states.RUNNING:
-            each.status.state = task_states.SHUTDOWN
-    return [each for each in present.values() if each.desired_state != task_states.REMOVE]
+        if item.desired_state == task_states.RUNNING:
+            item.status.state = task_states.RUNNING
+        elif item.desired_state > task_states.RUNNING:
+            item.status.state = task_states.SHUTDOWN
+    return [item for item in current.values() if item.desired_state != task_states.REMOVE]
 
 
 _NODES = ("a", "b", "paused", "drained", "down", "gone")
@@ -107,17 +107,17 @@ def test_each_node_has_one_task_from_any_soup(soup: list[tuple[str, int, int, in
         node("drained", DRAIN),
         node("down", state=NodeState.NODE_STATE_DOWN),
     )
-    wanted = service()
-    present = [
+    requested = service()
+    current = [
         task(f"t{number}", node_id, state=state, desired=desired, version=version)
         for number, (node_id, state, desired, version) in enumerate(soup)
     ]
     for round_number in range(6):
-        present = carry_out(wanted, present, where, NOW_MS + round_number * 120_000)
-    live = Counter(each.node_id for each in present if task_states.should_run(each))
+        current = carry_out(requested, current, where, NOW_MS + round_number * 120_000)
+    live = Counter(item.node_id for item in current if task_states.should_run(item))
     assert {name: count for name, count in live.items() if name != "paused"} == {"a": 1, "b": 1}
     assert live["paused"] <= 1
-    assert not slots.decide(ServiceContext(wanted, present, where, NOW_MS + 10_000_000)).actions
+    assert not slots.decide(ServiceContext(requested, current, where, NOW_MS + 10_000_000)).actions
 
 
 def test_a_new_node_gets_a_task_and_a_drained_one_loses_its() -> None:
@@ -143,8 +143,8 @@ def test_a_node_whose_old_task_still_stops_gets_the_new_one_after_it() -> None:
 def test_tighter_constraints_take_tasks_away() -> None:
     """A node that does not meet the service's constraints any more loses its task, and gets no other."""
     where = cluster(node("a"), node("b"))
-    wanted = service("node.hostname == b-host")
-    decisions = slots.decide(ServiceContext(wanted, [task("x", "a"), task("y", "b")], where, NOW_MS))
+    desired = service("node.hostname == b-host")
+    decisions = slots.decide(ServiceContext(desired, [task("x", "a"), task("y", "b")], where, NOW_MS))
     assert created(decisions) == []
     assert [name for name, _ in shut_down(decisions)] == ["x"]
 
@@ -152,26 +152,26 @@ def test_tighter_constraints_take_tasks_away() -> None:
 def test_a_task_that_completed_stays_done_if_its_policy_says_so() -> None:
     """With the condition on-failure a node whose task did its work is done; with any it is replaced."""
     done = task("done", "a", state=task_states.COMPLETE, desired=task_states.SHUTDOWN)
-    wanted = service()
-    assert created(slots.decide(ServiceContext(wanted, [done], cluster(node("a")), NOW_MS))) == [
+    desired = service()
+    assert created(slots.decide(ServiceContext(desired, [done], cluster(node("a")), NOW_MS))) == [
         ("a", task_states.RUNNING)
     ]
-    wanted.spec.task.restart.condition = 2  # type: ignore[assignment]  # on-failure
-    assert created(slots.decide(ServiceContext(wanted, [done], cluster(node("a")), NOW_MS))) == []
+    desired.spec.task.restart.condition = 2  # type: ignore[assignment]  # on-failure
+    assert created(slots.decide(ServiceContext(desired, [done], cluster(node("a")), NOW_MS))) == []
 
 
 def test_an_update_goes_from_node_to_node_and_leaves_paused_ones_alone() -> None:
     """One node at a time by default; a paused node keeps what it runs, and the update completes without it."""
     where = cluster(node("a"), node("b"), node("c", PAUSE))
-    wanted = service(version=2)
-    wanted.update_status.state = UpdateState.UPDATE_STATE_UPDATING
-    wanted.update_status.started_at_unix_ms = NOW_MS - 1000
-    soup = [task(name, name) for name in where]
-    decisions, change = rolling_update.decide(ServiceContext(wanted, soup, where, NOW_MS))
+    desired = service(version=2)
+    desired.update_status.state = UpdateState.UPDATE_STATE_UPDATING
+    desired.update_status.started_at_unix_ms = NOW_MS - 1000
+    arbitrary_tasks = [task(name, name) for name in where]
+    decisions, change = rolling_update.decide(ServiceContext(desired, arbitrary_tasks, where, NOW_MS))
     assert change is None
     assert created(decisions) == [("a", task_states.READY)]
-    fresh = [task("a2", "a", version=2), task("b2", "b", version=2), task("c", "c")]
-    _, change = rolling_update.decide(ServiceContext(wanted, fresh, where, NOW_MS + 60_000))
+    new = [task("a2", "a", version=2), task("b2", "b", version=2), task("c", "c")]
+    _, change = rolling_update.decide(ServiceContext(desired, new, where, NOW_MS + 60_000))
     assert change is not None
     assert change.state == UpdateState.UPDATE_STATE_COMPLETED
 
@@ -197,40 +197,42 @@ def test_a_node_that_takes_no_tasks_gets_no_replacement() -> None:
 
 def test_what_the_policy_has_given_up_stays_so() -> None:
     """The attempts of a window count at the time of the last failure: no later event starts the task again."""
-    wanted = service()
-    policy = wanted.spec.task.restart
+    desired = service()
+    policy = desired.spec.task.restart
     policy.max_attempts, policy.window_ms = 2, 60_000
-    soup = []
+    arbitrary_tasks = []
     for number in range(3):
         failed = task(f"t{number}", "a", state=task_states.FAILED, desired=task_states.SHUTDOWN)
         failed.meta.created_at_unix_ms = NOW_MS - 30_000 + number * 6000
         failed.status.timestamp_unix_ms = failed.meta.created_at_unix_ms + 1000
         failed.restart_count = number
-        soup.append(failed)
+        arbitrary_tasks.append(failed)
     for later_ms in (0, 600_000):
-        assert not slots.decide(ServiceContext(wanted, soup, cluster(node("a")), NOW_MS + later_ms)).actions
+        assert not slots.decide(ServiceContext(desired, arbitrary_tasks, cluster(node("a")), NOW_MS + later_ms)).actions
 
 
 def test_an_update_is_not_over_while_a_node_with_the_old_version_is_away() -> None:
     """Within the grace its task stands; it changes when the node is back, still as a part of the update."""
     away = node("b", state=NodeState.NODE_STATE_DOWN)
     away.status.since_unix_ms = NOW_MS
-    wanted = service(version=2)
-    wanted.spec.task.disconnect_grace_ms = 3_600_000
-    wanted.update_status.state = UpdateState.UPDATE_STATE_UPDATING
+    desired = service(version=2)
+    desired.spec.task.disconnect_grace_ms = 3_600_000
+    desired.update_status.state = UpdateState.UPDATE_STATE_UPDATING
     _, change = rolling_update.decide(
-        ServiceContext(wanted, [task("a2", "a", version=2), task("b1", "b")], cluster(node("a"), away), NOW_MS + 60_000)
+        ServiceContext(
+            desired, [task("a2", "a", version=2), task("b1", "b")], cluster(node("a"), away), NOW_MS + 60_000
+        )
     )
     assert change is None
 
 
 def test_a_failed_update_names_the_node() -> None:
     """The status says where it went wrong."""
-    wanted = service(version=2)
-    wanted.update_status.state = UpdateState.UPDATE_STATE_UPDATING
+    desired = service(version=2)
+    desired.update_status.state = UpdateState.UPDATE_STATE_UPDATING
     broken = task("a2", "a", version=2, state=task_states.FAILED)
     broken.status.timestamp_unix_ms = NOW_MS
-    _, change = rolling_update.decide(ServiceContext(wanted, [broken], cluster(node("a")), NOW_MS))
+    _, change = rolling_update.decide(ServiceContext(desired, [broken], cluster(node("a")), NOW_MS))
     assert change is not None
     assert change.message == "update paused: 1 of 1 tasks failed, the first on node a-host"
 
@@ -241,12 +243,12 @@ def test_the_scheduler_places_a_task_on_its_own_node_or_says_why_not() -> None:
     for name in ("a", "b"):
         nodes.put_node(node(name))
     waiting = [task(f"t-{name}", name, state=task_states.PENDING) for name in ("a", "b")]
-    for each in waiting:
-        each.endpoint.ports.append(
+    for item in waiting:
+        item.endpoint.ports.append(
             PortConfig(protocol=1, target_port=80, published_port=80, mode=PublishMode.PUBLISH_MODE_HOST)
         )
-        nodes.put_task(each, NOW_MS)
-    assert [each.node_id for each in place(waiting, nodes, NOW_MS).placements] == ["a", "b"]
+        nodes.put_task(item, NOW_MS)
+    assert [placement.node_id for placement in place(waiting, nodes, NOW_MS).placements] == ["a", "b"]
     (refused,) = place([task("second", "a", state=task_states.PENDING)], nodes, NOW_MS).placements
     assert refused.node_id == "a"
     again = task("third", "a", state=task_states.PENDING)

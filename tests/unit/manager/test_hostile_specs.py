@@ -78,11 +78,11 @@ def test_templates_do_not_depend_on_the_call_stack() -> None:
 
 def test_a_huge_host_name_is_not_sent_to_other_nodes() -> None:
     """A few such endpoints would exceed the message that carries the assignments of every stack."""
-    task, there = Task(service_labels={"a": "x" * 10_000}), ServiceOnNetwork()
+    task, entry = Task(service_labels={"a": "x" * 10_000}), ServiceOnNetwork()
     task.spec.container.hostname = "{{.Service.Labels.a}}" * 200
     task.networks.add(network_id="n", addresses=["10.0.0.2/24"])
-    _add_task(task, Node(), {"n": there})
-    size_bytes = there.ByteSize()
+    _add_task(task, Node(), {"n": entry})
+    size_bytes = entry.ByteSize()
     assert 0 < size_bytes < 1000
 
 

@@ -77,8 +77,8 @@ def test_images_that_differ_are_told() -> None:
 def test_what_was_built_is_pinned_with_its_kind_of_machine() -> None:
     """By its id no machine of another kind finds its own image; by a registry's digest it does."""
     built, pulled = image("sha256:built"), image("sha256:pulled", INDEX)
-    for each in (built, pulled):
-        each.platform.architecture = "arm64"
+    for item in (built, pulled):
+        item.platform.architecture = "arm64"
     assert found(built).pins == {"r.example/web:1": Pin("sha256:built", "arm64")}
     assert found(pulled).pins == {"r.example/web:1": Pin(INDEX)}
 

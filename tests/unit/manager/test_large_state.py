@@ -42,7 +42,7 @@ def with_environment(replicas: int, size_bytes: int) -> StackSpec:
 def test_a_report_on_many_large_tasks_is_committed(tmp_path: Path) -> None:
     """After a reboot a node reports all its tasks at once, and gets their replacements."""
 
-    async def story(manager: ManagerProcess) -> None:
+    async def scenario(manager: ManagerProcess) -> None:
         async with attached(manager) as agent, asyncio.timeout(50):
             await agent.control.ApplyStack(ApplyStackRequest(spec=with_environment(16, 120_000)))
             before = {task.id for task in await agent.until(16)}
@@ -52,13 +52,13 @@ def test_a_report_on_many_large_tasks_is_committed(tmp_path: Path) -> None:
                 await agent.told.wait()
             assert sum(task.ByteSize() for task in await fetch(agent.control, OBJECT_KIND_TASK)) < 120_000
 
-    with_manager(tmp_path, story)
+    with_manager(tmp_path, scenario)
 
 
 def test_large_stacks_deploy_and_oversized_ones_change_nothing(tmp_path: Path) -> None:
     """Plan and deploy both name the limit. Configs beyond one log entry are stored and listed."""
 
-    async def story(manager: ManagerProcess) -> None:
+    async def scenario(manager: ManagerProcess) -> None:
         async with attached(manager) as agent:
             await agent.control.ApplyStack(ApplyStackRequest(spec=with_configs(6)))
             for spec, limit in ((with_configs(17), "16 MiB"), (with_environment(1, defaults.SPEC_BYTES), "1 MiB")):
@@ -66,15 +66,15 @@ def test_large_stacks_deploy_and_oversized_ones_change_nothing(tmp_path: Path) -
                     with pytest.raises(InvalidArgument, match=f"the limit is {limit}"), rpc_errors():
                         await call(ApplyStackRequest(spec=spec))
             listed = await agent.control.List(ListRequest(kind=OBJECT_KIND_CONFIG))
-            assert [len(each.config.spec.data) for each in listed.objects] == [1_000_000] * 6
+            assert [len(item.config.spec.data) for item in listed.objects] == [1_000_000] * 6
 
-    with_manager(tmp_path, story)
+    with_manager(tmp_path, scenario)
 
 
 def test_a_stack_that_grew_over_many_deploys_is_listed_and_removed(tmp_path: Path) -> None:
     """Its history is trimmed, each service is on exactly one page, and the removal reaches all of them."""
 
-    async def story(manager: ManagerProcess) -> None:
+    async def scenario(manager: ManagerProcess) -> None:
         async with attached(manager) as agent, asyncio.timeout(50):
             template = with_environment(0, 1_000_000).services[0]
             template.ClearField("endpoint")
@@ -94,4 +94,4 @@ def test_a_stack_that_grew_over_many_deploys_is_listed_and_removed(tmp_path: Pat
             while await fetch(agent.control, OBJECT_KIND_STACK):  # noqa: ASYNC110 - polls another process
                 await asyncio.sleep(0.1)
 
-    with_manager(tmp_path, story)
+    with_manager(tmp_path, scenario)

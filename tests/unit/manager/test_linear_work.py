@@ -23,7 +23,7 @@ from orch_proto.types_pb2 import MOUNT_TYPE_VOLUME, PUBLISH_MODE_HOST, PortConfi
 def publishing(first: int, count: int) -> ServiceSpec:
     spec = ServiceSpec()
     spec.annotations.name = f"s{first}"
-    spec.endpoint.ports.extend(PortConfig(target_port=80, published_port=first + each) for each in range(count))
+    spec.endpoint.ports.extend(PortConfig(target_port=80, published_port=first + item) for item in range(count))
     return spec
 
 
@@ -60,7 +60,7 @@ def many_addresses(count: int) -> None:
 
 
 def dynamic_ports(count: int) -> None:
-    ports, _ = PortAllocations().allocate("a", [PortConfig(target_port=each + 1) for each in range(count)], [])
+    ports, _ = PortAllocations().allocate("a", [PortConfig(target_port=item + 1) for item in range(count)], [])
     assert len({port.published_port for port in ports}) == count
 
 
@@ -99,18 +99,18 @@ def test_ports_clash_where_their_addresses_may_overlap() -> None:
     """Wildcards cover their family, and an interface may have any address but those of another interface."""
     covers = {"": "abcdABCD", "0.0.0.0": "abAB", "::": "cdCD", "eth0": "abcd", "eth1": "ABCD"}
     covers |= {"192.0.2.1": "aA", "192.0.2.2": "bB", "2001:db8::1": "cC", "2001:db8::2": "dD"}
-    for one, other in product(covers, repeat=2):
+    for item, other in product(covers, repeat=2):
         index = PortIndex()
-        index.add((one, 1, 80), "a")
-        assert any(index.clashes((other, 1, 80))) == bool(set(covers[one]) & set(covers[other])), (one, other)
+        index.add((item, 1, 80), "a")
+        assert any(index.clashes((other, 1, 80))) == bool(set(covers[item]) & set(covers[other])), (item, other)
         assert not any(index.clashes((other, 2, 80)))
-        index.discard((one, 1, 80), "a")
+        index.discard((item, 1, 80), "a")
         assert not any(index.clashes((other, 1, 80)))
 
 
 def test_a_new_dynamic_port_avoids_those_that_are_kept() -> None:
     """A port added in front of an existing dynamic port does not get the same number."""
     book, old = PortAllocations(), PortConfig(target_port=80)
-    present, _ = book.allocate("a", [old], [])
-    (added, kept), _ = book.allocate("a", [PortConfig(target_port=81), old], present)
-    assert added.published_port != kept.published_port == present[0].published_port
+    current, _ = book.allocate("a", [old], [])
+    (added, retained), _ = book.allocate("a", [PortConfig(target_port=81), old], current)
+    assert added.published_port != retained.published_port == current[0].published_port

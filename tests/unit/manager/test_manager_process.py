@@ -33,12 +33,12 @@ async def attached(manager: ManagerProcess) -> AsyncIterator[WireAgent]:
         await agent.close()
 
 
-def with_manager(folder: Path, story: Callable[[ManagerProcess], Awaitable[None]]) -> None:
+def with_manager(directory: Path, scenario: Callable[[ManagerProcess], Awaitable[None]]) -> None:
     async def run() -> None:
-        manager = ManagerProcess(folder)
+        manager = ManagerProcess(directory)
         await manager.start()
         try:
-            await story(manager)
+            await scenario(manager)
         finally:
             await manager.stop(signal.SIGKILL)
 
@@ -48,7 +48,7 @@ def with_manager(folder: Path, story: Callable[[ManagerProcess], Awaitable[None]
 def test_a_deploy_survives_a_kill_of_the_manager(tmp_path: Path) -> None:
     """After kill -9 the same tasks are assigned in a higher term; a clean stop ends with status 0."""
 
-    async def story(manager: ManagerProcess) -> None:
+    async def scenario(manager: ManagerProcess) -> None:
         async with attached(manager) as agent:
             await agent.control.ApplyStack(control.ApplyStackRequest(spec=web_stack(3)))
             before = {task.id for task in await agent.until(3)}
@@ -62,13 +62,13 @@ def test_a_deploy_survives_a_kill_of_the_manager(tmp_path: Path) -> None:
             assert (again.version, again.applied_index) == (1, 0), "the same stack again changes nothing"
         assert await manager.stop() == 0
 
-    with_manager(tmp_path, story)
+    with_manager(tmp_path, scenario)
 
 
 def test_a_failed_task_is_replaced_and_a_removed_stack_is_gone(tmp_path: Path) -> None:
     """A failure brings another task of the slot; a removal ends with nothing left to assign."""
 
-    async def story(manager: ManagerProcess) -> None:
+    async def scenario(manager: ManagerProcess) -> None:
         async with attached(manager) as agent:
             await agent.control.ApplyStack(control.ApplyStackRequest(spec=web_stack(2)))
             victim = (await agent.until(2))[0]
@@ -84,13 +84,13 @@ def test_a_failed_task_is_replaced_and_a_removed_stack_is_gone(tmp_path: Path) -
             watch.cancel()
             await agent.until(0)
 
-    with_manager(tmp_path, story)
+    with_manager(tmp_path, scenario)
 
 
 def test_refusals_change_nothing_and_say_why(tmp_path: Path) -> None:
     """An unknown image, a taken port, a bad constraint and an unknown name are refused in three parts."""
 
-    async def story(manager: ManagerProcess) -> None:
+    async def scenario(manager: ManagerProcess) -> None:
         async with attached(manager) as agent:
             spec = web_stack(1)
             spec.services[0].task.container.image = "absent:1"
@@ -118,45 +118,45 @@ def test_refusals_change_nothing_and_say_why(tmp_path: Path) -> None:
             with pytest.raises(NotFound, match="no service has this name or ID"), rpc_errors():
                 await agent.control.Get(control.GetRequest(kind=ObjectKind.OBJECT_KIND_SERVICE, reference="nothing"))
             stacks = await agent.control.List(control.ListRequest(kind=ObjectKind.OBJECT_KIND_STACK))
-            assert [each.stack.annotations.name for each in stacks.objects] == ["shop"]
+            assert [item.stack.annotations.name for item in stacks.objects] == ["shop"]
 
-    with_manager(tmp_path, story)
+    with_manager(tmp_path, scenario)
 
 
 def test_a_secret_never_leaves_through_the_control_api(tmp_path: Path) -> None:
     """Its content is in no answer: not in Create, Get, List, Watch, nor in the stack's history."""
 
-    async def story(manager: ManagerProcess) -> None:
+    async def scenario(manager: ManagerProcess) -> None:
         async with attached(manager) as agent:
             spec = web_stack(1)
             spec.secrets.add(data=b"hunter2").annotations.name = "shop_key"
             spec.services[0].task.container.secrets.add(secret_name="shop_key")
-            answers = [await agent.control.ApplyStack(control.ApplyStackRequest(spec=spec))]
+            responses = [await agent.control.ApplyStack(control.ApplyStackRequest(spec=spec))]
             create = control.CreateRequest()
             create.spec.secret.annotations.name = "other"
             create.spec.secret.data = b"hunter2"
-            answers.append(await agent.control.Create(create))
-            answers += [await agent.control.List(control.ListRequest(kind=kind)) for kind in ObjectKind.values()[1:]]
+            responses.append(await agent.control.Create(create))
+            responses += [await agent.control.List(control.ListRequest(kind=kind)) for kind in ObjectKind.values()[1:]]
             watch = agent.control.Watch(control.WatchRequest())
             async for event in watch:
-                answers.append(event)
+                responses.append(event)
                 if event.action == control.WATCH_ACTION_SNAPSHOT_END:
                     break
             watch.cancel()
-            assert not [each for each in answers if b"hunter2" in each.SerializeToString()]
+            assert not [answer for answer in responses if b"hunter2" in answer.SerializeToString()]
             remove = control.RemoveRequest(kind=ObjectKind.OBJECT_KIND_SECRET, reference="shop_key")
             with pytest.raises(FailedPrecondition, match="it is used by service shop_web"), rpc_errors():
                 await agent.control.Remove(remove)
             remove.reference = "other"
             await agent.control.Remove(remove)
 
-    with_manager(tmp_path, story)
+    with_manager(tmp_path, scenario)
 
 
 def test_logs_and_exec_are_piped_through_the_manager(tmp_path: Path) -> None:
     """Lines of all tasks come in order of time; input and output pass both ways; the exit code is the last word."""
 
-    async def story(manager: ManagerProcess) -> None:
+    async def scenario(manager: ManagerProcess) -> None:
         async with attached(manager) as agent:
             await agent.control.ApplyStack(control.ApplyStackRequest(spec=web_stack(2)))
             await agent.until(2)
@@ -177,13 +177,13 @@ def test_logs_and_exec_are_piped_through_the_manager(tmp_path: Path) -> None:
             assert (await call.read()).result.exit_code == 7
             await call.done_writing()
 
-    with_manager(tmp_path, story)
+    with_manager(tmp_path, scenario)
 
 
 def test_following_a_service_goes_on_with_its_later_tasks(tmp_path: Path) -> None:
     """Who follows gets the lines of a replacement, all of them and once, and is let go when the stack is removed."""
 
-    async def story(manager: ManagerProcess) -> None:
+    async def scenario(manager: ManagerProcess) -> None:
         async with attached(manager) as agent:
             await agent.control.ApplyStack(control.ApplyStackRequest(spec=web_stack(1)))
             first = (await agent.until(1))[0].id
@@ -200,13 +200,13 @@ def test_following_a_service_goes_on_with_its_later_tasks(tmp_path: Path) -> Non
             assert len(heard) == 4
             assert heard[2] == heard[3] != first
 
-    with_manager(tmp_path, story)
+    with_manager(tmp_path, scenario)
 
 
 def test_a_second_manager_on_the_same_state_is_refused(tmp_path: Path) -> None:
     """The state folder belongs to one process; the other ends with the status that says a restart does not help."""
 
-    async def story(manager: ManagerProcess) -> None:
+    async def scenario(manager: ManagerProcess) -> None:
         del manager
         other = ["--state-dir", tmp_path / "state", "--run-dir", tmp_path, "--node-id", "x", "--metrics-address", ""]
         command = [sys.executable, "-m", "orch_manager", *map(str, other)]
@@ -215,4 +215,4 @@ def test_a_second_manager_on_the_same_state_is_refused(tmp_path: Path) -> None:
         assert process.returncode == 3
         assert b"another process has it locked" in errors
 
-    with_manager(tmp_path, story)
+    with_manager(tmp_path, scenario)

@@ -77,15 +77,15 @@ def test_a_service_goes_where_its_networks_can_be(cluster: Any) -> None:
     """The scheduler passes over nodes that lack something, and says what."""
     task = Task()
     task.networks.add(needs=required_features(lan()))
-    answers = []
+    responses = []
     for node in cluster.all(Node):
         node.spec.availability = NodeAvailability.NODE_AVAILABILITY_ACTIVE
         node.status.state = NodeState.NODE_STATE_READY
         info = NodeInfo(node)
         assert first_rejection(Requirements.from_task(task), info) == ("policy", "macvlan not allowed")
         info.policy = Policy.of(["macvlan"])
-        answers.append(first_rejection(Requirements.from_task(task), info))
-    assert sorted(answers) == [("", ""), ("network", "kernel has no macvlan")]
+        responses.append(first_rejection(Requirements.from_task(task), info))
+    assert sorted(responses) == [("", ""), ("network", "kernel has no macvlan")]
 
 
 def test_networks_that_no_node_holds_together(cluster: Any) -> None:

@@ -21,11 +21,11 @@ NOW_MS = 1_000_000_000
 
 
 def service(replicas: int, *, version: int = 1) -> Service:
-    made = Service(id="service", spec_version=version)
-    made.spec.annotations.name = "web"
-    made.spec.mode.replicated.replicas = replicas
-    made.spec.task.restart.delay_ms = 0
-    return made
+    created = Service(id="service", spec_version=version)
+    created.spec.annotations.name = "web"
+    created.spec.mode.replicated.replicas = replicas
+    created.spec.task.restart.delay_ms = 0
+    return created
 
 
 def nodes() -> dict[str, Node]:
@@ -33,38 +33,38 @@ def nodes() -> dict[str, Node]:
     up.status.state = drained.status.state = NodeState.NODE_STATE_READY
     down.status.state = NodeState.NODE_STATE_DOWN
     drained.spec.availability = NodeAvailability.NODE_AVAILABILITY_DRAIN
-    return {each.id: each for each in (up, down, drained)}
+    return {item.id: item for item in (up, down, drained)}
 
 
 def task(name: str, slot: int, *, state: int = 512, desired: int = 512, node_id: str = "up", version: int = 1) -> Task:
-    made = Task(id=name, service_id="service", slot=slot, spec_version=version, node_id=node_id)
-    made.status.state, made.desired_state = state, desired  # type: ignore[assignment]  # enums' numbers
-    made.spec.restart.delay_ms = 0
-    made.meta.created_at_unix_ms = NOW_MS - 10_000
-    return made
+    created = Task(id=name, service_id="service", slot=slot, spec_version=version, node_id=node_id)
+    created.status.state, created.desired_state = state, desired  # type: ignore[assignment]  # enums' numbers
+    created.spec.restart.delay_ms = 0
+    created.meta.created_at_unix_ms = NOW_MS - 10_000
+    return created
 
 
-def carry_out(wanted: Service, soup: list[Task], where: dict[str, Node], now_ms: int) -> list[Task]:
+def carry_out(desired: Service, arbitrary_tasks: list[Task], where: dict[str, Node], now_ms: int) -> list[Task]:
     """One round of decisions, and a world that then does at once what is wanted."""
-    decisions = slots.decide(ServiceContext(wanted, soup, where, now_ms))
-    present = {each.id: each for each in soup}
+    decisions = slots.decide(ServiceContext(desired, arbitrary_tasks, where, now_ms))
+    current = {item.id: item for item in arbitrary_tasks}
     for action in decisions.actions:
         if isinstance(action, SetDesired):
-            assert action.desired_state > present[action.task.id].desired_state, "desired state only grows"
-            present[action.task.id].desired_state = action.desired_state
+            assert action.desired_state > current[action.task.id].desired_state, "desired state only grows"
+            current[action.task.id].desired_state = action.desired_state
         elif isinstance(action, Create):
-            name = f"new{len(present)}-{now_ms}"
-            made = task(
-                name, action.slot, state=0, desired=action.desired_state, node_id="", version=wanted.spec_version
+            name = f"new{len(current)}-{now_ms}"
+            created = task(
+                name, action.slot, state=0, desired=action.desired_state, node_id="", version=desired.spec_version
             )
-            made.not_before_unix_ms, made.meta.created_at_unix_ms = action.not_before_ms, now_ms
-            present[name] = made
-    for each in present.values():
-        if each.desired_state == task_states.RUNNING and not task_states.is_terminal(each):
-            each.status.state, each.node_id = task_states.RUNNING, "up"
-        elif each.desired_state > task_states.RUNNING and not task_states.is_terminal(each):
-            each.status.state = task_states.SHUTDOWN
-    return [each for each in present.values() if each.desired_state != task_states.REMOVE]
+            created.not_before_unix_ms, created.meta.created_at_unix_ms = action.not_before_ms, now_ms
+            current[name] = created
+    for item in current.values():
+        if item.desired_state == task_states.RUNNING and not task_states.is_terminal(item):
+            item.status.state, item.node_id = task_states.RUNNING, "up"
+        elif item.desired_state > task_states.RUNNING and not task_states.is_terminal(item):
+            item.status.state = task_states.SHUTDOWN
+    return [item for item in current.values() if item.desired_state != task_states.REMOVE]
 
 
 _STATES = st.sampled_from([0, 64, 192, 384, 512, 576, 640, 704, 768])
@@ -84,33 +84,38 @@ _SOUP = st.lists(
 @given(_SOUP, st.integers(0, 6))
 def test_the_wanted_count_is_reached_from_any_soup(soup: list[tuple[int, int, int, str, int]], replicas: int) -> None:
     """Whatever tasks there are: after some rounds each wanted slot has one running task, and no more is done."""
-    wanted = service(replicas)
-    present = [
+    requested = service(replicas)
+    current = [
         task(f"t{number}", slot, state=state, desired=desired, node_id=node_id, version=version)
         for number, (slot, state, desired, node_id, version) in enumerate(soup)
     ]
     for round_number in range(6):
-        present = carry_out(wanted, present, nodes(), NOW_MS + round_number * 120_000)
-    live = [each for each in present if task_states.should_run(each)]
+        current = carry_out(requested, current, nodes(), NOW_MS + round_number * 120_000)
+    live = [item for item in current if task_states.should_run(item)]
     done = {
-        each.slot
-        for each in present
-        if each.slot not in {other.slot for other in live} and each.status.state in (576, 704, 768)
+        item.slot
+        for item in current
+        if item.slot not in {other.slot for other in live} and item.status.state in (576, 704, 768)
     }
-    assert all(count == 1 for count in Counter(each.slot for each in live).values())
-    assert all(each.status.state == task_states.RUNNING and each.node_id == "up" for each in live)
+    assert all(count == 1 for count in Counter(item.slot for item in live).values())
+    assert all(item.status.state == task_states.RUNNING and item.node_id == "up" for item in live)
     # A slot whose last task ended by itself, and was set aside before, keeps its place.
     assert len(live) <= replicas <= len(live) + len(done)
-    assert not slots.decide(ServiceContext(wanted, present, nodes(), NOW_MS + 10_000_000)).actions
+    assert not slots.decide(ServiceContext(requested, current, nodes(), NOW_MS + 10_000_000)).actions
 
 
 def test_scaling_down_takes_what_does_not_run_first_then_from_the_fullest_node() -> None:
     """A pending task goes before a running one, and a crowded node gives before an empty one."""
     where = nodes()
     where["other"] = where["up"]
-    soup = [task("a", 1), task("b", 2, node_id="other"), task("c", 3), task("waits", 4, state=64, node_id="")]
-    actions = slots.decide(ServiceContext(service(2), soup, where, NOW_MS)).actions
-    assert [(each.task.id, each.desired_state) for each in actions if isinstance(each, SetDesired)] == [
+    arbitrary_tasks = [
+        task("a", 1),
+        task("b", 2, node_id="other"),
+        task("c", 3),
+        task("waits", 4, state=64, node_id=""),
+    ]
+    actions = slots.decide(ServiceContext(service(2), arbitrary_tasks, where, NOW_MS)).actions
+    assert [(action.task.id, action.desired_state) for action in actions if isinstance(action, SetDesired)] == [
         ("c", task_states.REMOVE),
         ("waits", task_states.REMOVE),
     ]
@@ -118,15 +123,19 @@ def test_scaling_down_takes_what_does_not_run_first_then_from_the_fullest_node()
 
 def test_a_failed_task_with_delay_zero_is_replaced_at_once_and_with_a_delay_waits_in_ready() -> None:
     """The replacement is wanted RUNNING straight away, or READY until its time has come."""
-    wanted = service(1)
-    soup = [task("a", 1, state=704)]
+    desired = service(1)
+    arbitrary_tasks = [task("a", 1, state=704)]
     create = next(
-        a for a in slots.decide(ServiceContext(wanted, soup, nodes(), NOW_MS)).actions if isinstance(a, Create)
+        a
+        for a in slots.decide(ServiceContext(desired, arbitrary_tasks, nodes(), NOW_MS)).actions
+        if isinstance(a, Create)
     )
     assert create.desired_state == task_states.RUNNING
-    wanted.spec.task.restart.ClearField("delay_ms")
+    desired.spec.task.restart.ClearField("delay_ms")
     create = next(
-        a for a in slots.decide(ServiceContext(wanted, soup, nodes(), NOW_MS)).actions if isinstance(a, Create)
+        a
+        for a in slots.decide(ServiceContext(desired, arbitrary_tasks, nodes(), NOW_MS)).actions
+        if isinstance(a, Create)
     )
     assert (create.desired_state, create.not_before_ms) == (task_states.READY, NOW_MS + defaults.RESTART_DELAY_MS)
 
@@ -134,14 +143,14 @@ def test_a_failed_task_with_delay_zero_is_replaced_at_once_and_with_a_delay_wait
 def test_a_replacement_waits_for_the_old_task_but_not_for_ever() -> None:
     """It stays READY while the old task runs, for a minute at most, and not at all when the old one's node is down."""
     old = task("old", 1, desired=640)
-    fresh = task("new", 1, state=384, desired=384)
-    fresh.meta.created_at_unix_ms = NOW_MS
-    decisions = slots.decide(ServiceContext(service(1), [old, fresh], nodes(), NOW_MS + 1000))
+    new = task("new", 1, state=384, desired=384)
+    new.meta.created_at_unix_ms = NOW_MS
+    decisions = slots.decide(ServiceContext(service(1), [old, new], nodes(), NOW_MS + 1000))
     assert not decisions.actions
     assert decisions.wake_ms == NOW_MS + defaults.OLD_TASK_WAIT_MS
     for changed, at_ms in ((old, NOW_MS + 60_000), (task("old", 1, desired=640, node_id="down"), NOW_MS + 1)):
-        actions = slots.decide(ServiceContext(service(1), [changed, fresh], nodes(), at_ms)).actions
-        assert [(each.task.id, each.desired_state) for each in actions if isinstance(each, SetDesired)] == [
+        actions = slots.decide(ServiceContext(service(1), [changed, new], nodes(), at_ms)).actions
+        assert [(action.task.id, action.desired_state) for action in actions if isinstance(action, SetDesired)] == [
             ("new", task_states.RUNNING)
         ]
 
@@ -151,13 +160,13 @@ def test_a_disconnect_grace_holds_tasks_on_a_node_that_is_down() -> None:
     where = nodes()
     where["down"].status.since_unix_ms = NOW_MS
     held = task("a", 1, node_id="down")
-    wanted = service(1)
-    wanted.spec.task.disconnect_grace_ms = 30_000
-    decisions = slots.decide(ServiceContext(wanted, [held], where, NOW_MS + 29_999))
+    desired = service(1)
+    desired.spec.task.disconnect_grace_ms = 30_000
+    decisions = slots.decide(ServiceContext(desired, [held], where, NOW_MS + 29_999))
     assert (decisions.actions, decisions.wake_ms) == ([], NOW_MS + 30_000)
-    assert len(slots.decide(ServiceContext(wanted, [held], where, NOW_MS + 30_000)).actions) == 2
+    assert len(slots.decide(ServiceContext(desired, [held], where, NOW_MS + 30_000)).actions) == 2
     where["down"].spec.availability = NodeAvailability.NODE_AVAILABILITY_DRAIN
-    assert len(slots.decide(ServiceContext(wanted, [held], where, NOW_MS + 1)).actions) == 2, "drained: nobody waits"
+    assert len(slots.decide(ServiceContext(desired, [held], where, NOW_MS + 1)).actions) == 2, "drained: nobody waits"
 
 
 @pytest.mark.parametrize("reason", [NodeStopReason.NODE_STOP_REASON_SHUTDOWN, NodeStopReason.NODE_STOP_REASON_LEAVE])
@@ -176,10 +185,10 @@ def test_tasks_of_a_stopping_node_are_replaced_without_grace_or_delay(
     where = nodes()
     node = where["down"]
     node.status.state, node.status.since_unix_ms, node.description.stop_reason = node_state, NOW_MS, reason
-    wanted = service(1)
-    wanted.spec.task.disconnect_grace_ms = 600_000
+    requested = service(1)
+    requested.spec.task.disconnect_grace_ms = 600_000
     _, create = slots.decide(
-        ServiceContext(wanted, [task("a", 1, node_id="down", state=task_state)], where, NOW_MS)
+        ServiceContext(requested, [task("a", 1, node_id="down", state=task_state)], where, NOW_MS)
     ).actions
     assert isinstance(create, slots.Create)
     assert (create.desired_state, create.not_before_ms, create.restart_count) == (desired, 0, 0)

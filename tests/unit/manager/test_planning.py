@@ -97,9 +97,9 @@ def test_both_families_are_planned(cluster: PendingState) -> None:
     with pytest.raises(AllocationError, match="overlaps fd00:5::/64 of network dual"):
         plan.take(twin)
     web = service("web", "dual-id", "")
-    for address, why in (("fd00:6::9", "is not in fd00:5::/64"), ("fd00:5::1", "is reserved on")):
+    for address, reason in (("fd00:6::9", "is not in fd00:5::/64"), ("fd00:5::1", "is reserved on")):
         web.task.networks[0].ipv6_address = address
-        with pytest.raises(AllocationError, match=why):
+        with pytest.raises(AllocationError, match=reason):
             check_attachments(cluster, web, {"dual-id": dual})  # type: ignore[arg-type]  # as above
     web.task.networks[0].ipv6_address = "fd00:5::9"
     port = web.endpoint.ports.add(target_port=80, published_port=80, host_ip="::1")

@@ -58,7 +58,7 @@ def test_a_port_that_a_program_has_is_refused() -> None:
 
 def test_an_address_that_no_node_has_is_told() -> None:
     """It may come to a node later: that is a warning."""
-    lacking = PortTrial(lacks_address=True)
-    assert asked(PUBLISH_MODE_INGRESS, a=lacking, b=PortTrial()) == []
-    (warning,) = asked(PUBLISH_MODE_INGRESS, a=lacking, b=lacking)
+    missing = PortTrial(lacks_address=True)
+    assert asked(PUBLISH_MODE_INGRESS, a=missing, b=PortTrial()) == []
+    (warning,) = asked(PUBLISH_MODE_INGRESS, a=missing, b=missing)
     assert "no node has 192.0.2.1" in warning

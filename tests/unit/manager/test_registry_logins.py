@@ -29,22 +29,22 @@ def login(identifier: str, registry: str, stack: str = "", user: str = "ann") ->
 
 
 def task(identifier: str, image: str, node_id: str, stack: str = "shop") -> Task:
-    made = Task(id=identifier, node_id=node_id, desired_state=task_states.RUNNING, stack_id=f"{stack}-id")
-    made.status.state = task_states.ASSIGNED
-    made.spec.container.image = image
-    return made
+    created = Task(id=identifier, node_id=node_id, desired_state=task_states.RUNNING, stack_id=f"{stack}-id")
+    created.status.state = task_states.ASSIGNED
+    created.spec.container.image = image
+    return created
 
 
 @pytest.fixture
 def state() -> State:
-    made = State()
+    created = State()
     for name in ("shop", "other"):
         stack = Stack(id=f"{name}-id")
         stack.annotations.name = name
-        made.put(stack)
+        created.put(stack)
     for secret in (login("cluster", HOST), login("hub", "docker.io"), login("shops", HOST, "shop", user="bob")):
-        made.put(secret)
-    return made
+        created.put(secret)
+    return created
 
 
 def secrets_of(state: State, node_id: str) -> set[str]:
@@ -74,7 +74,7 @@ def test_a_stack_that_brings_a_login_is_looked_up_with_it(state: State) -> None:
         credentials_for(state, f"{HOST}/web"),
         credentials_for(state, "elsewhere.example/web"),
     ]
-    assert [one and one.username for one in found] == ["cat", "bob", "ann", None]
+    assert [item and item.username for item in found] == ["cat", "bob", "ann", None]
 
 
 def test_a_login_is_never_shown_and_never_mounted() -> None:

@@ -20,16 +20,16 @@ def test_a_network_goes_when_the_last_task_in_it_has_ended() -> None:
     removal = RemovalLoop()
     removal.reset(state)
 
-    def is_there() -> bool:
+    def is_available() -> bool:
         transaction = Transaction(PendingState(state), 1_000)
         removal.step(transaction)
         return transaction.get(Network, "old") is not None
 
-    assert is_there()
+    assert is_available()
     assert not removal.has_work()
     ended = Task()
     ended.CopyFrom(task)
     ended.status.state = task_states.COMPLETE
     state.put(ended)
     removal.observe(Task, "t1", task, ended)
-    assert not is_there()
+    assert not is_available()

@@ -70,7 +70,7 @@ def test_many_routes_are_summarized() -> None:
     routes = [ip_network((0x0A000000 + 512 * number, 24)) for number in range(defaults.NODE_ROUTES + 9)]
     summary = [ip_network(text) for text in summarize(routes)]
     assert len(summary) <= defaults.NODE_ROUTES
-    assert all(any(route.network_address in each for each in summary) for route in routes)
+    assert all(any(route.network_address in item for item in summary) for route in routes)
 
 
 def test_the_doctor_names_clashes() -> None:
@@ -80,7 +80,7 @@ def test_the_doctor_names_clashes() -> None:
     network.spec.annotations.name = "front"
     for subnet in ("10.0.3.0/24", "fd00::/64"):
         network.ipam.pools.add(subnet=subnet)
-    assert [(each.nodes, each.what) for each in subnet_clashes([network], nodes)] == [
+    assert [(item.nodes, item.what) for item in subnet_clashes([network], nodes)] == [
         (("n1",), "subnet 10.0.3.0/24 of network front overlaps the route to 10.0.0.0/16"),
         (("n3",), "subnet fd00::/64 of network front overlaps the route to fd00::/48"),
     ]

@@ -21,15 +21,15 @@ NOW_MS = 1_000_000_000
 
 
 def node(name: str, *, memory_mib: int = 1024, cpus: float = 4, **labels: str) -> Node:
-    made = Node(id=name, role=NodeRole.NODE_ROLE_WORKER)
-    made.spec.availability = NodeAvailability.NODE_AVAILABILITY_ACTIVE
-    made.spec.annotations.labels.update(labels)
-    made.status.state = NodeState.NODE_STATE_READY
-    made.description.hostname = name
-    made.description.platform.os, made.description.platform.architecture = "linux", "x86_64"
-    made.description.resources.memory_bytes = memory_mib * MIB
-    made.description.resources.nano_cpus = int(cpus * 1e9)
-    return made
+    created = Node(id=name, role=NodeRole.NODE_ROLE_WORKER)
+    created.spec.availability = NodeAvailability.NODE_AVAILABILITY_ACTIVE
+    created.spec.annotations.labels.update(labels)
+    created.status.state = NodeState.NODE_STATE_READY
+    created.description.hostname = name
+    created.description.platform.os, created.description.platform.architecture = "linux", "x86_64"
+    created.description.resources.memory_bytes = memory_mib * MIB
+    created.description.resources.nano_cpus = int(cpus * 1e9)
+    return created
 
 
 def pending(name: str, *, service: str = "web", memory_mib: int = 0) -> Task:
@@ -40,14 +40,14 @@ def pending(name: str, *, service: str = "web", memory_mib: int = 0) -> Task:
 
 
 def cluster(*nodes: Node) -> NodeSet:
-    made = NodeSet()
-    for each in nodes:
-        made.put_node(each)
-    return made
+    created = NodeSet()
+    for item in nodes:
+        created.put_node(item)
+    return created
 
 
 def where(tasks: list[Task], nodes: NodeSet) -> Counter[str]:
-    return Counter(each.node_id for each in place(tasks, nodes, NOW_MS).placements)
+    return Counter(placement.node_id for placement in place(tasks, nodes, NOW_MS).placements)
 
 
 def test_tasks_of_a_service_spread_evenly() -> None:
@@ -119,9 +119,9 @@ def test_an_image_for_one_kind_of_machine_runs_there_alone() -> None:
     arm = node("a")
     arm.description.platform.architecture = "aarch64"
     task = pending("1")
-    for architecture, there in (("arm64", "a"), ("amd64", "b"), ("", "a"), ("riscv64", ""), ("386", "b"), ("arm", "a")):
+    for architecture, entry in (("arm64", "a"), ("amd64", "b"), ("", "a"), ("riscv64", ""), ("386", "b"), ("arm", "a")):
         task.spec.placement.image_architecture = architecture
-        assert where([task], cluster(arm, node("b", memory_mib=1))) == {there: 1}
+        assert where([task], cluster(arm, node("b", memory_mib=1))) == {entry: 1}
 
 
 @pytest.mark.parametrize(
@@ -143,7 +143,7 @@ def test_host_ports_and_max_replicas_limit_a_node() -> None:
     for task in limited:
         task.spec.placement.max_replicas_per_node = 2
     placements = place(limited, cluster(node("a"), node("b")), NOW_MS).placements
-    assert Counter(each.node_id for each in placements) == {"a": 2, "b": 2, "": 1}
+    assert Counter(placement.node_id for placement in placements) == {"a": 2, "b": 2, "": 1}
     assert placements[-1].reason == "no suitable node (max replicas per node reached on 2 nodes)"
 
 
@@ -169,11 +169,11 @@ def test_no_node_is_ever_overcommitted(wishes: list[tuple[str, int]], memories: 
     nodes = cluster(*(node(f"n{number}", memory_mib=mib) for number, mib in enumerate(memories)))
     tasks = [pending(f"t{n}", service=f"{name}{mib}", memory_mib=mib) for n, (name, mib) in enumerate(wishes)]
     placements = place(tasks, nodes, NOW_MS).placements
-    assert sorted(each.task.id for each in placements) == sorted(task.id for task in tasks)
+    assert sorted(placement.task.id for placement in placements) == sorted(task.id for task in tasks)
     used: Counter[str] = Counter()
-    for each in placements:
-        assert bool(each.node_id) or each.reason.startswith("no suitable node")
-        used[each.node_id] += each.task.spec.resources.reservations.memory_bytes
+    for placement in placements:
+        assert bool(placement.node_id) or placement.reason.startswith("no suitable node")
+        used[placement.node_id] += placement.task.spec.resources.reservations.memory_bytes
     for number, mib in enumerate(memories):
         assert used[f"n{number}"] <= mib * MIB
 
@@ -191,10 +191,10 @@ def test_what_a_node_holds_depends_on_the_last_word_on_each_task(words: list[tup
         last[task.id] = task
         fed.put_task(task, NOW_MS)
         fed.put_task(task, NOW_MS)
-    fresh = cluster(node("n0"), node("n1"))
+    new = cluster(node("n0"), node("n1"))
     for task in last.values():
-        fresh.put_task(task, NOW_MS)
-    for name, info in fresh.infos.items():
+        new.put_task(task, NOW_MS)
+    for name, info in new.infos.items():
         assert fed.infos[name].memory_free_bytes == info.memory_free_bytes
         assert fed.infos[name].by_service == info.by_service
         assert fed.infos[name].total == info.total

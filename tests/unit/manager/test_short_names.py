@@ -17,8 +17,8 @@ def _put(state: State, stack: str, name: str, replicas: int) -> None:
     service.spec.annotations.labels[NAMESPACE_LABEL] = stack
     state.put(service)
     for slot in range(1, replicas + 1):
-        made = Task(id=f"{service.id}-{slot}", service_id=service.id, service_name=f"{stack}_{name}", slot=slot)
-        state.put(made)
+        created = Task(id=f"{service.id}-{slot}", service_id=service.id, service_name=f"{stack}_{name}", slot=slot)
+        state.put(created)
 
 
 def test_names_without_their_stack() -> None:

@@ -44,7 +44,7 @@ async def drain(stream: Any) -> list[Any]:
 def test_a_limited_user_cannot_read_or_enter_another_stack(tmp_path: Path) -> None:
     """Objects, changes, logs and commands are available to the stack's owner only."""
 
-    async def story(manager: ManagerProcess) -> None:
+    async def scenario(manager: ManagerProcess) -> None:
         async with attached(manager) as agent:
             stub = agent.control
             watch = stub.Watch(control.WatchRequest(), metadata=OUTSIDER)
@@ -79,39 +79,39 @@ def test_a_limited_user_cannot_read_or_enter_another_stack(tmp_path: Path) -> No
                     assert "shop" not in text
                 stream.cancel()
 
-    with_manager(tmp_path, story)
+    with_manager(tmp_path, scenario)
 
 
 def test_a_reader_cannot_guess_secrets_or_probe_ports(tmp_path: Path) -> None:
     """A right and a wrong guess give the same plan, no digest is shown, and nodes open no port or connection."""
 
-    async def story(manager: ManagerProcess) -> None:
+    async def scenario(manager: ManagerProcess) -> None:
         async with attached(manager) as agent:
-            stub, right, wrong = agent.control, with_password("hunter2"), with_password("hunter3")
-            for request in (right, wrong):
+            stub, corrected, outdated = agent.control, with_password("hunter2"), with_password("hunter3")
+            for request in (corrected, outdated):
                 request.spec.services[0].mode.replicated.replicas = 0
             cluster = (await stub.ClusterInfo(control.ClusterInfoRequest())).cluster
             cluster.spec.policy.allow.append("network-volumes")
             allowing = control.Spec(cluster=cluster.spec)
             await stub.Update(control.UpdateRequest(kind=types.OBJECT_KIND_CLUSTER, id=cluster.id, spec=allowing))
-            await stub.ApplyStack(right)
-            assert (await stub.PlanStack(right)).changes != (await stub.PlanStack(wrong)).changes
-            plan = await stub.PlanStack(wrong, metadata=READER)
-            assert plan == await stub.PlanStack(right, metadata=READER)
-            assert {each.change for each in plan.changes} == {control.CHANGE_KIND_NONE}
-            await stub.ApplyStack(wrong)
+            await stub.ApplyStack(corrected)
+            assert (await stub.PlanStack(corrected)).changes != (await stub.PlanStack(outdated)).changes
+            plan = await stub.PlanStack(outdated, metadata=READER)
+            assert plan == await stub.PlanStack(corrected, metadata=READER)
+            assert {change.change for change in plan.changes} == {control.CHANGE_KIND_NONE}
+            await stub.ApplyStack(outdated)
             for kind in types.ObjectKind.values()[1:]:
-                shown = str(await stub.List(control.ListRequest(kind=kind), metadata=READER))
-                assert "hunter" not in shown
-                assert hashlib.sha256(b"hunter2").hexdigest()[:8] not in shown
+                view = str(await stub.List(control.ListRequest(kind=kind), metadata=READER))
+                assert "hunter" not in view
+                assert hashlib.sha256(b"hunter2").hexdigest()[:8] not in view
             assert "ports_try" in agent.call_kinds
             agent.call_kinds.clear()
-            right.spec.services[0].endpoint.ports[0].published_port = 22
-            right.spec.services[0].task.container.image = "absent.invalid:22/image"
-            await stub.PlanStack(right, metadata=READER)
+            corrected.spec.services[0].endpoint.ports[0].published_port = 22
+            corrected.spec.services[0].task.container.image = "absent.invalid:22/image"
+            await stub.PlanStack(corrected, metadata=READER)
             assert agent.call_kinds == {"image_inspect"}
 
-    with_manager(tmp_path, story)
+    with_manager(tmp_path, scenario)
 
 
 def test_a_digest_from_an_earlier_version_is_hidden() -> None:

@@ -62,7 +62,7 @@ def test_each_mistake_is_named(change: Any, problem: str) -> None:
     """The problem's sentence says what is wrong."""
     spec = stack()
     change(spec.services[0])
-    assert any(problem in each for each in validation.stack(spec)), list(validation.stack(spec))
+    assert any(problem in item for item in validation.stack(spec)), list(validation.stack(spec))
 
 
 def test_all_problems_are_told_at_once() -> None:

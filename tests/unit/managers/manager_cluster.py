@@ -57,8 +57,8 @@ async def remove(stub: ControlStub, name: str) -> None:
 class ManagerNode:
     """One manager process and its folders."""
 
-    def __init__(self, folder: Path, name: str) -> None:
-        self.folder = folder / name
+    def __init__(self, directory: Path, name: str) -> None:
+        self.folder = directory / name
         self.folder.mkdir()
         self.name = name
         self.address = Address("127.0.0.1", free_ports(2))
@@ -83,7 +83,7 @@ class ManagerNode:
         self.identities.save(identity)
         self.node_id = identity.name
 
-    async def start(self, *further: str | Path) -> None:
+    async def start(self, *queued: str | Path) -> None:
         """Starts it and waits for its socket."""
         self.socket.unlink(missing_ok=True)
         arguments = ["--state-dir", self.folder / "state", "--run-dir", self.folder, "--node-id", self.node_id]
@@ -92,7 +92,7 @@ class ManagerNode:
         self._starts += 1
         with (self.folder / f"log{self._starts}").open("w") as log:
             self.process = await asyncio.create_subprocess_exec(
-                sys.executable, "-m", "orch_manager", *map(str, arguments), *map(str, (*self.begin, *further)),
+                sys.executable, "-m", "orch_manager", *map(str, arguments), *map(str, (*self.begin, *queued)),
                 stderr=log,
             )  # fmt: skip
         deadline = time.monotonic() + WAIT_S
@@ -145,8 +145,8 @@ class ManagerNode:
         async with self.control() as stub:
             with rpc_errors("read"):
                 request = control.ListRequest(kind=ObjectKind.OBJECT_KIND_CONFIG, stale=stale)
-                answer = await stub.List(request, timeout=15)
-        return {item.config.spec.annotations.name for item in answer.objects}
+                response = await stub.List(request, timeout=15)
+        return {item.config.spec.annotations.name for item in response.objects}
 
     async def node(self, node_id: str) -> Node:
         """A node, as seen here."""
@@ -168,8 +168,8 @@ class ManagerNode:
 class ManagerCluster:
     """The managers of one cluster."""
 
-    def __init__(self, folder: Path) -> None:
-        self._folder = folder
+    def __init__(self, directory: Path) -> None:
+        self._folder = directory
         self._numbers = itertools.count(2)
         self.nodes: list[ManagerNode] = []
         self.trust: ClusterTrust
@@ -226,9 +226,9 @@ class ManagerCluster:
 
         async def agreed() -> bool:
             nonlocal found
-            said = {(await node.info()).leader_node_id for node in self.alive()}
-            found = next(iter(said))
-            return len(said) == 1 and found not in ("", besides)
+            details = {(await node.info()).leader_node_id for node in self.alive()}
+            found = next(iter(details))
+            return len(details) == 1 and found not in ("", besides)
 
         await until(agreed, "all agree on a leader")
         return next(node for node in self.nodes if node.node_id == found)
@@ -243,9 +243,9 @@ class ManagerCluster:
 
 
 @asynccontextmanager
-async def managers(folder: Path, count: int) -> AsyncIterator[ManagerCluster]:
+async def managers(directory: Path, count: int) -> AsyncIterator[ManagerCluster]:
     """A cluster of so many managers, all voting."""
-    cluster = ManagerCluster(folder)
+    cluster = ManagerCluster(directory)
     try:
         await cluster.found()
         for _ in range(count - 1):
@@ -257,13 +257,13 @@ async def managers(folder: Path, count: int) -> AsyncIterator[ManagerCluster]:
 
 
 @contextmanager
-def told(kind: type[OrchError], *words: str) -> Iterator[None]:
+def told(kind: type[OrchError], *names: str) -> Iterator[None]:
     """Expects an error that says these words."""
     try:
         yield
     except kind as error:
         text = str(error)
-        for word in words:
+        for word in names:
             assert word in text, text
     else:
         raise AssertionError(f"no {kind.__name__} was raised")

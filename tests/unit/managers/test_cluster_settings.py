@@ -29,7 +29,7 @@ async def update(node: ManagerNode, spec: ClusterSpec) -> Cluster:
 def test_settings_of_the_cluster_change_while_it_runs_and_bad_ones_do_not(tmp_path: Path) -> None:
     """Lifetimes, heartbeat and history change within their limits; the rest of the specification does not this way."""
 
-    async def story() -> None:
+    async def scenario() -> None:
         async with managers(tmp_path, 1) as cluster:
             node = cluster.nodes[0]
             spec = (await node.info()).cluster.spec
@@ -39,16 +39,16 @@ def test_settings_of_the_cluster_change_while_it_runs_and_bad_ones_do_not(tmp_pa
             assert (await update(node, spec)).spec == spec
             assert (await node.info()).cluster.spec == spec
 
-            wrong = ClusterSpec()
-            wrong.CopyFrom(spec)
-            wrong.ca.node_certificate_lifetime_ms = 60_000
-            wrong.dispatcher.heartbeat_period_ms = 1
+            outdated = ClusterSpec()
+            outdated.CopyFrom(spec)
+            outdated.ca.node_certificate_lifetime_ms = 60_000
+            outdated.dispatcher.heartbeat_period_ms = 1
             with told(InvalidArgument, "must be between an hour", "heartbeat period must be between 0.5 s"):
-                await update(node, wrong)
-            wrong.CopyFrom(spec)
-            wrong.autolock = True
+                await update(node, outdated)
+            outdated.CopyFrom(spec)
+            outdated.autolock = True
             with told(InvalidArgument, "only the certificates' lifetime", "orch cluster lock"):
-                await update(node, wrong)
+                await update(node, outdated)
             assert (await node.info()).cluster.spec == spec
 
-    asyncio.run(story())
+    asyncio.run(scenario())

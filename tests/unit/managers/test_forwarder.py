@@ -73,11 +73,11 @@ class Context:
         raise from_status(code, details)
 
 
-async def serve(behaviour: Behaviour) -> tuple[grpc.aio.Server, str]:
+async def serve(handler: Behaviour) -> tuple[grpc.aio.Server, str]:
     server = grpc.aio.server()
-    handlers = {"Create": behaviour, "PlanStack": behaviour}
-    made = {name: grpc.unary_unary_rpc_method_handler(each) for name, each in handlers.items()}
-    server.add_generic_rpc_handlers((grpc.method_handlers_generic_handler("orch.v1.Control", made),))
+    handlers = {"Create": handler, "PlanStack": handler}
+    created = {name: grpc.unary_unary_rpc_method_handler(each) for name, each in handlers.items()}
+    server.add_generic_rpc_handlers((grpc.method_handlers_generic_handler("orch.v1.Control", created),))
     port = server.add_insecure_port("127.0.0.1:0")
     await server.start()
     return server, f"127.0.0.1:{port}"
@@ -102,10 +102,10 @@ class Scene:
         return await self._forwarder.unary(method, b"request", Context(), local=local)
 
 
-def run(story: Callable[[], Awaitable[None]]) -> None:
+def run(scenario: Callable[[], Awaitable[None]]) -> None:
     async def bounded() -> None:
         async with asyncio.timeout(30):
-            await story()
+            await scenario()
 
     asyncio.run(bounded())
 
@@ -113,7 +113,7 @@ def run(story: Callable[[], Awaitable[None]]) -> None:
 def test_the_leaders_answer_and_its_errors_come_back_as_they_are() -> None:
     """What the leader says is what the caller hears, in its three parts."""
 
-    async def story() -> None:
+    async def scenario() -> None:
         async def behave(request: bytes, context: Any) -> bytes:
             if request == b"request":
                 return b"answer"
@@ -139,13 +139,13 @@ def test_the_leaders_answer_and_its_errors_come_back_as_they_are() -> None:
         await first.stop(None)
         await second.stop(None)
 
-    run(story)
+    run(scenario)
 
 
 def test_a_call_that_did_nothing_follows_the_leader() -> None:
     """A manager that says it does not lead has done nothing: the call goes to the next leader, wherever that is."""
 
-    async def story() -> None:
+    async def scenario() -> None:
         scene: Scene
 
         async def moved(_request: bytes, context: Any) -> bytes:
@@ -166,32 +166,32 @@ def test_a_call_that_did_nothing_follows_the_leader() -> None:
         assert await asking == b"here"
         await server.stop(None)
 
-    run(story)
+    run(scenario)
 
 
 @pytest.mark.parametrize("how", ["breaks", "is cut off"])
 def test_a_write_whose_leader_goes_away_is_of_unknown_outcome(how: str) -> None:
     """A write on a leader that dies, or is cut off, ends as "outcome unknown"; a read asks the next leader."""
 
-    async def story() -> None:
-        begun, never = asyncio.Event(), asyncio.Event()
+    async def scenario() -> None:
+        started, never = asyncio.Event(), asyncio.Event()
 
         async def hang(_request: bytes, _context: Any) -> bytes:
-            begun.set()
+            started.set()
             await never.wait()
             return b""
 
-        async def answer(_request: bytes, _context: Any) -> bytes:
+        async def handle(_request: bytes, _context: Any) -> bytes:
             return b"answer"
 
-        new, new_address = await serve(answer)
+        new, new_address = await serve(handle)
         for method in (WRITE, READ):
             old, old_address = await serve(hang)
-            begun.clear()
+            started.clear()
             scene = Scene(old_address, new_address)
             scene.leads(2)
             asking = asyncio.create_task(scene.ask(method))
-            await begun.wait()
+            await started.wait()
             if how == "breaks":
                 await old.stop(None)
             scene.leads(3)
@@ -204,46 +204,46 @@ def test_a_write_whose_leader_goes_away_is_of_unknown_outcome(how: str) -> None:
         never.set()
         await new.stop(None)
 
-    run(story)
+    run(scenario)
 
 
 def test_without_a_leader_the_caller_is_told_after_a_moment() -> None:
     """While nobody leads a call waits, then says for how long there has been no leader and what to do."""
 
-    async def story() -> None:
+    async def scenario() -> None:
         scene = Scene("127.0.0.1:1", wait_s=0.1)
         scene.leads(None)
         with pytest.raises(Unavailable, match=r"no leader for \d+ s .*nothing was changed; .*orch --stale") as caught:
             await scene.ask()
         assert isinstance(caught.value, OrchError)
 
-    run(story)
+    run(scenario)
 
 
 def test_a_leader_whose_address_comes_late_is_found() -> None:
     """A leader that joined anew is known by its id first: the call waits for its address, and no longer."""
 
-    async def story() -> None:
+    async def scenario() -> None:
         async def behave(_request: bytes, _context: Any) -> bytes:
             return b"answer"
 
         server, address = await serve(behave)
         scene = Scene(wait_s=20.0)
         scene.leads(2)
-        asked = asyncio.create_task(scene.ask())
+        requested = asyncio.create_task(scene.ask())
         await asyncio.sleep(0.01)
-        assert not asked.done()
+        assert not requested.done()
         scene.engine.knows(address)
-        assert await asked == b"answer"
+        assert await requested == b"answer"
         await server.stop(None)
 
-    run(story)
+    run(scenario)
 
 
 def test_a_removed_manager_does_not_wait_for_a_leader() -> None:
     """A call that is waiting for a leader fails with the real reason as soon as this manager's Raft engine fails."""
 
-    async def story() -> None:
+    async def scenario() -> None:
         scene = Scene("127.0.0.1:1", wait_s=3600)
         call = asyncio.create_task(scene.ask())
         await asyncio.sleep(0)
@@ -251,4 +251,4 @@ def test_a_removed_manager_does_not_wait_for_a_leader() -> None:
         with pytest.raises(Unavailable, match=r"was removed from the cluster.*nothing was changed.*another manager"):
             await call
 
-    run(story)
+    run(scenario)

@@ -23,14 +23,14 @@ async def asked(node: ManagerNode, service: str) -> health_pb2.HealthCheckRespon
     """What a manager says of a service."""
     async with unix_channel(node.socket) as channel:
         stub = health_pb2_grpc.HealthStub(channel)
-        answer = await stub.Check(health_pb2.HealthCheckRequest(service=service), timeout=10)
-        return answer.status
+        response = await stub.Check(health_pb2.HealthCheckRequest(service=service), timeout=10)
+        return response.status
 
 
 def test_a_manager_without_a_leader_says_so(tmp_path: Path) -> None:
     """Each manager serves; when the majority is lost, the one that is left serves, but not the control API."""
 
-    async def story() -> None:
+    async def scenario() -> None:
         async with managers(tmp_path, 3) as cluster:
             for node in cluster.nodes:
                 assert await asked(node, "") == SERVING
@@ -50,7 +50,7 @@ def test_a_manager_without_a_leader_says_so(tmp_path: Path) -> None:
             await lost[0].start()
             await until(lambda: _serves(left), "there is a leader again")
 
-    asyncio.run(story())
+    asyncio.run(scenario())
 
 
 async def _serves(node: ManagerNode) -> bool:

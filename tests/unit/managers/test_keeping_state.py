@@ -43,40 +43,40 @@ def restore(node: ManagerNode, backup: Path) -> subprocess.CompletedProcess[str]
 def test_a_backup_becomes_a_cluster_of_one_again(tmp_path: Path) -> None:
     """A fresh node restored from any manager's backup has the state, the authority and the ids; others can join it."""
 
-    async def story() -> None:
+    async def scenario() -> None:
         backup = tmp_path / "backup"
         async with managers(tmp_path, 3) as cluster:
             await cluster.nodes[0].write("kept")
             await make_backup(cluster.nodes[2], backup)
             made_by = cluster.nodes[2].node_id
             token = cluster.trust
-        fresh = ManagerNode(tmp_path, "fresh")
-        done = restore(fresh, backup)
+        new = ManagerNode(tmp_path, "fresh")
+        done = restore(new, backup)
         assert done.returncode == 0, done.stderr
         assert json.loads(done.stdout) == {"node_id": made_by, "cluster_id": CLUSTER_ID}
-        fresh.node_id = made_by
-        await fresh.start()
-        cluster.nodes[:] = [fresh]
+        new.node_id = made_by
+        await new.start()
+        cluster.nodes[:] = [new]
         cluster.trust = token
         try:
-            assert await fresh.names() == {"kept"}
-            info = await fresh.info()
+            assert await new.names() == {"kept"}
+            info = await new.info()
             assert [member.node_id for member in info.members] == [made_by]
-            await fresh.write("after")
-            await cluster.join(fresh)
+            await new.write("after")
+            await cluster.join(new)
             await cluster.voters(2)
             assert await cluster.nodes[1].names() == {"kept", "after"}
         finally:
             await cluster.stop()
 
-    asyncio.run(story())
+    asyncio.run(scenario())
 
 
 @pytest.mark.parametrize("damage", ["cut", "flipped", "foreign"])
 def test_a_damaged_backup_is_refused_and_nothing_is_made(tmp_path: Path, damage: str) -> None:
     """A backup that is cut, altered or no backup at all is refused by name, before anything is written."""
 
-    async def story() -> None:
+    async def scenario() -> None:
         backup = tmp_path / "backup"
         async with managers(tmp_path, 1) as cluster:
             await make_backup(cluster.nodes[0], backup)
@@ -90,26 +90,26 @@ def test_a_damaged_backup_is_refused_and_nothing_is_made(tmp_path: Path, damage:
         backup.write_bytes(data)
         with told(InvalidArgument, "cannot use the backup"):
             read_backup(BytesIO(bytes(data)))
-        fresh = ManagerNode(tmp_path, "fresh")
-        done = restore(fresh, backup)
+        new = ManagerNode(tmp_path, "fresh")
+        done = restore(new, backup)
         assert done.returncode == 1
         assert "cannot use the backup" in done.stderr
-        assert not (fresh.folder / "state").exists()
+        assert not (new.folder / "state").exists()
 
-    asyncio.run(story())
+    asyncio.run(scenario())
 
 
 async def unlock_key(node: ManagerNode, action: UnlockKeyAction.ValueType) -> str:
     async with node.control() as stub:
         with rpc_errors("lock"):
-            answer = await stub.UnlockKey(control.UnlockKeyRequest(action=action), timeout=15)
-    return answer.unlock_key
+            response = await stub.UnlockKey(control.UnlockKeyRequest(action=action), timeout=15)
+    return response.unlock_key
 
 
 def test_a_locked_manager_starts_with_its_key_alone(tmp_path: Path) -> None:
     """Once locked, a manager that starts ends with status 4 unless it is given the key; a rotated one is another."""
 
-    async def story() -> None:
+    async def scenario() -> None:
         async with managers(tmp_path, 3) as cluster:
             await cluster.nodes[0].write("kept")
             first = await unlock_key(cluster.nodes[1], UnlockKeyAction.UNLOCK_KEY_ACTION_LOCK)
@@ -139,7 +139,7 @@ def test_a_locked_manager_starts_with_its_key_alone(tmp_path: Path) -> None:
             await node.start()
             await until(lambda: _has(node, {"kept"}), "it starts without a key again")
 
-    asyncio.run(story())
+    asyncio.run(scenario())
 
 
 async def _all_sealed(nodes: list[ManagerNode], key: str) -> bool:
@@ -168,7 +168,7 @@ async def _has(node: ManagerNode, names: set[str]) -> bool:
 def test_a_manager_that_lost_its_disk_joins_under_another_id(tmp_path: Path) -> None:
     """A manager whose state is gone comes back with a new member id; the old member is removed, the node stays."""
 
-    async def story() -> None:
+    async def scenario() -> None:
         async with managers(tmp_path, 3) as cluster:
             await cluster.nodes[0].write("kept")
             lost = cluster.nodes[2]
@@ -182,13 +182,13 @@ def test_a_manager_that_lost_its_disk_joins_under_another_id(tmp_path: Path) -> 
             assert after[lost.node_id] != before[lost.node_id]
             assert {**after, lost.node_id: 0} == {**before, lost.node_id: 0}
 
-    asyncio.run(story())
+    asyncio.run(scenario())
 
 
 def test_a_node_that_is_wanted_as_a_worker_is_not_admitted(tmp_path: Path) -> None:
     """A manager's certificate alone does not make a member: the node must be wanted as a manager."""
 
-    async def story() -> None:
+    async def scenario() -> None:
         async with managers(tmp_path, 1) as cluster:
             joiner = await cluster.join(start=False)
             await cluster.nodes[0].set_role(joiner.node_id, NodeRole.NODE_ROLE_WORKER)
@@ -202,4 +202,4 @@ def test_a_node_that_is_wanted_as_a_worker_is_not_admitted(tmp_path: Path) -> No
             await cluster.nodes[0].set_role(joiner.node_id, NodeRole.NODE_ROLE_MANAGER)
             await cluster.voters(2)
 
-    asyncio.run(story())
+    asyncio.run(scenario())

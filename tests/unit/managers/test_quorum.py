@@ -24,8 +24,8 @@ def test_a_quorum_is_more_than_half(voters: int, needed: int) -> None:
 @given(_MANAGERS)
 def test_what_is_tolerated_leaves_a_quorum(managers: list[MemberStatus]) -> None:
     """After the loss of as many reachable voters as are tolerated the rest is a quorum, and one more would end it."""
-    voters = [each for each in managers if each.votes]
-    reachable = sum(each.reachable for each in voters)
+    voters = [manager for manager in managers if manager.votes]
+    reachable = sum(voter.reachable for voter in voters)
     lost = failure_tolerance(managers)
     if not voters or reachable < quorum(len(voters)):
         assert lost == 0
@@ -40,12 +40,12 @@ def test_a_removal_that_is_allowed_leaves_a_quorum_that_can_be_reached(
 ) -> None:
     """Whoever may be removed leaves voters of whom more than half can be reached; a learner always may."""
     refused = removal_problem(managers, leaving)
-    staying = [each for each in managers if each.votes and each.raft_id != leaving]
-    votes = any(each.votes for each in managers if each.raft_id == leaving)
+    remaining = [manager for manager in managers if manager.votes and manager.raft_id != leaving]
+    votes = any(manager.votes for manager in managers if manager.raft_id == leaving)
     if not votes:
         assert not refused
     else:
-        enough = bool(staying) and sum(each.reachable for each in staying) >= quorum(len(staying))
+        enough = bool(remaining) and sum(item.reachable for item in remaining) >= quorum(len(remaining))
         assert bool(refused) is not enough
 
 

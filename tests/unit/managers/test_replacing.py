@@ -46,7 +46,7 @@ class Writer:
 def test_every_manager_is_replaced_under_load_and_no_write_fails(tmp_path: Path) -> None:
     """Each of three managers, the leader too, is replaced by a new one while writes go on: none fails, none is lost."""
 
-    async def story() -> None:
+    async def scenario() -> None:
         async with managers(tmp_path, 3) as cluster:
             writer = Writer(cluster)
             writing = asyncio.create_task(writer.run())
@@ -68,18 +68,18 @@ def test_every_manager_is_replaced_under_load_and_no_write_fails(tmp_path: Path)
             info = await cluster.alive()[0].info()
             assert {member.node_id for member in info.members} == {node.node_id for node in cluster.alive()}
 
-    asyncio.run(story())
+    asyncio.run(scenario())
 
 
-async def _votes(asked: ManagerNode, node: ManagerNode) -> bool:
-    members = (await asked.info()).members
+async def _votes(requested: ManagerNode, node: ManagerNode) -> bool:
+    members = (await requested.info()).members
     return any(member.node_id == node.node_id and not member.learner for member in members)
 
 
 def test_the_one_that_is_left_goes_on_alone_when_told_to(tmp_path: Path) -> None:
     """After the loss of two of three managers the third, told to, leads alone with all it has; the lost stay out."""
 
-    async def story() -> None:
+    async def scenario() -> None:
         async with managers(tmp_path, 3) as cluster:
             await cluster.nodes[0].write("kept")
             left, *lost = reversed(cluster.nodes)
@@ -96,7 +96,7 @@ def test_the_one_that_is_left_goes_on_alone_when_told_to(tmp_path: Path) -> None
             await cluster.join(left)
             await cluster.voters(2)
 
-    asyncio.run(story())
+    asyncio.run(scenario())
 
 
 async def _has(node: ManagerNode, names: set[str]) -> bool:

@@ -19,7 +19,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.timeout(90)]
 def test_any_manager_takes_writes_and_serves_reads(tmp_path: Path) -> None:
     """A write through a manager that does not lead is done by the leader, and every manager reads it at once."""
 
-    async def story() -> None:
+    async def scenario() -> None:
         async with managers(tmp_path, 3) as cluster:
             leader = await cluster.leader()
             for number, node in enumerate(cluster.nodes):
@@ -31,13 +31,13 @@ def test_any_manager_takes_writes_and_serves_reads(tmp_path: Path) -> None:
             assert info.leader_node_id == leader.node_id
             assert info.tolerates == 1
 
-    asyncio.run(story())
+    asyncio.run(scenario())
 
 
 def test_managers_without_a_quorum_count_who_is_lost(tmp_path: Path) -> None:
     """With two of four managers down, a survivor reports exactly those two as unreachable."""
 
-    async def story() -> None:
+    async def scenario() -> None:
         async with managers(tmp_path, 4) as cluster:
             for node in cluster.nodes[:2]:
                 await node.stop(signal.SIGKILL)
@@ -49,13 +49,13 @@ def test_managers_without_a_quorum_count_who_is_lost(tmp_path: Path) -> None:
 
             await until(counts_correctly, "two unreachable managers")
 
-    asyncio.run(story())
+    asyncio.run(scenario())
 
 
 def test_a_killed_leader_is_replaced_and_nothing_acknowledged_is_lost(tmp_path: Path) -> None:
     """After kill -9 of the leader the next write, made through any manager, succeeds without being repeated."""
 
-    async def story() -> None:
+    async def scenario() -> None:
         async with managers(tmp_path, 3) as cluster:
             leader = await cluster.leader()
             await leader.write("before")
@@ -66,13 +66,13 @@ def test_a_killed_leader_is_replaced_and_nothing_acknowledged_is_lost(tmp_path: 
             await leader.start()
             await until(lambda: _has(leader, {"before", "after"}), "the old leader follows")
 
-    asyncio.run(story())
+    asyncio.run(scenario())
 
 
 def test_a_leader_that_is_stopped_hands_over_first(tmp_path: Path) -> None:
     """A leader that is told to stop hands leadership over: no write fails meanwhile."""
 
-    async def story() -> None:
+    async def scenario() -> None:
         async with managers(tmp_path, 3) as cluster:
             leader = await cluster.leader()
             other = next(node for node in cluster.nodes if node is not leader)
@@ -83,13 +83,13 @@ def test_a_leader_that_is_stopped_hands_over_first(tmp_path: Path) -> None:
             assert "leader.transferred" in leader.log
             assert len(await other.names()) == 20
 
-    asyncio.run(story())
+    asyncio.run(scenario())
 
 
 def test_without_a_quorum_only_stale_reads_are_served(tmp_path: Path) -> None:
     """With two of three managers gone, writes and reads say that there is no leader; stale reads are answered."""
 
-    async def story() -> None:
+    async def scenario() -> None:
         async with managers(tmp_path, 3) as cluster:
             await cluster.nodes[0].write("kept")
             last = cluster.nodes[2]
@@ -105,18 +105,18 @@ def test_without_a_quorum_only_stale_reads_are_served(tmp_path: Path) -> None:
             assert "there is no leader" in info.warnings[0]
             assert "may be out of date" in info.warnings[1]
 
-    asyncio.run(story())
+    asyncio.run(scenario())
 
 
 def test_a_demoted_manager_leaves_and_its_process_ends(tmp_path: Path) -> None:
     """Demoting the leader moves leadership first; the demoted manager ends with the status that says so."""
 
-    async def story() -> None:
+    async def scenario() -> None:
         async with managers(tmp_path, 3) as cluster:
             leader = await cluster.leader()
             other = next(node for node in cluster.nodes if node is not leader)
-            answer = await other.set_role(leader.node_id, NodeRole.NODE_ROLE_WORKER)
-            assert "an odd number is better" in answer.warnings[0]
+            response = await other.set_role(leader.node_id, NodeRole.NODE_ROLE_WORKER)
+            assert "an odd number is better" in response.warnings[0]
             assert await leader.ended() == 5
             await cluster.voters(2)
             node = await other.node(leader.node_id)
@@ -124,13 +124,13 @@ def test_a_demoted_manager_leaves_and_its_process_ends(tmp_path: Path) -> None:
             assert not node.HasField("manager")
             await other.write("goes-on")
 
-    asyncio.run(story())
+    asyncio.run(scenario())
 
 
 def test_a_demotion_that_would_lose_the_quorum_is_refused(tmp_path: Path) -> None:
     """With one of three managers unreachable, demoting another one is refused with the sentence that says why."""
 
-    async def story() -> None:
+    async def scenario() -> None:
         async with managers(tmp_path, 3) as cluster:
             leader = await cluster.leader()
             away, stays = (node for node in cluster.nodes if node is not leader)
@@ -146,7 +146,7 @@ def test_a_demotion_that_would_lose_the_quorum_is_refused(tmp_path: Path) -> Non
             await leader.set_role(away.node_id, NodeRole.NODE_ROLE_WORKER)
             await cluster.voters(2)
 
-    asyncio.run(story())
+    asyncio.run(scenario())
 
 
 async def _has(node: ManagerNode, names: set[str]) -> bool:
@@ -156,7 +156,7 @@ async def _has(node: ManagerNode, names: set[str]) -> bool:
 def test_a_leader_that_was_replaced_while_it_slept_refuses_nothing_from_its_old_state(tmp_path: Path) -> None:
     """What others created and removed while a leader was stopped counts for the first calls that it then answers."""
 
-    async def story() -> None:
+    async def scenario() -> None:
         async with managers(tmp_path, 3) as cluster:
             await cluster.nodes[0].write("gone")
             await cluster.nodes[0].write("kept")
@@ -170,8 +170,8 @@ def test_a_leader_that_was_replaced_while_it_slept_refuses_nothing_from_its_old_
                     await until(lambda: _written(other, "new"), "another leads")
                     await other.remove("gone")
                     # They lie in its socket when it wakes, before it hears of the new term.
-                    asked = (write(stub, "gone"), remove(stub, "new"), write(stub, "kept"))
-                    calls = [asyncio.create_task(each) for each in asked]
+                    requested = (write(stub, "gone"), remove(stub, "new"), write(stub, "kept"))
+                    calls = [asyncio.create_task(item) for item in requested]
                     await asyncio.sleep(0.3)
                 finally:
                     sleeper.process.send_signal(signal.SIGCONT)
@@ -181,7 +181,7 @@ def test_a_leader_that_was_replaced_while_it_slept_refuses_nothing_from_its_old_
             assert isinstance(refused, AlreadyExists)
             assert await other.names() == {"gone", "kept", "connected"}
 
-    asyncio.run(story())
+    asyncio.run(scenario())
 
 
 async def _written(node: ManagerNode, name: str) -> bool:

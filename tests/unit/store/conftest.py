@@ -27,8 +27,8 @@ class Clock:
 class StoreBench:
     """Makes stores over one folder, one after the other, and runs coroutines."""
 
-    def __init__(self, folder: Path) -> None:
-        self.folder = folder
+    def __init__(self, directory: Path) -> None:
+        self.folder = directory
         self.clock = Clock()
 
     def store(self, options: EngineOptions | None = None) -> Store:

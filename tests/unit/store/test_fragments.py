@@ -16,7 +16,7 @@ CONFIGS = [Config(id=f"c{number}", spec=ConfigSpec(data=bytes([number]) * 900_00
 
 
 def has_configs(store: Store) -> bool:
-    return [each.spec for each in store.all(Config)] == [each.spec for each in CONFIGS]
+    return [config.spec for config in store.all(Config)] == [item.spec for item in CONFIGS]
 
 
 @pytest.fixture
@@ -31,7 +31,7 @@ def entries(bench: StoreBench, monkeypatch: pytest.MonkeyPatch) -> Log:
 
     async def write(store: Store) -> None:
         writes = create(task("t1")), create(*CONFIGS), create(task("t2"))
-        await asyncio.gather(*(store.update(each, reason="test") for each in writes))
+        await asyncio.gather(*(store.update(write, reason="test") for write in writes))
 
     with monkeypatch.context() as patch:
         patch.setattr(Store, "apply", record)

@@ -20,9 +20,9 @@ class StopEverything(Orchestrator):
         return True
 
     def step(self, transaction: Transaction) -> None:
-        for each in map(transaction.edit, transaction.all(Task)):
-            each.desired_state = TASK_STATE_SHUTDOWN
-            transaction.stage(each)
+        for item in map(transaction.edit, transaction.all(Task)):
+            item.desired_state = TASK_STATE_SHUTDOWN
+            transaction.stage(item)
 
 
 def report_failure(transaction: Transaction) -> None:
@@ -43,4 +43,4 @@ def test_a_repeated_step_observes_the_other_write(bench: StoreBench) -> None:
             await driver._once(watch)
 
     bench.run(play)
-    assert [each.id for each in failures] == ["t1"]
+    assert [failure.id for failure in failures] == ["t1"]

@@ -68,7 +68,7 @@ def check_indexes(reader: State | PendingState) -> None:
             keys = {key for item in items for key in keys_of(item)} | {"absent"}
             for key in keys:
                 found = reader.find(kind, **{name: key})
-                assert sorted(each.id for each in found) == sorted(each.id for each in items if key in keys_of(each))
+                assert sorted(item.id for item in found) == sorted(item.id for item in items if key in keys_of(item))
                 if name in schema.unique:
                     assert len(found) <= 1
 
@@ -151,8 +151,8 @@ def test_a_refused_transaction_in_an_entry_leaves_its_neighbours(bench: StoreBen
     entry = encoded(create(task("t2")), create(task("t3"), service("s2", "db")), create(task("t4")))
     store.apply(3, 1, encoded(create(service("s3", "db"))))
     outcomes = store.apply(4, 1, entry)
-    assert [type(each).__name__ for each in outcomes] == ["NoneType", "NameTaken", "NoneType"]
-    assert sorted(each.id for each in store.all(Task)) == ["t1", "t2", "t4"]
+    assert [type(outcome).__name__ for outcome in outcomes] == ["NoneType", "NameTaken", "NoneType"]
+    assert sorted(item.id for item in store.all(Task)) == ["t1", "t2", "t4"]
     check_indexes(store._state)
 
 

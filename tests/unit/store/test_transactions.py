@@ -37,8 +37,8 @@ def test_a_write_is_visible_when_it_returns_and_after_a_restart(bench: StoreBenc
         assert written.meta.created_at_unix_ms == written.meta.updated_at_unix_ms == bench.clock.now_unix_ms
 
     async def read(store: Store) -> None:
-        assert [each.id for each in store.find(Service, name="web")] == ["s1"]
-        assert [each.id for each in store.find(Task, slot=("s1", 1))] == ["t1"]
+        assert [item.id for item in store.find(Service, name="web")] == ["s1"]
+        assert [item.id for item in store.find(Task, slot=("s1", 1))] == ["t1"]
         assert store.get(Task, "t2") is None
 
     bench.run(write)
@@ -57,14 +57,14 @@ def test_a_transaction_sees_its_own_writes_and_nobody_else_does(bench: StoreBenc
             tx.update(moved)
             tx.create(task("t3", node_id="n1"))
             tx.delete(Task, "t2")
-            assert [each.id for each in tx.find(Task, node_id="n1")] == ["t3"]
-            assert [each.id for each in tx.find(Task, node_id="n2")] == ["t1"]
-            assert sorted(each.id for each in tx.all(Task)) == ["t1", "t3"]
+            assert [item.id for item in tx.find(Task, node_id="n1")] == ["t3"]
+            assert [item.id for item in tx.find(Task, node_id="n2")] == ["t1"]
+            assert sorted(item.id for item in tx.all(Task)) == ["t1", "t3"]
             assert tx.get(Task, "t2") is None
-            assert sorted(each.id for each in store.find(Task, node_id="n1")) == ["t1", "t2"]
+            assert sorted(item.id for item in store.find(Task, node_id="n1")) == ["t1", "t2"]
 
         await store.update(function, reason="test")
-        assert [each.id for each in store.find(Task, node_id="n1")] == ["t3"]
+        assert [item.id for item in store.find(Task, node_id="n1")] == ["t3"]
 
     bench.run(body)
 
@@ -93,8 +93,8 @@ def test_a_function_that_raises_changes_nothing_and_disturbs_nobody(bench: Store
         assert before is None
         assert after is None
         assert isinstance(broken, RuntimeError)
-        assert sorted(each.id for each in store.all(Task)) == ["t0", "t1"]
-        assert [each.id for each in store.find(Task, node_id="n2")] == ["t0"]
+        assert sorted(item.id for item in store.all(Task)) == ["t0", "t1"]
+        assert [item.id for item in store.find(Task, node_id="n2")] == ["t0"]
         assert store.find(Task, node_id="n9") == []
 
     bench.run(body)
@@ -145,7 +145,7 @@ def test_an_update_of_an_old_version_is_refused(bench: StoreBench) -> None:
         assert isinstance(outcomes[1], VersionConflict)
         with pytest.raises(VersionConflict, match="read it again and repeat the change"):
             await store.update(lambda tx: tx.update(based_on_stored("n3")), reason="test")
-        assert [each.id for each in store.find(Task, node_id="n1")] == ["t1"]
+        assert [item.id for item in store.find(Task, node_id="n1")] == ["t1"]
 
         def notices_at_once(tx: Transaction) -> None:
             with pytest.raises(VersionConflict):
@@ -218,7 +218,7 @@ def test_nodes_may_share_a_hostname(bench: StoreBench) -> None:
         first, second = Node(id="n1"), Node(id="n2")
         first.description.hostname = second.description.hostname = "host"
         await store.update(create(first, second), reason="test")
-        assert [each.id for each in store.find(Node, hostname="host")] == ["n1", "n2"]
+        assert [node.id for node in store.find(Node, hostname="host")] == ["n1", "n2"]
 
     bench.run(body)
 
@@ -255,7 +255,7 @@ def test_a_large_transaction_stays_whole(bench: StoreBench) -> None:
 
     async def body(store: Store) -> None:
         await store.update(create(*(task(f"t{n}", "s1", n) for n in range(5000))), reason="deploy")
-        assert {each.meta.version_index for each in store.all(Task)} == {store.index}
+        assert {item.meta.version_index for item in store.all(Task)} == {store.index}
 
     bench.run(body)
 
@@ -309,11 +309,11 @@ def test_what_the_caller_keeps_is_its_own(bench: StoreBench) -> None:
     """Editing an object after handing it to the transaction does not reach the store."""
 
     async def body(store: Store) -> None:
-        mine = task("t1", node_id="n1")
+        own = task("t1", node_id="n1")
 
         def function(tx: Transaction) -> None:
-            tx.create(mine)
-            mine.node_id = "n2"
+            tx.create(own)
+            own.node_id = "n2"
             assert tx.edit(Task, "t1").node_id == "n1"
             copy = tx.edit(Task, "t1")
             copy.slot = 1
@@ -322,7 +322,7 @@ def test_what_the_caller_keeps_is_its_own(bench: StoreBench) -> None:
             assert tx.edit(Task, "t1").slot == 1
 
         await store.update(function, reason="test")
-        mine.node_id = "n3"
+        own.node_id = "n3"
         stored = store.get(Task, "t1")
         assert stored is not None
         assert (stored.node_id, stored.slot) == ("n1", 1)
@@ -379,7 +379,7 @@ def test_a_waiting_write_is_bounded_in_time(bench: StoreBench) -> None:
             await waiting
         held.set()
         await store.update(create(task("t3")), reason="test")
-        assert sorted(each.id for each in store.all(Task)) == ["t1", "t3"]
+        assert sorted(item.id for item in store.all(Task)) == ["t1", "t3"]
 
     bench.run(body)
 
@@ -436,7 +436,7 @@ def test_a_transaction_that_was_overtaken_is_refused(bench: StoreBench) -> None:
         with pytest.raises(VersionConflict):
             await store.update(two_changes, reason="test")
         await asyncio.gather(*lost)
-        assert [each.id for each in store.find(Task, node_id="n1")] == ["t1"]
+        assert [item.id for item in store.find(Task, node_id="n1")] == ["t1"]
         assert store.get(Task, "t2") is None, "half of a refused transaction was written"
 
     bench.run(body)
@@ -484,7 +484,7 @@ def test_a_refusal_that_rests_on_a_write_that_was_lost_is_thought_over(bench: St
         assert store.get(Task, "t1") is not None
         store.engine.propose = losing  # type: ignore[method-assign,assignment]  # an entry that is lost
         both = (store.update(create(task("t2")), reason="test") for _ in range(2))
-        assert [type(each) for each in await asyncio.gather(*both, return_exceptions=True)] == [NotLeader, NotLeader]
+        assert [type(item) for item in await asyncio.gather(*both, return_exceptions=True)] == [NotLeader, NotLeader]
 
     bench.run(body)
 

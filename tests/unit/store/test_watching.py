@@ -22,12 +22,12 @@ def test_events_tell_what_was_before_and_what_is_now(bench: StoreBench) -> None:
             await store.update(move("t1", "n2"), reason="test")
             await store.update(lambda tx: tx.delete(Task, "t1"), reason="test")
             seen = [await anext(watch) for _ in range(3)]
-        assert [each.action for each in seen if isinstance(each, Event)] == [
+        assert [item.action for item in seen if isinstance(item, Event)] == [
             Action.CREATED,
             Action.UPDATED,
             Action.DELETED,
         ]
-        first, second, third = (each for each in seen if isinstance(each, Event))
+        first, second, third = (item for item in seen if isinstance(item, Event))
         assert isinstance(second.old, Task)
         assert isinstance(second.new, Task)
         assert (second.old.node_id, second.new.node_id) == ("n1", "n2")
@@ -50,8 +50,8 @@ def test_only_what_was_asked_for_arrives(bench: StoreBench) -> None:
             await store.update(
                 create(task("t1", node_id="n1"), task("t2", node_id="n2"), service("s1", "web")), reason="test"
             )
-            assert [each.object_id for each in everything.drain() if isinstance(each, Event)] == ["t1", "t2", "s1"]
-            assert [each.object_id for each in some.drain() if isinstance(each, Event)] == ["t1"]
+            assert [item.object_id for item in everything.drain() if isinstance(item, Event)] == ["t1", "t2", "s1"]
+            assert [item.object_id for item in some.drain() if isinstance(item, Event)] == ["t1"]
             assert none.drain() == []
 
     bench.run(body)
@@ -87,7 +87,7 @@ def test_a_view_and_its_watch_fit_together(bench: StoreBench) -> None:
         for _ in range(30):
             await asyncio.sleep(0)
         tasks, watch = store.view_and_watch(lambda view: view.all(Task), Task)
-        known = {each.id: each for each in tasks}
+        known = {item.id: item for item in tasks}
         await asyncio.gather(*writers)
         for event in watch.drain():
             assert isinstance(event, Event)
@@ -96,7 +96,7 @@ def test_a_view_and_its_watch_fit_together(bench: StoreBench) -> None:
                 known[event.object_id] = event.new
             else:
                 del known[event.object_id]
-        assert known == {each.id: each for each in store.all(Task)}
+        assert known == {item.id: item for item in store.all(Task)}
         watch.close()
 
     bench.run(body)
@@ -132,8 +132,8 @@ def test_a_watch_ends_with_the_store_or_when_closed(bench: StoreBench) -> None:
         closed.close()
         await store.update(create(task("t1")), reason="test")
         await store.stop()
-        assert [each.object_id async for each in watch if isinstance(each, Event)] == ["t1"]
-        assert [each async for each in closed] == []
+        assert [item.object_id async for item in watch if isinstance(item, Event)] == ["t1"]
+        assert [item async for item in closed] == []
 
     asyncio.run(body())
 
@@ -174,7 +174,7 @@ def test_a_restored_snapshot_makes_watchers_read_again(bench: StoreBench) -> Non
             other.restore(stream)()
         assert watch.drain() == [Resync(store.index)]
         assert signal.take() == {Service}
-        assert [each.id for each in other.all(Task)] == ["t1"]
+        assert [item.id for item in other.all(Task)] == ["t1"]
 
     asyncio.run(body())
 
@@ -190,9 +190,9 @@ def test_every_visible_change_has_its_own_version(bench: StoreBench) -> None:
         writers = (create(task("t1", node_id="a")), move("t1", "b"), move_twice, move("t1", "d"))
         with store.watch(Task) as watch:
             await asyncio.gather(*(store.update(writer, reason="test") for writer in writers))
-            seen = [each.new for each in watch.drain() if isinstance(each, Event) and isinstance(each.new, Task)]
-        versions = [each.meta.version_index for each in seen]
+            seen = [item.new for item in watch.drain() if isinstance(item, Event) and isinstance(item.new, Task)]
+        versions = [item.meta.version_index for item in seen]
         assert versions == sorted(set(versions))
-        assert [each.node_id for each in seen] == ["a", "b", "c", "d"]
+        assert [item.node_id for item in seen] == ["a", "b", "c", "d"]
 
     bench.run(body)

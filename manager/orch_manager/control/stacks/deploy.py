@@ -148,8 +148,8 @@ class Deployer:
             raise FailedPrecondition(self._what, "it is being removed", "wait until it is gone: orch stack ls")
         version = stack.current.number if stack is not None else 0
         if self._request.if_version and version != self._request.if_version:
-            why = f"it is at version {version}, not {self._request.if_version}"
-            raise OutOfDate(self._what, why, "review the current version and try again")
+            reason = f"it is at version {version}, not {self._request.if_version}"
+            raise OutOfDate(self._what, reason, "review the current version and try again")
         return stack
 
     def _write_stack(self) -> None:
@@ -173,13 +173,13 @@ class Deployer:
         stack = copy_of(self._stack)
         history = [stack.current, *stack.history][: defaults.STACK_HISTORY - 1]
         history = next(by_size(history, StackVersion.ByteSize, defaults.STACK_HISTORY_BYTES))
-        kept = [StackVersion.FromString(each.SerializeToString()) for each in history]
+        retained = [StackVersion.FromString(item.SerializeToString()) for item in history]
         del stack.history[:]
-        stack.history.extend(kept)
+        stack.history.extend(retained)
         stack.current.CopyFrom(version)
         self._result.updates.append(stack)
 
-    # ---- name ownership ----
+    # ---- name ownership ------------------------------------------------------------------------------
 
     def _resolve_externals(self) -> None:
         externals: tuple[tuple[Any, Iterable[str], dict[str, str]], ...] = (
@@ -204,71 +204,71 @@ class Deployer:
         if found is None or (self._stack is not None and found.stack_id == self._stack.id):
             return found
         owner = self._reader.get(Stack, found.stack_id)
-        whose = f"stack {owner.annotations.name}" if owner is not None else "no stack"
+        owner_text = f"stack {owner.annotations.name}" if owner is not None else "no stack"
         label = SCHEMA[kind].label
-        why = f"{label} {name} exists and belongs to {whose}"
-        raise AlreadyExists(self._what, why, f"rename it, declare it external, or remove that {label} first")
+        reason = f"{label} {name} exists and belongs to {owner_text}"
+        raise AlreadyExists(self._what, reason, f"rename it, declare it external, or remove that {label} first")
 
     # ---- parts ---------------------------------------------------------------------------------------
 
     def _network(self, spec: NetworkSpec) -> None:
-        present: Network | None = self._own(Network, spec.annotations.name)
-        if present is None:
+        current: Network | None = self._own(Network, spec.annotations.name)
+        if current is None:
             try:
                 self._subnets.take(spec)
             except AllocationError as error:
-                why = f"network {spec.annotations.name}: {error}"
-                raise FailedPrecondition(self._what, why, error.advice) from error
-            fresh = Network(id=self._ids.new(), spec=spec, stack_id=self._result.stack_id)
-            self._new_networks[fresh.id] = spec
-            self._networks[spec.annotations.name] = fresh.id
-            self._result.creates.append(fresh)
-            self._result.note(ChangeKind.CHANGE_KIND_CREATE, fresh)
+                reason = f"network {spec.annotations.name}: {error}"
+                raise FailedPrecondition(self._what, reason, error.advice) from error
+            new = Network(id=self._ids.new(), spec=spec, stack_id=self._result.stack_id)
+            self._new_networks[new.id] = spec
+            self._networks[spec.annotations.name] = new.id
+            self._result.creates.append(new)
+            self._result.note(ChangeKind.CHANGE_KIND_CREATE, new)
             return
-        self._networks[spec.annotations.name] = present.id
-        differing = field_changes(present.spec, spec)
+        self._networks[spec.annotations.name] = current.id
+        differing = field_changes(current.spec, spec)
         fixed = [change.path for change in differing if not change.path.startswith("annotations.labels")]
         if fixed:
             self._result.warnings.append(
                 f"network {spec.annotations.name} is unchanged: {', '.join(fixed)} of a network cannot "
                 "change; remove the stack first to recreate it"
             )
-            spec, differing = present.spec, []
-        if differing or present.pending_delete:
-            edited = copy_of(present)
+            spec, differing = current.spec, []
+        if differing or current.pending_delete:
+            edited = copy_of(current)
             edited.spec.CopyFrom(spec)
             edited.pending_delete = False  # it may have been pruned by a deploy that then failed
             self._result.updates.append(edited)
             self._result.note(ChangeKind.CHANGE_KIND_UPDATE, edited, differing)
             return
-        self._result.note(ChangeKind.CHANGE_KIND_NONE, present)
+        self._result.note(ChangeKind.CHANGE_KIND_NONE, current)
 
     def _content(self, kind: Any, spec: SecretSpec | ConfigSpec, known: dict[str, str]) -> None:
         """Deploys a secret or config. Content is immutable, so new content creates an object that takes the name."""
         name = spec.annotations.name
         digest = hashlib.sha256(spec.data).hexdigest() if kind is Config else ""
-        present: Any = self._own(kind, name)
-        same = present is not None and hmac.compare_digest(present.spec.data, spec.data)
-        if same and present.spec.templated == spec.templated:
-            known[name] = present.id
-            if present.spec.annotations != spec.annotations:
-                edited = copy_of(present)
+        current: Any = self._own(kind, name)
+        same = current is not None and hmac.compare_digest(current.spec.data, spec.data)
+        if same and current.spec.templated == spec.templated:
+            known[name] = current.id
+            if current.spec.annotations != spec.annotations:
+                edited = copy_of(current)
                 edited.spec.annotations.CopyFrom(spec.annotations)
                 self._result.updates.append(edited)
                 self._result.note(ChangeKind.CHANGE_KIND_UPDATE, edited)
             else:
-                self._result.note(ChangeKind.CHANGE_KIND_NONE, present)
+                self._result.note(ChangeKind.CHANGE_KIND_NONE, current)
             return
-        fresh = kind(id=self._ids.new(), spec=spec, stack_id=self._result.stack_id, content_digest=digest)
-        known[name] = fresh.id
-        if present is not None:
-            superseded = copy_of(present)
-            superseded.spec.annotations.name = pruning.superseded_name(name, present.id)
-            superseded.spec.annotations.labels[SUPERSEDED_LABEL] = fresh.id
+        new = kind(id=self._ids.new(), spec=spec, stack_id=self._result.stack_id, content_digest=digest)
+        known[name] = new.id
+        if current is not None:
+            superseded = copy_of(current)
+            superseded.spec.annotations.name = pruning.superseded_name(name, current.id)
+            superseded.spec.annotations.labels[SUPERSEDED_LABEL] = new.id
             self._result.updates.append(superseded)
-        self._result.creates.append(fresh)
-        change = ChangeKind.CHANGE_KIND_CREATE if present is None else ChangeKind.CHANGE_KIND_REPLACE
-        self._result.note(change, fresh)
+        self._result.creates.append(new)
+        change = ChangeKind.CHANGE_KIND_CREATE if current is None else ChangeKind.CHANGE_KIND_REPLACE
+        self._result.note(change, new)
 
     def _volume(self, spec: Any) -> None:
         """Deploys a volume. An existing volume without a stack is adopted, which preserves its data."""
@@ -276,9 +276,9 @@ class Deployer:
         if found is not None and found.stack_id not in ("", self._result.stack_id):
             self._own(Volume, spec.annotations.name)
         if found is None:
-            fresh = Volume(id=self._ids.new(), spec=spec, stack_id=self._result.stack_id)
-            self._result.creates.append(fresh)
-            self._result.note(ChangeKind.CHANGE_KIND_CREATE, fresh)
+            new = Volume(id=self._ids.new(), spec=spec, stack_id=self._result.stack_id)
+            self._result.creates.append(new)
+            self._result.note(ChangeKind.CHANGE_KIND_CREATE, new)
         elif found.spec != spec or found.stack_id != self._result.stack_id:
             edited = copy_of(found)
             edited.spec.CopyFrom(spec)
@@ -288,55 +288,55 @@ class Deployer:
         else:
             self._result.note(ChangeKind.CHANGE_KIND_NONE, found)
 
-    def _service(self, wanted: ServiceSpec) -> None:
-        spec = self.resolved(wanted)
+    def _service(self, desired: ServiceSpec) -> None:
+        spec = self.resolved(desired)
         self._check_addresses(spec)
         name = spec.annotations.name
-        present: Service | None = self._own(Service, name)
-        if present is not None and present.pending_delete:
+        current: Service | None = self._own(Service, name)
+        if current is not None and current.pending_delete:
             raise FailedPrecondition(
                 self._what, f"service {name} is being removed", "wait until it is gone and try again"
             )
-        if present is not None:
-            check_mode_unchanged(present, spec, self._what)
-        self._ports.check(spec, present.id if present else "", self._what)
+        if current is not None:
+            check_mode_unchanged(current, spec, self._what)
+        self._ports.check(spec, current.id if current else "", self._what)
         check_reservations(self._reader, spec, self._what)
         check_policies(self._reader, spec, self._what, self._new_networks)
         check_hostname(self._reader, spec, self._what)
-        if present is not None:
-            spec.task.force_update = present.spec.task.force_update + restarts_with(spec.depends_on, self._replaced)
-        if present is None:
-            fresh = Service(id=self._ids.new(), spec=spec, spec_version=1, stack_id=self._result.stack_id)
-            start_waiting(fresh, self._now_ms)
-            self._result.creates.append(fresh)
-            self._result.note(ChangeKind.CHANGE_KIND_CREATE, fresh)
-        elif present.spec == spec and self._needs_new_run(present):
-            edited = jobs.with_new_run(present, spec, self._now_ms)
+        if current is not None:
+            spec.task.force_update = current.spec.task.force_update + restarts_with(spec.depends_on, self._replaced)
+        if current is None:
+            new = Service(id=self._ids.new(), spec=spec, spec_version=1, stack_id=self._result.stack_id)
+            start_waiting(new, self._now_ms)
+            self._result.creates.append(new)
+            self._result.note(ChangeKind.CHANGE_KIND_CREATE, new)
+        elif current.spec == spec and self._needs_new_run(current):
+            edited = jobs.with_new_run(current, spec, self._now_ms)
             self._resumed.append(edited)
             change = FieldChange(
-                path="job run", old_value=str(present.spec_version), new_value=str(edited.spec_version)
+                path="job run", old_value=str(current.spec_version), new_value=str(edited.spec_version)
             )
             self._result.note(ChangeKind.CHANGE_KIND_REPLACE, edited, [change])
-        elif present.spec == spec and present.update_status.state in PAUSED:
-            edited, change = with_update_resumed(present, self._now_ms)
+        elif current.spec == spec and current.update_status.state in PAUSED:
+            edited, change = with_update_resumed(current, self._now_ms)
             self._resumed.append(edited)
             self._result.note(ChangeKind.CHANGE_KIND_UPDATE, edited, [change])
-        elif present.spec == spec:
-            if present.waits_for:
+        elif current.spec == spec:
+            if current.waits_for:
                 # Restart the wait, because this deploy may have changed the dependencies.
-                anew = copy_of(present)
-                start_waiting(anew, self._now_ms)
-                self._resumed.append(anew)
-            self._result.note(ChangeKind.CHANGE_KIND_NONE, present)
+                restarted = copy_of(current)
+                start_waiting(restarted, self._now_ms)
+                self._resumed.append(restarted)
+            self._result.note(ChangeKind.CHANGE_KIND_NONE, current)
         else:
-            self._change_service(present, spec)
+            self._change_service(current, spec)
 
-    def _change_service(self, present: Service, spec: ServiceSpec) -> None:
-        edited, _ = with_new_spec(present, spec, self._now_ms)
+    def _change_service(self, current: Service, spec: ServiceSpec) -> None:
+        edited, _ = with_new_spec(current, spec, self._now_ms)
         self._result.updates.append(edited)
-        fields = field_changes(present.spec, spec)
-        in_place = edited.spec_version == present.spec_version or task_states.only_limits_differ(present.spec, spec)
-        replaces = is_job(present) or not in_place
+        fields = field_changes(current.spec, spec)
+        in_place = edited.spec_version == current.spec_version or task_states.only_limits_differ(current.spec, spec)
+        replaces = is_job(current) or not in_place
         placement = [change for change in fields if change.path.startswith("task.placement")]
         if placement and Slots(service_context(self._reader, edited, self._nodes, self._now_ms)).misplaced:
             replaces = True
@@ -347,7 +347,7 @@ class Deployer:
         self._result.note(ChangeKind.CHANGE_KIND_REPLACE if replaces else ChangeKind.CHANGE_KIND_UPDATE, edited, fields)
 
     def _needs_new_run(self, service: Service) -> bool:
-        """Whether an unchanged service is an idle job that no earlier attempt of this request has run."""
+        """Returns whether an unchanged service is an idle job that no earlier attempt of this request has run."""
         if self._request.request_id and self._request.request_id == service.deploy_request_id:
             return False
         return is_job(service) and not jobs.is_in_progress(service, self._reader.find(Task, service_id=service.id))
@@ -355,21 +355,21 @@ class Deployer:
     def _check_addresses(self, spec: ServiceSpec) -> None:
         """Rejects static addresses that are unavailable or requested by two services of the stack."""
         name = spec.annotations.name
-        present: Service | None = self._own(Service, name)
+        current: Service | None = self._own(Service, name)
         try:
-            check_attachments(self._reader, spec, self._new_networks, present.id if present is not None else "")
+            check_attachments(self._reader, spec, self._new_networks, current.id if current is not None else "")
         except AllocationError as error:
             raise FailedPrecondition(self._what, f"service {name}: {error}", error.advice) from error
         for attachment in spec.task.networks:
             for address in filter(None, (attachment.ipv4_address, attachment.ipv6_address)):
                 owner = self._fixed.setdefault((attachment.target, address), name)
                 if owner != name:
-                    why = f"service {name}: address {address} is also requested by service {owner}"
-                    raise FailedPrecondition(self._what, why, "choose another one")
+                    reason = f"service {name}: address {address} is also requested by service {owner}"
+                    raise FailedPrecondition(self._what, reason, "choose another one")
 
-    def resolved(self, wanted: ServiceSpec) -> ServiceSpec:
+    def resolved(self, desired: ServiceSpec) -> ServiceSpec:
         """Returns a copy of a service spec with names resolved to IDs and images pinned."""
-        spec = copy_spec(wanted)
+        spec = copy_spec(desired)
         name = spec.annotations.name
         container = spec.task.container
         apply_pins(self._pins, spec.task)
@@ -384,19 +384,19 @@ class Deployer:
 
     def _id_of(self, known: Mapping[str, str], name: str, label: str, service: str) -> str:
         if name not in known:
-            why = f"service {service} uses {label} {name}, which the stack does not declare"
-            raise InvalidArgument(self._what, why, f"declare it under {label}s, or as external")
+            reason = f"service {service} uses {label} {name}, which the stack does not declare"
+            raise InvalidArgument(self._what, reason, f"declare it under {label}s, or as external")
         return known[name]
 
-    # ---- objects missing from the file ----
+    # ---- objects missing from the file ---------------------------------------------------------------
 
     def _handle_undeclared(self) -> None:
         if self._stack is None:
             return
-        wanted = {spec.annotations.name for spec in self._spec.services}
+        desired = {spec.annotations.name for spec in self._spec.services}
         for service in self._reader.find(Service, stack_id=self._stack.id):
             name = service.spec.annotations.name
-            if name in wanted or service.pending_delete:
+            if name in desired or service.pending_delete:
                 continue
             if not self._request.prune:
                 self._result.warnings.append(f"service {name} is not in the file and keeps running: --prune removes it")

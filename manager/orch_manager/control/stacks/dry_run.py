@@ -173,7 +173,7 @@ class DryRun:
             ):  # a task that is stopping is about to free its room
                 nodes.put_task(task, now_ms)
         self._rollouts: dict[str, _Rollout] = {}
-        for service in (services[each] for each in service_ids):
+        for service in (services[service_id] for service_id in service_ids):
             context = service_context(reader, service, nodes_by_id, now_ms)
             if service.pending_delete:
                 for task in context.tasks:

@@ -97,18 +97,18 @@ async def resolve_images(
         Unavailable: no node is ready.
     """
     facts = ResolvedImages(pins=dict(kept))
-    wanted = sorted(policies.keys() - kept.keys())
-    if not wanted:
+    desired = sorted(policies.keys() - kept.keys())
+    if not desired:
         return facts
     started_s = asyncio.get_running_loop().time()
     await _wait_for_nodes(calls, what)
     while True:
         # Nodes that are still connecting to a new leader may have images that the others lack.
-        all_asked = not calls.unattached_nodes()
-        found = await asyncio.gather(*(_find(calls, reference, running or {}) for reference in wanted))
-        missing = [reference for reference, images in zip(wanted, found, strict=True) if not images]
+        all_attached = not calls.unattached_nodes()
+        found = await asyncio.gather(*(_find(calls, reference, running or {}) for reference in desired))
+        missing = [reference for reference, images in zip(desired, found, strict=True) if not images]
         waited_s = asyncio.get_running_loop().time() - started_s
-        if all_asked or waited_s >= (_ATTACH_WAIT_S if missing else _NEWER_WAIT_S):
+        if all_attached or waited_s >= (_ATTACH_WAIT_S if missing else _NEWER_WAIT_S):
             break
         await asyncio.sleep(_POLL_S)
     if never := [reference for reference in missing if policies[reference] == "never"]:
@@ -116,32 +116,34 @@ async def resolve_images(
             what, f"image {never[0]} is on no node, and its pull_policy is never", _advice(never[0])
         )
     # A name that only untrusted workers have must not shadow the registry's.
-    doubtful = [
+    unconfirmed = [
         reference
-        for reference, images in zip(wanted, found, strict=True)
+        for reference, images in zip(desired, found, strict=True)
         if images and images[0].unconfirmed and policies[reference] not in ("never", "always")
     ]
-    asked = [reference for reference in wanted if reference in missing + doubtful or policies[reference] == "always"]
-    remote, unresolved = ([], asked) if offline else (asked, [])
-    facts.pins.update({each: (running or {}).get(each, Pin("(not resolved)")) for each in unresolved})
-    answers = await asyncio.gather(
+    requested = [
+        reference for reference in desired if reference in missing + unconfirmed or policies[reference] == "always"
+    ]
+    remote, unresolved = ([], requested) if offline else (requested, [])
+    facts.pins.update({item: (running or {}).get(item, Pin("(not resolved)")) for item in unresolved})
+    responses = await asyncio.gather(
         *(_resolve_in_registry(calls, reference, what, credentials_for(reference)) for reference in remote),
         return_exceptions=True,
     )
-    for reference, answer in zip(remote, answers, strict=True):
-        if isinstance(answer, str):
-            facts.pins[reference] = Pin(answer)
-        elif isinstance(answer, OrchError) and (present := (running or {}).get(reference)):
-            facts.pins[reference] = present
+    for reference, response in zip(remote, responses, strict=True):
+        if isinstance(response, str):
+            facts.pins[reference] = Pin(response)
+        elif isinstance(response, OrchError) and (current := (running or {}).get(reference)):
+            facts.pins[reference] = current
             facts.warnings.append(
-                f"{answer.why}; keeping the image that the stack runs, {present.digest.rpartition('@')[2][:19]}"
+                f"{response.why}; keeping the image that the stack runs, {current.digest.rpartition('@')[2][:19]}"
             )
-        elif reference not in doubtful:
-            raise answer
-    for reference, images in zip(wanted, found, strict=True):
+        elif reference not in unconfirmed:
+            raise response
+    for reference, images in zip(desired, found, strict=True):
         if reference not in facts.pins:
             _pin_latest(facts, reference, images)
-    if not all_asked and len(asked) < len(wanted):
+    if not all_attached and len(requested) < len(desired):
         facts.warnings.append("some nodes are not connected, so newer images on them were not considered")
     return facts
 
@@ -150,7 +152,7 @@ def _pin_latest(facts: ResolvedImages, reference: str, images: list[ImageSummary
     """Pins the most recently tagged image."""
     # The creation time only decides between tags from older versions of orch: builds inherit it from the cache.
     latest = max(images, key=lambda image: (image.tagged_at_unix_ms, image.created_at_unix_ms, image.id))
-    # A registry digest is preferred to the id, because it also works on other platforms.
+    # A registry digest is preferred to the ID, because it also works on other platforms.
     pin = max((_pin(reference, image) for image in images if image.id == latest.id), key=lambda pin: "@" in pin)
     facts.pins[reference] = Pin(pin, "" if "@" in pin else latest.platform.architecture)
     if any(image.id != latest.id and _pin(reference, image) != pin for image in images):
@@ -185,21 +187,21 @@ async def _resolve_in_registry(calls: NodeCallClient, reference: str, what: str,
         FailedPrecondition: the image does not exist, or the registry is unreachable.
     """
     call = NodeCall(image_resolve=ImageResolveCall(reference=reference, login=login))
-    why = "no node could reach its registry"
+    reason = "no node could reach its registry"
     nodes = [node for node in calls.ready_nodes() if login is None or node.role == NodeRole.NODE_ROLE_MANAGER]
     nodes.sort(key=lambda node: node.role != NodeRole.NODE_ROLE_MANAGER)  # a worker could answer with any digest
     for node in nodes[:_REGISTRY_NODES]:
         try:
             result = await calls.ask(node.id, call, timeout_s=_REGISTRY_WAIT_S)
         except OrchError as error:
-            why = error.why
+            reason = error.why
             continue
         if result.WhichOneof("result") == "image_resolve":
             return result.image_resolve.pinned_reference
-        why = " ".join(result.error.message.split()) or "no reason given"
+        reason = " ".join(result.error.message.split()) or "no reason given"
         if result.error.code == "NOT_FOUND":
             break
-    raise FailedPrecondition(what, f"cannot resolve image {reference} in its registry: {why}", _advice(reference))
+    raise FailedPrecondition(what, f"cannot resolve image {reference} in its registry: {reason}", _advice(reference))
 
 
 def _advice(reference: str) -> str:
@@ -217,9 +219,11 @@ async def _wait_for_nodes(calls: NodeCallClient, what: str) -> None:
 async def _find(calls: NodeCallClient, reference: str, running: Mapping[str, Pin]) -> list[ImageSummary]:
     """Returns the images that trusted nodes have under a name, or else those that the other nodes claim to have."""
     call = NodeCall(image_inspect=ImageInspectCall(reference=reference))
-    answers = await calls.call_all(calls.ready_nodes(), call)
+    responses = await calls.call_all(calls.ready_nodes(), call)
     images = [
-        answer.result.image_inspect.image for answer in answers if answer.result.WhichOneof("result") == "image_inspect"
+        response.result.image_inspect.image
+        for response in responses
+        if response.result.WhichOneof("result") == "image_inspect"
     ]
     if confirmed := [image for image in images if not image.unconfirmed]:
         return confirmed

@@ -22,10 +22,10 @@ def masked(reader: StoreReader, request: ApplyStackRequest) -> tuple[StoreReader
     state = PendingState(reader)
     for item in items:
         state.set(type(item), item.id, getattr(redacted(item), label_of(type(item))))
-    wanted = ApplyStackRequest()
-    wanted.CopyFrom(request)
-    for secret in wanted.spec.secrets:
+    desired = ApplyStackRequest()
+    desired.CopyFrom(request)
+    for secret in desired.spec.secrets:
         secret.ClearField("data")
-    for spec in (*wanted.spec.services, *wanted.spec.volumes):
+    for spec in (*desired.spec.services, *desired.spec.volumes):
         hide_passwords(spec)
-    return state, wanted
+    return state, desired

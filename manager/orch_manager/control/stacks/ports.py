@@ -40,12 +40,12 @@ class PortCheck:
         check_reserved_ports(self._reader, spec, what)
         for port in spec.endpoint.ports:
             if port.published_port and (owner_id := self._taken.owner_of(port, service_id)):
-                other = next(each for each in self._reader.all(Service) if each.id == owner_id)
+                other = next(service for service in self._reader.all(Service) if service.id == owner_id)
                 owner = other.spec.annotations.name
-                why = f"port {port.published_port}/{protocol_name(port.protocol)} is published by service {owner}"
+                reason = f"port {port.published_port}/{protocol_name(port.protocol)} is published by service {owner}"
                 more = " (which is being removed)" if other.pending_delete else ""
                 advice = f"publish another port, or remove {owner} first"
-                raise FailedPrecondition(what, f"service {spec.annotations.name}: {why}{more}", advice)
+                raise FailedPrecondition(what, f"service {spec.annotations.name}: {reason}{more}", advice)
 
 
 def check_ports(reader: StoreReader, spec: ServiceSpec, service_id: str, what: str) -> None:
@@ -55,7 +55,7 @@ def check_ports(reader: StoreReader, spec: ServiceSpec, service_id: str, what: s
 
 def new_ports(reader: StoreReader, specs: Iterable[ServiceSpec]) -> list[tuple[str, PortConfig]]:
     """Returns the service name and port of each port that is not published yet."""
-    present = {
+    current = {
         (service.spec.annotations.name, port.SerializeToString())
         for service in reader.all(Service)
         for port in service.spec.endpoint.ports
@@ -64,16 +64,16 @@ def new_ports(reader: StoreReader, specs: Iterable[ServiceSpec]) -> list[tuple[s
         (spec.annotations.name, port)
         for spec in specs
         for port in spec.endpoint.ports
-        if port.published_port and (spec.annotations.name, port.SerializeToString()) not in present
+        if port.published_port and (spec.annotations.name, port.SerializeToString()) not in current
     ]
 
 
-async def check_host_ports(calls: NodeCallClient, wanted: Sequence[tuple[str, PortConfig]], what: str) -> list[str]:
+async def check_host_ports(calls: NodeCallClient, desired: Sequence[tuple[str, PortConfig]], what: str) -> list[str]:
     """Checks that ports are free on all ready nodes. Nodes that do not respond are ignored.
 
     Args:
         calls: sends requests to nodes.
-        wanted: pairs of service name and port.
+        desired: pairs of service name and port.
         what: the first part of error messages.
 
     Returns:
@@ -82,18 +82,18 @@ async def check_host_ports(calls: NodeCallClient, wanted: Sequence[tuple[str, Po
     Raises:
         FailedPrecondition: a program uses an ingress port on any node, or a host-mode port on every node.
     """
-    if not wanted:
+    if not desired:
         return []
-    question = NodeCall(ports_try=PortsTryCall(ports=[port for _, port in wanted]))
-    answers = await calls.call_all(calls.ready_nodes(), question)
-    answers = [each for each in answers if len(each.result.ports_try.trials) == len(wanted)]
+    query = NodeCall(ports_try=PortsTryCall(ports=[port for _, port in desired]))
+    responses = await calls.call_all(calls.ready_nodes(), query)
+    responses = [answer for answer in responses if len(answer.result.ports_try.trials) == len(desired)]
     warnings = []
-    for number, (service, port) in enumerate(wanted):
+    for number, (service, port) in enumerate(desired):
         name = f"{port.published_port}/{protocol_name(port.protocol)}"
-        if why := _blocking_programs(answers, number, everywhere=port.mode == PublishMode.PUBLISH_MODE_HOST):
+        if reason := _blocking_programs(responses, number, everywhere=port.mode == PublishMode.PUBLISH_MODE_HOST):
             advice = "publish another port, or stop that program"
-            raise FailedPrecondition(what, f"service {service}: port {name} is taken by {why}", advice)
-        if answers and all(each.result.ports_try.trials[number].lacks_address for each in answers):
+            raise FailedPrecondition(what, f"service {service}: port {name} is taken by {reason}", advice)
+        if responses and all(answer.result.ports_try.trials[number].lacks_address for answer in responses):
             warnings.append(
                 f"service {service}: no node has {port.host_ip}, the address that port {name} is published on"
             )
@@ -103,9 +103,9 @@ async def check_host_ports(calls: NodeCallClient, wanted: Sequence[tuple[str, Po
 def _blocking_programs(answers: Sequence[NodeResponse], number: int, *, everywhere: bool) -> str:
     """Describes the programs that block a port, if any. With `everywhere`, one free node is enough."""
     holders = [
-        f"{trial.holder} on node {each.node_hostname}"
-        for each in answers
-        if (trial := each.result.ports_try.trials[number]).holder
+        f"{trial.holder} on node {answer.node_hostname}"
+        for answer in answers
+        if (trial := answer.result.ports_try.trials[number]).holder
     ]
     if not holders or (everywhere and len(holders) < len(answers)):
         return ""

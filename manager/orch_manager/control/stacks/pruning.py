@@ -41,7 +41,7 @@ def marked_contents(owned: Collection[Secret | Config], declared: Collection[str
 
 
 def outside_users(reader: StoreReader, stack_id: str) -> dict[str, str]:
-    """Returns the name of a service outside the stack for each object id that such a service uses."""
+    """Returns the name of a service outside the stack for each object ID that such a service uses."""
     return {
         object_id: service.spec.annotations.name
         for service in reader.all(Service)

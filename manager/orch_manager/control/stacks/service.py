@@ -123,7 +123,7 @@ class StackApi:
             found = transaction.find(Stack, name=request.name)
             if not found:
                 raise NotFound(what, "there is no stack with this name", "list them with orch stack ls")
-            answer = RemoveStackResponse(stack_id=found[0].id)
+            response = RemoveStackResponse(stack_id=found[0].id)
             free_bytes = defaults.STACK_BYTES  # the control loops mark the services that do not fit
             for service in transaction.find(Service, stack_id=found[0].id):
                 if not service.pending_delete and free_bytes > 0:
@@ -131,7 +131,7 @@ class StackApi:
                     edited = transaction.edit(Service, service.id)
                     edited.pending_delete = True
                     transaction.update(edited)
-                answer.changes.append(
+                response.changes.append(
                     ObjectChange(
                         change=ChangeKind.CHANGE_KIND_REMOVE,
                         kind=ObjectKind.OBJECT_KIND_SERVICE,
@@ -143,14 +143,14 @@ class StackApi:
                 stack = transaction.edit(Stack, found[0].id)
                 stack.pending_delete = True
                 transaction.update(stack)
-            return answer
+            return response
 
         with translate_errors(what):
-            answer = await self._store.update(write, reason=f"remove stack {request.name}")
+            response = await self._store.update(write, reason=f"remove stack {request.name}")
         _log.info("stack.removing", stack=request.name)
-        return answer
+        return response
 
-    # ---- shared by apply and plan ----
+    # ---- shared by apply and plan --------------------------------------------------------------------
 
     async def _prepare(
         self, request: ApplyStackRequest, what: str, *, unbuilt: Sequence[str] = (), read_only: bool = False
@@ -162,20 +162,20 @@ class StackApi:
         if request.resolve_image not in ("", "always", "changed", "never"):
             raise InvalidArgument(what, f"resolve_image is '{request.resolve_image}'", "use always, changed or never")
         running = self._running_pins(request)
-        kept = running if request.resolve_image in ("changed", "never") else {}
-        kept = {**dict.fromkeys(unbuilt, Pin("(to be built)")), **kept}
+        retained = running if request.resolve_image in ("changed", "never") else {}
+        retained = {**dict.fromkeys(unbuilt, Pin("(to be built)")), **retained}
         # Fail early on errors that do not depend on images.
         if not read_only:
-            self._compute(self._store, request, ResolvedImages(pins=dict(kept)))
-        containers = [each for service in request.spec.services for each in all_images(service.task.container)]
+            self._compute(self._store, request, ResolvedImages(pins=dict(retained)))
+        containers = [source for service in request.spec.services for source in all_images(service.task.container)]
         # If services share an image, the most eager pull policy wins.
-        containers.sort(key=lambda one: (one.pull_policy == "always", one.pull_policy != "never"))
+        containers.sort(key=lambda item: (item.pull_policy == "always", item.pull_policy != "never"))
         images = {container.image: container.pull_policy for container in containers}
         facts = await resolve_images(
             self._calls,
             images,
             what=what,
-            kept=kept,
+            kept=retained,
             running=running,
             offline=read_only,
             credentials_for=lambda image: credentials_for(
@@ -193,15 +193,15 @@ class StackApi:
 
     def _running_pins(self, request: ApplyStackRequest) -> dict[str, Pin]:
         """Returns the current pins of the image references that this deploy leaves unchanged."""
-        present = {service.spec.annotations.name: service for service in self._store.all(Service)}
+        current = {service.spec.annotations.name: service for service in self._store.all(Service)}
         running = {}
         for spec in request.spec.services:
             container = spec.task.container
-            service = present.get(spec.annotations.name)
+            service = current.get(spec.annotations.name)
             pins = pins_of(service.spec.task) if service is not None else {}
-            for each in all_images(container):
-                if each.image in pins and (each is container or each.image not in running):
-                    running[each.image] = pins[each.image]
+            for source in all_images(container):
+                if source.image in pins and (source is container or source.image not in running):
+                    running[source.image] = pins[source.image]
         return running
 
     def _compute(self, reader: StoreReader, request: ApplyStackRequest, facts: ResolvedImages) -> Deployment:

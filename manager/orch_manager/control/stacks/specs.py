@@ -13,7 +13,7 @@ from orch_rpc.errors import FailedPrecondition
 
 def in_dependency_order(services: Iterable[ServiceSpec]) -> list[ServiceSpec]:
     """Sorts services by name, with dependencies before their dependents."""
-    left = {each.annotations.name: each for each in sorted(services, key=lambda each: each.annotations.name)}
+    left = {item.annotations.name: item for item in sorted(services, key=lambda item: item.annotations.name)}
     ordered: list[ServiceSpec] = []
 
     def take(name: str) -> None:
@@ -41,7 +41,7 @@ def check_mode_unchanged(service: Service, spec: ServiceSpec, what: str) -> None
     Raises:
         FailedPrecondition: the new spec has a different mode.
     """
-    modes = [(each.mode.WhichOneof("mode") or "replicated").replace("_", "-") for each in (service.spec, spec)]
+    modes = [(item.mode.WhichOneof("mode") or "replicated").replace("_", "-") for item in (service.spec, spec)]
     if modes[0] != modes[1]:
         name = spec.annotations.name
         raise FailedPrecondition(
@@ -59,19 +59,19 @@ def check_reservations(reader: StoreReader, spec: ServiceSpec, what: str) -> Non
     """
     reserved = spec.task.resources.reservations
     nodes = reader.all(Node)
-    for label, needed, most in (
+    for label, needed, maximum in (
         (
             "memory",
             reserved.memory_bytes,
-            max((each.description.resources.memory_bytes for each in nodes), default=0),
+            max((node.description.resources.memory_bytes for node in nodes), default=0),
         ),
-        ("CPU", reserved.nano_cpus, max((each.description.resources.nano_cpus for each in nodes), default=0)),
+        ("CPU", reserved.nano_cpus, max((node.description.resources.nano_cpus for node in nodes), default=0)),
     ):
-        if needed > most:
+        if needed > maximum:
             raise FailedPrecondition(
                 what,
                 f"service {spec.annotations.name} reserves {_format_amount(label, needed)} of {label}, and the largest "
-                f"node has {_format_amount(label, most)}",
+                f"node has {_format_amount(label, maximum)}",
                 "lower deploy.resources.reservations, or add a node that is large enough; nothing was changed",
             )
 
@@ -88,8 +88,8 @@ def _format_amount(label: str, value: int) -> str:
 
 def without_data(spec: StackSpec) -> StackSpec:
     """Returns a copy of the spec for the stack history, without the content of secrets and configs."""
-    kept = StackSpec()
-    kept.CopyFrom(spec)
-    for item in [*kept.secrets, *kept.configs]:
+    retained = StackSpec()
+    retained.CopyFrom(spec)
+    for item in [*retained.secrets, *retained.configs]:
         item.ClearField("data")
-    return kept
+    return retained

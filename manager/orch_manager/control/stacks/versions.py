@@ -22,7 +22,7 @@ _RESUMED: Final = {
 
 
 def with_new_spec(service: Service, spec: ServiceSpec, now_ms: int) -> tuple[Service, bool]:
-    """Returns a copy of a service with another specification, and whether a rolling update begins."""
+    """Returns a copy of a service with another spec, and whether a rolling update begins."""
     if is_job(service):
         return jobs.with_new_run(service, spec, now_ms), True
     edited = copy_of(service)
@@ -30,15 +30,15 @@ def with_new_spec(service: Service, spec: ServiceSpec, now_ms: int) -> tuple[Ser
     has_previous = service.HasField("previous_spec")
     new_tasks = task_states.needs_new_tasks(service.spec, spec)
     rolls = new_tasks or service.spec.task.placement != spec.task.placement
-    going_back = new_tasks and has_previous and not task_states.needs_new_tasks(service.previous_spec, spec)
+    is_reverting = new_tasks and has_previous and not task_states.needs_new_tasks(service.previous_spec, spec)
     edited.highest_spec_version = max(service.spec_version, service.previous_spec_version, service.highest_spec_version)
-    if going_back:
+    if is_reverting:
         edited.spec_version = service.previous_spec_version  # slots that still run that version stay
     elif new_tasks:
         edited.spec_version = edited.highest_spec_version = edited.highest_spec_version + 1
     if rolls:
         # A version that still waits for other services has never run, so a rollback must not return to it.
-        becomes_previous = going_back or not service.waits_for or not has_previous
+        becomes_previous = is_reverting or not service.waits_for or not has_previous
         edited.update_status.CopyFrom(
             UpdateStatus(
                 state=UpdateState.UPDATE_STATE_UPDATING, started_at_unix_ms=now_ms, message="update in progress"
@@ -56,7 +56,7 @@ def with_new_spec(service: Service, spec: ServiceSpec, now_ms: int) -> tuple[Ser
         edited.previous_spec_version = service.spec_version
     edited.spec.CopyFrom(spec)
     edited.ClearField("global_nodes")  # counted again, since the constraints may differ
-    if going_back and service.waits_for:
+    if is_reverting and service.waits_for:
         edited.waits_for = ""  # the desired version is the one that runs
     elif (new_tasks and not task_states.only_limits_differ(service.spec, spec)) or service.waits_for:
         start_waiting(edited, now_ms)
@@ -78,7 +78,7 @@ def with_update_resumed(service: Service, now_ms: int) -> tuple[Service, FieldCh
 
 
 def rollback_spec(service: Service) -> ServiceSpec:
-    """Returns the previous specification. The replica count stays as it is, unless nothing else differs."""
+    """Returns the previous spec. The replica count stays as it is, unless nothing else differs."""
     spec = ServiceSpec()
     spec.CopyFrom(service.previous_spec)
     spec.mode.CopyFrom(service.spec.mode)

@@ -44,17 +44,17 @@ class Allocator:
         self._starved_networks: set[str] = set()
         self._starved_services: set[str] = set()
         self._starved_tasks: dict[str, None] = {}
-        #: Why a service has no virtual address yet, by service id.
+        #: Why a service has no virtual address yet, by service ID.
         self._vip_failures: dict[str, str] = {}
         #: Full networks that cannot grow, until a network or a route goes away.
         self._cannot_grow: set[str] = set()
         self._data_path_port = 0
 
-    # ---- ControlLoop interface ----
+    # ---- ControlLoop interface -----------------------------------------------------------------------
 
     def reset(self, reader: StoreReader) -> None:
         """Rebuilds the allocations from the store."""
-        self.__init__()  # type: ignore[misc]  # starting over is what reset means
+        self.__init__()  # type: ignore[misc]  # reinitialises every field
         for cluster in reader.all(Cluster):
             self.observe(Cluster, cluster.id, None, cluster)
         for network in reader.all(Network):
@@ -108,7 +108,7 @@ class Allocator:
             self._allocate_task(transaction, task_id)
         return None
 
-    # ---- change tracking ----
+    # ---- change tracking -----------------------------------------------------------------------------
 
     def _observe_network(self, network_id: str, network: Network | None) -> None:
         if network is None:
@@ -175,7 +175,7 @@ class Allocator:
             self._tasks.update(self._starved_tasks)
             self._starved_tasks.clear()
 
-    # ---- networks ----------------------------------------------------------------------------------
+    # ---- networks ------------------------------------------------------------------------------------
 
     def _allocate_network(self, transaction: Transaction, network_id: str) -> None:
         network = transaction.get(Network, network_id)
@@ -195,7 +195,7 @@ class Allocator:
         ]
         edited = copy_of(network)
         try:
-            pools = [self._choose_pool(transaction, network, used, each) for each in ip_versions(network.spec)]
+            pools = [self._choose_pool(transaction, network, used, item) for item in ip_versions(network.spec)]
         except AllocationError:
             # The network's tasks report the failure in their status.
             self._starved_networks.add(network_id)
@@ -239,7 +239,7 @@ class Allocator:
             pool.gateway = str(subnet.network_address + 1)
         return pool
 
-    # ---- services ----------------------------------------------------------------------------------
+    # ---- services ------------------------------------------------------------------------------------
 
     def _allocate_service(self, transaction: Transaction, service_id: str) -> None:
         self._vip_failures.pop(service_id, None)
@@ -248,17 +248,17 @@ class Allocator:
             return
         edited = copy_of(service)
         endpoint = edited.endpoint
-        present = list(endpoint.ports)
-        ports, why = self._ports.allocate(service_id, service.spec.endpoint.ports, present)
-        if why:
+        current = list(endpoint.ports)
+        ports, reason = self._ports.allocate(service_id, service.spec.endpoint.ports, current)
+        if reason:
             # Ports are checked at deploy time, but concurrent deploys can still conflict. The tasks stay NEW.
             self._starved_services.add(service_id)
             return
         del endpoint.ports[:]
         endpoint.ports.extend(ports)
         endpoint.spec.CopyFrom(service.spec.endpoint)
-        if why := self._allocate_virtual_ips(transaction, edited):
-            self._vip_failures[service_id] = why
+        if reason := self._allocate_virtual_ips(transaction, edited):
+            self._vip_failures[service_id] = reason
             self._starved_services.add(service_id)
             return
         if edited.endpoint != service.endpoint:
@@ -269,30 +269,30 @@ class Allocator:
     def _allocate_virtual_ips(self, transaction: Transaction, service: Service) -> str:
         """Fills in the addresses on each network of a service in VIP mode. Returns why that failed, or ""."""
         endpoint = service.endpoint
-        wanted: dict[str, str] = {}
+        desired: dict[str, str] = {}
         if service.spec.endpoint.mode != EndpointMode.ENDPOINT_MODE_DNSRR:
             for target in service.spec.task.networks:
                 network = transaction.get(Network, target.target)
                 if network is not None and network.spec.driver not in features.DIRECT_DRIVERS:
-                    wanted[network.id] = network.spec.annotations.name
+                    desired[network.id] = network.spec.annotations.name
         owner = f"service {service.id}"
-        fresh: list[VirtualIp] = []
-        for network_id, name in wanted.items():
+        new: list[VirtualIp] = []
+        for network_id, name in desired.items():
             if network_id not in self._allocations:
                 return _no_subnet(name)
             try:
                 addresses = self._allocations[network_id].allocate(owner)
             except AllocationError as error:
                 return f"{error} (network {name})"
-            fresh += (VirtualIp(network_id=network_id, address=address) for address in addresses)
+            new += (VirtualIp(network_id=network_id, address=address) for address in addresses)
         # Release last: after a failure, the stored service still uses its old addresses.
-        for network_id in self._allocations.keys() - wanted.keys():
+        for network_id in self._allocations.keys() - desired.keys():
             self._allocations[network_id].release(owner)
         del endpoint.virtual_ips[:]
-        endpoint.virtual_ips.extend(fresh)
+        endpoint.virtual_ips.extend(new)
         return ""
 
-    # ---- tasks -------------------------------------------------------------------------------------
+    # ---- tasks ---------------------------------------------------------------------------------------
 
     def _allocate_task(self, transaction: Transaction, task_id: str) -> None:
         task = transaction.get(Task, task_id)
@@ -300,15 +300,15 @@ class Allocator:
             return
         edited = copy_of(task)
         service = transaction.get(Service, task.service_id)
-        why = self._attach(transaction, edited, service)
-        if why:
+        reason = self._attach(transaction, edited, service)
+        if reason:
             self._starved_tasks[task_id] = None
             for allocations in self._allocations.values():
                 allocations.release(f"task {task_id}")
-            if task.status.message != why:
+            if task.status.message != reason:
                 waiting = copy_of(task)
                 task_states.set_status(
-                    waiting, task_states.NEW, why, now_ms=transaction.now_unix_ms, term=transaction.term
+                    waiting, task_states.NEW, reason, now_ms=transaction.now_unix_ms, term=transaction.term
                 )
                 transaction.stage(waiting)
             return
@@ -320,9 +320,9 @@ class Allocator:
     def _attach(self, transaction: Transaction, task: Task, service: Service | None) -> str:
         """Gives a task its addresses and the service endpoint. Returns why that failed, or an empty string."""
         if service is not None:
-            wanted, given = service.spec.endpoint.ports, service.endpoint.ports
-            if len(wanted) != len(given):
-                owner_id = next((owner for port in wanted if (owner := self._ports.owner_of(port, service.id))), "")
+            desired, allocated = service.spec.endpoint.ports, service.endpoint.ports
+            if len(desired) != len(allocated):
+                owner_id = next((owner for port in desired if (owner := self._ports.owner_of(port, service.id))), "")
                 holder = transaction.get(Service, owner_id)
                 return (
                     f"waiting for its published port, which service {holder.spec.annotations.name} is using"
@@ -331,22 +331,22 @@ class Allocator:
                 )
             task.endpoint.CopyFrom(service.endpoint)
         del task.networks[:]
-        for wish in task.spec.networks:
-            network = transaction.get(Network, wish.target)
+        for requested in task.spec.networks:
+            network = transaction.get(Network, requested.target)
             if network is None:
-                return f"waiting for network {wish.target}, which does not exist"
-            attachment = NetworkAttachment(network_id=network.id, interface_name=wish.interface_name)
-            attachment.aliases.extend(wish.aliases)
-            attachment.driver_options.update(wish.driver_options)
+                return f"waiting for network {requested.target}, which does not exist"
+            attachment = NetworkAttachment(network_id=network.id, interface_name=requested.interface_name)
+            attachment.aliases.extend(requested.aliases)
+            attachment.driver_options.update(requested.driver_options)
             attachment.needs.extend(features.required_features(network.spec))
             allocations = self._allocations.get(network.id)
             if allocations is None:
                 return _no_subnet(network.spec.annotations.name)
             if network.spec.driver in features.DIRECT_DRIVERS:
                 allocations.reserve(host_addresses(transaction))
-            why = _take_addresses(allocations, task.id, wish, attachment)
-            if why:
-                return f"{why} (network {network.spec.annotations.name})"
+            reason = _take_addresses(allocations, task.id, requested, attachment)
+            if reason:
+                return f"{reason} (network {network.spec.annotations.name})"
             task.networks.append(attachment)
         return ""
 
@@ -356,13 +356,13 @@ def _no_subnet(network_name: str) -> str:
 
 
 def _take_addresses(
-    allocations: NetworkAllocations, task_id: str, wish: NetworkAttachmentConfig, attachment: NetworkAttachment
+    allocations: NetworkAllocations, task_id: str, requested: NetworkAttachmentConfig, attachment: NetworkAttachment
 ) -> str:
     """Allocates an address in each of the network's families. Returns why that failed, or an empty string."""
     owner = f"task {task_id}"
-    for wanted in filter(None, (wish.ipv4_address, wish.ipv6_address)):
-        if not allocations.claim(owner, wanted):
-            return f"waiting for address {wanted}, which is in use or not in {allocations}"
+    for desired in filter(None, (requested.ipv4_address, requested.ipv6_address)):
+        if not allocations.claim(owner, desired):
+            return f"waiting for address {desired}, which is in use or not in {allocations}"
     try:
         attachment.addresses.extend(map(allocations.with_prefix, allocations.allocate(owner)))
     except AllocationError as error:

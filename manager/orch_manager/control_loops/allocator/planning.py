@@ -127,13 +127,15 @@ def unique_local_pool(cluster_id: str) -> str:
 
 def ip_versions(spec: NetworkSpec) -> list[int]:
     """Returns the IP versions that a network enables."""
-    return [version for version, wanted in ((IPV4, not spec.disable_ipv4), (IPV6, spec.enable_ipv6)) if wanted]
+    return [version for version, desired in ((IPV4, not spec.disable_ipv4), (IPV6, spec.enable_ipv6)) if desired]
 
 
 def requested_pool(spec: NetworkSpec, version: int) -> IpamPool:
     """Returns the pool that a spec requests for an IP version. It is empty if the cluster chooses the subnet."""
-    asked = (pool for pool in spec.ipam.pools if pool.subnet and ipaddress.ip_network(pool.subnet).version == version)
-    return next(asked, IpamPool())
+    requested = (
+        pool for pool in spec.ipam.pools if pool.subnet and ipaddress.ip_network(pool.subnet).version == version
+    )
+    return next(requested, IpamPool())
 
 
 class SubnetPlan:
@@ -162,14 +164,16 @@ class SubnetPlan:
 
     def _choose(self, spec: NetworkSpec, version: int) -> Subnet:
         hosts = host_addresses(self._reader)
-        asked = requested_pool(spec, version).subnet
-        if asked:
-            subnet = check_subnet(asked, self._used)
+        requested = requested_pool(spec, version).subnet
+        if requested:
+            subnet = check_subnet(requested, self._used)
             if spec.driver in features.DIRECT_DRIVERS:
                 hosts = []  # the nodes share this subnet, and the allocator skips their addresses
             covered = next((host for host in hosts if ipaddress.ip_address(host) in subnet), None)
             if covered is not None:
-                raise AllocationError(f"subnet {asked} covers {covered}, the address of a node, which would be cut off")
+                raise AllocationError(
+                    f"subnet {requested} covers {covered}, the address of a node, which would be cut off"
+                )
             return subnet
         return automatic_subnet(self._reader, version, [subnet for _, subnet in self._used])
 
@@ -184,10 +188,10 @@ def check_node_support(reader: StoreReader, networks: Sequence[NetworkSpec], wha
     nodes = reader.all(Node)
     if not needs or not nodes:
         return
-    lacking = [features.missing_feature_reason(needs, node.description.features) for node in nodes]
-    if all(lacking):
+    missing = [features.missing_feature_reason(needs, node.description.features) for node in nodes]
+    if all(missing):
         reasons = "; ".join(
-            f"{why} on {count} node{'s' if count > 1 else ''}" for why, count in Counter(lacking).items()
+            f"{reason} on {count} node{'s' if count > 1 else ''}" for reason, count in Counter(missing).items()
         )
         advice = "orch node inspect NODE lists a node's features; nothing was changed"
         raise AllocationError(f"no node supports {what} ({reasons})", advice)
@@ -202,18 +206,18 @@ def check_attachments(
         AllocationError: an address is unavailable, no node supports the networks, or the ports cannot be published.
     """
     check_fixed_addresses(reader, spec, networks, service_id)
-    specs = [_network(reader, each.target, networks) for each in spec.task.networks]
+    specs = [_network(reader, network.target, networks) for network in spec.task.networks]
     check_node_support(reader, specs, "its networks")
-    direct = [each for each in specs if each.driver in features.DIRECT_DRIVERS]
+    direct = [spec for spec in specs if spec.driver in features.DIRECT_DRIVERS]
     if spec.endpoint.ports and direct and len(direct) == len(specs):
         name = direct[0].annotations.name
         raise AllocationError(
             f"its ports cannot be published through network {name}, where tasks are reached directly: remove "
             "the ports, or add an overlay network"
         )
-    outward = next((each for each in specs if not each.internal and each not in direct), None)
-    if outward is not None:
-        _check_published(spec.endpoint.ports, outward)
+    external = next((spec for spec in specs if not spec.internal and spec not in direct), None)
+    if external is not None:
+        _check_published(spec.endpoint.ports, external)
 
 
 def _network(reader: StoreReader, network_id: str, planned: Mapping[str, NetworkSpec]) -> NetworkSpec:
@@ -293,7 +297,7 @@ def _check_free(reader: StoreReader, address: str, network_id: str, service_id: 
         ):
             raise AllocationError(f"address {address} is the virtual address of service {name}")
         if any(
-            each.target == network_id and address in (each.ipv4_address, each.ipv6_address)
-            for each in other.spec.task.networks
+            network.target == network_id and address in (network.ipv4_address, network.ipv6_address)
+            for network in other.spec.task.networks
         ):
             raise AllocationError(f"address {address} is the fixed address of service {name}")

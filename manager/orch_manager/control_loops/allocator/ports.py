@@ -36,34 +36,36 @@ class PortAllocations:
         self._ports.discard(self._held.pop(service_id, ()), service_id)
 
     def allocate(
-        self, service_id: str, wanted: Sequence[PortConfig], present: Sequence[PortConfig]
+        self, service_id: str, desired: Sequence[PortConfig], current: Sequence[PortConfig]
     ) -> tuple[list[PortConfig], str]:
         """Allocates a service's published ports.
 
         Args:
             service_id: the owner.
-            wanted: the ports in its spec. Published port 0 requests a dynamic port.
-            present: its current ports, whose dynamic numbers are preserved.
+            desired: the ports in its spec. Published port 0 requests a dynamic port.
+            current: its current ports, whose dynamic numbers are preserved.
 
         Returns:
             The allocated ports, and the reason for a failure or an empty string.
         """
-        named = {host_port_of(port)[1:] for port in wanted if port.published_port}
-        kept: dict[tuple[int, int, int, str], list[int]] = {}
-        for port in present:
+        named = {host_port_of(port)[1:] for port in desired if port.published_port}
+        retained: dict[tuple[int, int, int, str], list[int]] = {}
+        for port in current:
             if host_port_of(port)[1:] not in named:
-                kept.setdefault(_kind(port), []).append(port.published_port)
+                retained.setdefault(_kind(port), []).append(port.published_port)
         # A new dynamic port must not take the number that a later one keeps.
-        kinds = {_kind(port) for port in wanted if not port.published_port}
-        reserved = named | {host_port_of(port)[1:] for port in present if _kind(port) in kinds}
-        protocols = {port.protocol or PortProtocol.PORT_PROTOCOL_TCP for port in wanted}
-        free: dict[int, Iterator[int]] = {each: self._free_numbers(each, service_id, reserved) for each in protocols}
+        kinds = {_kind(port) for port in desired if not port.published_port}
+        reserved = named | {host_port_of(port)[1:] for port in current if _kind(port) in kinds}
+        protocols = {port.protocol or PortProtocol.PORT_PROTOCOL_TCP for port in desired}
+        free: dict[int, Iterator[int]] = {
+            protocol: self._free_numbers(protocol, service_id, reserved) for protocol in protocols
+        }
         result: list[PortConfig] = []
-        for spec in wanted:
+        for spec in desired:
             port = PortConfig()
             port.CopyFrom(spec)
             if not port.published_port:
-                before = kept.get(_kind(port))
+                before = retained.get(_kind(port))
                 port.published_port = before.pop(0) if before else next(free[host_port_of(port)[1]], 0)
                 if not port.published_port:
                     return [], (

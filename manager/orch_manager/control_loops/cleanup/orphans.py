@@ -40,7 +40,7 @@ class OrphanMarker:
             self._lost.add(object_id)
 
     def has_work(self) -> bool:
-        """True when a node was removed."""
+        """Returns whether a node was removed."""
         return bool(self._lost)
 
     def step(self, transaction: Transaction) -> int | None:
@@ -58,9 +58,9 @@ class OrphanMarker:
                     transaction.stage_delete(Task, task.id)
                     continue
                 edited = copy_of(task)
-                why = "its node was removed" if node_id in self._lost else "its node has been down for a day"
+                reason = "its node was removed" if node_id in self._lost else "its node has been down for a day"
                 task_states.set_status(
-                    edited, task_states.ORPHANED, why, now_ms=transaction.now_unix_ms, term=transaction.term
+                    edited, task_states.ORPHANED, reason, now_ms=transaction.now_unix_ms, term=transaction.term
                 )
                 transaction.stage(edited)
             self._lost.discard(node_id)

@@ -24,7 +24,7 @@ class TaskReaper:
 
     def reset(self, reader: StoreReader) -> None:
         """Scans all tasks."""
-        self.__init__()  # type: ignore[misc]  # starting over is what reset means
+        self.__init__()  # type: ignore[misc]  # reinitialises every field
         for task in reader.all(Task):
             self.observe(Task, task.id, None, task)
 
@@ -109,7 +109,7 @@ def _trim(transaction: Transaction, slot: tuple[str, int]) -> None:
         # A job's completion may be reported after the task was replaced. It must outlive the replacement.
         ended.sort(key=lambda task: (task.job_iteration, task_states.is_completed_job(task)))
         # The last task records that the slot is done. Without it, the slot would run again.
-        kept = limit if place in live and not task_states.is_completed_job(ended[-1]) else max(limit, 1)
-        for task in ended[: max(0, len(ended) - kept)]:
+        retained = limit if place in live and not task_states.is_completed_job(ended[-1]) else max(limit, 1)
+        for task in ended[: max(0, len(ended) - retained)]:
             if transaction.can_stage(Task, task.id):
                 transaction.stage_delete(Task, task.id)

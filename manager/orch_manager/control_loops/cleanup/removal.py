@@ -81,12 +81,12 @@ class RemovalLoop:
 
     def _drop_networks(self, transaction: Transaction) -> None:
         """Deletes marked networks that no service or task uses."""
-        parting = [network for network in transaction.all(Network) if network.pending_delete]
+        marked = [network for network in transaction.all(Network) if network.pending_delete]
         self._emptying = False
-        if not parting:
+        if not marked:
             return
         users = _ids_in_use(transaction)
-        for network in parting:
+        for network in marked:
             if network.id in users:
                 self._emptying = True
             elif transaction.can_stage(Network, network.id):
@@ -103,7 +103,9 @@ class RemovalLoop:
             if not old:
                 continue
             users = _ids_in_use(transaction)
-            previous = set().union(*(referenced_ids(each.previous_spec.task) for each in transaction.all(Service)))
+            previous = set().union(
+                *(referenced_ids(service.previous_spec.task) for service in transaction.all(Service))
+            )
             for item in old:
                 for_rollback = item.id in previous and PRUNED_LABEL not in item.spec.annotations.labels
                 if item.id in users or for_rollback:
@@ -117,14 +119,14 @@ class RemovalLoop:
     def _remove_rest(self, transaction: Transaction, stack: Stack) -> None:
         """Deletes a stack with its networks, secrets and configs. Volumes are kept because they hold user data."""
         users = _networks_in_use(transaction)
-        kept = False
+        retained = False
         for kind in (Network, Secret, Config):
             for item in transaction.find(kind, stack_id=stack.id):
                 if not transaction.has_room():
                     self._dirty = True
                     return
                 if item.id in users:
-                    kept = True
+                    retained = True
                     continue
                 transaction.stage_delete(kind, item.id)
         for volume in transaction.find(Volume, stack_id=stack.id):
@@ -134,7 +136,7 @@ class RemovalLoop:
             freed = copy_of(volume)
             freed.stack_id = ""
             transaction.stage(freed)
-        if not kept:
+        if not retained:
             transaction.stage_delete(Stack, stack.id)
 
 

@@ -29,11 +29,11 @@ class VolumeClaimRecorder:
     """The control loop that records volume claims. It runs early, before a claiming task can be replaced."""
 
     def __init__(self) -> None:
-        #: The node id of each claim that is still to be recorded.
+        #: The node ID of each claim that is still to be recorded.
         self._pending: dict[_Key, str] = {}
         #: The names of the jobs among them.
         self._jobs: set[str] = set()
-        #: By node id: the version that was indexed, its claims, and its released volumes.
+        #: By node ID: the version that was indexed, its claims, and its released volumes.
         self._indexed: dict[str, tuple[Node, set[_Key], set[str]]] = {}
 
     def reset(self, reader: StoreReader) -> None:
@@ -56,7 +56,7 @@ class VolumeClaimRecorder:
                     self._jobs.add(new.service_name)
 
     def has_work(self) -> bool:
-        """Whether claims wait to be recorded."""
+        """Returns whether claims wait to be recorded."""
         return bool(self._pending)
 
     def step(self, transaction: Transaction) -> int | None:
@@ -86,7 +86,7 @@ class VolumeClaimRecorder:
         return None
 
     def _is_affected(self, node: Node, in_use: set[str], arriving: Sequence[_Key]) -> bool:
-        """Whether the pending claims may change a node. Reads its claims only once per version of the node."""
+        """Returns whether the pending claims may change a node. Reads its claims only once per version of the node."""
         if node.id not in self._indexed or self._indexed[node.id][0] is not node:
             keys = {(claim.volume, claim.service_name, claim.slot) for claim in node.volume_claims}
             self._indexed[node.id] = node, keys, {claim.volume for claim in node.volume_claims if claim.released}
@@ -99,18 +99,18 @@ class VolumeClaimRecorder:
         claims = {(claim.volume, claim.service_name, claim.slot): claim for claim in node.volume_claims}
         moved = {key for key in claims if self._pending.get(key, node.id) != node.id}
         # Once a released volume is in use elsewhere, this copy is stale for every service that shared it.
-        kept = [
+        retained = [
             claim for key, claim in claims.items() if key not in moved and not (claim.released and key[0] in in_use)
         ]
         added = [key for key in arriving if key not in claims]
-        wanted = []
-        counts = Counter((claim.volume, claim.service_name) for claim in kept)
+        desired = []
+        counts = Counter((claim.volume, claim.service_name) for claim in retained)
         for volume, name, slot in added:
             counts[volume, name] += 1
             # A job has a slot for every completion, and must not use up the node's room for claims.
             if name not in self._jobs or counts[volume, name] <= defaults.JOB_VOLUME_CLAIMS:
-                wanted.append((volume, name, slot))
-        return kept + _fitting_claims(node.id, kept, wanted, prefixes)
+                desired.append((volume, name, slot))
+        return retained + _fitting_claims(node.id, retained, desired, prefixes)
 
 
 def _fitting_claims(

@@ -35,14 +35,14 @@ def waiting_reason(service: Service, find: ServiceLookup) -> str:
                 continue
             return f"waits for {dependency.service}, whose update failed"
         tasks = [task for task in _current_run(*found) if _is_current(task, other)]
-        wanted = desired_tasks(other)
+        desired = desired_tasks(other)
         ready = {slot_of(task) for task in tasks if _has_met_condition(task, condition)}
-        is_there = not wanted or any(_meets_condition(task, condition) for task in tasks)
-        if wanted is not None and len(ready) >= wanted and is_there and not other.waits_for:
+        is_available = not desired or any(_meets_condition(task, condition) for task in tasks)
+        if desired is not None and len(ready) >= desired and is_available and not other.waits_for:
             continue
         if not dependency.required and any(task_states.has_failed(task) for task in tasks):
             continue
-        progress = f" ({len(ready)} of {wanted})" if wanted is not None and wanted > 1 else ""
+        progress = f" ({len(ready)} of {desired})" if desired is not None and desired > 1 else ""
         return f"waits for {dependency.service} {_CONDITION_TEXT.get(dependency.condition, 'to start')}{progress}"
     return ""
 
@@ -54,15 +54,15 @@ def _updated_since_deploy(other: Service, service: Service) -> bool:
 
 def _current_run(service: Service, tasks: Iterable[Task]) -> list[Task]:
     """Filters out tasks that finished before another version ran. A restored version must run again."""
-    present = list(tasks)
+    current = list(tasks)
     others: dict[Slot, int] = {}
-    for task in present:
+    for task in current:
         if not _is_current(task, service):
             slot = slot_of(task)
             others[slot] = max(others.get(slot, 0), task.meta.created_at_unix_ms)
     return [
         task
-        for task in present
+        for task in current
         if not task_states.is_terminal(task) or task.meta.created_at_unix_ms >= others.get(slot_of(task), 0)
     ]
 

@@ -1,4 +1,4 @@
-"""Decides which tasks a job needs. Pure.
+"""Decides which tasks a job needs.
 
 The rules are Swarm's (SwarmKit: manager/orchestrator/jobs):
 
@@ -24,7 +24,7 @@ from orch_proto.specs_pb2 import ServiceSpec
 
 
 def with_new_run(service: Service, spec: ServiceSpec, now_ms: int) -> Service:
-    """Returns a copy of a job that runs again from the start, with the given specification."""
+    """Returns a copy of a job that runs again from the start, with the given spec."""
     edited = copy_of(service)
     if spec != service.spec:
         edited.previous_spec.CopyFrom(service.spec)
@@ -46,7 +46,7 @@ def is_in_progress(service: Service, tasks: Iterable[Task]) -> bool:
 
 
 def counted_nodes(context: ServiceContext) -> set[str]:
-    """Returns the ids of the nodes that a global job counts: eligible ones, and those with a task or a result."""
+    """Returns the IDs of the nodes that a global job counts: eligible ones, and those with a task or a result."""
     run = current_run(context.service, context.tasks)
     started = {slot.task.node_id for slot in run.values() if slot.state is not SlotState.RETRY}
     return started.union(slots.eligible_nodes(context.service, context.nodes))
@@ -55,10 +55,10 @@ def counted_nodes(context: ServiceContext) -> set[str]:
 def due_slots(context: ServiceContext, run: Mapping[Slot, JobSlot]) -> list[Slot]:
     """Returns the slots that need a first or another attempt, in the order in which they start."""
     service = context.service
-    wanted: Sequence[Slot] = range(1, service.spec.mode.replicated_job.total_completions + 1)
+    desired: Sequence[Slot] = range(1, service.spec.mode.replicated_job.total_completions + 1)
     if is_global(service):
-        wanted = slots.eligible_nodes(service, context.nodes)
-    return [slot for slot in wanted if slot not in run or run[slot].state is SlotState.RETRY]
+        desired = slots.eligible_nodes(service, context.nodes)
+    return [slot for slot in desired if slot not in run or run[slot].state is SlotState.RETRY]
 
 
 def decide(context: ServiceContext) -> Decisions:
@@ -94,9 +94,9 @@ def _stop_reason(task: Task, run: Mapping[Slot, JobSlot], context: ServiceContex
         return "ended"
     if run[slot_of(task)].task.id != task.id:
         return "another task has taken its slot"
-    reason, ask_again_ms = slots.eviction_reason(task, context)
-    if ask_again_ms:
-        decisions.wake_at(ask_again_ms)
+    reason, recheck_ms = slots.eviction_reason(task, context)
+    if recheck_ms:
+        decisions.wake_at(recheck_ms)
     return reason
 
 
@@ -111,8 +111,8 @@ def _next_attempt(slot: Slot, previous: JobSlot | None, by_slot: Slots) -> Creat
         return Create(slot, "created", desired)
     if not task_states.has_failed(previous.task):
         return Create(slot, "replaces an interrupted task", desired)
-    verdict = retry_decision(previous.task, previous.attempts)
-    if not verdict.delay_ms:
-        return Create(slot, f"retries: {verdict.reason}", desired, restart_count=verdict.count)
-    reason = f"retries in {verdict.delay_ms / 1000:g} s: {verdict.reason}"
-    return Create(slot, reason, task_states.READY, by_slot.context.now_ms + verdict.delay_ms, verdict.count)
+    decision = retry_decision(previous.task, previous.attempts)
+    if not decision.delay_ms:
+        return Create(slot, f"retries: {decision.reason}", desired, restart_count=decision.count)
+    reason = f"retries in {decision.delay_ms / 1000:g} s: {decision.reason}"
+    return Create(slot, reason, task_states.READY, by_slot.context.now_ms + decision.delay_ms, decision.count)

@@ -225,23 +225,23 @@ def _check_dependencies(transaction: Transaction, service: Service) -> None:
             return None
         tasks = transaction.find(Task, service_id=other.id)
         if is_global(other):
-            meant = _global_nodes(ServiceContext(other, tasks, _Nodes(transaction), transaction.now_unix_ms))
-            tasks = [task for task in tasks if task.node_id in meant]
+            targets = _global_nodes(ServiceContext(other, tasks, _Nodes(transaction), transaction.now_unix_ms))
+            tasks = [task for task in tasks if task.node_id in targets]
         return other, tasks
 
-    why = dependencies.waiting_reason(service, find)
-    if why == service.waits_for:
+    reason = dependencies.waiting_reason(service, find)
+    if reason == service.waits_for:
         return
     edited = copy_of(service)
-    edited.waits_for = why
-    if not why and edited.update_status.state == UpdateState.UPDATE_STATE_UPDATING:
+    edited.waits_for = reason
+    if not reason and edited.update_status.state == UpdateState.UPDATE_STATE_UPDATING:
         # Time spent waiting for dependencies does not count towards the update.
         edited.update_status.started_at_unix_ms = transaction.now_unix_ms
     transaction.stage(edited)
 
 
 def _only_claims_differ(old: StoreObject | None, new: StoreObject | None) -> bool:
-    """Whether a node changed in nothing but its volume claims, which concern only the scheduler."""
+    """Returns whether a node changed in nothing but its volume claims, which concern only the scheduler."""
     if not isinstance(old, Node) or not isinstance(new, Node) or old.volume_claims == new.volume_claims:
         return False
     others = (field.name for field in Node.DESCRIPTOR.fields if field.name not in ("meta", "volume_claims"))

@@ -97,8 +97,8 @@ def _delay_end_ms(slots: Slots, config: UpdateConfig, failures: list[Task]) -> i
     if not first.restart_count:
         return end_ms
     # A crash loop has pushed the first failure out of the history, so `end_ms` recedes with every restart.
-    begun = sum(not all(map(slots.is_outdated, tasks)) for tasks in slots.all.values())
-    return min(end_ms, slots.context.service.update_status.started_at_unix_ms + begun * config.delay_ms)
+    started = sum(not all(map(slots.is_outdated, tasks)) for tasks in slots.all.values())
+    return min(end_ms, slots.context.service.update_status.started_at_unix_ms + started * config.delay_ms)
 
 
 def _measure(  # noqa: PLR0912 - one branch for each state of a slot
@@ -111,7 +111,7 @@ def _measure(  # noqa: PLR0912 - one branch for each state of a slot
     last_up = 0
     for slot, tasks in sorted(slots.all.items()):
         live = slots.live.get(slot, [])
-        fresh = [task for task in tasks if task.spec_version == slots.version and task.spec.placement == placement]
+        new = [task for task in tasks if task.spec_version == slots.version and task.spec.placement == placement]
         current = [task for task in live if not slots.is_outdated(task)]
         running = [
             task
@@ -119,15 +119,15 @@ def _measure(  # noqa: PLR0912 - one branch for each state of a slot
             if task.status.state == task_states.RUNNING and task.desired_state == task_states.RUNNING
         ]
         overdue = False
-        if not running and fresh and current:
+        if not running and new and current:
             # After a rollback, the slot's history holds tasks of this version from before the update.
-            created_ms = [task.meta.created_at_unix_ms or context.now_ms for task in fresh]
+            created_ms = [task.meta.created_at_unix_ms or context.now_ms for task in new]
             first_ms = min((at_ms for at_ms in created_ms if at_ms >= started_ms), default=started_ms)
             due_ms = max(first_ms, context.leader_since_ms) + _deadline_ms(config)
             overdue = context.now_ms >= due_ms
             if not overdue:
                 decisions.wake_at(due_ms)
-        failures = [task for task in fresh if _failed_in_update(task, config, started_ms)]
+        failures = [task for task in new if _failed_in_update(task, config, started_ms)]
         if (overdue or failures) and slots.accepts_new_task(slot):
             progress.failed.append(slot)
             if failures and context.now_ms < (end_ms := _delay_end_ms(slots, config, failures)):
@@ -146,8 +146,8 @@ def _measure(  # noqa: PLR0912 - one branch for each state of a slot
         elif running:
             up_ms = max(_up_since_ms(task) for task in running)
             last_up = max(last_up, up_ms)
-            made_now = any(task.meta.created_at_unix_ms >= started_ms for task in running)
-            if made_now and context.now_ms < up_ms + config.delay_ms:
+            created_by_update = any(task.meta.created_at_unix_ms >= started_ms for task in running)
+            if created_by_update and context.now_ms < up_ms + config.delay_ms:
                 decisions.wake_at(up_ms + config.delay_ms)
                 progress.in_flight.append(slot)
             else:
@@ -211,12 +211,12 @@ def in_update_order(slots: Slots, outdated: Iterable[Slot]) -> list[Slot]:
 
 
 def starts_first(config: UpdateConfig, old: Iterable[Task]) -> bool:
-    """Whether the old tasks of a slot keep running until their replacement runs."""
+    """Returns whether the old tasks of a slot keep running until their replacement runs."""
     return config.order == UpdateOrder.UPDATE_ORDER_START_FIRST and _any_running(old)
 
 
 def needs_replacement(slots: Slots, task: Task) -> bool:
-    """Whether the update replaces a live task, instead of keeping it or changing its limits in place."""
+    """Returns whether the update replaces a live task, instead of keeping it or changing its limits in place."""
     return slots.is_outdated(task) and not _can_resize_in_place(slots, task)
 
 
@@ -243,7 +243,7 @@ def _change_slot(slots: Slots, slot: Slot, config: UpdateConfig, decisions: Deci
     if len(old) == 1 and _can_resize_in_place(slots, old[0]):
         decisions.actions.append(SetLimits(old[0]))
         return
-    refused = next((why for task in old if (why := task_states.limits_error(task))), "")
+    refused = next((problem for task in old if (problem := task_states.limits_error(task))), "")
     reason = f"updated to the new version by a new task: {refused}" if refused else "updated to the new version"
     if starts_first(config, old):
         decisions.actions.append(Create(slot, reason))

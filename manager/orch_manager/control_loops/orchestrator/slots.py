@@ -126,22 +126,22 @@ class Slots:
 
     @cached_property
     def misplaced(self) -> set[str]:
-        """Ids of the live tasks that a changed placement moves: their node does not meet it, or has too many."""
+        """IDs of the live tasks that a changed placement moves: their node does not meet it, or has too many."""
         placement = self.spec.task.placement
         live = [task for tasks in self.live.values() for task in tasks]
         changed = [task for task in live if task.spec.placement != placement]
         if not changed:
             return set()
         requirements = Requirements.from_task(Task(spec=self.spec.task))
-        staying = Counter(task.node_id for task in live if task.spec.placement == placement)
+        remaining = Counter(task.node_id for task in live if task.spec.placement == placement)
         moving = set()
         for task in sorted(changed, key=lambda task: (task.spec_version != self.version, task.slot, task.id)):
             node = self.context.nodes.get(task.node_id)
-            is_full = 0 < placement.max_replicas_per_node <= staying[task.node_id]
+            is_full = 0 < placement.max_replicas_per_node <= remaining[task.node_id]
             if node is None or is_full or not meets_placement(requirements, node):
                 moving.add(task.id)
             else:
-                staying[task.node_id] += 1
+                remaining[task.node_id] += 1
         return moving
 
     def stopping(self, slot: Slot, shut_down: set[str]) -> list[Task]:
@@ -204,14 +204,14 @@ def eligible_nodes(service: Service, nodes: Mapping[str, Node]) -> list[str]:
 
 def target_nodes(context: ServiceContext) -> set[str]:
     """Returns a global service's eligible nodes, plus those that keep their task but accept no new one."""
-    keeping = {
+    occupied = {
         task.node_id
         for task in context.tasks
         if task_states.should_run(task)
         and not eviction_reason(task, context)[0]
         and not _constraint_problem(task, context)
     }
-    return keeping.union(eligible_nodes(context.service, context.nodes))
+    return occupied.union(eligible_nodes(context.service, context.nodes))
 
 
 def _constraint_problem(task: Task, context: ServiceContext) -> str:
@@ -262,7 +262,7 @@ def decide(context: ServiceContext) -> Decisions:
     return decisions
 
 
-# ---- tasks that ended or lost their node -----------------------------------------------------------
+# ---- tasks that ended or lost their node -------------------------------------------------------------
 
 
 def _replace_exited(slots: Slots, decisions: Decisions) -> set[str]:
@@ -280,21 +280,21 @@ def _replace_exited(slots: Slots, decisions: Decisions) -> set[str]:
                     was_stopped = task.status.state == task_states.SHUTDOWN
                     leaving.append((task, eviction_reason(task, context)[0] if was_stopped else ""))
                 continue
-            why, ask_again_ms = eviction_reason(task, context)
-            if why:
-                leaving.append((task, why))
-            elif ask_again_ms:
-                decisions.wake_at(ask_again_ms)
+            problem, recheck_ms = eviction_reason(task, context)
+            if problem:
+                leaving.append((task, problem))
+            elif recheck_ms:
+                decisions.wake_at(recheck_ms)
         if not leaving:
             continue
         shut_down |= {task.id for task, _ in leaving}
-        staying = [task for task in live if task.id not in shut_down and not slots.is_outdated(task)]
+        remaining = [task for task in live if task.id not in shut_down and not slots.is_outdated(task)]
         last = max(leaving, key=lambda pair: (not slots.is_outdated(pair[0]), pair[0].meta.created_at_unix_ms))
         # Global tasks do not move. `_match_nodes` creates a new one when the node is eligible again.
         surplus = len(slots.live) > slots.desired_count if slots.nodes is None else slot not in slots.nodes
-        create, reason = (None, "") if staying or surplus else _replacement(slots, slot, *last)
-        for task, why in leaving:
-            decisions.actions.append(SetDesired(task, task_states.SHUTDOWN, why or reason or "ended"))
+        create, reason = (None, "") if remaining or surplus else _replacement(slots, slot, *last)
+        for task, problem in leaving:
+            decisions.actions.append(SetDesired(task, task_states.SHUTDOWN, problem or reason or "ended"))
         if create is not None:
             decisions.actions.append(create)
     return shut_down
@@ -307,22 +307,22 @@ def _is_early(task: Task, now_ms: int) -> bool:
 def _replacement(slots: Slots, slot: Slot, task: Task, why: str) -> tuple[Create | None, str]:
     context = slots.context
     policy = context.service.spec.task.restart
-    verdict = restart.decide_restart(task, slots.all[slot], policy, context.now_ms)
-    if not verdict.restart:
-        return None, f"not restarted: {verdict.reason}"
+    decision = restart.decide_restart(task, slots.all[slot], policy, context.now_ms)
+    if not decision.restart:
+        return None, f"not restarted: {decision.reason}"
     if why:
         # The task is being moved and has not failed, so no delay or backoff applies.
         return Create(slot, f"replaces a task: {why}"), why
     if slots.is_outdated(task) and task.spec_version != slots.version:
-        return Create(slot, "replaces a finished task of an older version"), verdict.reason
-    if not verdict.delay_ms:
-        return Create(slot, f"replaces: {verdict.reason}", restart_count=verdict.count), verdict.reason
-    until = context.now_ms + verdict.delay_ms
-    message = f"starts in {verdict.delay_ms / 1000:g} s: {verdict.reason}"
-    return Create(slot, message, task_states.READY, until, verdict.count), verdict.reason
+        return Create(slot, "replaces a finished task of an older version"), decision.reason
+    if not decision.delay_ms:
+        return Create(slot, f"replaces: {decision.reason}", restart_count=decision.count), decision.reason
+    until = context.now_ms + decision.delay_ms
+    message = f"starts in {decision.delay_ms / 1000:g} s: {decision.reason}"
+    return Create(slot, message, task_states.READY, until, decision.count), decision.reason
 
 
-# ---- two live tasks in one slot ---------------------------------------------------------------------
+# ---- two live tasks in one slot ----------------------------------------------------------------------
 
 
 def _stop_duplicates(slots: Slots, decisions: Decisions, shut_down: set[str]) -> None:
@@ -378,23 +378,23 @@ def _match_nodes(slots: Slots, nodes: Sequence[str], decisions: Decisions) -> No
             continue
         decisions.actions.append(Create(node_id, "created"))
     for live in slots.live.values():
-        why = _constraint_problem(live[0], slots.context)
-        if why:
-            decisions.actions += [SetDesired(task, task_states.SHUTDOWN, why) for task in live]
+        reason = _constraint_problem(live[0], slots.context)
+        if reason:
+            decisions.actions += [SetDesired(task, task_states.SHUTDOWN, reason) for task in live]
 
 
 def _match_count(slots: Slots, decisions: Decisions) -> None:
-    wanted = slots.desired_count
+    desired = slots.desired_count
     replaced = {action.slot for action in decisions.actions if isinstance(action, Create)}
     # A slot whose task has exited and will not be restarted still counts as occupied.
     occupied: set[Slot] = set(slots.live) | replaced | {slot for slot in slots.all if slots.is_exhausted(slot)}
-    if len(occupied) > wanted:
-        _remove_slots(slots, decisions, occupied, len(occupied) - wanted)
+    if len(occupied) > desired:
+        _remove_slots(slots, decisions, occupied, len(occupied) - desired)
         return
     if slots.context.service.waits_for:
         return
     slot = 1
-    for _ in range(wanted - len(occupied)):
+    for _ in range(desired - len(occupied)):
         while slot in occupied:
             slot += 1
         occupied.add(slot)

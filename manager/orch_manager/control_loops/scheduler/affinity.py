@@ -47,7 +47,7 @@ class Affinities:
         self._unused = [claim for claims in self._own.values() for claim in claims]
 
     def has_claim(self, task: Task) -> bool:
-        """Whether the task's slot has used one of its volumes before."""
+        """Returns whether the task's slot has used one of its volumes before."""
         return task.slot in self._own
 
     def for_task(self, task: Task) -> Affinity:
@@ -69,7 +69,7 @@ class Affinities:
         return reasons[0] if reasons and all(reasons) else ""
 
     def awaits_stop(self, affinity: Affinity) -> bool:
-        """Whether tasks that are stopping may make room on one of the affinity's nodes."""
+        """Returns whether tasks that are stopping may make room on one of the affinity's nodes."""
         return any(may_fit_after_stops(self._requirements, self._nodes.infos[node_id]) for node_id in affinity.node_ids)
 
     def _is_vacant(self, info: NodeInfo) -> bool:
@@ -83,7 +83,7 @@ class Affinities:
         name, reason = first_rejection(self._requirements, info)
         if name == "ready":
             state = reason if task_states.node_is_up(info.node) else "down"
-            if sum(each.node.description.hostname == node for each in self._nodes.infos.values()) > 1:
+            if sum(item.node.description.hostname == node for item in self._nodes.infos.values()) > 1:
                 node = info.node.id
             return f"{waiting}, which is {state}; to start elsewhere without the data: orch node drain --force {node}"
         # A node that returns may still run the task that this one replaces. A READY task is held back anyway.

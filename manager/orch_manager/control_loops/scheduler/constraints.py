@@ -37,7 +37,7 @@ class Constraint:
         return f"{self.key} {'==' if self.equal else '!='} {self.value}"
 
     def holds(self, node: Node) -> bool:
-        """True when the node meets the condition."""
+        """Returns whether the node meets the condition."""
         return self._matches(node) is self.equal
 
     def _matches(self, node: Node) -> bool:
@@ -50,15 +50,15 @@ def _normal(key: str, value: str) -> str:
     return normal_architecture(value) if key == "node.platform.arch" else value
 
 
-def _address_in(address: str, wanted: str) -> bool:
+def _address_in(address: str, desired: str) -> bool:
     try:
-        network = ipaddress.ip_network(wanted, strict=False)
+        network = ipaddress.ip_network(desired, strict=False)
         return ipaddress.ip_address(address) in network
     except ValueError:
         return False
 
 
-def _value_of(node: Node, key: str) -> str:  # noqa: PLR0911 - one answer a key
+def _value_of(node: Node, key: str) -> str:  # noqa: PLR0911 - one return per key
     description = node.description
     if key.startswith("node.labels."):
         return node.spec.annotations.labels.get(key.removeprefix("node.labels."), "")

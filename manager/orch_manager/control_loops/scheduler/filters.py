@@ -50,7 +50,7 @@ class Requirements:
             spec_version=task.spec_version,
             nano_cpus=reserved.nano_cpus,
             memory_bytes=reserved.memory_bytes,
-            generic=tuple((each.kind, each.discrete) for each in reserved.generic),
+            generic=tuple((item.kind, item.discrete) for item in reserved.generic),
             constraints=tuple(placement.constraints),
             preferences=tuple(preference.spread_descriptor for preference in placement.preferences),
             platforms=tuple(
@@ -76,7 +76,7 @@ def _resources(requirements: Requirements, info: NodeInfo) -> str:
     if requirements.nano_cpus > info.cpu_free:
         return "insufficient CPU"
     for kind, count in requirements.generic:
-        if all(each.kind != kind for each in info.node.description.resources.generic):
+        if all(item.kind != kind for item in info.node.description.resources.generic):
             return f"{kind} not offered with `orchd --generic-resource`"
         if info.free_generic(kind, count) is None:
             return f"insufficient {kind}"
@@ -95,14 +95,14 @@ def _constraints(requirements: Requirements, info: NodeInfo) -> str:
 def _platform(requirements: Requirements, info: NodeInfo) -> str:
     if not requirements.platforms and not requirements.image_architecture:
         return ""
-    mine = info.node.description.platform
-    architecture = normal_architecture(mine.architecture)
+    own = info.node.description.platform
+    architecture = normal_architecture(own.architecture)
     if not can_run(architecture, requirements.image_architecture):
         return f"image is for {requirements.image_architecture}"
     if not requirements.platforms:
         return ""
-    for system, wanted in requirements.platforms:
-        if system in ("", mine.os.lower()) and can_run(architecture, wanted):
+    for system, desired in requirements.platforms:
+        if system in ("", own.os.lower()) and can_run(architecture, desired):
             return ""
     return "unsupported platform"
 
@@ -170,9 +170,9 @@ def first_rejection(requirements: Requirements, info: NodeInfo) -> tuple[str, st
 
 
 def may_fit_after_stops(requirements: Requirements, info: NodeInfo) -> bool:
-    """Whether a node is stopping tasks and lacks nothing but what they may free: resources and host ports."""
-    lasting = (check for _, check in FILTERS if check not in (_resources, _host_ports))
-    return info.has_stopping_tasks and not any(check(requirements, info) for check in lasting)
+    """Returns whether a node is stopping tasks and lacks nothing but what they may free: resources and host ports."""
+    permanent = (check for _, check in FILTERS if check not in (_resources, _host_ports))
+    return info.has_stopping_tasks and not any(check(requirements, info) for check in permanent)
 
 
 def may_fit_after_recovery(requirements: Requirements, info: NodeInfo) -> bool:

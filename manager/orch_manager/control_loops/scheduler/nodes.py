@@ -65,11 +65,11 @@ class NodeInfo:
         self.drop(task.id)
         if task_states.is_terminal(task):
             return
-        wanted = task_states.should_run(task)
-        self._held[task.id] = (task, wanted)
+        should_run = task_states.should_run(task)
+        self._held[task.id] = (task, should_run)
         self.cpu_free -= task.spec.resources.reservations.nano_cpus
         self.memory_free_bytes -= task.spec.resources.reservations.memory_bytes
-        if wanted:
+        if should_run:
             self.by_service[task.service_id] += 1
             self.total += 1
         for port in host_ports(task.endpoint.ports):
@@ -80,10 +80,10 @@ class NodeInfo:
         held = self._held.pop(task_id, None)
         if held is None:
             return
-        task, wanted = held
+        task, should_run = held
         self.cpu_free += task.spec.resources.reservations.nano_cpus
         self.memory_free_bytes += task.spec.resources.reservations.memory_bytes
-        if wanted:
+        if should_run:
             self.by_service[task.service_id] -= 1
             if not self.by_service[task.service_id]:
                 del self.by_service[task.service_id]
@@ -93,7 +93,7 @@ class NodeInfo:
 
     def free_generic(self, kind: str, count: int) -> list[GenericResource] | None:
         """Returns `count` generic resources of a kind that no task holds, or None if too few are free."""
-        taken = (each for task, _ in self._held.values() for each in task.assigned_resources)
+        taken = (assigned_resource for task, _ in self._held.values() for assigned_resource in task.assigned_resources)
         return generic_resources.claim(kind, count, self.node.description.resources.generic, taken)
 
     def record_failure(self, service_id: str, spec_version: int, at_ms: int) -> None:
@@ -119,8 +119,8 @@ class NodeInfo:
     def is_stopping_slot_of(self, task: Task) -> bool:
         """Returns whether an earlier task of the same slot is still stopping here."""
         return self.has_stopping_tasks and any(
-            not wanted and other.slot == task.slot and other.service_name == task.service_name
-            for other, wanted in self._held.values()
+            not should_run and other.slot == task.slot and other.service_name == task.service_name
+            for other, should_run in self._held.values()
         )
 
     @property

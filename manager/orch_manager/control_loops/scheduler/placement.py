@@ -66,7 +66,7 @@ class _Branch:
         self.heap: list[_Rank] = []
 
     def empty(self) -> bool:
-        """True when no node below can take a further task."""
+        """Returns whether no node below can take a further task."""
         return not self.heap and all(branch.empty() for branch in self.branches.values())
 
 
@@ -94,10 +94,10 @@ def _pick(root: _Branch) -> tuple[list[_Branch], _Rank] | None:
     """Pops the best node, following the least loaded branch at each level. Returns its path and rank."""
     path = [root]
     while path[-1].branches:
-        living = [(child.tasks, value) for value, child in path[-1].branches.items() if not child.empty()]
-        if not living:
+        available = [(child.tasks, value) for value, child in path[-1].branches.items() if not child.empty()]
+        if not available:
             return None
-        path.append(path[-1].branches[min(living)[1]])
+        path.append(path[-1].branches[min(available)[1]])
     if not path[-1].heap:
         return None
     return path, heapq.heappop(path[-1].heap)
@@ -173,8 +173,8 @@ def _place_near_data(tasks: Sequence[Task], nodes: NodeSet, now_ms: int, outcome
             continue
         attempt = PlacementResult(filtered=outcome.filtered)
         _place_group(batch, nodes, now_ms, attempt, affinity.node_ids)  # places at least one
-        outcome.placements += [each for each in attempt.placements if each.node_id]
-        queue.extend(each.task for each in attempt.placements if not each.node_id)
+        outcome.placements += [placement for placement in attempt.placements if placement.node_id]
+        queue.extend(placement.task for placement in attempt.placements if not placement.node_id)
     return queue
 
 

@@ -33,7 +33,7 @@ def _sources(spec: TaskSpec) -> list[str]:
 
 
 def stays_with_volumes(spec: TaskSpec) -> bool:
-    """Whether tasks with this specification must run where their volumes are."""
+    """Returns whether tasks with this spec must run where their volumes are."""
     return not spec.placement.ignore_volume_location and bool(_sources(spec))
 
 
@@ -48,7 +48,7 @@ class VolumeIndex:
     """Claims by volume: those recorded on nodes, and those of assigned tasks that may not have started yet."""
 
     def __init__(self) -> None:
-        # A source is the id of the node or task that the claims come from.
+        # A source is the ID of the node or task that the claims come from.
         self._by_volume: dict[str, dict[str, list[Claim]]] = {}
         self._by_slot: dict[tuple[str, str, int], dict[str, Claim]] = {}
         self._by_source: dict[str, set[str]] = {}
@@ -56,7 +56,7 @@ class VolumeIndex:
     def put_node(self, node: Node) -> None:
         """Indexes the claims of a node that have not been released."""
         binding = (claim for claim in node.volume_claims if not claim.released)
-        self._put(node.id, (Claim(each.volume, each.service_name, each.slot, node.id) for each in binding))
+        self._put(node.id, (Claim(item.volume, item.service_name, item.slot, node.id) for item in binding))
 
     def put_task(self, task: Task) -> None:
         """Indexes the volumes of a task for as long as it is meant to run on its node."""
@@ -66,7 +66,7 @@ class VolumeIndex:
     def drop(self, source_id: str) -> None:
         """Forgets the claims of a node or task."""
         for volume in self._by_source.pop(source_id, ()):
-            for key in {(volume, each.service_name, each.slot) for each in self._by_volume[volume].pop(source_id)}:
+            for key in {(volume, item.service_name, item.slot) for item in self._by_volume[volume].pop(source_id)}:
                 del self._by_slot[key][source_id]
                 if not self._by_slot[key]:
                     del self._by_slot[key]
