@@ -25,7 +25,7 @@ def credentials_secret(reader: StoreReader, image: str, stack: str = "") -> Secr
 def credentials_for(
     reader: StoreReader, image: str, *, stack: str = "", pending_secrets: Iterable[SecretSpec] = ()
 ) -> RegistryLogin | None:
-    """Returns the credentials for an image. `pending_secrets` holds the secrets being deployed, which take precedence."""
+    """Returns the credentials for an image. The `pending_secrets` of a deploy in progress take precedence."""
     registry = registry_of(image)
     for spec in pending_secrets:
         if spec.registry == registry:

@@ -52,7 +52,7 @@ class Peers:
             )
 
     async def is_reachable(self, address: str) -> bool:
-        """Whether a manager answers a read that needs no quorum. Denying it to the caller counts as an answer."""
+        """Returns whether a manager responds to a stale read. A permission error counts as a response."""
         try:
             await ControlStub(self._channel_to(parse_address(address))).List(
                 ListRequest(kind=OBJECT_KIND_CLUSTER, stale=True),

@@ -42,7 +42,7 @@ class Requirements:
     protocol: tuple[int, str] = (0, "")
 
     @staticmethod
-    def of(task: Task) -> Requirements:
+    def from_task(task: Task) -> Requirements:
         """Returns a task's requirements, which all tasks of a service version share."""
         placement, reserved = task.spec.placement, task.spec.resources.reservations
         return Requirements(
