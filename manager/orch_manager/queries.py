@@ -85,7 +85,9 @@ def resolve(reader: StoreReader, kind: Kind, reference: str) -> Any:
     if kind is Task and not named:
         service_name, _, host_name = reference.partition(".")
         named = [
-            task for task in reader.all(Task) if task.service_name == service_name and host_name in _host_names(reader, task)
+            task
+            for task in reader.all(Task)
+            if task.service_name == service_name and host_name in _host_names(reader, task)
         ]
     if kind is Task and named:
         # Old tasks share the slot's name. Prefer the live task, then the newest.

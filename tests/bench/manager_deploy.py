@@ -52,7 +52,7 @@ async def measure(replicas: int) -> None:
         tasks = await agent.until(replicas)
         for victim in tasks[: min(FAILURES, replicas)]:
             started = time.perf_counter()
-            await agent.say((victim.id, 704))
+            await agent.report((victim.id, 704))
             while not _replaced(agent, victim):
                 agent.told.clear()
                 await agent.told.wait()

@@ -1,4 +1,4 @@
-"""Agents that accept, run and fail tasks by chance, and go away and come back."""
+"""Simulated agents that run tasks, fail them at random, disconnect and reconnect."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ class Behaviour:
 
 @dataclass
 class _Local:
-    """A task as the node has it."""
+    """A node's local state for one task."""
 
     task: Task
     state: TaskState.ValueType = task_states.ASSIGNED
@@ -58,7 +58,7 @@ class _Local:
 
 
 class SimulatedAgent:
-    """One node's agent. Its programs go on while it is away from the manager."""
+    """One node's agent. Its tasks keep running while it is disconnected."""
 
     def __init__(self, node_id: str, rng: random.Random, handler: Behaviour, *, memory_bytes: int) -> None:
         self.node_id = node_id
@@ -69,45 +69,45 @@ class SimulatedAgent:
             resources=Resources(nano_cpus=4_000_000_000, memory_bytes=memory_bytes),
             engine=EngineDescription(version="simulation", protocol_version=AGENT_PROTOCOL_VERSION),
         )
-        self._chance = rng
+        self._rng = rng
         self._local: dict[str, _Local] = {}
         self._pending: dict[str, TaskStatus] = {}
         self._news = asyncio.Event()
         self._made: dict[str, Replacement] = {}
         self._told: set[str] = set()
         self._ids = IdSource(rng)
-        self._heard_s = float("inf")
+        self._last_contact_s = float("inf")
         self.connected = True
 
     def running(self) -> list[str]:
-        """Ids of the tasks whose program runs now."""
+        """The IDs of the tasks that are currently running."""
         return [task_id for task_id, local in self._local.items() if local.state == task_states.RUNNING]
 
     def end_programs(self, state: TaskState.ValueType) -> None:
-        """Makes every running program end in the given state."""
+        """Makes every running task exit with the given state."""
         for task_id in self.running():
             local = self._local[task_id]
             if local.work is not None:
                 local.work.cancel()
-            self._say(local, state)
+            self._set_status(local, state)
 
     # ---- the session ---------------------------------------------------------------------------------
 
-    async def stand_in(self) -> None:
-        """Replaces what ends while no leader speaks to it, by the agent's own rules."""
+    async def replace_offline(self) -> None:
+        """Replaces exited tasks while no leader is reachable, using the real agent's rules."""
         while True:
             await asyncio.sleep(0.5)
             loop = asyncio.get_running_loop()
-            if loop.time() - self._heard_s < defaults.ALONE_AFTER_MS / 1000:
+            if loop.time() - self._last_contact_s < defaults.ALONE_AFTER_MS / 1000:
                 continue
-            current = [self._as_it_is(local) for local in self._local.values()]
+            current = [self._current_task(local) for local in self._local.values()]
             for task in offline_restarts.replacements(
                 current, self._told, now_ms=int(loop.time() * 1000), new_id=self._ids.new
             ):
                 self._made[task.id] = offline_restarts.to_replacement(task)
                 self._drive(self._local.setdefault(task.id, _Local(task)))
             turns = offline_restarts.due_to_start(
-                current, offline_since_ms=int(self._heard_s * 1000), now_ms=int(loop.time() * 1000)
+                current, offline_since_ms=int(self._last_contact_s * 1000), now_ms=int(loop.time() * 1000)
             )
             for task_id in turns:
                 local = self._local[task_id]
@@ -116,17 +116,17 @@ class SimulatedAgent:
                 raised.desired_state = task_states.RUNNING
                 local.task = raised
 
-    def _as_it_is(self, local: _Local) -> Task:
+    def _current_task(self, local: _Local) -> Task:
         task = Task()
         task.CopyFrom(local.task)
         task.status.CopyFrom(self._status(local, ""))
         return task
 
     async def serve(self, registry: SessionRegistry) -> None:
-        """Attaches to a manager, again and again, until cancelled."""
+        """Attaches to the manager and reconnects until cancelled."""
         try:
             while True:
-                await asyncio.sleep(self._chance.uniform(0.01, 0.1))
+                await asyncio.sleep(self._rng.uniform(0.01, 0.1))
                 if not self.connected:
                     continue
                 with suppress(OrchError, StoreError, ProposalError):
@@ -141,11 +141,11 @@ class SimulatedAgent:
     async def _session(self, registry: SessionRegistry, session: AgentSession) -> None:
         complete = True
         next_beat_s = registry.clock.monotonic_s()
-        # Whatever was said before may have been lost with the last session.
+        # Earlier reports may have been lost with the last session.
         for local in self._local.values():
             self._pending[local.task.id] = self._status(local, "reported again")
         while self.connected and session.end_reason is None:
-            self._heard_s = registry.clock.monotonic_s()
+            self._last_contact_s = registry.clock.monotonic_s()
             if registry.clock.monotonic_s() >= next_beat_s:
                 registry.record_heartbeat(self.node_id)
                 next_beat_s = registry.clock.monotonic_s() + registry.liveness.next_period_ms() / 1000
@@ -153,8 +153,8 @@ class SimulatedAgent:
                 if message.HasField("call"):
                     response = NodeCallResult(call_id=message.call.call_id)
                     response.image_inspect.image.id = "sha256:1"
-                    session.answered(response)
-            # What it made by itself is told before it hears what it is to have.
+                    session.set_result(response)
+            # Local replacements are reported before the new assignments are applied.
             await self._report(registry, session)
             changes = session.assignments.changes()
             self._take(changes, complete=complete)
@@ -224,21 +224,21 @@ class SimulatedAgent:
             local.work = asyncio.create_task(self._run(local))
 
     async def _run(self, local: _Local) -> None:
-        """The task's state machine."""
+        """Runs the task's state machine."""
         loop = asyncio.get_running_loop()
         while local.state <= task_states.RUNNING:
-            await asyncio.sleep(self._chance.uniform(0.1, 1.0) * self.behaviour.step_s)
+            await asyncio.sleep(self._rng.uniform(0.1, 1.0) * self.behaviour.step_s)
             if local.task.desired_state > task_states.RUNNING:
                 if local.state == task_states.RUNNING and self.behaviour.stop_s:
                     await asyncio.sleep(self.behaviour.stop_s)
-                self._say(local, task_states.SHUTDOWN)
+                self._set_status(local, task_states.SHUTDOWN)
                 return
             if local.state == task_states.RUNNING:
                 if (
                     self.behaviour.crash_each_s
-                    and self._chance.random() < self.behaviour.step_s / self.behaviour.crash_each_s
+                    and self._rng.random() < self.behaviour.step_s / self.behaviour.crash_each_s
                 ):
-                    self._say(local, task_states.FAILED, "crashed")
+                    self._set_status(local, task_states.FAILED, "crashed")
                     return
                 await asyncio.sleep(self.behaviour.step_s)
                 continue
@@ -246,13 +246,13 @@ class SimulatedAgent:
                 await asyncio.sleep(0.02)
                 continue
             broken = self.behaviour.broken_env in local.task.spec.container.env
-            if broken or self._chance.random() < self.behaviour.fail_starting:
-                self._say(local, self._chance.choice((task_states.FAILED, task_states.REJECTED)), "did not start")
+            if broken or self._rng.random() < self.behaviour.fail_starting:
+                self._set_status(local, self._rng.choice((task_states.FAILED, task_states.REJECTED)), "did not start")
                 return
             following = next(step for step in STEPS if step > local.state)
             if following == task_states.RUNNING:
                 local.started_ms = int(loop.time() * 1000)
-            self._say(local, following)
+            self._set_status(local, following)
 
     def _status(self, local: _Local, message: str) -> TaskStatus:
         now_ms = local.ended_ms or int(asyncio.get_running_loop().time() * 1000)
@@ -260,7 +260,7 @@ class SimulatedAgent:
         status.container.started_at_unix_ms = local.started_ms
         return status
 
-    def _say(self, local: _Local, state: TaskState.ValueType, error: str = "") -> None:
+    def _set_status(self, local: _Local, state: TaskState.ValueType, error: str = "") -> None:
         local.state = state
         if state > task_states.RUNNING:
             local.ended_ms = int(asyncio.get_running_loop().time() * 1000)
@@ -270,6 +270,6 @@ class SimulatedAgent:
         self._news.set()
 
     def stop(self) -> None:
-        """Ends every program."""
+        """Stops every task."""
         for task_id in list(self._local):
             self._drop(task_id)

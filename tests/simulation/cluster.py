@@ -1,4 +1,4 @@
-"""A whole manager with simulated agents, in one loop of virtual time, from one seed."""
+"""Runs a complete manager with simulated agents, in virtual time and reproducibly from a seed."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ MIB = 1024 * 1024
 
 
 def service(name: str, replicas: int, *, stack: str = "shop", memory_mib: int = 0) -> ServiceSpec:
-    """A service of a stack with a network, quick restarts and quick updates."""
+    """Returns a service spec with a network, fast restarts and fast updates."""
     spec = ServiceSpec()
     spec.annotations.name = f"{stack}_{name}"
     spec.mode.replicated.replicas = replicas
@@ -42,17 +42,17 @@ def service(name: str, replicas: int, *, stack: str = "shop", memory_mib: int = 
 
 
 def stack(*services: ServiceSpec, name: str = "shop") -> StackSpec:
-    """A stack of these services, on its default network."""
+    """Returns a stack with these services on its default network."""
     spec = StackSpec(name=name, services=services)
     spec.networks.add().annotations.name = f"{name}_default"
     return spec
 
 
 class SimulatedCluster:
-    """See the module."""
+    """A manager with simulated agents whose invariants are checked continuously."""
 
     def __init__(self, seed: int, *, nodes: int = 3, memory_mib: int = 1024) -> None:
-        self.chance = random.Random(seed)
+        self.rng = random.Random(seed)
         self.log = SharedLog()
         self.behaviour = Behaviour()
         self.agents = [
@@ -68,38 +68,38 @@ class SimulatedCluster:
         self._watch: Watch | None = None
         self._alone: list[asyncio.Task[None]] = []
 
-    # ---- life ----------------------------------------------------------------------------------------
+    # ---- lifecycle -----------------------------------------------------------------------------------
 
     async def start(self) -> None:
-        """Starts, or starts again, the manager over the log that there is; agents attach by themselves."""
+        """Starts or restarts the manager on the existing log. The agents attach automatically."""
         loop = asyncio.get_running_loop()
-        denied_everywhere = Path("/nonexistent")
+        unused_dir = Path("/nonexistent")
         options = ManagerOptions(
-            run_dir=denied_everywhere, audit_dir=denied_everywhere / "audit", node_id="node0", version="simulation"
+            run_dir=unused_dir, audit_dir=unused_dir / "audit", node_id="node0", version="simulation"
         )
         self.engine: MemoryEngine | None = None
 
         def make_engine(machine: StateMachine, _observer: Observer) -> ConsensusEngine:
-            self.engine = MemoryEngine(self.log, machine, self.chance, lost_outcomes=self.lost_outcomes)
+            self.engine = MemoryEngine(self.log, machine, self.rng, lost_outcomes=self.lost_outcomes)
             return self.engine
 
         self.manager = Manager(
-            options, make_engine, clock=LoopClock(loop), ids=IdSource(random.Random(self.chance.random()))
+            options, make_engine, clock=LoopClock(loop), ids=IdSource(random.Random(self.rng.random()))
         )
         self.store = self.manager.store
         await self.store.start()
         if not self.store.all(Cluster):
-            await self._found()
+            await self._bootstrap()
         self._watch = self.store.watch()
         if not self._alone:
-            self._alone = [asyncio.create_task(agent.stand_in()) for agent in self.agents]
+            self._alone = [asyncio.create_task(agent.replace_offline()) for agent in self.agents]
         self._tasks = [
-            asyncio.create_task(self.manager.leading.run()),
+            asyncio.create_task(self.manager.leader_services.run()),
             asyncio.create_task(self._check()),
             *(asyncio.create_task(agent.serve(self.manager.registry)) for agent in self.agents),
         ]
 
-    async def _found(self) -> None:
+    async def _bootstrap(self) -> None:
         assert self.engine is not None
         self.engine.lost_outcomes = 0.0
         items = [Object(cluster=Cluster(id="cluster"))]
@@ -111,7 +111,7 @@ class SimulatedCluster:
         self.engine.lost_outcomes = self.lost_outcomes
 
     async def stop(self) -> None:
-        """Kills the manager and the agents' sessions; programs on the nodes go on."""
+        """Kills the manager and the agents' sessions. Tasks keep running."""
         for task in self._tasks:
             task.cancel()
         results = await asyncio.gather(*self._tasks, return_exceptions=True)
@@ -137,10 +137,10 @@ class SimulatedCluster:
             await signal.wait()
             self.invariants.follow(self._watch, self.store)
 
-    # ---- what people do ------------------------------------------------------------------------------
+    # ---- user actions --------------------------------------------------------------------------------
 
     async def apply(self, spec: StackSpec) -> None:
-        """Deploys."""
+        """Deploys a stack."""
         await self.manager.control._stacks.apply(ApplyStackRequest(spec=spec, prune=True))
 
     async def remove(self, name: str) -> None:
@@ -152,10 +152,10 @@ class SimulatedCluster:
         scales = [ServiceScale(service=name, replicas=replicas)]
         await self.manager.control._objects.scale(ScaleServicesRequest(scales=scales))
 
-    # ---- what must come true -------------------------------------------------------------------------
+    # ---- convergence ---------------------------------------------------------------------------------
 
-    def unconverged(self) -> str:
-        """Why the cluster is not as wanted yet; empty when it is."""
+    def divergence_reason(self) -> str:
+        """Returns how the cluster differs from its desired state, or an empty string."""
         running = {task_id for agent in self.agents for task_id in agent.running()}
         wanted_ids: set[str] = set()
         for service_now in self.store.all(Service):
@@ -184,17 +184,17 @@ class SimulatedCluster:
         return ""
 
     async def converge(self, *, within_s: float = 120.0) -> None:
-        """Waits, in virtual time, until the cluster is as wanted.
+        """Waits in virtual time until the cluster reaches its desired state.
 
         Raises:
-            AssertionError: it is not, or an invariant is broken.
+            AssertionError: it does not converge, or an invariant is violated.
         """
         loop = asyncio.get_running_loop()
         deadline_s = loop.time() + within_s
-        reason = self.unconverged()
+        reason = self.divergence_reason()
         while reason and loop.time() < deadline_s:
             await asyncio.sleep(0.25)
-            reason = self.unconverged()
+            reason = self.divergence_reason()
             self._fail_on_dead_loops()
         assert not self.invariants.broken, f"seed {self._seed}: {self.invariants.broken[:5]}"
         assert not reason, f"seed {self._seed}: not converged in {within_s} s: {reason}"

@@ -1,4 +1,4 @@
-"""What must hold after every write, whatever happens."""
+"""Invariants that must hold after every write."""
 
 from __future__ import annotations
 
@@ -15,13 +15,13 @@ from orch_proto.types_pb2 import UpdateOrder
 
 
 class Invariants:
-    """Collects what is broken, as sentences."""
+    """A checker that collects descriptions of violated invariants."""
 
     def __init__(self) -> None:
         self.broken: list[str] = []
 
     def follow(self, watch: Watch, reader: StoreReader) -> None:
-        """Checks every change since the last call, and the state as it is."""
+        """Checks the current state and every change since the last call."""
         for event in watch.drain():
             if isinstance(event, Resync):
                 continue

@@ -1,4 +1,4 @@
-"""A consensus engine in memory: its log outlives the manager that uses it, and it can lie about outcomes on purpose."""
+"""An in-memory consensus engine whose log survives manager restarts and which can lose write outcomes."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from orch_raft.errors import EngineStopped, MembershipError, ProposalOutcomeUnkn
 
 
 class SharedLog:
-    """What survives a restart of the manager."""
+    """The state that survives a manager restart."""
 
     def __init__(self) -> None:
         self.entries: list[bytes] = []
@@ -19,13 +19,13 @@ class SharedLog:
 
 
 class MemoryEngine:
-    """Implements `Engine` over a `SharedLog`.
+    """A `ConsensusEngine` backed by a `SharedLog`.
 
     Args:
-        log: the entries.
-        machine: applied to.
-        chance: how long a commit takes, and whether its outcome gets lost.
-        lost_outcomes: share of the writes that raise OutcomeUnknown, whether applied or not.
+        log: the committed entries.
+        machine: the state machine that applies them.
+        rng: decides commit latencies and which outcomes are lost.
+        lost_outcomes: the fraction of writes that raise ProposalOutcomeUnknown, whether or not they were applied.
     """
 
     def __init__(
@@ -33,7 +33,7 @@ class MemoryEngine:
     ) -> None:
         self._log = log
         self._machine = machine
-        self._chance = rng
+        self._rng = rng
         self.lost_outcomes = lost_outcomes
         self._running = False
         self._stopped = asyncio.Event()
@@ -52,17 +52,17 @@ class MemoryEngine:
         self._stopped.set()
 
     async def wait_stopped(self) -> None:
-        """Returns when stopped."""
+        """Waits until the engine has stopped."""
         await self._stopped.wait()
 
     async def propose(self, data: bytes, *, timeout_s: float) -> Applied:
         """Applies an entry after a short while."""
         del timeout_s
-        await asyncio.sleep(self._chance.uniform(0.0005, 0.004))
+        await asyncio.sleep(self._rng.uniform(0.0005, 0.004))
         if not self._running:
             raise EngineStopped("the simulation stopped it")
-        lost = bool(data) and self._chance.random() < self.lost_outcomes
-        if lost and self._chance.random() < 0.5:
+        lost = bool(data) and self._rng.random() < self.lost_outcomes
+        if lost and self._rng.random() < 0.5:
             raise ProposalOutcomeUnknown("the simulation says so, and it was not written")
         self._log.entries.append(data)
         index = len(self._log.entries) + 1
@@ -72,25 +72,25 @@ class MemoryEngine:
         return Applied(index, self._log.term, result)
 
     async def read_barrier(self) -> int:
-        """Everything is applied already."""
+        """Returns immediately, because every entry is already applied."""
         return len(self._log.entries) + 1
 
     def status(self) -> EngineStatus:
-        """A leader of one."""
+        """Returns the status of a single-member leader."""
         index = len(self._log.entries) + 1
         return EngineStatus(1, Role.LEADER, self._log.term, 1, index, index, index, 1, 0, (Member(1, "node"),))
 
     async def leadership(self) -> AsyncIterator[LeadershipChange]:
-        """Leads until stopped."""
+        """Reports leadership until the engine stops."""
         yield LeadershipChange(self._log.term, is_leader=True, leader_id=1)
         await self._stopped.wait()
 
     async def change_membership(self, change: MembershipChange, *, timeout_s: float) -> Applied:
-        """Refused, as by the engine of one member."""
+        """Always fails, because the engine has a single member."""
         del timeout_s
         raise MembershipError(f"cannot {change.action.value} a member: this engine serves a single manager")
 
     async def transfer_leadership(self, to_raft_id: int, *, timeout_s: float) -> None:
-        """Refused, as by the engine of one member."""
+        """Always fails, because the engine has a single member."""
         del timeout_s
         raise MembershipError(f"cannot hand over to {to_raft_id:x}: this engine serves a single manager")

@@ -47,7 +47,7 @@ def test_a_refused_step_is_retried_after_a_pause(monkeypatch: pytest.MonkeyPatch
             patch.setattr(store, "TRANSACTION_BYTES", 2000)
             await cluster.scale("shop_web", 20)
             await asyncio.sleep(10)
-            assert cluster.unconverged()
+            assert cluster.divergence_reason()
         await cluster.converge()
         await cluster.finish()
 

@@ -1,4 +1,4 @@
-"""Whole managers with agents that fail: whatever is asked in whatever order, the cluster comes to be as wanted."""
+"""A manager with unreliable agents converges to the desired state after any sequence of requests."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from simulation.virtual_time import run
 
 
 def random_stack(rng: random.Random) -> StackSpec:
-    """A stack of one to three services, as chance has it."""
+    """Returns a random stack of one to three services."""
     services = []
     for name in rng.sample(("web", "db", "worker", "watcher"), rng.randint(1, 3)):
         spec = service(name, rng.randint(0, 6), memory_mib=rng.choice((0, 0, 16, 64)))
@@ -31,7 +31,7 @@ def random_stack(rng: random.Random) -> StackSpec:
         spec.task.container.env.append(f"VERSION={rng.randint(1, 3)}")
         if rng.random() < 0.3:
             spec.update.order = UpdateOrder.UPDATE_ORDER_START_FIRST
-            # Old and new together may not fit: such an update waits for ever, as in Swarm.
+            # The old and new tasks may not fit together. Such an update would stall, as in Swarm.
             spec.task.resources.Clear()
         if rng.random() < 0.5:
             spec.endpoint.ports.add(target_port=80, protocol=1, mode=1, published_port=rng.choice((0, 8000)))
@@ -54,8 +54,8 @@ def random_stack(rng: random.Random) -> StackSpec:
 
 
 async def storm(seed: int) -> None:
-    """Twenty things happen to a cluster; then it is left alone, and must converge."""
-    # Room for all that can be asked for on all three nodes, and not on two.
+    """Applies twenty random events, then checks that the cluster converges."""
+    # The largest possible workload fits on three nodes but not on two.
     cluster = SimulatedCluster(seed, memory_mib=576)
     rng = random.Random(seed)
     cluster.lost_outcomes = rng.choice((0.0, 0.0, 0.02))
@@ -65,7 +65,7 @@ async def storm(seed: int) -> None:
     for _ in range(20):
         await asyncio.sleep(rng.choice((0.01, 0.3, 2.0, 20.0)))
         with suppress(OrchError, StoreError, ProposalError):
-            await something_happens(cluster, rng)
+            await random_event(cluster, rng)
     cluster.lost_outcomes = 0.0
     assert cluster.engine is not None
     cluster.engine.lost_outcomes = 0.0
@@ -89,8 +89,8 @@ async def set_drained(cluster: SimulatedCluster, *, drained: bool) -> None:
     await cluster.store.update(write, reason="drain")
 
 
-async def something_happens(cluster: SimulatedCluster, rng: random.Random) -> None:
-    """One thing that people, nodes or chance do."""
+async def random_event(cluster: SimulatedCluster, rng: random.Random) -> None:
+    """Applies one random user action or fault."""
     what = rng.choice(("apply", "apply", "scale", "scale", "remove", "away", "away", "back", "restart", "drain"))
     agent = rng.choice(cluster.agents)
     if what == "apply":
@@ -113,13 +113,13 @@ async def something_happens(cluster: SimulatedCluster, rng: random.Random) -> No
 
 
 @pytest.mark.parametrize("seed", range(24))
-def test_any_sequence_of_events_converges_and_breaks_no_invariant(seed: int) -> None:
-    """Applies, scales, removals, crashes, lost and drained nodes and restarts of the manager end as wanted."""
+def test_random_events_converge(seed: int) -> None:
+    """The cluster converges after deploys, scaling, removals, crashes, node losses, drains and manager restarts."""
     run(storm(seed))
 
 
-def test_a_task_of_a_lost_node_is_replaced_and_given_up_when_the_node_returns() -> None:
-    """A node away for its grace is DOWN, its tasks run elsewhere, and what it still runs is stopped on return."""
+def test_lost_node_tasks_are_replaced() -> None:
+    """A silent node is marked DOWN and its tasks move. It stops the old ones when it returns."""
 
     async def scenario() -> None:
         cluster = SimulatedCluster(1, nodes=2)
@@ -141,8 +141,8 @@ def test_a_task_of_a_lost_node_is_replaced_and_given_up_when_the_node_returns() 
     run(scenario())
 
 
-def test_a_service_is_restarted_with_one_that_it_depends_on_when_it_says_so() -> None:
-    """``restart: true``: new tasks of `db` bring new ones of `web` after them, and the same stack again none."""
+def test_dependent_service_restarts() -> None:
+    """With ``restart: true``, updating `db` restarts `web` afterwards. An unchanged deploy restarts nothing."""
 
     async def scenario() -> None:
         cluster = SimulatedCluster(3)
@@ -179,7 +179,7 @@ def test_a_service_is_restarted_with_one_that_it_depends_on_when_it_says_so() ->
 
 
 def test_a_short_absence_moves_nothing() -> None:
-    """A node that comes back within its grace keeps its tasks."""
+    """A node that returns within its grace period keeps its tasks."""
 
     async def scenario() -> None:
         cluster = SimulatedCluster(2, nodes=2)
@@ -197,8 +197,8 @@ def test_a_short_absence_moves_nothing() -> None:
     run(scenario())
 
 
-def test_a_restart_of_the_manager_moves_nothing() -> None:
-    """Tasks run on, and are the same, when the manager was killed and started again."""
+def test_manager_restart_moves_nothing() -> None:
+    """The same tasks keep running when the manager is killed and restarted."""
 
     async def scenario() -> None:
         cluster = SimulatedCluster(3, nodes=2)
@@ -217,8 +217,8 @@ def test_a_restart_of_the_manager_moves_nothing() -> None:
     run(scenario())
 
 
-def test_a_failing_update_stops_and_a_rollback_goes_back() -> None:
-    """With pause an update of failing tasks stops after the first; with rollback the old version runs again."""
+def test_failing_update_pauses_or_rolls_back() -> None:
+    """A failing update stops after one task with `pause`, and restores the old version with `rollback`."""
 
     async def scenario(action: int, state: int) -> Service:
         cluster = SimulatedCluster(4, nodes=2)
@@ -250,8 +250,8 @@ def test_a_failing_update_stops_and_a_rollback_goes_back() -> None:
     assert rolled_back.update_status.state == 6
 
 
-def test_deploying_the_same_again_resumes_a_paused_update() -> None:
-    """A stack deployed again, after what made its update fail is gone, has the update go on as the same version."""
+def test_redeploy_resumes_paused_update() -> None:
+    """Once the cause of the failure is fixed, redeploying resumes the update under the same version."""
 
     async def scenario() -> None:
         cluster = SimulatedCluster(5, nodes=2)
@@ -279,8 +279,8 @@ def test_deploying_the_same_again_resumes_a_paused_update() -> None:
     run(scenario())
 
 
-def test_new_content_of_a_config_rolls_its_users_and_the_old_one_goes() -> None:
-    """A config with new content keeps its name; its users are replaced; the old content goes once nothing names it."""
+def test_config_change_updates_its_users() -> None:
+    """A changed config keeps its name and updates its services. The old content is deleted once unused."""
 
     async def scenario() -> None:
         cluster = SimulatedCluster(5, nodes=1)
@@ -300,7 +300,7 @@ def test_new_content_of_a_config_rolls_its_users_and_the_old_one_goes() -> None:
         assert cluster.store.all(Service)[0].spec_version == 4
         named = [config for config in cluster.store.all(Config) if config.spec.annotations.name == "shop_settings"]
         assert [config.spec.data for config in named] == [b"content 3"]
-        # The previous version stays for a rollback, no older one.
+        # Only the previous version is kept, for rollbacks.
         assert len(cluster.store.all(Config)) == 2
         await cluster.finish()
 
@@ -327,8 +327,8 @@ def test_a_removed_stack_leaves_nothing_and_frees_its_name() -> None:
     run(scenario())
 
 
-def test_a_network_without_free_addresses_says_so_and_serves_those_it_can() -> None:
-    """Tasks beyond a network's addresses wait with the reason, and get one when a task goes."""
+def test_tasks_wait_for_free_addresses() -> None:
+    """Tasks that get no address report why, and start when another task releases one."""
 
     async def scenario() -> None:
         cluster = SimulatedCluster(8, nodes=2)
@@ -347,8 +347,8 @@ def test_a_network_without_free_addresses_says_so_and_serves_those_it_can() -> N
     run(scenario())
 
 
-def test_a_network_that_found_no_subnet_gets_one_when_another_goes() -> None:
-    """A stack without one is refused; one that comes while another goes waits for what that gives back."""
+def test_network_waits_for_released_subnet() -> None:
+    """A stack is rejected if no subnet is free, but waits for one that a removed stack is about to release."""
 
     async def scenario() -> None:
         cluster = SimulatedCluster(9, nodes=1)
@@ -374,8 +374,8 @@ def test_a_network_that_found_no_subnet_gets_one_when_another_goes() -> None:
     run(scenario())
 
 
-def test_hundreds_of_replicas_come_up_and_go() -> None:
-    """A service of more tasks than a transaction holds is made and removed in steps."""
+def test_hundreds_of_replicas() -> None:
+    """A service with more tasks than fit into a transaction is created and removed in steps."""
 
     async def scenario() -> None:
         cluster = SimulatedCluster(7, nodes=3)

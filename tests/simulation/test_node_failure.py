@@ -1,4 +1,4 @@
-"""Nodes that go away and come back, and leaders that change meanwhile, in virtual time."""
+"""Node outages and leader changes, in virtual time."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ DOWN_AFTER_ELECTION_S = defaults.HEARTBEAT_PERIOD_MS * defaults.HEARTBEAT_GRACE_
 
 
 def web(replicas: int, *, grace_s: float = 0) -> StackSpec:
-    """One service that waits so long for a node that went away."""
+    """Returns a stack with one service that has the given disconnect grace period."""
     spec = service("web", replicas)
     spec.task.disconnect_grace_ms = int(grace_s * 1000)
     return stack(spec)
@@ -53,8 +53,8 @@ def is_down(cluster: SimulatedCluster, node_id: str = "node0") -> bool:
     return node(cluster, node_id).status.state == NodeState.NODE_STATE_DOWN
 
 
-async def been_down_for(cluster: SimulatedCluster, time_ms: int) -> None:
-    """Spares the simulation a day of heartbeats: the first node went down so long ago."""
+async def backdate_outage(cluster: SimulatedCluster, time_ms: int) -> None:
+    """Backdates the first node's outage, to avoid simulating a day of heartbeats."""
 
     def write(transaction: Transaction) -> None:
         lost = transaction.edit(Node, "node0")
@@ -65,13 +65,13 @@ async def been_down_for(cluster: SimulatedCluster, time_ms: int) -> None:
 
 
 def traffic(cluster: SimulatedCluster) -> set[str]:
-    """The nodes that the balancers send traffic to."""
+    """Returns the nodes that the load balancers send traffic to."""
     description = describe(cluster.store, cluster.store.all(Service)[0])
     return {endpoint.node_id for network in description.networks for endpoint in network.endpoints}
 
 
-def test_a_node_that_is_silent_for_three_periods_is_down_and_says_why() -> None:
-    """Not earlier than the grace and not a period later; its status carries the reason and the time."""
+def test_silent_node_is_marked_down() -> None:
+    """A node is marked down within one period after its grace expires, with a reason and timestamp."""
 
     async def scenario() -> None:
         cluster = await running_cluster(1, web(4))
@@ -87,8 +87,8 @@ def test_a_node_that_is_silent_for_three_periods_is_down_and_says_why() -> None:
     run(scenario())
 
 
-def test_what_was_last_seen_of_a_task_on_a_lost_node_stays_as_it_was_seen() -> None:
-    """Nobody writes that it stopped: it is wanted SHUTDOWN, observed RUNNING, and its replacement runs at once."""
+def test_lost_task_keeps_observed_state() -> None:
+    """A task on a lost node stays RUNNING with desired state SHUTDOWN, and is replaced immediately."""
 
     async def scenario() -> None:
         cluster = await running_cluster(2, web(4))
@@ -110,7 +110,7 @@ def test_what_was_last_seen_of_a_task_on_a_lost_node_stays_as_it_was_seen() -> N
 
 
 def test_a_partition_shorter_than_the_disconnect_grace_restarts_nothing() -> None:
-    """A service with a grace of 1 m outlives 30 s without its node as it was; traffic goes elsewhere meanwhile."""
+    """With a one-minute grace period, tasks survive a 30 s partition while traffic goes to other nodes."""
 
     async def scenario() -> None:
         cluster = await running_cluster(3, web(4, grace_s=60))
@@ -130,7 +130,7 @@ def test_a_partition_shorter_than_the_disconnect_grace_restarts_nothing() -> Non
 
 
 def test_after_the_disconnect_grace_tasks_are_replaced_once() -> None:
-    """The grace counts from DOWN; what comes back later is stopped."""
+    """The grace period starts when the node is marked DOWN. Tasks that return after it are stopped."""
 
     async def scenario() -> None:
         cluster = await running_cluster(4, web(4, grace_s=60))
@@ -147,8 +147,8 @@ def test_after_the_disconnect_grace_tasks_are_replaced_once() -> None:
     run(scenario())
 
 
-def test_services_of_one_node_wait_each_for_their_own_grace() -> None:
-    """One without a grace moves at once, its neighbour stays."""
+def test_disconnect_grace_is_per_service() -> None:
+    """A service without a grace period moves immediately, while another on the same node stays."""
 
     async def scenario() -> None:
         patient = service("db", 2)
@@ -168,8 +168,8 @@ def test_services_of_one_node_wait_each_for_their_own_grace() -> None:
     run(scenario())
 
 
-def test_a_grace_may_be_changed_while_a_node_is_away_and_restarts_nothing() -> None:
-    """A new grace is no new version of the service; it counts for the tasks that wait."""
+def test_grace_can_change_during_outage() -> None:
+    """Changing the grace period creates no new version and applies to the tasks that are already waiting."""
 
     async def scenario() -> None:
         cluster = await running_cluster(6, web(4, grace_s=3600))
@@ -189,8 +189,8 @@ def test_a_grace_may_be_changed_while_a_node_is_away_and_restarts_nothing() -> N
     run(scenario())
 
 
-def test_a_new_leader_marks_no_node_down_because_it_is_new() -> None:
-    """Nodes that find it within the doubled grace stay READY and keep their tasks; others go DOWN after it."""
+def test_new_leader_extends_heartbeat_grace() -> None:
+    """Nodes that reconnect within twice the grace period keep their tasks. The others are marked DOWN."""
 
     async def scenario() -> None:
         cluster = await running_cluster(7, web(6), nodes=3)
@@ -212,8 +212,8 @@ def test_a_new_leader_marks_no_node_down_because_it_is_new() -> None:
     run(scenario())
 
 
-def test_a_disconnect_grace_runs_on_through_a_change_of_leader() -> None:
-    """The new leader counts from when the node went DOWN, not from its own beginning."""
+def test_disconnect_grace_survives_leader_change() -> None:
+    """A new leader measures the grace period from when the node went DOWN, not from its election."""
 
     async def scenario() -> None:
         cluster = await running_cluster(8, web(4, grace_s=60))
@@ -233,7 +233,7 @@ def test_a_disconnect_grace_runs_on_through_a_change_of_leader() -> None:
 
 
 def test_the_loss_of_all_managers_moves_nothing() -> None:
-    """After ten minutes without any manager the tasks are the ones that ran before."""
+    """The same tasks are still running after ten minutes without a manager."""
 
     async def scenario() -> None:
         cluster = await running_cluster(9, web(4))
@@ -250,8 +250,8 @@ def test_the_loss_of_all_managers_moves_nothing() -> None:
     run(scenario())
 
 
-def test_agents_without_managers_replace_what_ends_and_the_next_leader_takes_it_in() -> None:
-    """Programs that crash meanwhile run again; afterwards the leader has the tasks that run, as they are."""
+def test_leader_adopts_offline_replacements() -> None:
+    """Agents restart crashed tasks without a manager, and the next leader adopts the replacements."""
 
     async def scenario() -> None:
         cluster = await running_cluster(11, web(4))
@@ -277,8 +277,8 @@ def test_agents_without_managers_replace_what_ends_and_the_next_leader_takes_it_
     run(scenario())
 
 
-def test_what_a_cut_off_node_made_by_itself_is_stopped_when_its_slot_was_filled_elsewhere() -> None:
-    """The leader replaced the tasks of the node that was DOWN; on its return one task is left in each slot."""
+def test_offline_replacement_stops_if_slot_moved() -> None:
+    """If the leader has also replaced a partitioned node's tasks, each slot ends up with one task."""
 
     async def scenario() -> None:
         cluster = await running_cluster(12, web(4))
@@ -296,8 +296,8 @@ def test_what_a_cut_off_node_made_by_itself_is_stopped_when_its_slot_was_filled_
     run(scenario())
 
 
-def test_what_a_cut_off_node_made_within_the_grace_is_kept() -> None:
-    """A service with a grace waits for its node; what the node restarted meanwhile fills the slots."""
+def test_offline_replacement_within_grace_is_kept() -> None:
+    """Tasks that a node restarted during the disconnect grace period keep their slots."""
 
     async def scenario() -> None:
         cluster = await running_cluster(13, web(4, grace_s=3600))
@@ -319,8 +319,8 @@ def test_what_a_cut_off_node_made_within_the_grace_is_kept() -> None:
     run(scenario())
 
 
-def test_an_agent_alone_keeps_to_the_restart_policy() -> None:
-    """A service that is not to be restarted stays ended, and max_attempts holds without a leader as with one."""
+def test_offline_agent_follows_restart_policy() -> None:
+    """The restart condition and max_attempts also apply without a leader."""
 
     async def scenario() -> None:
         never, thrice = service("never", 2), service("thrice", 1)
@@ -341,15 +341,15 @@ def test_an_agent_alone_keeps_to_the_restart_policy() -> None:
     run(scenario())
 
 
-def test_tasks_of_a_node_that_stays_away_for_a_day_are_orphaned() -> None:
-    """They give back what they held; a node that returns still later stops them."""
+def test_tasks_are_orphaned_after_a_day() -> None:
+    """Orphaned tasks release their resources, and are stopped if their node returns."""
 
     async def scenario() -> None:
         cluster = await running_cluster(10, web(4))
         lost = ids(cluster.store.find(Task, node_id="node0"))
         cluster.agents[0].connected = False
         await asyncio.sleep(DOWN_S + 5)
-        await been_down_for(cluster, defaults.ORPHANED_AFTER_MS - 30_000)
+        await backdate_outage(cluster, defaults.ORPHANED_AFTER_MS - 30_000)
         await asyncio.sleep(25)
         assert any(task_states.holds_resources(task) for task in cluster.store.all(Task) if task.id in lost)
         await asyncio.sleep(10)
@@ -367,7 +367,7 @@ def test_tasks_of_a_node_that_stays_away_for_a_day_are_orphaned() -> None:
 
 @pytest.mark.parametrize("seed", [*range(4), *(pytest.param(seed, marks=pytest.mark.long) for seed in range(4, 10))])
 def test_flapping_nodes_and_leaders_leave_one_task_in_each_slot(seed: int) -> None:
-    """Nodes come and go in any rhythm, with any grace, under changing leaders: in the end each slot runs once."""
+    """Each slot ends up with one task, whatever the outages, grace periods and leader changes."""
 
     async def scenario() -> None:
         rng = random.Random(seed)

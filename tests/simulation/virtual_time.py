@@ -1,4 +1,4 @@
-"""An event loop whose clock jumps: waiting costs nothing, and the order of things depends on the seed alone."""
+"""An event loop with a virtual clock. Waiting takes no real time, and ordering is deterministic."""
 
 from __future__ import annotations
 
@@ -11,14 +11,14 @@ _T = TypeVar("_T")
 
 
 class _JumpingSelector(selectors.DefaultSelector):  # type: ignore[misc,valid-type]  # chosen by the platform
-    """Never sleeps: what would be waited for is added to the clock."""
+    """A selector that advances the clock instead of sleeping."""
 
     def __init__(self) -> None:
         super().__init__()
         self.now_s = 1_000_000.0
 
     def select(self, timeout: float | None = None) -> list[tuple[selectors.SelectorKey, int]]:
-        """Polls; when nothing is ready, the time that would have been slept has passed."""
+        """Polls, and advances the clock by the timeout if nothing is ready."""
         ready = super().select(0)
         if not ready:
             if timeout is None:
@@ -28,19 +28,19 @@ class _JumpingSelector(selectors.DefaultSelector):  # type: ignore[misc,valid-ty
 
 
 class VirtualTimeLoop(asyncio.SelectorEventLoop):
-    """See the module."""
+    """An event loop that runs in virtual time."""
 
     def __init__(self) -> None:
         self._jumping = _JumpingSelector()
         super().__init__(self._jumping)
 
     def time(self) -> float:
-        """Virtual seconds."""
+        """Returns the virtual time in seconds."""
         return self._jumping.now_s
 
 
 class LoopClock:
-    """The manager's clock over a loop's time."""
+    """A manager clock driven by the event loop's time."""
 
     #: How far the wall clock is ahead; tests change it to step the clock.
     offset_ms = 0
@@ -49,15 +49,15 @@ class LoopClock:
         self._loop = loop
 
     def unix_ms(self) -> int:
-        """Milliseconds since the epoch."""
+        """Returns milliseconds since the epoch."""
         return int(self._loop.time() * 1000) + self.offset_ms
 
     def monotonic_s(self) -> float:
-        """Seconds."""
+        """Returns the loop's time in seconds."""
         return self._loop.time()
 
 
 def run(coroutine: Coroutine[Any, Any, _T]) -> _T:
-    """Runs a coroutine in a loop of its own."""
+    """Runs a coroutine in a new virtual-time loop."""
     with asyncio.Runner(loop_factory=VirtualTimeLoop) as runner:
         return runner.run(coroutine)

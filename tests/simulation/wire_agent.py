@@ -1,4 +1,4 @@
-"""A real manager process, and a small agent that speaks with it over its socket: every program runs at once."""
+"""A real manager process, and a minimal agent on its socket that reports every task as running."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ _UP = (256, 320, 384, 448, 512)
 
 
 def initial_objects() -> StoreChanges:
-    """What orchd writes for a new cluster."""
+    """Returns the objects that orchd writes for a new cluster."""
     cluster, node = Cluster(id="cluster"), Node(id=NODE_ID, role=NodeRole.NODE_ROLE_MANAGER)
     cluster.spec.annotations.name = "default"
     node.spec.annotations.name = "one"
@@ -45,7 +45,7 @@ def initial_objects() -> StoreChanges:
 
 
 def web_stack(replicas: int) -> StackSpec:
-    """A stack of one published service on a network."""
+    """Returns a stack with one published service on a network."""
     spec = StackSpec(name="shop")
     spec.networks.add().annotations.name = "shop_default"
     web: ServiceSpec = spec.services.add()
@@ -59,19 +59,19 @@ def web_stack(replicas: int) -> StackSpec:
 
 
 class ManagerProcess:
-    """`python -m orch_manager` in a folder."""
+    """A `python -m orch_manager` process with its own directory."""
 
     def __init__(self, directory: Path) -> None:
-        self.folder = directory
+        self.directory = directory
         self.socket = directory / "manager.sock"
         self._process: asyncio.subprocess.Process | None = None
 
     async def start(self) -> None:
-        """Starts it and waits for its socket."""
-        bootstrap = self.folder / "bootstrap.pb"
+        """Starts the process and waits for its socket."""
+        bootstrap = self.directory / "bootstrap.pb"
         bootstrap.write_bytes(initial_objects().SerializeToString())
         self.socket.unlink(missing_ok=True)
-        arguments = ["--state-dir", self.folder / "state", "--run-dir", self.folder, "--node-id", NODE_ID]
+        arguments = ["--state-dir", self.directory / "state", "--run-dir", self.directory, "--node-id", NODE_ID]
         arguments += ["--bootstrap", bootstrap, "--metrics-address", "", "--log-level", "warning"]
         self._process = await asyncio.create_subprocess_exec(sys.executable, "-m", "orch_manager", *arguments)
         deadline = time.monotonic() + 20
@@ -81,27 +81,27 @@ class ManagerProcess:
             await asyncio.sleep(0.005)
 
     async def stop(self, number: signal.Signals = signal.SIGTERM) -> int:
-        """Ends it; its exit status."""
+        """Stops the process and returns its exit status."""
         assert self._process is not None
         if self._process.returncode is None:
             self._process.send_signal(number)
         return await self._process.wait()
 
     def cpu_s(self) -> float:
-        """Seconds of CPU it has used."""
+        """Returns the CPU time used, in seconds."""
         assert self._process is not None
         fields = Path(f"/proc/{self._process.pid}/stat").read_text().rpartition(")")[2].split()
         return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
 
     def pss_kib(self) -> int:
-        """Its proportional share of memory."""
+        """Returns the proportional set size in KiB."""
         assert self._process is not None
         text = Path(f"/proc/{self._process.pid}/smaps_rollup").read_text()
         return int(text.partition("Pss:")[2].split()[0])
 
 
 class WireAgent:
-    """Attaches, runs what it is told, answers image questions, serves logs and echoes."""
+    """A fake agent that accepts assignments and serves image queries, logs and exec."""
 
     def __init__(self, socket: Path) -> None:
         self.tasks: dict[str, Task] = {}
@@ -155,10 +155,10 @@ class WireAgent:
             self.tasks[task.id] = task
             reached = _UP if task.desired_state == 512 else _UP[:3] if task.desired_state < 512 else (640,)
             updates += [(task.id, state) for state in reached if state > task.status.state]
-        await self.say(*updates)
+        await self.report(*updates)
 
-    async def say(self, *updates: tuple[str, int]) -> None:
-        """Reports states of tasks."""
+    async def report(self, *updates: tuple[str, int]) -> None:
+        """Reports task states."""
         if not updates:
             return
         self._batch += 1
@@ -170,7 +170,7 @@ class WireAgent:
         await self._call.write(AgentMessage(statuses=batch))
 
     async def _serve_relay(self, relay_id: str) -> None:
-        """Logs: two lines a task. Exec: echoes its input in upper case."""
+        """Serves two log lines per task, or echoes exec input in upper case."""
         stream = self._relay.Open()
         await stream.write(RelayUp(hello=RelayHello(relay_id=relay_id, node_id=NODE_ID)))
         first: RelayDown = await stream.read()
@@ -191,7 +191,7 @@ class WireAgent:
         await stream.read()
 
     async def until(self, running: int, *, slots: bool = True, timeout_s: float = 20.0) -> list[Task]:
-        """The tasks that are to run, once there are so many of them, in different slots."""
+        """Waits until the given number of slots have a task that should run, and returns those tasks."""
         async with asyncio.timeout(timeout_s):
             while True:
                 desired = [task for task in self.tasks.values() if task.desired_state == 512]
@@ -201,7 +201,7 @@ class WireAgent:
                 await self.told.wait()
 
     async def close(self) -> None:
-        """Ends the session."""
+        """Closes the session."""
         if self._call is not None:
             self._call.cancel()
         await self._channel.close()

@@ -84,11 +84,7 @@ def rechecked(request: Any, write: Callable[[Transaction], _Result]) -> Callable
 
 
 class StackScope:
-    """Checks requests of limited users: `orch_rpc.authorization.ServerPolicy.check_scope`.
-
-    Args:
-        reader: the store.
-    """
+    """The implementation of `ServerPolicy.check_scope` for users who are limited to a stack prefix."""
 
     def __init__(self, reader: StoreReader) -> None:
         self._reader = reader

@@ -1,7 +1,7 @@
-"""Nodes whose certificates say more than is true: removed ones, and managers that became workers.
+"""Revokes the certificates of removed nodes and demoted managers.
 
-A certificate cannot be called back; so every manager keeps the IDs of removed nodes until their certificates expire,
-and looks at what a manager's node was issued last (`orch_rpc.authorization.ServerPolicy`).
+There is no certificate revocation list. Instead, managers keep the IDs of removed nodes until their certificates
+expire, and check the role in each node's latest certificate (`orch_rpc.authorization.ServerPolicy`).
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Nothing is handed out twice, and what cannot be had says why."""
+"""The allocator never assigns a resource twice, and explains failures."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ _HOST = PublishMode.PUBLISH_MODE_HOST
 @settings(deadline=None)
 @given(st.lists(st.tuples(st.booleans(), st.integers(0, 40)), max_size=200))
 def test_no_address_has_two_owners(steps: list[tuple[bool, int]]) -> None:
-    """Any sequence of taking and giving back: addresses lie in the subnet, differ, and are never the gateway."""
+    """After any allocations and releases, addresses are unique, inside the subnet, and never the gateway."""
     book = SubnetAllocations(IpamPool(subnet="10.1.2.0/27", gateway="10.1.2.1"))
     held: dict[str, str] = {}
     for take, number in steps:
@@ -46,8 +46,8 @@ def test_no_address_has_two_owners(steps: list[tuple[bool, int]]) -> None:
         assert len(set(held.values())) == len(held)
 
 
-def test_an_address_that_came_back_is_given_out_as_late_as_possible() -> None:
-    """A client that still speaks to a dead task's address must not reach its successor at once."""
+def test_released_address_is_reused_last() -> None:
+    """A client that still uses a dead task's address must not immediately reach another task."""
     book = SubnetAllocations(IpamPool(subnet="10.1.2.0/28", gateway="10.1.2.1"))
     first = book.allocate("a")
     book.release("a")
@@ -61,7 +61,7 @@ def test_an_address_that_came_back_is_given_out_as_late_as_possible() -> None:
 @settings(deadline=None)
 @given(st.lists(st.integers(20, 28), max_size=12))
 def test_chosen_subnets_never_overlap(lengths: list[int]) -> None:
-    """Subnets of any sizes cut from one pool are disjoint and inside it."""
+    """Subnets of any size from one pool are disjoint and inside the pool."""
     used: list[ipaddress.IPv4Network] = []
     for length in lengths:
         new = choose_subnet(["10.8.0.0/16"], length, used)
@@ -70,8 +70,8 @@ def test_chosen_subnets_never_overlap(lengths: list[int]) -> None:
         used.append(new)
 
 
-def test_a_subnet_avoids_the_hosts_own_addresses_and_an_empty_pool_says_so() -> None:
-    """A network over a host's address would cut the host off."""
+def test_subnets_avoid_host_addresses() -> None:
+    """No subnet covers a host address, and an exhausted pool is reported."""
     assert str(choose_subnet(["10.0.0.0/8"], 24, [], avoid=["10.0.0.17"])) == "10.0.1.0/24"
     with pytest.raises(AllocationError, match=r"no free subnet of /24 in 10.0.0.0/24"):
         choose_subnet(["10.0.0.0/24"], 24, [ipaddress.IPv4Network("10.0.0.0/25")])
@@ -79,8 +79,8 @@ def test_a_subnet_avoids_the_hosts_own_addresses_and_an_empty_pool_says_so() -> 
         check_subnet("10.0.0.0/24", [("front", ipaddress.IPv4Network("10.0.0.0/25"))])
 
 
-def test_an_ingress_port_has_one_owner_and_dynamic_ones_differ() -> None:
-    """A second service is refused the port by name of the owner; dynamic ports are kept and never given twice."""
+def test_ingress_ports_are_unique() -> None:
+    """A port conflict names the owner. Dynamic ports are stable and unique."""
     book = PortAllocations()
     ports, reason = book.allocate("one", [PortConfig(target_port=80, published_port=80, mode=_INGRESS)], [])
     assert [port.published_port for port in ports] == [80]
@@ -98,8 +98,8 @@ def test_an_ingress_port_has_one_owner_and_dynamic_ones_differ() -> None:
     assert not book.allocate("two", [PortConfig(target_port=80, published_port=80, mode=_INGRESS)], [])[1]
 
 
-def test_a_port_of_the_mesh_is_taken_on_every_node() -> None:
-    """So it excludes one in host mode, and the other way round; two in host mode may stand on different nodes."""
+def test_ingress_and_host_ports_conflict() -> None:
+    """An ingress port conflicts with a host-mode port, but two host-mode ports can use different nodes."""
     host, ingress = (PortConfig(target_port=80, published_port=80, mode=mode) for mode in (_HOST, _INGRESS))
     book = PortAllocations()
     assert book.allocate("one", [host], []) == ([host], "")
@@ -111,8 +111,8 @@ def test_a_port_of_the_mesh_is_taken_on_every_node() -> None:
     assert book.allocate("four", [requested, requested], first)[0] == first
 
 
-def test_an_interface_may_have_any_address() -> None:
-    """A port there excludes the same one at any address, as nobody can say; not at another interface."""
+def test_interface_port_conflicts_with_any_address() -> None:
+    """A port on an interface conflicts with that port on any address, but not on another interface."""
 
     def at(host_ip: str) -> PortConfig:
         return PortConfig(target_port=80, published_port=80, mode=_INGRESS, host_ip=host_ip)
@@ -130,8 +130,8 @@ def test_an_interface_may_have_any_address() -> None:
     assert not exclude(at("0.0.0.0"), at("2001:db8::1"))
 
 
-def test_ipv6_subnets_and_addresses_are_given_out_as_those_of_ipv4() -> None:
-    """Subnets of /64 from a pool of the cluster's own; an address of each family, the same again for the same owner."""
+def test_ipv6_allocation() -> None:
+    """IPv6 subnets are /64s from the cluster's pool. Each owner gets one stable address per family."""
     pool = unique_local_pool("cluster")
     assert ipaddress.IPv6Network(pool).subnet_of(ipaddress.IPv6Network("fd00::/8"))
     assert pool == unique_local_pool("cluster") != unique_local_pool("other")
@@ -157,7 +157,7 @@ def test_ipv6_subnets_and_addresses_are_given_out_as_those_of_ipv4() -> None:
 
 
 @pytest.mark.parametrize("text", ["fe80::/64", "ff02::/64", "169.254.7.0/24", "127.0.0.0/16"])
-def test_subnets_with_a_meaning_of_their_own_are_refused(text: str) -> None:
-    """Link-local, loopback and multicast addresses are for no task."""
+def test_reserved_subnets_are_rejected(text: str) -> None:
+    """Tasks cannot use link-local, loopback or multicast addresses."""
     with pytest.raises(AllocationError, match="is reserved for special use"):
         check_subnet(text, ())

@@ -1,4 +1,4 @@
-"""``depends_on``: what a service waits for before its tasks are made, and that it waits once."""
+"""``depends_on`` delays a service's tasks until its dependencies are ready, once per version."""
 
 from __future__ import annotations
 
@@ -63,36 +63,36 @@ def wait(dependency: Dependency, tasks: Iterable[Task], *, replicas: int = 1, wa
         (COMPLETED, [task(1, task_states.COMPLETE, desired=task_states.SHUTDOWN)], ""),
     ],
 )
-def test_conditions_are_composes(condition: DependencyCondition.ValueType, tasks: list[Task], waits: str) -> None:
-    """Each condition holds from the state on that Compose means, for tasks of the present version alone."""
+def test_conditions_follow_compose(condition: DependencyCondition.ValueType, tasks: list[Task], waits: str) -> None:
+    """Each condition is met in the states that Compose specifies, and only by tasks of the current version."""
     assert wait(on(condition), tasks) == waits
 
 
-def test_all_replicas_count_and_those_that_wait_themselves_are_not_there_yet() -> None:
-    """Three replicas are healthy when three are; a service whose new version waits has not begun with it."""
+def test_all_replicas_must_be_ready() -> None:
+    """A dependency is ready only when all its replicas are, and not while it is itself waiting."""
     running = [task(1, task_states.RUNNING), task(2, task_states.RUNNING)]
     assert wait(on(HEALTHY), running, replicas=3) == "waits for db to be healthy (2 of 3)"
     assert wait(on(HEALTHY), running, replicas=2) == ""
     assert wait(on(HEALTHY), running, replicas=2, waits_for="waits for another") != ""
 
 
-def test_a_replica_that_fails_again_and_again_holds_up_nobody_once_it_was_healthy() -> None:
-    """An urgent change of `web` does not wait for the last replica of `db`, but for one that is there."""
+def test_crash_looping_replica_does_not_block() -> None:
+    """Once every replica of `db` has been healthy, an update of `web` needs only one of them to be up."""
     ill = task(2, task_states.FAILED, desired=task_states.SHUTDOWN)
     ill.running_since_unix_ms = 1
     assert wait(on(HEALTHY), [task(1, task_states.RUNNING), ill, task(2, task_states.READY)], replicas=2) == ""
     assert wait(on(HEALTHY), [ill, task(2, task_states.READY)]) == "waits for db to be healthy"
 
 
-def test_what_is_not_required_holds_up_nobody_by_failing() -> None:
-    """It is waited for while it comes up; when it has failed, or is gone, the service begins without it."""
+def test_optional_dependency_may_fail() -> None:
+    """A service waits for an optional dependency to start, but proceeds if it fails or is removed."""
     assert wait(on(HEALTHY, required=False), [task(1, task_states.STARTING)]) == "waits for db to be healthy"
     assert wait(on(HEALTHY, required=False), [task(1, task_states.FAILED, desired=task_states.SHUTDOWN)]) == ""
     assert waiting_reason(service("web", 1, on(HEALTHY)), lambda _name: None) == ""
 
 
-def test_a_version_that_is_gone_back_to_has_its_work_to_do_again() -> None:
-    """What it completed before another version ran does not count."""
+def test_restored_version_must_run_again() -> None:
+    """A completion from before another version ran does not count."""
     first = task(1, task_states.COMPLETE, desired=task_states.SHUTDOWN)
     other = task(1, task_states.COMPLETE, version=1, desired=task_states.SHUTDOWN)
     again = task(1, task_states.RUNNING)
@@ -104,8 +104,8 @@ def test_a_version_that_is_gone_back_to_has_its_work_to_do_again() -> None:
     assert wait(on(COMPLETED), [first, other, again]) == ""
 
 
-def test_an_update_that_was_taken_back_holds_up_what_was_deployed_with_it() -> None:
-    """The old version is there and healthy, but the service was made for the new one."""
+def test_rolled_back_dependency_blocks() -> None:
+    """A healthy old version does not satisfy a service that was deployed together with the new one."""
     db, web = service("db"), service("web", 1, on(HEALTHY))
     start_waiting(web, 10)
     db.update_status.state = UpdateState.UPDATE_STATE_ROLLBACK_COMPLETED
@@ -114,8 +114,8 @@ def test_an_update_that_was_taken_back_holds_up_what_was_deployed_with_it() -> N
         assert waiting_reason(web, lambda _name: (db, [task(1, task_states.RUNNING)])) == reason
 
 
-def test_a_paused_node_holds_up_nobody_who_waits_for_a_global_service() -> None:
-    """After the update has ended its older task there counts as the others do."""
+def test_paused_node_does_not_block_dependents() -> None:
+    """After a global update completes, the old task on a paused node counts as ready."""
     agent = service("db")
     getattr(agent.spec.mode, "global").SetInParent()
     agent.global_nodes = 2
@@ -127,8 +127,8 @@ def test_a_paused_node_holds_up_nobody_who_waits_for_a_global_service() -> None:
     assert waiting_reason(waiting, lambda _name: (agent, tasks)) == ""
 
 
-def test_while_it_waits_a_service_gets_no_further_tasks_but_those_that_it_has_are_replaced() -> None:
-    """The first tasks come when the wait is over; a running service stays whole meanwhile."""
+def test_waiting_service_only_replaces_tasks() -> None:
+    """A waiting service gets no additional tasks, but its existing tasks are still replaced."""
     waiting = service("web", 2, on(HEALTHY))
     start_waiting(waiting, 1)
     assert waiting.waits_for
@@ -144,8 +144,8 @@ def test_while_it_waits_a_service_gets_no_further_tasks_but_those_that_it_has_ar
     assert len(slots.decide(ServiceContext(waiting, [], {}, 0)).actions) == 2
 
 
-def test_while_a_new_version_waits_the_one_before_is_in_force() -> None:
-    """Its tasks are not outdated, and what fails of them is replaced by the same, after the usual delay."""
+def test_previous_version_applies_while_waiting() -> None:
+    """While a new version waits, failed tasks are replaced with the previous version after the usual delay."""
     current = service("web", 2, on(HEALTHY))
     changed = ServiceSpec()
     changed.CopyFrom(current.spec)
@@ -165,7 +165,7 @@ def test_while_a_new_version_waits_the_one_before_is_in_force() -> None:
 
 
 def test_a_new_version_waits_and_a_scale_does_not() -> None:
-    """What makes no new tasks of the present ones needs no dependency."""
+    """A change that replaces no tasks does not wait for dependencies."""
     current = service("web", 1, on(HEALTHY))
     scaled, changed = ServiceSpec(), ServiceSpec()
     for spec in (scaled, changed):
@@ -176,8 +176,8 @@ def test_a_new_version_waits_and_a_scale_does_not() -> None:
     assert with_new_spec(current, changed, 0)[0].waits_for != ""
 
 
-def test_an_update_of_a_program_that_ends_is_completed() -> None:
-    """A slot whose new task has done its work, and is not restarted, is as good as one that runs."""
+def test_update_of_one_shot_service_completes() -> None:
+    """A slot whose new task has completed and is not restarted counts as updated."""
     job = service("migrate")
     job.spec.task.restart.condition = RestartCondition.RESTART_CONDITION_ON_FAILURE
     job.update_status.state = UpdateState.UPDATE_STATE_UPDATING
@@ -188,7 +188,7 @@ def test_an_update_of_a_program_that_ends_is_completed() -> None:
 
 
 def test_dependencies_are_deployed_first() -> None:
-    """The order is by name where nothing else is said; ``restart: true`` needs to know who gets new tasks."""
+    """Services are sorted by name with dependencies first, which ``restart: true`` relies on."""
     specs = [service("a", 1, Dependency(service="c")), service("b"), service("c", 1, Dependency(service="b"))]
     assert [each.annotations.name for each in in_dependency_order([item.spec for item in specs])] == ["b", "c", "a"]
     assert restarts_with([Dependency(service="c", restart=True)], {"c"})

@@ -1,4 +1,4 @@
-"""Global services: one task on every node that takes tasks and meets the constraints, and none elsewhere."""
+"""A global service runs exactly one task on each eligible node."""
 
 from __future__ import annotations
 
@@ -61,8 +61,8 @@ def shut_down(decisions: Decisions) -> list[tuple[str, str]]:
     return [(action.task.id, action.reason) for action in decisions.actions if isinstance(action, SetDesired)]
 
 
-def carry_out(desired: Service, arbitrary_tasks: list[Task], where: dict[str, Node], now_ms: int) -> list[Task]:
-    """One round of decisions, and nodes that do at once what is wanted if they are up."""
+def apply_decisions(desired: Service, arbitrary_tasks: list[Task], where: dict[str, Node], now_ms: int) -> list[Task]:
+    """Applies one round of decisions. Reachable nodes reach the desired state immediately."""
     current = {item.id: item for item in arbitrary_tasks}
     for action in slots.decide(ServiceContext(desired, arbitrary_tasks, where, now_ms)).actions:
         if isinstance(action, SetDesired):
@@ -98,8 +98,8 @@ _SOUP = st.lists(
 
 @settings(deadline=None, max_examples=300)
 @given(_SOUP)
-def test_each_node_has_one_task_from_any_soup(soup: list[tuple[str, int, int, int]]) -> None:
-    """Whatever tasks there are: after some rounds every node that suits runs one, and no more is done."""
+def test_converges_to_one_task_per_node(soup: list[tuple[str, int, int, int]]) -> None:
+    """Any set of tasks converges to one running task per eligible node."""
     where = cluster(
         node("a"),
         node("b"),
@@ -113,15 +113,15 @@ def test_each_node_has_one_task_from_any_soup(soup: list[tuple[str, int, int, in
         for number, (node_id, state, desired, version) in enumerate(soup)
     ]
     for round_number in range(6):
-        current = carry_out(requested, current, where, NOW_MS + round_number * 120_000)
+        current = apply_decisions(requested, current, where, NOW_MS + round_number * 120_000)
     live = Counter(item.node_id for item in current if task_states.should_run(item))
     assert {name: count for name, count in live.items() if name != "paused"} == {"a": 1, "b": 1}
     assert live["paused"] <= 1
     assert not slots.decide(ServiceContext(requested, current, where, NOW_MS + 10_000_000)).actions
 
 
-def test_a_new_node_gets_a_task_and_a_drained_one_loses_its() -> None:
-    """Tasks do not move: the drained node's ends without a replacement, and comes again when the node takes tasks."""
+def test_tasks_follow_node_availability() -> None:
+    """A new node gets a task. A drained node loses its task until it is active again."""
     where = cluster(node("a", DRAIN), node("b"))
     decisions = slots.decide(ServiceContext(service(), [task("old", "a")], where, NOW_MS))
     assert created(decisions) == [("b", task_states.RUNNING)]
@@ -132,16 +132,16 @@ def test_a_new_node_gets_a_task_and_a_drained_one_loses_its() -> None:
     assert created(decisions) == [("a", task_states.RUNNING)]
 
 
-def test_a_node_whose_old_task_still_stops_gets_the_new_one_after_it() -> None:
-    """Both would want the node's ports and volumes: the new one waits in READY."""
+def test_new_task_waits_for_stopping_task() -> None:
+    """The new task waits in READY, because both tasks would need the same ports and volumes."""
     stopping = task("old", "a", desired=task_states.SHUTDOWN)
     assert created(slots.decide(ServiceContext(service(), [stopping], cluster(node("a")), NOW_MS))) == [
         ("a", task_states.READY)
     ]
 
 
-def test_tighter_constraints_take_tasks_away() -> None:
-    """A node that does not meet the service's constraints any more loses its task, and gets no other."""
+def test_tighter_constraints_stop_tasks() -> None:
+    """A node that no longer meets the constraints loses its task."""
     where = cluster(node("a"), node("b"))
     desired = service("node.hostname == b-host")
     decisions = slots.decide(ServiceContext(desired, [task("x", "a"), task("y", "b")], where, NOW_MS))
@@ -149,8 +149,8 @@ def test_tighter_constraints_take_tasks_away() -> None:
     assert [name for name, _ in shut_down(decisions)] == ["x"]
 
 
-def test_a_task_that_completed_stays_done_if_its_policy_says_so() -> None:
-    """With the condition on-failure a node whose task did its work is done; with any it is replaced."""
+def test_completed_task_follows_restart_condition() -> None:
+    """A completed task is replaced under the condition `any`, but not under `on-failure`."""
     done = task("done", "a", state=task_states.COMPLETE, desired=task_states.SHUTDOWN)
     desired = service()
     assert created(slots.decide(ServiceContext(desired, [done], cluster(node("a")), NOW_MS))) == [
@@ -160,8 +160,8 @@ def test_a_task_that_completed_stays_done_if_its_policy_says_so() -> None:
     assert created(slots.decide(ServiceContext(desired, [done], cluster(node("a")), NOW_MS))) == []
 
 
-def test_an_update_goes_from_node_to_node_and_leaves_paused_ones_alone() -> None:
-    """One node at a time by default; a paused node keeps what it runs, and the update completes without it."""
+def test_update_skips_paused_nodes() -> None:
+    """An update proceeds one node at a time and completes without touching paused nodes."""
     where = cluster(node("a"), node("b"), node("c", PAUSE))
     desired = service(version=2)
     desired.update_status.state = UpdateState.UPDATE_STATE_UPDATING
@@ -176,14 +176,14 @@ def test_an_update_goes_from_node_to_node_and_leaves_paused_ones_alone() -> None
     assert change.state == UpdateState.UPDATE_STATE_COMPLETED
 
 
-def test_the_number_of_nodes_counts_those_that_keep_a_task() -> None:
-    """A paused node with a task counts, one without does not; so do nodes that are to get one."""
+def test_node_count_includes_paused_nodes_with_tasks() -> None:
+    """The count covers eligible nodes, and paused nodes only if they have a task."""
     where = cluster(node("a"), node("b", PAUSE), node("c", PAUSE), node("d", DRAIN))
     assert slots.target_nodes(ServiceContext(service(), [task("x", "b")], where, NOW_MS)) == {"a", "b"}
 
 
-def test_a_node_that_takes_no_tasks_gets_no_replacement() -> None:
-    """What fails on a paused or drained node is replaced when that takes tasks again, and holds up nothing."""
+def test_unschedulable_node_gets_no_replacement() -> None:
+    """A failed task on a paused or drained node blocks nothing, and is replaced when the node is active."""
     failed = task("x", "a", state=task_states.FAILED)
     for availability in (PAUSE, DRAIN):
         assert (
@@ -195,8 +195,8 @@ def test_a_node_that_takes_no_tasks_gets_no_replacement() -> None:
     ]
 
 
-def test_what_the_policy_has_given_up_stays_so() -> None:
-    """The attempts of a window count at the time of the last failure: no later event starts the task again."""
+def test_exhausted_slot_stays_exhausted() -> None:
+    """Attempts are counted at the time of the last failure, so no later event restarts the task."""
     desired = service()
     policy = desired.spec.task.restart
     policy.max_attempts, policy.window_ms = 2, 60_000
@@ -211,8 +211,8 @@ def test_what_the_policy_has_given_up_stays_so() -> None:
         assert not slots.decide(ServiceContext(desired, arbitrary_tasks, cluster(node("a")), NOW_MS + later_ms)).actions
 
 
-def test_an_update_is_not_over_while_a_node_with_the_old_version_is_away() -> None:
-    """Within the grace its task stands; it changes when the node is back, still as a part of the update."""
+def test_update_waits_for_disconnected_node() -> None:
+    """An update waits for a node within its grace period, and updates it when it returns."""
     away = node("b", state=NodeState.NODE_STATE_DOWN)
     away.status.since_unix_ms = NOW_MS
     desired = service(version=2)
@@ -227,7 +227,7 @@ def test_an_update_is_not_over_while_a_node_with_the_old_version_is_away() -> No
 
 
 def test_a_failed_update_names_the_node() -> None:
-    """The status says where it went wrong."""
+    """The update status names the node where the failure occurred."""
     desired = service(version=2)
     desired.update_status.state = UpdateState.UPDATE_STATE_UPDATING
     broken = task("a2", "a", version=2, state=task_states.FAILED)
@@ -237,8 +237,8 @@ def test_a_failed_update_names_the_node() -> None:
     assert change.message == "update paused: 1 of 1 tasks failed, the first on node a-host"
 
 
-def test_the_scheduler_places_a_task_on_its_own_node_or_says_why_not() -> None:
-    """Other nodes are not asked, and what waits for a node takes nothing there."""
+def test_scheduler_considers_only_the_tasks_node() -> None:
+    """A global task is checked only against its own node, and holds no resources while pending."""
     nodes = NodeSet()
     for name in ("a", "b"):
         nodes.put_node(node(name))

@@ -1,4 +1,4 @@
-"""What a deploy pins an image to that nodes have: something that every node of the cluster can follow."""
+"""A deploy pins each image to an identifier that every node can resolve."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ INDEX, MANIFEST = f"r.example/web@sha256:{'1' * 64}", f"r.example/web@sha256:{'2
 
 
 class Nodes:
-    """Ready nodes and the image that each has under any name."""
+    """Fake ready nodes, each of which returns one image for any name."""
 
     def __init__(self, *images: ImageSummary) -> None:
         self._images = images
@@ -52,30 +52,30 @@ def found(*images: ImageSummary) -> ResolvedImages:
     return asyncio.run(resolve_images(calls, {"r.example/web:1": ""}, what="cannot deploy", kept={}))
 
 
-def test_machines_of_two_kinds_share_an_index() -> None:
-    """Each has another image under one index: that is pinned, and nothing differs."""
+def test_architectures_share_an_index() -> None:
+    """Different images from one index are pinned to that index without a warning."""
     facts = found(image("sha256:amd", INDEX, created=1), image("sha256:arm", INDEX, created=2))
     assert facts.pins == {"r.example/web:1": Pin(INDEX)}
     assert facts.warnings == []
 
 
-def test_an_index_counts_more_than_a_manifest_and_both_more_than_an_id() -> None:
-    """Whichever node has it, and in whichever order they answer."""
+def test_pin_prefers_index_then_manifest_then_id() -> None:
+    """The preference holds whichever node has the digest and whichever responds first."""
     named, loaded = image("sha256:amd", "r.example/web:1", INDEX, MANIFEST), image("sha256:amd", "r.example/web:1")
     for images in ((named, loaded), (loaded, named)):
         assert found(*images).pins == {"r.example/web:1": Pin(INDEX)}
         assert found(*images).warnings == []
 
 
-def test_images_that_differ_are_told() -> None:
-    """The newest counts."""
+def test_differing_images_cause_a_warning() -> None:
+    """The newest image is used, with a warning."""
     facts = found(image("sha256:old", created=1), image("sha256:new", created=2))
     assert facts.pins == {"r.example/web:1": Pin("sha256:new")}
     assert "differs between nodes" in facts.warnings[0]
 
 
-def test_what_was_built_is_pinned_with_its_kind_of_machine() -> None:
-    """By its id no machine of another kind finds its own image; by a registry's digest it does."""
+def test_built_image_pins_architecture() -> None:
+    """An image ID ties tasks to one architecture, but a registry digest does not."""
     built, pulled = image("sha256:built"), image("sha256:pulled", INDEX)
     for item in (built, pulled):
         item.platform.architecture = "arm64"

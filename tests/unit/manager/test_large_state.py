@@ -46,7 +46,7 @@ def test_a_report_on_many_large_tasks_is_committed(tmp_path: Path) -> None:
         async with attached(manager) as agent, asyncio.timeout(50):
             await agent.control.ApplyStack(ApplyStackRequest(spec=with_environment(16, 120_000)))
             before = {task.id for task in await agent.until(16)}
-            await agent.say(*((task_id, TASK_STATE_FAILED) for task_id in before))
+            await agent.report(*((task_id, TASK_STATE_FAILED) for task_id in before))
             while before & {task.id for task in await agent.until(16)}:
                 agent.told.clear()
                 await agent.told.wait()

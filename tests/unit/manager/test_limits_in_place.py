@@ -1,4 +1,4 @@
-"""An update that changes limits alone: running tasks keep running, and are replaced only where their node cannot."""
+"""An update that only changes limits keeps its tasks, unless their node cannot apply the limits."""
 
 from __future__ import annotations
 
@@ -14,8 +14,8 @@ from orch_proto.types_pb2 import UpdateState
 NOW_MS = 1_000_000_000
 
 
-def a_service(replicas: int = 2) -> tuple[Service, list[Task]]:
-    """A service that runs."""
+def sample_service(replicas: int = 2) -> tuple[Service, list[Task]]:
+    """Returns a running service."""
     service = Service(id="service", spec_version=1)
     service.spec.mode.replicated.replicas = replicas
     service.spec.task.container.image = "web:1"
@@ -31,7 +31,7 @@ def a_service(replicas: int = 2) -> tuple[Service, list[Task]]:
 
 
 def changed(service: Service, memory_mib: int, image: str = "web:1") -> Service:
-    """The service after a deploy."""
+    """Returns the service after a deploy."""
     spec = ServiceSpec()
     spec.CopyFrom(service.spec)
     spec.task.resources.limits.memory_bytes = memory_mib << 20
@@ -40,20 +40,20 @@ def changed(service: Service, memory_mib: int, image: str = "web:1") -> Service:
 
 
 def actions(service: Service, tasks: list[Task]) -> list[Action]:
-    """What the update wants done now."""
+    """Returns the update's next actions."""
     return rolling_update.decide(ServiceContext(service, tasks, {"node": Node(id="node")}, NOW_MS + 1000))[0].actions
 
 
 def take(service: Service, task: Task, error: str = "") -> None:
-    """Do as the control loop and the node do with new limits."""
+    """Applies new limits as the control loop and the node would."""
     task.spec.resources.limits.CopyFrom(service.spec.task.resources.limits)
     task.spec_version = task.limits_version = service.spec_version
     task.status.limits.version, task.status.limits.error = service.spec_version, error
 
 
-def test_running_tasks_get_new_limits_one_after_the_other() -> None:
-    """Each slot waits for the node's word about the one before; no task is replaced; going back does the same."""
-    service, tasks = a_service()
+def test_limits_change_one_slot_at_a_time() -> None:
+    """Each slot waits for the previous one to confirm. Neither the update nor its rollback replaces a task."""
+    service, tasks = sample_service()
     for memory_mib in (32, 64):
         service = changed(service, memory_mib)
         assert actions(service, tasks) == [SetLimits(tasks[0])]
@@ -67,8 +67,8 @@ def test_running_tasks_get_new_limits_one_after_the_other() -> None:
 
 
 def test_a_refused_limit_replaces_the_task() -> None:
-    """A task that holds more memory than it may is replaced by one that begins anew, and the reason is told."""
-    service, tasks = a_service(1)
+    """A task that already exceeds the new memory limit is replaced, and the reason is reported."""
+    service, tasks = sample_service(1)
     service = changed(service, 8)
     take(service, tasks[0], "it holds 20 MiB of memory")
     stop, create = actions(service, tasks)
@@ -77,16 +77,16 @@ def test_a_refused_limit_replaces_the_task() -> None:
     assert "it holds 20 MiB" in create.reason
 
 
-def test_another_change_beside_replaces_tasks() -> None:
+def test_other_changes_replace_tasks() -> None:
     """A new image with new limits needs new tasks."""
-    service, tasks = a_service(1)
+    service, tasks = sample_service(1)
     service = changed(service, 32, "web:2")
     assert any(isinstance(action, Create) for action in actions(service, tasks))
 
 
-def test_a_node_that_says_nothing_fails_the_update() -> None:
-    """A node that never answers about new limits counts as a failure once the time for a slot has passed."""
-    service, tasks = a_service(1)
+def test_silent_node_fails_the_update() -> None:
+    """A slot fails if its node does not confirm the limits before the progress deadline."""
+    service, tasks = sample_service(1)
     service = changed(service, 32)
     tasks[0].spec_version = tasks[0].limits_version = service.spec_version
     later = ServiceContext(service, tasks, {"node": Node(id="node")}, NOW_MS + 24 * 3600 * 1000)
@@ -95,8 +95,8 @@ def test_a_node_that_says_nothing_fails_the_update() -> None:
     assert change.state == UpdateState.UPDATE_STATE_PAUSED
 
 
-def test_the_plan_says_that_tasks_stay() -> None:
-    """A changed limit is listed as one that restarts no task."""
-    service, _ = a_service()
+def test_plan_shows_no_restart() -> None:
+    """The plan lists a changed limit as not restarting tasks."""
+    service, _ = sample_service()
     (change,) = field_changes(service.spec, changed(service, 32).spec)
     assert (change.path, change.restarts_tasks) == ("task.resources.limits.memory_bytes", False)

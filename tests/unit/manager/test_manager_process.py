@@ -1,4 +1,4 @@
-"""The real process over its real socket: deploys survive a kill, errors come in three parts, streams are piped."""
+"""Durability, error messages and streams of a real manager process."""
 
 from __future__ import annotations
 
@@ -45,8 +45,8 @@ def with_manager(directory: Path, scenario: Callable[[ManagerProcess], Awaitable
     asyncio.run(run())
 
 
-def test_a_deploy_survives_a_kill_of_the_manager(tmp_path: Path) -> None:
-    """After kill -9 the same tasks are assigned in a higher term; a clean stop ends with status 0."""
+def test_deploy_survives_manager_kill(tmp_path: Path) -> None:
+    """After kill -9, the same tasks are assigned in a higher term. A clean stop exits with status 0."""
 
     async def scenario(manager: ManagerProcess) -> None:
         async with attached(manager) as agent:
@@ -66,13 +66,13 @@ def test_a_deploy_survives_a_kill_of_the_manager(tmp_path: Path) -> None:
 
 
 def test_a_failed_task_is_replaced_and_a_removed_stack_is_gone(tmp_path: Path) -> None:
-    """A failure brings another task of the slot; a removal ends with nothing left to assign."""
+    """A failed task is replaced in its slot, and removing the stack removes all assignments."""
 
     async def scenario(manager: ManagerProcess) -> None:
         async with attached(manager) as agent:
             await agent.control.ApplyStack(control.ApplyStackRequest(spec=web_stack(2)))
             victim = (await agent.until(2))[0]
-            await agent.say((victim.id, 704))
+            await agent.report((victim.id, 704))
             while victim.id in {task.id for task in await agent.until(2)}:
                 agent.told.clear()
                 await agent.told.wait()
@@ -87,8 +87,8 @@ def test_a_failed_task_is_replaced_and_a_removed_stack_is_gone(tmp_path: Path) -
     with_manager(tmp_path, scenario)
 
 
-def test_refusals_change_nothing_and_say_why(tmp_path: Path) -> None:
-    """An unknown image, a taken port, a bad constraint and an unknown name are refused in three parts."""
+def test_rejected_requests_change_nothing(tmp_path: Path) -> None:
+    """An unknown image, a used port, a bad constraint and an unknown name each give a three-part error."""
 
     async def scenario(manager: ManagerProcess) -> None:
         async with attached(manager) as agent:
@@ -124,7 +124,7 @@ def test_refusals_change_nothing_and_say_why(tmp_path: Path) -> None:
 
 
 def test_a_secret_never_leaves_through_the_control_api(tmp_path: Path) -> None:
-    """Its content is in no answer: not in Create, Get, List, Watch, nor in the stack's history."""
+    """Secret data never appears in Create, Get, List, Watch or the stack history."""
 
     async def scenario(manager: ManagerProcess) -> None:
         async with attached(manager) as agent:
@@ -154,7 +154,7 @@ def test_a_secret_never_leaves_through_the_control_api(tmp_path: Path) -> None:
 
 
 def test_logs_and_exec_are_piped_through_the_manager(tmp_path: Path) -> None:
-    """Lines of all tasks come in order of time; input and output pass both ways; the exit code is the last word."""
+    """Logs arrive in time order. Exec pipes input and output, and finishes with the exit code."""
 
     async def scenario(manager: ManagerProcess) -> None:
         async with attached(manager) as agent:
@@ -180,8 +180,8 @@ def test_logs_and_exec_are_piped_through_the_manager(tmp_path: Path) -> None:
     with_manager(tmp_path, scenario)
 
 
-def test_following_a_service_goes_on_with_its_later_tasks(tmp_path: Path) -> None:
-    """Who follows gets the lines of a replacement, all of them and once, and is let go when the stack is removed."""
+def test_following_logs_includes_new_tasks(tmp_path: Path) -> None:
+    """A follower gets each line of a replacement task once, and the stream ends when the stack is removed."""
 
     async def scenario(manager: ManagerProcess) -> None:
         async with attached(manager) as agent:
@@ -193,7 +193,7 @@ def test_following_a_service_goes_on_with_its_later_tasks(tmp_path: Path) -> Non
             async for batch in following:
                 heard += [line.task_id for line in batch.lines]
                 if len(heard) == 2:
-                    await agent.say((first, 704))
+                    await agent.report((first, 704))
                 elif len(heard) == 4:
                     await agent.control.RemoveStack(control.RemoveStackRequest(name="shop"))
             assert heard[:2] == [first] * 2
@@ -204,7 +204,7 @@ def test_following_a_service_goes_on_with_its_later_tasks(tmp_path: Path) -> Non
 
 
 def test_a_second_manager_on_the_same_state_is_refused(tmp_path: Path) -> None:
-    """The state folder belongs to one process; the other ends with the status that says a restart does not help."""
+    """A second process on the same state directory exits with the status for unusable state."""
 
     async def scenario(manager: ManagerProcess) -> None:
         del manager

@@ -1,4 +1,4 @@
-"""Which nodes can hold a network, what its driver takes, and that this is known before anything is written."""
+"""Node support and driver options of networks are checked before anything is written."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ def encrypted() -> NetworkSpec:
 
 @pytest.fixture
 def cluster() -> Any:
-    """One node with eth0 and macvlan, at 192.0.2.5; one with neither. An overlay reads as a store does."""
+    """Returns two nodes: one at 192.0.2.5 with eth0 and macvlan, and one with neither."""
     reader = PendingState(State())
     for name, features in (("a", ["macvlan", "link:eth0"]), ("b", [])):
         node = Node(id=name)
@@ -47,8 +47,8 @@ def cluster() -> Any:
     return reader
 
 
-def test_a_vlan_needs_the_interface_below_it() -> None:
-    """A node with eth0 has eth0.10 if its kernel makes VLANs; an interface that is there needs nothing more."""
+def test_vlan_needs_parent_interface() -> None:
+    """eth0.10 needs eth0 and VLAN support in the kernel, unless the interface already exists."""
     needs = required_features(lan("eth0.10"))
     assert needs == ("macvlan", "link:eth0.10")
     assert not missing_feature_reason(needs, ["macvlan", "vlan", "link:eth0"])
@@ -67,14 +67,14 @@ def test_a_vlan_needs_the_interface_below_it() -> None:
         (encrypted(), r"no node supports network safe \(kernel has no wireguard on 2 nodes\)"),
     ],
 )
-def test_a_network_that_no_node_can_hold(cluster: Any, spec: NetworkSpec, why: str) -> None:
-    """It is refused with the reason of every node."""
+def test_unsupported_network_is_rejected(cluster: Any, spec: NetworkSpec, why: str) -> None:
+    """The error gives the reason for every node."""
     with pytest.raises(AllocationError, match=why):
         SubnetPlan(cluster).take(spec)
 
 
-def test_a_service_goes_where_its_networks_can_be(cluster: Any) -> None:
-    """The scheduler passes over nodes that lack something, and says what."""
+def test_scheduler_requires_network_support(cluster: Any) -> None:
+    """The scheduler skips nodes that lack a network feature, and names the feature."""
     task = Task()
     task.networks.add(needs=required_features(lan()))
     responses = []
@@ -88,8 +88,8 @@ def test_a_service_goes_where_its_networks_can_be(cluster: Any) -> None:
     assert sorted(responses) == [("", ""), ("network", "kernel has no macvlan")]
 
 
-def test_networks_that_no_node_holds_together(cluster: Any) -> None:
-    """Each of a service's networks may have a node, and the service none."""
+def test_one_node_must_support_all_networks(cluster: Any) -> None:
+    """A service is rejected if no single node supports all of its networks."""
     for name, spec in (("lan", lan()), ("safe", encrypted())):
         cluster.set(Network, name, Network(id=name, spec=spec))
     cluster.get(Node, "b").description.features.append("wireguard")
@@ -101,8 +101,8 @@ def test_networks_that_no_node_holds_together(cluster: Any) -> None:
         check_attachments(cluster, service, {})
 
 
-def test_ports_are_not_published_through_a_wire(cluster: Any) -> None:
-    """Tasks there answer at addresses of their own; with an overlay beside it there is a way."""
+def test_direct_network_cannot_publish_ports(cluster: Any) -> None:
+    """A service on a macvlan network can publish ports only if it also has an overlay network."""
     cluster.set(Network, "lan", Network(id="lan", spec=lan()))
     cluster.set(Network, "front", Network(id="front"))
     service = ServiceSpec()
@@ -115,7 +115,7 @@ def test_ports_are_not_published_through_a_wire(cluster: Any) -> None:
 
 
 def test_nodes_keep_their_addresses_on_a_shared_subnet(cluster: Any) -> None:
-    """A subnet that nodes are in may be a macvlan network's; their own addresses are never given to tasks."""
+    """A macvlan network may share the nodes' subnet, but their addresses are never allocated to tasks."""
     SubnetPlan(cluster).take(lan())
     cluster.set(Network, "lan", Network(id="lan", spec=lan()))
     service = ServiceSpec()
@@ -130,27 +130,27 @@ def test_nodes_keep_their_addresses_on_a_shared_subnet(cluster: Any) -> None:
 @pytest.mark.parametrize(
     ("spec", "why"),
     [
-        (lan(driver="weave"), "driver 'weave' is not known"),
+        (lan(driver="weave"), "unknown driver 'weave'"),
         (lan(""), "needs the option parent"),
         (lan("a b"), "is not a valid interface name"),
         (lan(subnet=""), "needs the IPv4 subnet of its parent interface"),
-        (lan(macvlan_mode="fast"), "bridge, private, vepa, passthru are possible"),
-        (lan(driver="ipvlan", ipvlan_mode="l3"), "l2 are possible"),
-        (lan(driver="overlay"), "overlay networks have mtu, encrypted"),
+        (lan(macvlan_mode="fast"), "one of bridge, private, vepa, passthru"),
+        (lan(driver="ipvlan", ipvlan_mode="l3"), "one of l2"),
+        (lan(driver="overlay"), "overlay networks support mtu, encrypted"),
         (NetworkSpec(driver="bridge", encrypted=True), "a bridge network cannot be encrypted"),
         (NetworkSpec(mtu=500), "mtu 500: the range is 576 to 65535 bytes"),
-        (NetworkSpec(mtu=1279, enable_ipv6=True), "mtu 1279: 1280 to 65535 bytes with IPv6"),
+        (NetworkSpec(mtu=1279, enable_ipv6=True), "mtu 1279: the range is 1280 to 65535 bytes with IPv6"),
     ],
 )
-def test_what_drivers_do_not_take(spec: NetworkSpec, why: str) -> None:
-    """Unknown drivers, options and values are refused by name, with those that there are."""
+def test_invalid_driver_settings(spec: NetworkSpec, why: str) -> None:
+    """Errors for unknown drivers, options and values list the valid choices."""
     spec.annotations.name = "lan"
     (problem,) = validation.network(spec)
     assert why in problem
 
 
-def test_names_that_are_taken_for_ever() -> None:
-    """`host`, `none` and `bridge` are there without being made."""
+def test_predefined_names_are_reserved() -> None:
+    """Users cannot create networks named `host`, `none` or `bridge`."""
     spec = NetworkSpec()
     for name in ("host", "none", "bridge"):
         spec.annotations.name = name

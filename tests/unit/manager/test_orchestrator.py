@@ -1,4 +1,4 @@
-"""Replicated services: the wanted count out of any soup of tasks, and the laws of the restart policy."""
+"""Replicated services converge to their replica count and follow their restart policy."""
 
 from __future__ import annotations
 
@@ -44,8 +44,8 @@ def task(name: str, slot: int, *, state: int = 512, desired: int = 512, node_id:
     return created
 
 
-def carry_out(desired: Service, arbitrary_tasks: list[Task], where: dict[str, Node], now_ms: int) -> list[Task]:
-    """One round of decisions, and a world that then does at once what is wanted."""
+def apply_decisions(desired: Service, arbitrary_tasks: list[Task], where: dict[str, Node], now_ms: int) -> list[Task]:
+    """Applies one round of decisions. Every task reaches its desired state immediately."""
     decisions = slots.decide(ServiceContext(desired, arbitrary_tasks, where, now_ms))
     current = {item.id: item for item in arbitrary_tasks}
     for action in decisions.actions:
@@ -82,15 +82,15 @@ _SOUP = st.lists(
 
 @settings(deadline=None, max_examples=300)
 @given(_SOUP, st.integers(0, 6))
-def test_the_wanted_count_is_reached_from_any_soup(soup: list[tuple[int, int, int, str, int]], replicas: int) -> None:
-    """Whatever tasks there are: after some rounds each wanted slot has one running task, and no more is done."""
+def test_converges_to_replica_count(soup: list[tuple[int, int, int, str, int]], replicas: int) -> None:
+    """Any set of tasks converges to one running task per desired slot."""
     requested = service(replicas)
     current = [
         task(f"t{number}", slot, state=state, desired=desired, node_id=node_id, version=version)
         for number, (slot, state, desired, node_id, version) in enumerate(soup)
     ]
     for round_number in range(6):
-        current = carry_out(requested, current, nodes(), NOW_MS + round_number * 120_000)
+        current = apply_decisions(requested, current, nodes(), NOW_MS + round_number * 120_000)
     live = [item for item in current if task_states.should_run(item)]
     done = {
         item.slot
@@ -99,13 +99,13 @@ def test_the_wanted_count_is_reached_from_any_soup(soup: list[tuple[int, int, in
     }
     assert all(count == 1 for count in Counter(item.slot for item in live).values())
     assert all(item.status.state == task_states.RUNNING and item.node_id == "up" for item in live)
-    # A slot whose last task ended by itself, and was set aside before, keeps its place.
+    # A slot whose last task exited and was already shut down still counts as occupied.
     assert len(live) <= replicas <= len(live) + len(done)
     assert not slots.decide(ServiceContext(requested, current, nodes(), NOW_MS + 10_000_000)).actions
 
 
-def test_scaling_down_takes_what_does_not_run_first_then_from_the_fullest_node() -> None:
-    """A pending task goes before a running one, and a crowded node gives before an empty one."""
+def test_scale_down_order() -> None:
+    """Scaling down removes pending tasks first, then tasks on the most crowded node."""
     where = nodes()
     where["other"] = where["up"]
     arbitrary_tasks = [
@@ -121,8 +121,8 @@ def test_scaling_down_takes_what_does_not_run_first_then_from_the_fullest_node()
     ]
 
 
-def test_a_failed_task_with_delay_zero_is_replaced_at_once_and_with_a_delay_waits_in_ready() -> None:
-    """The replacement is wanted RUNNING straight away, or READY until its time has come."""
+def test_replacement_honours_restart_delay() -> None:
+    """A replacement starts immediately without a delay, and otherwise waits in READY."""
     desired = service(1)
     arbitrary_tasks = [task("a", 1, state=704)]
     create = next(
@@ -140,8 +140,8 @@ def test_a_failed_task_with_delay_zero_is_replaced_at_once_and_with_a_delay_wait
     assert (create.desired_state, create.not_before_ms) == (task_states.READY, NOW_MS + defaults.RESTART_DELAY_MS)
 
 
-def test_a_replacement_waits_for_the_old_task_but_not_for_ever() -> None:
-    """It stays READY while the old task runs, for a minute at most, and not at all when the old one's node is down."""
+def test_wait_for_old_task_is_limited() -> None:
+    """A replacement waits up to a minute for the old task, and not at all if that task's node is down."""
     old = task("old", 1, desired=640)
     new = task("new", 1, state=384, desired=384)
     new.meta.created_at_unix_ms = NOW_MS
@@ -156,7 +156,7 @@ def test_a_replacement_waits_for_the_old_task_but_not_for_ever() -> None:
 
 
 def test_a_disconnect_grace_holds_tasks_on_a_node_that_is_down() -> None:
-    """Within the grace nothing moves; after it the task is replaced."""
+    """A task is replaced only after the grace period."""
     where = nodes()
     where["down"].status.since_unix_ms = NOW_MS
     held = task("a", 1, node_id="down")
@@ -196,10 +196,8 @@ def test_tasks_of_a_stopping_node_are_replaced_without_grace_or_delay(
 
 
 @given(st.integers(0, 100_000), st.integers(1, 60), st.one_of(st.none(), st.integers(0, 500_000)))
-def test_the_back_off_grows_to_its_ceiling_and_never_below_the_delay(
-    delay_ms: int, count: int, ceiling: int | None
-) -> None:
-    """Delays never shrink with further failures, begin at the policy's own, and end at the ceiling."""
+def test_backoff_grows_to_its_limit(delay_ms: int, count: int, ceiling: int | None) -> None:
+    """Restart delays grow monotonically from the configured delay to the maximum."""
     policy = RestartPolicy(delay_ms=delay_ms, max_delay_ms=ceiling)
     now, following = restart.backoff_ms(policy, count), restart.backoff_ms(policy, count + 1)
     assert delay_ms <= now <= following
@@ -207,8 +205,8 @@ def test_the_back_off_grows_to_its_ceiling_and_never_below_the_delay(
     assert following <= max(delay_ms, ceiling if ceiling is not None else defaults.RESTART_MAX_DELAY_MS)
 
 
-def test_a_long_run_is_no_crash_loop() -> None:
-    """After ten minutes of running the count begins anew."""
+def test_long_run_resets_backoff() -> None:
+    """Running for ten minutes resets the failure count."""
     ended = task("a", 1, state=704)
     ended.restart_count = 9
     ended.status.container.started_at_unix_ms = NOW_MS - 600_000
@@ -218,8 +216,8 @@ def test_a_long_run_is_no_crash_loop() -> None:
     assert restart.decide_restart(ended, [ended], RestartPolicy(), NOW_MS).count == 10
 
 
-def test_a_task_that_was_rejected_before_its_time_waits_out_the_delay() -> None:
-    """It is prepared in advance; what cannot be prepared is tried once per delay, and not as fast as it fails."""
+def test_early_rejection_waits_for_delay() -> None:
+    """A task that is rejected during preparation is retried only once per restart delay."""
     early = task("early", 1, state=task_states.REJECTED, desired=task_states.READY)
     early.not_before_unix_ms = NOW_MS + 5_000
     waiting = slots.decide(ServiceContext(service(1), [early], nodes(), NOW_MS))
@@ -230,7 +228,7 @@ def test_a_task_that_was_rejected_before_its_time_waits_out_the_delay() -> None:
 
 
 def test_conditions_and_attempts_decide_on_a_restart() -> None:
-    """None never, on-failure not after success, and no more often than max_attempts within the window."""
+    """`none` never restarts, `on-failure` ignores success, and max_attempts applies within the window."""
     good, bad = task("a", 1, state=576), task("a", 1, state=704)
     never = RestartPolicy(condition=RestartCondition.RESTART_CONDITION_NONE)
     on_failure = RestartPolicy(condition=RestartCondition.RESTART_CONDITION_ON_FAILURE)

@@ -1,4 +1,4 @@
-"""Ports that programs of the nodes or other services have are refused before anything is written."""
+"""Ports used by host programs or other services are rejected before anything is written."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from orch_rpc.errors import FailedPrecondition
 
 
 class Nodes:
-    """Ready nodes, and what each says of a port; None: nothing."""
+    """Fake ready nodes, each with its result for a port check or None for no response."""
 
     def __init__(self, trials: dict[str, PortTrial | None]) -> None:
         self._trials = trials
@@ -37,28 +37,28 @@ class Nodes:
         ]
 
 
-def asked(mode: PublishMode.ValueType, **trials: PortTrial | None) -> list[str]:
-    """The warnings of a deploy that publishes port 22."""
+def query(mode: PublishMode.ValueType, **trials: PortTrial | None) -> list[str]:
+    """Returns the warnings of a deploy that publishes port 22."""
     port = PortConfig(published_port=22, target_port=22, mode=mode, host_ip="192.0.2.1")
     calls: Any = cast("NodeCallClient", Nodes(trials))
     return asyncio.run(check_host_ports(calls, [("shell", port)], "cannot deploy"))
 
 
-def test_a_port_that_a_program_has_is_refused() -> None:
-    """In ingress mode every node must have it free, in host mode one; the program and its node are named."""
+def test_port_used_by_host_program_is_rejected() -> None:
+    """An ingress port must be free on all nodes, a host-mode port on one. The error names program and node."""
     free, taken = PortTrial(), PortTrial(holder="sshd (pid 1)")
     with pytest.raises(FailedPrecondition, match=r"port 22/tcp is taken by sshd \(pid 1\) on node b") as caught:
-        asked(PUBLISH_MODE_INGRESS, a=free, b=taken)
+        query(PUBLISH_MODE_INGRESS, a=free, b=taken)
     assert "service shell" in caught.value.why
-    assert asked(PUBLISH_MODE_HOST, a=free, b=taken) == []
+    assert query(PUBLISH_MODE_HOST, a=free, b=taken) == []
     with pytest.raises(FailedPrecondition):
-        asked(PUBLISH_MODE_HOST, a=None, b=taken)
-    assert asked(PUBLISH_MODE_INGRESS, a=None) == [], "who says nothing says nothing against it"
+        query(PUBLISH_MODE_HOST, a=None, b=taken)
+    assert query(PUBLISH_MODE_INGRESS, a=None) == [], "who says nothing says nothing against it"
 
 
-def test_an_address_that_no_node_has_is_told() -> None:
-    """It may come to a node later: that is a warning."""
+def test_missing_host_address_is_a_warning() -> None:
+    """An address that no node has is only a warning, because a node may acquire it later."""
     missing = PortTrial(lacks_address=True)
-    assert asked(PUBLISH_MODE_INGRESS, a=missing, b=PortTrial()) == []
-    (warning,) = asked(PUBLISH_MODE_INGRESS, a=missing, b=missing)
+    assert query(PUBLISH_MODE_INGRESS, a=missing, b=PortTrial()) == []
+    (warning,) = query(PUBLISH_MODE_INGRESS, a=missing, b=missing)
     assert "no node has 192.0.2.1" in warning

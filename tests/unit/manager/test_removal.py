@@ -1,4 +1,4 @@
-"""What goes when nothing needs it any more."""
+"""Objects marked for removal are deleted once they are unused."""
 
 from __future__ import annotations
 
@@ -9,8 +9,8 @@ from orch_manager.store.transaction import PendingState, Transaction
 from orch_proto.objects_pb2 import Network, Task
 
 
-def test_a_network_goes_when_the_last_task_in_it_has_ended() -> None:
-    """No service names it any more; a task from before the update may still be in it."""
+def test_network_is_deleted_after_last_task() -> None:
+    """A network that no service uses is kept while an old task is attached to it."""
     state = State()
     state.put(Network(id="old", pending_delete=True))
     task = Task(id="t1", desired_state=task_states.SHUTDOWN)

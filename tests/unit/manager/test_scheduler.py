@@ -1,4 +1,4 @@
-"""The scheduler's decisions: filters that explain themselves, spread, and never more than a node has."""
+"""The scheduler filters nodes, explains rejections, spreads tasks and never overcommits."""
 
 from __future__ import annotations
 
@@ -51,13 +51,13 @@ def where(tasks: list[Task], nodes: NodeSet) -> Counter[str]:
 
 
 def test_tasks_of_a_service_spread_evenly() -> None:
-    """Nine tasks on three equal nodes: three each."""
+    """Three identical nodes get three of nine tasks each."""
     nodes = cluster(node("a"), node("b"), node("c"))
     assert where([pending(str(n)) for n in range(9)], nodes) == {"a": 3, "b": 3, "c": 3}
 
 
-def test_the_node_with_fewest_tasks_of_the_service_wins_over_the_emptiest() -> None:
-    """Tasks of other services count only between nodes that have equally many of this one."""
+def test_service_spread_outranks_total_load() -> None:
+    """Tasks of other services only break ties."""
     nodes = cluster(node("a"), node("b"))
     place([pending(f"other{n}", service="db") for n in range(2)], nodes, NOW_MS)
     running = pending("first")
@@ -75,8 +75,8 @@ def test_a_preference_spreads_over_labels_before_nodes() -> None:
     assert where(tasks, nodes) == {"a": 1, "b": 1, "c": 1, "d": 3}
 
 
-def test_a_task_without_a_place_learns_why() -> None:
-    """The explanation names each reason with the number of nodes."""
+def test_unplaced_task_has_an_explanation() -> None:
+    """The explanation lists each reason with its number of nodes."""
     paused, down = node("paused"), node("down")
     paused.spec.availability = NodeAvailability.NODE_AVAILABILITY_PAUSE
     down.status.state = NodeState.NODE_STATE_DOWN
@@ -86,8 +86,8 @@ def test_a_task_without_a_place_learns_why() -> None:
     assert outcome.filtered == {"resource": 2, "ready": 2}
 
 
-def test_an_empty_cluster_says_so() -> None:
-    """A cluster without nodes is a reason of its own."""
+def test_empty_cluster_is_explained() -> None:
+    """A cluster without nodes has its own explanation."""
     assert (
         place([pending("a")], cluster(), NOW_MS).placements[0].reason == "no suitable node (the cluster has no nodes)"
     )
@@ -108,14 +108,14 @@ def test_an_empty_cluster_says_so() -> None:
     ],
 )
 def test_constraints_compare_as_swarm_does(constraint: str, fits: bool) -> None:  # noqa: FBT001
-    """Values compare without case; an absent label is the empty string; architectures have two names."""
+    """Values are case-insensitive, a missing label is empty, and architecture aliases match."""
     task = pending("a")
     task.spec.placement.constraints.append(constraint)
     assert where([task], cluster(node("a", disk="ssd"))) == {"a" if fits else "": 1}
 
 
-def test_an_image_for_one_kind_of_machine_runs_there_alone() -> None:
-    """What was built or loaded exists for one architecture, by either of its names."""
+def test_image_architecture_restricts_nodes() -> None:
+    """A built or loaded image runs only on its own architecture, under either alias."""
     arm = node("a")
     arm.description.platform.architecture = "aarch64"
     task = pending("1")
@@ -127,8 +127,8 @@ def test_an_image_for_one_kind_of_machine_runs_there_alone() -> None:
 @pytest.mark.parametrize(
     "text", ["node.role", "node.role = manager", "role == x", "node.labels. == x", "node.role == king"]
 )
-def test_a_constraint_that_makes_no_sense_is_refused(text: str) -> None:
-    """What cannot match anything is an error, not a task that waits for ever."""
+def test_invalid_constraint_is_rejected(text: str) -> None:
+    """A constraint that can never match is an error instead of a task that stays pending."""
     with pytest.raises(ConstraintSyntaxError):
         parse(text)
 
@@ -147,8 +147,8 @@ def test_host_ports_and_max_replicas_limit_a_node() -> None:
     assert placements[-1].reason == "no suitable node (max replicas per node reached on 2 nodes)"
 
 
-def test_a_node_where_a_version_keeps_failing_is_the_last_choice() -> None:
-    """Five failures of a service version within five minutes make its node the last one."""
+def test_faulty_node_ranks_last() -> None:
+    """A node ranks last after five failures of a service version within five minutes."""
     nodes = cluster(node("a"), node("b"))
     for number in range(5):
         failed = pending(f"failed{number}")
@@ -165,7 +165,7 @@ _NODES = st.lists(st.integers(0, 2048), max_size=6)
 @settings(deadline=None)
 @given(_TASKS, _NODES)
 def test_no_node_is_ever_overcommitted(wishes: list[tuple[str, int]], memories: list[int]) -> None:
-    """Whatever is asked: reservations stay within memory, every task has a place or a reason, none is lost."""
+    """Reservations never exceed a node's memory, and every task gets either a node or a reason."""
     nodes = cluster(*(node(f"n{number}", memory_mib=mib) for number, mib in enumerate(memories)))
     tasks = [pending(f"t{n}", service=f"{name}{mib}", memory_mib=mib) for n, (name, mib) in enumerate(wishes)]
     placements = place(tasks, nodes, NOW_MS).placements
@@ -182,8 +182,8 @@ def test_no_node_is_ever_overcommitted(wishes: list[tuple[str, int]], memories: 
 @given(
     st.lists(st.tuples(st.integers(0, 5), st.sampled_from([0, 1]), st.sampled_from([192, 512, 640, 704])), max_size=60)
 )
-def test_what_a_node_holds_depends_on_the_last_word_on_each_task(words: list[tuple[int, int, int]]) -> None:
-    """Feeding versions of tasks in any number, also twice, leaves the count that the last versions alone give."""
+def test_usage_depends_only_on_latest_versions(words: list[tuple[int, int, int]]) -> None:
+    """Repeated and intermediate task versions do not affect a node's resource usage."""
     fed, last = cluster(node("n0"), node("n1")), {}
     for number, where_to, state in words:
         task = pending(f"t{number}", memory_mib=10)

@@ -1,4 +1,4 @@
-"""Tasks are found by the names that people read in their stack file."""
+"""Tasks can be found by the service names in the stack file."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ def _put(state: State, stack: str, name: str, replicas: int) -> None:
 
 
 def test_names_without_their_stack() -> None:
-    """`web` stands for all tasks of the service, `web.2` for one; a name that several stacks have is refused."""
+    """`web` matches all tasks of the service and `web.2` one. A name used by several stacks is rejected."""
     state = State()
     _put(state, "shop", "web", 2)
     _put(state, "shop", "db", 1)

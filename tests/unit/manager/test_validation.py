@@ -1,4 +1,4 @@
-"""What makes no sense is refused before anything changes, with every problem named."""
+"""Invalid specs are rejected before anything changes, with every problem listed."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ def _global_start_first(web: Any) -> None:
         (lambda web: setattr(web.mode.replicated_job, "total_completions", 10**9), "replicas: at most"),
         (lambda web: web.task.placement.constraints.append("zone == a"), "unknown key 'zone'"),
         (lambda web: web.task.placement.preferences.add(spread_descriptor="zone"), "is not valid: spread over"),
-        (lambda web: setattr(web.update, "max_failure_ratio", 1.5), "0 to 1 are possible"),
+        (lambda web: setattr(web.update, "max_failure_ratio", 1.5), "between 0 and 1"),
         (lambda web: web.task.container.mounts.add(type=1, source="x", target="data"), "must be absolute"),
         (lambda web: [web.task.container.mounts.add(type=3, target=t) for t in ("/d", "/d/")], "have the target /d"),
         (lambda web: setattr(web.task.resources.reservations, "memory_bytes", 1), "at least 4 MiB"),
@@ -59,14 +59,14 @@ def _global_start_first(web: Any) -> None:
     ],
 )
 def test_each_mistake_is_named(change: Any, problem: str) -> None:
-    """The problem's sentence says what is wrong."""
+    """Each message identifies the mistake."""
     spec = stack()
     change(spec.services[0])
     assert any(problem in item for item in validation.stack(spec)), list(validation.stack(spec))
 
 
-def test_all_problems_are_told_at_once() -> None:
-    """A file with three mistakes is corrected in one go."""
+def test_all_problems_are_reported_together() -> None:
+    """A stack with three mistakes yields all three problems."""
     spec = stack()
     spec.name = "Shop!"
     spec.services[0].task.container.ClearField("image")

@@ -29,7 +29,7 @@ WAIT_S = 30.0
 
 
 async def until(condition: Callable[[], Awaitable[bool]], what: str, *, within_s: float = WAIT_S) -> None:
-    """Polls; fails with the last error when it does not come true in time."""
+    """Polls a condition, and fails with the last error on timeout."""
     deadline, last = time.monotonic() + within_s, ""
     while time.monotonic() < deadline:
         try:
@@ -42,7 +42,7 @@ async def until(condition: Callable[[], Awaitable[bool]], what: str, *, within_s
 
 
 async def write(stub: ControlStub, name: str) -> None:
-    """Makes a config."""
+    """Creates a config."""
     spec = ConfigSpec(annotations=Annotations(name=name), data=b"x")
     with rpc_errors("write"):
         await stub.Create(control.CreateRequest(spec=control.Spec(config=spec)), timeout=15)
@@ -55,44 +55,44 @@ async def remove(stub: ControlStub, name: str) -> None:
 
 
 class ManagerNode:
-    """One manager process and its folders."""
+    """One manager process and its directories."""
 
     def __init__(self, directory: Path, name: str) -> None:
-        self.folder = directory / name
-        self.folder.mkdir()
+        self.directory = directory / name
+        self.directory.mkdir()
         self.name = name
         self.address = Address("127.0.0.1", free_ports(2))
-        self.identities = IdentityStore(self.folder)
+        self.identities = IdentityStore(self.directory)
         self.node_id = ""
         self.process: asyncio.subprocess.Process | None = None
-        self.begin: list[str | Path] = []
+        self.startup_args: list[str | Path] = []
         self._starts = 0
 
     @property
     def socket(self) -> Path:
-        """Of the host's command line."""
-        return self.folder / "manager.sock"
+        """The path of the local Unix socket."""
+        return self.directory / "manager.sock"
 
     @property
     def log(self) -> str:
-        """What it has said."""
-        return "".join(path.read_text() for path in sorted(self.folder.glob("log*")))
+        """The log output so far."""
+        return "".join(path.read_text() for path in sorted(self.directory.glob("log*")))
 
-    def own(self, identity: Identity) -> None:
-        """Gives it a certificate."""
+    def install_identity(self, identity: Identity) -> None:
+        """Installs the node's certificate."""
         self.identities.save(identity)
         self.node_id = identity.name
 
-    async def start(self, *queued: str | Path) -> None:
-        """Starts it and waits for its socket."""
+    async def start(self, *extra_args: str | Path) -> None:
+        """Starts the process and waits for its socket."""
         self.socket.unlink(missing_ok=True)
-        arguments = ["--state-dir", self.folder / "state", "--run-dir", self.folder, "--node-id", self.node_id]
-        arguments += ["--identity-dir", self.folder, "--listen-address", str(self.address), "--metrics-address", ""]
-        arguments += ["--unlock-key-file", self.folder / "unlock.key"]
+        arguments = ["--state-dir", self.directory / "state", "--run-dir", self.directory, "--node-id", self.node_id]
+        arguments += ["--identity-dir", self.directory, "--listen-address", str(self.address), "--metrics-address", ""]
+        arguments += ["--unlock-key-file", self.directory / "unlock.key"]
         self._starts += 1
-        with (self.folder / f"log{self._starts}").open("w") as log:
+        with (self.directory / f"log{self._starts}").open("w") as log:
             self.process = await asyncio.create_subprocess_exec(
-                sys.executable, "-m", "orch_manager", *map(str, arguments), *map(str, (*self.begin, *queued)),
+                sys.executable, "-m", "orch_manager", *map(str, arguments), *map(str, (*self.startup_args, *extra_args)),
                 stderr=log,
             )  # fmt: skip
         deadline = time.monotonic() + WAIT_S
@@ -102,36 +102,36 @@ class ManagerNode:
             await asyncio.sleep(0.01)
 
     async def stop(self, number: signal.Signals = signal.SIGTERM) -> int:
-        """Ends it; its exit status."""
+        """Stops the process and returns its exit status."""
         assert self.process is not None
         if self.process.returncode is None:
             self.process.send_signal(number)
         async with asyncio.timeout(WAIT_S):
             return await self.process.wait()
 
-    async def ended(self) -> int:
-        """Waits until it ends by itself; its exit status."""
+    async def wait_for_exit(self) -> int:
+        """Waits for the process to exit and returns its exit status."""
         assert self.process is not None
         async with asyncio.timeout(WAIT_S):
             return await self.process.wait()
 
-    # ---- what people do ------------------------------------------------------------------------------
+    # ---- user actions --------------------------------------------------------------------------------
 
     @asynccontextmanager
     async def control(self) -> AsyncIterator[ControlStub]:
-        """Its control API."""
+        """Connects to this manager's control API."""
         async with unix_channel(self.socket) as channel:
             yield ControlStub(channel)
 
     async def info(self, *, stale: bool = False) -> control.ClusterInfoResponse:
-        """How the cluster is, asked here."""
+        """Returns the cluster status from this manager."""
         async with self.control() as stub:
             with rpc_errors("ask"):
                 metadata = (("orch-stale", "1"),) if stale else ()
                 return await stub.ClusterInfo(control.ClusterInfoRequest(), timeout=10, metadata=metadata)
 
     async def write(self, name: str) -> None:
-        """Makes a config."""
+        """Creates a config."""
         async with self.control() as stub:
             await write(stub, name)
 
@@ -141,7 +141,7 @@ class ManagerNode:
             await remove(stub, name)
 
     async def names(self, *, stale: bool = False) -> set[str]:
-        """Names of the configs, as seen here."""
+        """Returns the config names that this manager sees."""
         async with self.control() as stub:
             with rpc_errors("read"):
                 request = control.ListRequest(kind=ObjectKind.OBJECT_KIND_CONFIG, stale=stale)
@@ -149,7 +149,7 @@ class ManagerNode:
         return {item.config.spec.annotations.name for item in response.objects}
 
     async def node(self, node_id: str) -> Node:
-        """A node, as seen here."""
+        """Returns a node as this manager sees it."""
         async with self.control() as stub:
             with rpc_errors("read"):
                 request = control.GetRequest(kind=ObjectKind.OBJECT_KIND_NODE, reference=node_id)
@@ -169,16 +169,16 @@ class ManagerCluster:
     """The managers of one cluster."""
 
     def __init__(self, directory: Path) -> None:
-        self._folder = directory
+        self._directory = directory
         self._numbers = itertools.count(2)
         self.nodes: list[ManagerNode] = []
         self.trust: ClusterTrust
 
-    async def found(self) -> ManagerNode:
-        """The first one."""
-        first = ManagerNode(self._folder, "m1")
+    async def bootstrap(self) -> ManagerNode:
+        """Bootstraps the cluster with its first manager."""
+        first = ManagerNode(self._directory, "m1")
         self.trust = bootstrap_trust(CLUSTER_ID, "n" * 25, now_unix_ms=time.time_ns() // 1_000_000)
-        first.own(self.trust.identity)
+        first.install_identity(self.trust.identity)
         cluster = Cluster(id=CLUSTER_ID, root_ca=self.trust.root_ca)
         cluster.spec.annotations.name = "default"
         node = Node(id=first.node_id, role=NodeRole.NODE_ROLE_MANAGER, certificate=self.trust.node_certificate)
@@ -188,27 +188,27 @@ class ManagerCluster:
         changes = StoreChanges()
         changes.changes.add(action=ChangeAction.CHANGE_ACTION_CREATE).object.cluster.CopyFrom(cluster)
         changes.changes.add(action=ChangeAction.CHANGE_ACTION_CREATE).object.node.CopyFrom(node)
-        bootstrap = first.folder / "bootstrap.pb"
+        bootstrap = first.directory / "bootstrap.pb"
         bootstrap.write_bytes(changes.SerializeToString())
-        first.begin = ["--bootstrap", bootstrap]
+        first.startup_args = ["--bootstrap", bootstrap]
         await first.start()
         self.nodes.append(first)
         return first
 
     async def join(self, through: ManagerNode | None = None, *, start: bool = True) -> ManagerNode:
-        """One more manager, with a certificate by the manager token."""
+        """Adds a manager with the manager join token."""
         through = through or self.nodes[0]
-        node = ManagerNode(self._folder, f"m{next(self._numbers)}")
+        node = ManagerNode(self._directory, f"m{next(self._numbers)}")
         joined = await certificate_renewal.join(through.address, self.trust.manager_token, hostname=node.name)
-        node.own(joined.identity)
-        node.begin = ["--join", str(through.address)]
+        node.install_identity(joined.identity)
+        node.startup_args = ["--join", str(through.address)]
         self.nodes.append(node)
         if start:
             await node.start()
         return node
 
     async def voters(self, count: int) -> None:
-        """Waits until so many managers vote."""
+        """Waits until the given number of managers are voters."""
 
         async def reached() -> bool:
             info = await self.alive()[0].info()
@@ -217,24 +217,24 @@ class ManagerCluster:
         await until(reached, f"{count} managers vote")
 
     def alive(self) -> list[ManagerNode]:
-        """Those whose process runs."""
+        """The managers whose process is running."""
         return [node for node in self.nodes if node.process is not None and node.process.returncode is None]
 
     async def leader(self, *, besides: str = "") -> ManagerNode:
-        """The one that leads, once every living manager says so."""
+        """Returns the leader once all running managers agree on it."""
         found = ""
 
         async def agreed() -> bool:
             nonlocal found
-            details = {(await node.info()).leader_node_id for node in self.alive()}
-            found = next(iter(details))
-            return len(details) == 1 and found not in ("", besides)
+            leaders = {(await node.info()).leader_node_id for node in self.alive()}
+            found = next(iter(leaders))
+            return len(leaders) == 1 and found not in ("", besides)
 
         await until(agreed, "all agree on a leader")
         return next(node for node in self.nodes if node.node_id == found)
 
     async def stop(self) -> None:
-        """Ends all."""
+        """Stops all managers."""
         for node in self.alive():
             assert node.process is not None
             if node.process.returncode is None:
@@ -244,10 +244,10 @@ class ManagerCluster:
 
 @asynccontextmanager
 async def managers(directory: Path, count: int) -> AsyncIterator[ManagerCluster]:
-    """A cluster of so many managers, all voting."""
+    """Runs a cluster with the given number of voting managers."""
     cluster = ManagerCluster(directory)
     try:
-        await cluster.found()
+        await cluster.bootstrap()
         for _ in range(count - 1):
             await cluster.join()
         await cluster.voters(count)
@@ -257,13 +257,13 @@ async def managers(directory: Path, count: int) -> AsyncIterator[ManagerCluster]
 
 
 @contextmanager
-def told(kind: type[OrchError], *names: str) -> Iterator[None]:
-    """Expects an error that says these words."""
+def raises_with(kind: type[OrchError], *words: str) -> Iterator[None]:
+    """Expects an error that contains the given text."""
     try:
         yield
     except kind as error:
         text = str(error)
-        for word in names:
+        for word in words:
             assert word in text, text
     else:
         raise AssertionError(f"no {kind.__name__} was raised")

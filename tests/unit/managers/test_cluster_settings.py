@@ -1,4 +1,4 @@
-"""What holds for the whole cluster, and how it is changed while it runs."""
+"""Changing the settings of a running cluster."""
 
 from __future__ import annotations
 
@@ -12,13 +12,13 @@ from orch_proto.objects_pb2 import Cluster
 from orch_proto.specs_pb2 import ClusterSpec
 from orch_proto.types_pb2 import ObjectKind
 from orch_rpc.errors import InvalidArgument, rpc_errors
-from unit.managers.manager_cluster import ManagerNode, managers, told
+from unit.managers.manager_cluster import ManagerNode, managers, raises_with
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(60)]
 
 
 async def update(node: ManagerNode, spec: ClusterSpec) -> Cluster:
-    """Gives the cluster another specification."""
+    """Updates the cluster spec."""
     found = (await node.info()).cluster
     request = control.UpdateRequest(kind=ObjectKind.OBJECT_KIND_CLUSTER, id=found.id, spec=control.Spec(cluster=spec))
     async with node.control() as stub:
@@ -26,8 +26,8 @@ async def update(node: ManagerNode, spec: ClusterSpec) -> Cluster:
             return (await stub.Update(request, timeout=10)).object.cluster
 
 
-def test_settings_of_the_cluster_change_while_it_runs_and_bad_ones_do_not(tmp_path: Path) -> None:
-    """Lifetimes, heartbeat and history change within their limits; the rest of the specification does not this way."""
+def test_cluster_settings_are_validated(tmp_path: Path) -> None:
+    """Certificate lifetime, heartbeat period and history can change within limits. Immutable fields cannot."""
 
     async def scenario() -> None:
         async with managers(tmp_path, 1) as cluster:
@@ -43,11 +43,11 @@ def test_settings_of_the_cluster_change_while_it_runs_and_bad_ones_do_not(tmp_pa
             outdated.CopyFrom(spec)
             outdated.ca.node_certificate_lifetime_ms = 60_000
             outdated.dispatcher.heartbeat_period_ms = 1
-            with told(InvalidArgument, "must be between an hour", "heartbeat period must be between 0.5 s"):
+            with raises_with(InvalidArgument, "must be between an hour", "heartbeat period must be between 0.5 s"):
                 await update(node, outdated)
             outdated.CopyFrom(spec)
             outdated.autolock = True
-            with told(InvalidArgument, "only the certificates' lifetime", "orch cluster lock"):
+            with raises_with(InvalidArgument, "can change this way", "orch cluster lock"):
                 await update(node, outdated)
             assert (await node.info()).cluster.spec == spec
 

@@ -1,4 +1,4 @@
-"""What becomes of a call that is carried to a leader which goes away."""
+"""Forwarded calls when the leader fails or changes."""
 
 from __future__ import annotations
 
@@ -25,15 +25,15 @@ Behaviour = Callable[[bytes, Any], Awaitable[bytes]]
 
 
 class Engine:
-    """Says who leads: one of two other managers, this one, or nobody."""
+    """A fake engine whose leader is this manager, one of two others, or none."""
 
     def __init__(self, *addresses: str) -> None:
         self.members = (Member(1, "self", "127.0.0.1:1"), *(Member(n, "", a) for n, a in enumerate(addresses, 2)))
         self.leader_id: int | None = None
         self.failure = ""
 
-    def knows(self, address: str) -> None:
-        """An entry of the log tells of one more."""
+    def add_member(self, address: str) -> None:
+        """Adds a member, as a log entry would."""
         self.members = (*self.members, Member(len(self.members) + 1, "", address))
 
     def status(self) -> EngineStatus:
@@ -42,7 +42,7 @@ class Engine:
 
 
 class Channels:
-    """Plain channels in the place of the authenticated ones."""
+    """Plaintext channels that stand in for the TLS ones."""
 
     def __init__(self) -> None:
         self._channels: dict[Address, grpc.aio.Channel] = {}
@@ -55,7 +55,7 @@ class Channels:
 
 
 class Context:
-    """A caller over the host's socket."""
+    """The context of a call over the local socket."""
 
     code: grpc.StatusCode
     details: str
@@ -83,8 +83,8 @@ async def serve(handler: Behaviour) -> tuple[grpc.aio.Server, str]:
     return server, f"127.0.0.1:{port}"
 
 
-class Scene:
-    """A forwarder of a manager that does not lead, and two others."""
+class ForwardingSetup:
+    """A follower's forwarder and two other managers."""
 
     def __init__(self, *addresses: str, wait_s: float = 5.0) -> None:
         self.engine = Engine(*addresses)
@@ -110,8 +110,8 @@ def run(scenario: Callable[[], Awaitable[None]]) -> None:
     asyncio.run(bounded())
 
 
-def test_the_leaders_answer_and_its_errors_come_back_as_they_are() -> None:
-    """What the leader says is what the caller hears, in its three parts."""
+def test_responses_and_errors_pass_through() -> None:
+    """The client receives the leader's responses and three-part errors unchanged."""
 
     async def scenario() -> None:
         async def behave(request: bytes, context: Any) -> bytes:
@@ -125,7 +125,7 @@ def test_the_leaders_answer_and_its_errors_come_back_as_they_are() -> None:
 
         first, good = await serve(behave)
         second, bad = await serve(refuse)
-        scene = Scene(good, bad)
+        scene = ForwardingSetup(good, bad)
         scene.leads(2)
         assert await scene.ask() == b"answer"
         scene.leads(3)
@@ -142,11 +142,11 @@ def test_the_leaders_answer_and_its_errors_come_back_as_they_are() -> None:
     run(scenario)
 
 
-def test_a_call_that_did_nothing_follows_the_leader() -> None:
-    """A manager that says it does not lead has done nothing: the call goes to the next leader, wherever that is."""
+def test_rejected_call_is_retried_on_new_leader() -> None:
+    """A call that a former leader rejects is retried on its successor."""
 
     async def scenario() -> None:
-        scene: Scene
+        scene: ForwardingSetup
 
         async def moved(_request: bytes, context: Any) -> bytes:
             scene.leads(1)
@@ -155,10 +155,10 @@ def test_a_call_that_did_nothing_follows_the_leader() -> None:
             return b""
 
         server, address = await serve(moved)
-        scene = Scene(address, "127.0.0.1:1")
+        scene = ForwardingSetup(address, "127.0.0.1:1")
         scene.leads(2)
         assert await scene.ask() == b"here"
-        # Nobody listens there: that, too, is a call that did nothing.
+        # A refused connection also means that the call had no effect.
         scene.leads(3)
         asking = asyncio.create_task(scene.ask())
         await asyncio.sleep(0.05)
@@ -170,8 +170,8 @@ def test_a_call_that_did_nothing_follows_the_leader() -> None:
 
 
 @pytest.mark.parametrize("how", ["breaks", "is cut off"])
-def test_a_write_whose_leader_goes_away_is_of_unknown_outcome(how: str) -> None:
-    """A write on a leader that dies, or is cut off, ends as "outcome unknown"; a read asks the next leader."""
+def test_interrupted_write_has_unknown_outcome(how: str) -> None:
+    """If the leader dies or is partitioned, a write has an unknown outcome and a read is retried."""
 
     async def scenario() -> None:
         started, never = asyncio.Event(), asyncio.Event()
@@ -188,7 +188,7 @@ def test_a_write_whose_leader_goes_away_is_of_unknown_outcome(how: str) -> None:
         for method in (WRITE, READ):
             old, old_address = await serve(hang)
             started.clear()
-            scene = Scene(old_address, new_address)
+            scene = ForwardingSetup(old_address, new_address)
             scene.leads(2)
             asking = asyncio.create_task(scene.ask(method))
             await started.wait()
@@ -207,11 +207,11 @@ def test_a_write_whose_leader_goes_away_is_of_unknown_outcome(how: str) -> None:
     run(scenario)
 
 
-def test_without_a_leader_the_caller_is_told_after_a_moment() -> None:
-    """While nobody leads a call waits, then says for how long there has been no leader and what to do."""
+def test_call_times_out_without_leader() -> None:
+    """The error says how long there has been no leader and what to do."""
 
     async def scenario() -> None:
-        scene = Scene("127.0.0.1:1", wait_s=0.1)
+        scene = ForwardingSetup("127.0.0.1:1", wait_s=0.1)
         scene.leads(None)
         with pytest.raises(Unavailable, match=r"no leader for \d+ s .*nothing was changed; .*orch --stale") as caught:
             await scene.ask()
@@ -220,20 +220,20 @@ def test_without_a_leader_the_caller_is_told_after_a_moment() -> None:
     run(scenario)
 
 
-def test_a_leader_whose_address_comes_late_is_found() -> None:
-    """A leader that joined anew is known by its id first: the call waits for its address, and no longer."""
+def test_call_waits_for_leader_address() -> None:
+    """If only the leader's ID is known, the call proceeds as soon as its address arrives."""
 
     async def scenario() -> None:
         async def behave(_request: bytes, _context: Any) -> bytes:
             return b"answer"
 
         server, address = await serve(behave)
-        scene = Scene(wait_s=20.0)
+        scene = ForwardingSetup(wait_s=20.0)
         scene.leads(2)
         requested = asyncio.create_task(scene.ask())
         await asyncio.sleep(0.01)
         assert not requested.done()
-        scene.engine.knows(address)
+        scene.engine.add_member(address)
         assert await requested == b"answer"
         await server.stop(None)
 
@@ -244,7 +244,7 @@ def test_a_removed_manager_does_not_wait_for_a_leader() -> None:
     """A call that is waiting for a leader fails with the real reason as soon as this manager's Raft engine fails."""
 
     async def scenario() -> None:
-        scene = Scene("127.0.0.1:1", wait_s=3600)
+        scene = ForwardingSetup("127.0.0.1:1", wait_s=3600)
         call = asyncio.create_task(scene.ask())
         await asyncio.sleep(0)
         scene.engine.failure = "member 1 was removed from the cluster"

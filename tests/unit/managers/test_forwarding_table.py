@@ -1,4 +1,4 @@
-"""The table of what is answered where."""
+"""The routing table of RPC methods."""
 
 from __future__ import annotations
 
@@ -6,8 +6,8 @@ from orch_manager.forwarding import methods
 from orch_proto import ca_pb2, control_pb2, dispatcher_pb2, raft_pb2
 
 
-def test_every_method_of_the_contract_has_its_place() -> None:
-    """Every method that a manager serves stands in the table once, and the table has no other."""
+def test_table_covers_every_method() -> None:
+    """The table lists exactly the methods that a manager serves."""
     contract = {
         f"/{service.full_name}/{method.name}"
         for file in (control_pb2, dispatcher_pb2, ca_pb2, raft_pb2)
@@ -19,8 +19,8 @@ def test_every_method_of_the_contract_has_its_place() -> None:
     assert len(listed) == len(set(listed)) == len(contract)
 
 
-def test_what_changes_something_is_never_repeated() -> None:
-    """A call that may have been done is not made again, unless it is a read."""
+def test_writes_are_not_retried() -> None:
+    """Only reads are retried when a call may already have run."""
     for path, method in methods.METHODS.items():
         if any(word in path for word in ("Apply", "Create", "Update", "Remove", "Scale", "Issue", "Rotate", "Exec")):
             assert not method.repeatable, path

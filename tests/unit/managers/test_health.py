@@ -1,4 +1,4 @@
-"""What a load balancer is told by the standard health service of a manager."""
+"""The manager's standard gRPC health service."""
 
 from __future__ import annotations
 
@@ -19,34 +19,34 @@ SERVING = health_pb2.HealthCheckResponse.SERVING
 NOT_SERVING = health_pb2.HealthCheckResponse.NOT_SERVING
 
 
-async def asked(node: ManagerNode, service: str) -> health_pb2.HealthCheckResponse.ServingStatus.ValueType:
-    """What a manager says of a service."""
+async def query(node: ManagerNode, service: str) -> health_pb2.HealthCheckResponse.ServingStatus.ValueType:
+    """Returns a manager's health status for a service."""
     async with unix_channel(node.socket) as channel:
         stub = health_pb2_grpc.HealthStub(channel)
         response = await stub.Check(health_pb2.HealthCheckRequest(service=service), timeout=10)
         return response.status
 
 
-def test_a_manager_without_a_leader_says_so(tmp_path: Path) -> None:
-    """Each manager serves; when the majority is lost, the one that is left serves, but not the control API."""
+def test_control_api_is_unhealthy_without_leader(tmp_path: Path) -> None:
+    """After quorum is lost, the surviving manager is SERVING but its control API is not."""
 
     async def scenario() -> None:
         async with managers(tmp_path, 3) as cluster:
             for node in cluster.nodes:
-                assert await asked(node, "") == SERVING
+                assert await query(node, "") == SERVING
                 await until(lambda node=node: _serves(node), "it knows the leader")  # type: ignore[misc]
             with pytest.raises(grpc.aio.AioRpcError) as caught:
-                await asked(cluster.nodes[0], "nothing")
+                await query(cluster.nodes[0], "nothing")
             assert caught.value.code() is grpc.StatusCode.NOT_FOUND
             left, *lost = cluster.nodes
             for node in lost:
                 await node.stop(signal.SIGKILL)
 
             async def refuses() -> bool:
-                return await asked(left, CONTROL) == NOT_SERVING
+                return await query(left, CONTROL) == NOT_SERVING
 
             await until(refuses, "it notices that nobody leads")
-            assert await asked(left, "") == SERVING
+            assert await query(left, "") == SERVING
             await lost[0].start()
             await until(lambda: _serves(left), "there is a leader again")
 
@@ -54,4 +54,4 @@ def test_a_manager_without_a_leader_says_so(tmp_path: Path) -> None:
 
 
 async def _serves(node: ManagerNode) -> bool:
-    return await asked(node, CONTROL) == SERVING
+    return await query(node, CONTROL) == SERVING

@@ -1,4 +1,4 @@
-"""The arithmetic of quorums, and its sentences."""
+"""Quorum arithmetic and its messages."""
 
 from __future__ import annotations
 
@@ -17,13 +17,13 @@ _MANAGERS = st.lists(st.tuples(st.booleans(), st.booleans()), min_size=1, max_si
 
 @pytest.mark.parametrize(("voters", "needed"), [(1, 1), (2, 2), (3, 2), (4, 3), (5, 3), (7, 4)])
 def test_a_quorum_is_more_than_half(voters: int, needed: int) -> None:
-    """More than half of the voters decide."""
+    """A quorum is a strict majority of the voters."""
     assert quorum(voters) == needed
 
 
 @given(_MANAGERS)
-def test_what_is_tolerated_leaves_a_quorum(managers: list[MemberStatus]) -> None:
-    """After the loss of as many reachable voters as are tolerated the rest is a quorum, and one more would end it."""
+def test_failure_tolerance_is_exact(managers: list[MemberStatus]) -> None:
+    """Quorum survives the tolerated number of failures, but not one more."""
     voters = [manager for manager in managers if manager.votes]
     reachable = sum(voter.reachable for voter in voters)
     lost = failure_tolerance(managers)
@@ -35,10 +35,8 @@ def test_what_is_tolerated_leaves_a_quorum(managers: list[MemberStatus]) -> None
 
 
 @given(_MANAGERS, st.integers(min_value=0, max_value=8))
-def test_a_removal_that_is_allowed_leaves_a_quorum_that_can_be_reached(
-    managers: list[MemberStatus], leaving: int
-) -> None:
-    """Whoever may be removed leaves voters of whom more than half can be reached; a learner always may."""
+def test_allowed_removal_preserves_quorum(managers: list[MemberStatus], leaving: int) -> None:
+    """An allowed removal leaves a reachable majority. A learner can always be removed."""
     refused = removal_problem(managers, leaving)
     remaining = [manager for manager in managers if manager.votes and manager.raft_id != leaving]
     votes = any(manager.votes for manager in managers if manager.raft_id == leaving)
@@ -49,18 +47,18 @@ def test_a_removal_that_is_allowed_leaves_a_quorum_that_can_be_reached(
         assert bool(refused) is not enough
 
 
-def test_an_unreachable_manager_of_two_may_be_removed_by_rule() -> None:
-    """The one that stays is a quorum of itself."""
+def test_unreachable_manager_of_two_can_be_removed() -> None:
+    """The remaining manager forms a quorum on its own."""
     assert not removal_problem([MemberStatus(1), MemberStatus(2, reachable=False)], 2)
 
 
 def test_the_last_manager_stays() -> None:
-    """The last manager cannot be removed, and the sentence says so."""
+    """The last manager cannot be removed, and the message explains why."""
     assert removal_problem([MemberStatus(1)], 1) == "it is the last manager"
 
 
-def test_even_and_large_numbers_are_advised_against() -> None:
-    """An odd number up to seven is nothing to talk about; an even one, or more, is."""
+def test_even_and_large_counts_cause_warnings() -> None:
+    """Only odd manager counts up to seven produce no warning."""
     assert [count for count in range(1, 10) if not size_warning(count)] == [1, 3, 5, 7]
     assert (
         size_warning(4)

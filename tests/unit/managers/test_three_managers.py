@@ -1,4 +1,4 @@
-"""Three real manager processes over mutual TLS: who answers what, who leads, who joins and leaves."""
+"""Forwarding, elections and membership with real manager processes over mutual TLS."""
 
 from __future__ import annotations
 
@@ -11,13 +11,13 @@ import pytest
 
 from orch_proto.specs_pb2 import NodeRole
 from orch_rpc.errors import AlreadyExists, FailedPrecondition, Unavailable
-from unit.managers.manager_cluster import ManagerNode, managers, remove, told, until, write
+from unit.managers.manager_cluster import ManagerNode, managers, raises_with, remove, until, write
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(90)]
 
 
 def test_any_manager_takes_writes_and_serves_reads(tmp_path: Path) -> None:
-    """A write through a manager that does not lead is done by the leader, and every manager reads it at once."""
+    """A write sent to a follower is forwarded, and is immediately readable on every manager."""
 
     async def scenario() -> None:
         async with managers(tmp_path, 3) as cluster:
@@ -53,7 +53,7 @@ def test_managers_without_a_quorum_count_who_is_lost(tmp_path: Path) -> None:
 
 
 def test_a_killed_leader_is_replaced_and_nothing_acknowledged_is_lost(tmp_path: Path) -> None:
-    """After kill -9 of the leader the next write, made through any manager, succeeds without being repeated."""
+    """After kill -9 of the leader, the next write through any manager succeeds without a client retry."""
 
     async def scenario() -> None:
         async with managers(tmp_path, 3) as cluster:
@@ -69,8 +69,8 @@ def test_a_killed_leader_is_replaced_and_nothing_acknowledged_is_lost(tmp_path: 
     asyncio.run(scenario())
 
 
-def test_a_leader_that_is_stopped_hands_over_first(tmp_path: Path) -> None:
-    """A leader that is told to stop hands leadership over: no write fails meanwhile."""
+def test_stopping_leader_transfers_leadership(tmp_path: Path) -> None:
+    """A leader transfers leadership before it stops, so no write fails."""
 
     async def scenario() -> None:
         async with managers(tmp_path, 3) as cluster:
@@ -87,7 +87,7 @@ def test_a_leader_that_is_stopped_hands_over_first(tmp_path: Path) -> None:
 
 
 def test_without_a_quorum_only_stale_reads_are_served(tmp_path: Path) -> None:
-    """With two of three managers gone, writes and reads say that there is no leader; stale reads are answered."""
+    """With two of three managers down, stale reads succeed and other calls report that there is no leader."""
 
     async def scenario() -> None:
         async with managers(tmp_path, 3) as cluster:
@@ -96,7 +96,7 @@ def test_without_a_quorum_only_stale_reads_are_served(tmp_path: Path) -> None:
             await until(lambda: _has(last, {"kept"}), "all have it")
             for node in cluster.nodes[:2]:
                 await node.stop(signal.SIGKILL)
-            with told(Unavailable, "there has been no leader", "orch cluster recover"):
+            with raises_with(Unavailable, "there has been no leader", "orch cluster recover"):
                 await last.write("lost")
             assert await last.names(stale=True) == {"kept"}
             info = await last.info(stale=True)
@@ -108,8 +108,8 @@ def test_without_a_quorum_only_stale_reads_are_served(tmp_path: Path) -> None:
     asyncio.run(scenario())
 
 
-def test_a_demoted_manager_leaves_and_its_process_ends(tmp_path: Path) -> None:
-    """Demoting the leader moves leadership first; the demoted manager ends with the status that says so."""
+def test_demoted_manager_leaves_and_exits(tmp_path: Path) -> None:
+    """A demoted leader transfers leadership, then exits with the status for removal."""
 
     async def scenario() -> None:
         async with managers(tmp_path, 3) as cluster:
@@ -117,7 +117,7 @@ def test_a_demoted_manager_leaves_and_its_process_ends(tmp_path: Path) -> None:
             other = next(node for node in cluster.nodes if node is not leader)
             response = await other.set_role(leader.node_id, NodeRole.NODE_ROLE_WORKER)
             assert "an odd number is better" in response.warnings[0]
-            assert await leader.ended() == 5
+            assert await leader.wait_for_exit() == 5
             await cluster.voters(2)
             node = await other.node(leader.node_id)
             assert node.role == NodeRole.NODE_ROLE_WORKER
@@ -128,7 +128,7 @@ def test_a_demoted_manager_leaves_and_its_process_ends(tmp_path: Path) -> None:
 
 
 def test_a_demotion_that_would_lose_the_quorum_is_refused(tmp_path: Path) -> None:
-    """With one of three managers unreachable, demoting another one is refused with the sentence that says why."""
+    """With one of three managers unreachable, demoting another one fails with an explanation."""
 
     async def scenario() -> None:
         async with managers(tmp_path, 3) as cluster:
@@ -140,9 +140,9 @@ def test_a_demotion_that_would_lose_the_quorum_is_refused(tmp_path: Path) -> Non
                 return any(not member.reachable for member in (await leader.info()).members)
 
             await until(noticed, "the leader knows that one is away")
-            with told(FailedPrecondition, "the quorum would be lost", "of the 2 remaining managers, 1 can"):
+            with raises_with(FailedPrecondition, "the quorum would be lost", "of the 2 remaining managers, 1 can"):
                 await leader.set_role(stays.node_id, NodeRole.NODE_ROLE_WORKER)
-            # The one that is away may go: the others are a quorum.
+            # The unreachable manager can be demoted, because the others form a quorum.
             await leader.set_role(away.node_id, NodeRole.NODE_ROLE_WORKER)
             await cluster.voters(2)
 
@@ -153,8 +153,8 @@ async def _has(node: ManagerNode, names: set[str]) -> bool:
     return names <= await node.names()
 
 
-def test_a_leader_that_was_replaced_while_it_slept_refuses_nothing_from_its_old_state(tmp_path: Path) -> None:
-    """What others created and removed while a leader was stopped counts for the first calls that it then answers."""
+def test_deposed_leader_serves_no_stale_errors(tmp_path: Path) -> None:
+    """A suspended leader's first responses reflect the changes made while it was suspended."""
 
     async def scenario() -> None:
         async with managers(tmp_path, 3) as cluster:
@@ -169,7 +169,7 @@ def test_a_leader_that_was_replaced_while_it_slept_refuses_nothing_from_its_old_
                 try:
                     await until(lambda: _written(other, "new"), "another leads")
                     await other.remove("gone")
-                    # They lie in its socket when it wakes, before it hears of the new term.
+                    # These calls are already in its socket when it resumes, before it learns of the new term.
                     requested = (write(stub, "gone"), remove(stub, "new"), write(stub, "kept"))
                     calls = [asyncio.create_task(item) for item in requested]
                     await asyncio.sleep(0.3)

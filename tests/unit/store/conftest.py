@@ -1,4 +1,4 @@
-"""A store over a real engine and a real log in a temporary folder."""
+"""Fixtures for a store with a real engine and log in a temporary directory."""
 
 import asyncio
 from collections.abc import Awaitable, Callable
@@ -14,33 +14,33 @@ from orch_raft.storage import bootstrap_cluster
 
 
 class Clock:
-    """A clock that stands still until it is moved."""
+    """A clock that is advanced manually."""
 
     def __init__(self) -> None:
         self.now_unix_ms = 1_000_000
 
     def __call__(self) -> int:
-        """The time."""
+        """Returns the current time."""
         return self.now_unix_ms
 
 
 class StoreBench:
-    """Makes stores over one folder, one after the other, and runs coroutines."""
+    """A harness that runs successive stores on the same directory."""
 
     def __init__(self, directory: Path) -> None:
-        self.folder = directory
+        self.directory = directory
         self.clock = Clock()
 
     def store(self, options: EngineOptions | None = None) -> Store:
-        """A store that was not started."""
+        """Returns a store that has not been started."""
         return Store(
-            lambda machine: ReplicatedEngine(self.folder, machine, options=options),
+            lambda machine: ReplicatedEngine(self.directory, machine, options=options),
             clock_unix_ms=self.clock,
             verify=True,
         )
 
     def run(self, body: Callable[[Store], Awaitable[None]], options: EngineOptions | None = None) -> None:
-        """Run a coroutine with a started store; stop it, and check that nobody edited its objects."""
+        """Runs a coroutine with a started store, then checks that no object was modified in place."""
 
         async def started() -> None:
             store = self.store(options)

@@ -1,4 +1,4 @@
-"""Objects for the tests of the store, and the transactions that make them."""
+"""Sample objects and transactions for the store tests."""
 
 from collections.abc import Callable
 

@@ -42,7 +42,7 @@ def entries(bench: StoreBench, monkeypatch: pytest.MonkeyPatch) -> Log:
 
 @pytest.mark.usefixtures("entries")
 def test_a_large_transaction_survives_a_restart(bench: StoreBench) -> None:
-    """So do the small ones that waited with it."""
+    """A fragmented transaction and the small ones queued with it survive a restart."""
 
     async def read(store: Store) -> None:
         assert has_configs(store)

@@ -39,8 +39,8 @@ def test_a_repeated_step_observes_the_other_write(bench: StoreBench) -> None:
         await store.update(create(task("t1")), reason="test")
         driver = LoopRunner(store, [StopEverything(failures.append)], clock=SystemClock())
         with store.watch() as watch:
-            await asyncio.gather(store.update(report_failure, reason="test"), driver._once(watch))
-            await driver._once(watch)
+            await asyncio.gather(store.update(report_failure, reason="test"), driver._step_if_due(watch))
+            await driver._step_if_due(watch)
 
     bench.run(play)
     assert [failure.id for failure in failures] == ["t1"]

@@ -1,4 +1,4 @@
-"""What a write through the store promises."""
+"""The guarantees of store writes."""
 
 import asyncio
 
@@ -26,7 +26,7 @@ Named = Stack | Service | Network | Secret | Config
 
 
 def test_a_write_is_visible_when_it_returns_and_after_a_restart(bench: StoreBench) -> None:
-    """What `update` wrote is read back at once, and by the next store over the same folder."""
+    """A write is readable as soon as `update` returns, and after a restart."""
 
     async def write(store: Store) -> None:
         await store.update(create(service("s1", "web"), task("t1", "s1", 1)), reason="test")
@@ -45,8 +45,8 @@ def test_a_write_is_visible_when_it_returns_and_after_a_restart(bench: StoreBenc
     bench.run(read)
 
 
-def test_a_transaction_sees_its_own_writes_and_nobody_else_does(bench: StoreBench) -> None:
-    """Inside a transaction its writes are found by id and index; readers outside see the state before it."""
+def test_transactions_are_isolated(bench: StoreBench) -> None:
+    """A transaction finds its writes by ID and index, while other readers see the previous state."""
 
     async def body(store: Store) -> None:
         await store.update(create(task("t1", node_id="n1"), task("t2", node_id="n1")), reason="test")
@@ -69,8 +69,8 @@ def test_a_transaction_sees_its_own_writes_and_nobody_else_does(bench: StoreBenc
     bench.run(body)
 
 
-def test_a_function_that_raises_changes_nothing_and_disturbs_nobody(bench: StoreBench) -> None:
-    """A raise undoes the function's writes, reaches its caller alone, and its neighbours in the entry are written."""
+def test_exception_rolls_back_one_transaction(bench: StoreBench) -> None:
+    """An exception reverts the function's writes and reaches only its caller. The rest of the batch commits."""
 
     async def body(store: Store) -> None:
         await store.update(create(task("t0", node_id="n1")), reason="test")
@@ -100,10 +100,8 @@ def test_a_function_that_raises_changes_nothing_and_disturbs_nobody(bench: Store
     bench.run(body)
 
 
-def test_writers_that_wait_share_an_entry_and_build_on_each_other(
-    bench: StoreBench, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """Functions that wait together see what those before them wrote, and share an entry if their objects differ."""
+def test_queued_writers_are_batched(bench: StoreBench, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Queued functions see earlier writes, and share an entry if they write different objects."""
     monkeypatch.setattr("orch_manager.store.store._BATCH_BUDGET_S", 60)  # a busy machine must not end the batch
 
     async def body(store: Store) -> None:
@@ -116,14 +114,14 @@ def test_writers_that_wait_share_an_entry_and_build_on_each_other(
         results = await asyncio.gather(*(store.update(count, reason="test") for _ in range(150)))
         assert results == list(range(1, 151))
         assert len(store.all(Task)) == 150
-        # The first goes alone or with all others; what matters is that they did not go one by one.
+        # The first write may get its own entry. The others must be batched.
         assert store.index - index <= 5
 
     bench.run(body)
 
 
 def test_an_update_of_an_old_version_is_refused(bench: StoreBench) -> None:
-    """A copy that was made before somebody else's change cannot overwrite that change, waiting together or not."""
+    """A stale copy cannot overwrite a newer change, even within one batch."""
 
     async def body(store: Store) -> None:
         await store.update(create(task("t1")), reason="test")
@@ -156,8 +154,8 @@ def test_an_update_of_an_old_version_is_refused(bench: StoreBench) -> None:
     bench.run(body)
 
 
-def test_times_and_versions_belong_to_the_store(bench: StoreBench) -> None:
-    """Created stays, updated and version move with each write, whatever the caller put into `meta`."""
+def test_store_sets_timestamps_and_versions(bench: StoreBench) -> None:
+    """The store keeps the creation time and advances the update time and version, ignoring the caller's values."""
 
     async def body(store: Store) -> None:
         forged = task("t1")
@@ -185,7 +183,7 @@ def test_times_and_versions_belong_to_the_store(bench: StoreBench) -> None:
 
 @pytest.mark.parametrize("kind", [Stack, Service, Network, Secret, Config])
 def test_names_are_unique_within_a_kind(bench: StoreBench, kind: type[Named]) -> None:
-    """A second object of a kind with a name is refused, on creation and on renaming; a freed name may be used."""
+    """A duplicate name is rejected on creation and on renaming. A released name can be reused."""
 
     def give_name(item: Named, name: str) -> Named:
         (item.annotations if isinstance(item, Stack) else item.spec.annotations).name = name
@@ -212,7 +210,7 @@ def test_names_are_unique_within_a_kind(bench: StoreBench, kind: type[Named]) ->
 
 
 def test_nodes_may_share_a_hostname(bench: StoreBench) -> None:
-    """Two hosts of the same name are two nodes."""
+    """The store does not require host names to be unique."""
 
     async def body(store: Store) -> None:
         first, second = Node(id="n1"), Node(id="n2")
@@ -224,7 +222,7 @@ def test_nodes_may_share_a_hostname(bench: StoreBench) -> None:
 
 
 def test_impossible_changes_are_refused(bench: StoreBench) -> None:
-    """Creating what exists, changing or removing what does not, and creating without an id each have their error."""
+    """A duplicate ID, a missing object and a missing ID each raise their own error."""
 
     async def body(store: Store) -> None:
         await store.update(create(task("t1")), reason="test")
@@ -251,7 +249,7 @@ def test_impossible_changes_are_refused(bench: StoreBench) -> None:
 
 
 def test_a_large_transaction_stays_whole(bench: StoreBench) -> None:
-    """One transaction may have thousands of changes, and is one version."""
+    """A transaction with thousands of changes commits under a single version."""
 
     async def body(store: Store) -> None:
         await store.update(create(*(task(f"t{n}", "s1", n) for n in range(5000))), reason="deploy")
@@ -261,7 +259,7 @@ def test_a_large_transaction_stays_whole(bench: StoreBench) -> None:
 
 
 def test_a_transaction_over_the_limit_is_refused(bench: StoreBench) -> None:
-    """A transaction over 80 MiB is refused with its size and the limit, and what comes after it is written."""
+    """A transaction over 80 MiB is rejected with its size and the limit. Later writes succeed."""
 
     async def body(store: Store) -> None:
         big = Config(id="c1")
@@ -289,7 +287,7 @@ def test_writers_that_do_not_fit_into_one_entry_are_all_written(bench: StoreBenc
 
 
 def test_editing_a_stored_object_in_place_is_noticed(bench: StoreBench) -> None:
-    """Handing the stored object itself to `update` is refused, and an edit in place is found."""
+    """Passing the stored object to `update` is rejected, and in-place changes are detected."""
 
     async def body(store: Store) -> None:
         await store.update(create(task("t1")), reason="test")
@@ -305,8 +303,8 @@ def test_editing_a_stored_object_in_place_is_noticed(bench: StoreBench) -> None:
     bench.run(body)
 
 
-def test_what_the_caller_keeps_is_its_own(bench: StoreBench) -> None:
-    """Editing an object after handing it to the transaction does not reach the store."""
+def test_written_objects_are_copied(bench: StoreBench) -> None:
+    """Modifying an object after writing it does not affect the store."""
 
     async def body(store: Store) -> None:
         own = task("t1", node_id="n1")
@@ -342,7 +340,7 @@ def test_a_read_only_function_writes_nothing(bench: StoreBench) -> None:
 
 
 def test_a_stopped_store_refuses_writes(bench: StoreBench) -> None:
-    """Before the start and after the stop a write is refused, and reads still work."""
+    """A store that is not running rejects writes but still serves reads."""
 
     async def body() -> None:
         store = bench.store()
@@ -358,8 +356,8 @@ def test_a_stopped_store_refuses_writes(bench: StoreBench) -> None:
     asyncio.run(body())
 
 
-def test_a_waiting_write_is_bounded_in_time(bench: StoreBench) -> None:
-    """A write whose turn does not come in time was not written and says so; one under way is of unknown outcome."""
+def test_writes_time_out(bench: StoreBench) -> None:
+    """A write that times out in the queue had no effect. One that times out in flight has an unknown outcome."""
 
     async def body(store: Store) -> None:
         held = asyncio.Event()
@@ -384,8 +382,8 @@ def test_a_waiting_write_is_bounded_in_time(bench: StoreBench) -> None:
     bench.run(body)
 
 
-def forget_answers(store: Store, *, arrives_late: bool) -> list[asyncio.Task[object]]:
-    """Make the next proposal's answer get lost; the entry itself is proposed now, or only later."""
+def drop_next_result(store: Store, *, arrives_late: bool) -> list[asyncio.Task[object]]:
+    """Drops the result of the next proposal. Its entry is proposed either now or later."""
     propose = store.engine.propose
     lost: list[asyncio.Task[object]] = []
 
@@ -407,11 +405,11 @@ def forget_answers(store: Store, *, arrives_late: bool) -> list[asyncio.Task[obj
 
 
 def test_after_an_unknown_outcome_the_log_settles_first(bench: StoreBench) -> None:
-    """The function that runs after a write of unknown outcome sees that write, if it was made."""
+    """After a write with an unknown outcome, the next function sees it if it was committed."""
 
     async def body(store: Store) -> None:
         await store.update(create(task("t1")), reason="test")
-        lost = forget_answers(store, arrives_late=False)
+        lost = drop_next_result(store, arrives_late=False)
         with pytest.raises(ProposalOutcomeUnknown):
             await store.update(move("t1", "n1"), reason="test")
         assert await store.update(lambda tx: tx.edit(Task, "t1").node_id, reason="test") == "n1"
@@ -420,12 +418,12 @@ def test_after_an_unknown_outcome_the_log_settles_first(bench: StoreBench) -> No
     bench.run(body)
 
 
-def test_a_transaction_that_was_overtaken_is_refused(bench: StoreBench) -> None:
-    """Should a write slip in between a function and its entry, the entry is refused whole when it is applied."""
+def test_conflicting_transaction_is_rejected_on_apply(bench: StoreBench) -> None:
+    """A transaction is rejected as a whole if a conflicting write commits before its entry."""
 
     async def body(store: Store) -> None:
         await store.update(create(task("t1")), reason="test")
-        lost = forget_answers(store, arrives_late=True)
+        lost = drop_next_result(store, arrives_late=True)
         with pytest.raises(ProposalOutcomeUnknown):
             await store.update(move("t1", "n1"), reason="test")
 
@@ -442,8 +440,8 @@ def test_a_transaction_that_was_overtaken_is_refused(bench: StoreBench) -> None:
     bench.run(body)
 
 
-def test_a_refusal_that_rests_on_a_write_waits_until_that_is_committed(bench: StoreBench) -> None:
-    """Who is refused because of a write of the same batch is told so only when that write is there for good."""
+def test_dependent_error_waits_for_commit(bench: StoreBench) -> None:
+    """An error caused by an earlier write in the batch is delivered only after that write commits."""
 
     async def body(store: Store) -> None:
         propose, held = store.engine.propose, asyncio.Event()
@@ -465,8 +463,8 @@ def test_a_refusal_that_rests_on_a_write_waits_until_that_is_committed(bench: St
     bench.run(body)
 
 
-def test_a_refusal_that_rests_on_a_write_that_was_lost_is_thought_over(bench: StoreBench) -> None:
-    """Who is refused because of a write that is never made is run again; without a leader nothing is claimed."""
+def test_dependent_error_is_retried_if_write_is_lost(bench: StoreBench) -> None:
+    """A function that failed because of a lost write runs again. Without a leader, its error is not delivered."""
 
     async def body(store: Store) -> None:
         propose = store.engine.propose
@@ -489,8 +487,8 @@ def test_a_refusal_that_rests_on_a_write_that_was_lost_is_thought_over(bench: St
     bench.run(body)
 
 
-def test_whether_a_call_wrote_is_told(bench: StoreBench) -> None:
-    """A call knows whether anything was written for it, also by a task that it made."""
+def test_writes_are_tracked_per_call(bench: StoreBench) -> None:
+    """A call can tell whether it has written, including through tasks that it spawned."""
 
     async def body(store: Store) -> None:
         with observed_writes() as writes:

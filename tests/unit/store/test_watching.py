@@ -1,4 +1,4 @@
-"""What watchers of the store may rely on."""
+"""The guarantees of store watches and signals."""
 
 import asyncio
 
@@ -13,8 +13,8 @@ from unit.store.conftest import StoreBench
 from unit.store.objects import create, move, remove, service, task
 
 
-def test_events_tell_what_was_before_and_what_is_now(bench: StoreBench) -> None:
-    """A watch gives each committed change in order, with the object before and after it."""
+def test_events_carry_old_and_new_versions(bench: StoreBench) -> None:
+    """A watch delivers each committed change in order, with the old and new object."""
 
     async def body(store: Store) -> None:
         with store.watch(Task) as watch:
@@ -39,8 +39,8 @@ def test_events_tell_what_was_before_and_what_is_now(bench: StoreBench) -> None:
     bench.run(body)
 
 
-def test_only_what_was_asked_for_arrives(bench: StoreBench) -> None:
-    """Kinds and predicate decide what a watch gets; no kinds means all."""
+def test_watch_filters_events(bench: StoreBench) -> None:
+    """Events are filtered by kind and predicate. A watch without kinds receives all of them."""
 
     def on_node(event: Event) -> bool:
         return isinstance(event.new, Task) and event.new.node_id == "n1"
@@ -58,7 +58,7 @@ def test_only_what_was_asked_for_arrives(bench: StoreBench) -> None:
 
 
 def test_a_refused_write_has_no_events(bench: StoreBench) -> None:
-    """Watchers hear of committed changes only."""
+    """Watchers see only committed changes."""
 
     def failing(tx: Transaction) -> None:
         tx.create(task("t1"))
@@ -73,8 +73,8 @@ def test_a_refused_write_has_no_events(bench: StoreBench) -> None:
     bench.run(body)
 
 
-def test_a_view_and_its_watch_fit_together(bench: StoreBench) -> None:
-    """What was read together with the start of a watch, plus its events, is the state at any later time."""
+def test_view_and_watch_are_consistent(bench: StoreBench) -> None:
+    """Applying a watch's events to its initial view reproduces the current state."""
 
     async def body(store: Store) -> None:
         async def write(writer: int) -> None:
@@ -102,8 +102,8 @@ def test_a_view_and_its_watch_fit_together(bench: StoreBench) -> None:
     bench.run(body)
 
 
-def test_a_slow_watcher_is_told_to_read_again(bench: StoreBench) -> None:
-    """A watcher that lags further than its queue gets a Resync in place of the events, then what happens after it."""
+def test_slow_watcher_gets_resync(bench: StoreBench) -> None:
+    """A watcher whose queue overflows gets a Resync, followed by later events."""
 
     async def body(store: Store) -> None:
         with store.watch(Task, queue_events=10) as watch:
@@ -139,7 +139,7 @@ def test_a_watch_ends_with_the_store_or_when_closed(bench: StoreBench) -> None:
 
 
 def test_a_signal_coalesces(bench: StoreBench) -> None:
-    """A signal wakes once for any number of changes and names the kinds, of those asked for, that changed."""
+    """A signal wakes once for any number of changes, and reports the subscribed kinds that changed."""
 
     async def body(store: Store) -> None:
         signal = store.signal(Task, Node)
@@ -167,7 +167,7 @@ def test_a_restored_snapshot_makes_watchers_read_again(bench: StoreBench) -> Non
         await store.stop()
         other = bench.store()
         watch, signal = other.watch(Task), other.signal(Service)
-        path = bench.folder.parent / "snapshot"
+        path = bench.directory.parent / "snapshot"
         with path.open("wb") as stream:
             store.snapshot()(stream)
         with path.open("rb") as stream:

@@ -155,7 +155,7 @@ def test_the_join_port_serves_only_join_calls(tmp_path: Path) -> None:
             with pytest.raises(PermissionDenied, match="anonymous may not do this"), rpc_errors("ask"):
                 await authority.JoinTokens(ca.JoinTokensRequest())
             csr = certificates.new_request(certificates.new_key())
-            with pytest.raises(Unauthenticated, match="shows no node's certificate, and no token"), rpc_errors("ask"):
+            with pytest.raises(Unauthenticated, match="neither a node certificate nor a token"), rpc_errors("ask"):
                 await authority.IssueNodeCertificate(ca.IssueNodeCertificateRequest(csr_pem=csr))
 
     with_manager(tmp_path, scenario)
@@ -403,7 +403,7 @@ def test_root_rotation_causes_no_downtime(tmp_path: Path) -> None:
         await asyncio.gather(*running, return_exceptions=True)
         assert after.facts.issuer_key_id != before.facts.issuer_key_id
         assert (await attach(after, manager, after.name)).WhichOneof("message") == "opened"
-        with pytest.raises(OrchError, match="another cluster, or older than the present root"):
+        with pytest.raises(OrchError, match="another cluster, or predates the current root"):
             await join(manager, old_tokens.worker)
         fresh = await manager.tokens()
         assert parse_token(fresh.worker).secret == parse_token(old_tokens.worker).secret
@@ -448,12 +448,12 @@ def test_user_certificates_enforce_their_role(tmp_path: Path) -> None:
         for fields, why in (
             ({"role": ca.USER_ROLE_UNSPECIFIED}, "it needs a role"),
             ({"role": ca.USER_ROLE_READ, "stack_prefix": "shop"}, "only the role deploy"),
-            ({"role": ca.USER_ROLE_DEPLOY, "stack_prefix": "Shop!"}, "no stack's name begins so"),
+            ({"role": ca.USER_ROLE_DEPLOY, "stack_prefix": "Shop!"}, "stack prefix is not valid"),
             ({"role": ca.USER_ROLE_ADMIN, "lifetime_ms": 900 * DAY_MS}, "at most 366 days"),
         ):
             with pytest.raises(OrchError, match=why):
                 await user("eve", **fields)
-        with pytest.raises(OrchError, match="has characters that do not go"):
+        with pytest.raises(OrchError, match="1 to 63 valid characters"):
             await user("a/../b", role=ca.USER_ROLE_READ)
 
     with_manager(tmp_path, scenario)

@@ -106,7 +106,7 @@ def test_other_stacks_are_denied(scope: StackScope, method: str, request_: objec
         ),
         (
             lambda spec: spec.task.container.mounts.add(type=MountType.MOUNT_TYPE_BIND, source="/"),
-            "it wants a bind mount of the node's files",
+            "it requests a bind mount of the node's files",
         ),
         (lambda spec: spec.task.container.cap_add.append("SYS_ADMIN"), "additional capabilities"),
         (lambda spec: spec.task.container.device_cgroup_rules.append("b *:* rwm"), "devices of the node"),

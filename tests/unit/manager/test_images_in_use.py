@@ -1,4 +1,4 @@
-"""Which of a node's images the cluster wants."""
+"""The manager reports which of a node's images are still in use."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ def digest(number: int) -> str:
 
 @pytest.fixture
 def cluster() -> PendingState:
-    """A service that runs image 2 after image 1, one of a registry's, and a task of a service that is gone."""
+    """Returns a service updated from image 1 to 2, one with a registry image, and a task without a service."""
     reader = PendingState(State())
     web = Service(id="web")
     web.spec.task.container.image, web.spec.task.container.image_digest = "web:1", digest(2)
@@ -49,7 +49,7 @@ def cluster() -> PendingState:
     return reader
 
 
-def asked(cluster: PendingState, *images: ImageNames, node: str = "n1") -> list[str]:
+def query(cluster: PendingState, *images: ImageNames, node: str = "n1") -> list[str]:
     def ask() -> list[str]:
         calling_as(NODE)
         request = WantedImagesRequest(node_id=node, images=images)
@@ -58,24 +58,24 @@ def asked(cluster: PendingState, *images: ImageNames, node: str = "n1") -> list[
     return contextvars.copy_context().run(ask)
 
 
-def test_what_runs_and_what_would_be_gone_back_to(cluster: PendingState) -> None:
-    """By id, also when the name has moved on to another image; what ended long ago counts for nothing."""
+def test_current_and_rollback_images_are_kept(cluster: PendingState) -> None:
+    """Images match by ID even after their tag has moved. Finished tasks keep no images."""
     images = [ImageNames(id=digest(number), digests=[digest(number)]) for number in (1, 2, 3, 4, 5)]
-    assert asked(cluster, *images) == [digest(1), digest(2), digest(3)]
+    assert query(cluster, *images) == [digest(1), digest(2), digest(3)]
 
 
-def test_by_the_registrys_digest_and_by_name(cluster: PendingState) -> None:
-    """A pulled image has an id that no spec names; a name counts however it is written."""
-    assert asked(cluster, ImageNames(id=digest(20), digests=[digest(20), digest(9)])) == [digest(20)]
+def test_images_match_by_digest_and_name(cluster: PendingState) -> None:
+    """A pulled image matches by its registry digest or by any spelling of its name."""
+    assert query(cluster, ImageNames(id=digest(20), digests=[digest(20), digest(9)])) == [digest(20)]
     for name in ("redis:latest", "redis", "docker.io/library/redis:latest"):
-        assert asked(cluster, ImageNames(id=digest(21), digests=[digest(21)], names=[name])) == [digest(21)]
+        assert query(cluster, ImageNames(id=digest(21), digests=[digest(21)], names=[name])) == [digest(21)]
     for name in ("redis:7", "other/redis:latest", "registry:5000/redis"):
-        assert asked(cluster, ImageNames(id=digest(21), digests=[digest(21)], names=[name])) == []
+        assert query(cluster, ImageNames(id=digest(21), digests=[digest(21)], names=[name])) == []
 
 
-def test_a_node_asks_for_itself_and_not_for_too_many(cluster: PendingState) -> None:
-    """Another node's name is refused, and so is a list without end."""
+def test_invalid_requests_are_rejected(cluster: PendingState) -> None:
+    """A node cannot ask on behalf of another node or list too many images."""
     with pytest.raises(PermissionDenied):
-        asked(cluster, node="n2")
+        query(cluster, node="n2")
     with pytest.raises(InvalidArgument, match="the limit is 1000"):
-        asked(cluster, *[ImageNames(id="x")] * (defaults.WANTED_IMAGES_MAX + 1))
+        query(cluster, *[ImageNames(id="x")] * (defaults.WANTED_IMAGES_MAX + 1))

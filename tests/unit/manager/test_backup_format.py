@@ -1,4 +1,4 @@
-"""Backups: what is written is read again, what is damaged is refused, and a restored manager is the only one."""
+"""Backups round-trip, damage is detected, and a restore yields a single manager."""
 
 from __future__ import annotations
 
@@ -28,8 +28,8 @@ from orch_rpc.identity import IdentityStore
 NOW_MS = 1_790_000_000_000
 
 
-def a_state() -> State:
-    """A cluster of two managers and a service."""
+def sample_state() -> State:
+    """Returns a cluster with two managers and a service."""
     root = new_authority("cluster1", now_unix_ms=NOW_MS)
     state = State()
     root_ca = RootCa(certificate_pem=root.certificate_pem, key_pem=root.key_pem, join_tokens=JoinTokens(worker="w"))
@@ -43,9 +43,9 @@ def a_state() -> State:
     return state
 
 
-def a_backup() -> Backup:
+def sample_backup() -> Backup:
     stream = io.BytesIO()
-    snapshot_writer(a_state(), 40)(stream)
+    snapshot_writer(sample_state(), 40)(stream)
     header = control.BackupHeader(format=1, cluster_id="cluster1", index=41, term=7, node_id="two")
     return Backup(header, stream.getvalue())
 
@@ -60,25 +60,25 @@ def as_file(backup: Backup, piece_bytes: int = 700) -> bytes:
     return stream.getvalue()
 
 
-WRITTEN = as_file(a_backup())
+WRITTEN = as_file(sample_backup())
 
 
-def test_a_backup_is_read_as_it_was_written() -> None:
-    """Header and content survive the way through a file."""
-    backup = a_backup()
+def test_backup_round_trip() -> None:
+    """The header and content are read back unchanged."""
+    backup = sample_backup()
     assert read_backup(io.BytesIO(as_file(backup))) == backup
 
 
 @given(st.integers(0, len(WRITTEN) - 1))
-def test_a_backup_that_was_cut_is_refused(length: int) -> None:
-    """A file that ends early, wherever, is refused as no whole backup."""
+def test_truncated_backup_is_rejected(length: int) -> None:
+    """A file that is truncated at any point is rejected."""
     with pytest.raises(InvalidArgument, match="complete file"):
         read_backup(io.BytesIO(WRITTEN[:length]))
 
 
 @given(st.integers(0, len(WRITTEN) - 1), st.integers(1, 255))
-def test_a_damaged_backup_never_gives_other_content(position: int, flip: int) -> None:
-    """A byte that rotted is noticed, unless it stands where it changes no content: then the content is what it was."""
+def test_corruption_never_changes_content(position: int, flip: int) -> None:
+    """A corrupt byte is either detected or has no effect on the content."""
     damaged = bytearray(WRITTEN)
     damaged[position] ^= flip
     try:
@@ -89,8 +89,8 @@ def test_a_damaged_backup_never_gives_other_content(position: int, flip: int) ->
 
 
 def test_the_restored_manager_is_the_only_one_and_is_trusted(tmp_path: Path) -> None:
-    """It has the id of the one that made the backup and a certificate by the old root; the others are workers."""
-    backup = a_backup()
+    """The manager keeps its node ID and gets a certificate from the old root. Other nodes become workers."""
+    backup = sample_backup()
     state_dir = tmp_path / "manager"
     write(restore(backup, NOW_MS), backup, state_dir, tmp_path, "10.0.0.9:2377")
     identity = IdentityStore(tmp_path).load()
@@ -114,8 +114,8 @@ def test_the_restored_manager_is_the_only_one_and_is_trusted(tmp_path: Path) -> 
 
 
 def test_a_backup_does_not_overwrite_a_state(tmp_path: Path) -> None:
-    """A folder that holds a cluster is refused, and stays as it is."""
+    """A directory that already holds a cluster is rejected and left unchanged."""
     bootstrap_cluster(tmp_path / "manager", Member(5, "n", "10.0.0.1:2377"))
     with pytest.raises(AlreadyInitialised):
-        write(restore(a_backup(), NOW_MS), a_backup(), tmp_path / "manager", tmp_path, "10.0.0.9:2377")
+        write(restore(sample_backup(), NOW_MS), sample_backup(), tmp_path / "manager", tmp_path, "10.0.0.9:2377")
     assert IdentityStore(tmp_path).load() is None

@@ -1,4 +1,4 @@
-"""What nodes are told, and what they are believed."""
+"""The assignments that nodes receive, and the reports that the dispatcher accepts from them."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from orch_proto.types_pb2 import PublishMode
 
 
 def world() -> State:
-    """Two services on two networks, a secret each, one task of each on a node of its own."""
+    """Returns two services, each with its own network, secret, task and node."""
     state = State()
     stack = Stack(id="stack")
     stack.annotations.name = "shop"
@@ -60,8 +60,8 @@ def told(changes: list[AssignmentChange]) -> set[tuple[int, str, str]]:
     return found
 
 
-def test_a_node_learns_what_its_tasks_need_and_no_more() -> None:
-    """The other node's secret, network and service stay unknown; when the task ends, what it needed is taken back."""
+def test_node_receives_only_what_it_needs() -> None:
+    """A node never sees another node's secret, network or service, and loses its own when the task exits."""
     state = world()
     book = EndpointCache(state)
     node = NodeAssignments("a", state, book)
@@ -85,8 +85,8 @@ def test_a_node_learns_what_its_tasks_need_and_no_more() -> None:
     assert told(node.changes()) == {(2, "task", "web-1")}
 
 
-def test_what_an_agent_said_is_not_echoed() -> None:
-    """A mere change of status is no news to the node it came from; a change of desired state is."""
+def test_status_is_not_echoed() -> None:
+    """A status change is not sent back to its node, but a change of desired state is sent."""
     state = world()
     node = NodeAssignments("a", state, EndpointCache(state))
     node.mark_everything()
@@ -101,7 +101,7 @@ def test_what_an_agent_said_is_not_echoed() -> None:
 
 
 def test_published_services_are_known_everywhere() -> None:
-    """A node without a task of a service answers on its published port: it knows the backends."""
+    """A node receives the backends of a published service even if it runs none of its tasks."""
     state = world()
     published = Service()
     published.CopyFrom(state.get(Service, "web") or Service())
@@ -119,8 +119,8 @@ def test_published_services_are_known_everywhere() -> None:
     assert list(description.networks[0].aliases) == ["web", "also"]
 
 
-def test_only_tasks_that_run_and_are_wanted_get_traffic() -> None:
-    """A task that is to stop leaves the balancer before it stops; one that is not healthy yet is not in it."""
+def test_only_healthy_live_tasks_get_traffic() -> None:
+    """A task joins the load balancer once it is healthy, and leaves before it stops."""
     for state_now, desired in (
         (task_states.STARTING, task_states.RUNNING),
         (task_states.RUNNING, task_states.SHUTDOWN),
@@ -135,7 +135,7 @@ def test_only_tasks_that_run_and_are_wanted_get_traffic() -> None:
 
 
 def test_every_node_has_the_network_of_a_published_port() -> None:
-    """A node without a task gets the network with the port and gives it back with it; in host mode it needs none."""
+    """Every node has the network of an ingress port for as long as it is published. Host mode needs none."""
     state = world()
     network = Network(id="front")
     network.ipam.pools.add(subnet="10.0.0.0/24", gateway="10.0.0.1")
@@ -155,8 +155,8 @@ def test_every_node_has_the_network_of_a_published_port() -> None:
         assert (expected, "network", "front") in told(node.changes())
 
 
-def test_a_port_leads_to_the_network_where_the_tasks_are() -> None:
-    """A service that gets a further network, named first, answers through the old one until its tasks are replaced."""
+def test_ingress_network_follows_tasks() -> None:
+    """After a network is added, published ports use the old one until the tasks are replaced."""
     state = world()
     state.put(Network(id="new"))
     before_update = state.get(Service, "web")
@@ -178,8 +178,8 @@ def test_a_port_leads_to_the_network_where_the_tasks_are() -> None:
     assert description.ingress_network_id == "new"
 
 
-def test_ways_lead_to_all_tasks_on_nodes_that_are_up() -> None:
-    """A task that gets no traffic is told with its node's address, one that ended or whose node is down is not."""
+def test_routes_cover_tasks_on_live_nodes() -> None:
+    """A task without traffic is still routable, unless it has finished or its node is down."""
     for state_now, node_state, expected in (
         (task_states.STARTING, NodeState.NODE_STATE_READY, ["192.0.2.1"]),
         (task_states.SHUTDOWN, NodeState.NODE_STATE_READY, []),
@@ -199,8 +199,8 @@ def test_ways_lead_to_all_tasks_on_nodes_that_are_up() -> None:
         assert not description.mesh_addresses
 
 
-def test_a_service_is_known_in_a_network_that_it_has_left_until_its_last_task_there_ends() -> None:
-    """Names lead to the old tasks, as the virtual address has gone; published ports do so until new ones run."""
+def test_former_network_stays_until_last_task_exits() -> None:
+    """On a network that the service has left, names resolve to old tasks. Ports reach them until new ones run."""
     state = world()
     state.put(Network(id="side"))
     moved = Service()
@@ -230,8 +230,8 @@ def test_a_service_is_known_in_a_network_that_it_has_left_until_its_last_task_th
     assert [on_network.network_id for on_network in description.networks] == ["side"]
 
 
-def test_large_sets_come_in_parts() -> None:
-    """Messages hold at most a hundred changes and little more than two MiB; all but the last say that more follows."""
+def test_large_sets_are_split() -> None:
+    """A message holds at most 100 changes and about 2 MiB. All but the last have `more` set."""
     changes = [AssignmentChange(action=1) for _ in range(250)]
     for change in changes:
         change.assignment.config.CopyFrom(Config(id="x"))
@@ -244,8 +244,8 @@ def test_large_sets_come_in_parts() -> None:
     assert len(list(split_into_messages([], complete=True, applies_to="", results_in="s-1"))) == 1
 
 
-def test_a_node_is_believed_about_its_own_tasks_and_forward_only() -> None:
-    """Statuses of other nodes' tasks, older states, and second endings are dropped with the reason."""
+def test_invalid_statuses_are_dropped() -> None:
+    """Statuses for another node's tasks, earlier states and second terminal states are dropped with a reason."""
     task = running("web", "front", "a")
 
     def reason(state: int, node_id: str = "a", known: Task | None = task) -> str:
@@ -263,8 +263,8 @@ def test_a_node_is_believed_about_its_own_tasks_and_forward_only() -> None:
     assert reason(704) == "task already finished"
 
 
-def test_a_silent_node_is_overdue_after_three_periods_and_after_an_election_after_six() -> None:
-    """Heartbeats move the deadline; each silence is told once."""
+def test_heartbeat_deadlines() -> None:
+    """A node is reported overdue once, after three silent periods or six after an election."""
     liveness = Liveness(IdSource(), 5_000)
     liveness.expect_first_heartbeat("a", 0.0)
     liveness.record_heartbeat("b", 0.0)
@@ -278,8 +278,8 @@ def test_a_silent_node_is_overdue_after_three_periods_and_after_an_election_afte
     assert 4_500 <= liveness.next_period_ms() <= 5_500
 
 
-def test_a_leader_that_was_stopped_does_not_blame_the_nodes() -> None:
-    """When nobody was awake to look, every node gets a whole grace anew, and is overdue after that."""
+def test_suspended_leader_extends_deadlines() -> None:
+    """After the leader was suspended, every node gets another full grace period."""
     liveness = Liveness(IdSource(), 5_000)
     liveness.record_heartbeat("a", 0.0)
     liveness.record_heartbeat("b", 4.0)
@@ -289,8 +289,8 @@ def test_a_leader_that_was_stopped_does_not_blame_the_nodes() -> None:
     assert liveness.overdue(76.0) == ["b"]
 
 
-def test_that_a_node_is_overdue_is_said_again_unless_it_is_heard_of() -> None:
-    """When it could not be written down, the node is named again a period later."""
+def test_overdue_node_is_retried() -> None:
+    """If marking a node down fails, it is reported again a period later unless a heartbeat arrives."""
     liveness = Liveness(IdSource(), 5_000)
     liveness.record_heartbeat("a", 0.0)
     assert liveness.overdue(15.0) == ["a"]
@@ -312,11 +312,11 @@ def test_a_task_on_a_node_that_is_down_gets_no_traffic() -> None:
     assert not description.networks[0].endpoints
 
 
-# ---- tasks that an agent made by itself ------------------------------------------------------------
+# ---- replacements created by agents ----------------------------------------------------------------
 
 
 def batch_of(*created: tuple[str, str], ended: tuple[str, ...] = ()) -> StatusBatch:
-    """Replacements (new, old), and the tasks that ended before."""
+    """Builds a report from (new, old) replacement pairs and the final statuses of the old tasks."""
     batch = StatusBatch()
     for task_id, replaces in created:
         batch.replacements.add(task_id=task_id, replaces=replaces, desired_state=task_states.RUNNING, restart_count=1)
@@ -343,8 +343,8 @@ def transaction_on(state: State) -> Transaction:
     return Transaction(PendingState(state), 1_000)
 
 
-def test_a_task_that_its_node_made_takes_over_slot_and_address() -> None:
-    """The old one ended, is wanted no more, and gave its address to the new one, which runs as the node says."""
+def test_replacement_inherits_slot_and_address() -> None:
+    """An adopted replacement takes over the old task's slot and address, and the old task is shut down."""
     transaction = transaction_on(world())
     assert taken(transaction, batch_of((fresh_id(1), "web-1"), ended=("web-1",))) == statuses.ReportResult()
     old, created = transaction.get(Task, "web-1"), transaction.get(Task, fresh_id(1))
@@ -357,8 +357,8 @@ def test_a_task_that_its_node_made_takes_over_slot_and_address() -> None:
     assert written.index("web-1") < written.index(fresh_id(1)), "the address is free before it is taken"
 
 
-def test_a_chain_of_replacements_is_taken_whole_and_twice_is_once() -> None:
-    """All that came and went meanwhile is in the history; telling it again changes nothing."""
+def test_replacement_chain_is_idempotent() -> None:
+    """A chain of replacements is recorded in full, and reporting it again changes nothing."""
     transaction = transaction_on(world())
     first, second = fresh_id(1), fresh_id(2)
     batch = batch_of((first, "web-1"), (second, first), ended=("web-1", first))
@@ -373,8 +373,8 @@ def test_a_chain_of_replacements_is_taken_whole_and_twice_is_once() -> None:
     assert [task_id for task_id, task in found.items() if task_states.should_run(task)] == [second]
 
 
-def test_what_a_node_made_is_refused_when_it_is_not_its_to_make() -> None:
-    """A slot given elsewhere, another node's task, a task that runs, a service that goes, an id in use."""
+def test_invalid_replacements_are_rejected() -> None:
+    """Adoption fails for a reassigned slot, a foreign or running task, a removed service or a used ID."""
 
     def refused(batch: StatusBatch, state: State, node_id: str = "a") -> str:
         transaction = transaction_on(state)
@@ -409,8 +409,8 @@ def test_what_a_node_made_is_refused_when_it_is_not_its_to_make() -> None:
     assert "invalid or in use" in refused(batch_of(("db-1", "web-1"), ended=("web-1",)), world())
 
 
-def test_a_refused_task_is_taken_back_from_its_node() -> None:
-    """The removal of an assignment tells the agent to stop what it made, in a complete set as well."""
+def test_rejected_replacement_is_unassigned() -> None:
+    """The agent receives a removal for a rejected replacement, even in a complete set."""
     state = world()
     node = NodeAssignments("a", state, EndpointCache(state))
     node.mark_everything()
@@ -420,8 +420,8 @@ def test_a_refused_task_is_taken_back_from_its_node() -> None:
     assert told(node.changes()) == {(2, "task", fresh_id(1))}
 
 
-def test_a_replacement_of_the_leader_that_does_not_run_yet_gives_way() -> None:
-    """Of two replacements in one slot the running one stays: the node's."""
+def test_running_replacement_wins() -> None:
+    """A node's running replacement wins over the leader's pending one."""
     state = world()
     old, rival = (
         running("web", "front", "a"),
@@ -438,7 +438,7 @@ def test_a_replacement_of_the_leader_that_does_not_run_yet_gives_way() -> None:
 
 
 def test_a_data_path_address_belongs_to_the_node_that_is_up() -> None:
-    """Another is told whose it is; when that one is down, as a machine that was replaced, the address passes on."""
+    """A conflict names the owner of the address. A replacement host can take it once the owner is down."""
     state = State()
     for name in ("old", "new"):
         node = Node(id=name)

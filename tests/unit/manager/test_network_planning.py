@@ -1,4 +1,4 @@
-"""Networks and fixed addresses that cannot be had are found before anything is written."""
+"""Unavailable subnets and static addresses are detected before anything is written."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def network(name: str, subnet: str = "", gateway: str = "") -> NetworkSpec:
 
 @pytest.fixture
 def cluster() -> PendingState:
-    """A pool of two subnets, one given to `front`; `back` has a subnet of its own; a node at 192.168.7.5."""
+    """Returns a two-subnet pool that `front` uses, `back` with a custom subnet, and a node at 192.168.7.5."""
     reader = PendingState(State())
     settings = Cluster(id="cluster")
     settings.spec.network.address_pools.append("10.9.0.0/23")
@@ -62,14 +62,14 @@ def service(name: str, target: str, address: str, replicas: int = 1) -> ServiceS
         ("10.7.0.0/30", "prefix length of 30"),
     ],
 )
-def test_subnets_that_cannot_be_had(cluster: PendingState, subnet: str, why: str) -> None:
-    """Each says with what it collides."""
+def test_unavailable_subnets(cluster: PendingState, subnet: str, why: str) -> None:
+    """Each error names the conflict."""
     with pytest.raises(AllocationError, match=why):
         SubnetPlan(cluster).take(network("new", subnet))  # type: ignore[arg-type]  # an overlay reads as a store does
 
 
-def test_networks_of_one_plan_see_each_other(cluster: PendingState) -> None:
-    """Two that overlap, and one more than the pool has."""
+def test_networks_in_one_plan_conflict(cluster: PendingState) -> None:
+    """Networks in the same plan cannot overlap or exceed the pool."""
     plan = SubnetPlan(cluster)  # type: ignore[arg-type]  # as above
     plan.take(network("one", "10.6.0.0/24"))
     with pytest.raises(AllocationError, match=r"overlaps 10.6.0.0/24 of network one"):
@@ -79,15 +79,15 @@ def test_networks_of_one_plan_see_each_other(cluster: PendingState) -> None:
         plan.take(network("four"))
 
 
-def test_a_network_that_is_going_takes_nothing(cluster: PendingState) -> None:
-    """A stack may be deployed again while the networks of the old one are still being removed."""
+def test_removed_network_frees_its_subnet(cluster: PendingState) -> None:
+    """A stack can be redeployed while its old networks are still being removed."""
     going = Network(id="going", spec=network("going", "10.6.0.0/24"), pending_delete=True)
     cluster.set(Network, going.id, going)
     SubnetPlan(cluster).take(network("new", "10.6.0.0/24"))  # type: ignore[arg-type]  # as above
 
 
 def test_both_families_are_planned(cluster: PendingState) -> None:
-    """An IPv6 subnet that overlaps, a fixed address outside, a port at an address that the tasks do not have."""
+    """Overlapping subnets, out-of-range addresses and unreachable ports are also detected for IPv6."""
     dual = network("dual", "fd00:5::/64")
     dual.enable_ipv6 = True
     plan = SubnetPlan(cluster)  # type: ignore[arg-type]  # as above
@@ -124,14 +124,14 @@ def test_both_families_are_planned(cluster: PendingState) -> None:
         (lambda: service("web", "front-id", "10.9.0.9"), "needs a subnet on network front"),
     ],
 )
-def test_fixed_addresses_that_cannot_be_had(cluster: PendingState, spec: Callable[[], ServiceSpec], why: str) -> None:
-    """Outside of the subnet, somebody else's, or for more than one task."""
+def test_unavailable_static_addresses(cluster: PendingState, spec: Callable[[], ServiceSpec], why: str) -> None:
+    """An address is rejected if it is outside the subnet, in use, or shared by several tasks."""
     with pytest.raises(AllocationError, match=why):
         check_attachments(cluster, spec(), {})  # type: ignore[arg-type]  # as above
 
 
-def test_a_fixed_address_that_can(cluster: PendingState) -> None:
-    """A free one, a service's own again, and one on a network that the same plan makes."""
+def test_available_static_addresses(cluster: PendingState) -> None:
+    """An address is accepted if it is free, already the service's, or on a network in the same plan."""
     check_attachments(cluster, service("web", "back-id", "10.5.0.9"), {})  # type: ignore[arg-type]  # as above
     check_attachments(cluster, service("db", "back-id", "10.5.0.7"), {}, "db-id")  # type: ignore[arg-type]  # as above
     new = {"new-id": network("new", "10.6.0.0/24")}

@@ -1,4 +1,4 @@
-"""Laws of the store: indexes agree with a scan, replicas agree with the leader, snapshots hold everything."""
+"""Properties of the store: indexes match a scan, replicas match the leader, and snapshots are complete."""
 
 import asyncio
 import io
@@ -30,7 +30,7 @@ NODES = st.sampled_from(["", "n1", "n2"])
 
 @st.composite
 def steps(draw: st.DrawFn) -> tuple[str, str, str, str, int]:
-    """One random change: verb, kind, id, and what to write."""
+    """Generates a random change: action, kind, ID and content."""
     verb = draw(st.sampled_from(["create", "update", "delete", "fail"]))
     kind = draw(st.sampled_from(["task", "service"]))
     return verb, kind, draw(IDS), draw(NODES if kind == "task" else NAMES), draw(st.integers(0, 2))
@@ -40,7 +40,7 @@ Plan = Sequence[Sequence[tuple[str, str, str, str, int]]]
 
 
 def perform(tx: Transaction, plan: Sequence[tuple[str, str, str, str, int]]) -> None:
-    """Make the changes of one transaction; any refusal ends it."""
+    """Applies changes to a transaction until one is rejected."""
     for verb, kind_name, object_id, text, number in plan:
         kind: type[Task | Service] = Task if kind_name == "task" else Service
         if verb == "fail":
@@ -60,7 +60,7 @@ def perform(tx: Transaction, plan: Sequence[tuple[str, str, str, str, int]]) -> 
 
 
 def check_indexes(reader: State | PendingState) -> None:
-    """Every index gives exactly what a scan gives, for every key in use."""
+    """Checks that every index matches a full scan, for every key in use."""
     for kind in KINDS:
         schema = SCHEMA[kind]
         items: list[StoreObject] = list(reader.all(kind))
@@ -74,7 +74,7 @@ def check_indexes(reader: State | PendingState) -> None:
 
 
 def contents(reader: State | PendingState) -> dict[tuple[str, str], bytes]:
-    """Everything, in a form that can be compared."""
+    """Returns all objects in a comparable form."""
     return {
         (SCHEMA[kind].label, item.id): item.SerializeToString(deterministic=True)
         for kind in KINDS
@@ -83,16 +83,16 @@ def contents(reader: State | PendingState) -> dict[tuple[str, str], bytes]:
 
 
 def no_engine(_machine: StateMachine) -> ConsensusEngine:
-    """For stores that only apply."""
+    """Stands in for the engine of a store that only applies entries."""
     return None  # type: ignore[return-value]  # nothing is proposed
 
 
 @settings(max_examples=300, deadline=None)
 @given(st.lists(st.lists(st.lists(steps(), max_size=5), min_size=1, max_size=4), max_size=5))
 def test_leader_and_replica_agree(entries: Sequence[Plan]) -> None:
-    """Whatever transactions are run, leader, replica and restored snapshot hold the same and indexes agree with a scan.
+    """After any transactions, the leader, a replica and a restored snapshot are identical and correctly indexed.
 
-    A refused transaction leaves no trace, and what the leader's transactions saw is what applying the entries gives.
+    A rejected transaction leaves no trace, and the leader's pending state matches the applied entries.
     """
     leader, follower = Store(no_engine, verify=True), Store(no_engine, verify=True)
     for index, entry in enumerate(entries, start=2):
@@ -129,14 +129,14 @@ def test_leader_and_replica_agree(entries: Sequence[Plan]) -> None:
 
 
 def versionless(data: bytes, key: tuple[str, str]) -> bytes:
-    """An object without its version, which is not known before it is in the log."""
+    """Returns an object without its version, which is unknown until it is committed."""
     item = (Task if key[0] == "task" else Service).FromString(data)
     item.meta.version_index = 0
     return item.SerializeToString(deterministic=True)
 
 
-def test_a_refused_transaction_in_an_entry_leaves_its_neighbours(bench: StoreBench) -> None:
-    """Of an entry's transactions the refused one changes nothing, on any replica, and the others are applied."""
+def test_rejected_transaction_does_not_affect_its_entry(bench: StoreBench) -> None:
+    """A rejected transaction changes nothing on any replica, and the rest of its entry is applied."""
     store = Store(no_engine, verify=True)
 
     def encoded(*functions: object) -> bytes:
@@ -159,7 +159,7 @@ def test_a_refused_transaction_in_an_entry_leaves_its_neighbours(bench: StoreBen
 @settings(max_examples=20, deadline=None, suppress_health_check=[HealthCheck.function_scoped_fixture])
 @given(st.integers(0, 200))
 def test_a_damaged_snapshot_is_refused(cut: int) -> None:
-    """A snapshot that ends early, goes on after its end, or is of a newer version is refused."""
+    """A snapshot is rejected if it is truncated, has trailing data, or comes from a newer version."""
     state = State()
     for number in range(5):
         state.put(task(f"t{number}", "s1", number))
@@ -179,7 +179,7 @@ def test_a_damaged_snapshot_is_refused(cut: int) -> None:
 
 
 def test_a_store_survives_snapshots_and_restarts(bench: StoreBench) -> None:
-    """Through many snapshots and restarts the store holds what was written, under the same versions."""
+    """Objects and their versions survive repeated snapshots and restarts."""
     options = EngineOptions(snapshot_every_entries=20, keep_entries=5)
     before: dict[tuple[str, str], bytes] = {}
 

@@ -1,4 +1,4 @@
-"""Managers replaced under load, and a cluster that goes on with the one that is left."""
+"""Replacing managers under load, and recovering a cluster from one survivor."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.timeout(120)]
 
 
 class Writer:
-    """Writes until it is done, through managers that stay, and remembers what became of it."""
+    """A client that writes continuously through the remaining managers and records the outcomes."""
 
     def __init__(self, cluster: ManagerCluster) -> None:
         self._cluster = cluster
@@ -44,7 +44,7 @@ class Writer:
 
 
 def test_every_manager_is_replaced_under_load_and_no_write_fails(tmp_path: Path) -> None:
-    """Each of three managers, the leader too, is replaced by a new one while writes go on: none fails, none is lost."""
+    """All three managers, including the leader, are replaced without a failed or lost write."""
 
     async def scenario() -> None:
         async with managers(tmp_path, 3) as cluster:
@@ -56,7 +56,7 @@ def test_every_manager_is_replaced_under_load_and_no_write_fails(tmp_path: Path)
                 await until(partial(_votes, stays, new), f"{new.name} votes")
                 writer.leaving.add(old.name)
                 await stays.set_role(old.node_id, NodeRole.NODE_ROLE_WORKER)
-                assert await old.ended() == 5
+                assert await old.wait_for_exit() == 5
             writer.is_done = True
             await writing
             assert not writer.failed, writer.failed[:3]
@@ -76,8 +76,8 @@ async def _votes(requested: ManagerNode, node: ManagerNode) -> bool:
     return any(member.node_id == node.node_id and not member.learner for member in members)
 
 
-def test_the_one_that_is_left_goes_on_alone_when_told_to(tmp_path: Path) -> None:
-    """After the loss of two of three managers the third, told to, leads alone with all it has; the lost stay out."""
+def test_survivor_recovers_the_cluster(tmp_path: Path) -> None:
+    """The last of three managers recovers the cluster with its state, and the lost managers stay excluded."""
 
     async def scenario() -> None:
         async with managers(tmp_path, 3) as cluster:
@@ -90,9 +90,9 @@ def test_the_one_that_is_left_goes_on_alone_when_told_to(tmp_path: Path) -> None
             await left.write("after")
             assert await left.names() == {"kept", "after"}
             assert [member.node_id for member in (await left.info()).members] == [left.node_id]
-            # Two that come back together are a quorum of what was: they must not go on as a second cluster unnoticed.
+            # The two old managers form a quorum of the old cluster. They must not silently run as a second one.
             await lost[0].start()
-            assert await lost[0].ended() == 5
+            assert await lost[0].wait_for_exit() == 5
             await cluster.join(left)
             await cluster.voters(2)
 

@@ -1,4 +1,4 @@
-"""The cluster's logins for registries reach the nodes that need them, and nobody else."""
+"""Registry credentials reach only the nodes that need them."""
 
 from __future__ import annotations
 
@@ -53,8 +53,8 @@ def secrets_of(state: State, node_id: str) -> set[str]:
     return {change.assignment.secret.id for change in node.changes() if change.assignment.HasField("secret")}
 
 
-def test_a_node_gets_the_login_of_the_registry_that_its_task_needs(state: State) -> None:
-    """A stack's own login counts before the cluster's; a task that has ended needs none."""
+def test_node_gets_credentials_for_its_tasks(state: State) -> None:
+    """A stack's credentials take precedence over the cluster's. A finished task needs none."""
     state.put(task("1", f"{HOST}/web:1", "a"))
     state.put(task("2", f"{HOST}/web:1", "b", stack="other"))
     state.put(task("3", "web:1", "c"))
@@ -65,8 +65,8 @@ def test_a_node_gets_the_login_of_the_registry_that_its_task_needs(state: State)
     assert [secrets_of(state, node_id) for node_id in "abcde"] == [{"shops"}, {"cluster"}, {"hub"}, set(), set()]
 
 
-def test_a_stack_that_brings_a_login_is_looked_up_with_it(state: State) -> None:
-    """Before it is stored, as its images are looked up first."""
+def test_deploy_uses_its_own_credentials(state: State) -> None:
+    """A deploy resolves images with its credentials before they are stored."""
     pending_secrets = [login("new", HOST, "shop", user="cat").spec]
     found = [
         credentials_for(state, f"{HOST}/web", stack="shop", pending_secrets=pending_secrets),
@@ -77,16 +77,16 @@ def test_a_stack_that_brings_a_login_is_looked_up_with_it(state: State) -> None:
     assert [item and item.username for item in found] == ["cat", "bob", "ann", None]
 
 
-def test_a_login_is_never_shown_and_never_mounted() -> None:
-    """The control API hides its data, and a service that names it as a secret is refused."""
+def test_credentials_are_never_shown_or_mounted() -> None:
+    """The control API hides credentials, and rejects a service that mounts them."""
     secret = login("cluster", HOST)
     assert b"pw" not in redacted(secret).SerializeToString()
     with pytest.raises(InvalidArgument, match="no task can read"):
         check_mountable(secret, "cannot deploy")
 
 
-def test_what_is_no_login_is_refused() -> None:
-    """A secret that says it is one has its name and its form."""
+def test_malformed_credentials_are_rejected() -> None:
+    """A credentials secret must have the right name and format."""
     good = login("x", HOST).spec
     assert not list(validation.secret(good))
     assert not list(validation.secret(login("x", HOST, "shop").spec))
@@ -98,7 +98,7 @@ def test_what_is_no_login_is_refused() -> None:
 
 
 def test_names() -> None:
-    """Of registries as images have them, and of secrets within their bounds."""
+    """Registry names are derived from images, and secret names stay within the length limit."""
     assert [registry_of(image) for image in ("web", "team/web:1", "index.docker.io/x", "localhost/x", "r:1/x@y")] == [
         "docker.io", "docker.io", "docker.io", "localhost", "r:1",
     ]  # fmt: skip

@@ -5,8 +5,8 @@ from __future__ import annotations
 from orch_manager.dispatcher.draining import DrainTracker
 
 
-def test_a_task_may_be_stopped_when_the_last_node_has_confirmed() -> None:
-    """Its own node hears of it once, whatever else the others confirm."""
+def test_task_may_stop_after_last_confirmation() -> None:
+    """The task's node is notified exactly once, regardless of later confirmations."""
     drains = DrainTracker()
     assert not drains.start("t", "a", ["a", "b"])
     assert drains.mark_sent("a", 4)
@@ -19,13 +19,13 @@ def test_a_task_may_be_stopped_when_the_last_node_has_confirmed() -> None:
     assert drains.confirmed("b", 11) == {}
 
 
-def test_a_task_that_no_node_balances_may_be_stopped_at_once() -> None:
-    """There is nobody to wait for."""
+def test_unbalanced_task_may_stop_immediately() -> None:
+    """A task that is in no load balancer needs no confirmation."""
     assert DrainTracker().start("t", "a", [])
 
 
-def test_nobody_answers_for_a_node_that_was_lost() -> None:
-    """A task that waits for it is never declared free; others are."""
+def test_lost_node_never_confirms() -> None:
+    """Tasks that wait for a lost node are never reported as drained. Other tasks are unaffected."""
     drains = DrainTracker()
     drains.start("t", "a", ["a", "b"])
     drains.mark_sent("a", 1)

@@ -1,4 +1,4 @@
-"""Who gets the cluster's logins for the base images of builds."""
+"""Access to the cluster's registry credentials during builds."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ HOST = "registry.example"
 
 @pytest.fixture
 def state() -> State:
-    """A manager, a worker, and a login."""
+    """Returns a state with a manager, a worker and registry credentials."""
     created = State()
     created.put(Node(id="boss", role=NodeRole.NODE_ROLE_MANAGER))
     created.put(Node(id="hand", role=NodeRole.NODE_ROLE_WORKER))
@@ -35,7 +35,7 @@ def state() -> State:
     return created
 
 
-def asked(state: State, grants: NodeGrants, node_id: str, *, by: str = "", image: str = "base:1") -> str:
+def query(state: State, grants: NodeGrants, node_id: str, *, by: str = "", image: str = "base:1") -> str:
     def ask() -> str:
         calling_as(Caller(CallerKind.WORKER, by or node_id, "cluster1"))
         return build_credentials(
@@ -45,18 +45,18 @@ def asked(state: State, grants: NodeGrants, node_id: str, *, by: str = "", image
     return contextvars.copy_context().run(ask)
 
 
-def test_a_worker_gets_a_login_while_it_builds_for_somebody(state: State) -> None:
-    """Not before, not after, and not for another errand; a manager's own node always does."""
+def test_worker_gets_credentials_only_during_build(state: State) -> None:
+    """A worker gets credentials only while it has a build grant. A manager node always gets them."""
     grants = NodeGrants()
-    assert asked(state, grants, "boss") == "ann"
+    assert query(state, grants, "boss") == "ann"
     with (
         grants.granted("hand", RelayCall(image_fetch=ImageFetchCall(image_id="sha256:1"))),
         pytest.raises(PermissionDenied, match="no manager has requested"),
     ):
-        asked(state, grants, "hand")
+        query(state, grants, "hand")
     with grants.granted("hand", RelayCall(image_build=ImageBuildCall())):
-        assert asked(state, grants, "hand") == "ann"
+        assert query(state, grants, "hand") == "ann"
         with pytest.raises(PermissionDenied):
-            asked(state, grants, "hand", by="other")
+            query(state, grants, "hand", by="other")
     with pytest.raises(PermissionDenied):
-        asked(state, grants, "hand")
+        query(state, grants, "hand")

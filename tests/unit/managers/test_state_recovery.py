@@ -1,4 +1,4 @@
-"""Backup and restore, autolock, rejoining: what becomes of a manager's state."""
+"""Backup, restore, autolock and rejoining with real manager processes."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from orch_raft.errors import StateLocked
 from orch_raft.storage import check_unlock_key, is_locked
 from orch_rpc.backups import read_backup, write_part
 from orch_rpc.errors import InvalidArgument, rpc_errors
-from unit.managers.manager_cluster import CLUSTER_ID, ManagerNode, managers, told, until
+from unit.managers.manager_cluster import CLUSTER_ID, ManagerNode, managers, raises_with, until
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(90)]
 
@@ -34,14 +34,14 @@ async def make_backup(node: ManagerNode, file: Path) -> None:
 
 
 def restore(node: ManagerNode, backup: Path) -> subprocess.CompletedProcess[str]:
-    arguments = ["--backup", backup, "--state-dir", node.folder / "state", "--identity-dir", node.folder]
+    arguments = ["--backup", backup, "--state-dir", node.directory / "state", "--identity-dir", node.directory]
     arguments += ["--advertise-address", str(node.address)]
     command = [sys.executable, "-m", "orch_manager.restore", *map(str, arguments)]
     return subprocess.run(command, capture_output=True, text=True, timeout=30, check=False)
 
 
-def test_a_backup_becomes_a_cluster_of_one_again(tmp_path: Path) -> None:
-    """A fresh node restored from any manager's backup has the state, the authority and the ids; others can join it."""
+def test_restore_creates_single_manager_cluster(tmp_path: Path) -> None:
+    """A backup from any manager restores the state, CA and IDs, and other managers can join afterwards."""
 
     async def scenario() -> None:
         backup = tmp_path / "backup"
@@ -73,8 +73,8 @@ def test_a_backup_becomes_a_cluster_of_one_again(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("damage", ["cut", "flipped", "foreign"])
-def test_a_damaged_backup_is_refused_and_nothing_is_made(tmp_path: Path, damage: str) -> None:
-    """A backup that is cut, altered or no backup at all is refused by name, before anything is written."""
+def test_damaged_backup_writes_nothing(tmp_path: Path, damage: str) -> None:
+    """A truncated, altered or unrelated file is rejected before anything is written."""
 
     async def scenario() -> None:
         backup = tmp_path / "backup"
@@ -88,13 +88,13 @@ def test_a_damaged_backup_is_refused_and_nothing_is_made(tmp_path: Path, damage:
         else:
             data[:] = b"something else"
         backup.write_bytes(data)
-        with told(InvalidArgument, "cannot use the backup"):
+        with raises_with(InvalidArgument, "cannot use the backup"):
             read_backup(BytesIO(bytes(data)))
         new = ManagerNode(tmp_path, "fresh")
         done = restore(new, backup)
         assert done.returncode == 1
         assert "cannot use the backup" in done.stderr
-        assert not (new.folder / "state").exists()
+        assert not (new.directory / "state").exists()
 
     asyncio.run(scenario())
 
@@ -106,8 +106,8 @@ async def unlock_key(node: ManagerNode, action: UnlockKeyAction.ValueType) -> st
     return response.unlock_key
 
 
-def test_a_locked_manager_starts_with_its_key_alone(tmp_path: Path) -> None:
-    """Once locked, a manager that starts ends with status 4 unless it is given the key; a rotated one is another."""
+def test_locked_manager_needs_its_key(tmp_path: Path) -> None:
+    """A locked manager exits with status 4 unless it gets the current unlock key."""
 
     async def scenario() -> None:
         async with managers(tmp_path, 3) as cluster:
@@ -124,14 +124,14 @@ def test_a_locked_manager_starts_with_its_key_alone(tmp_path: Path) -> None:
             for key in ("", first):
                 await node.stop(signal.SIGKILL)
                 if key:
-                    (node.folder / "unlock.key").write_text(key)
+                    (node.directory / "unlock.key").write_text(key)
                 with pytest.raises(AssertionError, match="ended at its start"):
                     await node.start()
-                assert await node.ended() == 4
-                assert not (node.folder / "unlock.key").exists()
-            (node.folder / "unlock.key").write_text(second)
+                assert await node.wait_for_exit() == 4
+                assert not (node.directory / "unlock.key").exists()
+            (node.directory / "unlock.key").write_text(second)
             await node.start()
-            assert not (node.folder / "unlock.key").exists()
+            assert not (node.directory / "unlock.key").exists()
             await until(lambda: _has(node, {"kept"}), "the unlocked manager follows")
             assert not await unlock_key(node, UnlockKeyAction.UNLOCK_KEY_ACTION_DISABLE)
             await until(lambda: _none_sealed(cluster.nodes), "all have unsealed their keys")
@@ -145,9 +145,9 @@ def test_a_locked_manager_starts_with_its_key_alone(tmp_path: Path) -> None:
 async def _all_sealed(nodes: list[ManagerNode], key: str) -> bool:
     try:
         for node in nodes:
-            if not is_locked(node.folder / "state"):
+            if not is_locked(node.directory / "state"):
                 return False
-            check_unlock_key(node.folder / "state", parse_key(key))
+            check_unlock_key(node.directory / "state", parse_key(key))
     except StateLocked:
         return False
     return True
@@ -158,7 +158,7 @@ async def _data_keys_changed(nodes: list[ManagerNode]) -> bool:
 
 
 async def _none_sealed(nodes: list[ManagerNode]) -> bool:
-    return not any(is_locked(node.folder / "state") for node in nodes)
+    return not any(is_locked(node.directory / "state") for node in nodes)
 
 
 async def _has(node: ManagerNode, names: set[str]) -> bool:
@@ -166,7 +166,7 @@ async def _has(node: ManagerNode, names: set[str]) -> bool:
 
 
 def test_a_manager_that_lost_its_disk_joins_under_another_id(tmp_path: Path) -> None:
-    """A manager whose state is gone comes back with a new member id; the old member is removed, the node stays."""
+    """A manager that lost its state rejoins as the same node with a new member ID, replacing its old member."""
 
     async def scenario() -> None:
         async with managers(tmp_path, 3) as cluster:
@@ -174,7 +174,7 @@ def test_a_manager_that_lost_its_disk_joins_under_another_id(tmp_path: Path) -> 
             lost = cluster.nodes[2]
             before = {member.node_id: member.raft_id for member in (await lost.info()).members}
             await lost.stop(signal.SIGKILL)
-            shutil.rmtree(lost.folder / "state")
+            shutil.rmtree(lost.directory / "state")
             await lost.start()
             await cluster.voters(3)
             await until(lambda: _has(lost, {"kept"}), "it has everything again")
@@ -185,8 +185,8 @@ def test_a_manager_that_lost_its_disk_joins_under_another_id(tmp_path: Path) -> 
     asyncio.run(scenario())
 
 
-def test_a_node_that_is_wanted_as_a_worker_is_not_admitted(tmp_path: Path) -> None:
-    """A manager's certificate alone does not make a member: the node must be wanted as a manager."""
+def test_demoted_node_cannot_join_raft(tmp_path: Path) -> None:
+    """A manager certificate is not enough to join. The node's desired role must also be manager."""
 
     async def scenario() -> None:
         async with managers(tmp_path, 1) as cluster:
@@ -194,10 +194,10 @@ def test_a_node_that_is_wanted_as_a_worker_is_not_admitted(tmp_path: Path) -> No
             await cluster.nodes[0].set_role(joiner.node_id, NodeRole.NODE_ROLE_WORKER)
             await joiner.start()
 
-            async def told_why() -> bool:
+            async def logged_reason() -> bool:
                 return "its desired role is not manager" in joiner.log
 
-            await until(told_why, "it is told why")
+            await until(logged_reason, "it is told why")
             assert len((await cluster.nodes[0].info()).members) == 1
             await cluster.nodes[0].set_role(joiner.node_id, NodeRole.NODE_ROLE_MANAGER)
             await cluster.voters(2)
