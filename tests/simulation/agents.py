@@ -60,9 +60,9 @@ class _Local:
 class SimulatedAgent:
     """One node's agent. Its tasks keep running while it is disconnected."""
 
-    def __init__(self, node_id: str, rng: random.Random, handler: Behaviour, *, memory_bytes: int) -> None:
+    def __init__(self, node_id: str, rng: random.Random, behaviour: Behaviour, *, memory_bytes: int) -> None:
         self.node_id = node_id
-        self.behaviour = handler
+        self.behaviour = behaviour
         self.description = NodeDescription(
             hostname=node_id,
             platform=Platform(os="linux", architecture="amd64"),

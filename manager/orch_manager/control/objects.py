@@ -166,7 +166,7 @@ class ObjectApi:
             self._calls,
             {source.image: source.pull_policy for source in all_images(container)},
             what=what,
-            kept=pins_of(resolved.task),
+            existing=pins_of(resolved.task),
             credentials_for=lambda image: credentials_for(self._store, image),
         )
         apply_pins(facts.pins, resolved.task)

@@ -44,10 +44,8 @@ def check_policies(
     policies = [Policy.of_node(node, rules) for node in reader.all(Node)]
     refused = [policy.first_refused(requested) for policy in policies]
     if refused and all(refused):
-        denied_everywhere = [
-            privilege for privilege in requested if not any(policy.allows(privilege) for policy in policies)
-        ]
-        names = denied_everywhere or [refused[0]]
+        denied = [privilege for privilege in requested if not any(policy.allows(privilege) for policy in policies)]
+        names = denied or [refused[0]]
         causes = "".join(
             f" (to mount volume {mount.source} of type {file_system.type})"
             for mount in spec.task.container.mounts

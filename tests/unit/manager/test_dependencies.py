@@ -153,10 +153,10 @@ def test_previous_version_applies_while_waiting() -> None:
     waiting, _ = with_new_spec(current, changed, 1)
     assert waiting.waits_for
     assert slots.effective_version(waiting) == (current.spec, current.spec_version)
-    arbitrary_tasks = [task(1, task_states.RUNNING), task(2, task_states.FAILED)]
+    initial_tasks = [task(1, task_states.RUNNING), task(2, task_states.FAILED)]
     created = [
         action
-        for action in slots.decide(ServiceContext(waiting, arbitrary_tasks, {}, 0)).actions
+        for action in slots.decide(ServiceContext(waiting, initial_tasks, {}, 0)).actions
         if isinstance(action, Create)
     ]
     assert [(item.slot, item.desired_state) for item in created] == [(2, task_states.READY)]

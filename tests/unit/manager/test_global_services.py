@@ -61,10 +61,10 @@ def shut_down(decisions: Decisions) -> list[tuple[str, str]]:
     return [(action.task.id, action.reason) for action in decisions.actions if isinstance(action, SetDesired)]
 
 
-def apply_decisions(desired: Service, arbitrary_tasks: list[Task], where: dict[str, Node], now_ms: int) -> list[Task]:
+def apply_decisions(desired: Service, initial_tasks: list[Task], where: dict[str, Node], now_ms: int) -> list[Task]:
     """Applies one round of decisions. Reachable nodes reach the desired state immediately."""
-    current = {item.id: item for item in arbitrary_tasks}
-    for action in slots.decide(ServiceContext(desired, arbitrary_tasks, where, now_ms)).actions:
+    current = {item.id: item for item in initial_tasks}
+    for action in slots.decide(ServiceContext(desired, initial_tasks, where, now_ms)).actions:
         if isinstance(action, SetDesired):
             assert action.desired_state > current[action.task.id].desired_state, "desired state only grows"
             current[action.task.id].desired_state = action.desired_state
@@ -98,7 +98,7 @@ _SOUP = st.lists(
 
 @settings(deadline=None, max_examples=300)
 @given(_SOUP)
-def test_converges_to_one_task_per_node(soup: list[tuple[str, int, int, int]]) -> None:
+def test_converges_to_one_task_per_node(initial_tasks: list[tuple[str, int, int, int]]) -> None:
     """Any set of tasks converges to one running task per eligible node."""
     where = cluster(
         node("a"),
@@ -110,7 +110,7 @@ def test_converges_to_one_task_per_node(soup: list[tuple[str, int, int, int]]) -
     requested = service()
     current = [
         task(f"t{number}", node_id, state=state, desired=desired, version=version)
-        for number, (node_id, state, desired, version) in enumerate(soup)
+        for number, (node_id, state, desired, version) in enumerate(initial_tasks)
     ]
     for round_number in range(6):
         current = apply_decisions(requested, current, where, NOW_MS + round_number * 120_000)
@@ -166,8 +166,8 @@ def test_update_skips_paused_nodes() -> None:
     desired = service(version=2)
     desired.update_status.state = UpdateState.UPDATE_STATE_UPDATING
     desired.update_status.started_at_unix_ms = NOW_MS - 1000
-    arbitrary_tasks = [task(name, name) for name in where]
-    decisions, change = rolling_update.decide(ServiceContext(desired, arbitrary_tasks, where, NOW_MS))
+    initial_tasks = [task(name, name) for name in where]
+    decisions, change = rolling_update.decide(ServiceContext(desired, initial_tasks, where, NOW_MS))
     assert change is None
     assert created(decisions) == [("a", task_states.READY)]
     new = [task("a2", "a", version=2), task("b2", "b", version=2), task("c", "c")]
@@ -200,15 +200,15 @@ def test_exhausted_slot_stays_exhausted() -> None:
     desired = service()
     policy = desired.spec.task.restart
     policy.max_attempts, policy.window_ms = 2, 60_000
-    arbitrary_tasks = []
+    initial_tasks = []
     for number in range(3):
         failed = task(f"t{number}", "a", state=task_states.FAILED, desired=task_states.SHUTDOWN)
         failed.meta.created_at_unix_ms = NOW_MS - 30_000 + number * 6000
         failed.status.timestamp_unix_ms = failed.meta.created_at_unix_ms + 1000
         failed.restart_count = number
-        arbitrary_tasks.append(failed)
+        initial_tasks.append(failed)
     for later_ms in (0, 600_000):
-        assert not slots.decide(ServiceContext(desired, arbitrary_tasks, cluster(node("a")), NOW_MS + later_ms)).actions
+        assert not slots.decide(ServiceContext(desired, initial_tasks, cluster(node("a")), NOW_MS + later_ms)).actions
 
 
 def test_update_waits_for_disconnected_node() -> None:

@@ -44,10 +44,10 @@ def task(name: str, slot: int, *, state: int = 512, desired: int = 512, node_id:
     return created
 
 
-def apply_decisions(desired: Service, arbitrary_tasks: list[Task], where: dict[str, Node], now_ms: int) -> list[Task]:
+def apply_decisions(desired: Service, initial_tasks: list[Task], where: dict[str, Node], now_ms: int) -> list[Task]:
     """Applies one round of decisions. Every task reaches its desired state immediately."""
-    decisions = slots.decide(ServiceContext(desired, arbitrary_tasks, where, now_ms))
-    current = {item.id: item for item in arbitrary_tasks}
+    decisions = slots.decide(ServiceContext(desired, initial_tasks, where, now_ms))
+    current = {item.id: item for item in initial_tasks}
     for action in decisions.actions:
         if isinstance(action, SetDesired):
             assert action.desired_state > current[action.task.id].desired_state, "desired state only grows"
@@ -82,12 +82,12 @@ _SOUP = st.lists(
 
 @settings(deadline=None, max_examples=300)
 @given(_SOUP, st.integers(0, 6))
-def test_converges_to_replica_count(soup: list[tuple[int, int, int, str, int]], replicas: int) -> None:
+def test_converges_to_replica_count(initial_tasks: list[tuple[int, int, int, str, int]], replicas: int) -> None:
     """Any set of tasks converges to one running task per desired slot."""
     requested = service(replicas)
     current = [
         task(f"t{number}", slot, state=state, desired=desired, node_id=node_id, version=version)
-        for number, (slot, state, desired, node_id, version) in enumerate(soup)
+        for number, (slot, state, desired, node_id, version) in enumerate(initial_tasks)
     ]
     for round_number in range(6):
         current = apply_decisions(requested, current, nodes(), NOW_MS + round_number * 120_000)
@@ -108,13 +108,13 @@ def test_scale_down_order() -> None:
     """Scaling down removes pending tasks first, then tasks on the most crowded node."""
     where = nodes()
     where["other"] = where["up"]
-    arbitrary_tasks = [
+    initial_tasks = [
         task("a", 1),
         task("b", 2, node_id="other"),
         task("c", 3),
         task("waits", 4, state=64, node_id=""),
     ]
-    actions = slots.decide(ServiceContext(service(2), arbitrary_tasks, where, NOW_MS)).actions
+    actions = slots.decide(ServiceContext(service(2), initial_tasks, where, NOW_MS)).actions
     assert [(action.task.id, action.desired_state) for action in actions if isinstance(action, SetDesired)] == [
         ("c", task_states.REMOVE),
         ("waits", task_states.REMOVE),
@@ -124,17 +124,17 @@ def test_scale_down_order() -> None:
 def test_replacement_honours_restart_delay() -> None:
     """A replacement starts immediately without a delay, and otherwise waits in READY."""
     desired = service(1)
-    arbitrary_tasks = [task("a", 1, state=704)]
+    initial_tasks = [task("a", 1, state=704)]
     create = next(
         a
-        for a in slots.decide(ServiceContext(desired, arbitrary_tasks, nodes(), NOW_MS)).actions
+        for a in slots.decide(ServiceContext(desired, initial_tasks, nodes(), NOW_MS)).actions
         if isinstance(a, Create)
     )
     assert create.desired_state == task_states.RUNNING
     desired.spec.task.restart.ClearField("delay_ms")
     create = next(
         a
-        for a in slots.decide(ServiceContext(desired, arbitrary_tasks, nodes(), NOW_MS)).actions
+        for a in slots.decide(ServiceContext(desired, initial_tasks, nodes(), NOW_MS)).actions
         if isinstance(a, Create)
     )
     assert (create.desired_state, create.not_before_ms) == (task_states.READY, NOW_MS + defaults.RESTART_DELAY_MS)

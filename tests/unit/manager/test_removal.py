@@ -20,16 +20,16 @@ def test_network_is_deleted_after_last_task() -> None:
     removal = RemovalLoop()
     removal.reset(state)
 
-    def is_available() -> bool:
+    def exists() -> bool:
         transaction = Transaction(PendingState(state), 1_000)
         removal.step(transaction)
         return transaction.get(Network, "old") is not None
 
-    assert is_available()
+    assert exists()
     assert not removal.has_work()
     ended = Task()
     ended.CopyFrom(task)
     ended.status.state = task_states.COMPLETE
     state.put(ended)
     removal.observe(Task, "t1", task, ended)
-    assert not is_available()
+    assert not exists()

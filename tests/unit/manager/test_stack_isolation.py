@@ -87,28 +87,28 @@ def test_a_reader_cannot_guess_secrets_or_probe_ports(tmp_path: Path) -> None:
 
     async def scenario(manager: ManagerProcess) -> None:
         async with attached(manager) as agent:
-            stub, corrected, outdated = agent.control, with_password("hunter2"), with_password("hunter3")
-            for request in (corrected, outdated):
+            stub, right, wrong = agent.control, with_password("hunter2"), with_password("hunter3")
+            for request in (right, wrong):
                 request.spec.services[0].mode.replicated.replicas = 0
             cluster = (await stub.ClusterInfo(control.ClusterInfoRequest())).cluster
             cluster.spec.policy.allow.append("network-volumes")
             allowing = control.Spec(cluster=cluster.spec)
             await stub.Update(control.UpdateRequest(kind=types.OBJECT_KIND_CLUSTER, id=cluster.id, spec=allowing))
-            await stub.ApplyStack(corrected)
-            assert (await stub.PlanStack(corrected)).changes != (await stub.PlanStack(outdated)).changes
-            plan = await stub.PlanStack(outdated, metadata=READER)
-            assert plan == await stub.PlanStack(corrected, metadata=READER)
+            await stub.ApplyStack(right)
+            assert (await stub.PlanStack(right)).changes != (await stub.PlanStack(wrong)).changes
+            plan = await stub.PlanStack(wrong, metadata=READER)
+            assert plan == await stub.PlanStack(right, metadata=READER)
             assert {change.change for change in plan.changes} == {control.CHANGE_KIND_NONE}
-            await stub.ApplyStack(outdated)
+            await stub.ApplyStack(wrong)
             for kind in types.ObjectKind.values()[1:]:
                 view = str(await stub.List(control.ListRequest(kind=kind), metadata=READER))
                 assert "hunter" not in view
                 assert hashlib.sha256(b"hunter2").hexdigest()[:8] not in view
             assert "ports_try" in agent.call_kinds
             agent.call_kinds.clear()
-            corrected.spec.services[0].endpoint.ports[0].published_port = 22
-            corrected.spec.services[0].task.container.image = "absent.invalid:22/image"
-            await stub.PlanStack(corrected, metadata=READER)
+            right.spec.services[0].endpoint.ports[0].published_port = 22
+            right.spec.services[0].task.container.image = "absent.invalid:22/image"
+            await stub.PlanStack(right, metadata=READER)
             assert agent.call_kinds == {"image_inspect"}
 
     with_manager(tmp_path, scenario)

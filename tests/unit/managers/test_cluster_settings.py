@@ -39,16 +39,16 @@ def test_cluster_settings_are_validated(tmp_path: Path) -> None:
             assert (await update(node, spec)).spec == spec
             assert (await node.info()).cluster.spec == spec
 
-            outdated = ClusterSpec()
-            outdated.CopyFrom(spec)
-            outdated.ca.node_certificate_lifetime_ms = 60_000
-            outdated.dispatcher.heartbeat_period_ms = 1
+            wrong = ClusterSpec()
+            wrong.CopyFrom(spec)
+            wrong.ca.node_certificate_lifetime_ms = 60_000
+            wrong.dispatcher.heartbeat_period_ms = 1
             with raises_with(InvalidArgument, "must be between an hour", "heartbeat period must be between 0.5 s"):
-                await update(node, outdated)
-            outdated.CopyFrom(spec)
-            outdated.autolock = True
+                await update(node, wrong)
+            wrong.CopyFrom(spec)
+            wrong.autolock = True
             with raises_with(InvalidArgument, "can change this way", "orch cluster lock"):
-                await update(node, outdated)
+                await update(node, wrong)
             assert (await node.info()).cluster.spec == spec
 
     asyncio.run(scenario())

@@ -76,7 +76,7 @@ async def resolve_images(
     policies: Mapping[str, str],
     *,
     what: str,
-    kept: Mapping[str, Pin],
+    existing: Mapping[str, Pin],
     running: Mapping[str, Pin] | None = None,
     offline: bool = False,
     credentials_for: Callable[[str], RegistryLogin | None] = lambda _image: None,
@@ -87,7 +87,7 @@ async def resolve_images(
         calls: sends requests to nodes.
         policies: the pull_policy of each reference. `always` tries the registry first, and `never` skips it.
         what: the first part of error messages.
-        kept: existing pins that need no lookup.
+        existing: existing pins that need no lookup.
         running: fallback pins, used with a warning if a registry does not respond.
         offline: skip registries. Their images keep their running pin or get a placeholder.
         credentials_for: returns the cluster's credentials for an image's registry.
@@ -96,8 +96,8 @@ async def resolve_images(
         FailedPrecondition: an image was not found on any node or in its registry.
         Unavailable: no node is ready.
     """
-    facts = ResolvedImages(pins=dict(kept))
-    desired = sorted(policies.keys() - kept.keys())
+    facts = ResolvedImages(pins=dict(existing))
+    desired = sorted(policies.keys() - existing.keys())
     if not desired:
         return facts
     started_s = asyncio.get_running_loop().time()

@@ -175,7 +175,7 @@ class StackApi:
             self._calls,
             images,
             what=what,
-            kept=retained,
+            existing=retained,
             running=running,
             offline=read_only,
             credentials_for=lambda image: credentials_for(
