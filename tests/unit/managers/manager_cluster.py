@@ -92,7 +92,7 @@ class ManagerNode:
         self._starts += 1
         with (self.directory / f"log{self._starts}").open("w") as log:
             self.process = await asyncio.create_subprocess_exec(
-                sys.executable, "-m", "orch_manager", *map(str, arguments), *map(str, (*self.startup_args, *extra_args)),
+                sys.executable, "-m", "orch_manager", *map(str, (*arguments, *self.startup_args, *extra_args)),
                 stderr=log,
             )  # fmt: skip
         deadline = time.monotonic() + WAIT_S
