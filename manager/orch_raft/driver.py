@@ -374,4 +374,5 @@ class ReplicatedEngine:
         if refused.reason is RefusalReason.NOT_LEADER:
             leader_id = self._loop.leader_id if self._loop is not None else None
             return NotLeader(leader_id, self._member_id)
-        return MembershipError(f"cannot {what}: {refused}; nothing was changed")
+        is_transient = refused.reason in (RefusalReason.CHANGE_IN_FLIGHT, RefusalReason.TERM_NOT_COMMITTED)
+        return MembershipError(f"cannot {what}: {refused}; nothing was changed", is_transient=is_transient)

@@ -82,6 +82,11 @@ class ReadUnconfirmed(ProposalError):
 class MembershipError(RaftError):
     """A membership change or leadership transfer was refused."""
 
+    def __init__(self, message: str, *, is_transient: bool = False) -> None:
+        super().__init__(message)
+        #: Whether the change only has to wait for an earlier entry to commit.
+        self.is_transient = is_transient
+
 
 class SnapshotRefused(RaftError):
     """A snapshot from the leader cannot be accepted right now. The leader will retry."""

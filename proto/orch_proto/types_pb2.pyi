@@ -614,6 +614,7 @@ class TaskStatus(_message.Message):
     UNSCHEDULABLE_FIELD_NUMBER: _builtins.int
     NOTICE_FIELD_NUMBER: _builtins.int
     PAUSED_FIELD_NUMBER: _builtins.int
+    OOM_KILLS_FIELD_NUMBER: _builtins.int
     state: Global___TaskState.ValueType
     timestamp_unix_ms: _builtins.int
     """When the state was observed."""
@@ -633,6 +634,8 @@ class TaskStatus(_message.Message):
     """
     paused: _builtins.bool
     """Whether the container of a RUNNING task is paused."""
+    oom_kills: _builtins.int
+    """How many processes of a RUNNING task the kernel has killed at the memory limit since the agent started."""
     @_builtins.property
     def container(self) -> Global___ContainerStatus: ...
     @_builtins.property
@@ -658,10 +661,11 @@ class TaskStatus(_message.Message):
         unschedulable: _builtins.bool | None = ...,
         notice: _builtins.str | None = ...,
         paused: _builtins.bool = ...,
+        oom_kills: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_notice", b"_notice", "_unschedulable", b"_unschedulable", "container", b"container", "health", b"health", "limits", b"limits", "notice", b"notice", "unschedulable", b"unschedulable"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_notice", b"_notice", "_unschedulable", b"_unschedulable", "applied_by", b"applied_by", "container", b"container", "error", b"error", "health", b"health", "limits", b"limits", "message", b"message", "notice", b"notice", "paused", b"paused", "ports", b"ports", "reason", b"reason", "state", b"state", "term", b"term", "timestamp_unix_ms", b"timestamp_unix_ms", "unschedulable", b"unschedulable"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_notice", b"_notice", "_unschedulable", b"_unschedulable", "applied_by", b"applied_by", "container", b"container", "error", b"error", "health", b"health", "limits", b"limits", "message", b"message", "notice", b"notice", "oom_kills", b"oom_kills", "paused", b"paused", "ports", b"ports", "reason", b"reason", "state", b"state", "term", b"term", "timestamp_unix_ms", b"timestamp_unix_ms", "unschedulable", b"unschedulable"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__notice: _TypeAlias = _typing.Literal["notice"]  # noqa: Y015
     _WhichOneofArgType__notice: _TypeAlias = _typing.Literal["_notice", b"_notice"]  # noqa: Y015

@@ -126,6 +126,7 @@ class StatusTracker:
         """Records an OOM kill in the container. If it hit the main process, an exit event follows."""
         self._oom_count += 1
         if self.status.state == types.TASK_STATE_RUNNING:
+            self.status.oom_kills = self._oom_count
             times = "" if self._oom_count == 1 else f" ({self._oom_count} times)"
             self.set_message(f"{OOM_NOTICE}{times}", is_warning=True)
             self._log.warning("task.out_of_memory", count=self._oom_count)

@@ -33,6 +33,8 @@ def _container_action(old: TaskStatus, new: TaskStatus) -> tuple[str, str]:
     """Returns the action and reason of a status change that leaves the task's state as it is."""
     if old.paused != new.paused:
         return "paused" if new.paused else "resumed", new.notice
+    if new.oom_kills not in (0, old.oom_kills):
+        return "out of memory", new.notice
     if old.limits != new.limits and not new.limits.error:
         return "limits changed", new.notice
     if old.message != new.message:

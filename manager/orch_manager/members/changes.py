@@ -9,7 +9,6 @@ from typing import Final
 from orch_manager.members.view import is_leader, members_of
 from orch_model.support import logs
 from orch_proto import defaults
-from orch_raft.core.ready import RefusalReason
 from orch_raft.engine import ConsensusEngine, Member, MembershipAction, MembershipChange
 from orch_raft.errors import MembershipError
 
@@ -19,8 +18,6 @@ _TIMEOUT_S: Final = defaults.PROPOSAL_TIMEOUT_MS / 1000
 _RETRY_TIMEOUT_S: Final = 5.0
 _PAUSE_S: Final = 0.02
 _TRANSFER_TIMEOUT_S: Final = 2.0
-#: Refusals that are temporary.
-_TRANSIENT: Final = (RefusalReason.CHANGE_IN_FLIGHT, RefusalReason.TERM_NOT_COMMITTED)
 
 
 class MembershipChanger:
@@ -43,8 +40,7 @@ class MembershipChanger:
             try:
                 await self._engine.change_membership(MembershipChange(action, member), timeout_s=_TIMEOUT_S)
             except MembershipError as error:
-                is_transient = any(reason.value in str(error) for reason in _TRANSIENT)
-                if not is_transient or asyncio.get_running_loop().time() >= until_s:
+                if not error.is_transient or asyncio.get_running_loop().time() >= until_s:
                     raise
                 await asyncio.sleep(_PAUSE_S)
             else:
