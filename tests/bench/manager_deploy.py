@@ -54,8 +54,8 @@ async def measure(replicas: int) -> None:
             started = time.perf_counter()
             await agent.report((victim.id, 704))
             while not _replaced(agent, victim):
-                agent.told.clear()
-                await agent.told.wait()
+                agent.assignments_changed.clear()
+                await agent.assignments_changed.wait()
             healing.append((time.perf_counter() - started) * 1000)
         healing.sort()
         median_ms = healing[len(healing) // 2]

@@ -105,7 +105,7 @@ class WireAgent:
 
     def __init__(self, socket: Path) -> None:
         self.tasks: dict[str, Task] = {}
-        self.told: asyncio.Event = asyncio.Event()
+        self.assignments_changed: asyncio.Event = asyncio.Event()
         self.terms: list[int] = []
         self.acknowledged = 0
         self.call_kinds: set[str] = set()
@@ -141,7 +141,7 @@ class WireAgent:
                 work = asyncio.create_task(self._serve_relay(message.relay.relay_id))
                 self._work.add(work)
                 work.add_done_callback(self._work.discard)
-            self.told.set()
+            self.assignments_changed.set()
 
     async def _take(self, assignments: Any) -> None:
         updates = []
@@ -197,8 +197,8 @@ class WireAgent:
                 desired = [task for task in self.tasks.values() if task.desired_state == 512]
                 if len({task.slot for task in desired} if slots else desired) == running == len(desired):
                     return desired
-                self.told.clear()
-                await self.told.wait()
+                self.assignments_changed.clear()
+                await self.assignments_changed.wait()
 
     async def close(self) -> None:
         """Closes the session."""

@@ -107,7 +107,7 @@ def test_ingress_and_host_ports_conflict() -> None:
     assert book.allocate("three", [ingress], [])[1] == "port 80/tcp is published by service one"
     requested = PortConfig(target_port=80, mode=_HOST)
     first, second = (book.allocate(name, [requested, requested], [])[0] for name in ("four", "five"))
-    assert len({port.published_port for port in (*first, *second)}) == 4, "dynamic ones are nobody else's in any mode"
+    assert len({port.published_port for port in (*first, *second)}) == 4, "dynamic ports are unique across modes"
     assert book.allocate("four", [requested, requested], first)[0] == first
 
 

@@ -161,7 +161,7 @@ def test_previous_version_applies_while_waiting() -> None:
     ]
     assert [(item.slot, item.desired_state) for item in created] == [(2, task_states.READY)]
     back, _ = with_new_spec(waiting, current.spec, 2)
-    assert not back.waits_for, "what runs is what is wanted"
+    assert not back.waits_for, "the desired version is running"
 
 
 def test_a_new_version_waits_and_a_scale_does_not() -> None:

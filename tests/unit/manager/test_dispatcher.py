@@ -50,7 +50,7 @@ def running(name: str, net: str, node_id: str) -> Task:
     return task
 
 
-def told(changes: list[AssignmentChange]) -> set[tuple[int, str, str]]:
+def summarize(changes: list[AssignmentChange]) -> set[tuple[int, str, str]]:
     found = set()
     for change in changes:
         kind = change.assignment.WhichOneof("item")
@@ -66,7 +66,7 @@ def test_node_receives_only_what_it_needs() -> None:
     book = EndpointCache(state)
     node = NodeAssignments("a", state, book)
     node.mark_everything()
-    assert told(node.changes()) == {
+    assert summarize(node.changes()) == {
         (1, "task", "web-1"),
         (1, "network", "front"),
         (1, "secret", "web-key"),
@@ -79,10 +79,10 @@ def test_node_receives_only_what_it_needs() -> None:
     ended.status.state = task_states.FAILED
     state.put(ended)
     assert node.observe(Task, "web-1", old, ended)
-    assert told(node.changes()) == {(2, "network", "front"), (2, "secret", "web-key"), (2, "service", "web")}
+    assert summarize(node.changes()) == {(2, "network", "front"), (2, "secret", "web-key"), (2, "service", "web")}
     state.remove(Task, "web-1")
     assert node.observe(Task, "web-1", ended, None)
-    assert told(node.changes()) == {(2, "task", "web-1")}
+    assert summarize(node.changes()) == {(2, "task", "web-1")}
 
 
 def test_status_is_not_echoed() -> None:
@@ -97,7 +97,7 @@ def test_status_is_not_echoed() -> None:
     new.desired_state = task_states.SHUTDOWN
     state.put(new)
     assert node.observe(Task, "web-1", old, new)
-    assert told(node.changes()) == {(1, "task", "web-1")}
+    assert summarize(node.changes()) == {(1, "task", "web-1")}
 
 
 def test_published_services_are_known_everywhere() -> None:
@@ -110,7 +110,7 @@ def test_published_services_are_known_everywhere() -> None:
     book = EndpointCache(state)
     node = NodeAssignments("b", state, book)
     node.mark_everything()
-    services = {item for item in told(node.changes()) if item[1] == "service"}
+    services = {item for item in summarize(node.changes()) if item[1] == "service"}
     assert services == {(1, "service", "web"), (1, "service", "db")}
     description = book.get("web")
     assert description is not None
@@ -143,7 +143,7 @@ def test_every_node_has_the_network_of_a_published_port() -> None:
     book = EndpointCache(state)
     node = NodeAssignments("b", state, book)
     node.mark_everything()
-    assert (1, "network", "front") not in told(node.changes())
+    assert (1, "network", "front") not in summarize(node.changes())
     for mode, expected in ((PublishMode.PUBLISH_MODE_INGRESS, 1), (PublishMode.PUBLISH_MODE_HOST, 2)):
         published = Service()
         published.CopyFrom(state.get(Service, "web") or Service())
@@ -152,7 +152,7 @@ def test_every_node_has_the_network_of_a_published_port() -> None:
         state.put(published)
         book.forget("web")
         node.service_changed("web")
-        assert (expected, "network", "front") in told(node.changes())
+        assert (expected, "network", "front") in summarize(node.changes())
 
 
 def test_ingress_network_follows_tasks() -> None:
@@ -415,9 +415,9 @@ def test_rejected_replacement_is_unassigned() -> None:
     node = NodeAssignments("a", state, EndpointCache(state))
     node.mark_everything()
     node.refuse(fresh_id(1))
-    assert (2, "task", fresh_id(1)) in told(node.changes())
+    assert (2, "task", fresh_id(1)) in summarize(node.changes())
     node.refuse(fresh_id(1))
-    assert told(node.changes()) == {(2, "task", fresh_id(1))}
+    assert summarize(node.changes()) == {(2, "task", fresh_id(1))}
 
 
 def test_running_replacement_wins() -> None:

@@ -13,7 +13,7 @@ def test_task_may_stop_after_last_confirmation() -> None:
     assert not drains.mark_sent("a", 5)
     assert drains.confirmed("a", 3) == {}
     assert drains.confirmed("a", 5) == {}
-    assert drains.confirmed("b", 9) == {}, "b has not been told yet"
+    assert drains.confirmed("b", 9) == {}, "nothing was sent to b yet"
     assert drains.mark_sent("b", 10)
     assert drains.confirmed("b", 10) == {"a": ["t"]}
     assert drains.confirmed("b", 11) == {}

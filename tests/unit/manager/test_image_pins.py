@@ -49,7 +49,7 @@ def image(identifier: str, *names: str, created: int = 1) -> ImageSummary:
 
 def found(*images: ImageSummary) -> ResolvedImages:
     calls: Any = cast("NodeCallClient", Nodes(*images))
-    return asyncio.run(resolve_images(calls, {"r.example/web:1": ""}, what="cannot deploy", kept={}))
+    return asyncio.run(resolve_images(calls, {"r.example/web:1": ""}, what="cannot deploy", existing={}))
 
 
 def test_architectures_share_an_index() -> None:

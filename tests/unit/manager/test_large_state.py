@@ -48,8 +48,8 @@ def test_a_report_on_many_large_tasks_is_committed(tmp_path: Path) -> None:
             before = {task.id for task in await agent.until(16)}
             await agent.report(*((task_id, TASK_STATE_FAILED) for task_id in before))
             while before & {task.id for task in await agent.until(16)}:
-                agent.told.clear()
-                await agent.told.wait()
+                agent.assignments_changed.clear()
+                await agent.assignments_changed.wait()
             assert sum(task.ByteSize() for task in await fetch(agent.control, OBJECT_KIND_TASK)) < 120_000
 
     with_manager(tmp_path, scenario)

@@ -74,8 +74,8 @@ def test_a_failed_task_is_replaced_and_a_removed_stack_is_gone(tmp_path: Path) -
             victim = (await agent.until(2))[0]
             await agent.report((victim.id, 704))
             while victim.id in {task.id for task in await agent.until(2)}:
-                agent.told.clear()
-                await agent.told.wait()
+                agent.assignments_changed.clear()
+                await agent.assignments_changed.wait()
             watch = agent.control.Watch(control.WatchRequest(kinds=[ObjectKind.OBJECT_KIND_STACK]))
             await agent.control.RemoveStack(control.RemoveStackRequest(name="shop"))
             async for event in watch:
@@ -189,16 +189,16 @@ def test_following_logs_includes_new_tasks(tmp_path: Path) -> None:
             first = (await agent.until(1))[0].id
             options = LogsOptions(follow=True, tail_lines=1)
             following = agent.control.Logs(control.LogsRequest(targets=["shop_web"], options=options))
-            heard: list[str] = []
+            received: list[str] = []
             async for batch in following:
-                heard += [line.task_id for line in batch.lines]
-                if len(heard) == 2:
+                received += [line.task_id for line in batch.lines]
+                if len(received) == 2:
                     await agent.report((first, 704))
-                elif len(heard) == 4:
+                elif len(received) == 4:
                     await agent.control.RemoveStack(control.RemoveStackRequest(name="shop"))
-            assert heard[:2] == [first] * 2
-            assert len(heard) == 4
-            assert heard[2] == heard[3] != first
+            assert received[:2] == [first] * 2
+            assert len(received) == 4
+            assert received[2] == received[3] != first
 
     with_manager(tmp_path, scenario)
 
@@ -213,6 +213,6 @@ def test_a_second_manager_on_the_same_state_is_refused(tmp_path: Path) -> None:
         process = await asyncio.create_subprocess_exec(*command, stderr=asyncio.subprocess.PIPE)
         _, errors = await process.communicate()
         assert process.returncode == 3
-        assert b"another process has it locked" in errors
+        assert b"another process has locked it" in errors
 
     with_manager(tmp_path, scenario)

@@ -166,7 +166,7 @@ def test_a_disconnect_grace_holds_tasks_on_a_node_that_is_down() -> None:
     assert (decisions.actions, decisions.wake_ms) == ([], NOW_MS + 30_000)
     assert len(slots.decide(ServiceContext(desired, [held], where, NOW_MS + 30_000)).actions) == 2
     where["down"].spec.availability = NodeAvailability.NODE_AVAILABILITY_DRAIN
-    assert len(slots.decide(ServiceContext(desired, [held], where, NOW_MS + 1)).actions) == 2, "drained: nobody waits"
+    assert len(slots.decide(ServiceContext(desired, [held], where, NOW_MS + 1)).actions) == 2, "a drain has no grace"
 
 
 @pytest.mark.parametrize("reason", [NodeStopReason.NODE_STOP_REASON_SHUTDOWN, NodeStopReason.NODE_STOP_REASON_LEAVE])

@@ -44,10 +44,10 @@ def test_file_systems_need_policies(kind: str, device: str, options: str, needed
     assert bool(list(_escalations(container))) == (kind != "tmpfs")
 
 
-@pytest.mark.parametrize(("options", "said"), [("bind", "needs a bind mount"), ("pass=(hidden)", "the password")])
-def test_unusable_options_are_refused(options: str, said: str) -> None:
+@pytest.mark.parametrize(("options", "message"), [("bind", "needs a bind mount"), ("pass=(hidden)", "the password")])
+def test_unusable_options_are_refused(options: str, message: str) -> None:
     """An API client can neither disguise a bind mount nor write a redacted password back."""
-    assert said in str(list(validation.service(mounting(type="cifs", device="/etc", o=options))))
+    assert message in str(list(validation.service(mounting(type="cifs", device="/etc", o=options))))
 
 
 @pytest.mark.parametrize("secret", ["password=s3cret", "pass=a,,s3cret", "user=me%s3cret", "x=1,,secret=s3cret"])

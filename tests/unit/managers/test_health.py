@@ -45,7 +45,7 @@ def test_control_api_is_unhealthy_without_leader(tmp_path: Path) -> None:
             async def refuses() -> bool:
                 return await query(left, CONTROL) == NOT_SERVING
 
-            await until(refuses, "it notices that nobody leads")
+            await until(refuses, "the leader is reported missing")
             assert await query(left, "") == SERVING
             await lost[0].start()
             await until(lambda: _serves(left), "there is a leader again")

@@ -197,7 +197,7 @@ def test_demoted_node_cannot_join_raft(tmp_path: Path) -> None:
             async def logged_reason() -> bool:
                 return "its desired role is not manager" in joiner.log
 
-            await until(logged_reason, "it is told why")
+            await until(logged_reason, "the reason is logged")
             assert len((await cluster.nodes[0].info()).members) == 1
             await cluster.nodes[0].set_role(joiner.node_id, NodeRole.NODE_ROLE_MANAGER)
             await cluster.voters(2)
