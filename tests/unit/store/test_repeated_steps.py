@@ -5,6 +5,7 @@ import asyncio
 from orch_manager.clock import SystemClock
 from orch_manager.control_loops.orchestrator.loop import Orchestrator
 from orch_manager.control_loops.runner import LoopRunner
+from orch_manager.store.schema import copy_of
 from orch_manager.store.store import Store
 from orch_manager.store.transaction import Transaction
 from orch_proto.objects_pb2 import Task
@@ -20,7 +21,7 @@ class StopEverything(Orchestrator):
         return True
 
     def step(self, transaction: Transaction) -> None:
-        for item in map(transaction.edit, transaction.all(Task)):
+        for item in map(copy_of, transaction.all(Task)):
             item.desired_state = TASK_STATE_SHUTDOWN
             transaction.stage(item)
 
