@@ -58,7 +58,7 @@ class ScriptedRuntime:
     async def execute(self, _container_id: str, _command: object, **_options: object) -> ExecResult:
         """Returns the next scripted exit code. The last one repeats."""
         code = self.probes.pop(0) if len(self.probes) > 1 else self.probes[0]
-        return ExecResult(exit_code=code, output=f"probe said {code}")
+        return ExecResult(exit_code=code, output=f"probe returned {code}")
 
     def end(self, code: int | None, *, oom_killed: bool = False) -> None:
         """Makes the container exit on its own."""
@@ -77,12 +77,12 @@ class ScriptedPreparer:
     released: int = 0
     detached: int = 0
 
-    held: TaskDependencies = field(default_factory=TaskDependencies)
+    assigned: TaskDependencies = field(default_factory=TaskDependencies)
     prepared_with: list[TaskDependencies] = field(default_factory=list)
 
     def dependencies(self, _task: objects.Task) -> TaskDependencies:
         """Returns the scripted dependencies."""
-        return self.held
+        return self.assigned
 
     async def prepare(self, task: objects.Task, dependencies: TaskDependencies) -> PreparedTask:
         """Records the dependencies and follows the script."""

@@ -22,7 +22,7 @@ def test_second_stop_waits_for_the_process(tmp_path: Path, monkeypatch: pytest.M
     async def scenario() -> None:
         async with asyncio.TaskGroup() as group, asyncio.timeout(20):
             manager = ManagerRunner(ManagerSettings(tmp_path, tmp_path, "n", "", "", "", ""), ManagerStartup(), group)
-            while not started.exists():  # noqa: ASYNC110 -- a file tells nobody
+            while not started.exists():  # noqa: ASYNC110 -- no event to wait for
                 await asyncio.sleep(0.01)
             pid = manager._child.pid
             assert pid is not None

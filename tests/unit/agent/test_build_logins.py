@@ -37,7 +37,7 @@ def test_build_gets_credentials_through_the_daemon(tmp_path: Path) -> None:
         channels: list[grpc.aio.Channel] = []
         socket = tmp_path / "logins"
         serving = asyncio.create_task(BuildLogins("n1", socket, lambda: channels[0] if channels else None).run())
-        while not socket.exists():  # noqa: ASYNC110 -- nobody tells
+        while not socket.exists():  # noqa: ASYNC110 -- no event to wait for
             await asyncio.sleep(0.01)
         answers = [await asyncio.to_thread(cluster_login, socket, "r.example/base")]
         async with grpc.aio.insecure_channel(f"unix:{tmp_path}/manager") as channel:

@@ -202,7 +202,7 @@ def test_health_check_gates_the_running_state(tmp_path: Path) -> None:
         assert harness.reported[-2].health.state == types.HEALTH_STATE_UNHEALTHY
         last = harness.reported[-1]
         assert last.reason == types.FAILURE_REASON_UNHEALTHY
-        assert "probe said 1" in last.error
+        assert "probe returned 1" in last.error
         assert last.health.state == types.HEALTH_STATE_UNHEALTHY
         assert runtime.signals == [signal.SIGTERM]
 
@@ -269,7 +269,7 @@ def test_interrupted_start_is_retried(tmp_path: Path) -> None:
     async def scenario() -> None:
         harness = make_harness(tmp_path, recorded=types.TaskStatus(state=types.TASK_STATE_STARTING))
         running_task = asyncio.get_running_loop().create_task(harness.controller.run())
-        while "RUNNING" not in harness.states:  # noqa: ASYNC110 -- the controller tells nobody else
+        while "RUNNING" not in harness.states:  # noqa: ASYNC110 -- no event to wait for
             await asyncio.sleep(0)
         assert harness.states == ["RUNNING"]
         assert harness.runtime.runs == 1
@@ -332,7 +332,7 @@ def test_requested_stop_during_agent_downtime_is_not_a_failure(tmp_path: Path) -
         running_task = asyncio.create_task(harness.controller.run())
         await harness.until(types.TASK_STATE_RUNNING)
         harness.set_desired_state(types.TASK_STATE_SHUTDOWN)
-        while not runtime.signals:  # noqa: ASYNC110 -- nobody is told
+        while not runtime.signals:  # noqa: ASYNC110 -- no event to wait for
             await asyncio.sleep(0)
         running_task.cancel()
         await asyncio.wait({running_task})
@@ -390,6 +390,6 @@ def test_hooks_run_after_start_and_before_stop(tmp_path: Path) -> None:
         assert harness.runtime.signals == [signal.SIGTERM]
         return [*harness.states[-2:], harness.reported[-1].error]
 
-    well, badly = asyncio.run(scenario([0, 9])), asyncio.run(scenario([4, 0]))
-    assert well == ["RUNNING", "SHUTDOWN", ""]
-    assert badly == ["STARTING", "FAILED", "post_start: first: exit code 4: probe said 4"]
+    on_success, on_failure = asyncio.run(scenario([0, 9])), asyncio.run(scenario([4, 0]))
+    assert on_success == ["RUNNING", "SHUTDOWN", ""]
+    assert on_failure == ["STARTING", "FAILED", "post_start: first: exit code 4: probe returned 4"]

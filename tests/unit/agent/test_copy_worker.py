@@ -73,7 +73,7 @@ def test_file_destinations(root: tuple[Path, int]) -> None:
     inode = (directory / "data/other").stat().st_ino
     file_in(descriptor, "/data/other", b"newer")
     assert (directory / "data/other").read_bytes() == b"newer"
-    assert (directory / "data/other").stat().st_ino == inode, "a file that is there is written over, as mounts need it"
+    assert (directory / "data/other").stat().st_ino == inode, "bind mounts need the file to be overwritten in place"
     for missing in ("/no/where", "/nowhere/"):
         with pytest.raises(CopyFailedError) as caught:
             file_in(descriptor, missing)

@@ -86,4 +86,4 @@ def test_only_incoming_connections_count_as_clients() -> None:
             accepted.close()
 
     play(scenario)
-    assert not has_clients(1 << 30), "nobody is connected to a process that is gone"
+    assert not has_clients(1 << 30), "an exited process has no clients"

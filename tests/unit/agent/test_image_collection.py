@@ -119,7 +119,7 @@ def test_removal_order(harness: GcHarness) -> None:
     collected = harness.check()
     assert collected is not None
     assert (collected.deleted, collected.untagged) == ((oldest,), ("oldest:1",))
-    assert list(harness.store.steps.records()) == [], "the cache goes before what has a name"
+    assert list(harness.store.steps.records()) == [], "the cache is removed before tagged images"
     assert harness.there() == {newer}
     assert harness.collection.freed_bytes == 200
 

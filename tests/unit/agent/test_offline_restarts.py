@@ -215,41 +215,43 @@ def test_local_replacement_survives_an_agent_restart(tmp_path: Path) -> None:
             await node.until("t1", RUNNING)
             node.worker.session_lost()
             await crash(node, "t1")
-            made = await wait_for_replacement(node, "t1")
+            replacement_id = await wait_for_replacement(node, "t1")
             restarting.cancel()
             cancel_controllers(node.worker)
             there.update(node.runtime.there)
-            return made
+            return replacement_id
 
-    async def second(made: str, *, taken: bool) -> None:
+    async def second(replacement_id: str, *, taken: bool) -> None:
         async with asyncio.TaskGroup() as group:
             node = make_node(tmp_path, group, ScriptedNode(there=dict(there)))
             await node.worker.runtime_connected()
             batch = await node.reporter.next_batch()
-            assert [one.task_id for one in batch.replacements] == [made]
+            assert [one.task_id for one in batch.replacements] == [replacement_id]
             node.worker.apply_assignments(assigned(on_this_node("t1")))
-            assert node.worker.controllers[made].task.desired_state == RUNNING, "no answer is no refusal"
+            assert node.worker.controllers[replacement_id].task.desired_state == RUNNING, (
+                "the leader has not rejected it"
+            )
             response = dispatcher.AssignmentSet(
                 type=dispatcher.ASSIGNMENT_SET_TYPE_INCREMENTAL, applies_to="s-1", results_in="s-2"
             )
             change = response.changes.add()
-            change.assignment.task.CopyFrom(node.worker.controllers[made].task)
+            change.assignment.task.CopyFrom(node.worker.controllers[replacement_id].task)
             change.action = dispatcher.ASSIGNMENT_ACTION_UPDATE if taken else dispatcher.ASSIGNMENT_ACTION_REMOVE
             node.worker.apply_assignments(response)
-            assert (node.worker.controllers[made].task.desired_state == RUNNING) == taken
+            assert (node.worker.controllers[replacement_id].task.desired_state == RUNNING) == taken
             if taken:
                 cancel_controllers(node.worker)
             else:
-                node.worker.controllers[made].container_exited(ContainerExit(143, False, now_ms()))  # noqa: FBT003
+                node.worker.controllers[replacement_id].container_exited(ContainerExit(143, False, now_ms()))  # noqa: FBT003
 
     there: dict[str, ContainerView] = {}
-    made = ""
+    replacement_id = ""
 
     async def scenario() -> None:
-        nonlocal made
-        made = await first()
-        await second(made, taken=True)
-        await second(made, taken=False)
+        nonlocal replacement_id
+        replacement_id = await first()
+        await second(replacement_id, taken=True)
+        await second(replacement_id, taken=False)
 
     play(scenario)
 
@@ -296,7 +298,7 @@ def test_offline_task_history_is_limited(tmp_path: Path) -> None:
                 previous, before = last, set(node.worker.controllers)
                 await crash(node, previous)
                 async with asyncio.timeout(5):
-                    while not set(node.worker.controllers) - before:  # noqa: ASYNC110 -- nobody is told
+                    while not set(node.worker.controllers) - before:  # noqa: ASYNC110 -- no event to wait for
                         await asyncio.sleep(0.001)
                 (last,) = set(node.worker.controllers) - before
                 await node.until(last, RUNNING)
