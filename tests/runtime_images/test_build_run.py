@@ -154,12 +154,12 @@ from orch_images.build.contexts import BuildContext
 from orch_agent.image_jobs.build_runner import RuntimeStepRunner
 from orch_images.store import ImageStore
 builder = Builder(ImageStore(pathlib.Path(sys.argv[1]), durable=False), RuntimeStepRunner(sys.argv[2]))
-def tell(event):
+def report(event):
     print(event.kind.value, event.text, flush=True)
 
 
-folder = pathlib.Path(sys.argv[3])
-builder.build(ContextFolder(folder), (folder / "Dockerfile").read_text(), tag="t", progress=tell)
+directory = pathlib.Path(sys.argv[3])
+builder.build(BuildContext(directory), (directory / "Dockerfile").read_text(), tag="t", progress=report)
 """
 
 

@@ -47,7 +47,7 @@ def test_ten_containers_use_little_disk_space(
         upper, work = snapshots.prepare(f"task-{number}")
         arguments = ("/bin/busybox", "sh", "-c", script)
         command = StepCommand(store.lower_dirs(image), upper, work, arguments, (), "/", "", stop=stop)
-        with pytest.raises(BuildError, match="was ended"):
+        with pytest.raises(BuildError, match="was cancelled"):
             runner.run(command, print)
 
     with ThreadPoolExecutor(CONTAINERS) as threads:

@@ -35,7 +35,7 @@ _HTTP_STORED = (200, 201, 202, 204)
 
 
 @dataclass(frozen=True, slots=True)
-class Document:
+class FetchedManifest:
     """A manifest or index as received from the registry, with its locally computed digest."""
 
     raw: bytes
@@ -85,7 +85,7 @@ class RegistryClient:
 
         self._with_retries(attempt, self._endpoints[self._mirrors :])
 
-    def manifest(self, target: str) -> Document:
+    def manifest(self, target: str) -> FetchedManifest:
         """Fetches a manifest or index by tag or digest.
 
         Raises:
@@ -102,7 +102,7 @@ class RegistryClient:
                 f"the registry {self._name.registry} returned content that does not match {target} for "
                 f"{self._name.name}; it was discarded; check the registry and its mirrors"
             )
-        return Document(raw, headers.get("Content-Type", ""), digest)
+        return FetchedManifest(raw, headers.get("Content-Type", ""), digest)
 
     def document(self, target: manifests.Descriptor) -> bytes:
         """Fetches a small blob into memory and verifies its digest and size."""

@@ -19,7 +19,7 @@ from orch_images.manifests import Descriptor, Manifest
 from orch_images.model import ImageInfo, read_config
 from orch_images.reference import DEFAULT_TAG, Reference
 from orch_images.registry import credentials
-from orch_images.registry.client import Document, RegistryClient
+from orch_images.registry.client import FetchedManifest, RegistryClient
 from orch_images.registry.credentials import Login
 from orch_images.registry.download import Downloads, PullStopped
 from orch_images.registry.meter import Meter, OnTransfer, Phase, Transfer
@@ -123,7 +123,7 @@ class _Choice:
     indexes: tuple[bytes, ...]
 
 
-def _choose(client: RegistryClient, named: Document, platform: str) -> _Choice:
+def _choose(client: RegistryClient, named: FetchedManifest, platform: str) -> _Choice:
     """Finds the best image for a platform, starting from the top-level manifest or index."""
     accepted = accepted_platforms(platform)
     indexes: dict[bytes, manifests.ImageIndex] = {}
@@ -161,7 +161,7 @@ def name_to_pull(store: ImageStore, name: str, login: Login | None) -> str:
     return resolve(name, login=login) if store.scope.prefix else name
 
 
-def _names(requested: Reference, named: Document) -> tuple[Reference, ...]:
+def _names(requested: Reference, named: FetchedManifest) -> tuple[Reference, ...]:
     """Returns the references to register: the top-level digest, which a deployment pins, and the tag if any."""
     by_digest = replace(requested, tag=None, digest=named.digest)
     return (by_digest, requested) if requested.digest is None else (by_digest,)
