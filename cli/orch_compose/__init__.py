@@ -1,7 +1,11 @@
-"""Compose and stack files: text and environment in, a ``StackSpec`` or a list of problems with file and line out.
+"""Loads Compose files into a ``StackSpec``, or reports their problems by file and line.
 
-The way of a file: ``yaml_reader`` (text to nodes) -> ``interpolation`` (variables) -> ``check`` (known keys and
-shapes, by the table in ``attributes``) -> ``merge`` (several files) -> ``service``, ``project`` (nodes to specs).
-``loader`` joins them. Files that a stack names (env files, secrets, configs) are read through a function that is
-handed in; nothing else touches the machine.
+``loader`` runs these steps:
+
+1. ``syntax`` parses the YAML and interpolates variables.
+2. ``check`` validates keys and value types against the table in ``attributes``.
+3. ``sources``, ``extends`` and ``merge`` combine the files.
+4. ``project`` and ``service`` build the specs. For example, ``service.ports`` parses ``ports:``.
+
+Referenced files (env files, secrets, configs) are read through a caller-supplied function. Loading does no other I/O.
 """

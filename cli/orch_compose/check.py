@@ -1,6 +1,6 @@
-"""Whether a file's keys are known and its values have the right form, by the table in ``attributes``.
+"""Validates a file's keys and value types against the table in ``attributes``.
 
-Runs on each file before files are merged, so that every message names the line that the user wrote.
+Each file is checked before merging, so that every message points to a line that the user wrote.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ _WORDS = {
 
 
 def check_file(root: MapNode, report: Report) -> None:
-    """Reports every unknown or unsupported key and every value of a wrong form."""
+    """Reports every unknown or unsupported key and every value of the wrong type."""
     if "services" not in root.entries:
         services = [
             key
@@ -28,14 +28,14 @@ def check_file(root: MapNode, report: Report) -> None:
             if isinstance(value, MapNode) and {"image", "build"} & value.entries.keys()
         ]
         if any(find(TOP, key) is None for key in services):
-            why = "this looks like the old form without `services:`"
-            report.error(root.mark, "", "`services:` is missing", why, "put the services below `services:`")
+            why = "this looks like the legacy version 1 format"
+            report.error(root.mark, "", "`services:` is missing", why, "move the services under `services:`")
             return
     check_table(root, TOP, "", report)
 
 
 def check_table(node: MapNode, table: Table, path: str, report: Report) -> None:
-    """Checks the keys of one mapping and what stands below them."""
+    """Checks a mapping recursively."""
     for key, value in node.entries.items():
         where = f"{path}.{key}" if path else key
         attribute = find(table, key)
@@ -50,9 +50,9 @@ def check_table(node: MapNode, table: Table, path: str, report: Report) -> None:
 
 
 def _decide(attribute: Attribute, value: Node, path: str, mark: Mark, report: Report) -> bool:
-    """Applies the row's decision; returns whether the value is to be looked at."""
+    """Reports an unsupported or ignored attribute. Returns whether its value should be checked."""
     if attribute.support in (Support.NOT_YET, Support.REFUSED):
-        if to_plain(value):  # An empty value asks for nothing.
+        if to_plain(value):  # An empty value is harmless.
             what = "not supported yet" if attribute.support is Support.NOT_YET else "not supported"
             report.error(mark, path, what, "", attribute.note or "remove it")
         return False
@@ -62,7 +62,7 @@ def _decide(attribute: Attribute, value: Node, path: str, mark: Mark, report: Re
 
 
 def check_shape(node: Node, attribute: Attribute, path: str, mark: Mark, report: Report) -> None:
-    """Checks the form of one value that is not null."""
+    """Checks the type of a non-null value."""
     shape = attribute.shape
     if Shape.ANY in shape:
         return
@@ -85,9 +85,9 @@ def _check_list(node: ListNode, attribute: Attribute, path: str, mark: Mark, rep
         if isinstance(item, MapNode) and Shape.ENTRIES in shape and attribute.children is not None:
             check_table(item, attribute.children, where, report)
         elif not isinstance(item, ScalarNode) or Shape.LIST not in shape or item.value is None:
-            hint = "quote it when it holds `: `" if isinstance(item, MapNode) else ""
+            hint = "quote values that contain `: `" if isinstance(item, MapNode) else ""
             wanted = "a single value" if Shape.LIST in shape else "a mapping"
-            report.error(item.mark, where, f"{wanted} is needed", f"this is {describe(item)}", hint)
+            report.error(item.mark, where, f"expected {wanted}", f"got {describe(item)}", hint)
 
 
 def _check_mapping(node: MapNode, attribute: Attribute, path: str, mark: Mark, report: Report) -> None:
@@ -108,12 +108,12 @@ def _check_mapping(node: MapNode, attribute: Attribute, path: str, mark: Mark, r
             continue
         else:
             wanted = "a single value" if Shape.PAIRS in shape else "a mapping"
-            report.error(node.mark_of(key), where, f"{wanted} is needed", f"this is {describe(value)}")
+            report.error(node.mark_of(key), where, f"expected {wanted}", f"got {describe(value)}")
 
 
 def _wrong(node: Node, shape: Shape, path: str, mark: Mark, report: Report) -> None:
     wanted = " or ".join(_WORDS[single] for single in Shape if single in shape and single in _WORDS)
-    report.error(mark, path, f"{wanted} is needed", f"this is {describe(node)}", _empty_hint(node))
+    report.error(mark, path, f"expected {wanted}", f"got {describe(node)}", _empty_hint(node))
 
 
 def _empty_hint(node: Node) -> str:

@@ -1,8 +1,7 @@
-"""``extends``: a service takes over what another one says, of the same file or of another.
+"""Resolves ``extends``, which lets a service inherit from another in the same or a different file.
 
-Rules of the Compose Specification (section 5, ``extends``): merged as several files are, with the service's own words
-last; relative paths in another file start in its folder; networks, volumes and the like that it names have to be in the
-file that extends it.
+Follows section 5 of the Compose Specification. The usual merge rules apply, and the extending service wins. Paths are
+relative to the file that contains them. Referenced networks, volumes and so on must be defined in the extending file.
 """
 
 from __future__ import annotations
@@ -19,26 +18,26 @@ from orch_compose.syntax.nodes import MapNode, Mark, Node, ScalarNode, is_null
 from orch_compose.syntax.report import Report, nearest
 from orch_compose.syntax.view import MappingView
 
-#: Another file as it is checked, by its path; where it is asked for, for errors. None: a problem was reported.
+#: Loads and checks a file, given its path and the location of the reference. Returns None after reporting an error.
 Read = Callable[[str, Mark, str], MapNode | None]
 
 
 @dataclass(frozen=True, slots=True)
 class _File:
-    #: Empty for the file that is loaded.
+    #: Empty for the main file.
     path: str
     folder: str
     services: MapNode
 
 
 class Extending:
-    """Resolves ``extends`` in the files of a stack.
+    """A resolver for ``extends`` in the files of a stack.
 
     Args:
-        folder: where relative paths of the stack's files start.
-        read: for other files.
-        report: gets the problems.
-        budget: is charged for every inherited value.
+        folder: The base directory for relative paths.
+        read: Loads other files.
+        report: Collects problems.
+        budget: Charged for every inherited value.
     """
 
     def __init__(self, folder: str, read: Read, report: Report, budget: Budget) -> None:
@@ -96,19 +95,19 @@ class Extending:
         mark, where = node.mark_of("extends"), f"services.{key}.extends"
         name, other = _parse(node.entries["extends"])
         if not name:
-            self._report.error(mark, where, "service is missing", "it names what is extended", "add service: NAME")
+            self._report.error(mark, where, "service is missing", "it names the service to extend", "add service: NAME")
             return None
         target = self._open(file, other, mark, where) if other else file
         if target is None:
             return None
         if (target.path, name) in chain:
             circle = textwrap.shorten(" -> ".join([service for _, service in chain] + [name]), 200)
-            self._report.error(mark, where, "services extend each other in a circle", circle, "remove one of them")
+            self._report.error(mark, where, "services extend each other in a cycle", circle, "remove one of them")
             return None
         if name not in target.services.entries:
             place = f"it is not in {target.path}" if target.path else "it is not in this file"
-            hint = nearest(name, target.services.entries) or "give file: too if it is in another one"
-            self._report.error(mark, where, f"the service {name!r} is not there", place, hint)
+            hint = nearest(name, target.services.entries) or "add file: if it is defined in another file"
+            self._report.error(mark, where, f"the service {name!r} is not defined", place, hint)
             return None
         return target, name
 
@@ -118,14 +117,16 @@ class Extending:
             root = self._read(path, mark, where)
             services = root.entries.get("services") if root is not None else None
             if root is not None and not isinstance(services, MapNode):
-                self._report.error(mark, where, f"the file {path} has no services", "", "name the file that has it")
+                self._report.error(
+                    mark, where, f"the file {path} has no services", "", "name the file that defines the service"
+                )
             found = _File(path, os.path.dirname(path), services) if isinstance(services, MapNode) else None
             self._files[path] = found
         return self._files[path]
 
 
 def _parse(wish: Node) -> tuple[str, str]:
-    """Service and file of ``extends: NAME`` or ``extends: {service: NAME, file: PATH}``."""
+    """Returns the service and file from ``extends: NAME`` or ``extends: {service: NAME, file: PATH}``."""
     if isinstance(wish, ScalarNode):
         return wish.text, ""
     if isinstance(wish, MapNode):

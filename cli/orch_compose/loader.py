@@ -1,4 +1,4 @@
-"""Joins the steps: files and environment in, a stack or every problem out."""
+"""The loader's entry points: turns files and environment variables into a stack."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ __all__ = [
 
 @dataclass(frozen=True, slots=True)
 class Model:
-    """The merged file before it becomes a stack: what ``orch stack config`` prints."""
+    """The merged and interpolated file, as printed by ``orch stack config``."""
 
     name: str
     root: MapNode
@@ -52,7 +52,7 @@ class Model:
 
 @dataclass(frozen=True, slots=True)
 class LoadedStack:
-    """What a deploy needs."""
+    """A stack that is ready to deploy, with the images to build first."""
 
     spec: StackSpec
     builds: tuple[Build, ...]
@@ -64,14 +64,14 @@ class LoadedStack:
 
 @dataclass(frozen=True, slots=True)
 class LoadOptions:
-    """How a stack is loaded.
+    """Options for loading a stack.
 
     Args:
-        folder: relative paths start here: the folder of the first file.
-        environment: the client's variables.
-        stack: the name from the command line; empty: see `NameSource`.
-        profiles: active profiles; ``*`` means all.
-        env_files: texts of ``--env-file``, in order; with none, ``.env`` in the folder is read when it is there.
+        folder: The base for relative paths, normally the directory of the first file.
+        environment: The client's environment.
+        stack: The name from the command line. If empty, `NameSource` lists the fallbacks.
+        profiles: The active profiles. ``*`` activates all.
+        env_files: The ``--env-file`` files in order. Defaults to ``.env`` in the base directory, if present.
     """
 
     folder: str
@@ -82,7 +82,7 @@ class LoadOptions:
 
 
 def read_from_disk(path: str, limit: int) -> bytes:
-    """Reads a file that the stack names, at most ``limit`` bytes and one more (so that too much is noticed)."""
+    """Reads up to ``limit + 1`` bytes, so that the caller can detect an oversized file."""
     with open(path, "rb") as stream:
         return stream.read(limit + 1)
 
@@ -99,7 +99,7 @@ def load_model(files: Sequence[SourceFile], options: LoadOptions, read_file: Rea
     raw = [root for file in files if (root := reader.parse(file)) is not None]
     report.raise_if_problems()
     if not raw:
-        raise ComposeError([Problem(None, "", "no stack file is given", "", "name one, or give it with -c")])
+        raise ComposeError([Problem(None, "", "no stack file was specified", "", "pass one as an argument or with -c")])
     name, name_source = _stack_name(raw, files[0].name, options, variables, report)
     variables = {"COMPOSE_PROJECT_NAME": name, "STACK": name, **variables}
     merged = _active_services(reader.combine(raw, options.folder, variables), options.profiles, report)
@@ -127,7 +127,7 @@ def build_stack(
     Raises:
         ComposeError: with every problem found.
     """
-    # Imported here: protobuf is the largest part of the start-up, and a file with problems in its form never needs it.
+    # Imported lazily: protobuf dominates start-up time, and is not needed to report syntax errors.
     from orch_compose import project as projects
     from orch_compose.service.spec import read_service
     from orch_model.templates.placeholders import has_placeholder
@@ -156,7 +156,7 @@ def build_stack(
         else:
             spec.networks.append(networks[key])
     for key in sorted(project.used_volumes):
-        # One whose name has placeholders is many: the nodes make each when a task needs it.
+        # A name with placeholders expands to many volumes, which nodes create on demand.
         if not project.volumes[key].external and not has_placeholder(project.volumes[key].name):
             spec.volumes.append(volumes[key])
     spec.external_secrets.extend(sorted(item.name for item in project.secrets.values() if item.external))
@@ -173,7 +173,7 @@ def _check_names(spec: StackSpec, report: Report) -> None:
         ("config", spec.configs),
         ("volume", spec.volumes),
     ):
-        # Several keys may name one object, as long as they agree about it.
+        # Several keys may name the same object if their definitions are identical.
         seen: dict[str, bytes] = {}
         for index in reversed(range(len(items))):
             name, content = items[index].annotations.name, items[index].SerializeToString(deterministic=True)
@@ -182,7 +182,7 @@ def _check_names(spec: StackSpec, report: Report) -> None:
             elif seen[name] == content:
                 del items[index]
             else:
-                report.error(None, f"{kind}s", f"two of them have the name {name!r}", "", "give one another name:")
+                report.error(None, f"{kind}s", f"two definitions share the name {name!r}", "", "rename one of them")
 
 
 def _stack_name(
@@ -206,12 +206,12 @@ def _stack_name(
     name = candidates[source]
     if problem := stack_name_problem(name):
         mark, where = (mark, "name") if source is NameSource.KEY else (None, source.value)
-        report.error(mark, where, f"{name!r} cannot name a stack", problem, "give a name with --stack NAME")
+        report.error(mark, where, f"{name!r} is not a valid stack name", problem, "set one with --stack NAME")
     return name, source
 
 
 def _active_services(root: MapNode, profiles: frozenset[str], report: Report) -> MapNode:
-    """The file without the services whose profiles are not active; says once which were left out."""
+    """Returns the file without services whose profiles are inactive, and lists them in one warning."""
     top = MappingView(root, "", report)
     services = top.view("services").node
     if not services.entries and any(top.view(key) for key in ("networks", "volumes", "secrets", "configs")):
@@ -244,7 +244,7 @@ def _active_services(root: MapNode, profiles: frozenset[str], report: Report) ->
             "--profile",
             f"no service has the profile {profile!r}",
             "",
-            nearest(profile, known) or "look at profiles: in the file",
+            nearest(profile, known) or "check profiles: in the file",
         )
     if left_out:
         report.warn(
@@ -255,7 +255,7 @@ def _active_services(root: MapNode, profiles: frozenset[str], report: Report) ->
             services.mark,
             "services",
             "there are no services",
-            "all of them are left out" if left_out else "",
+            "all of them belong to inactive profiles" if left_out else "",
             "add one, or use --profile",
         )
     return MapNode(

@@ -1,6 +1,6 @@
-"""Writes the support matrix of ``docs/compose.md`` from the table in ``attributes``.
+"""Generates the support matrix in ``docs/compose.md`` from the table in ``attributes``.
 
-Usage: ``python -m orch_compose.matrix docs/compose.md`` replaces what stands between the two marker lines.
+``python -m orch_compose.support_matrix docs/compose.md`` replaces the text between the two marker lines.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ _MARKS: Final = {
 
 
 def render() -> str:
-    """The matrix as Markdown, with the marker lines."""
+    """Returns the matrix as Markdown, including the marker lines."""
     lines = [BEGIN, ""]
     counts: dict[Support, int] = {}
     sections = (
@@ -39,7 +39,7 @@ def render() -> str:
             lines.append(f"| `{path}` | {_MARKS[attribute.support]} | {note} |".replace("|  |", "| |"))
         lines.append("")
     summary = ", ".join(f"{counts[support]} {support.value}" for support in Support if support in counts)
-    lines += [f"In all: {summary}.", "", END]
+    lines += [f"Total: {summary}.", "", END]
     return "\n".join(lines)
 
 
@@ -53,10 +53,10 @@ def _rows(table: Table, prefix: str) -> Iterator[tuple[str, Attribute]]:
 
 
 def replace(page: str) -> str:
-    """The page with a fresh matrix.
+    """Returns the page with its matrix regenerated.
 
     Raises:
-        ValueError: the page lacks the marker lines.
+        ValueError: The marker lines are missing.
     """
     before, begin, rest = page.partition(BEGIN)
     _, end, after = rest.partition(END)

@@ -1,6 +1,6 @@
-"""Joins several stack files: later ones win, by the merge rules of the Compose Specification (section 13, "Merge").
+"""Merges stack files according to section 13 of the Compose Specification. Later files win.
 
-Two tags change the rule for a value: ``!reset`` removes it, ``!override`` replaces all that came before.
+Two YAML tags change the rules: ``!reset`` removes a value, and ``!override`` replaces it without merging.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ _PLAIN = Attribute(next(iter(TOP.values())).support, Shape.ANY)
 
 
 def merge_files(roots: list[MapNode]) -> MapNode:
-    """All files as one; the first has the marks of what nobody overrides."""
+    """Merges the files in order. Values keep their original source locations."""
     merged = _drop_reset(roots[0])
     for root in roots[1:]:
         merged = _merge_table(merged, root, TOP)
@@ -25,7 +25,7 @@ def merge_files(roots: list[MapNode]) -> MapNode:
 
 
 def merge_service(base: MapNode, later: MapNode) -> MapNode:
-    """Two accounts of one service as one, by the same rules; what ``later`` resets stays reset for further files."""
+    """Merges two definitions of a service, keeping the ``!reset`` tags of ``later`` for subsequent merges."""
     return _with_resets(_merge_table(_drop_reset(base), later, SERVICE), later)
 
 
@@ -41,7 +41,7 @@ def _with_resets(merged: MapNode, later: MapNode) -> MapNode:
 
 
 def _drop_reset(node: MapNode) -> MapNode:
-    """The same mapping without what carries ``!reset``."""
+    """Returns the mapping without entries tagged ``!reset``."""
     entries: dict[str, Node] = {}
     for key, value in node.entries.items():
         if value.tag != RESET:
@@ -110,7 +110,7 @@ def _merge_named(base: MapNode, later: MapNode, children: Table | None) -> MapNo
 
 
 def _join(base: Node, later: Node) -> ListNode:
-    """Both lists without doubles; a single value counts as a list of one."""
+    """Concatenates two lists without duplicates. A scalar counts as a one-item list."""
     items: list[Node] = []
     seen: set[str] = set()
     for item in [*_items(base), *_items(later)]:
@@ -146,7 +146,7 @@ def _absolute_target(item: Node, section: str) -> object:
 
 
 def _target_key(item: Node) -> object:
-    """Where a volume, secret or config shows up in the container."""
+    """Returns the container path of a volume, secret or config."""
     if isinstance(item, MapNode):
         return _text(item, "target") or _text(item, "source")
     if isinstance(item, ScalarNode):
@@ -158,7 +158,7 @@ def _target_key(item: Node) -> object:
 
 
 def _port_key(item: Node) -> object:
-    """Address, published port, target and protocol."""
+    """Returns the merge key of a port: address, published port, target and protocol."""
     if isinstance(item, MapNode):
         return (
             _text(item, "host_ip") or _ANY_ADDRESS,
@@ -183,14 +183,14 @@ def _driver(node: Node) -> str | None:
 
 
 def _as_context(node: Node) -> Node:
-    """``build: path`` in its long form."""
+    """Converts ``build: path`` to the long syntax."""
     if isinstance(node, ScalarNode):
         return MapNode({"context": node}, node.mark, {"context": node.mark})
     return node
 
 
 def as_pairs(node: Node) -> Node:
-    """A list of ``NAME=value`` as a mapping."""
+    """Converts a list of ``NAME=value`` to a mapping."""
     if not isinstance(node, ListNode):
         return node
     entries: dict[str, Node] = {}
@@ -204,7 +204,7 @@ def as_pairs(node: Node) -> Node:
 
 
 def _as_names(node: Node) -> Node:
-    """A list of names as a mapping of empty tables."""
+    """Converts a list of names to a mapping with null values."""
     if not isinstance(node, ListNode):
         return node
     entries: dict[str, Node] = {}

@@ -1,4 +1,4 @@
-"""Makes the relative paths of an extended or included file absolute, since they start in that file's folder."""
+"""Resolves relative paths in an extended or included file against that file's directory."""
 
 from __future__ import annotations
 
@@ -38,11 +38,11 @@ def _absolute(folder: str, node: Node) -> Node:
 
 
 def rebase_service(service: MapNode, folder: str) -> MapNode:
-    """The service with the paths that would start in its own folder made absolute."""
+    """Returns the service with its relative paths made absolute."""
     path = partial(_absolute, folder)
 
     def under(key: str) -> Callable[[Node], Node]:
-        """What stands behind the key of a mapping, or is there in its place."""
+        """Returns a function that resolves a scalar, or the value of ``key`` in a mapping."""
 
         def change(node: Node) -> Node:
             if isinstance(node, ScalarNode):
@@ -59,7 +59,7 @@ def rebase_service(service: MapNode, folder: str) -> MapNode:
         )
 
     def after(mark: str) -> Callable[[Node], Node]:
-        """What stands behind the mark in ``NAME=path`` and its like."""
+        """Returns a function that resolves the path after a separator, as in ``NAME=path``."""
 
         def change(node: Node) -> Node:
             if not isinstance(node, ScalarNode):
@@ -109,7 +109,7 @@ def rebase_service(service: MapNode, folder: str) -> MapNode:
 
 
 def each_item(change: Callable[[Node], Node]) -> Callable[[Node], Node]:
-    """For every element of a list, or for the one value."""
+    """Returns a function that applies ``change`` to each item of a list, or to a single value."""
     return lambda node: (
         ListNode([change(item) for item in node.items], node.mark, node.tag)
         if isinstance(node, ListNode)

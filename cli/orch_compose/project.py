@@ -1,4 +1,4 @@
-"""The stack around the services: its name, and its networks, volumes, secrets and configs."""
+"""Parses the top-level ``networks``, ``volumes``, ``secrets`` and ``configs``."""
 
 from __future__ import annotations
 
@@ -28,13 +28,13 @@ DEFAULT_NETWORK: Final = "default"
 
 _OBJECT_NAME = re.compile(r"[A-Za-z0-9](?:[A-Za-z0-9_.-]*[A-Za-z0-9])?")
 
-#: Reads at most so many bytes and one more of a file; raises OSError.
+#: Takes a path and a limit, and reads up to ``limit + 1`` bytes. Raises OSError.
 ReadFile = Callable[[str, int], bytes]
 
 
 @dataclass(frozen=True, slots=True)
 class Item:
-    """A network, volume, secret or config of the file: its full name, and whether the stack owns it."""
+    """A top-level network, volume, secret or config, with its full name."""
 
     name: str
     external: bool
@@ -44,7 +44,7 @@ class Item:
 
 @dataclass(slots=True)
 class Project:
-    """What the services of one stack refer to. ``used_*`` grow while services are read."""
+    """The context shared by a stack's services. The ``used_*`` sets are filled in as services are parsed."""
 
     stack: str
     folder: str
@@ -56,7 +56,7 @@ class Project:
     secrets: dict[str, Item] = field(default_factory=dict)
     secret_data: dict[str, bytes] = field(default_factory=dict, repr=False)
     configs: dict[str, Item] = field(default_factory=dict)
-    #: Volumes that are folders of the node: their path, and whether it is read only.
+    #: Volumes that bind a host directory, as (path, read-only).
     bound_volumes: dict[str, tuple[str, bool]] = field(default_factory=dict)
     #: Volumes with driver options, or with a driver other than the local one.
     volume_drivers: dict[str, VolumeDriverConfig] = field(default_factory=dict, repr=False)
@@ -67,7 +67,7 @@ class Project:
     budget: Budget = field(default_factory=Budget)
 
     def path(self, text: str) -> str:
-        """A path of the file as an absolute one: beside the first file, ``~`` from HOME."""
+        """Resolves a path against the project directory, expanding ``~`` from HOME."""
         if text == "~" or text.startswith("~/"):
             text = self.variables.get("HOME", "~") + text[1:]
         return os.path.normpath(os.path.join(self.folder, text))
@@ -77,12 +77,12 @@ class Project:
         return node.scope if isinstance(node, ScalarNode) and node.scope is not None else self.variables
 
     def labels(self, own: Mapping[str, str]) -> dict[str, str]:
-        """``own`` labels and the one that marks the stack."""
+        """Returns ``own`` plus the stack's namespace label."""
         return {**own, NAMESPACE_LABEL: self.stack}
 
 
 def _item(view: MappingView, key: str, stack: str, *, placeholders: bool = False) -> Item:
-    """Name and ownership of one top-level object; with ``placeholders`` each node may fill in a part of the name."""
+    """Parses the fields common to top-level objects. ``placeholders`` allows a templated name."""
     external = view.get("external")
     name = view.text("name")
     is_external = False
@@ -99,8 +99,8 @@ def _item(view: MappingView, key: str, stack: str, *, placeholders: bool = False
     if not (VOLUME_NAME.match(fill_in(full, "x")) if placeholders else _OBJECT_NAME.fullmatch(full)):
         view.error(
             mark_key,
-            f"{full!r} cannot be a name",
-            "a name holds letters, digits, -, _ and . and begins and ends with a letter or digit",
+            f"{full!r} is not a valid name",
+            "use letters, digits, -, _ and ., starting and ending with a letter or digit",
         )
     return Item(full, is_external, view.label_pairs("labels"))
 
@@ -111,22 +111,22 @@ def _reject_with_external(view: MappingView, item: Item, keys: tuple[str, ...]) 
             view.error(
                 key,
                 "cannot be set together with external",
-                "an external object is used as it is",
+                "orch does not modify external objects",
                 f"remove {key} or external",
             )
 
 
 def _warn_if_set(view: MappingView, keys: tuple[str, ...]) -> None:
-    """Names the settings of an external object that Swarm ignores."""
+    """Warns about settings of an external object that Swarm ignores."""
     for key in filter(view.has, keys):
-        view.warn(key, "has no effect together with external", "an external object is used as it is")
+        view.warn(key, "has no effect together with external", "orch does not modify external objects")
 
 
 # ---- networks ----------------------------------------------------------------------------------------
 
 
 def read_networks(root: MappingView, project: Project) -> dict[str, NetworkSpec]:
-    """The networks of the file by key (external ones too, with their name alone)."""
+    """Returns the network specs by key. The spec of an external network has only a name."""
     specs = {}
     tables = dict(root.named("networks"))
     if DEFAULT_NETWORK not in tables:
@@ -164,7 +164,7 @@ def _network_spec(view: MappingView, item: Item, project: Project) -> NetworkSpe
         view.warn(
             "driver",
             f"{driver} is read as overlay",
-            "a stack's networks span nodes; orch network create -d bridge makes one that ends at each node",
+            "stack networks span nodes; create a node-local one with orch network create -d bridge",
         )
     elif driver in DIRECT_DRIVERS:
         spec.driver = driver
@@ -172,10 +172,10 @@ def _network_spec(view: MappingView, item: Item, project: Project) -> NetworkSpe
         view.error(
             "driver",
             f"the driver {driver!r} is not supported",
-            "networks of stacks are overlay, macvlan or ipvlan",
-            "for the node's own network write network_mode: host"
+            "stack networks must be overlay, macvlan or ipvlan",
+            "for the host network, use network_mode: host"
             if driver in (HOST, "null", NONE)
-            else "write overlay, or leave it out",
+            else "use overlay, or omit the driver",
         )
     _driver_options(view, spec)
     _ipam(view.view("ipam"), spec)
@@ -184,17 +184,17 @@ def _network_spec(view: MappingView, item: Item, project: Project) -> NetworkSpe
 
 
 def _families(view: MappingView, spec: NetworkSpec) -> None:
-    """IPv4 unless it is switched off; IPv6 where it is asked for, if only by a subnet."""
+    """Enables IPv4 by default, and IPv6 if it is requested or has a subnet."""
     subnets = {6 if ":" in pool.subnet else 4: pool.subnet for pool in spec.ipam.pools if pool.subnet}
     wanted = {4: view.boolean("enable_ipv4"), 6: view.boolean("enable_ipv6")}
     for version, subnet in subnets.items():
         if wanted[version] is False:
             key = f"enable_ipv{version}"
-            view.error(key, f"does not go together with the subnet {subnet}", "", "remove one of them")
+            view.error(key, f"conflicts with the subnet {subnet}", "", "remove one of them")
     spec.disable_ipv4 = wanted[4] is False
     spec.enable_ipv6 = bool(wanted[6]) or 6 in subnets
     if spec.disable_ipv4 and not spec.enable_ipv6:
-        view.error("enable_ipv4", "cannot be switched off alone", "the network has no IPv6", "add enable_ipv6: true")
+        view.error("enable_ipv4", "cannot disable IPv4", "the network has no IPv6", "add enable_ipv6: true")
 
 
 def _driver_options(view: MappingView, spec: NetworkSpec) -> None:
@@ -208,7 +208,7 @@ def _driver_options(view: MappingView, spec: NetworkSpec) -> None:
         elif spec.driver in DIRECT_DRIVERS or name == CLOUD_METADATA:
             spec.driver_options[name] = options.text(name) or ""
         else:
-            options.warn(name, "has no effect", f"overlay networks have mtu, encrypted and {CLOUD_METADATA}")
+            options.warn(name, "has no effect", f"overlay networks support mtu, encrypted and {CLOUD_METADATA}")
 
 
 def _ipam(view: MappingView, spec: NetworkSpec) -> None:
@@ -217,8 +217,8 @@ def _ipam(view: MappingView, spec: NetworkSpec) -> None:
         view.error(
             "driver",
             f"the driver {driver!r} is not supported",
-            "addresses are given by orch itself",
-            "write default, or leave it out",
+            "orch allocates addresses itself",
+            "use default, or omit the driver",
         )
     pools = []
     for node, path in view.items("config"):
@@ -245,7 +245,7 @@ def _network_text(view: MappingView, key: str) -> str:
     try:
         network = ipaddress.ip_network(text, strict=False)
     except ValueError as error:
-        view.error(key, f"{text!r} is no network", str(error), "write it as 10.0.9.0/24 or fd00:9::/64")
+        view.error(key, f"{text!r} is not a valid subnet", str(error), "write it as 10.0.9.0/24 or fd00:9::/64")
         return ""
     return str(network)
 
@@ -257,7 +257,7 @@ def _address_text(view: MappingView, key: str) -> str:
     try:
         return str(ipaddress.ip_address(text))
     except ValueError as error:
-        view.error(key, f"{text!r} is no IP address", str(error))
+        view.error(key, f"{text!r} is not a valid IP address", str(error))
         return ""
 
 
@@ -265,7 +265,7 @@ def _address_text(view: MappingView, key: str) -> str:
 
 
 def read_volumes(root: MappingView, project: Project) -> dict[str, VolumeSpec]:
-    """The named volumes of the file by key."""
+    """Returns the specs of the named volumes by key."""
     specs = {}
     for key, view in root.named("volumes"):
         item = _item(view, key, project.stack, placeholders=True)
@@ -309,7 +309,7 @@ def _read_volume_driver(view: MappingView, key: str, project: Project) -> Volume
 
 
 def read_secrets(root: MappingView, project: Project) -> list[SecretSpec]:
-    """The secrets that the stack owns, with their data."""
+    """Returns the secrets that the stack owns, including their data."""
     specs = []
     for key, view in root.named("secrets"):
         item, data = _stored(view, key, project, defaults.SECRET_BYTES, ("file", "environment"))
@@ -327,7 +327,7 @@ def read_secrets(root: MappingView, project: Project) -> list[SecretSpec]:
 
 
 def read_configs(root: MappingView, project: Project) -> list[ConfigSpec]:
-    """The configs that the stack owns, with their data."""
+    """Returns the configs that the stack owns, including their data."""
     specs = []
     for key, view in root.named("configs"):
         item, data = _stored(view, key, project, defaults.CONFIG_BYTES, ("file", "environment", "content"))
@@ -350,7 +350,7 @@ def _is_template(view: MappingView) -> bool:
 def _stored(
     view: MappingView, key: str, project: Project, limit: int, sources: tuple[str, ...]
 ) -> tuple[Item, bytes | None]:
-    """One secret or config: its name, and its data unless it is external."""
+    """Parses a secret or config. The data is None if it is external or unavailable."""
     item = _item(view, key, project.stack)
     if len(item.name) > defaults.SECRET_NAME_LENGTH:
         view.error("name", f"the name {item.name!r} is too long", f"at most {defaults.SECRET_NAME_LENGTH} characters")
@@ -360,11 +360,16 @@ def _stored(
     given = [source for source in sources if view.get(source) is not None]
     if len(given) != 1:
         what = "more than one source is given" if given else "no source is given"
-        view.error(given[1] if given else "", what, "", f"give one of {', '.join(sources)} or external: true")
+        view.error(given[1] if given else "", what, "", f"set one of {', '.join(sources)} or external: true")
         return item, None
     data = _read_source(view, given[0], project, limit)
     if data is not None and len(data) > limit:
-        view.error(given[0], f"{len(data)} bytes are too many", f"the limit is {limit} bytes", "mount a volume instead")
+        view.error(
+            given[0],
+            f"the content is too large ({len(data)} bytes)",
+            f"the limit is {limit} bytes",
+            "mount a volume instead",
+        )
         return item, None
     return item, data
 
@@ -392,7 +397,7 @@ def _read_source(view: MappingView, source: str, project: Project, limit: int) -
 
 
 def read_file(view: MappingView, key: str, path: str, project: Project, limit: int) -> bytes | None:
-    """The content of a file that the stack file names; what cannot be read is reported."""
+    """Returns the contents of a referenced file, or None after reporting an error."""
     try:
         data = project.read_file(path, limit)
     except OSError as error:

@@ -35,7 +35,7 @@ _SECTIONS: Final = ("services", "networks", "volumes", "secrets", "configs")
 
 @dataclass(frozen=True, slots=True)
 class SourceFile:
-    """One stack file: the name that messages show, and its text."""
+    """A stack file's text, and the name to show in messages."""
 
     name: str
     text: str
@@ -161,13 +161,15 @@ class SourceReader:
         self._files_read += 1
         if self._files_read > defaults.STACK_FILES:
             what = f"the stack includes or extends more than {defaults.STACK_FILES} files"
-            self._report.error(mark, where, what, "", "join some of them")
+            self._report.error(mark, where, what, "", "combine some of them")
             self._report.raise_if_problems()
         try:
             data = self._read_file(path, defaults.STACK_FILE_BYTES)
         except OSError as error:
             why = error.strerror or str(error)
-            self._report.error(mark, where, f"the file {path} cannot be read", why, "paths start beside the file")
+            self._report.error(
+                mark, where, f"the file {path} cannot be read", why, "paths are relative to the referring file"
+            )
             return None
         return SourceFile(path, decode(data)) if self._fits(len(data), Mark(path, 1)) else None
 

@@ -1,4 +1,4 @@
-"""Names of stacks: `[a-z0-9][a-z0-9_-]*`, at most 63 characters, as they become parts of host names and labels."""
+"""Derives and validates stack names, which become part of hostnames and labels."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ import re
 from orch_proto import defaults
 
 _STACK_NAME = re.compile(r"[a-z0-9][a-z0-9_-]*")
-#: File names that say nothing about the stack, up to the first dot.
+#: Generic file names (up to the first dot) that are not used as stack names.
 _GENERIC_FILES = frozenset({"stack", "docker-stack", "compose", "docker-compose"})
 
 
@@ -24,11 +24,11 @@ class NameSource(enum.StrEnum):
 
 
 def stack_name_problem(name: str) -> str:
-    """Why ``name`` cannot name a stack; empty when it can."""
+    """Returns why ``name`` is not a valid stack name, or an empty string."""
     if len(name) > defaults.STACK_NAME_LENGTH:
         return f"it is longer than {defaults.STACK_NAME_LENGTH} characters"
     if not _STACK_NAME.fullmatch(name):
-        return "it has to begin with a small letter or digit, and hold small letters, digits, - and _ only"
+        return "it must start with a lowercase letter or digit and contain only lowercase letters, digits, - and _"
     return ""
 
 
@@ -38,12 +38,12 @@ def normalize_stack_name(text: str) -> str:
 
 
 def folder_stack_name(folder: str) -> str:
-    """The stack name that a folder implies."""
+    """Derives a stack name from a directory."""
     return normalize_stack_name(os.path.basename(os.path.abspath(folder)))[: defaults.STACK_NAME_LENGTH]
 
 
 def file_stack_name(path: str) -> str:
-    """The stack name that a file implies: ``shop`` for ``shop.yml``. Empty for generic names and for pipes."""
+    """Derives a stack name from a file: ``shop`` for ``shop.yml``. Generic names and pipes give an empty string."""
     stem, extension = os.path.splitext(os.path.basename(path).lower())
     if extension not in (".yml", ".yaml", ".json") or stem.partition(".")[0] in _GENERIC_FILES:
         return ""

@@ -1,1 +1,1 @@
-"""A whole cluster on one machine: each node is a network namespace with a daemon of its own, joined by a bridge."""
+"""Runs a cluster on one machine. Each node is a network namespace with its own daemon, attached to a bridge."""

@@ -1,4 +1,4 @@
-"""Makes one cluster of a playground's nodes, and asks its managers."""
+"""Bootstraps a cluster from a playground's nodes, and queries its managers."""
 
 from __future__ import annotations
 
@@ -30,17 +30,17 @@ _POLL_S: Final = 0.02
 
 
 async def answering(found: PlaygroundRecord, nodes: Iterable[NodePlace]) -> None:
-    """Waits until the daemons of some nodes answer.
+    """Waits until the daemons of ``nodes`` respond.
 
     Raises:
-        FailedPrecondition: one ended, or did not answer in time.
+        FailedPrecondition: A daemon exited or timed out.
     """
     daemons = found.daemons
     await _all(daemon.wait_for_answer(node, daemons[node.hostname]) for node in nodes)
 
 
 async def _all(works: Iterable[Coroutine[Any, Any, None]]) -> None:
-    """Does several things at once; the first failure ends the others and is raised as it is."""
+    """Runs coroutines concurrently. The first failure cancels the rest and is raised unwrapped."""
     try:
         async with asyncio.TaskGroup() as group:
             for work in works:
@@ -50,10 +50,10 @@ async def _all(works: Iterable[Coroutine[Any, Any, None]]) -> None:
 
 
 async def form(found: PlaygroundRecord) -> None:
-    """Makes a cluster of the first node, joins all others at once, and waits until all are ready.
+    """Initialises a cluster on the first node, joins the others concurrently, and waits until all are ready.
 
     Raises:
-        OrchError: a daemon ended, or refused; or not all were ready in time.
+        OrchError: A daemon exited or rejected a request, or the nodes were not ready in time.
     """
     daemons = found.daemons
     first, *others = found.layout.nodes
@@ -69,7 +69,7 @@ async def form(found: PlaygroundRecord) -> None:
 
 
 async def _init(node: NodePlace) -> None:
-    with rpc_errors("make the cluster"):
+    with rpc_errors("create the cluster"):
         async with unix_channel(node.daemon_socket) as channel:
             stub: daemon_pb2_grpc.DaemonAsyncStub = daemon_pb2_grpc.DaemonStub(channel)
             request = daemon_pb2.InitClusterRequest(advertise_address=str(node.address))
@@ -95,16 +95,16 @@ async def _tokens(node: NodePlace) -> ca_pb2.JoinTokensResponse:
 
 
 async def list_nodes(node: NodePlace) -> list[objects_pb2.Node]:
-    """The cluster's nodes, by this node's manager.
+    """Lists the cluster's nodes through the manager on ``node``.
 
     Raises:
-        OrchError: the manager does not answer.
+        OrchError: The manager does not respond.
     """
     return [found.node for found in await _list(node, types_pb2.OBJECT_KIND_NODE)]
 
 
 async def _list(node: NodePlace, kind: types_pb2.ObjectKind.ValueType) -> list[objects_pb2.Object]:
-    with rpc_errors(f"ask the manager of {node.hostname}"):
+    with rpc_errors(f"query the manager on {node.hostname}"):
         async with unix_channel(node.manager_socket) as channel:
             stub: control_pb2_grpc.ControlAsyncStub = control_pb2_grpc.ControlStub(channel)
             answer = await stub.List(control_pb2.ListRequest(kind=kind), timeout=_CALL_LIMIT_S)
@@ -112,7 +112,7 @@ async def _list(node: NodePlace, kind: types_pb2.ObjectKind.ValueType) -> list[o
 
 
 async def _info(node: NodePlace) -> control_pb2.ClusterInfoResponse:
-    with rpc_errors(f"ask the manager of {node.hostname}"):
+    with rpc_errors(f"query the manager on {node.hostname}"):
         async with unix_channel(node.manager_socket) as channel:
             stub: control_pb2_grpc.ControlAsyncStub = control_pb2_grpc.ControlStub(channel)
             return await stub.ClusterInfo(control_pb2.ClusterInfoRequest(), timeout=_CALL_LIMIT_S)
@@ -133,13 +133,13 @@ async def _wait_until_ready(found: PlaygroundRecord, asked: NodePlace) -> None:
                 return
             why = f"{ready} of {found.layout.node_count} nodes are ready, {managers} of {found.managers} managers"
         await asyncio.sleep(_POLL_S)
-    raise daemon.did_not_start(asked, f"within {_READY_LIMIT_S:g} s {why}")
+    raise daemon.did_not_start(asked, f"timed out after {_READY_LIMIT_S:g} s: {why}")
 
 
 async def manager_that_answers(found: PlaygroundRecord) -> tuple[NodePlace, list[objects_pb2.Node]] | None:
-    """The first node whose manager answers a question for the cluster's nodes, with its answer; None if none does.
+    """Returns the first manager that can list the cluster's nodes, together with that list.
 
-    A manager that has lost touch with the majority does not answer such a question.
+    Returns None if no manager can, for example because quorum is lost.
     """
 
     async def ask(node: NodePlace) -> list[objects_pb2.Node]:

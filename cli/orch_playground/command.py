@@ -1,4 +1,4 @@
-"""``orch playground VERB``: its command line; what the verbs do stands in the modules beside."""
+"""The ``orch playground`` command line."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ _Action = Callable[[argparse.Namespace, list[str]], int]
 
 
 def run(argv: Sequence[str]) -> int:
-    """Carries out ``orch playground ARGV``; the exit status is 0, 1 for an error, 2 for a wrong command line."""
+    """Runs ``orch playground ARGV``. Returns 0 on success, 1 on failure and 2 on a usage error."""
     words, command = _split_command(list(argv))
     try:
         options = _parser().parse_args(words)
@@ -46,64 +46,65 @@ def _split_command(argv: list[str]) -> tuple[list[str], list[str]]:
 
 def _parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(
-        prog="orch playground", description="A whole cluster on this machine, to try things and to break them."
+        prog="orch playground", description="Run a whole cluster on this machine, for experiments and failure testing."
     )
     commands = parser.add_subparsers(metavar="COMMAND", required=True)
 
     def add(name: str, action: _Action, text: str, epilog: str = "") -> argparse.ArgumentParser:
         command = commands.add_parser(name, help=text, description=text, epilog=epilog)
-        command.add_argument("--name", default=DEFAULT_NAME, help=f"of the playground (default: {DEFAULT_NAME})")
+        command.add_argument("--name", default=DEFAULT_NAME, help=f"playground name (default: {DEFAULT_NAME})")
         command.set_defaults(action=action)
         return command
 
-    _configure_up(add("up", _up, "Make a playground and wait until its cluster is ready."))
-    add("down", _down, "Remove a playground, running or broken, with all that is in it.")
-    add("status", _status, "Show a playground's nodes, and what is broken on purpose.")
-    add("env", _env, "Print the line that points the other commands at a manager that answers.")
-    _configure_kill(add("kill", _kill, "Kill a node as a loss of power does, or send a signal to a part of it."))
-    start = add("start", _start, "Start nodes again after they, or their daemons, were killed.")
-    start.add_argument("nodes", metavar="NODE", nargs="*", help=f"{_NODE_HELP}; else all that do not run")
+    _configure_up(add("up", _up, "Create a playground and wait until its cluster is ready."))
+    add("down", _down, "Remove a playground and all its data, even if it is broken.")
+    add("status", _status, "Show a playground's nodes and injected faults.")
+    add("env", _env, "Print a shell command that points orch at a working manager.")
+    _configure_kill(add("kill", _kill, "Simulate a power failure on a node, or send a signal to one of its processes."))
+    start = add("start", _start, "Restart nodes or daemons that were killed.")
+    start.add_argument("nodes", metavar="NODE", nargs="*", help=f"{_NODE_HELP} (default: all that are not running)")
     execute = add("exec", _exec, "Run a command on a node: exec NODE -- COMMAND")
     execute.add_argument("node", metavar="NODE", help=_NODE_HELP)
     part = add(
         "partition",
         _partition,
-        "Drop what nodes send to each other, in place of what was dropped so far. The host still reaches all of them.",
-        "'node-1,node-2|node-3' parts groups; 'node-1>node-2' cuts one way: the second does not hear the first; "
-        "'node-3' cuts it from all others. Nodes that are not named keep their links. Mind the quotes.",
+        "Drop traffic between nodes, replacing any previous partition. The host can still reach all nodes.",
+        "'node-1,node-2|node-3' separates groups; 'node-1>node-2' drops traffic from node-1 to node-2 only; "
+        "'node-3' isolates that node. Other links are unaffected. Quote the expression.",
     )
-    part.add_argument("expressions", metavar="EXPRESSION", nargs="+", help="who is parted from whom")
+    part.add_argument("expressions", metavar="EXPRESSION", nargs="+", help="the nodes to separate")
     delay = add(
         "delay",
         _delay,
-        "Make packets late on their way to and from nodes, each way: a round trip takes twice as much longer.",
+        "Delay packets to and from nodes. The round-trip time grows by twice the delay.",
     )
     delay.add_argument(
-        "words", metavar="[NODE…] MS", nargs="+", help="50, or 1.5s; 0 for none; of all nodes if none is named"
+        "words",
+        metavar="[NODE…] MS",
+        nargs="+",
+        help="a delay such as 50 or 1.5s, or 0 to remove it (default: all nodes)",
     )
-    delay.add_argument("--jitter", default="0", metavar="MS", help="up to so much more, for each packet another time")
-    add("heal", _heal, "End all partitions and delays.")
+    delay.add_argument("--jitter", default="0", metavar="MS", help="maximum random extra delay per packet")
+    add("heal", _heal, "Remove all partitions and delays.")
     return parser
 
 
 def _configure_up(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument("--managers", type=int, default=1, metavar="N", help="how many managers (default: 1)")
-    parser.add_argument("--workers", type=int, default=0, metavar="N", help="how many workers (default: 0)")
+    parser.add_argument("--managers", type=int, default=1, metavar="N", help="number of managers (default: 1)")
+    parser.add_argument("--workers", type=int, default=0, metavar="N", help="number of workers (default: 0)")
     parser.add_argument(
-        "--subnet", default=str(DEFAULT_SUBNET), help=f"the nodes' addresses (default: {DEFAULT_SUBNET})"
+        "--subnet", default=str(DEFAULT_SUBNET), help=f"subnet for the nodes (default: {DEFAULT_SUBNET})"
     )
-    parser.add_argument("--metrics", action="store_true", help="show metrics on the nodes' addresses, not only inside")
+    parser.add_argument("--metrics", action="store_true", help="expose metrics on the nodes' addresses")
     parser.add_argument(
         "--own-images",
         action="store_true",
-        help="give each node an image store of its own, as hosts have; else what one node has, all have",
+        help="give each node its own image store instead of sharing one",
     )
     parser.add_argument(
         "--no-disks", action="store_true", help="keep the nodes' state in plain folders; kill then keeps unsynced data"
     )
-    parser.add_argument(
-        "--no-cluster", action="store_true", help="start the daemons only: the nodes are in no cluster yet"
-    )
+    parser.add_argument("--no-cluster", action="store_true", help="start the daemons without creating a cluster")
 
 
 def _configure_kill(parser: argparse.ArgumentParser) -> None:
@@ -122,7 +123,7 @@ def _configure_kill(parser: argparse.ArgumentParser) -> None:
 def _require_root() -> None:
     if os.geteuid() != 0:
         raise PermissionDenied(
-            "cannot use a playground", "it is made of network namespaces, which need root", "repeat it with sudo"
+            "cannot use a playground", "network namespaces require root", "run the command with sudo"
         )
 
 
@@ -143,13 +144,13 @@ def _layout(options: argparse.Namespace) -> Layout:
         subnet = IPv4Network(options.subnet)
     except (AddressValueError, NetmaskValueError, ValueError) as error:
         raise InvalidArgument(
-            f"cannot use {options.subnet} for a playground", str(error), "write it as in 172.31.250.0/24"
+            f"cannot use {options.subnet} for a playground", str(error), "use CIDR notation, such as 172.31.250.0/24"
         ) from error
     if options.managers < 1 or options.workers < 0:
         raise InvalidArgument(
             f"cannot start {options.managers} managers and {options.workers} workers",
             "a cluster needs at least one manager",
-            "leave both options out for one node that is a manager",
+            "omit both options for a single manager",
         )
     count = options.managers + options.workers
     if count > subnet.num_addresses // 4:
@@ -168,10 +169,10 @@ def _welcome(made: PlaygroundRecord, *, in_cluster: bool) -> str:
         lines += [
             "  Point the other commands at it:  " + f'eval "$(orch playground env{option})"',
             "  Deploy a stack:                  orch deploy compose-examples/hello/stack.yml",
-            f"  Its published ports answer at:   http://{layout.nodes[0].address}:PORT",
+            f"  Reach published ports at:        http://{layout.nodes[0].address}:PORT",
         ]
     else:
-        lines += [f"  Make a cluster of the first:     orch playground exec{option} node-1 -- orch cluster init"]
+        lines += [f"  Create a cluster on node-1:      orch playground exec{option} node-1 -- orch cluster init"]
     if made.show_metrics:
         lines += [f"  Watch it with Prometheus:        prometheus --config.file={layout.scrape_file}"]
     return "\n".join([*lines, f"  Remove it all:                   orch playground down{option}"])
@@ -179,7 +180,7 @@ def _welcome(made: PlaygroundRecord, *, in_cluster: bool) -> str:
 
 def _down(options: argparse.Namespace, _: list[str]) -> int:
     was_there = lifecycle.down(options.name)
-    print(f"Playground {options.name} is removed." if was_there else f"There is no playground {options.name}.")
+    print(f"Playground {options.name} removed." if was_there else f"There is no playground {options.name}.")
     return 0
 
 
@@ -199,9 +200,9 @@ def _env(options: argparse.Namespace, _: list[str]) -> int:
     answer = asyncio.run(cluster.manager_that_answers(found))
     if answer is None:
         raise FailedPrecondition(
-            f"cannot name a manager of playground {options.name}",
-            "none answers",
-            f"look at it with: orch playground status{record.name_option(options.name)}",
+            f"cannot find a manager in playground {options.name}",
+            "no manager responds",
+            f"check it with: orch playground status{record.name_option(options.name)}",
         )
     print(f"export ORCH_HOST=unix://{answer[0].manager_socket}")
     return 0
@@ -210,7 +211,7 @@ def _env(options: argparse.Namespace, _: list[str]) -> int:
 def _exec(options: argparse.Namespace, command: list[str]) -> int:
     if not command:
         raise InvalidArgument(
-            "cannot run nothing", "no command was given", "write it after two hyphens: exec node-1 -- ip address"
+            "nothing to run", "no command was given", "put it after two hyphens: exec node-1 -- ip address"
         )
     found = record.load(options.name)
     node = found.layout.node(options.node)
@@ -228,7 +229,7 @@ def _exec(options: argparse.Namespace, command: list[str]) -> int:
 
 
 def _environment(node: NodePlace) -> dict[str, str]:
-    """On a node `orch` is this `orch`, and speaks to that node: the daemon's socket stands beside the manager's."""
+    """Returns an environment in which `orch` is this installation and connects to ``node``."""
     own_folder = str(Path(sys.executable).parent)
     path = os.pathsep.join([own_folder, os.environ.get("PATH", os.defpath)])
     return {**os.environ, "PATH": path, "ORCH_HOST": f"unix://{node.manager_socket}"}
@@ -246,7 +247,7 @@ def _kill(options: argparse.Namespace, _: list[str]) -> int:
     what = node.hostname if options.part == power.WHOLE_NODE else f"{options.part} of {node.hostname}"
     processes = "1 process" if count == 1 else f"{count} processes"
     if not node.namespace_path.exists():
-        print(f"{node.hostname} is off: {processes} ended.")
+        print(f"{node.hostname} is off: {processes} terminated.")
     else:
         print(f"{number.name} was sent to {what}: {processes}.")
     return 0
@@ -259,11 +260,11 @@ def _start(options: argparse.Namespace, _: list[str]) -> int:
     asyncio.run(cluster.answering(found, [node for node, identity in started.items() if identity is not None]))
     for node, identity in started.items():
         if identity is not None:
-            print(f"{node.hostname} is started.")
+            print(f"{node.hostname} started.")
         elif nodes:
-            print(f"{node.hostname} runs already.")
+            print(f"{node.hostname} is already running.")
     if not nodes and not any(started.values()):
-        print("All nodes run already.")
+        print("All nodes are already running.")
     return 0
 
 
@@ -294,7 +295,7 @@ def _delay(options: argparse.Namespace, _: list[str]) -> int:
     for name, one in sorted(slow.items()):
         print(f"{name}: packets are {one}, each way")
     if not slow:
-        print("No packets are late.")
+        print("No packets are delayed.")
     return 0
 
 
@@ -304,5 +305,5 @@ def _heal(options: argparse.Namespace, _: list[str]) -> int:
         partition.apply(found.layout, frozenset())
         delays.apply(found.layout, {})
         faults.save(found.layout, faults.Faults())
-    print("All nodes reach each other.")
+    print("All nodes can reach each other.")
     return 0

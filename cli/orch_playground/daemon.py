@@ -1,4 +1,4 @@
-"""One node's daemon: start it in the node's namespaces, and ask it."""
+"""Starts a node's daemon in the node's namespaces, and queries it."""
 
 from __future__ import annotations
 
@@ -24,15 +24,15 @@ _CALL_LIMIT_S: Final = 2.0
 _POLL_S: Final = 0.02
 _SHOWN_LOG_LINES: Final = 15
 
-# The node's own name is given to its kernel, where the daemon and everything else on the node reads it.
+# Set the hostname in the UTS namespace, so that every process on the node sees it.
 _NAMED_START: Final = 'hostname "$0" && exec "$@"'
 
 
 def start(found: PlaygroundRecord, node: NodePlace) -> ProcessId:
-    """Starts the node's daemon in the background, its words going to the node's log file.
+    """Starts the node's daemon in the background, with its output appended to the node's log.
 
     Raises:
-        FailedPrecondition: a tool is missing, or the daemon ended at once.
+        FailedPrecondition: A tool is missing, or the daemon exited immediately.
     """
     orchd = Path(sys.executable).with_name("orchd")
     node.state_dir.mkdir(parents=True, exist_ok=True)
@@ -57,13 +57,13 @@ def start(found: PlaygroundRecord, node: NodePlace) -> ProcessId:
         )
     identity = identify(process.pid)
     if identity is None:
-        raise did_not_start(node, f"it ended at once with status {process.wait()}")
+        raise did_not_start(node, f"it exited immediately with status {process.wait()}")
     record.note_daemon(node, identity)
     return identity
 
 
 def last_words(node: NodePlace) -> list[str]:
-    """The ends of the logs of the node's processes: they go with the node's folders."""
+    """Returns the last lines of each of the node's logs."""
     lines = []
     for path in [node.log_file, *sorted(node.run_dir.glob("*/*.log"))]:
         if path.exists():
@@ -73,34 +73,34 @@ def last_words(node: NodePlace) -> list[str]:
 
 
 def did_not_start(node: NodePlace, why: str) -> FailedPrecondition:
-    """The error of a node that did not come up."""
-    return FailedPrecondition(f"cannot start {node.hostname}", why, "mend what the end of its log names, above")
+    """Returns the error for a node that failed to start."""
+    return FailedPrecondition(f"cannot start {node.hostname}", why, "see the log lines above")
 
 
 async def wait_for_answer(node: NodePlace, identity: ProcessId) -> None:
-    """Waits until the daemon answers on its socket.
+    """Waits until the daemon responds on its socket.
 
     Raises:
-        FailedPrecondition: it ended, or did not answer in time.
+        FailedPrecondition: The daemon exited or timed out.
     """
     deadline = time.monotonic() + _ANSWER_LIMIT_S
     while True:
         if not identity.is_alive():
-            raise did_not_start(node, "its daemon ended")
+            raise did_not_start(node, "its daemon exited")
         if node.daemon_socket.exists() and await info(node) is not None:
             return
         if time.monotonic() > deadline:
-            raise did_not_start(node, f"its daemon did not answer within {_ANSWER_LIMIT_S:g} s")
+            raise did_not_start(node, f"its daemon did not respond within {_ANSWER_LIMIT_S:g} s")
         await asyncio.sleep(_POLL_S)
 
 
 async def info(node: NodePlace) -> daemon_pb2.NodeInfoResponse | None:
-    """What the daemon says of itself; None when nobody answers in time."""
+    """Returns the daemon's node info, or None if it does not respond in time."""
     identity = record.daemon_of(node)
     if identity is None or not identity.is_alive() or identity.is_stopped():
         return None
     try:
-        with rpc_errors(f"ask {node.hostname}"):
+        with rpc_errors(f"query {node.hostname}"):
             async with unix_channel(node.daemon_socket) as channel:
                 stub: daemon_pb2_grpc.DaemonAsyncStub = daemon_pb2_grpc.DaemonStub(channel)
                 return await stub.NodeInfo(daemon_pb2.NodeInfoRequest(), timeout=_CALL_LIMIT_S)

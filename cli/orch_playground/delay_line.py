@@ -1,8 +1,8 @@
-"""Carries the frames of slow nodes between their cables and the switch, each a while later.
+"""Forwards Ethernet frames between nodes and the bridge after a delay.
 
-Runs as a process of its own inside the switch: ``python -m orch_playground.delay_line NODE=DELAY_MS,JITTER_MS …``.
-The kernels of many machines cannot delay packets themselves (netem is an option of theirs), so this is done here, on
-all machines alike. It says ``ready`` when its taps stand, and runs until it is killed; its taps go with it.
+Many kernels are built without netem, so the delay is implemented in user space. The process runs in the switch's
+namespace: ``python -m orch_playground.delay_line NODE=DELAY_MS,JITTER_MS …``. It prints ``ready`` once its TAP devices
+exist, and runs until it is killed, which removes them.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from collections import deque
 from collections.abc import Callable
 from typing import Final
 
-#: Frames in flight one way; more are lost, as in a switch whose memory is full.
+#: Queue capacity per direction. Further frames are dropped, as in a switch with full buffers.
 MOST_FRAMES: Final = 20_000
 _LARGEST_FRAME_BYTES: Final = 66 * 1024
 _FRAMES_PER_TURN: Final = 64
@@ -40,18 +40,18 @@ _ETH_P_ALL: Final = 3
 
 
 def tap_name(node: str) -> str:
-    """The interface by which a slow node's frames reach the bridge."""
+    """Returns the name of the TAP device that connects a delayed node to the bridge."""
     return f"late-{node}"
 
 
 class Way:
-    """One direction of a node's cable: frames leave in the order they came, each when it is due.
+    """A FIFO queue that delays the frames in one direction of a link.
 
     Args:
-        send: carries a frame on.
-        delay_s: how late each is, at least.
-        jitter_s: and at most so much later still.
-        chance: where the jitter comes from.
+        send: Forwards a frame.
+        delay_s: The minimum delay.
+        jitter_s: The maximum extra delay.
+        rng: The source of jitter.
     """
 
     def __init__(self, send: Callable[[bytes], object], delay_s: float, jitter_s: float, chance: random.Random) -> None:
@@ -63,33 +63,33 @@ class Way:
         self._last_due_s = 0.0
 
     def take(self, frame: bytes, now_s: float) -> None:
-        """A frame came in."""
+        """Queues a frame, or drops it if the queue is full."""
         if len(self._waiting) < MOST_FRAMES:
             due_s = now_s + self._delay_s + self._jitter_s * self._chance.random()
             self._last_due_s = max(due_s, self._last_due_s)
             self._waiting.append((self._last_due_s, frame))
 
     def let_go(self, now_s: float) -> None:
-        """Sends what is due; what the other end cannot take is lost."""
+        """Sends the frames that are due, dropping any that the receiver cannot accept."""
         while self._waiting and self._waiting[0][0] <= now_s:
             with contextlib.suppress(OSError):
                 self._send(self._waiting.popleft()[1])
 
     @property
     def next_due_s(self) -> float | None:
-        """When the next frame is due."""
+        """The time at which the next frame is due, if any."""
         return self._waiting[0][0] if self._waiting else None
 
 
 def open_tap(name: str) -> int:
-    """A tap whose frames carry the kernel's notes on unfinished checksums, as those of the cable do."""
+    """Opens a TAP device with virtio headers, which preserve checksum offload information."""
     tap = os.open("/dev/net/tun", os.O_RDWR | os.O_NONBLOCK | os.O_CLOEXEC)
     fcntl.ioctl(tap, _TUNSETIFF, struct.pack("16sH22x", name.encode(), _IFF_TAP | _IFF_NO_PI | _IFF_VNET_HDR))
     return tap
 
 
 def open_cable(port: str) -> socket.socket:
-    """A socket that sends and receives the frames of a node's cable."""
+    """Opens a packet socket on a node's switch port."""
     cable = socket.socket(socket.AF_PACKET, socket.SOCK_RAW | socket.SOCK_NONBLOCK, 0)
     cable.setsockopt(_SOL_PACKET, _PACKET_VNET_HDR, 1)
     cable.setsockopt(_SOL_PACKET, _PACKET_IGNORE_OUTGOING, 1)
@@ -101,10 +101,10 @@ def open_cable(port: str) -> socket.socket:
 
 
 def serve(nodes: dict[str, tuple[float, float]]) -> None:
-    """Carries frames until the process is ended.
+    """Forwards frames until the process is killed.
 
     Args:
-        nodes: delay and jitter in seconds, by the name of the node's port.
+        nodes: Delay and jitter in seconds, by port name.
     """
     chance = random.Random()  # noqa: S311 - delays are no secret
     poll = select.epoll()
@@ -127,14 +127,14 @@ def serve(nodes: dict[str, tuple[float, float]]) -> None:
         for number, event in poll.poll(wait_s):
             receive, way = inputs[number]
             if not _take_some(receive, way) or event & (select.EPOLLERR | select.EPOLLHUP):
-                poll.unregister(number)  # the node was switched off, and its cable with it
+                poll.unregister(number)  # the node was powered off, which removed its link
         now_s = time.monotonic()
         for way in ways:
             way.let_go(now_s)
 
 
 def _take_some(receive: Callable[[], bytes], way: Way) -> bool:
-    """Takes what is there, but not for ever; False when the interface is gone."""
+    """Queues a limited batch of frames. Returns False if the interface is gone."""
     try:
         for _ in range(_FRAMES_PER_TURN):
             way.take(receive(), time.monotonic())
@@ -146,7 +146,7 @@ def _take_some(receive: Callable[[], bytes], way: Way) -> bool:
 
 
 def main() -> None:
-    """The entry point of the process."""
+    """Parses the command line and forwards frames."""
     nodes = {}
     for word in sys.argv[1:]:
         port, _, times = word.partition("=")

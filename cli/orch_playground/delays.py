@@ -1,4 +1,4 @@
-"""Whose packets are late: puts the delay line between slow nodes' cables and the bridge, and takes it out again."""
+"""Injects latency by inserting the delay line between nodes and the bridge."""
 
 from __future__ import annotations
 
@@ -16,32 +16,34 @@ from orch_rpc.errors import FailedPrecondition, InvalidArgument
 
 _END_LIMIT_S: Final = 5.0
 _LONGEST_MS: Final = 60_000.0
-#: An interface that may send no bundles of segments cuts them before it sends: each packet then is a frame of its own.
+#: Disables segmentation offload, so that each packet is a separate frame.
 _ONE_SEGMENT: Final = 1
 _SEGMENTS: Final = 65_535
 
 
 def milliseconds(text: str) -> float:
-    """The milliseconds that ``50``, ``50ms`` or ``1.5s`` mean.
+    """Converts ``50``, ``50ms`` or ``1.5s`` to milliseconds.
 
     Raises:
-        InvalidArgument: it is no time, or longer than a minute.
+        InvalidArgument: The duration is invalid or longer than a minute.
     """
     match = re.fullmatch(r"(\d+(?:\.\d+)?)(ms|s)?", text)
     value = float(match[1]) * (1000 if match[2] == "s" else 1) if match else -1.0
     if not 0 <= value <= _LONGEST_MS:
         raise InvalidArgument(
-            f"cannot delay packets by {text!r}", "it is no time up to 60 s", "write milliseconds: 50, or 50ms"
+            f"cannot delay packets by {text!r}",
+            "expected a duration of up to 60 s",
+            "use milliseconds, such as 50 or 50ms",
         )
     return value
 
 
 def apply(layout: Layout, delays: Mapping[str, Delay]) -> None:
-    """Makes these the only delays; what is in flight at that moment is lost.
+    """Replaces all delays. Frames in flight are lost.
 
     Raises:
-        FailedPrecondition: this host lets nobody make taps.
-        OrchError: the kernel refused.
+        FailedPrecondition: The host cannot create TAP devices.
+        OrchError: The kernel rejected a change.
     """
     kill_until_gone(lambda: in_network_namespace(layout.switch_path), _END_LIMIT_S)
     running = [node for node in layout.nodes if node.namespace_path.exists()]
@@ -73,11 +75,11 @@ def _start(layout: Layout, slow: Mapping[str, Delay]) -> None:
         if said.readline().strip() != b"ready":
             raise FailedPrecondition(
                 "cannot delay packets",
-                "the process that carries them did not start",
-                f"its reason is the end of {log.name}: perhaps /dev/net/tun is missing",
+                "the delay process did not start",
+                f"see {log.name}, and check that /dev/net/tun exists",
             )
 
 
 def line_runs(layout: Layout) -> bool:
-    """Whether the process that carries slow nodes' frames is there; without it they are cut off."""
+    """Returns whether the delay line is running. Without it, delayed nodes are unreachable."""
     return bool(in_network_namespace(layout.switch_path))

@@ -1,4 +1,4 @@
-"""What is broken on purpose in a playground's network, kept in a file so that `status` can tell it."""
+"""Stores the injected network faults in a file, so that later commands can see them."""
 
 from __future__ import annotations
 
@@ -11,11 +11,11 @@ from orch_playground.partition import Cuts
 
 @dataclass(frozen=True)
 class Delay:
-    """How late a node's packets are, each way.
+    """The latency added to a node's packets in each direction.
 
     Args:
-        delay_ms: at least.
-        jitter_ms: at most so much more, evenly drawn for each packet; order is kept.
+        delay_ms: The minimum delay.
+        jitter_ms: The maximum extra delay, drawn uniformly per packet. Packets are not reordered.
     """
 
     delay_ms: float
@@ -23,19 +23,19 @@ class Delay:
 
     def __str__(self) -> str:
         more = f" to {self.delay_ms + self.jitter_ms:g}" if self.jitter_ms else ""
-        return f"{self.delay_ms:g}{more} ms late"
+        return f"delayed by {self.delay_ms:g}{more} ms"
 
 
 @dataclass(frozen=True)
 class Faults:
-    """All faults at once."""
+    """The active partitions and delays."""
 
     cuts: Cuts = frozenset()
     delays: dict[str, Delay] = field(default_factory=dict)
 
 
 def load(layout: Layout) -> Faults:
-    """The faults in force; none where there is no file, as after a reboot of the host."""
+    """Returns the active faults. There are none if the file is missing, as after a host reboot."""
     try:
         content = json.loads(layout.faults_file.read_text(encoding="utf-8"))
         return Faults(
@@ -47,7 +47,7 @@ def load(layout: Layout) -> Faults:
 
 
 def save(layout: Layout, faults: Faults) -> None:
-    """Writes the faults down, in one step."""
+    """Saves the faults atomically."""
     content = {
         "cuts": sorted(faults.cuts),
         "delays": {node: [delay.delay_ms, delay.jitter_ms] for node, delay in faults.delays.items()},

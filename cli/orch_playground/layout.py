@@ -1,4 +1,4 @@
-"""Where everything of a playground stands and what it is called: pure, so `down` finds by name what a crash left."""
+"""A playground's names, paths and addresses. They are deterministic, so `down` can clean up after a crash."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from orch_proto import defaults
 from orch_rpc.errors import InvalidArgument, NotFound
 
 DEFAULT_NAME: Final = "playground"
-#: Private, and the far end of the last pool from which Docker cuts networks: seldom taken. A clash is refused.
+#: Near the end of Docker's 172.x address pools, so rarely in use. Overlaps are rejected.
 DEFAULT_SUBNET: Final = IPv4Network("172.31.250.0/24")
 #: Nodes are numbered from 1 and take the addresses after this one.
 _FIRST_NODE_OFFSET: Final = 10
@@ -37,17 +37,17 @@ class NodePlace:
 
     @property
     def hardware_address(self) -> str:
-        """Of the node's interface: locally administered, and the same after a loss of power, as on a real host."""
+        """The node's locally administered MAC address, which is stable across power failures."""
         return "02:42:" + self.address.packed.hex(":")
 
     @property
     def daemon_file(self) -> Path:
-        """Which process the node's daemon is: its pid and start time."""
+        """The file that holds the daemon's PID and start time."""
         return self.run_dir.with_suffix(".daemon")
 
     @property
     def images(self) -> Path:
-        """The node's image store, or the link to the one of all nodes."""
+        """The node's image store, or a symlink to the shared one."""
         return self.state_dir / "images"
 
     @property
@@ -57,32 +57,32 @@ class NodePlace:
 
     @property
     def log_file(self) -> Path:
-        """What the daemon writes to standard error."""
+        """The daemon's log."""
         return self.state_dir / "orchd.log"
 
     @property
     def daemon_socket(self) -> Path:
-        """Where the node daemon answers."""
+        """The daemon's API socket."""
         return self.run_dir / "orchd.sock"
 
     @property
     def manager_socket(self) -> Path:
-        """Where the node's manager answers."""
+        """The manager's API socket."""
         return self.run_dir / "manager.sock"
 
     @property
     def namespace_path(self) -> Path:
-        """The handle by which the node's network namespace is entered."""
+        """The path of the node's network namespace."""
         return NAMESPACES / self.namespace
 
     @property
     def metrics_address(self) -> str:
-        """Where Prometheus finds the node when metrics are shown outside it."""
+        """The node's metrics endpoint when metrics are exposed."""
         return f"{self.address}:{defaults.NODE_METRICS_PORT}"
 
     @property
     def manager_metrics_address(self) -> str:
-        """Where Prometheus finds the manager when metrics are shown outside the node."""
+        """The manager's metrics endpoint when metrics are exposed."""
         return f"{self.address}:{defaults.MANAGER_METRICS_PORT}"
 
 
@@ -91,12 +91,12 @@ NAMESPACES: Final = Path("/run/netns")
 
 @dataclass(frozen=True)
 class Layout:
-    """All of one playground.
+    """The names, paths and addresses of a playground.
 
     Args:
-        name: of the playground; part of every path, link and cgroup.
-        subnet: of the nodes; its first address is the host's.
-        node_count: how many nodes.
+        name: The playground's name, from which paths, links and cgroups are derived.
+        subnet: The nodes' subnet. The host takes its first address.
+        node_count: The number of nodes.
     """
 
     name: str
@@ -108,7 +108,7 @@ class Layout:
             raise InvalidArgument(
                 f"cannot use {self.name!r} as the name of a playground",
                 "it becomes part of paths and interface names",
-                "use at most 20 lower-case letters, digits and hyphens, a letter first",
+                "use at most 20 lowercase letters, digits and hyphens, starting with a letter",
             )
         if self.subnet.prefixlen > _SMALLEST_PREFIX:
             raise InvalidArgument(
@@ -129,32 +129,32 @@ class Layout:
 
     @property
     def record(self) -> Path:
-        """Says that the playground exists and with which options; written first, removed last."""
+        """The file that holds the playground's options. It is written first and removed last."""
         return self.state_root / "playground.json"
 
     @property
     def images(self) -> Path:
-        """The image store that the nodes have between them, unless each has its own."""
+        """The shared image store."""
         return self.state_root / "images"
 
     @property
     def scrape_file(self) -> Path:
-        """Prometheus' configuration for this playground, written when metrics are shown."""
+        """The Prometheus configuration, written when metrics are exposed."""
         return self.state_root / "prometheus.yml"
 
     @property
     def faults_file(self) -> Path:
-        """What is broken on purpose: who cannot reach whom, and whose packets are late."""
+        """The file that lists the active partitions and delays."""
         return self.run_root / "faults.json"
 
     @property
     def cgroup_root(self) -> str:
-        """The cgroup above all nodes, relative to each hierarchy's root."""
+        """The parent cgroup of all nodes, relative to each hierarchy's root."""
         return f"/orch-{self.name}"
 
     @property
     def host_link(self) -> str:
-        """The host's end of its own cable to the switch."""
+        """The host's end of the veth pair that connects it to the switch."""
         return f"orb-{self._tag}"
 
     @property
@@ -164,12 +164,12 @@ class Layout:
 
     @property
     def switch_path(self) -> Path:
-        """The handle by which the switch's namespace is entered."""
+        """The path of the switch's network namespace."""
         return NAMESPACES / self.switch
 
     @property
     def table(self) -> str:
-        """The nftables table with the nodes' way out."""
+        """The nftables table that masquerades the nodes' outbound traffic."""
         return f"orch_playground_{self.name.replace('-', '_')}"
 
     @property
@@ -179,7 +179,7 @@ class Layout:
 
     @property
     def _tag(self) -> str:
-        # Interface names hold 15 characters, a playground's name may have 20.
+        # Interface names are limited to 15 characters, but playground names can have 20.
         return hashlib.sha256(self.name.encode()).hexdigest()[:6]
 
     @property
@@ -201,10 +201,10 @@ class Layout:
         )
 
     def node(self, reference: str) -> NodePlace:
-        """The node called ``node-1`` or ``1``.
+        """Looks up a node by name (``node-1``) or number (``1``).
 
         Raises:
-            NotFound: there is no such node.
+            NotFound: There is no such node.
         """
         for place in self.nodes:
             if reference in {place.hostname, str(place.number)}:
@@ -212,5 +212,5 @@ class Layout:
         raise NotFound(
             f"cannot find node {reference} in playground {self.name}",
             f"it has {', '.join(place.hostname for place in self.nodes)}",
-            "name one of those",
+            "use one of these",
         )

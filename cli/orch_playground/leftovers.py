@@ -1,4 +1,4 @@
-"""Cgroups, mounts and folders that are a playground's or a node's by their name, and their removal."""
+"""Finds and removes the cgroups, mounts and directories of a playground or node."""
 
 from __future__ import annotations
 
@@ -22,12 +22,12 @@ _CGROUP_LIMIT_S: Final = 10.0
 
 
 def unescape(field: str) -> str:
-    """A path as mountinfo writes it: blanks and backslashes are three octal digits (proc(5))."""
+    """Decodes the octal escapes in a mountinfo path (proc(5))."""
     return re.sub(r"\\([0-7]{3})", lambda match: chr(int(match[1], 8)), field)
 
 
 def mounts_beneath(table: str, roots: tuple[Path, ...]) -> list[str]:
-    """Mount points at or beneath some folders, the deepest and latest first; from the text of mountinfo."""
+    """Returns the mount points at or below ``roots`` in a mountinfo table, newest first."""
     prefixes = tuple(str(root) for root in roots)
     points = [unescape(line.split(" ")[4]) for line in table.splitlines()]
     return [
@@ -38,10 +38,10 @@ def mounts_beneath(table: str, roots: tuple[Path, ...]) -> list[str]:
 
 
 def cgroup_folders(cgroup: str) -> list[Path]:
-    """A cgroup in every hierarchy that has it.
+    """Returns a cgroup's directory in every hierarchy that contains it.
 
     Args:
-        cgroup: its path below each hierarchy's root: a playground's, or a node's.
+        cgroup: The path relative to the hierarchy root.
     """
     folders = []
     for line in _MOUNTS.read_text(encoding="utf-8").splitlines():
@@ -54,7 +54,7 @@ def cgroup_folders(cgroup: str) -> list[Path]:
 
 
 def processes_in_cgroups(cgroup: str, *, thaw: bool = True) -> Iterator[ProcessId]:
-    """Every process in or below a cgroup; frozen ones are thawed unless told not to, as they could not die."""
+    """Yields every process in a cgroup subtree. ``thaw`` unfreezes them so that they can be killed."""
     for root in cgroup_folders(cgroup):
         for folder, _, files in os.walk(root):
             for name in _THAWING.keys() & set(files) if thaw else ():
@@ -68,7 +68,7 @@ def processes_in_cgroups(cgroup: str, *, thaw: bool = True) -> Iterator[ProcessI
 
 
 def remove_cgroups(cgroup: str) -> list[Path]:
-    """Removes a cgroup with all below it from every hierarchy, innermost first; returns those that would not go."""
+    """Removes a cgroup subtree from every hierarchy. Returns the cgroups that could not be removed."""
     deadline = time.monotonic() + _CGROUP_LIMIT_S
     while True:
         left = []
@@ -79,7 +79,7 @@ def remove_cgroups(cgroup: str) -> list[Path]:
                 except FileNotFoundError:
                     continue
                 except OSError:
-                    # Busy until the kernel has let go of processes that died just now.
+                    # The cgroup stays busy until the kernel has released recently killed processes.
                     left.append(Path(folder))
         if not left or time.monotonic() > deadline:
             return left
@@ -87,17 +87,17 @@ def remove_cgroups(cgroup: str) -> list[Path]:
 
 
 def unmount_beneath(*roots: Path) -> list[str]:
-    """Unmounts what is mounted at or beneath some folders; returns what would not go."""
+    """Unmounts everything at or below ``roots``. Returns the mount points that remain."""
     for point in mounts_beneath(_MOUNTS.read_text(encoding="utf-8"), roots):
         subprocess.run([tools.find("umount"), "--lazy", point], capture_output=True, check=False)
     return mounts_beneath(_MOUNTS.read_text(encoding="utf-8"), roots)
 
 
 def remove_folders(*roots: Path) -> list[str]:
-    """Unmounts what is mounted in some folders and removes them; returns what would not go."""
+    """Unmounts and removes directory trees. Returns the mount points that prevented removal."""
     still_mounted = unmount_beneath(*roots)
     if still_mounted:
-        # Removing the folders would reach through the mounts.
+        # Removing the directories now would delete files inside the mounts.
         return still_mounted
     for root in roots:
         with contextlib.suppress(FileNotFoundError):

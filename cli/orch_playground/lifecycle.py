@@ -1,4 +1,4 @@
-"""`up` and `down`: the whole of a playground made, and the whole of it removed, whatever state it is in."""
+"""Creates and removes playgrounds (`up` and `down`)."""
 
 from __future__ import annotations
 
@@ -17,15 +17,15 @@ _KILL_LIMIT_S: Final = 20.0
 
 
 def up(made: PlaygroundRecord, *, make_cluster: bool, make_disks: bool) -> None:
-    """Makes the playground and waits until its cluster is ready; what was made is removed again when a step fails.
+    """Creates a playground and waits until it is ready. Removes it again if any step fails.
 
     Args:
-        made: what to make.
-        make_cluster: otherwise the daemons run, each in no cluster.
-        make_disks: whether each node gets its own file system, if the host supports that.
+        playground: The playground to create.
+        make_cluster: Whether to form a cluster after starting the daemons.
+        make_disks: Whether each node gets its own file system, if the host supports that.
 
     Raises:
-        OrchError: a name or address is taken, a tool is missing, a daemon does not start.
+        OrchError: A name or address is in use, a tool is missing, or a daemon failed to start.
     """
     layout = made.layout
     made.create()
@@ -45,7 +45,7 @@ def up(made: PlaygroundRecord, *, make_cluster: bool, make_disks: bool) -> None:
         if made.show_metrics:
             layout.scrape_file.write_text(scrape_configuration(made), encoding="utf-8")
     except BaseException as error:
-        print(f"playground: removing what was made, as it did not start: {type(error).__name__}", file=sys.stderr)
+        print(f"playground: failed to start, cleaning up: {type(error).__name__}", file=sys.stderr)
         for line in chain.from_iterable(daemon.last_words(node) for node in layout.nodes):
             print(f"  {line}", file=sys.stderr)
         down(layout.name)
@@ -65,7 +65,7 @@ def _try_create_disk(node: NodePlace) -> bool:
 
 
 def scrape_configuration(made: PlaygroundRecord) -> str:
-    """Prometheus' configuration for this playground."""
+    """Returns the Prometheus configuration for a playground."""
     layout = made.layout
     nodes = ", ".join(f'"{node.metrics_address}"' for node in layout.nodes)
     managers = ", ".join(f'"{node.manager_metrics_address}"' for node in layout.nodes if made.is_manager(node))
@@ -83,16 +83,13 @@ scrape_configs:
 
 
 def down(name: str) -> bool:
-    """Removes everything of a playground, by force: nothing in it is worth a farewell, and any of it may be broken.
-
-    Args:
-        name: of the playground.
+    """Forcibly removes a playground, whatever state it is in.
 
     Returns:
         Whether there was anything to remove.
 
     Raises:
-        OrchError: something would not go; the message names it.
+        OrchError: Something could not be removed.
     """
     layout = record.load_or_guess(name).layout
     handles = (layout.switch_path, *(node.namespace_path for node in layout.nodes))
@@ -113,6 +110,6 @@ def down(name: str) -> bool:
         raise Internal(
             f"cannot remove all of playground {name}",
             f"still in use: {', '.join(stuck[:10])}",
-            f"look for what uses it, then repeat: orch playground down{record.name_option(name)}",
+            f"stop whatever is using it, then retry: orch playground down{record.name_option(name)}",
         )
     return there

@@ -1,4 +1,4 @@
-"""The wires of a playground: a switch in a namespace of its own, a namespace and a cable per node, the way out."""
+"""Sets up a playground's network: a bridge, a namespace and veth pair per node, and outbound NAT."""
 
 from __future__ import annotations
 
@@ -22,25 +22,25 @@ _FORWARD: Final = Path("/proc/sys/net/ipv4/ip_forward")
 #: Interfaces inside the switch.
 BRIDGE: Final = "bridge"
 _HOST_PORT: Final = "host"
-#: Where br_netfilter is loaded, bridged packets pass the rules and the connection tracking of IP as well: not here.
+#: Stops br_netfilter, if loaded, from passing bridged packets through IP rules and connection tracking.
 _NO_FILTERS_OF_IP: Final = (
     "for f in /proc/sys/net/bridge/bridge-nf-call-*tables; do if [ -e $f ]; then echo 0 > $f; fi; done"
 )
-#: Which playgrounds need forwarding, and what the host had before the first of them.
+#: Records which playgrounds need IP forwarding, and the host's original setting.
 _FORWARD_USERS: Final = Path("/run/orch-playground-forwarding.json")
 
 
 def overlapping_route(table: str, subnet: IPv4Network, own_link: str) -> str | None:
-    """What in a routing table (the text of /proc/net/route) a subnet collides with; None if nothing.
+    """Describes the first route that overlaps ``subnet``, or returns None.
 
-    The default route collides with nothing.
+    ``table`` is the content of /proc/net/route. The default route is ignored.
     """
     for line in table.splitlines()[1:]:
         link, destination, _, _, _, _, _, mask = line.split()[:8]
         length = int(mask, 16).bit_count()
         if length == 0 or link == own_link:
             continue
-        # Numbers stand there in the byte order of the machine; every platform that orch runs on is little-endian.
+        # The table uses host byte order, which is little-endian on all supported platforms.
         address = IPv4Address(int(destination, 16).to_bytes(4, "little"))
         network = IPv4Network((address, length))
         if network.overlaps(subnet):
@@ -49,18 +49,22 @@ def overlapping_route(table: str, subnet: IPv4Network, own_link: str) -> str | N
 
 
 def check_free(layout: Layout) -> None:
-    """Refuses when names or addresses of the playground are in use.
+    """Checks that the playground's names and addresses are available.
 
     Raises:
-        FailedPrecondition: says what is in the way.
+        FailedPrecondition: One of them is in use.
     """
     remedy = "remove it with: orch playground down --name " + layout.name
     if (_LINKS / layout.host_link).exists():
-        raise FailedPrecondition(f"cannot make interface {layout.host_link}", "an earlier playground left one", remedy)
+        raise FailedPrecondition(
+            f"cannot create interface {layout.host_link}", "it is left over from an earlier playground", remedy
+        )
     for namespace in (layout.switch_path, *(node.namespace_path for node in layout.nodes)):
         if namespace.exists():
             raise FailedPrecondition(
-                f"cannot make network namespace {namespace.name}", "an earlier playground left one", remedy
+                f"cannot create network namespace {namespace.name}",
+                "it is left over from an earlier playground",
+                remedy,
             )
     clash = overlapping_route(_ROUTES.read_text(encoding="ascii"), layout.subnet, layout.host_link)
     if clash is not None:
@@ -72,10 +76,10 @@ def check_free(layout: Layout) -> None:
 
 
 def make_switch(layout: Layout) -> None:
-    """The bridge, the host's cable to it, and the nodes' way out.
+    """Creates the bridge, connects the host to it, and sets up outbound NAT.
 
-    The bridge has a namespace of its own, so that no firewall of the host sees what nodes send to each other, and the
-    rules that part them are out of everybody's way.
+    The bridge has its own namespace. This hides node-to-node traffic from the host's firewall, and keeps the partition
+    rules off the host.
     """
     tools.run("ip", "netns", "add", layout.switch)
     commands = (
@@ -94,7 +98,7 @@ def make_switch(layout: Layout) -> None:
 
 
 def make_node(layout: Layout, node: NodePlace) -> None:
-    """A node's namespace and its cable to the switch."""
+    """Creates a node's namespace and connects it to the switch."""
     tools.run("ip", "netns", "add", node.namespace)
     commands = (
         "link set lo up",
@@ -110,7 +114,7 @@ def make_node(layout: Layout, node: NodePlace) -> None:
 def remove_node(node: NodePlace) -> None:
     """Removes a node's namespace, and with it its links. The node's processes must be gone."""
     if node.namespace_path.exists():
-        # The kernel takes a namespace apart a moment later; the name of the port is free at once only this way.
+        # The kernel destroys namespaces asynchronously. Deleting the link frees the port name immediately.
         tools.attempt("ip", "-netns", node.namespace, "link", "delete", "eth0")
         tools.run("ip", "netns", "delete", node.namespace)
 
@@ -129,7 +133,7 @@ table ip {layout.table} {{
 
 
 def remove(layout: Layout) -> None:
-    """Removes whatever there is of it. The nodes' processes must be gone."""
+    """Removes whatever remains of the network. The nodes' processes must have exited."""
     for node in layout.nodes:
         remove_node(node)
     if (_LINKS / layout.host_link).exists():
@@ -154,7 +158,7 @@ def _forwarding_state() -> Iterator[TextIO]:
 
 
 def _file_is_at(file: TextIO, path: Path) -> bool:
-    """Whether an open file is still the one at a path: the last holder of its lock may have removed it."""
+    """Returns whether ``path`` still refers to the open file. The previous lock holder may have removed it."""
     try:
         return os.path.samestat(os.fstat(file.fileno()), path.stat())
     except FileNotFoundError:

@@ -1,4 +1,4 @@
-"""Who cannot reach whom: the words of `orch playground partition`, and the rules that carry them out in the switch."""
+"""Parses partition expressions and applies them as nftables rules in the switch."""
 
 from __future__ import annotations
 
@@ -11,14 +11,17 @@ from orch_playground.delay_line import tap_name
 from orch_playground.layout import Layout
 from orch_rpc.errors import InvalidArgument
 
-#: Ordered pairs of hostnames: nothing that the first sends reaches the second.
+#: The (source, destination) hostname pairs whose traffic is dropped.
 Cuts = frozenset[tuple[str, str]]
 
 _TABLE: Final = "faults"
-_HOW: Final = "write 'node-1,node-2|node-3' to part groups, 'node-1>node-2' to cut one way, 'node-3' to cut it from all"
+_HOW: Final = (
+    "use 'node-1,node-2|node-3' to separate groups, 'node-1>node-2' to block one direction, or 'node-3' to "
+    "isolate a node"
+)
 
-# Frames are dropped on their way through the bridge, in silence, whatever connection they belong to: no reset, no
-# refusal, as when a cable is pulled. What the host itself says to a node does not pass here.
+# The bridge drops frames silently, even on established connections, as if a cable had been pulled. Traffic between the
+# host and a node is unaffected.
 RULES: Final = f"""\
 table bridge {_TABLE} {{
   set cut {{
@@ -33,21 +36,22 @@ table bridge {_TABLE} {{
 
 
 def parse(layout: Layout, expressions: Sequence[str]) -> Cuts:
-    """What expressions cut, together.
+    """Returns all the links that the expressions cut.
 
-    ``A,B|C``: between groups nothing passes; nodes that are in none keep all their links. ``A,B>C``: nothing that the
-    first send reaches the others. ``A,B`` alone: the group is parted from all other nodes.
+    - ``A,B|C`` blocks traffic between the groups. Other nodes keep their links.
+    - ``A,B>C`` blocks traffic from A and B to C only.
+    - ``A,B`` isolates the group from all other nodes.
 
     Raises:
-        InvalidArgument: an expression means nothing.
-        NotFound: a node is unknown.
+        InvalidArgument: An expression is invalid.
+        NotFound: A node is unknown.
     """
     cuts: set[tuple[str, str]] = set()
     for expression in expressions:
         if ">" in expression:
             sides = [_group(layout, side, expression) for side in expression.split(">")]
             if len(sides) != 2:
-                raise InvalidArgument(f"cannot part {expression!r}", "it has more than one arrow", _HOW)
+                raise InvalidArgument(f"invalid partition {expression!r}", "it has more than one arrow", _HOW)
             _refuse_overlap(sides, expression)
             cuts.update(product(sides[0], sides[1]))
             continue
@@ -58,14 +62,14 @@ def parse(layout: Layout, expressions: Sequence[str]) -> Cuts:
         for one, other in permutations(groups, 2):
             cuts.update(product(one, other))
     if not cuts:
-        raise InvalidArgument("cannot part nothing", f"{' '.join(expressions)!r} cuts no two nodes apart", _HOW)
+        raise InvalidArgument("nothing to partition", f"{' '.join(expressions)!r} does not separate any nodes", _HOW)
     return frozenset(cuts)
 
 
 def _group(layout: Layout, text: str, expression: str) -> list[str]:
     names = [name.strip() for name in text.split(",")]
     if "" in names:
-        raise InvalidArgument(f"cannot part {expression!r}", "a node's name is missing", _HOW)
+        raise InvalidArgument(f"invalid partition {expression!r}", "a node's name is missing", _HOW)
     return [layout.node(name).hostname for name in names]
 
 
@@ -73,18 +77,18 @@ def _refuse_overlap(groups: Sequence[Sequence[str]], expression: str) -> None:
     names = [name for group in groups for name in group]
     twice = sorted({name for name in names if names.count(name) > 1})
     if twice:
-        raise InvalidArgument(f"cannot part {expression!r}", f"{', '.join(twice)} stands there twice", _HOW)
+        raise InvalidArgument(f"invalid partition {expression!r}", f"{', '.join(twice)} appears twice", _HOW)
 
 
 def apply(layout: Layout, cuts: Cuts) -> None:
-    """Makes these the only cuts, all at once.
+    """Replaces the current partition atomically.
 
     Raises:
-        OrchError: the kernel refused.
+        OrchError: The kernel rejected the rules.
     """
     text = f"flush set bridge {_TABLE} cut\n"
     if cuts:
-        # A node's frames come by its own port, or late by another.
+        # A node's frames arrive on its own port, or on its TAP device if they are delayed.
         pairs = (product(*((name, tap_name(name)) for name in pair)) for pair in sorted(cuts))
         elements = ", ".join(f'"{source}" . "{target}"' for source, target in chain.from_iterable(pairs))
         text += f"add element bridge {_TABLE} cut {{ {elements} }}\n"
@@ -92,9 +96,9 @@ def apply(layout: Layout, cuts: Cuts) -> None:
 
 
 def describe(cuts: Cuts, hostname: str) -> str:
-    """What a node is cut from, for people; empty if from nothing."""
+    """Describes how a node is partitioned, or returns an empty string."""
     both = sorted(target for source, target in cuts if source == hostname and (target, hostname) in cuts)
     deaf_to = sorted(source for source, target in cuts if target == hostname and (hostname, source) not in cuts)
     unheard_by = sorted(target for source, target in cuts if source == hostname and (target, hostname) not in cuts)
-    parts = (("cut from", both), ("not heard by", unheard_by), ("does not hear", deaf_to))
+    parts = (("cut off from", both), ("cannot send to", unheard_by), ("cannot receive from", deaf_to))
     return "; ".join(f"{words} {', '.join(names)}" for words, names in parts if names)

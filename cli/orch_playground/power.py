@@ -1,4 +1,4 @@
-"""Ends, stops and starts nodes and their parts: the failures of hosts and of processes, rehearsed."""
+"""Simulates host and process failures by killing, pausing and restarting nodes and their components."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ _SETTLE_LIMIT_S: Final = 5.0
 
 WHOLE_NODE: Final = "all"
 DAEMON: Final = "orchd"
-#: The other processes of a node, each the module that it runs.
+#: The Python module that each of the other components runs.
 MODULES: Final = {
     "manager": "orch_manager",
     "keeper": "orch_runtime.keeper",
@@ -40,10 +40,10 @@ PARTS: Final = (WHOLE_NODE, DAEMON, *MODULES)
 
 
 def signal_number(name: str) -> signal.Signals:
-    """The signal called ``KILL``, ``SIGKILL`` or ``9``.
+    """Parses a signal written as ``KILL``, ``SIGKILL`` or ``9``.
 
     Raises:
-        InvalidArgument: there is no such signal.
+        InvalidArgument: There is no such signal.
     """
     try:
         return (
@@ -51,22 +51,24 @@ def signal_number(name: str) -> signal.Signals:
         )
     except (KeyError, ValueError) as error:
         raise InvalidArgument(
-            f"cannot send {name}", "there is no such signal", "use KILL, STOP, CONT, TERM or another of kill -l"
+            f"cannot send {name}",
+            "there is no such signal",
+            "use KILL, STOP, CONT, TERM or another signal listed by kill -l",
         ) from error
 
 
 def processes_of(nodes: Iterable[NodePlace]) -> list[ProcessId]:
-    """Every process of some nodes: daemons, their helpers, containers, and what was run with `exec`."""
+    """Returns all processes on ``nodes``: daemons, helpers, containers and `exec` commands."""
     places = list(nodes)
     parts = with_folder_option(*(node.run_dir for node in places))
     inside = in_network_namespace(*(node.namespace_path for node in places))
     contained = chain.from_iterable(leftovers.processes_in_cgroups(node.cgroup_parent) for node in places)
-    # The daemons' processes first: they shall not start again what is being killed.
+    # List the daemons first, so that they cannot restart processes that are being killed.
     return list(dict.fromkeys([*parts, *inside, *contained]))
 
 
 def processes_of_part(node: NodePlace, part: str) -> list[ProcessId]:
-    """The processes of a part of a node, one of `PARTS`; none if it does not run."""
+    """Returns the running processes of a component, which must be one of `PARTS`."""
     if part == WHOLE_NODE:
         return processes_of([node])
     if part == DAEMON:
@@ -77,7 +79,7 @@ def processes_of_part(node: NodePlace, part: str) -> list[ProcessId]:
 
 
 def _runs_module(pid: int, module: str) -> bool:
-    """Whether a process runs a module and is no spare child of it, made for a container to come."""
+    """Returns whether a process runs ``module``, excluding children pre-forked for containers."""
     try:
         words = Path(f"/proc/{pid}/cmdline").read_bytes().split(b"\0")
         status = Path(f"/proc/{pid}/status").read_text(encoding="ascii", errors="replace")
@@ -88,21 +90,21 @@ def _runs_module(pid: int, module: str) -> bool:
 
 
 def send(found: PlaygroundRecord, node: NodePlace, part: str, number: signal.Signals) -> int:
-    """Sends a signal to a part of a node; returns to how many processes.
+    """Sends a signal to a component of a node, and returns the number of processes signalled.
 
-    SIGKILL to the whole node is a loss of power: what a reboot clears, is cleared. SIGTERM to the whole node is an
-    orderly shutdown, after which the power goes off. SIGSTOP and SIGCONT take effect before this returns.
+    For the whole node, SIGKILL simulates a power failure and clears everything that a reboot would. SIGTERM shuts the
+    node down gracefully first. SIGSTOP and SIGCONT take effect before this function returns.
 
     Raises:
-        FailedPrecondition: no such process runs.
-        Internal: something would not go.
+        FailedPrecondition: The component is not running.
+        Internal: Cleanup failed.
     """
     victims = processes_of_part(node, part)
     if not victims:
         what = node.hostname if part == WHOLE_NODE else f"{part} of {node.hostname}"
         raise FailedPrecondition(
             f"cannot send SIG{number.name.removeprefix('SIG')} to {what}",
-            "nothing of it runs",
+            "it is not running",
             f"start it with: orch playground start{record.name_option(found.layout.name)} {node.hostname}",
         )
     if number == signal.SIGSTOP:
@@ -133,7 +135,7 @@ def _shut_down(node: NodePlace) -> None:
 
 
 def _repeat(node: NodePlace, part: str, number: signal.Signals, wants: Callable[[ProcessId], bool]) -> int:
-    """Sends a signal until nobody is left who wants it: processes fork meanwhile."""
+    """Signals matching processes until none remain, since they may fork in the meantime."""
     reached: set[ProcessId] = set()
 
     def nobody_left() -> bool:
@@ -146,11 +148,11 @@ def _repeat(node: NodePlace, part: str, number: signal.Signals, wants: Callable[
 
 
 def power_off(node: NodePlace) -> None:
-    """Ends a node as a loss of power does: processes, memory, kernel state and unsynced data are gone.
+    """Simulates a power failure: the node loses its processes, kernel state and unsynced data.
 
     Raises:
-        FailedPrecondition: a process does not die.
-        Internal: something would not go.
+        FailedPrecondition: A process cannot be killed.
+        Internal: Cleanup failed.
     """
     # Stop first, so that no process reacts to the dead disk. Kill last, because unmounting an overlay syncs the disk.
     for identity in processes_of([node]):
@@ -163,41 +165,41 @@ def power_off(node: NodePlace) -> None:
     stuck += leftovers.remove_folders(node.run_dir)
     if stuck:
         raise Internal(
-            f"cannot clear what {node.hostname} left in the kernel",
+            f"cannot clean up the kernel state of {node.hostname}",
             f"still in use: {', '.join(stuck[:10])}",
-            "look for what uses it, then repeat",
+            "stop whatever is using it, then retry",
         )
     node.daemon_file.unlink(missing_ok=True)
     disk.remount(node)
 
 
 def end_processes(nodes: Iterable[NodePlace]) -> None:
-    """Kills every process of some nodes.
+    """Kills every process on ``nodes``.
 
     Raises:
-        FailedPrecondition: a process does not die.
+        FailedPrecondition: A process cannot be killed.
     """
     places = list(nodes)
     left = kill_until_gone(lambda: processes_of(places), _KILL_LIMIT_S)
     if left:
         raise FailedPrecondition(
-            f"cannot end all processes of {', '.join(node.hostname for node in places)}",
-            f"these do not die: {', '.join(str(identity.pid) for identity in left[:10])}",
-            "look at their state in /proc/PID/stack, then repeat",
+            f"cannot kill all processes on {', '.join(node.hostname for node in places)}",
+            f"still running: {', '.join(str(identity.pid) for identity in left[:10])}",
+            "check /proc/PID/stack, then retry",
         )
 
 
 def start(found: PlaygroundRecord, node: NodePlace) -> ProcessId | None:
-    """Starts a node's daemon where the last one left off, and makes its network when it is off; None when it runs.
+    """Restarts a node's daemon, recreating its network if necessary. Returns None if it is already running.
 
     Raises:
-        OrchError: it does not start.
+        OrchError: The daemon failed to start.
     """
     with record.exclusively(found.layout):
         last = record.daemon_of(node)
         if last is not None and last.is_alive():
             return None
-        if not found.layout.switch_path.exists():  # the host was started anew
+        if not found.layout.switch_path.exists():  # the host has rebooted
             network.make_switch(found.layout)
         if not node.namespace_path.exists():
             network.make_node(found.layout, node)

@@ -1,4 +1,4 @@
-"""Processes by identity: a pid together with its start time, which no later process of the same pid shares."""
+"""Finds and signals processes. Each is identified by PID and start time, to guard against PID reuse."""
 
 from __future__ import annotations
 
@@ -18,27 +18,27 @@ _SYS_PIDFD_SEND_SIGNAL: Final = 424
 
 @dataclass(frozen=True)
 class ProcessId:
-    """A process for ever: `start_time` is in clock ticks since boot (proc(5), stat field 22)."""
+    """A unique process identity. `start_time` is in clock ticks since boot (proc(5), stat field 22)."""
 
     pid: int
     start_time: int
 
     def is_alive(self) -> bool:
-        """Whether this very process runs; one that has ended and waits to be reaped does not."""
+        """Returns whether the process is running. A zombie is not."""
         return identify(self.pid) == self
 
     def kill(self) -> None:
-        """SIGKILL, to this process or to none."""
+        """Sends SIGKILL if the process still exists."""
         self.send(signal.SIGKILL)
 
     def send(self, number: int) -> bool:
-        """Sends a signal to this process or to none; says which."""
+        """Sends a signal. Returns False if the process no longer exists."""
         try:
             handle = os.open(f"/proc/{self.pid}", os.O_RDONLY | os.O_DIRECTORY)
         except (FileNotFoundError, ProcessLookupError):
             return False
         try:
-            # Looked up after the handle was opened: the handle cannot mean a successor.
+            # Checking after the open ensures that the handle does not refer to a reused PID.
             if not self.is_alive():
                 return False
             _send_signal(handle, number)
@@ -49,7 +49,7 @@ class ProcessId:
         return True
 
     def is_stopped(self) -> bool:
-        """Whether it stands still, after SIGSTOP."""
+        """Returns whether the process is stopped by a signal."""
         return _state(self.pid) == b"T"
 
 
@@ -61,7 +61,7 @@ def _send_signal(proc_folder: int, number: int) -> None:
 
 
 def identify(pid: int) -> ProcessId | None:
-    """The identity of the process that has this pid now; None if none has, or it has ended."""
+    """Returns the identity of the running process with this PID, or None."""
     fields = _stat(pid)
     return None if not fields or fields[0] in {b"Z", b"X"} else ProcessId(pid, int(fields[19]))
 
@@ -80,14 +80,14 @@ def _stat(pid: int) -> list[bytes]:
 
 
 def all_pids() -> Iterator[int]:
-    """Every process that this one can see."""
+    """Yields the PID of every visible process."""
     for name in os.listdir("/proc"):
         if name.isdecimal():
             yield int(name)
 
 
 def in_network_namespace(*namespaces: Path) -> list[ProcessId]:
-    """Every process whose network namespace is one of those at some paths; none where nothing is mounted."""
+    """Returns the processes in the given network namespaces, skipping paths that do not exist."""
     wanted = {identity for path in namespaces if (identity := _inode(path)) is not None}
     if not wanted:
         return []
@@ -103,9 +103,9 @@ def _inode(path: Path) -> tuple[int, int] | None:
 
 
 def with_folder_option(*folders: Path) -> list[ProcessId]:
-    """Every process that was told on its command line to work in one of some folders: a part of orch, or its starter.
+    """Returns the processes whose ``--run-dir`` or ``--root`` is within one of the directories.
 
-    A process that has not entered its namespace yet, or has left it for a moment, is found this way.
+    This also finds a process that has not yet entered its namespace, or has left it temporarily.
     """
     exactly = {str(folder).encode() for folder in folders}
     beneath = tuple(f"{folder}/".encode() for folder in folders)
@@ -128,7 +128,7 @@ def _identities(pids: Iterable[int]) -> list[ProcessId]:
 
 
 def kill_until_gone(find: Callable[[], Iterable[ProcessId]], limit_s: float) -> list[ProcessId]:
-    """Kills what ``find`` names until it names nothing, as what is killed may have forked; returns what is left."""
+    """Kills the processes from ``find`` repeatedly, since they may fork. Returns any that survive ``limit_s``."""
     deadline = time.monotonic() + limit_s
     while True:
         left = list(find())
@@ -140,7 +140,7 @@ def kill_until_gone(find: Callable[[], Iterable[ProcessId]], limit_s: float) -> 
 
 
 def wait_until(condition: Callable[[], bool], limit_s: float) -> bool:
-    """Polls a condition; False when it did not come true in time."""
+    """Polls until the condition holds. Returns False on timeout."""
     deadline = time.monotonic() + limit_s
     while not condition():
         if time.monotonic() > deadline:

@@ -1,4 +1,4 @@
-"""The record of a playground: that it exists, with which options it was made, and which processes its daemons are."""
+"""Persists a playground's options and the identities of its daemons."""
 
 from __future__ import annotations
 
@@ -16,19 +16,19 @@ from orch_playground.layout import DEFAULT_SUBNET, NAMESPACES, Layout, NodePlace
 from orch_playground.processes import ProcessId
 from orch_rpc.errors import FailedPrecondition, NotFound
 
-#: The record is some hundred bytes; more is somebody else's file.
+#: A valid record is only a few hundred bytes long.
 _LARGEST_BYTES: Final = 64 * 1024
 
 
 @dataclass(frozen=True)
 class PlaygroundRecord:
-    """What stands in the file beside the layout.
+    """The options that a playground was created with.
 
     Args:
-        layout: names, paths and addresses.
-        managers: so many nodes, the first ones, were made managers; the others workers.
-        show_metrics: whether metrics are served on the nodes' addresses.
-        share_images: whether the nodes have one image store between them.
+        layout: Its names, paths and addresses.
+        managers: The number of initial managers, which are the first nodes.
+        show_metrics: Whether metrics are served on the nodes' addresses.
+        share_images: Whether the nodes share one image store.
     """
 
     layout: Layout
@@ -37,20 +37,20 @@ class PlaygroundRecord:
     share_images: bool
 
     def is_manager(self, node: NodePlace) -> bool:
-        """Whether the node was made a manager; it may have been demoted or promoted since."""
+        """Returns whether the node started as a manager. Its role may have changed since."""
         return node.number <= self.managers
 
     @property
     def daemons(self) -> dict[str, ProcessId]:
-        """The nodes' daemons, by hostname; those that have ended as well."""
+        """The nodes' daemons by hostname, including those that have exited."""
         found = ((node.hostname, daemon_of(node)) for node in self.layout.nodes)
         return {hostname: identity for hostname, identity in found if identity is not None}
 
     def create(self) -> None:
-        """Claims the name; the file is there before anything else is made.
+        """Writes the record, which reserves the name before anything else is created.
 
         Raises:
-            FailedPrecondition: the name is taken.
+            FailedPrecondition: The name is taken.
         """
         path = self.layout.record
         path.parent.mkdir(parents=True, exist_ok=True)
@@ -60,7 +60,7 @@ class PlaygroundRecord:
         except FileExistsError as error:
             raise FailedPrecondition(
                 f"cannot start playground {self.layout.name}",
-                "it exists already",
+                "it already exists",
                 f"look at it with: orch playground status{name_option(self.layout.name)}, "
                 f"or remove it with: orch playground down{name_option(self.layout.name)}",
             ) from error
@@ -79,14 +79,14 @@ class PlaygroundRecord:
 
 
 def note_daemon(node: NodePlace, identity: ProcessId) -> None:
-    """Writes down which process the node's daemon is, in one step."""
+    """Saves the identity of the node's daemon atomically."""
     aside = node.daemon_file.with_suffix(".new")
     aside.write_text(f"{identity.pid} {identity.start_time}", encoding="ascii")
     aside.rename(node.daemon_file)
 
 
 def daemon_of(node: NodePlace) -> ProcessId | None:
-    """The node's last daemon, which may have ended; None if it never had one, or nobody knows any more."""
+    """Returns the node's most recent daemon, which may have exited, or None if none is recorded."""
     try:
         pid, start_time = node.daemon_file.read_text(encoding="ascii").split()
         return ProcessId(int(pid), int(start_time))
@@ -96,10 +96,10 @@ def daemon_of(node: NodePlace) -> ProcessId | None:
 
 @contextmanager
 def exclusively(layout: Layout) -> Iterator[None]:
-    """Lets one command at a time start, end or part nodes of a playground.
+    """Holds the lock that serialises commands which start, kill or partition nodes.
 
     Raises:
-        NotFound: the playground was removed.
+        NotFound: The playground was removed.
     """
     try:
         file = layout.record.open("rb")
@@ -111,15 +111,15 @@ def exclusively(layout: Layout) -> Iterator[None]:
 
 
 def name_option(name: str) -> str:
-    """What a command shown to people needs to mean this playground: nothing for the default one."""
+    """Returns the ``--name`` option for a suggested command, or an empty string for the default playground."""
     return "" if name == "playground" else f" --name {name}"
 
 
 def load(name: str) -> PlaygroundRecord:
-    """The record of a playground.
+    """Loads a playground's record.
 
     Raises:
-        NotFound: there is no playground of that name.
+        NotFound: There is no playground with that name.
     """
     path = Layout(name, DEFAULT_SUBNET, 1).record
     if not path.exists():
@@ -136,7 +136,7 @@ def _unknown(name: str, path: Path) -> NotFound:
 
 
 def load_or_guess(name: str) -> PlaygroundRecord:
-    """The record, or when there is none or it is broken the one that finds the most leftovers: for `down`."""
+    """Loads the record for `down`. If it is missing or corrupt, infers one from what is left on the host."""
     path = Layout(name, DEFAULT_SUBNET, 1).record
     try:
         return _parse(name, path)

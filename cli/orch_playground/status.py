@@ -1,4 +1,4 @@
-"""The table of `orch playground status`: what daemons, managers and the cluster say, and what is broken on purpose."""
+"""Builds the table for `orch playground status`."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ _NOTHING: Final = "-"
 
 
 async def rows(found: PlaygroundRecord) -> list[tuple[str, ...]]:
-    """One row per node; nobody who is dead or stopped is waited for long."""
+    """Returns one row per node, using short timeouts for unresponsive daemons."""
     nodes = found.layout.nodes
     answering, *infos = await asyncio.gather(
         cluster.manager_that_answers(found), *(daemon.info(node) for node in nodes)
@@ -26,7 +26,7 @@ async def rows(found: PlaygroundRecord) -> list[tuple[str, ...]]:
     broken = faults.load(found.layout)
     late = {node: str(delay) for node, delay in broken.delays.items()}
     if late and not delays.line_runs(found.layout):
-        late = dict.fromkeys(late, "cut off, as its delay line died: heal it")
+        late = dict.fromkeys(late, "cut off because its delay line died; run heal")
     return [
         _row(
             node,
@@ -80,7 +80,7 @@ def _state(info: daemon_pb2.NodeInfoResponse, known: dict[str, objects_pb2.Node]
     if info.state == daemon_pb2.MEMBERSHIP_STATE_INACTIVE:
         return _NOTHING
     if known is None:
-        return "no manager answers"
+        return "no manager responds"
     one = known.get(info.node_id)
     if one is None:
         return "not in the cluster"

@@ -1,4 +1,4 @@
-"""Calls the host's tools (ip, nft, nsenter): they make things here; their output is never read back."""
+"""Runs host tools such as ip, nft and nsenter. Their output is never parsed."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from typing import Final
 from orch_rpc.errors import FailedPrecondition, Internal
 
 _TIMEOUT_S: Final = 20
-#: The shells of ordinary users lack the folders where these tools stand.
+#: An ordinary user's PATH lacks the sbin directories.
 _PATH: Final = os.pathsep.join([os.environ.get("PATH", os.defpath), "/usr/sbin", "/sbin"])
 _PACKAGES: Final = {
     "ip": "iproute2",
@@ -24,10 +24,10 @@ _PACKAGES: Final = {
 
 
 def find(tool: str) -> str:
-    """The full path of a tool.
+    """Returns the full path of a tool.
 
     Raises:
-        FailedPrecondition: it is not installed.
+        FailedPrecondition: The tool is not installed.
     """
     path = shutil.which(tool, path=_PATH)
     if path is None:
@@ -40,11 +40,11 @@ def find(tool: str) -> str:
 
 
 def run(*command: str, stdin: str = "") -> None:
-    """Runs a tool to its end.
+    """Runs a tool and waits for it to exit.
 
     Raises:
-        FailedPrecondition: it is not installed.
-        Internal: it failed; the message holds its own words.
+        FailedPrecondition: The tool is not installed.
+        Internal: The tool failed. The message includes its error output.
     """
     result = _finish(command, stdin)
     if result.returncode != 0:
@@ -52,10 +52,10 @@ def run(*command: str, stdin: str = "") -> None:
 
 
 def attempt(*command: str) -> bool:
-    """Runs a tool to its end and says whether it succeeded, where failing means that there was nothing to do.
+    """Runs a tool whose failure is harmless, and returns whether it succeeded.
 
     Raises:
-        FailedPrecondition: it is not installed.
+        FailedPrecondition: The tool is not installed.
     """
     return _finish(command, "").returncode == 0
 
@@ -75,7 +75,7 @@ def inside(namespace: Path, *command: str, stdin: str = "") -> None:
     """Runs a tool in a network namespace.
 
     Raises:
-        FailedPrecondition: it is not installed.
-        Internal: it failed; the message holds its own words.
+        FailedPrecondition: The tool is not installed.
+        Internal: The tool failed. The message includes its error output.
     """
     run("nsenter", f"--net={namespace}", "--", find(command[0]), *command[1:], stdin=stdin)

@@ -1,4 +1,4 @@
-"""``blkio_config``: a service's share of block I/O, and its limits by device of the node."""
+"""Parses ``blkio_config``: the block I/O weight and per-device limits."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from typing import Final
 from orch_compose.syntax.view import MappingView
 from orch_proto.types_pb2 import BlockDeviceLimit, Limits
 
-#: Keys of ``blkio_config``, with the key of their entries, and the field of a device that they set.
+#: Maps each ``blkio_config`` list to the value key of its entries and the spec field to set.
 _BY_DEVICE: Final = {
     "weight_device": ("weight", "weight"),
     "device_read_bps": ("rate", "read_bytes_per_s"),
@@ -18,7 +18,7 @@ _BY_DEVICE: Final = {
 
 
 def read_block_io(service: MappingView, limits: Limits) -> None:
-    """Notes ``blkio_config`` in the limits of a service's tasks."""
+    """Adds the service's ``blkio_config`` to ``limits``."""
     config = service.view("blkio_config")
     limits.blkio_weight = config.integer("weight", 10, 1000) or 0
     devices: dict[str, BlockDeviceLimit] = {}
@@ -27,7 +27,12 @@ def read_block_io(service: MappingView, limits: Limits) -> None:
             entry = MappingView(node, path, service.report)
             device = entry.text("path") or ""
             if not device.startswith("/"):
-                entry.error("path", f"{device!r} is no device", "it is an absolute path on the node", "write /dev/sda")
+                entry.error(
+                    "path",
+                    f"{device!r} is not a valid device",
+                    "expected an absolute path on the node",
+                    "write /dev/sda",
+                )
                 continue
             if key == "weight_device":
                 value = entry.integer(entry_key, 10, 1000)
@@ -37,7 +42,7 @@ def read_block_io(service: MappingView, limits: Limits) -> None:
                 value = entry.integer(entry_key, 1)
             if value is None:
                 if not entry.has(entry_key):
-                    entry.error(entry_key, "it is needed", "without it there is no limit")
+                    entry.error(entry_key, "a value is required", "without it there is no limit")
                 continue
             setattr(devices.setdefault(device, BlockDeviceLimit(path=device)), field, value)
     limits.blkio_devices.extend(devices[device] for device in sorted(devices))

@@ -1,4 +1,4 @@
-"""What a service of the file builds."""
+"""Parses ``build``."""
 
 from __future__ import annotations
 
@@ -13,13 +13,13 @@ from orch_model.build.spec import IMAGE, Build, is_remote
 
 
 def read_build(view: MappingView, image: str, root: MappingView, project: Project) -> Build | None:
-    """What ``build`` of a service asks for; None where that cannot be told, which is in the report.
+    """Returns the service's build, or None if it has no valid ``build``.
 
     Args:
-        view: the service.
-        image: the image's name.
-        root: the whole file.
-        project: what surrounds it.
+        view: The service.
+        image: The name of the resulting image.
+        root: The whole file.
+        project: The project that the service belongs to.
     """
     node = view.get("build")
     always = view.text("pull_policy") == "build"
@@ -31,7 +31,9 @@ def read_build(view: MappingView, image: str, root: MappingView, project: Projec
     context = _context(table.text("context") or ".", project)
     dockerfile, inline = table.text("dockerfile") or "", table.text("dockerfile_inline") or ""
     if dockerfile and inline:
-        table.error("dockerfile_inline", "dockerfile is given too", "there is one Dockerfile", "remove one of them")
+        table.error(
+            "dockerfile_inline", "conflicts with dockerfile", "a build uses a single Dockerfile", "remove one of them"
+        )
     if dockerfile and not is_remote(context):
         dockerfile = os.path.normpath(os.path.join(context, dockerfile))
     args = {
@@ -70,17 +72,17 @@ def read_build(view: MappingView, image: str, root: MappingView, project: Projec
 
 
 def _is_insecure(table: MappingView) -> bool:
-    """Whether steps that ask for it may run without walls: ``privileged``, or the entitlement of docker's builds."""
+    """Returns whether ``privileged`` or an entitlement allows ``RUN --security=insecure``."""
     entitlements = table.unique_words("entitlements")
     for word in entitlements:
         if word not in ("security.insecure", "network.host"):
             known = "security.insecure, and network.host, which every build has"
-            table.error("entitlements", f"{word!r} is no entitlement", f"known: {known}")
+            table.error("entitlements", f"{word!r} is not a valid entitlement", f"known: {known}")
     return bool(table.boolean("privileged")) or "security.insecure" in entitlements
 
 
 def _build_contexts(table: MappingView, root: MappingView, project: Project) -> dict[str, str]:
-    """Further folders and images by name; ``service:NAME`` is the image of another service."""
+    """Returns the additional contexts by name. ``service:NAME`` refers to another service's image."""
     result = {}
     for name, value in table.pairs("additional_contexts").items():
         text = value or ""
@@ -88,11 +90,11 @@ def _build_contexts(table: MappingView, root: MappingView, project: Project) -> 
         services = root.view("services")
         if other != text:
             if not services.has(other):
-                table.error("additional_contexts", f"there is no service {other!r}", "", "name one of this file")
+                table.error("additional_contexts", f"there is no service {other!r}", "", "use a service from this file")
                 continue
             text = f"{IMAGE}{services.view(other).text('image') or f'{project.stack}_{other}:latest'}"
         elif not text or ("://" in text.removeprefix(IMAGE) and not is_remote(text)):
-            why = "it is neither a folder, nor a Git URL, nor service:NAME, nor docker-image://IMAGE"
+            why = "expected a directory, a Git URL, service:NAME or docker-image://IMAGE"
             table.error("additional_contexts", f"{name} cannot be {text!r}", why)
             continue
         result[name] = text if text.startswith(IMAGE) else _context(text, project)
@@ -100,14 +102,14 @@ def _build_contexts(table: MappingView, root: MappingView, project: Project) -> 
 
 
 def _cache_images(table: MappingView) -> list[str]:
-    """The images among ``cache_from``; other kinds of caches are of other builders."""
+    """Returns the images in ``cache_from``, and warns about other cache types."""
     result = []
     for word in table.unique_words("cache_from"):
         options = dict(item.partition("=")[::2] for item in word.split(","))
         if "=" not in word or options.get("type") == "registry":
             result.append(options.get("ref", word))
         else:
-            table.warn("cache_from", f"{word!r} has no effect", "images alone are caches")
+            table.warn("cache_from", f"{word!r} has no effect", "only images can be used as caches")
     return [name for name in result if name]
 
 
@@ -130,7 +132,7 @@ def _build_platform(table: MappingView, service: MappingView) -> str:
 
 
 def _build_secrets(table: MappingView, project: Project) -> dict[str, bytes]:
-    """The contents that ``build.secrets`` names, by the id that the Dockerfile uses."""
+    """Returns the contents of ``build.secrets``, keyed by the ID used in the Dockerfile."""
     result = {}
     for node, path in table.items("secrets"):
         source = target = node.text if isinstance(node, ScalarNode) else ""
@@ -146,9 +148,9 @@ def _build_secrets(table: MappingView, project: Project) -> dict[str, bytes]:
         elif project.secrets[source].external:
             table.error(
                 "secrets",
-                f"the content of {source!r} is not known here",
+                f"the content of {source!r} is not available to the build",
                 "it is external",
-                "give the secret file: or environment: instead",
+                "define the secret with file: or environment: instead",
             )
         elif data is not None:
             result[target] = data

@@ -1,4 +1,4 @@
-"""Commands of a service: its program, and what runs in its containers after their start and before their stop."""
+"""Parses ``command``, ``entrypoint``, ``post_start`` and ``pre_stop``."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from orch_proto.types_pb2 import Hook
 
 
 def read_command(service: MappingView, key: str) -> list[str] | None:
-    """Words of a command; None: the image's; empty: none."""
+    """Returns the command's arguments. None inherits the image's command, and an empty list clears it."""
     node = service.get(key)
     if isinstance(node, ListNode):
         words = []
@@ -23,35 +23,37 @@ def read_command(service: MappingView, key: str) -> list[str] | None:
                 service.report.error(
                     item.mark,
                     f"{service.where(key)}[{index}]",
-                    "the words of a command are text",
-                    f"this is {describe(item)}",
+                    "command arguments must be strings",
+                    f"got {describe(item)}",
                     "put it in quotes",
                 )
         return words
     if not isinstance(node, ScalarNode):
         return None
     if not isinstance(node.value, str):
-        service.error(key, "a command is text or a list of texts", f"this is {describe(node)}", "put it in quotes")
+        service.error(
+            key, "a command must be a string or a list of strings", f"got {describe(node)}", "put it in quotes"
+        )
         return None
     try:
         return split_command(node.text)
     except ValueError as error:
-        service.error(key, f"{node.text!r} is no command", str(error), "close the quote, or write a list")
+        service.error(key, f"{node.text!r} is not a valid command", str(error), "close the quote, or write a list")
         return None
 
 
 def read_hooks(service: MappingView, key: str, variables: Mapping[str, str]) -> list[Hook]:
-    """Commands that run one after the other; a variable without a value takes the client's."""
+    """Returns the hooks in order. A variable without a value is looked up in ``variables``."""
     hooks = []
     for node, path in service.items(key):
         view = MappingView(node, path, service.report)
         command = read_command(view, "command")
         if not command:
-            view.error("command", "it is needed", "it says what is run", "add command:")
+            view.error("command", "a value is required", "a hook needs a command to run", "add command:")
             continue
         directory = view.text("working_dir") or ""
         if directory and not directory.startswith("/"):
-            view.error("working_dir", f"{directory!r} is no absolute path", "it is a path in the container")
+            view.error("working_dir", f"{directory!r} is not an absolute path", "it is a path in the container")
         env = {
             name: variables.get(name) if value is None else value for name, value in view.pairs("environment").items()
         }

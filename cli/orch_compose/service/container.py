@@ -1,4 +1,4 @@
-"""A service's container: everything that decides how the program of a task runs."""
+"""Builds a service's ``ContainerSpec``."""
 
 from __future__ import annotations
 
@@ -33,9 +33,9 @@ from orch_proto import defaults
 from orch_proto.specs_pb2 import ContainerSpec
 from orch_proto.types_pb2 import HealthConfig, HostEntry, Privileges, Ulimit
 
-#: The node's own bound is the same (orch_runtime.config.seccomp_profile).
+#: Matches the node's limit in orch_runtime.config.seccomp_profile.
 MAX_PROFILE_BYTES: Final = 128 << 10
-#: As in resolv.conf(5); the node's own bound is the same (orch_network.limits).
+#: From resolv.conf(5). Matches the node's limit in orch_network.limits.
 MAX_NAME_SERVERS: Final = 3
 CAPABILITIES: Final = frozenset(
     [
@@ -88,13 +88,7 @@ _ENV_NAME = re.compile(r"[^=\0]+")
 
 
 def read_container(service: MappingView, image: str, project: Project) -> ContainerSpec:
-    """The container of a service.
-
-    Args:
-        service: the service's mapping.
-        image: its image, as written or as built.
-        project: what it refers to.
-    """
+    """Returns the container spec of a service that runs ``image``. Problems go to the report."""
     stop_grace_ms = service.duration_ms("stop_grace_period")
     own = service.view("x-orch")
     spec = ContainerSpec(
@@ -152,7 +146,9 @@ def _check_placeholders(service: MappingView, spec: ContainerSpec) -> None:
         for value in values:
             if unknown := placeholders.first_unknown_placeholder(value):
                 known = ", ".join(f".{fact}" for fact in sorted(placeholders.FACTS))
-                service.error(key, f"{unknown[:60]} is no placeholder", f'known are {known}, index .Service.Labels "…"')
+                service.error(
+                    key, f"{unknown[:60]} is not a valid placeholder", f'known: {known}, index .Service.Labels "…"'
+                )
 
 
 def _commands(service: MappingView, spec: ContainerSpec) -> None:
@@ -170,13 +166,13 @@ def _commands(service: MappingView, spec: ContainerSpec) -> None:
 
 
 def _environment(service: MappingView, project: Project) -> list[str]:
-    """Env files first, then ``environment``; sorted, so that the order in the file never causes an update."""
+    """Merges ``environment`` over the env files. The result is sorted so that reordering causes no update."""
     own = service.pairs("environment")
     values = {**read_env_files(service, project, own), **own}
     result = {}
     for name, value in values.items():
         if not _ENV_NAME.fullmatch(name) or "\0" in (value or ""):
-            service.error("environment", f"{name!r} is no name of a variable", "names are not empty and hold no =")
+            service.error("environment", f"{name!r} is not a valid variable name", "names cannot be empty or contain =")
             continue
         known = project.variables.get(name) if value is None else value
         if known is not None:
@@ -209,7 +205,7 @@ def _container_labels(service: MappingView, project: Project) -> dict[str, str]:
 def _absolute(service: MappingView, key: str) -> str:
     text = service.text(key)
     if text is not None and not text.startswith("/"):
-        service.error(key, f"{text!r} is no absolute path", "it is a path in the container", f"write /{text}")
+        service.error(key, f"{text!r} is not an absolute path", "it is a path in the container", f"write /{text}")
         return ""
     return text or ""
 
@@ -217,7 +213,7 @@ def _absolute(service: MappingView, key: str) -> str:
 def _hostname(service: MappingView) -> str:
     text = service.text("hostname")
     if text is not None and not _HOSTNAME.fullmatch(text) and "{{" not in text:
-        service.error("hostname", f"{text!r} cannot be a host name", "at most 64 ASCII characters without spaces")
+        service.error("hostname", f"{text!r} is not a valid hostname", "at most 64 ASCII characters without spaces")
     return text or ""
 
 
@@ -231,7 +227,12 @@ def _stop_signal(service: MappingView) -> str:
     known = set(signal.Signals.__members__)
     if name in known or re.fullmatch(r"SIGRTM(?:IN\+\d+|AX-\d+)", name):
         return name
-    service.error("stop_signal", f"{text!r} is no signal", "signals are SIGTERM, SIGINT, …", nearest(name, known))
+    service.error(
+        "stop_signal",
+        f"{text!r} is not a valid signal",
+        "expected a name such as SIGTERM or SIGINT",
+        nearest(name, known),
+    )
     return ""
 
 
@@ -240,7 +241,9 @@ def _capabilities(service: MappingView, key: str) -> list[str]:
     for word in service.unique_words(key):
         name = word.upper().removeprefix("CAP_")
         if name != "ALL" and name not in CAPABILITIES:
-            service.error(key, f"{word!r} is no capability", "Linux does not know it", nearest(name, CAPABILITIES))
+            service.error(
+                key, f"{word!r} is not a valid capability", "Linux does not define it", nearest(name, CAPABILITIES)
+            )
         result.append(name)
     return list(dict.fromkeys(result))
 
@@ -249,7 +252,7 @@ def _sysctls(service: MappingView) -> dict[str, str]:
     result = {}
     for name, value in service.pairs("sysctls").items():
         if not _SYSCTL.fullmatch(name) or value is None:
-            why = "it has no value" if value is None else "it belongs to the node, not to a namespace of the task"
+            why = "it has no value" if value is None else "it is not namespaced and would affect the whole node"
             service.error(
                 "sysctls",
                 f"{name!r} cannot be set",
@@ -262,17 +265,19 @@ def _sysctls(service: MappingView) -> dict[str, str]:
 
 
 def read_ulimits(service: MappingView) -> list[Ulimit]:
-    """The resource limits of a service or build."""
+    """Returns the ulimits of a service or build."""
     result = []
     table = service.view("ulimits")
     for name, node in sorted(table.node.entries.items()):
         if name not in ULIMITS:
-            table.error(name, f"{name!r} is no resource limit", "Linux does not know it", nearest(name, ULIMITS))
+            table.error(
+                name, f"{name!r} is not a valid resource limit", "Linux does not define it", nearest(name, ULIMITS)
+            )
         elif isinstance(node, MapNode):
             pair = table.view(name)
             soft, hard = pair.integer("soft", -1), pair.integer("hard", -1)
             if soft is None or hard is None:
-                table.error(name, "soft and hard are both needed", "", "write one number, or both")
+                table.error(name, "both soft and hard are required", "", "write one number, or both")
                 continue
             if hard != -1 and (soft == -1 or soft > hard):
                 table.error(name, "the soft limit is above the hard one", f"{soft} > {hard}")
@@ -288,25 +293,27 @@ def _pull_policy(service: MappingView) -> str:
         return text or ""
     assert text is not None
     if text in ("newer", "refresh", "daily", "weekly") or text.startswith("every_"):
-        service.warn("pull_policy", f"{text!r} has no effect", "images are looked up at each deploy, never in between")
+        service.warn("pull_policy", f"{text!r} has no effect", "images are resolved only during a deploy")
         return text
     known = ("always", "missing", "if_not_present", "never", "build", "daily", "weekly")
-    service.error("pull_policy", f"{text!r} is not known", f"known: {', '.join(known)}", nearest(text, known))
+    service.error("pull_policy", f"{text!r} is not valid", f"known: {', '.join(known)}", nearest(text, known))
     return ""
 
 
 def _privileges(service: MappingView, project: Project) -> Privileges | None:
-    """What ``privileged`` and ``security_opt`` ask for."""
+    """Parses ``privileged`` and ``security_opt``."""
     result = Privileges(privileged=service.boolean("privileged") or False, allow_new_privileges=True)
     for word in service.unique_words("security_opt"):
         name, _, value = word.replace("=", ":", 1).partition(":")
         if name == "no-new-privileges":
             if value not in ("", "true", "false"):
-                service.error("security_opt", f"{word!r} cannot be read", "no-new-privileges takes true or false")
+                service.error("security_opt", f"{word!r} is not valid", "no-new-privileges takes true or false")
             result.allow_new_privileges = value == "false"
         elif name == "apparmor":
             if not value or not value.isprintable():
-                service.error("security_opt", f"{word!r} names no profile", "apparmor takes a name or unconfined")
+                service.error(
+                    "security_opt", f"{word!r} does not name a profile", "apparmor takes a name or unconfined"
+                )
             result.apparmor = value
         elif name in ("label", "systempaths"):
             service.warn("security_opt", f"{word!r} has no effect", "orch sets no such profile")
@@ -328,7 +335,7 @@ def _privileges(service: MappingView, project: Project) -> Privileges | None:
 
 
 def _seccomp_profile(service: MappingView, name: str, project: Project) -> str:
-    """The text of a profile, without its blanks; what is wrong in its rules is told by the node."""
+    """Returns the profile as compact JSON. The node validates its rules."""
     full = project.path(name) if name else ""
     try:
         data = project.read_file(full, MAX_PROFILE_BYTES) if full else b""
@@ -343,16 +350,18 @@ def _seccomp_profile(service: MappingView, name: str, project: Project) -> str:
     try:
         profile = json.loads(data)
     except (ValueError, RecursionError) as error:
-        service.error("security_opt", f"{full or 'an empty name'} is no seccomp profile", f"no JSON: {error}", hint)
+        service.error(
+            "security_opt", f"{full or 'an empty name'} is not a valid seccomp profile", f"no JSON: {error}", hint
+        )
         return ""
     if not isinstance(profile, dict) or not isinstance(profile.get("defaultAction"), str):
-        service.error("security_opt", f"{full} is no seccomp profile", "it has no defaultAction", hint)
+        service.error("security_opt", f"{full} is not a valid seccomp profile", "it has no defaultAction", hint)
         return ""
     return json.dumps(profile, separators=(",", ":"))
 
 
 def read_hosts(service: MappingView) -> list[HostEntry]:
-    """The lines for /etc/hosts of a service or build."""
+    """Returns the extra /etc/hosts entries of a service or build."""
     table = service.view("extra_hosts")
     entries = [(name, address) for name in table.node.entries for address in table.words(name)]
     entries += map(split_extra_host, service.unique_words("extra_hosts"))
@@ -372,9 +381,9 @@ def read_hosts(service: MappingView) -> list[HostEntry]:
 def _dns(service: MappingView, spec: ContainerSpec) -> None:
     for server in service.unique_words("dns"):
         if server == "127.0.0.11":
-            service.warn("dns", f"{server} is ignored", "it is the built-in resolver, which every task asks first")
+            service.warn("dns", f"{server} is ignored", "it is the built-in resolver, which every task queries first")
         elif len(spec.dns.nameservers) == MAX_NAME_SERVERS:
-            service.warn("dns", f"{server} is ignored", f"only the first {MAX_NAME_SERVERS} name servers are asked")
+            service.warn("dns", f"{server} is ignored", f"only the first {MAX_NAME_SERVERS} name servers are used")
         else:
             try:
                 spec.dns.nameservers.append(check_address(server))
@@ -387,7 +396,7 @@ def _dns(service: MappingView, spec: ContainerSpec) -> None:
 
 
 def read_healthcheck(view: MappingView) -> HealthConfig | None:
-    """The health check; None when the image's is to be used."""
+    """Returns the health check, or None to inherit the image's."""
     if not view:
         return None
     disabled = view.boolean("disable")
@@ -412,25 +421,27 @@ def _health_test(view: MappingView) -> list[str]:
     words = view.words("test")
     if isinstance(node, ListNode) and words:
         if words[0] not in ("CMD", "CMD-SHELL", "NONE"):
-            why = f"a list begins with CMD, CMD-SHELL or NONE, not {words[0]!r}"
+            why = f"the list must start with CMD, CMD-SHELL or NONE, not {words[0]!r}"
             view.warn("test", "no health check runs, as in Swarm", why, "put CMD before it")
             return ["NONE"]
         if words[0] == "CMD-SHELL" and len(words) > 2:
             why = "the other words become the shell's $0, $1 and so on, as in Docker"
             view.warn("test", f"the shell runs only {words[1]!r}", why, "use CMD for a list of words")
         elif words[0] != "NONE" and len(words) < 2:
-            view.error("test", f"{words[0]} needs a command", "nothing stands behind it")
+            view.error("test", f"{words[0]} needs a command", "the list has no other items")
     return words
 
 
 def read_log_options(view: MappingView) -> tuple[str, Mapping[str, str]] | None:
-    """Driver and options of ``logging``; None: the cluster's default."""
+    """Returns the log driver and its options, or None for the cluster default."""
     if not view:
         return None
     driver = view.text("driver") or "json-file"
     if driver not in ("json-file", "local", "none"):
         view.warn(
-            "driver", f"the log driver {driver!r} is not supported", "json-file is used, orch logs shows the output"
+            "driver",
+            f"the log driver {driver!r} is not supported",
+            "using json-file instead; view the output with orch logs",
         )
         return "json-file", {}
     options = {}
@@ -447,7 +458,7 @@ def read_log_options(view: MappingView) -> tuple[str, Mapping[str, str]] | None:
             if count is not None:
                 options[name] = str(count)
         else:
-            table.warn(name, "has no effect", f"{value[:30]!r} is ignored, known are max-size and max-file")
+            table.warn(name, "has no effect", f"{value[:30]!r} is ignored; only max-size and max-file are supported")
     file_bytes = int(options.get("max-size", defaults.LOG_MAX_SIZE_BYTES))
     if file_bytes * int(options.get("max-file", defaults.LOG_MAX_FILES)) > defaults.LOG_TOTAL_BYTES:
         limit = f"{defaults.LOG_TOTAL_BYTES // defaults.MIB} MiB"

@@ -1,4 +1,4 @@
-"""How many tasks a service has, where they may run, what they may use, and what happens when they fail or change."""
+"""Parses ``deploy``: mode, resources, restart policy, updates and placement."""
 
 from __future__ import annotations
 
@@ -62,7 +62,7 @@ _SPREAD_KEYS: Final = ("node.labels.", "engine.labels.", "node.id", "node.hostna
 
 
 def read_mode(service: MappingView, deploy: MappingView) -> ServiceMode:
-    """``deploy.mode``: so many tasks as are wanted, or one on every node that suits."""
+    """Parses ``deploy.mode`` and the replica count."""
     mode = deploy.choice("mode", ("replicated", "global", "replicated-job", "global-job")) or "replicated"
     _check_job_attributes(mode, service, deploy)
     if mode == "replicated-job":
@@ -73,7 +73,7 @@ def read_mode(service: MappingView, deploy: MappingView) -> ServiceMode:
         return ServiceMode(replicated=ReplicatedMode(replicas=_replicas(service, deploy)))
     for view, key in ((deploy, "replicas"), (service, "scale")):
         if view.has(key):
-            view.error(key, f"{key} is for replicated services", "a global one has one task on every node", "remove it")
+            view.error(key, f"{key} is for replicated services", "a global service runs one task per node", "remove it")
     result = ServiceMode()
     getattr(result, mode.replace("-", "_")).SetInParent()
     return result
@@ -93,7 +93,7 @@ def _check_job_attributes(mode: str, service: MappingView, deploy: MappingView) 
 
 
 def _replicas(service: MappingView, deploy: MappingView) -> int:
-    """How many tasks are wanted: ``deploy.replicas``, else ``scale``, else one."""
+    """Returns ``deploy.replicas``, falling back to ``scale`` and then to the default."""
     replicas = deploy.integer("replicas", 0, defaults.MAX_REPLICAS)
     scale = service.integer("scale", 0, defaults.MAX_REPLICAS)
     if scale is not None and replicas is not None and scale != replicas:
@@ -107,7 +107,7 @@ def _replicas(service: MappingView, deploy: MappingView) -> int:
 
 
 def read_resources(service: MappingView, deploy: MappingView) -> ResourceRequirements | None:
-    """Limits and reservations, from ``deploy.resources`` and the older attributes of the service."""
+    """Returns the limits and reservations from ``deploy.resources`` and the legacy service attributes."""
     resources = deploy.view("resources")
     limits, reserved = resources.view("limits"), resources.view("reservations")
     result = ResourceRequirements(
@@ -143,24 +143,24 @@ def read_resources(service: MappingView, deploy: MappingView) -> ResourceRequire
         reserved.warn("cpus", "more CPUs are reserved than allowed")
     if limit.nano_cpus and (limit.cpu_quota_us or limit.cpu_period_us):
         service.error(
-            "cpu_quota", "cpus and cpu_quota say the same thing", "only one can hold", "remove cpu_quota and cpu_period"
+            "cpu_quota", "cpus conflicts with cpu_quota", "both limit CPU time", "remove cpu_quota and cpu_period"
         )
     return result if result.limits.ByteSize() or result.reservations.ByteSize() else None
 
 
 def _check_amounts(view: MappingView, nano_cpus: int, memory_bytes: int, service: MappingView) -> None:
     if 0 < nano_cpus < defaults.MIN_NANO_CPUS:
-        (view if view.has("cpus") else service).error("cpus", "too few CPUs", "the least is 0.001")
+        (view if view.has("cpus") else service).error("cpus", "too few CPUs", "the minimum is 0.001")
     if 0 < memory_bytes < defaults.MIN_MEMORY_BYTES:
         key = "memory" if view.has("memory") else "mem_limit"
         (view if view.has("memory") else service).error(
-            key, "too little memory", f"the least is {defaults.MIN_MEMORY_BYTES} bytes (4M)"
+            key, "too little memory", f"the minimum is {defaults.MIN_MEMORY_BYTES} bytes (4M)"
         )
 
 
 def _same_optional(service: MappingView, key: str, old: int | None, new: int | None) -> int | None:
     if old is not None and new is not None and old != new:
-        service.error(key, "differs from what deploy.resources says", f"{old} and {new}", f"remove {key}")
+        service.error(key, "differs from deploy.resources", f"{old} and {new}", f"remove {key}")
     return new if new is not None else old
 
 
@@ -169,7 +169,7 @@ def _same(service: MappingView, key: str, old: int | None, new: int | None) -> i
 
 
 def _cpu_time(service: MappingView, key: str) -> int:
-    """Microseconds: a number, or a duration as text."""
+    """Parses a number of microseconds or a duration, and returns microseconds."""
     node = service.scalar(key)
     if node is None:
         return 0
@@ -181,7 +181,7 @@ def _cpu_time(service: MappingView, key: str) -> int:
 def _cpuset(service: MappingView, limits: Limits) -> None:
     text = service.text("cpuset") or ""
     if text and not _CPUSET.fullmatch(text):
-        service.error("cpuset", f"{text!r} names no processors", "they are numbers and ranges", "write 0-3,7")
+        service.error("cpuset", f"{text!r} is not a valid CPU set", "expected numbers and ranges", "write 0-3,7")
     limits.cpuset = text
 
 
@@ -194,10 +194,10 @@ def _swap(service: MappingView, limits: Limits) -> None:
         return
     if not limits.memory_bytes:
         service.error(
-            "memswap_limit", "a limit of memory is needed too", "swap is counted together with memory", "add mem_limit"
+            "memswap_limit", "requires a memory limit", "swap is counted together with memory", "add mem_limit"
         )
     elif value not in (-1, 0) and value < limits.memory_bytes:
-        service.error("memswap_limit", "it is below the limit of memory", "it is memory plus swap")
+        service.error("memswap_limit", "it is below the memory limit", "it is memory plus swap")
     if value:
         limits.memory_swap_bytes = value
 
@@ -206,13 +206,13 @@ def _swap(service: MappingView, limits: Limits) -> None:
 
 
 def read_restart(service: MappingView, deploy: MappingView) -> RestartPolicy | None:
-    """``deploy.restart_policy``, else what ``restart`` means; None: the default (any, 5 s)."""
+    """Parses ``deploy.restart_policy``, falling back to ``restart``. Returns None for the default policy."""
     view = deploy.view("restart_policy")
     if not deploy.has("restart_policy"):
         return _old_restart(service)
     word = view.text("condition")
     if word in ("always", "unless-stopped"):
-        view.warn("condition", f"{word} is read as any", "Swarm knows none, on-failure and any")
+        view.warn("condition", f"{word} is read as any", "Swarm supports none, on-failure and any")
         word = "any"
     elif word is not None and word not in _CONDITIONS:
         view.choice("condition", tuple(_CONDITIONS))
@@ -237,13 +237,13 @@ def _old_restart(service: MappingView) -> RestartPolicy | None:
     word, colon, count = node.text.partition(":")
     if word not in _RESTART or (colon and (word != "on-failure" or not is_decimal(count))):
         known = ("no", "always", "unless-stopped", "on-failure", "on-failure:3")
-        service.error("restart", f"{node.text!r} is not known", f"known: {', '.join(known)}", nearest(node.text, known))
+        service.error("restart", f"{node.text!r} is not valid", f"known: {', '.join(known)}", nearest(node.text, known))
         return None
     return RestartPolicy(condition=_CONDITIONS[_RESTART[word]], max_attempts=int(count) if count else 0)
 
 
 def read_update(view: MappingView, *, rollback: bool) -> UpdateConfig | None:
-    """``update_config`` or ``rollback_config``; None: the defaults."""
+    """Parses ``update_config`` or ``rollback_config``. Returns None for the defaults."""
     if not view:
         return None
     action = view.choice("failure_action", tuple(_ACTIONS)) or "pause"
@@ -269,7 +269,7 @@ def read_update(view: MappingView, *, rollback: bool) -> UpdateConfig | None:
 
 
 def read_placement(service: MappingView, deploy: MappingView) -> Placement | None:
-    """Constraints, preferences, the limit per node, and the platform."""
+    """Parses constraints, preferences, the per-node limit and the platform."""
     view = deploy.view("placement")
     result = Placement(max_replicas_per_node=view.integer("max_replicas_per_node") or 0)
     result.ignore_volume_location = service.view("x-orch").choice("volume", ("pinned", "any")) == "any"
@@ -307,16 +307,16 @@ def read_placement(service: MappingView, deploy: MappingView) -> Placement | Non
 
 
 def check_constraint(text: str) -> tuple[tuple[str, str] | None, str]:
-    """Why a constraint is wrong and what to write (None when it is right), and the constraint in its usual form."""
+    """Returns the problem as (reason, hint), or None if there is none, and the normalised constraint."""
     match = _CONSTRAINT.fullmatch(text)
     if match is None:
-        return ("the form is key==value or key!=value", "for example node.role==manager"), text
+        return ("expected key==value or key!=value", "for example node.role==manager"), text
     key, operator, value = match.groups()
     folded = key.lower()
     for known in _CONSTRAINT_KEYS:
         prefix = known.endswith(".")
         if (prefix and folded.startswith(known) and len(folded) > len(known)) or (not prefix and folded == known):
-            # Only the fixed part is folded: what follows is a label's own name.
+            # Label names are case-sensitive, so only the prefix is lowercased.
             fixed = known
             return None, f"{fixed}{key[len(fixed) :]}{operator}{value}"
     return (
@@ -331,7 +331,10 @@ def _platform(service: MappingView, text: str) -> Platform:
         parts = ["linux", *parts]
     if parts[0] != "linux" or not 2 <= len(parts) <= 3 or not all(parts):
         service.error(
-            "platform", f"{text!r} is no platform", "the form is linux/architecture[/variant]", "write linux/amd64"
+            "platform",
+            f"{text!r} is not a valid platform",
+            "expected linux/architecture[/variant]",
+            "write linux/amd64",
         )
     architecture = normal_architecture(parts[1])
     return Platform(os=parts[0], architecture=architecture, variant=parts[2] if len(parts) > 2 else "")

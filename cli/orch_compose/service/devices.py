@@ -1,4 +1,4 @@
-"""The devices of a service: ``/dev/fuse``, ``/dev/sda:/dev/disk:r``, or a mapping."""
+"""Parses ``devices`` and ``device_cgroup_rules``."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ _RULE: Final = re.compile(r"[abc] (?:\d{1,7}|\*):(?:\d{1,7}|\*) [rwm]{1,3}")
 
 
 def read_devices(service: MappingView) -> list[DeviceMapping]:
-    """The devices that a service asks for; sorted by their path in the container."""
+    """Returns the service's devices, sorted by container path."""
     result = []
     for node, path in service.items("devices"):
         if isinstance(node, MapNode):
@@ -30,21 +30,23 @@ def read_devices(service: MappingView) -> list[DeviceMapping]:
         container = words[1] if len(words) > 1 else host
         permissions = words[2] if len(words) > 2 else "rwm"
         if len(words) > 3 or not host.startswith("/") or not container.startswith("/"):
-            why = "it is HOST[:CONTAINER[:rwm]] with absolute paths"
+            why = "expected HOST[:CONTAINER[:rwm]] with absolute paths"
             service.report.warn(node.mark, path, f"{':'.join(words)!r} is ignored, as in Swarm", why, "write /dev/fuse")
         elif not permissions or set(permissions) - set("rwm"):
-            why = "they are r, w and m"
-            service.report.error(node.mark, path, f"{permissions!r} are no permissions", why, "write rwm")
+            why = "expected a combination of r, w and m"
+            service.report.error(
+                node.mark, path, f"{permissions!r} is not a valid set of permissions", why, "write rwm"
+            )
         else:
             result.append(DeviceMapping(host_path=host, container_path=container, permissions=permissions))
     return sorted(result, key=lambda device: device.container_path)
 
 
 def read_device_rules(service: MappingView) -> list[str]:
-    """Rules that allow devices by their numbers."""
+    """Returns the cgroup rules that allow devices by major and minor number."""
     rules = service.unique_words("device_cgroup_rules")
     for rule in rules:
         if not _RULE.fullmatch(rule):
-            why = "it is a kind (a, b, c), MAJOR:MINOR with * for any, and rwm or a part of it"
-            service.error("device_cgroup_rules", f"{rule!r} is no rule", why, "write c 189:* rwm")
+            why = "expected a type (a, b, c), MAJOR:MINOR (* for any), and a combination of r, w and m"
+            service.error("device_cgroup_rules", f"{rule!r} is not a valid device rule", why, "write c 189:* rwm")
     return rules

@@ -53,7 +53,7 @@ def _read(full: str, mark: Mark, path: str, project: Project, *, required: bool)
     except FileNotFoundError:
         if required:
             hint = "create it, or write {path: …, required: false}"
-            project.report.error(mark, path, f"the env file {full} is not there", "", hint)
+            project.report.error(mark, path, f"the env file {full} does not exist", "", hint)
         return ""
     except OSError as error:
         project.report.error(mark, path, f"cannot read {full}", error.strerror or str(error))

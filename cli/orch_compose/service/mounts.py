@@ -1,4 +1,4 @@
-"""What a service mounts: volumes, tmpfs, and the files of secrets and configs."""
+"""Parses a service's ``volumes``, ``tmpfs``, ``secrets`` and ``configs``."""
 
 from __future__ import annotations
 
@@ -56,7 +56,7 @@ _TMPFS_VALUES: Final = frozenset({"size", "mode", "uid", "gid", "nr_inodes", "nr
 
 
 def read_mounts(service: MappingView, project: Project) -> list[Mount]:
-    """The mounts of a service, checked for targets that are used twice."""
+    """Returns the service's mounts, and warns about duplicate targets."""
     mounts: list[Mount] = []
     seen: dict[str, str] = {}
     for node, path in service.items("volumes"):
@@ -82,7 +82,7 @@ def _add(mounts: list[Mount], mount: Mount, node: Node, path: str, *, seen: dict
             node.mark,
             path,
             f"the target {mount.target!r} cannot be mounted",
-            "it has to be an absolute path other than /",
+            "it must be an absolute path other than /",
         )
         return
     if target in seen:
@@ -102,11 +102,11 @@ def _short(node: ScalarNode, path: str, project: Project) -> Mount | None:
     try:
         form = parse_volume(node.text)
     except ValueError as error:
-        project.report.error(node.mark, path, f"{node.text!r} is no volume", str(error), variable_hint(node))
+        project.report.error(node.mark, path, f"{node.text!r} is not a valid volume", str(error), variable_hint(node))
         return None
     for word in form.unknown:
         project.report.warn(
-            node.mark, path, f"the option {word!r} has no effect", "known: ro, rw, nocopy and propagation words"
+            node.mark, path, f"the option {word!r} has no effect", "known: ro, rw, nocopy and propagation modes"
         )
     if not form.source:
         return Mount(
@@ -132,9 +132,9 @@ def _named_volume(
     item = project.volumes.get(source)
     if item is None:
         if "/" in source:
-            why, hint = "a name of a volume holds no /", f"write ./{source} for a folder beside the stack file"
+            why, hint = "a volume name cannot contain /", f"write ./{source} for a path relative to the stack file"
         elif not _VOLUME_NAME.fullmatch(source):
-            why, hint = "that is no name of a volume", "a path begins with /, ./ or ~/"
+            why, hint = "it is not a valid volume name", "a path must start with /, ./ or ~/"
         else:
             why = "it is not in the top-level `volumes:`"
             hint = nearest(source, project.volumes) or f"add `volumes: {{{source}: }}` at the top level"
@@ -150,21 +150,21 @@ def _named_volume(
 
 
 def _long(view: MappingView, project: Project) -> Mount | None:
-    kind = view.choice("type", ("volume", "bind", "tmpfs", "image"), " or not supported yet as a type of mount")
+    kind = view.choice("type", ("volume", "bind", "tmpfs", "image"), " or not supported yet as a mount type")
     target = view.text("target")
     source = view.text("source")
     if kind is None or target is None:
         for key in ("type", "target"):
             if not view.has(key):
-                view.error(key, f"{key} is missing", "a long mount needs type and target", f"add {key}:")
+                view.error(key, f"{key} is missing", "the long syntax requires type and target", f"add {key}:")
         return None
     for other in ("bind", "volume", "tmpfs", "image"):
         if other != kind and view.has(other):
-            view.error(other, f"does not go with type {kind}", "the options belong to another type", "remove them")
+            view.error(other, f"cannot be used with type {kind}", "the options belong to another type", "remove them")
     read_only = view.boolean("read_only") or False
     if kind == "tmpfs":
         if source is not None:
-            view.error("source", "a tmpfs has no source", "it begins empty", "remove it")
+            view.error("source", "a tmpfs has no source", "it starts empty", "remove it")
         options = view.view("tmpfs")
         tmpfs = TmpfsOptions(size_bytes=options.size_bytes("size") or 0, mode=options.octal("mode") or 0)
         return Mount(type=MOUNT_TYPE_TMPFS, target=target, read_only=read_only, tmpfs=tmpfs)
@@ -172,7 +172,7 @@ def _long(view: MappingView, project: Project) -> Mount | None:
         return _long_image(view, source, target)
     if kind == "bind":
         if source is None:
-            view.error("source", "source is missing", "a bind mount needs a path of the host", "add source:")
+            view.error("source", "source is missing", "a bind mount needs a host path", "add source:")
             return None
         return _long_bind(view, source, target, project, read_only=read_only)
     return _long_volume(view, source, target, project, read_only=read_only)
@@ -201,12 +201,12 @@ def _long_volume(
         return None
     subpath = options.text("subpath") or ""
     if subpath and (subpath.startswith("/") or ".." in subpath.split("/")):
-        options.error("subpath", f"{subpath!r} is no path within the volume", "", "write it without / before and ..")
+        options.error("subpath", f"{subpath!r} is not a path within the volume", "", "use a relative path without ..")
     if mount.type == MOUNT_TYPE_VOLUME:
         mount.volume.labels.update(options.label_pairs("labels"))
         mount.volume.subpath = subpath
     elif subpath:
-        options.error("subpath", "the volume is a folder of the node", "", "write the whole path as its device")
+        options.error("subpath", "the volume binds a host directory", "", "put the full path in its device option")
     return mount
 
 
@@ -222,7 +222,7 @@ def _long_bind(view: MappingView, source: str, target: str, project: Project, *,
 
 
 def _tmpfs(node: ScalarNode, path: str, project: Project) -> Mount | None:
-    """``/path[:options]`` of the ``tmpfs`` attribute."""
+    """Parses a ``tmpfs`` entry: ``/path[:options]``."""
     target, _, words = node.text.partition(":")
     if not target.startswith("/"):
         project.report.warn(node.mark, path, f"{node.text!r} is ignored, as in Swarm", "it is not an absolute path")
@@ -244,7 +244,7 @@ def _tmpfs(node: ScalarNode, path: str, project: Project) -> Mount | None:
                 hint = nearest(name, _TMPFS_FLAGS | _TMPFS_VALUES)
                 project.report.warn(node.mark, path, f"the option {word!r} is unknown", "it is ignored", hint)
         except ValueError as error:
-            project.report.error(node.mark, path, f"the option {word!r} cannot be read", str(error))
+            project.report.error(node.mark, path, f"the option {word!r} is not valid", str(error))
     return Mount(type=MOUNT_TYPE_TMPFS, target=target, read_only=read_only, tmpfs=options)
 
 
@@ -252,7 +252,7 @@ def _tmpfs(node: ScalarNode, path: str, project: Project) -> Mount | None:
 
 
 def read_secret_references(service: MappingView, project: Project) -> list[SecretReference]:
-    """The secrets of a service."""
+    """Returns the secrets that the service mounts."""
     return [
         SecretReference(secret_name=item.name, file=file)
         for item, file in _references(service, "secrets", project.secrets, SECRETS_DIRECTORY, project)
@@ -260,7 +260,7 @@ def read_secret_references(service: MappingView, project: Project) -> list[Secre
 
 
 def read_config_references(service: MappingView, project: Project) -> list[ConfigReference]:
-    """The configs of a service."""
+    """Returns the configs that the service mounts."""
     return [
         ConfigReference(config_name=item.name, file=file)
         for item, file in _references(service, "configs", project.configs, "/", project)
@@ -301,7 +301,7 @@ def _references(
                 node.mark,
                 path,
                 f"the target {full} is used twice",
-                f"{seen[full]} has it too",
+                f"{seen[full]} also uses it",
                 "give one of them another target",
             )
             continue

@@ -1,4 +1,4 @@
-"""The namespaces in which a service's tasks have the node's own: ``pid``, ``ipc``, ``uts``, ``cgroup``, ``userns``."""
+"""Parses the namespace attributes: ``pid``, ``ipc``, ``uts``, ``cgroup`` and ``userns``."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from typing import Final
 from orch_compose.syntax.view import MappingView
 from orch_proto.specs_pb2 import ContainerSpec
 
-#: What may be written beside ``host``, and means what every task has anyway.
+#: Values that select a private namespace, which is the default.
 _PRIVATE: Final = {"pid": (), "ipc": ("private", "shareable"), "uts": (), "cgroup": ("private",)}
 _USERNS_MODES: Final = {"host": False, "private": True, "auto": True}
 
@@ -30,22 +30,20 @@ def _user_namespace(service: MappingView, spec: ContainerSpec) -> str:
 
 
 def read_namespaces(service: MappingView, spec: ContainerSpec) -> None:
-    """Notes the namespaces that are to be the node's."""
+    """Records in ``spec`` which namespaces the task shares with the host."""
     spec.namespaces.user = _user_namespace(service, spec)
     for key, private in _PRIVATE.items():
         text = service.text(key)
         if text is None or text in private:
             continue
         if text != "host":
-            why = "tasks may be on different nodes, so that none can join another's"
-            hint = f"write host, or leave {key} out"
+            why = "tasks cannot share namespaces because they may run on different nodes"
+            hint = f"use host, or omit {key}"
             if key in ("pid", "ipc"):
                 service.warn(key, f"{text!r} is ignored, as in Swarm", why, hint)
             else:
-                service.error(key, f"{text!r} is not possible", why, hint)
+                service.error(key, f"{text!r} is not supported", why, hint)
         else:
             setattr(spec.namespaces, key, "host")
     if spec.namespaces.uts == "host" and (service.has("hostname") or service.has("domainname")):
-        service.error(
-            "hostname", "the host's name is not the task's to set", "uts: host is given", "remove one of them"
-        )
+        service.error("hostname", "a task cannot change the node's hostname", "uts: host is set", "remove one of them")

@@ -1,4 +1,4 @@
-"""How a service is reached: its networks, published ports and endpoint."""
+"""Parses a service's ``networks`` and ``network_mode``."""
 
 from __future__ import annotations
 
@@ -32,9 +32,9 @@ _MODE: Final = {"ingress": PUBLISH_MODE_INGRESS, "host": PUBLISH_MODE_HOST}
 
 
 def predefined_network(service: MappingView, project: Project) -> str:
-    """``host`` or ``none`` for a service that uses the node's own network, or none at all; else empty.
+    """Returns ``host`` or ``none`` if the service uses that network, otherwise an empty string.
 
-    Either is asked for by ``network_mode``, or, as in Swarm, by an external network of that name.
+    Both can be selected by ``network_mode`` or, as in Swarm, by an external network of that name.
     """
     mode = service.text("network_mode")
     if mode is not None and not any(service.named("networks")):
@@ -44,11 +44,11 @@ def predefined_network(service: MappingView, project: Project) -> str:
 
 
 def _check_alone(service: MappingView, predefined: str) -> None:
-    """The node's network, or none, excludes other networks and makes published ports pointless."""
+    """Rejects other networks, and warns about published ports, when ``host`` or ``none`` is used."""
     if len(list(service.named("networks"))) > 1:
-        service.error("networks", f"the network {predefined} goes together with no other", "", "remove the others")
+        service.error("networks", f"the network {predefined} cannot be combined with others", "", "remove the others")
     if service.has("ports"):
-        why = "the task listens on the node's own addresses" if predefined == HOST else "nothing reaches the task"
+        why = "the task listens on the node's own addresses" if predefined == HOST else "the task has no network access"
         service.warn("ports", f"ignored with the network {predefined}", why, "remove one of them")
 
 
@@ -76,7 +76,7 @@ def _network_of_mode(service: MappingView, project: Project) -> str:
 def read_attachments(
     service: MappingView, key: str, project: Project, aliases: list[str]
 ) -> list[NetworkAttachmentConfig]:
-    """The networks of a service; without any it is on the stack's default network. ``aliases`` go on each."""
+    """Returns the service's network attachments, each with ``aliases``. Falls back to the default network."""
     fallback = _network_of_mode(service, project)
     predefined = predefined_network(service, project)
     if predefined:
@@ -91,7 +91,7 @@ def read_attachments(
             view.error("", f"the network {name!r} is not defined", "it is not in the top-level `networks:`", hint)
             continue
         if item.external and item.name == "bridge":
-            # What Docker calls so is the network of containers that name none.
+            # "bridge" is Docker's name for the default network.
             item, name = project.networks[DEFAULT_NETWORK], DEFAULT_NETWORK  # noqa: PLW2901 -- read as another
         project.used_networks.add(name)
         result.append(
@@ -117,7 +117,7 @@ def _fixed_address(view: MappingView, key: str, service: MappingView, project: P
     try:
         address = str((ipaddress.IPv6Address if version == 6 else ipaddress.IPv4Address)(text))
     except ValueError as error:
-        view.error(key, f"{text!r} is no {name} address", str(error))
+        view.error(key, f"{text!r} is not a valid {name} address", str(error))
         return ""
     deploy = service.view("deploy")
     replicas = "one on every node" if deploy.text("mode") in ("global", "global-job") else deploy.integer("replicas")
@@ -135,7 +135,7 @@ def _fixed_address(view: MappingView, key: str, service: MappingView, project: P
 
 
 def read_endpoint(service: MappingView, deploy: MappingView, project: Project) -> EndpointSpec:
-    """Published ports and the endpoint's mode."""
+    """Returns the service's published ports and endpoint mode."""
     mode = deploy.choice("endpoint_mode", ("vip", "dnsrr", "VIP", "DNSRR"))
     proxy_protocol = service.view("x-orch").choice("proxy_protocol", tuple(_PROXY_VERSION))
     spec = EndpointSpec(
@@ -162,7 +162,7 @@ def read_endpoint(service: MappingView, deploy: MappingView, project: Project) -
                     node.mark,
                     path,
                     f"the port {port.published_port} is published twice",
-                    f"{seen[key][1]} has it too",
+                    f"{seen[key][1]} also publishes it",
                     "remove one",
                 )
                 continue
@@ -172,7 +172,7 @@ def read_endpoint(service: MappingView, deploy: MappingView, project: Project) -
                     node.mark,
                     path,
                     "a service with endpoint_mode dnsrr cannot publish in ingress mode",
-                    "it has no virtual address",
+                    "it has no virtual IP",
                     "use mode: host, or endpoint_mode: vip",
                 )
             spec.ports.append(port)
@@ -181,7 +181,9 @@ def read_endpoint(service: MappingView, deploy: MappingView, project: Project) -
 
 def _short(node: ScalarNode, path: str, project: Project) -> list[PortConfig]:
     if isinstance(node.value, bool | float):
-        project.report.error(node.mark, path, f"{node.text} is no port", "a port is a whole number or text", "quote it")
+        project.report.error(
+            node.mark, path, f"{node.text} is not a valid port", "expected an integer or a string", "quote it"
+        )
         return []
     try:
         ports = parse_ports(node.text if isinstance(node.value, str) else str(node.value))
@@ -189,7 +191,7 @@ def _short(node: ScalarNode, path: str, project: Project) -> list[PortConfig]:
         project.report.error(
             node.mark,
             path,
-            f"{node.text!r} is no port",
+            f"{node.text!r} is not a valid port",
             str(error),
             variable_hint(node) or "write published:target, such as 8080:80",
         )
@@ -213,7 +215,7 @@ def _long(view: MappingView) -> list[PortConfig]:
     target = view.integer("target", 1, 65535)
     if target is None:
         if not view.has("target"):
-            view.error("target", "target is missing", "a port needs the container's port", "add target:")
+            view.error("target", "target is missing", "the container port is required", "add target:")
         return []
     protocol = view.choice("protocol", (*PROTOCOLS, *(word.upper() for word in PROTOCOLS))) or "tcp"
     mode = _MODE[view.choice("mode", tuple(_MODE)) or "ingress"]
@@ -223,7 +225,7 @@ def _long(view: MappingView) -> list[PortConfig]:
         if host_ip and (host_ip == "localhost" or not is_interface_name(host_ip)):
             host_ip = check_address(host_ip)
     except ValueError as error:
-        view.error("host_ip", str(error), "", "write an address, or the name of an interface of the nodes")
+        view.error("host_ip", str(error), "", "use an IP address or an interface name")
     text = "" if published is None else published.text.strip()
     try:
         if text not in ("", "0"):

@@ -1,4 +1,4 @@
-"""What the services of a file say about each other, collected in one pass."""
+"""Parses the relations between services: ``links`` and ``depends_on``."""
 
 from __future__ import annotations
 
@@ -10,11 +10,11 @@ from orch_compose.syntax.view import MappingView
 
 @dataclass(frozen=True, slots=True)
 class Relations:
-    """Facts about services, by their keys in the file."""
+    """The relations between services, which are identified by their keys in the file."""
 
     #: The aliases that other services' ``links`` give a service.
     aliases: dict[str, list[str]] = field(default_factory=dict)
-    #: Services that another one waits for to complete.
+    #: Services whose completion another service waits for.
     awaited: set[str] = field(default_factory=set)
     #: Pairs of a service and an entry of its ``depends_on`` that cannot be honoured.
     ignored_dependencies: set[tuple[str, str]] = field(default_factory=set)
@@ -63,4 +63,4 @@ def _check_dependencies(services: dict[str, MappingView], relations: Relations) 
             elif name not in services and entry.boolean("required") is False:
                 relations.ignored_dependencies.add((key, name))
             elif name not in services:
-                reject(key, name, entry, f"the service {name!r} is not there", "add it, or activate its profile")
+                reject(key, name, entry, f"the service {name!r} is not defined", "add it, or activate its profile")

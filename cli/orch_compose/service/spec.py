@@ -1,4 +1,4 @@
-"""One service of the file as a ``ServiceSpec``, and what has to be built for it."""
+"""Assembles a ``ServiceSpec`` from the attributes of a service."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ _CONDITIONS: Final = {
 def read_service(
     key: str, view: MappingView, root: MappingView, project: Project, relations: Relations
 ) -> tuple[ServiceSpec, Build | None]:
-    """The service under ``key``; problems go to the report, and what is returned is then of no use."""
+    """Returns the spec and build of a service. The result is invalid if any error was reported."""
     _check_key(key, view, project)
     deploy = view.view("deploy")
     build, image = _image(key, view, root, project)
@@ -88,7 +88,7 @@ def _check_key(key: str, view: MappingView, project: Project) -> None:
     if not _SERVICE_KEY.fullmatch(full):
         view.error(
             "",
-            f"{key!r} cannot name a service",
+            f"{key!r} is not a valid service name",
             "as in Swarm, a name has letters, digits, - and _, and ends with a letter or digit",
             "rename it, and keep the old name in networks.<network>.aliases",
         )
@@ -96,7 +96,7 @@ def _check_key(key: str, view: MappingView, project: Project) -> None:
         view.error(
             "",
             f"the name {full!r} is too long",
-            f"at most {defaults.SERVICE_NAME_LENGTH} characters together with the stack's name",
+            f"at most {defaults.SERVICE_NAME_LENGTH} characters, including the stack name",
         )
 
 
@@ -115,7 +115,7 @@ def _image(key: str, view: MappingView, root: MappingView, project: Project) -> 
             )
         return None, ""
     if image is not None and (problem := check_reference(image)):
-        view.error("image", f"{image!r} is no name of an image", problem)
+        view.error("image", f"{image!r} is not a valid image reference", problem)
     if node is None:
         return None, image or ""
     name = image or f"{project.stack}_{key}:latest"
@@ -140,7 +140,7 @@ def _dependencies(
                 table.mark("condition"),
                 table.path,
                 f"{name} has no health check in the file",
-                "the condition needs one of the image",
+                "the condition requires the image to define one",
             )
         result.append(
             Dependency(
@@ -154,7 +154,7 @@ def _dependencies(
 
 
 def _restart_of_the_awaited(key: str, relations: Relations) -> RestartPolicy | None:
-    """What others wait for to complete is meant to end: it is restarted when it fails, and not for ever."""
+    """Returns an on-failure policy if other services wait for this one to complete."""
     return RestartPolicy(condition=RESTART_CONDITION_ON_FAILURE) if key in relations.awaited else None
 
 

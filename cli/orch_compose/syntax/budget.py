@@ -1,4 +1,4 @@
-"""Bounds the work of loading: aliases, port ranges, ``extends`` and ``include`` all multiply a small input."""
+"""Limits the cost of loading. Aliases, port ranges, ``extends`` and ``include`` can all amplify a small input."""
 
 from __future__ import annotations
 

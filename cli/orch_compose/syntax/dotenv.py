@@ -1,7 +1,6 @@
-"""Env files: Compose's dialect (quotes, comments, variables) and Docker's raw one.
+"""Parses env files in Compose's dialect (quotes, comments, variables) and Docker's raw dialect.
 
-The difference matters for files that come from ``docker stack``: there quotes and comments are part of the value;
-``format: raw`` keeps that meaning.
+``docker stack`` treats quotes and comments as part of the value. ``format: raw`` selects that behaviour.
 """
 
 from __future__ import annotations
@@ -21,7 +20,7 @@ _ESCAPES: Final = {"n": "\n", "r": "\r", "t": "\t", "\\": "\\", '"': '"', "$": "
 
 
 class EnvFileError(Exception):
-    """A line that cannot be read; ``line`` counts from 1."""
+    """An invalid line in an env file. Line numbers start at 1."""
 
     def __init__(self, line: int, what: str, hint: str = "") -> None:
         super().__init__(what)
@@ -31,18 +30,18 @@ class EnvFileError(Exception):
 def parse_env_file(
     text: str, outside: Mapping[str, str], earlier: Mapping[str, str] | None = None
 ) -> dict[str, str | None]:
-    """Reads Compose's dialect.
+    """Parses Compose's dialect.
 
     Args:
-        text: the file.
-        outside: variables for ``$NAME`` in values, before those of the file itself.
-        earlier: variables from earlier files, which this file may override.
+        text: The file's contents.
+        outside: Variables for interpolation, which take precedence over the file's own.
+        earlier: Variables from earlier files, which this file may override.
 
     Returns:
-        The values; None for a bare name, which takes the value of the client's environment.
+        The values by name. A bare name maps to None, and takes its value from the client's environment.
 
     Raises:
-        EnvFileError: for a line that is no assignment.
+        EnvFileError: A line is not a valid assignment.
     """
     text = text.removeprefix("\ufeff").replace("\r\n", "\n")
     result: dict[str, str | None] = {}
@@ -60,11 +59,11 @@ def parse_env_file(
             continue
         match = _ASSIGNMENT.match(text, position)
         if match is None:
-            raise EnvFileError(line_number, f"{stripped[:40]!r} is no assignment", "write NAME=value")
+            raise EnvFileError(line_number, f"{stripped[:40]!r} is not a valid assignment", "write NAME=value")
         name = match.group(1)
         if match.group(2) is None:
             if text[match.end() : end].split("#")[0].strip():
-                raise EnvFileError(line_number, f"{stripped[:40]!r} is no assignment", "write NAME=value")
+                raise EnvFileError(line_number, f"{stripped[:40]!r} is not a valid assignment", "write NAME=value")
             result[name] = None
             position = end + 1
             continue
@@ -110,7 +109,7 @@ class _Value:
 
 
 def _read_value(text: str, position: int, line_number: int) -> tuple[_Value, int]:
-    """The value that begins at ``position``, and where the next line begins."""
+    """Returns the value at ``position`` and the offset of the next line."""
     quote = text[position : position + 1]
     if quote in ("'", '"'):
         characters: list[str] = []
@@ -131,7 +130,7 @@ def _read_value(text: str, position: int, line_number: int) -> tuple[_Value, int
         rest = text[index + 1 : end].strip()
         if rest and not rest.startswith("#"):
             raise EnvFileError(
-                line_number, f"{rest[:40]!r} stands behind the closing quote", "remove it, or quote the whole value"
+                line_number, f"unexpected {rest[:40]!r} after the closing quote", "remove it, or quote the whole value"
             )
         return _Value("".join(characters), "single" if quote == "'" else "double"), end + 1
     end = text.find("\n", position)
@@ -142,7 +141,7 @@ def _read_value(text: str, position: int, line_number: int) -> tuple[_Value, int
 
 
 def parse_raw_env_file(text: str, outside: Mapping[str, str]) -> dict[str, str | None]:
-    """Reads Docker's raw dialect: all behind ``=`` is the value; an empty one takes the client's where there is one."""
+    """Parses Docker's raw dialect: everything after ``=`` is the value. Empty values fall back to ``outside``."""
     result: dict[str, str | None] = {}
     for number, line in enumerate(text.removeprefix("\ufeff").splitlines(), start=1):
         stripped = line.lstrip()
@@ -151,7 +150,9 @@ def parse_raw_env_file(text: str, outside: Mapping[str, str]) -> dict[str, str |
         name, equals, value = stripped.partition("=")
         if not name or name != name.strip() or " " in name:
             raise EnvFileError(
-                number, f"{stripped[:40]!r} is no assignment", "write NAME=value without spaces around the name"
+                number,
+                f"{stripped[:40]!r} is not a valid assignment",
+                "write NAME=value without spaces around the name",
             )
         result[name] = (value or outside.get(name, "")) if equals else None
     return result

@@ -1,8 +1,7 @@
-"""Variables in a stack file: ``$NAME``, ``${NAME}``, ``${NAME:-default}`` and the rest of Compose's forms.
+"""Interpolates variables: ``$NAME``, ``${NAME}``, ``${NAME:-default}`` and Compose's other forms.
 
-Values are replaced, keys never; it happens after YAML is read and before files are merged, in every part of a file.
-Nesting works (``${A:-${B:-c}}``); ``$$`` is a dollar sign; a dollar sign before anything that is no name stays as it
-is.
+Interpolation runs after YAML parsing and before merging. It applies to all values, but never to keys. Expressions may
+be nested (``${A:-${B:-c}}``). ``$$`` is a literal dollar sign, as is a ``$`` that is not followed by a name.
 """
 
 from __future__ import annotations
@@ -24,7 +23,7 @@ _OPERATORS: Final = (":-", ":?", ":+", "-", "?", "+")
 
 
 class InterpolationError(Exception):
-    """A variable cannot be replaced; raised by ``substitute``. ``hint`` says what to do."""
+    """An expression cannot be interpolated."""
 
     def __init__(self, what: str, why: str = "", hint: str = "") -> None:
         super().__init__(what)
@@ -37,7 +36,7 @@ class RequiredVariableError(InterpolationError):
 
 @dataclass(slots=True)
 class Variables:
-    """Where values come from, and which names had none. ``enforce``: a required one without a value is an error."""
+    """Variable values, and the names found to be unset. ``enforce`` makes a missing required variable an error."""
 
     values: Mapping[str, str]
     unset: list[str] = field(default_factory=list)
@@ -45,10 +44,10 @@ class Variables:
 
 
 def substitute(text: str, variables: Variables) -> str:
-    """``text`` with its variables replaced.
+    """Returns ``text`` with its variables interpolated.
 
     Raises:
-        InterpolationError: a form that Compose does not know, or ``${NAME:?message}`` without a value.
+        InterpolationError: The syntax is invalid, or a required variable has no value.
     """
     if "$" not in text:
         return text
@@ -109,12 +108,14 @@ def _value(name: str, variables: Variables) -> str:
 
 
 def _braced(text: str, start: int, variables: Variables, depth: int) -> tuple[str, int]:
-    """Reads what stands behind ``${``; returns its value and the position behind the closing brace."""
+    """Parses the expression after ``${``. Returns its value and the offset after the closing brace."""
     match = _NAME.match(text, start)
     shown = text[start - 2 : start + 30]
     if match is None:
         raise InterpolationError(
-            f"{shown!r} names no variable", "a name has letters, digits and _", "write $$ for a dollar sign"
+            f"{shown!r} has no valid variable name",
+            "names consist of letters, digits and _",
+            "write $$ for a dollar sign",
         )
     name, position = match.group(), match.end()
     if text[position : position + 1] == "}":
@@ -122,7 +123,7 @@ def _braced(text: str, start: int, variables: Variables, depth: int) -> tuple[st
     operator = next((item for item in _OPERATORS if text.startswith(item, position)), None)
     if operator is None:
         why = "known forms: ${V}, ${V:-default}, ${V-default}, ${V:?message}, ${V?message}, ${V:+other}, ${V+other}"
-        raise InterpolationError(f"the form {shown!r} is unknown", why, "write $$ for a dollar sign")
+        raise InterpolationError(f"{shown!r} is not a valid expression", why, "write $$ for a dollar sign")
     # The unused branch must not warn about its variables, nor fail on them.
     scratch = Variables(variables.values, enforce=False)
     value = variables.values.get(name)
@@ -144,7 +145,7 @@ def _braced(text: str, start: int, variables: Variables, depth: int) -> tuple[st
 
 
 def interpolate(node: Node, values: Mapping[str, str], path: str, report: Report, warned: set[str]) -> Node:
-    """``node`` with all variables replaced; names without a value are reported once (``warned`` remembers them)."""
+    """Interpolates a tree. Each unset variable is reported once and added to ``warned``."""
     if isinstance(node, ScalarNode):
         return _interpolate_scalar(node, values, path, report, warned)
     if isinstance(node, ListNode):
@@ -175,7 +176,7 @@ def _interpolate_scalar(
                 node.mark,
                 path,
                 f"the variable {name} is not set",
-                "it is replaced by nothing",
+                "using an empty string",
                 f"set it, or write ${{{name}:-default}}",
             )
     empty = tuple(

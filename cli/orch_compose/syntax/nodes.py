@@ -1,4 +1,4 @@
-"""The tree that a stack file is read into: values that know the file and line they stand at."""
+"""The syntax tree of a stack file. Every node records its file and line."""
 
 from __future__ import annotations
 
@@ -8,22 +8,22 @@ from typing import NamedTuple
 
 
 class Mark(NamedTuple):
-    """A place in a file; lines count from 1."""
+    """A source location. Line numbers start at 1."""
 
     file: str
     line: int
 
     def __str__(self) -> str:
-        """The form that editors and terminals recognise."""
+        """Returns ``file:line``, which editors and terminals recognise."""
         return f"{self.file}:{self.line}"
 
 
 @dataclass(slots=True)
 class ScalarNode:
-    """One value.
+    """A scalar.
 
-    ``value`` is the value by YAML 1.2's rules, ``text`` what stands in the file (so that ``1.10`` can be read as text).
-    ``empty_variables`` names the variables that were replaced by nothing, for messages.
+    ``value`` follows YAML 1.2. ``text`` is the original spelling, so that ``1.10`` can be read as a string.
+    ``empty_variables`` lists the variables that expanded to nothing, for use in error messages.
     """
 
     value: str | int | float | bool | None
@@ -46,7 +46,7 @@ class ListNode:
 
 @dataclass(slots=True)
 class MapNode:
-    """A mapping; ``key_marks`` has the place of each key."""
+    """A mapping. ``key_marks`` holds the location of each key."""
 
     entries: dict[str, Node]
     mark: Mark
@@ -54,7 +54,7 @@ class MapNode:
     tag: str = ""
 
     def mark_of(self, key: str) -> Mark:
-        """Where ``key`` stands, else where the mapping begins."""
+        """Returns the location of ``key``, falling back to that of the mapping."""
         return self.key_marks.get(key, self.mark)
 
 
@@ -62,12 +62,12 @@ Node = ScalarNode | ListNode | MapNode
 
 
 def is_null(node: Node | None) -> bool:
-    """Whether there is no value: the key is missing, or nothing or ``null`` stands behind it."""
+    """Returns whether the node is missing or null."""
     return node is None or (isinstance(node, ScalarNode) and node.value is None)
 
 
 def describe(node: Node) -> str:
-    """What a node is, in words for messages: ``a list``, ``a mapping``, ``the number 3``."""
+    """Describes a node for an error message: ``a list``, ``a mapping``, ``the number 3``."""
     if isinstance(node, ListNode):
         return "a list"
     if isinstance(node, MapNode):
@@ -75,14 +75,14 @@ def describe(node: Node) -> str:
     if node.value is None:
         return "nothing"
     if isinstance(node.value, bool):
-        return f"the truth value {node.text}"
+        return f"the boolean {node.text}"
     if isinstance(node.value, int | float):
         return f"the number {node.text}"
-    return f"the text {node.text!r}"
+    return f"the string {node.text!r}"
 
 
 def scalars_of(node: Node) -> Iterator[ScalarNode]:
-    """Every scalar below ``node``."""
+    """Yields every scalar in the tree."""
     if isinstance(node, ScalarNode):
         yield node
     elif isinstance(node, ListNode):
@@ -94,7 +94,7 @@ def scalars_of(node: Node) -> Iterator[ScalarNode]:
 
 
 def to_plain(node: Node) -> object:
-    """The node as Python values; a number in another notation (``1.10``, ``0440``) stays as it is written."""
+    """Converts a tree to Python values. Numbers such as ``1.10`` and ``0440`` keep their spelling as strings."""
     if isinstance(node, ScalarNode):
         number = isinstance(node.value, int | float) and not isinstance(node.value, bool)
         return node.text if number and str(node.value) != node.text else node.value

@@ -1,4 +1,4 @@
-"""Problems and notes about a stack file: collected while it is read, so that one run shows all of them."""
+"""Collects errors and warnings during loading, so that one run reports all of them."""
 
 from __future__ import annotations
 
@@ -9,12 +9,12 @@ from typing import Final
 
 from orch_compose.syntax.nodes import Mark
 
-MAX_PROBLEMS: Final = 100  # after so many the reader has seen enough
+MAX_PROBLEMS: Final = 100  # more would only be noise
 
 
 @dataclass(frozen=True, slots=True)
 class Problem:
-    """One finding: where, what is wrong, why, and what to do."""
+    """An error or warning with its location, cause and suggested fix."""
 
     mark: Mark | None
     path: str
@@ -23,13 +23,13 @@ class Problem:
     hint: str = ""
 
     def __str__(self) -> str:
-        """``file:line: services.web.deploy.replicas: what; why; hint``."""
+        """Returns ``file:line: services.web.deploy.replicas: what; why; hint``."""
         sentence = "; ".join(part for part in (self.what, self.why, self.hint) if part)
         return ": ".join(part for part in (str(self.mark) if self.mark else "", self.path, sentence) if part)
 
 
 class ComposeError(Exception):
-    """Raised by the loader when a stack file cannot be used; holds every problem that was found."""
+    """A stack file is invalid. ``problems`` lists every error found."""
 
     def __init__(self, problems: Iterable[Problem]) -> None:
         self.problems: Final = tuple(problems)
@@ -38,16 +38,16 @@ class ComposeError(Exception):
 
 @dataclass(slots=True)
 class Report:
-    """What was found so far. Problems stop a deploy, warnings do not."""
+    """The errors and warnings found so far. Only errors stop a deploy."""
 
     problems: list[Problem] = field(default_factory=list)
     warnings: list[Problem] = field(default_factory=list)
 
     def error(self, mark: Mark | None, path: str, what: str, why: str = "", hint: str = "") -> None:
-        """Adds a problem; the same one twice (through an alias, say) counts once.
+        """Adds an error, ignoring duplicates such as those caused by aliases.
 
         Raises:
-            ComposeError: there are `MAX_PROBLEMS` now, so loading stops.
+            ComposeError: `MAX_PROBLEMS` has been reached.
         """
         problem = Problem(mark, path, what, why, hint)
         if problem not in self.problems:
@@ -65,13 +65,13 @@ class Report:
         self.warnings.append(warning)
 
     def raise_if_problems(self) -> None:
-        """Raises ``ComposeError`` when there is a problem, in the order of the files."""
+        """Raises ``ComposeError`` if there are any errors, sorted by location."""
         if self.problems:
             raise ComposeError(sorted(self.problems, key=lambda problem: problem.mark or Mark("", 0)))
 
 
 def nearest(word: str, known: Iterable[str]) -> str:
-    """``did you mean "replicas"?`` when something known is close to ``word``, else nothing."""
+    """Returns a hint such as ``did you mean "replicas"?``, or an empty string if nothing is similar."""
     candidates = list(known)
     folded = {candidate.replace("-", "_").lower(): candidate for candidate in candidates}
     if word.replace("-", "_").lower() in folded:

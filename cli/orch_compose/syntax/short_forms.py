@@ -1,7 +1,6 @@
-"""The short forms of ports, volumes, tmpfs and host entries.
+"""Parses the short syntax of ports, volumes and host entries.
 
-Each parser takes the text and returns values, or raises ``ValueError`` with a reason for people; nothing here knows
-about files.
+The parsers take plain strings and raise ``ValueError`` with a user-facing message.
 """
 
 from __future__ import annotations
@@ -10,7 +9,7 @@ import ipaddress
 import re
 from typing import Final, NamedTuple
 
-MAX_PORTS: Final = 1024  # of one range; each becomes a rule on every node
+MAX_PORTS: Final = 1024  # per range; each port becomes a rule on every node
 PROTOCOLS: Final = ("tcp", "udp", "sctp")
 PROPAGATIONS: Final = ("private", "rprivate", "shared", "rshared", "slave", "rslave")
 _RANGE = re.compile(r"(\d{1,5})(?:-(\d{1,5}))?")
@@ -19,7 +18,7 @@ SECRETS_DIRECTORY = "/run/secrets"
 
 
 class Port(NamedTuple):
-    """One published port; ``published`` 0 lets the cluster choose."""
+    """A port mapping. If ``published`` is 0, the cluster assigns a port."""
 
     target: int
     published: int
@@ -28,7 +27,7 @@ class Port(NamedTuple):
 
 
 class ShortVolume(NamedTuple):
-    """A volume's short form taken apart. ``source`` is empty for an anonymous volume."""
+    """A parsed short-syntax volume. ``source`` is empty for an anonymous volume."""
 
     source: str
     target: str
@@ -45,45 +44,45 @@ _REFERENCE = re.compile(
 
 
 def check_reference(text: str) -> str:
-    """Why ``text`` cannot name an image; empty when it can."""
+    """Returns why ``text`` is not a valid image reference, or an empty string."""
     if _REFERENCE.fullmatch(text):
         return ""
     if text != text.lower() and _REFERENCE.fullmatch(text.lower()):
-        return "names of images are in small letters"
+        return "image names must be lowercase"
     if text.endswith(":"):
-        return "the tag behind the colon is missing"
-    return "the form is [registry/]name[:tag][@digest]"
+        return "the tag after the colon is missing"
+    return "expected [registry/]name[:tag][@digest]"
 
 
 def parse_port_range(text: str, *, zero: bool = False) -> tuple[int, int]:
-    """``80`` or ``80-82`` as first and last port; port 0 only where ``zero``."""
+    """Returns the first and last port of ``80`` or ``80-82``. ``zero`` allows port 0."""
     match = _RANGE.fullmatch(text)
     if match is None:
-        raise ValueError(f"{text!r} is no port or range of ports")
+        raise ValueError(f"{text!r} is not a valid port or port range")
     first = int(match.group(1))
     last = int(match.group(2) or first)
     if last > 65535 or (first == 0 and not (zero and last == 0)):
-        raise ValueError(f"{text!r} is out of range, ports go from 1 to 65535")
+        raise ValueError(f"{text!r} is out of range (1 to 65535)")
     if last < first:
-        raise ValueError(f"the range {text!r} runs backwards")
+        raise ValueError(f"the range {text!r} ends before it starts")
     if last - first >= MAX_PORTS:
-        raise ValueError(f"the range {text!r} is too large, at most {MAX_PORTS} ports")
+        raise ValueError(f"the range {text!r} is too large (at most {MAX_PORTS} ports)")
     return first, last
 
 
 def parse_ports(text: str) -> list[Port]:
-    """``[[address:]published:]target[/protocol]``, with ranges."""
+    """Parses ``[[address:]published:]target[/protocol]`` and expands ranges."""
     rest, slash, protocol = text.partition("/")
     protocol = protocol.lower() if slash else "tcp"
     if protocol not in PROTOCOLS:
-        raise ValueError(f"the protocol {protocol!r} is unknown, known are {', '.join(PROTOCOLS)}")
+        raise ValueError(f"the protocol {protocol!r} is unknown (known: {', '.join(PROTOCOLS)})")
     target_text, published_text, host_ip = _split_port(rest)
     target_first, target_last = parse_port_range(target_text)
     return pair_ports((target_first, target_last), published_text, protocol, host_ip)
 
 
 def pair_ports(target: tuple[int, int], published_text: str, protocol: str, host_ip: str) -> list[Port]:
-    """Joins a range of targets with what is published: nothing, one, as many, or a range for one target."""
+    """Pairs target ports with published ports. Ranges must match in size unless there is a single target."""
     target_first, target_last = target
     count = target_last - target_first + 1
     if published_text in ("", "0"):
@@ -92,17 +91,17 @@ def pair_ports(target: tuple[int, int], published_text: str, protocol: str, host
     if count == 1 and last > first:
         return [Port(target_first, published, protocol, host_ip) for published in range(first, last + 1)]
     if last - first + 1 != count:
-        raise ValueError(f"{last - first + 1} published ports do not fit {count} targets")
+        raise ValueError(f"cannot map {last - first + 1} published ports to {count} targets")
     return [Port(target_first + index, first + index, protocol, host_ip) for index in range(count)]
 
 
 def _split_port(text: str) -> tuple[str, str, str]:
-    """Target, published and address of the short form."""
+    """Splits the short syntax into target, published port and address."""
     head, colon, target = text.rpartition(":")
     if not colon:
         return text, "", ""
     if not target:
-        raise ValueError("the port of the container is missing behind the last colon")
+        raise ValueError("the container port is missing after the last colon")
     host, _, published = head.rpartition(":") if ":" in head else ("", "", head)
     if not host:
         return target, published, ""
@@ -111,20 +110,20 @@ def _split_port(text: str) -> tuple[str, str, str]:
 
 
 def check_address(text: str) -> str:
-    """An IP address in its usual form."""
+    """Validates an IP address and returns its canonical form."""
     try:
         return str(ipaddress.ip_address(text))
     except ValueError as error:
-        raise ValueError(f"{text!r} is no IP address") from error
+        raise ValueError(f"{text!r} is not a valid IP address") from error
 
 
 def parse_volume(text: str) -> ShortVolume:
-    """``[source:]target[:options]``."""
+    """Parses ``[source:]target[:options]``."""
     parts = text.split(":")
     if any(not part for part in parts):
         raise ValueError("a part between colons is empty")
     if len(parts) > 3:
-        raise ValueError("there are too many colons, the form is source:target:options")
+        raise ValueError("too many colons; expected source:target:options")
     if len(parts) == 1:
         source, target, options = "", parts[0], ""
     elif len(parts) == 2:
@@ -147,10 +146,10 @@ def parse_volume(text: str) -> ShortVolume:
 
 
 def parse_extra_host(text: str) -> tuple[str, str]:
-    """``name:address`` or ``name=address``; the address may be ``host-gateway`` or IPv6 with or without brackets."""
+    """Parses ``name:address`` or ``name=address``."""
     name, address = split_extra_host(text)
     if not name or not address:
-        raise ValueError(f"{text!r} is no host entry, the form is name:address")
+        raise ValueError(f"{text!r} is not a valid host entry; expected name:address")
     return name, parse_host_address(address)
 
 
@@ -161,7 +160,7 @@ def split_extra_host(text: str) -> tuple[str, str]:
 
 
 def parse_host_address(text: str) -> str:
-    """The address of a host entry."""
+    """Parses ``host-gateway`` or an IP address. Brackets around IPv6 addresses are optional."""
     if text == "host-gateway":
         return text
     return check_address(text[1:-1] if text.startswith("[") and text.endswith("]") else text)

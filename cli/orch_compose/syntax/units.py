@@ -1,6 +1,6 @@
-"""Values with units as Compose and Docker write them: durations, sizes, CPUs, shell words.
+"""Parses durations, sizes, CPU counts and commands in the notation of Compose and Docker.
 
-Each function takes the text and raises ``ValueError`` with a reason for people.
+The parsers raise ``ValueError`` with a user-facing message.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ MAX_INT64: Final = 2**63 - 1
 
 
 def parse_duration_ms(text: str) -> int:
-    """A duration such as ``1m30s``, ``1.5s``, ``1d`` in milliseconds; less than one counts as one, zero as zero."""
+    """Converts ``1m30s``, ``1.5s`` or ``1d`` to milliseconds. A non-zero duration is at least 1 ms."""
     if text == "0":
         return 0
     if text.startswith("-"):
@@ -51,10 +51,10 @@ def parse_duration_ms(text: str) -> int:
 
 
 def parse_size_bytes(text: str) -> int:
-    """A size such as ``64M``, ``1.5g``, ``512k``, ``50 MiB`` or plain bytes; units are powers of 1024."""
+    """Converts ``64M``, ``1.5g``, ``50 MiB`` or a plain number to bytes. Units are powers of 1024."""
     match = _SIZE.fullmatch(text)
     if match is None:
-        raise ValueError("a size is a number with b, k, m, g, t or p behind it, such as 64M or 1.5g")
+        raise ValueError("a size is a number followed by b, k, m, g, t or p, such as 64M or 1.5g")
     size = int(Decimal(match.group(1)) * 1024 ** _POWERS[match.group(2).lower()])
     if size > MAX_INT64:
         raise ValueError("the size is too large")
@@ -62,7 +62,7 @@ def parse_size_bytes(text: str) -> int:
 
 
 def parse_nano_cpus(text: str) -> int:
-    """CPUs such as ``0.5`` or ``2`` or ``1/2`` in billionths of a CPU."""
+    """Converts ``0.5``, ``2`` or ``1/2`` to billionths of a CPU."""
     try:
         if "/" in text:
             upper, _, lower = text.partition("/")
@@ -70,21 +70,21 @@ def parse_nano_cpus(text: str) -> int:
         else:
             value = Decimal(text)
     except (InvalidOperation, ZeroDivisionError) as error:
-        raise ValueError("CPUs are a number such as 0.5 or 2") from error
+        raise ValueError("the CPU count must be a number such as 0.5 or 2") from error
     if not value.is_finite() or value < 0:
         raise ValueError("CPUs cannot be negative or infinite")
     nano = int(value * 1_000_000_000)
     if nano > MAX_INT64:
-        raise ValueError("so many CPUs do not exist")
+        raise ValueError("the CPU count is too large")
     return nano
 
 
 def split_command(text: str) -> list[str]:
-    """A command into words, by POSIX shell's quoting; ``#``, ``|`` and ``>`` are plain, as there is no shell."""
+    """Splits a command using POSIX shell quoting. ``#``, ``|`` and ``>`` have no special meaning."""
     lexer = shlex.shlex(text, posix=True, punctuation_chars=False)
     lexer.whitespace_split = True
     lexer.commenters = ""
     try:
         return list(lexer)
     except ValueError as error:
-        raise ValueError(f"the words cannot be told apart ({str(error).lower()})") from error
+        raise ValueError(f"cannot split it into arguments ({str(error).lower()})") from error

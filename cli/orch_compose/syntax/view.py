@@ -1,4 +1,4 @@
-"""Typed access to one mapping of a stack file; what cannot be read is reported with its place, and reads as absent."""
+"""Typed access to a mapping in a stack file. Invalid values are reported and then treated as missing."""
 
 from __future__ import annotations
 
@@ -16,14 +16,14 @@ _INTEGER = re.compile(r"[-+]?[0-9]+")
 
 
 def variable_hint(node: ScalarNode) -> str:
-    """What to say when a value is wrong because a variable was empty."""
+    """Returns a hint that names the empty variables in a value, if there are any."""
     if node.empty_variables:
-        return f"the variable {', '.join(node.empty_variables)} is not set or empty"
+        return f"the variable {', '.join(node.empty_variables)} is not set or is empty"
     return ""
 
 
 class MappingView:
-    """A mapping with its path. Null and missing are the same: the getters return None, or an empty collection."""
+    """A mapping and its attribute path. For null or missing keys, getters return None or an empty collection."""
 
     def __init__(self, node: Node | None, path: str, report: Report) -> None:
         self.node: Final = (
@@ -33,29 +33,29 @@ class MappingView:
         self.report: Final = report
 
     def __bool__(self) -> bool:
-        """Whether there is anything in it."""
+        """Returns whether the mapping has entries."""
         return bool(self.node.entries)
 
     def get(self, key: str) -> Node | None:
-        """The node behind ``key``, None when it is missing or null."""
+        """Returns the node at ``key``, or None if it is missing or null."""
         node = self.node.entries.get(key)
         return None if is_null(node) else node
 
     def has(self, key: str) -> bool:
-        """Whether ``key`` has a value. Empty text, which an unset variable leaves, is not one."""
+        """Returns whether ``key`` has a value. An empty string, as left by an unset variable, does not count."""
         node = self.get(key)
         return bool(node.text) if isinstance(node, ScalarNode) else node is not None
 
     def where(self, key: str) -> str:
-        """The path of ``key``."""
+        """Returns the attribute path of ``key``."""
         return f"{self.path}.{key}" if self.path and key else self.path or key
 
     def mark(self, key: str) -> Mark:
-        """The place of ``key``."""
+        """Returns the source location of ``key``."""
         return self.node.mark_of(key)
 
     def error(self, key: str, what: str, why: str = "", hint: str = "") -> None:
-        """Reports a problem of ``key``."""
+        """Reports an error at ``key``."""
         node = self.node.entries.get(key)
         if isinstance(node, ScalarNode):
             hint = variable_hint(node) or hint
@@ -66,12 +66,12 @@ class MappingView:
         self.report.warn(self.mark(key), self.where(key), what, why, hint)
 
     def view(self, key: str) -> MappingView:
-        """The mapping behind ``key``, empty when there is none."""
+        """Returns a view of the mapping at ``key``, which is empty if the key is missing."""
         node = self.get(key)
         return MappingView(node if node is not None else MapNode({}, self.mark(key)), self.where(key), self.report)
 
     def named(self, key: str) -> Iterator[tuple[str, MappingView]]:
-        """The named tables behind ``key``: a mapping of mappings, or a list of names."""
+        """Yields (name, view) pairs from a mapping of mappings or a list of names."""
         node = self.get(key)
         if isinstance(node, ListNode):
             for index, item in enumerate(node.items):
@@ -83,7 +83,7 @@ class MappingView:
                 yield name, MappingView(child, f"{self.where(key)}.{name}", self.report)
 
     def items(self, key: str) -> Iterator[tuple[Node, str]]:
-        """The entries of the list behind ``key`` (a single value counts as a list of one), each with its path."""
+        """Yields each list item with its path. A scalar counts as a one-item list."""
         node = self.get(key)
         if isinstance(node, ListNode):
             for index, item in enumerate(node.items):
@@ -94,24 +94,24 @@ class MappingView:
     # ---- single values -------------------------------------------------------------------------------
 
     def scalar(self, key: str) -> ScalarNode | None:
-        """The single value behind ``key``."""
+        """Returns the scalar at ``key``."""
         node = self.get(key)
         return node if isinstance(node, ScalarNode) else None
 
     def text(self, key: str, *, empty: bool = False) -> str | None:
-        """Text, or a number as it is written. Empty text counts as missing unless ``empty``."""
+        """Returns a string, or a number as written. An empty string counts as missing unless ``empty`` is set."""
         node = self.scalar(key)
         if node is None:
             return None
         if isinstance(node.value, bool):
-            self.error(key, "text is needed", f"this is {describe(node)}", f'write "{node.text}"')
+            self.error(key, "expected a string", f"got {describe(node)}", f'write "{node.text}"')
             return None
         if node.text == "" and not empty:
             return None
         return node.text
 
     def choice(self, key: str, words: tuple[str, ...], what: str = "") -> str | None:
-        """One of ``words``."""
+        """Returns the value, which must be one of ``words``."""
         node = self.scalar(key)
         if node is None or not node.text:
             return None
@@ -120,14 +120,14 @@ class MappingView:
             return text
         self.error(
             key,
-            f"{text!r} is not known{what}",
+            f"{text!r} is not valid{what}",
             f"known: {', '.join(words)}",
             nearest(text, words) or variable_hint(node),
         )
         return None
 
     def integer(self, key: str, minimum: int = 0, maximum: int = MAX_INT64) -> int | None:
-        """A whole number between ``minimum`` and ``maximum``, also as text."""
+        """Returns an integer between ``minimum`` and ``maximum``. Numeric strings are accepted."""
         node = self.scalar(key)
         if node is None:
             return None
@@ -137,16 +137,16 @@ class MappingView:
         if isinstance(value, float) and value.is_integer() and abs(value) < 2**53:
             value = int(value)
         if isinstance(value, bool) or not isinstance(value, int):
-            self.error(key, "a whole number is needed", f"this is {describe(node)}")
+            self.error(key, "expected an integer", f"got {describe(node)}")
             return None
         if not minimum <= value <= maximum:
             limits = f"at least {minimum}" if value < minimum else f"at most {maximum}"
-            self.error(key, f"{value} is out of range", f"it has to be {limits}")
+            self.error(key, f"{value} is out of range", f"it must be {limits}")
             return None
         return value
 
     def octal(self, key: str) -> int | None:
-        """File permissions: a number (YAML's octal), or text in octal."""
+        """Returns a file mode, written as a YAML number or an octal string."""
         node = self.scalar(key)
         if node is None:
             return None
@@ -155,12 +155,17 @@ class MappingView:
             digits = value.removeprefix("0o")
             value = int(digits, 8) if digits and set(digits) <= set("01234567") and len(digits) <= 6 else None
         if isinstance(value, bool) or not isinstance(value, int) or not 0 <= value <= 0o7777:
-            self.error(key, f"{node.text!r} are no file permissions", "they are octal, from 0 to 07777", 'write "0440"')
+            self.error(
+                key,
+                f"{node.text!r} is not a valid file mode",
+                "expected an octal number from 0 to 07777",
+                'write "0440"',
+            )
             return None
         return value
 
     def real(self, key: str, minimum: float, maximum: float) -> float | None:
-        """A number between ``minimum`` and ``maximum``."""
+        """Returns a number between ``minimum`` and ``maximum``."""
         node = self.scalar(key)
         if node is None:
             return None
@@ -169,12 +174,12 @@ class MappingView:
         except ValueError:
             value = None
         if value is None or not minimum <= value <= maximum:
-            self.error(key, f"{node.text!r} does not fit", f"a number from {minimum:g} to {maximum:g} is needed")
+            self.error(key, f"{node.text!r} is not valid", f"expected a number from {minimum:g} to {maximum:g}")
             return None
         return value
 
     def boolean(self, key: str) -> bool | None:
-        """A truth value; text such as ``"yes"`` counts, as it may come from a variable."""
+        """Returns a boolean. Strings such as ``"yes"`` are accepted because they may come from variables."""
         node = self.scalar(key)
         if node is None:
             return None
@@ -183,58 +188,58 @@ class MappingView:
         word = node.text.lower()
         if word in _TRUE_WORDS or word in _FALSE_WORDS:
             return word in _TRUE_WORDS
-        self.error(key, "true or false is needed", f"this is {describe(node)}")
+        self.error(key, "expected true or false", f"got {describe(node)}")
         return None
 
     def duration_ms(self, key: str, minimum: int = 0) -> int | None:
-        """A duration in milliseconds."""
-        return self._parsed(key, "a duration is needed", parse_duration_ms, minimum)
+        """Returns a duration in milliseconds."""
+        return self._parsed(key, "expected a duration", parse_duration_ms, minimum)
 
     def size_bytes(self, key: str, minimum: int = 0) -> int | None:
-        """A size in bytes."""
-        return self._parsed(key, "a size is needed", parse_size_bytes, minimum)
+        """Returns a size in bytes."""
+        return self._parsed(key, "expected a size", parse_size_bytes, minimum)
 
     def nano_cpus(self, key: str, minimum: int = 0) -> int | None:
-        """CPUs in billionths."""
+        """Returns a CPU count in billionths of a CPU."""
         if not self.has(key):
             return None
-        return self._parsed(key, "a number of CPUs is needed", parse_nano_cpus, minimum)
+        return self._parsed(key, "expected a number of CPUs", parse_nano_cpus, minimum)
 
     def _parsed(self, key: str, what: str, parse: Callable[[str], int], minimum: int) -> int | None:
         node = self.scalar(key)
         if node is None:
             return None
         if isinstance(node.value, bool):
-            self.error(key, what, f"this is {describe(node)}")
+            self.error(key, what, f"got {describe(node)}")
             return None
         try:
             value = parse(node.text)
         except ValueError as error:
-            self.error(key, f"{what}, {node.text!r} is none", str(error))
+            self.error(key, f"{what}, got {node.text!r}", str(error))
             return None
         if value < minimum:
-            self.error(key, f"{node.text!r} is too little", f"the least is {minimum}")
+            self.error(key, f"{node.text!r} is too small", f"the minimum is {minimum}")
             return None
         return value
 
     # ---- collections ---------------------------------------------------------------------------------
 
     def words(self, key: str) -> list[str]:
-        """A list of texts, or a single one; doubles are kept."""
+        """Returns a list of strings, keeping duplicates. A scalar counts as a one-item list."""
         result = []
         for node, path in self.items(key):
             if not isinstance(node, ScalarNode) or isinstance(node.value, bool) or node.value is None:
-                self.report.error(node.mark, path, "text is needed", f"this is {describe(node)}", "put it in quotes")
+                self.report.error(node.mark, path, "expected a string", f"got {describe(node)}", "put it in quotes")
             else:
                 result.append(node.text)
         return result
 
     def unique_words(self, key: str) -> list[str]:
-        """As ``words``, without duplicates and empty entries."""
+        """Returns a list of strings without duplicates or empty entries."""
         return list(dict.fromkeys(filter(None, self.words(key))))
 
     def pairs(self, key: str, *, separators: str = "=") -> dict[str, str | None]:
-        """A mapping of names to text, or a list of ``NAME=value``; a name without a value has None."""
+        """Parses a mapping or a list of ``NAME=value``. A name without a value maps to None."""
         node = self.get(key)
         result: dict[str, str | None] = {}
         if isinstance(node, MapNode):
@@ -244,7 +249,7 @@ class MappingView:
         elif isinstance(node, ListNode):
             for item, path in self.items(key):
                 if not isinstance(item, ScalarNode) or not isinstance(item.value, str):
-                    self.report.error(item.mark, path, "NAME=value is needed", f"this is {describe(item)}")
+                    self.report.error(item.mark, path, "expected NAME=value", f"got {describe(item)}")
                     continue
                 if not item.text:
                     continue
@@ -259,10 +264,10 @@ class MappingView:
         return result
 
     def label_pairs(self, key: str) -> dict[str, str]:
-        """Labels: as ``pairs``, a name without a value has the empty text."""
+        """Parses labels like ``pairs``, but maps a name without a value to an empty string."""
         return {name: value or "" for name, value in self.pairs(key).items()}
 
 
 def pair_text(node: ScalarNode) -> str:
-    """A value of a variable or label as text: as it is written, truth values in lower case."""
+    """Returns a variable or label value as written, except that booleans are lowercased."""
     return node.text.lower() if isinstance(node.value, bool) else node.text

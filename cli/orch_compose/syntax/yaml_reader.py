@@ -1,8 +1,8 @@
-"""YAML text into nodes with places, by YAML 1.2's rules for scalars.
+"""Parses YAML into nodes with source locations, using YAML 1.2 rules for scalars.
 
-PyYAML's composer (the C one where it exists) does the syntax; the meaning of scalars, mappings and aliases is decided
-here, because PyYAML follows YAML 1.1: ``22:22`` would be a number in base 60, ``no`` a truth value, and the last of
-two equal keys would win in silence.
+PyYAML's composer (the C version if available) handles the syntax. This module interprets scalars, mappings and aliases
+itself, because PyYAML follows YAML 1.1: ``22:22`` would be a base-60 number, ``no`` would be a boolean, and duplicate
+keys would silently overwrite each other.
 """
 
 from __future__ import annotations
@@ -56,10 +56,10 @@ _NULL: Final = frozenset({"", "~", "null", "Null", "NULL"})
 
 
 class _Composer(_Base):
-    """Composes without resolving: a scalar's tag only says whether it was plain or quoted."""
+    """A composer that tags scalars only as plain or quoted, without resolving their type."""
 
     def resolve(self, kind: type[yaml.Node], _value: object, implicit: object) -> str:
-        """Called by PyYAML for every node without a tag of its own."""
+        """Returns the tag for an untagged node. Called by PyYAML."""
         if kind is yaml.ScalarNode:
             return _PLAIN if isinstance(implicit, tuple) and implicit[0] else _QUOTED
         return ""
@@ -72,7 +72,7 @@ class _Composer(_Base):
 
 
 def resolve_scalar(text: str) -> str | int | float | bool | None:  # noqa: PLR0911 - one return per kind of scalar
-    """The value of a plain scalar: YAML 1.2's core schema, and octal as ``0440`` too, as Docker reads it."""
+    """Resolves a plain scalar using the YAML 1.2 core schema. ``0440`` is also octal, as in Docker."""
     if text in _NULL:
         return None
     first = text[0]
@@ -115,10 +115,10 @@ def read_yaml(text: str, file: str, report: Report, budget: Budget | None = None
             report.error(Mark(file, line), "", *_TOO_DEEP)
             return None
         column = f" in column {mark.column + 1}" if mark is not None else ""
-        report.error(Mark(file, line), "", "this is not YAML", f"{why}{column}", _syntax_hint(text, line))
+        report.error(Mark(file, line), "", "this is not valid YAML", f"{why}{column}", _syntax_hint(text, line))
         return None
     if more:
-        report.warn(Mark(file, 1), "", "the file holds several documents", "only the first is read")
+        report.warn(Mark(file, 1), "", "the file contains several documents", "only the first is read")
     if root is None:
         report.error(Mark(file, 1), "", "the file is empty", "", "a stack file needs `services:`")
         return None
@@ -126,9 +126,7 @@ def read_yaml(text: str, file: str, report: Report, budget: Budget | None = None
     if isinstance(node, MapNode):
         return node
     if not report.problems:
-        report.error(
-            Mark(file, 1), "", "the file is no mapping", "", "a stack file begins with keys such as `services:`"
-        )
+        report.error(Mark(file, 1), "", "the file is not a mapping", "", "expected top-level keys such as `services:`")
     return None
 
 
@@ -160,12 +158,12 @@ def _measure(text: str, file: str, budget: Budget) -> None:
 def _syntax_hint(text: str, line: int) -> str:
     lines = text.splitlines()
     if 0 < line <= len(lines) and "\t" in lines[line - 1][: len(lines[line - 1]) - len(lines[line - 1].lstrip())]:
-        return "indent with spaces, YAML allows no tabs"
-    return "look at the indentation and quotes of this line and the one before"
+        return "indent with spaces; YAML does not allow tabs"
+    return "check the indentation and quotes on this line and the previous one"
 
 
 class _Builder:
-    """Turns composed nodes into ours."""
+    """A converter from PyYAML nodes to `Node` trees."""
 
     def __init__(self, file: str, report: Report) -> None:
         self._file = file
@@ -195,7 +193,7 @@ class _Builder:
                 path,
                 f"the tag {tag} is unknown",
                 "it is ignored",
-                f"only {RESET} and {OVERRIDE} have a meaning here",
+                f"only {RESET} and {OVERRIDE} are supported",
             )
 
     def _scalar(self, node: yaml.ScalarNode, path: str, mark: Mark, tag: str) -> ScalarNode:
@@ -220,13 +218,13 @@ class _Builder:
         for key_node, value_node in node.value:
             key_mark = Mark(self._file, key_node.start_mark.line + 1)
             if not isinstance(key_node, yaml.ScalarNode):
-                self._report.error(key_mark, path, "a key has to be text", "this one is a list or a mapping")
+                self._report.error(key_mark, path, "a key must be a string", "this one is a list or a mapping")
                 continue
             key = key_node.value
             if key == "<<" and key_node.tag in (_PLAIN, _CORE + "merge"):
                 if merge_line:
                     self._report.error(
-                        key_mark, path, "<< is given twice", f"the first is in line {merge_line}", "write << : [*a, *b]"
+                        key_mark, path, "<< appears twice", f"the first is on line {merge_line}", "write << : [*a, *b]"
                     )
                 merge_line = key_mark.line
                 merged.extend(self._merge_sources(value_node, path, depth))
@@ -235,7 +233,7 @@ class _Builder:
                 self._report.error(
                     key_mark,
                     f"{path}.{key}" if path else key,
-                    "a key has to be text",
+                    "a key must be a string",
                     f"{key or 'nothing'} is read as another type",
                     f'write "{key}"',
                 )
@@ -243,7 +241,7 @@ class _Builder:
             if key in entries:
                 first = marks[key].line
                 self._report.error(
-                    key_mark, where, "the key is given twice", f"the first is in line {first}", "remove one of them"
+                    key_mark, where, "the key appears twice", f"the first is on line {first}", "remove one of them"
                 )
                 continue
             entries[key] = self.build(value_node, where, depth + 1)
@@ -256,7 +254,7 @@ class _Builder:
         return MapNode(entries, mark, marks, tag)
 
     def _merge_sources(self, node: yaml.Node, path: str, depth: int) -> list[MapNode]:
-        """The mappings behind ``<<``; earlier ones win over later ones (YAML merge key)."""
+        """Returns the mappings of a ``<<`` merge key. Earlier ones take precedence."""
         built = self.build(node, f"{path}.<<", depth + 1)
         sources = built.items if isinstance(built, ListNode) else [built]
         result = [source for source in sources if isinstance(source, MapNode)]
