@@ -1,4 +1,4 @@
-"""What the builds of `docker_builds` read: a folder with every kind of file, and a base image's root file system."""
+"""Inputs for `docker_builds`: a build context with every file type, and a base image's root file system."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ import subprocess
 import tarfile
 from pathlib import Path
 
-#: The time of every file of the folder: whether it is kept tells apart what was copied from what was made.
+#: The modification time of all context files, which distinguishes copied files from generated ones.
 LONG_AGO_S = 981173106
 
 TEXTS = {
@@ -59,7 +59,7 @@ GROUPS = "root:x:0:\nstaff:x:50:app\napp:x:1000:\n"
 
 
 def make_context(folder: Path) -> None:
-    """Makes the folder that is built from."""
+    """Creates the build context."""
     for name, text in TEXTS.items():
         path = folder / name
         path.parent.mkdir(parents=True, exist_ok=True)
@@ -97,7 +97,7 @@ def _fill(archive: tarfile.TarFile) -> None:
 
 
 def make_root(folder: Path, busybox: Path) -> Path:
-    """Makes the base image's root file system in `folder`; returns its tar."""
+    """Creates the base image's root file system in `folder`, and returns a tar archive of it."""
     root = folder / "root"
     for name in ("bin", "etc", "root", "home/app", "tmp", "var/log", "opt/old/sub", "opt/real", "proc", "sys", "dev"):
         (root / name).mkdir(parents=True)

@@ -1,8 +1,8 @@
-"""Tests of crun's suite that orch-runtime does not pass, each with its reason; a test that is not here has to pass."""
+"""The tests in crun's suite that orch-runtime is expected to fail, with reasons. All others must pass."""
 
 from __future__ import annotations
 
-# File and test to what it needs of crun's own: options, annotations, files, ways.
+# Tests that depend on crun-specific options, annotations, files or behaviour, keyed by file and test name.
 PRIVATE: dict[tuple[str, str], str] = {
     ("test_capabilities.py", "unknown-caps"): "refuses unknown capabilities; the specification wants a warning",
     ("test_cgroup_setup.py", "cgroup-v1-exec-cgroup-subpath"): "the words of an error",
@@ -23,5 +23,5 @@ EXPECTED_FAILURES: dict[tuple[str, str], str] = {
     ("test_exec.py", "exec-root-netns-with-userns"): "/proc/1/ns/net cannot be opened on the test machine",
     ("test_exec.py", "exec_write_pid_file"): "wants a pid of five digits: passes where numbers have come that far",
 }
-# Needs criu, which is left out; the runtime refuses it.
+# Requires CRIU, which the runtime does not support.
 LEFT_OUT = {"test_checkpoint_restore.py"}

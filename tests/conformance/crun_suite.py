@@ -1,10 +1,10 @@
-"""Runs crun's Python test suite against orch-runtime, and against crun itself, and says where they differ.
+"""Runs crun's Python test suite against orch-runtime and crun, and reports the differences.
 
     python tests/conformance/crun_suite.py CHECKOUT INIT [--runtime PATH] [--peer PATH] [--only FILE]
 
-CHECKOUT is a checkout of crun whose tests/ are to be run, INIT its static test program, built beforehand. Each file of
-tests runs in a mount namespace of its own, for one runtime after the other. Ends with 0 when only expected tests fail
-and, with a peer, when orch-runtime passes no fewer than it, less what needs crun's own options; with 1 otherwise.
+CHECKOUT is a checkout of crun, and INIT is its prebuilt static test program. Each test file runs in its own mount
+namespace, once per runtime. Exits with 1 if a test fails unexpectedly, or if orch-runtime passes fewer tests than the
+peer, not counting crun-specific ones.
 """
 
 from __future__ import annotations
@@ -26,15 +26,15 @@ from crun_expectations import EXPECTED_FAILURES, LEFT_OUT, PRIVATE
 TIMEOUT_S = 240
 _RESULT = re.compile(r"^(ok|not ok) \d+ - (.*?)( *#SKIP.*?)?( # [\d.]+s)?$")
 _STAND_INS = Path(__file__).with_name("stand_ins")
-# The suite reads from `--version` what crun was built with, and skips the rest. SYSTEMD stands for telling a service
-# manager that the program is ready; tests of systemd's cgroups look for systemd itself.
+# The suite skips features that `--version` does not list. SYSTEMD means readiness notification here; the tests for
+# systemd cgroups detect systemd themselves.
 _ANSWERING = """#!/bin/sh
 case "$*" in *--version) echo "+SYSTEMD +CAP +SECCOMP" ;; *) exec "{runtime}" "$@" ;; esac
 """
 
 
 def run_file(checkout: Path, name: str, runtime: str, init: Path) -> dict[str, str]:
-    """Run one file of tests; returns test to "ok", "not ok" or "skip"."""
+    """Runs one test file, and returns "ok", "not ok" or "skip" for each test."""
     environment = {**os.environ, "OCI_RUNTIME": runtime, "INIT": str(init)}
     if importlib.util.find_spec("libmount") is None:
         environment["PYTHONPATH"] = str(_STAND_INS)
@@ -57,7 +57,7 @@ def run_file(checkout: Path, name: str, runtime: str, init: Path) -> dict[str, s
 
 
 def answering(runtime: Path, folder: Path) -> str:
-    """Return the path of a runtime that answers crun's question about what it can do."""
+    """Returns the path of a wrapper that reports the runtime's features in crun's format."""
     script = folder / "runtime"
     script.write_text(_ANSWERING.format(runtime=runtime.resolve()))
     script.chmod(0o755)
@@ -65,7 +65,7 @@ def answering(runtime: Path, folder: Path) -> str:
 
 
 def tell(name: str, results: dict[str, str]) -> int:
-    """Print what failed; returns how many did without a known reason."""
+    """Prints the failures, and returns the number of unexpected ones."""
     unexpected = 0
     for test, result in results.items():
         reason = PRIVATE.get((name, test)) or EXPECTED_FAILURES.get((name, test))
@@ -80,7 +80,7 @@ def tell(name: str, results: dict[str, str]) -> int:
 
 
 def compare(name: str, ours: dict[str, str], theirs: dict[str, str]) -> int:
-    """Print which tests only one of the two passes; returns how many the peer passes by options of its own."""
+    """Prints the tests that only one runtime passes. Returns how many crun-specific tests the peer passes."""
     for test in sorted(ours.keys() | theirs.keys()):
         pair = ours.get(test, "no result"), theirs.get(test, "no result")
         if "ok" in pair and pair[0] != pair[1]:
@@ -104,7 +104,7 @@ def _arguments() -> argparse.Namespace:
 
 
 def main() -> int:
-    """Run the suite."""
+    """Runs the suite."""
     arguments = _arguments()
     init = arguments.init.resolve()
     folder = tempfile.TemporaryDirectory(prefix="orch-conformance-")

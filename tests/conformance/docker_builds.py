@@ -1,11 +1,11 @@
-"""Builds the Dockerfiles of `dockerfiles/` with docker (BuildKit) and with orch, and compares the images.
+"""Builds the files in `dockerfiles/` with Docker (BuildKit) and with orch, and compares the images.
 
     python tests/conformance/docker_builds.py [NAME…]
 
-Settings, files, owners, modes, kept times and contents must be the same, and what docker refuses must be refused. A
-difference that is meant stands in `MEANT` with its reason. `# needs VERSION` in a Dockerfile's first line names the
-version of Dockerfiles that it is written in: an older docker is not asked for it. Ends with 0 when nothing else
-differs, 1 otherwise. Needs root, busybox-static and Debian's docker.io; without them it says so and ends with 0.
+Settings, files, owners, modes, preserved timestamps and contents must match, and orch must reject what Docker rejects.
+`EXPECTED_DIFFERENCES` lists the exceptions. A first line of `# needs VERSION` skips the comparison if Docker is too old
+for that Dockerfile syntax. Exits with 1 on any other difference. Requires root, busybox-static and Debian's docker.io;
+without them, it prints a notice and exits with 0.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ BASE = "conformance:1"
 CHANGES = ("ENV PATH=/bin", 'CMD ["of the base"]', "LABEL base=yes")
 TIME_LIMIT_S = 60
 
-#: Case and what differs there (a setting's or file's name; `*` for all) to the reason.
+#: The reasons for intended differences, keyed by case and by setting or file name (`*` for all).
 _OLD_IGNORE = "docker 20.10 looks into no folder that was left out, though a ! behind it with ** brings files back"
 MEANT: dict[tuple[str, str], str] = {
     ("env-expansion", "WorkingDir"): "docker 20.10 keeps two slashes in a row, newer ones do not",
@@ -53,21 +53,21 @@ MEANT: dict[tuple[str, str], str] = {
 
 @dataclass(frozen=True, slots=True)
 class Outcome:
-    """An image, or why there is none."""
+    """A built image, or the reason that the build failed."""
 
     contents: Contents | None
     said: str
 
 
 class Docker:
-    """The peer."""
+    """The reference builder."""
 
     def __init__(self, peer: dockerd.Docker, folder: Path) -> None:
         self._peer = peer
         self._archive = folder / "docker.tar"
 
     def run(self, *words: str) -> subprocess.CompletedProcess[str]:
-        """Runs a command of docker's."""
+        """Runs a Docker command."""
         return subprocess.run(
             [dockerd.docker_client(), "--host", f"unix://{self._peer.socket}", *words],
             env={**os.environ, "DOCKER_BUILDKIT": "1"},
@@ -87,7 +87,7 @@ class Docker:
 
 
 class Orch:
-    """What is compared with it."""
+    """The builder under test."""
 
     def __init__(self, playground: Playground, folder: Path) -> None:
         self._playground = playground
@@ -103,7 +103,7 @@ class Orch:
 
 
 def compare(name: str, theirs: Outcome, ours: Outcome) -> list[str]:
-    """What differs and is not meant to, a line each."""
+    """Returns one line per unexpected difference."""
     if name.startswith("refused-"):
         who = [who for who, outcome in (("docker", theirs), ("orch", ours)) if outcome.contents]
         is_meant = who == ["docker"] and (name, "*") in MEANT
@@ -125,7 +125,7 @@ def compare(name: str, theirs: Outcome, ours: Outcome) -> list[str]:
 
 
 def main() -> int:
-    """Runs the cases that are named, or all."""
+    """Runs the named cases, or all of them by default."""
     busybox = shutil.which("busybox")
     if why := dockerd.missing() or (None if busybox else "busybox missing: apt-get install busybox-static"):
         print(f"skipped: {why}")

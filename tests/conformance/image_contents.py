@@ -1,6 +1,6 @@
-"""What is in an image: its settings and the files that its layers give together, read from an archive of docker save.
+"""Reads an image's settings and merged file system from a `docker save` archive.
 
-Written for `docker_builds` alone and with the standard library, so that it shares no mistake with orch.
+Uses only the standard library, so that it cannot share a bug with orch.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ _SETTINGS = (
     *("Cmd", "Entrypoint", "Env", "ExposedPorts", "Healthcheck", "Labels", "OnBuild", "Shell", "StopSignal", "User"),
     *("Volumes", "WorkingDir"),
 )
-#: 2010: nothing that a build makes is older.
+#: A time in 2010. Files created by a build are always newer.
 _OLD_S = 1_262_304_000
 
 
@@ -31,7 +31,7 @@ class Contents:
 
 
 def read(archive: Path) -> Contents:
-    """The only image of an archive."""
+    """Reads an archive that contains a single image."""
     with tarfile.open(archive) as tar:
         manifest = json.loads(_bytes(tar, "manifest.json"))[0]
         document = json.loads(_bytes(tar, manifest["Config"]))
@@ -59,7 +59,7 @@ def _bytes(tar: tarfile.TarFile, name: str) -> bytes:
 
 
 def _apply(layer: tarfile.TarFile, files: dict[str, str]) -> None:
-    """Lays a layer over what is below: first what it takes away, then what it brings."""
+    """Applies a layer: first its whiteouts, then its files."""
     members = [(member.name.removeprefix("./").strip("/"), member) for member in layer]
     for path, _ in members:
         folder, _, name = path.rpartition("/")
@@ -103,6 +103,6 @@ def _text(layer: tarfile.TarFile, member: tarfile.TarInfo) -> str:
         kind, content = "file", f" {data!r}" if short else f" sha256:{hashlib.sha256(data).hexdigest()[:16]}"
     elif not member.isdir():
         kind = f"device {member.type!r}"
-    # What was made by the build has the time of the build; what is older was brought, and that time is to be kept.
+    # Generated files have the build time. Older files were copied, and must keep their timestamps.
     dated = f" dated {int(member.mtime)}" if member.isfile() and member.mtime < _OLD_S else ""
     return f"{kind} {member.mode & 0o7777:04o} of {owner}{dated}{content}"

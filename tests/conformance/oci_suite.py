@@ -1,10 +1,9 @@
-"""Runs the Open Container Initiative's validation programs (runtime-tools) against orch-runtime, and against a peer.
+"""Runs the OCI validation programs (runtime-tools) against orch-runtime and, optionally, a peer such as crun.
 
     python tests/conformance/oci_suite.py CHECKOUT [--runtime PATH] [--peer PATH] [--only NAME]
 
-CHECKOUT is a checkout of runtime-tools with `runtimetest` and the programs of validation/ built beforehand. Each
-program runs in a mount namespace of its own, for one runtime after the other. Ends with 0 when only expected programs
-fail and, with a peer such as crun, when orch-runtime passes all that the peer does; with 1 otherwise.
+CHECKOUT is a checkout of runtime-tools in which `runtimetest` and validation/ have been built. Each program runs in its
+own mount namespace, once per runtime. Exits with 1 if a program fails unexpectedly or passes only with the peer.
 """
 
 from __future__ import annotations
@@ -22,7 +21,7 @@ import own_mounts
 TIMEOUT_S = 60
 _RESULT = re.compile(r"^\s*(ok|not ok) \d+( - )?(.*?)( *# ?SKIP.*)?$", re.IGNORECASE)
 
-# Program to the reason why it does not pass; one that is not here has to.
+# The programs that are expected to fail, with reasons. All others must pass.
 _NO_CONTROLLER = "the test machine has no such controller, or its files are gone from the kernel"
 _CAPABILITY = "the test machine's root lacks CAP_SYS_RESOURCE"
 EXPECTED_FAILURES: dict[str, str] = {
@@ -47,7 +46,7 @@ EXPECTED_FAILURES: dict[str, str] = {
 
 @dataclass
 class Outcome:
-    """What a program said: assertions by result, and what failed."""
+    """A program's assertion counts and failures."""
 
     passed: int
     skipped: int
@@ -60,7 +59,7 @@ class Outcome:
 
 
 def run_program(checkout: Path, program: Path, runtime: str) -> Outcome:
-    """Run one program."""
+    """Runs one validation program."""
     environment = {**os.environ, "RUNTIME": runtime}
     try:
         done = subprocess.run(
@@ -87,7 +86,7 @@ def run_program(checkout: Path, program: Path, runtime: str) -> Outcome:
 
 
 class Tally:
-    """What one runtime did in all."""
+    """The totals for one runtime."""
 
     def __init__(self, path: str) -> None:
         self._path = str(Path(path).resolve())
@@ -95,7 +94,7 @@ class Tally:
         self._clean = 0
 
     def run(self, checkout: Path, program: Path) -> Outcome:
-        """Run one program and add it up."""
+        """Runs one program and adds its results to the totals."""
         outcome = run_program(checkout, program, self._path)
         self._total.passed += outcome.passed
         self._total.skipped += outcome.skipped
@@ -127,7 +126,7 @@ def _arguments() -> argparse.Namespace:
 
 
 def main() -> int:
-    """Run the suite."""
+    """Runs the suite."""
     arguments = _arguments()
     checkout = arguments.checkout.resolve()
     ours = Tally(arguments.runtime)

@@ -1,4 +1,4 @@
-"""A mount namespace for programs of other projects' suites: what they leave mounted goes with them."""
+"""A private mount namespace for third-party test suites, so that their mounts cannot leak."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ _UNIFIED = "/sys/fs/cgroup/unified"
 
 
 def enter() -> None:
-    """In the child: keep mounts to ourselves, and hide the second hierarchy, which the suites do not know."""
+    """Makes the child's mounts private, and hides the second cgroup hierarchy, which the suites do not support."""
     libc = ctypes.CDLL(None, use_errno=True)
     if libc.unshare(_CLONE_NEWNS) or libc.mount(b"none", b"/", None, _MS_REC_PRIVATE, None):
         os._exit(126)

@@ -1,4 +1,4 @@
-"""The parsers of foreign input, each with valid inputs and the errors that it may raise."""
+"""The parsers of untrusted input, each with valid seeds and the errors that it may raise."""
 
 import base64
 import bz2

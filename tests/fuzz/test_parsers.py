@@ -1,4 +1,4 @@
-"""Every parser of foreign input either accepts it or raises its documented error, in bounded CPU time."""
+"""Every parser of untrusted input either accepts it or raises its documented error, in bounded CPU time."""
 
 import os
 import signal
@@ -55,7 +55,7 @@ def fuzz(name: str, seed: str, factor: int) -> None:
 
 @pytest.mark.parametrize("name", TARGETS)
 def test_parser_survives_fixed_mutations(name: str) -> None:
-    """The same inputs in every run."""
+    """Parsers survive a fixed set of mutated inputs."""
     fuzz(name, "0", 1)
 
 
@@ -63,5 +63,5 @@ def test_parser_survives_fixed_mutations(name: str) -> None:
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize("name", TARGETS)
 def test_parser_survives_new_mutations(name: str) -> None:
-    """New inputs in every run. ORCH_FUZZ_SEED repeats a failure."""
+    """Parsers survive fresh random inputs. Set ORCH_FUZZ_SEED to reproduce a failure."""
     fuzz(name, os.environ.get("ORCH_FUZZ_SEED") or os.urandom(4).hex(), LONG_FACTOR)

@@ -1,4 +1,4 @@
-"""What crun's mount tests use of libmount's Python binding, which not every distribution packages."""
+"""The subset of libmount's Python binding that crun's tests use. Not every distribution packages it."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from pathlib import Path
 
 @dataclass(frozen=True)
 class FileSystem:
-    """A line of mountinfo: options of the mount, and of its file system."""
+    """The mount options and file system options of a mountinfo entry."""
 
     target: str
     vfs_options: str
@@ -27,5 +27,5 @@ class Table:
                 self._mounts.append(FileSystem(fields[4], fields[5], filesystem.split()[-1]))
 
     def find_target(self, target: str) -> FileSystem | None:
-        """Return the topmost mount at a path."""
+        """Returns the topmost mount at a path."""
         return next((found for found in reversed(self._mounts) if found.target == target), None)

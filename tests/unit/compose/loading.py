@@ -1,4 +1,4 @@
-"""Helpers of the loader's tests: load text without touching a disk."""
+"""Helpers that load stack files from strings, without touching the disk."""
 
 from __future__ import annotations
 
@@ -31,23 +31,23 @@ def load(
 
 
 def service(text: str, **options: object) -> ServiceSpec:
-    """The one service ``web`` of a stack whose service's YAML (flow or block) is ``text``."""
+    """Loads a stack whose only service, ``web``, has the YAML ``text``, and returns that service."""
     loaded = load(f"services:\n  web:\n    image: web\n{indent(text)}", **options)  # type: ignore[arg-type]
     return loaded.spec.services[0]
 
 
 def container(text: str, **options: object) -> ContainerSpec:
-    """The container of that service."""
+    """Returns the container spec for a service's YAML."""
     return service(text, **options).task.container
 
 
 def indent(text: str) -> str:
-    """The text as part of a service."""
+    """Indents the text to the level of a service's attributes."""
     return "".join(f"    {line}\n" for line in text.splitlines())
 
 
 def problems(*texts: str, **options: object) -> list[str]:
-    """Every problem of the texts; empty when they load."""
+    """Returns the errors from loading the texts, if any."""
     try:
         load(*texts, **options)  # type: ignore[arg-type]
     except ComposeError as error:
@@ -56,5 +56,5 @@ def problems(*texts: str, **options: object) -> list[str]:
 
 
 def service_problems(text: str, **options: object) -> list[str]:
-    """Every problem of a service's YAML."""
+    """Returns the errors in a service's YAML."""
     return problems(f"services:\n  web:\n    image: web\n{indent(text)}", **options)

@@ -7,7 +7,7 @@ from unit.compose.loading import service
 
 
 def test_limits_of_devices_are_gathered() -> None:
-    """What is said of a device in several places is one limit, sizes with their units; processors are carried."""
+    """Settings for the same device form one limit, sizes accept units, and cpuset is passed on."""
     text = """
 blkio_config:
   weight: 300

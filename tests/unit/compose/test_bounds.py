@@ -1,4 +1,4 @@
-"""Large and hostile files end in bounded time with a clear answer."""
+"""Large and malicious files load or fail in bounded time."""
 
 import pytest
 

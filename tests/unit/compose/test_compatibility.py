@@ -52,7 +52,7 @@ WEB = "services:\n  web:\n    image: web\n"
     ],
 )
 def test_ignored_settings_are_named_in_a_warning(text: str) -> None:
-    """A setting that cannot take effect gives one warning with its place, and the manager accepts the stack."""
+    """An ineffective setting causes one warning with its location, and the manager accepts the stack."""
     loaded = load(WEB + indent(text))
     (warning,) = loaded.warnings
     assert warning.mark is not None

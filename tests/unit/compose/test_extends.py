@@ -1,4 +1,4 @@
-"""``extends``: services that take over what others say."""
+"""Service inheritance with ``extends``."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def web(text: str, **options: object) -> ContainerSpec:
 
 
 def test_own_words_win_over_those_of_the_extended_service() -> None:
-    """Values are replaced, mappings joined; the chain may have several members."""
+    """Scalars are replaced and mappings are merged, across several levels."""
     text = "services: {a: {image: x, labels: {l: a}, cap_add: [CHOWN]}, b: {extends: a, labels: {m: b}},"
     made = web(text + " web: {extends: {service: b}, image: y, cap_add: [KILL]}}")
     assert made.image == "y"
@@ -37,7 +37,7 @@ def test_own_words_win_over_those_of_the_extended_service() -> None:
 
 
 def test_another_file_is_read_with_its_own_folder() -> None:
-    """Relative paths of the other file start beside it; volumes are those of the file that extends."""
+    """Paths are relative to the extended file, but volumes come from the extending file."""
     text = """
 services: {web: {extends: {file: common/services.yml, service: middle}, volumes: ['./own:/own']}}
 volumes: {named: }
@@ -67,7 +67,7 @@ volumes: {named: }
     ],
 )
 def test_what_cannot_be_extended_is_told_with_its_place(text: str, why: str) -> None:
-    """Each problem names the line of the file that has it."""
+    """Each error names the file and line that caused it."""
     broken = {**FILES, "broken.yml": "services: {base: {imag: x}}", "empty.yml": "services:"}
     found = problems(f"services: {{web: {{image: x, {text}}}}}", files=broken)
     assert any(why in problem for problem in found), found

@@ -1,4 +1,4 @@
-"""Commands after the start and before the stop of a service's containers."""
+"""The ``post_start`` and ``pre_stop`` hooks."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from unit.compose.loading import container, service_problems
 
 
 def test_hooks_are_carried() -> None:
-    """Words are split as a shell does, variables without a value are the client's or left out."""
+    """Commands use shell quoting, and bare variables come from the client's environment if set."""
     text = """
 post_start:
   - command: chown -R "a b" /data
@@ -25,6 +25,6 @@ pre_stop: [{command: drain}]
 
 
 def test_what_a_hook_cannot_have_is_told() -> None:
-    """A command is needed, paths are absolute, and more privileges than the container's are refused."""
+    """A hook needs a command and an absolute working directory, and cannot be privileged."""
     for wrong in ("{user: a}", "{command: x, working_dir: w}", "{command: x, privileged: true}"):
         assert len(service_problems(f"post_start: [{wrong}]")) == 1

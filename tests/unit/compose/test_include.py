@@ -6,7 +6,7 @@ from unit.compose.loading import load, problems
 
 
 def test_an_included_file_has_its_own_folder_and_variables() -> None:
-    """Paths start beside the included file, and its .env supplies what the including project does not set."""
+    """Paths are relative to the included file, and its .env supplies variables that are otherwise unset."""
     files = {
         "db/c.yml": """
 services:
@@ -83,7 +83,7 @@ configs: {conf: {environment: OWN}}
 
 
 def test_extends_in_an_included_file() -> None:
-    """Each path starts beside the file that contains it."""
+    """Each path is relative to the file that contains it."""
     files = {
         "a/c": "services: {a: {extends: {file: b/c, service: b}}}",
         "a/b/c": "services: {b: {image: b, env_file: ../e, volumes: ['../d:/d']}}",

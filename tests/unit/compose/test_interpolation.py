@@ -1,4 +1,4 @@
-"""Variables in values."""
+"""Variable interpolation."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ VALUES = {"SET": "v", "EMPTY": "", "W": "w"}
     ],
 )
 def test_forms(text: str, result: str) -> None:
-    """Each form of the Compose Specification gives what Compose gives."""
+    """Every expression in the Compose Specification has the same result as in Compose."""
     assert substitute(text, Variables(VALUES)) == result
 
 
@@ -46,25 +46,25 @@ def test_forms(text: str, result: str) -> None:
     "text", ["${1}", "${}", "${V", "${V:3}", "${V/x/y}", "${V.x}", "${UNSET:?m}", "${EMPTY:?m}", "${UNSET?m}"]
 )
 def test_wrong_forms_and_required_variables_fail(text: str) -> None:
-    """A form that Compose does not know, and a required variable without a value, are errors."""
+    """Invalid syntax and unset required variables are errors."""
     with pytest.raises(InterpolationError):
         substitute(text, Variables(VALUES))
 
 
 @given(st.text(alphabet=st.characters(exclude_characters="$"), max_size=40))
 def test_text_without_dollar_is_itself(text: str) -> None:
-    """Text without a dollar sign is not changed, and escaping dollars brings any text through."""
+    """Text without a dollar sign is unchanged."""
     assert substitute(text, Variables({})) == text
 
 
 @given(st.text(max_size=40))
 def test_escaped_text_comes_through(text: str) -> None:
-    """Doubling its dollar signs brings any text through unchanged."""
+    """Doubling the dollar signs protects any text from interpolation."""
     assert substitute(text.replace("$", "$$"), Variables({"a": "b"})) == text
 
 
 def test_required_variable_names_file_line_and_message() -> None:
-    """``${V:?message}`` without a value tells file, line, attribute and message."""
+    """An unset ``${V:?message}`` reports the file, line, attribute and message."""
     assert service_problems("hostname: ${HOST:?give a host}") == [
         (
             "a.yml:4: services.web.hostname: the variable HOST is not set; give a host; "
@@ -74,7 +74,7 @@ def test_required_variable_names_file_line_and_message() -> None:
 
 
 def test_an_unset_variable_is_warned_about_once() -> None:
-    """A variable without a value is replaced by nothing, with one warning however often it is used."""
+    """An unset variable expands to an empty string, with one warning however often it is used."""
     loaded = load("services: {a: {image: x, environment: {A: $V, B: $V}}, b: {image: x, labels: {l: $V}}}")
     assert [str(item).split(";")[0] for item in loaded.warnings] == [
         "a.yml:1: services.a.environment.A: the variable V is not set"
@@ -82,7 +82,7 @@ def test_an_unset_variable_is_warned_about_once() -> None:
 
 
 def test_typed_places_take_variables() -> None:
-    """Numbers, truth values, octal modes and ports may come from variables."""
+    """Numbers, booleans, octal modes and ports may come from variables."""
     spec = service("read_only: $T\nports: ['${P}:80']\ndeploy: {replicas: $N}", env={"T": "yes", "P": "8080", "N": "4"})
     assert spec.task.container.read_only_root
     assert spec.endpoint.ports[0].published_port == 8080
@@ -96,7 +96,7 @@ def test_an_empty_variable_is_named_where_a_value_is_missing() -> None:
 
 
 def test_dotenv_is_below_the_environment() -> None:
-    """Values come from the environment, and from .env where it has none."""
+    """The environment takes precedence over .env."""
     env = container(
         "environment: {A: $A, B: $B, C: }", files={".env": "A=file\nB=file\nC=file\n"}, env={"A": "shell"}
     ).env

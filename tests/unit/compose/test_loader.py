@@ -1,4 +1,4 @@
-"""Whole files into stacks."""
+"""Loading complete stack files."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from unit.compose.loading import container, load, problems, service, service_pro
 
 
 def test_names_and_labels_are_those_of_a_docker_stack() -> None:
-    """Objects are <stack>_<key> with docker's labels; a service is on the default network under its own name."""
+    """Objects get Docker's names and labels, and a service joins the default network with its key as an alias."""
     spec = load("services: {web: {image: 'web:1'}}").spec
     web = spec.services[0]
     assert web.annotations.name == "shop_web"
@@ -28,14 +28,14 @@ def test_names_and_labels_are_those_of_a_docker_stack() -> None:
 
 
 def test_the_same_file_gives_the_same_stack() -> None:
-    """The order of keys in a file changes nothing in the stack."""
+    """The order of keys does not affect the result."""
     first = load("services: {a: {image: x, environment: {B: 1, A: 2}}, b: {image: y}}").spec
     second = load("services: {b: {image: y}, a: {environment: [A=2, B=1], image: x}}").spec
     assert first == second
 
 
 def test_only_used_networks_and_volumes_are_made() -> None:
-    """Networks and volumes that no service uses are left out; external ones are named apart."""
+    """Unused networks and volumes are omitted, and external ones are listed separately."""
     text = """
 services: {web: {image: x, networks: {front: {aliases: [w]}, ext: }, volumes: ['data:/d', 'old:/o']}}
 networks:
@@ -52,7 +52,7 @@ volumes: {data: , other: , old: {external: true}}
 
 
 def test_networks_have_the_families_that_are_asked_for() -> None:
-    """IPv4 unless it is switched off; IPv6 by its switch or a subnet; a contradiction is an error."""
+    """IPv4 is on by default, a flag or subnet enables IPv6, and conflicting settings are errors."""
     text = """
 services:
   web: {image: x, networks: {two: {ipv6_address: 'FD00:9::5'}, six: , implied: , default: }}
@@ -77,7 +77,7 @@ networks:
 
 
 def test_nodes_fill_in_placeholders() -> None:
-    """Host names, variables, paths and names of volumes may hold Swarm's facts; other braces are the program's own."""
+    """Hostnames, variables, paths and volume names accept Swarm's placeholders. Other braces are left alone."""
     text = """
 services:
   db:
@@ -97,7 +97,7 @@ volumes: {data: {name: "data-{{.Task.Slot}}"}}
 
 
 def test_a_global_service_has_no_number_of_tasks() -> None:
-    """``mode: global`` is one task on every node; what counts replicas contradicts it."""
+    """``mode: global`` runs one task per node, so a replica count is an error."""
     assert service("deploy: {mode: global}").mode.WhichOneof("mode") == "global"
     assert service("deploy: {mode: replicated, replicas: 3}").mode.replicated.replicas == 3
     for text in ("{mode: global, replicas: 2}", "{mode: global-job, replicas: 2}"):
@@ -106,7 +106,7 @@ def test_a_global_service_has_no_number_of_tasks() -> None:
 
 
 def test_every_problem_is_told_at_once() -> None:
-    """All problems of a file come together, each with its line and attribute."""
+    """One run reports every problem, each with its line and attribute."""
     found = problems(
         "services:\n  web:\n    image: x\n    deploi: {}\n    gpus: all\n    environment: {A: [1]}\n"
         "  db:\n    imag: y\n"
@@ -131,7 +131,7 @@ def test_every_problem_is_told_at_once() -> None:
     ],
 )
 def test_what_orch_does_not_do_is_refused(text: str) -> None:
-    """An attribute of Compose that orch does not carry out is an error with file and line, never silence."""
+    """An unsupported attribute is an error that names the file and line."""
     found = service_problems(text)
     assert len(found) == 1
     assert found[0].startswith("a.yml:4: services.web")
@@ -184,14 +184,14 @@ def test_what_orch_does_not_do_is_refused(text: str) -> None:
     ],
 )
 def test_wrong_values_are_refused_with_their_place(text: str) -> None:
-    """A value that cannot be carried out is refused before anything is sent, with file, line and attribute."""
+    """An invalid value is an error that names the file, line and attribute."""
     found = service_problems(text)
     assert len(found) == 1, found
     assert found[0].startswith(("a.yml:3: services.web", "a.yml:4: services.web", "a.yml:5: services.web"))
 
 
 def test_commands_and_entrypoints() -> None:
-    """Text is split into words, an empty list empties the image's CMD, null keeps it."""
+    """A string is split into arguments, an empty list clears the image's CMD, and null keeps it."""
     assert list(container("command: sh -c 'a b'").args) == ["sh", "-c", "a b"]
     empty = container("command: []\nentrypoint: [/x]")
     assert (empty.args_set, list(empty.args), empty.entrypoint_set, list(empty.entrypoint)) == (True, [], True, ["/x"])
@@ -199,13 +199,13 @@ def test_commands_and_entrypoints() -> None:
 
 
 def test_name_servers_and_domains() -> None:
-    """One value or a list, as with Docker."""
+    """DNS settings accept a single value or a list, as in Docker."""
     dns = container("dns: 9.9.9.9\ndns_search: [corp.example]\ndns_opt: [ndots:2]").dns
     assert (list(dns.nameservers), list(dns.search), list(dns.options)) == (["9.9.9.9"], ["corp.example"], ["ndots:2"])
 
 
 def test_environment_files_come_first_and_are_sorted() -> None:
-    """Env files come in order, the environment wins, values stay as written, bare names take the client's."""
+    """Env files apply in order, ``environment`` overrides them, and bare names come from the client."""
     spec = container(
         "env_file: [a.env, {path: b.env, required: false}, {path: c.env, format: raw}]\n"
         "environment: {Z: 1.10, A: yes, T: true, N: 0440, GONE: , HERE: }",
@@ -216,7 +216,7 @@ def test_environment_files_come_first_and_are_sorted() -> None:
 
 
 def test_mounts() -> None:
-    """Named, anonymous, bound (relative to the file, ~ from HOME) and tmpfs mounts, short and long."""
+    """Named, anonymous, bind and tmpfs mounts load in both the short and the long syntax."""
     text = """
 services:
   web:
@@ -276,7 +276,7 @@ configs: {c1: {content: "hi $NAME"}}
 
 
 def test_restart_words_of_all_ages() -> None:
-    """``restart`` and ``restart_policy`` give one policy; words of Compose are read as Swarm's."""
+    """Both attributes produce a restart policy, and Compose's values map to Swarm's."""
     assert service("restart: no").task.restart.condition == RESTART_CONDITION_NONE
     assert service("restart: unless-stopped").task.restart.condition == RESTART_CONDITION_ANY
     old = service("restart: on-failure:3").task.restart
@@ -296,7 +296,7 @@ def test_resources_from_old_and_new_attributes() -> None:
 
 
 def test_dependencies_have_their_conditions() -> None:
-    """``depends_on`` names services of the stack; one that may be missing and is leaves no trace."""
+    """``depends_on`` keeps its conditions, and a missing optional dependency is dropped."""
     loaded = load(
         "services: {a: {image: x, depends_on: {b: {condition: service_healthy}, c: {required: false}}},"
         " b: {image: y, healthcheck: {test: x}}}"
@@ -308,7 +308,7 @@ def test_dependencies_have_their_conditions() -> None:
 
 
 def test_what_others_wait_for_to_complete_is_not_started_again_for_ever() -> None:
-    """Without a restart policy of its own such a service is restarted when it fails alone."""
+    """A service that others expect to complete defaults to restarting on failure."""
     text = "services: {{a: {{image: x, depends_on: {{b: {{condition: {}}}}}}}, b: {{image: y{}}}}}"
     ends = "service_completed_successfully"
     policies = [
@@ -327,7 +327,7 @@ def test_container_name_and_links_become_aliases() -> None:
 
 
 def test_profiles_leave_services_out_with_a_note() -> None:
-    """A service whose profile is not active is left out, and a note says so; --profile takes it in."""
+    """A service with a profile is skipped with a warning unless --profile activates it."""
     text = "services: {web: {image: x}, debug: {image: y, profiles: [dev]}}"
     loaded = load(text)
     assert [item.annotations.name for item in loaded.spec.services] == ["shop_web"]
@@ -337,7 +337,7 @@ def test_profiles_leave_services_out_with_a_note() -> None:
 
 
 def test_builds_name_their_image() -> None:
-    """``build`` gives the image a name of the stack's unless ``image`` does."""
+    """A built image is named after the stack and service unless ``image`` is set."""
     loaded = load(
         "services: {a: {build: ./a}, b: {image: 'b:1', build: {context: ., args: [X, Y=1], dockerfile: docker/File}}}",
         env={"X": "x"},
@@ -355,7 +355,7 @@ def test_builds_name_their_image() -> None:
 
 
 def test_the_stacks_name_comes_from_the_command_line_or_the_file() -> None:
-    """The command line's name wins over `name:`, and that over the file name; a bad name is refused."""
+    """The command line overrides `name:`, which overrides the file name. Invalid names are rejected."""
     assert load("name: file\nservices: {a: {image: x}}", stack="line").spec.name == "line"
     assert load("name: ${N}\nservices: {a: {image: x}}", stack="", env={"N": "file"}).spec.name == "file"
     assert load("services: {a: {image: x}}", stack="").spec.name == "a"
@@ -363,14 +363,14 @@ def test_the_stacks_name_comes_from_the_command_line_or_the_file() -> None:
 
 
 def test_files_without_services_say_so() -> None:
-    """A file of the oldest form, an empty one and one without services are told apart."""
+    """Version 1 files, empty files and files without services each get their own error."""
     assert "old form" in problems("web: {image: x}")[0]
     assert "empty" in problems("# nothing")[0]
     assert "services" in problems("services: {}")[0]
 
 
 def test_templates() -> None:
-    """A template driver marks the contents for the nodes to fill in; there is one."""
+    """``template_driver: golang`` marks the content as a template. Other drivers are rejected."""
     text = "services: {{web: {{image: x, configs: [c]}}}}\nconfigs: {{c: {{content: 'x', template_driver: {}}}}}\n"
     assert load(text.format("golang")).spec.configs[0].templated
     assert "template_driver" in problems(text.format("jinja"))[0]

@@ -1,4 +1,4 @@
-"""Several files as one."""
+"""Merging several stack files."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ def test_null_keeps_what_was_there() -> None:
 
 
 def test_commands_and_tests_are_replaced() -> None:
-    """Commands and health checks are not joined."""
+    """Commands and health checks are replaced, not concatenated."""
     spec = merged(
         "command: [a, b], healthcheck: {test: [CMD, a], interval: 1s}", "command: [c], healthcheck: {test: [CMD, z]}"
     )
@@ -40,7 +40,7 @@ def test_environment_merges_by_name_in_any_form() -> None:
 
 
 def test_ports_merge_by_address_port_and_protocol() -> None:
-    """The same port twice stays one; different ports are kept."""
+    """Identical ports are deduplicated, and different ports are all kept."""
     spec = merged(
         "ports: ['8080:80', '53:53/udp']", "ports: ['8080:80', '9090:80', {target: 53, published: 53, protocol: udp}]"
     )
@@ -52,13 +52,13 @@ def test_ports_merge_by_address_port_and_protocol() -> None:
 
 
 def test_volumes_merge_by_target() -> None:
-    """A later mount at the same place replaces the earlier."""
+    """A later mount replaces an earlier one with the same target."""
     spec = merged("volumes: ['/a:/x', '/b:/y']", "volumes: ['/c:/x:ro']")
     assert [(mount.source, mount.target) for mount in spec.task.container.mounts] == [("/c", "/x"), ("/b", "/y")]
 
 
 def test_lists_join_without_doubles() -> None:
-    """Lists are joined, doubles dropped."""
+    """Lists are concatenated and duplicates are dropped."""
     assert list(merged("cap_add: [NET_ADMIN, KILL]", "cap_add: [KILL, CHOWN]").task.container.cap_add) == [
         "NET_ADMIN",
         "KILL",
@@ -67,7 +67,7 @@ def test_lists_join_without_doubles() -> None:
 
 
 def test_networks_merge_by_name() -> None:
-    """A list and a mapping of networks merge by name, aliases join."""
+    """Networks merge by name in either syntax, and their aliases are combined."""
     loaded = load(
         "services: {web: {image: x, networks: [a]}}\nnetworks: {a: , b: }",
         "services: {web: {networks: {a: {aliases: [n]}, b: }}}",
@@ -79,7 +79,7 @@ def test_networks_merge_by_name() -> None:
 
 
 def test_logging_merges_while_the_driver_is_the_same() -> None:
-    """Options of one driver join; another driver replaces all."""
+    """Options for the same driver are merged. Changing the driver discards them."""
     assert dict(
         merged(
             "logging: {driver: json-file, options: {max-file: 2}}", "logging: {options: {max-size: 1k}}"
@@ -101,6 +101,6 @@ def test_reset_and_override() -> None:
 
 
 def test_problems_name_the_file_they_are_in() -> None:
-    """A problem in the second file names the second file, and one in a value that was overridden is told too."""
+    """Errors name the file that caused them, even if the value was overridden."""
     found = problems("services:\n  web: {image: x, tty: [1]}", "services:\n  web: {tty: false, foo: 1}")
     assert [item.split(":")[0] for item in found] == ["a.yml", "b.yml"]

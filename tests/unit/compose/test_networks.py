@@ -1,4 +1,4 @@
-"""Networks of stack files that are not a plain overlay."""
+"""Networks other than plain overlays."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ PREDEFINED = "services: {{web: {{image: x, networks: [n]{more}}}}}\nnetworks: {{
 
 @pytest.mark.parametrize("name", ["host", "none"])
 def test_the_nodes_own_network_or_none(name: str) -> None:
-    """Asked for by its mode, or by an external network of that name as in Swarm, a service is on no other."""
+    """Selecting host or none, by mode or as an external network, leaves the service without attachments."""
     for spec in (
         service(f"network_mode: {name}"),
         load(PREDEFINED.format(name=name, more="")).spec.services[0],
@@ -30,12 +30,12 @@ def test_the_nodes_own_network_or_none(name: str) -> None:
     ],
 )
 def test_what_does_not_go_with_them(text: str) -> None:
-    """Further networks are refused beside them, and a stack cannot make one of its own."""
+    """They cannot be combined with other networks or created by a stack."""
     assert len(problems(text)) == 1
 
 
 def test_the_bridge_of_docker_is_the_default_network() -> None:
-    """An external network `bridge`, and `network_mode: bridge`, are the stack's default network."""
+    """An external network `bridge` and `network_mode: bridge` both select the default network."""
     spec = load(PREDEFINED.format(name="bridge", more="")).spec
     assert [each.target for each in spec.services[0].task.networks] == ["shop_default"]
     assert not spec.external_networks
@@ -43,7 +43,7 @@ def test_the_bridge_of_docker_is_the_default_network() -> None:
 
 
 def test_options_go_to_the_driver_that_knows_them() -> None:
-    """A macvlan network has its parent and mode, an overlay its encryption; the rest is a warning."""
+    """Macvlan accepts a parent and mode, and overlay accepts encryption. Other options cause a warning."""
     loaded = load(
         "services: {web: {image: x, networks: [lan, safe, odd]}}\n"
         "networks:\n"

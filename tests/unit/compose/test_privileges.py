@@ -1,4 +1,4 @@
-"""Privileges in stack files: read as they are meant, or told where they are wrong."""
+"""Parsing and validation of privileges."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from unit.compose.loading import container, service, service_problems
 
 
 def test_privileges_are_carried() -> None:
-    """Privileged, the node's network and devices reach the specification, and ask for what they say."""
+    """Privileged mode, host networking and devices reach the spec and require the matching privileges."""
     assert privileges.required_by_container(container("privileged: true")) == ("privileged",)
     assert privileges.required_by_container(container("network_mode: host")) == ("host-network",)
     assert list(service("network_mode: host").task.networks) == []

@@ -1,4 +1,4 @@
-"""The table of attributes, and the page that is made from it."""
+"""The attribute table and the documentation generated from it."""
 
 from __future__ import annotations
 
@@ -21,14 +21,14 @@ def rows(table: Table, prefix: str = "") -> Iterator[tuple[str, Attribute]]:
 
 
 def test_the_page_is_fresh() -> None:
-    """docs/compose.md shows the loader's own table: python -m orch_compose.matrix docs/compose.md makes it so."""
+    """The page matches the table. Update it with: python -m orch_compose.matrix docs/compose.md."""
     page = PAGE.read_text()
     assert replace(page) == page
 
 
 @pytest.mark.parametrize(("path", "attribute"), list(rows(TOP)))
 def test_every_row_makes_sense(path: str, attribute: Attribute) -> None:
-    """What is ignored or refused for good says why; what holds a table has its rows."""
+    """Ignored and rejected attributes give a reason, and nested tables list their keys."""
     if attribute.support in (Support.ACCEPTED, Support.WARNED, Support.REFUSED):
         assert attribute.note, path
     if attribute.shape & (Shape.TABLE | Shape.NAMED | Shape.ENTRIES) and attribute.support is Support.SUPPORTED:

@@ -1,4 +1,4 @@
-"""Units, short forms and env files, by golden tables."""
+"""Table-driven tests for units, short syntaxes and env files."""
 
 from __future__ import annotations
 
@@ -32,20 +32,20 @@ MIB = 1024 * 1024
     ],
 )
 def test_durations(text: str, ms: int) -> None:
-    """Durations are Go's, and days and weeks as in Compose."""
+    """Durations use Go's syntax, plus days and weeks as in Compose."""
     assert parse_duration_ms(text) == ms
 
 
 @pytest.mark.parametrize("text", ["10", "1h30", "10S", " 10s", "-1s", "", "s", "1 s", "99999999999w"])
 def test_wrong_durations(text: str) -> None:
-    """A duration without a unit, with blanks, negative or absurd is refused."""
+    """Durations that lack a unit, contain spaces, or are negative or too long are rejected."""
     with pytest.raises(ValueError, match=r"."):
         parse_duration_ms(text)
 
 
 @given(st.integers(0, 10**9))
 def test_milliseconds_come_back(value: int) -> None:
-    """Every whole number of milliseconds can be written and read."""
+    """Any whole number of milliseconds parses exactly."""
     assert parse_duration_ms(f"{value}ms") == value
 
 
@@ -66,13 +66,13 @@ def test_milliseconds_come_back(value: int) -> None:
     ],
 )
 def test_sizes(text: str, size: int) -> None:
-    """Sizes are in powers of 1024 whatever the case."""
+    """Size units are case-insensitive powers of 1024."""
     assert parse_size_bytes(text) == size
 
 
 @pytest.mark.parametrize("text", ["1Gi", "5x", "", "-1M", "M", "99999999999999P"])
 def test_wrong_sizes(text: str) -> None:
-    """Other units are refused."""
+    """Unknown units are rejected."""
     with pytest.raises(ValueError, match=r"."):
         parse_size_bytes(text)
 
@@ -94,7 +94,7 @@ def test_cpus(text: str, nano: int) -> None:
     ],
 )
 def test_commands(text: str, words: list[str]) -> None:
-    """A command as text is split by the shell's quoting, and nothing else of a shell happens."""
+    """A command string is split using shell quoting, without any other shell processing."""
     assert split_command(text) == words
 
 
@@ -117,7 +117,7 @@ def test_commands(text: str, words: list[str]) -> None:
     ],
 )
 def test_ports(text: str, ports: list[tuple[int, int, str, str]]) -> None:
-    """The short form of ports has Compose's meaning; an address is kept, never widened."""
+    """The short port syntax means the same as in Compose, and the host address is preserved."""
     assert [tuple(port) for port in parse_ports(text)] == ports
 
 
@@ -125,7 +125,7 @@ def test_ports(text: str, ports: list[tuple[int, int, str, str]]) -> None:
     "text", ["8080:", "65536:80", "80:90:100", "/foo", "80-82:80-81", "0", "82-80", "80/icmp", "", "a:b", "1-60000"]
 )
 def test_wrong_ports(text: str) -> None:
-    """Ports out of range, unequal ranges and other text are refused."""
+    """Out-of-range ports, mismatched ranges and malformed text are rejected."""
     with pytest.raises(ValueError, match=r"."):
         parse_ports(text)
 
@@ -139,7 +139,7 @@ def test_any_port_text_is_parsed_or_refused(text: str) -> None:
 
 
 def test_volumes() -> None:
-    """The short form of volumes: anonymous, named (one letter too), bound, with options."""
+    """The short syntax covers anonymous volumes, named volumes (even one letter long), binds and options."""
     assert parse_volume("/x").source == ""
     assert parse_volume("v:/d").source == "v"
     form = parse_volume("./h:/x:ro,nocopy,rslave,z,what")
@@ -191,7 +191,7 @@ def test_extra_hosts() -> None:
     ],
 )
 def test_env_file_dialect_of_compose(line: str, value: str | None) -> None:
-    """Env files take quotes off, cut comments, replace variables and know bare names."""
+    """Quotes and comments are stripped, variables are interpolated, and bare names are allowed."""
     assert parse_env_file(f"\ufeff# c\n\n{line}\n", {"HOME": "/h"}) == {"A": value}
 
 
@@ -200,19 +200,19 @@ def test_env_file_dialect_of_compose(line: str, value: str | None) -> None:
     [('A="1"', '"1"'), ("A=a # c", "a # c"), ("A= 1", " 1"), ("A=$HOME", "$HOME"), ("A", None), ("A=", "client")],
 )
 def test_env_file_dialect_of_docker(line: str, value: str | None) -> None:
-    """With ``format: raw`` everything behind the equals sign is the value; an empty one takes the client's."""
+    """With ``format: raw``, everything after ``=`` is the value. Empty values come from the client."""
     assert parse_raw_env_file(f"# c\n  {line}\n", {"HOME": "/h", "A": "client"}) == {"A": value}
 
 
 def test_env_file_errors_name_the_line() -> None:
-    """A line that is no assignment is refused with its number."""
+    """An invalid assignment is reported with its line number."""
     with pytest.raises(EnvFileError) as info:
         parse_env_file("A=1\n\n=x\n", {})
     assert info.value.line == 3
 
 
 def test_constraints() -> None:
-    """Constraints are checked at once; the fixed part of a key is taken in any case, a label's name as it is."""
+    """Constraints are validated on load. Key prefixes are case-insensitive, but label names are not."""
     assert check_constraint("node.Role == manager") == (None, "node.role==manager")
     assert check_constraint("node.Labels.Zone!=a b") == (None, "node.labels.Zone!=a b")
     for text in ("node.role=manager", "node.rule==x", "node.role==", "node.labels.==x"):

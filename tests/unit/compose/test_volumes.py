@@ -1,4 +1,4 @@
-"""Volumes that are folders of the node, and parts of volumes."""
+"""Volume drivers, bound directories and subpaths."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ SERVICE = "services: {{web: {{image: x, volumes: [{use}]}}}}\nvolumes: {{data: {
 
 
 def test_a_volume_bound_to_a_folder() -> None:
-    """Docker's options for a folder of the node make a bind mount, which a node's policy judges as one."""
+    """Docker's bind options produce a bind mount, so the node's bind policy applies."""
     volume = "{driver_opts: {type: none, o: 'bind,ro', device: /srv/data/}}"
     spec = load(SERVICE.format(use="'data:/d'", volume=volume)).spec
     mount = spec.services[0].task.container.mounts[0]
@@ -20,7 +20,7 @@ def test_a_volume_bound_to_a_folder() -> None:
 
 
 def test_a_part_of_a_volume() -> None:
-    """A subpath goes with its volume."""
+    """A subpath reaches the mount."""
     use = "{type: volume, source: data, target: /d, volume: {subpath: a/b}}"
     mount = load(SERVICE.format(use=use, volume="")).spec.services[0].task.container.mounts[0]
     assert (mount.type, mount.volume.subpath) == (MOUNT_TYPE_VOLUME, "a/b")
@@ -56,7 +56,7 @@ def test_a_service_can_opt_out_of_volume_affinity() -> None:
     ],
 )
 def test_what_cannot_be_mounted(use: str, volume: str, said: str) -> None:
-    """Incomplete mounts, and paths that lead elsewhere, are refused with the way out."""
+    """Incomplete mounts and paths that escape the volume are rejected with a hint."""
     found = problems(SERVICE.format(use=use, volume=volume))
     assert len(found) == 1, found
     assert said in found[0]

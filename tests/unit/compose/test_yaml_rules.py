@@ -1,4 +1,4 @@
-"""YAML as stack files mean it."""
+"""How YAML is interpreted in stack files."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ def read(text: str) -> tuple[MapNode | None, list[str]]:
     ],
 )
 def test_plain_scalars_follow_yaml_1_2(text: str, value: object) -> None:
-    """An unquoted word is a truth value, number or nothing by YAML 1.2's rules only; ports and yes/no stay text."""
+    """Plain scalars follow YAML 1.2, so ports and yes/no remain strings."""
     assert resolve_scalar(text) == value
     assert type(resolve_scalar(text)) is type(value)
 
@@ -79,14 +79,14 @@ def test_merge_keys_fill_in_and_own_keys_win() -> None:
     ],
 )
 def test_what_is_no_stack_file_is_refused_with_its_line(text: str) -> None:
-    """Doubled merge keys, keys that are no text, endless aliases, tabs and lists are problems."""
+    """Duplicate merge keys, non-string keys, recursive aliases, tabs and top-level lists are errors."""
     _, problems = read(text)
     assert problems
     assert all(problem.startswith("f.yml:") for problem in problems)
 
 
 def test_aliases_that_multiply_are_cut_off() -> None:
-    """A file whose aliases expand to more than the limit is refused instead of filling the memory."""
+    """A file whose aliases expand beyond the limit is rejected before it exhausts memory."""
     lines = ["a0: &a0 [x, x, x, x, x, x, x, x, x, x]"]
     lines += [f"a{n}: &a{n} [{', '.join([f'*a{n - 1}'] * 10)}]" for n in range(1, 9)]
     _, problems = read("\n".join(lines))
@@ -94,7 +94,7 @@ def test_aliases_that_multiply_are_cut_off() -> None:
 
 
 def test_places_and_texts_are_kept() -> None:
-    """Every value knows its line, and a number the text that it was written as."""
+    """Every value records its line, and numbers keep their original spelling."""
     node, _ = read("\ufeffa:\r\n  b: 1.10\r\n")
     assert node is not None
     inner = node.entries["a"]

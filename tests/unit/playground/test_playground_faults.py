@@ -1,4 +1,4 @@
-"""What partitions and delays mean, and what is kept of them."""
+"""Parsing, behaviour and persistence of partitions and delays."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ NAMES = [node.hostname for node in FIVE.nodes]
 
 
 def cut(*expressions: str) -> set[str]:
-    """The cuts of expressions, each as ``12``: nothing of node 1 reaches node 2."""
+    """Returns the cut links, where ``12`` means that traffic from node 1 to node 2 is dropped."""
     return {source[-1] + target[-1] for source, target in partition.parse(FIVE, expressions)}
 
 
@@ -44,13 +44,13 @@ def cut(*expressions: str) -> set[str]:
     ],
 )
 def test_expressions_cut_what_they_say(expressions: list[str], expected: set[str]) -> None:
-    """Groups are cut both ways, arrows one way, a lone group from all others; several expressions add up."""
+    """Groups are cut both ways, arrows one way, and a lone group from all others. Expressions are combined."""
     assert cut(*expressions) == expected
 
 
 @given(st.lists(st.sets(st.sampled_from(NAMES), min_size=1), min_size=2, max_size=3))
 def test_groups_are_cut_alike_both_ways_and_never_inside(groups: list[set[str]]) -> None:
-    """Whatever the groups, a partition is symmetric, and two nodes of one group keep their links."""
+    """A partition into groups is symmetric, and keeps the links within each group."""
     text = "|".join(",".join(sorted(group)) for group in groups)
     if any(one & other for one, other in permutations(groups, 2)):
         with pytest.raises(InvalidArgument, match="twice"):
@@ -62,7 +62,7 @@ def test_groups_are_cut_alike_both_ways_and_never_inside(groups: list[set[str]])
 
 
 def test_what_a_node_is_cut_from_is_told_in_words() -> None:
-    """Of each node it is told from whom it is cut, who does not hear it, and whom it does not hear."""
+    """The description distinguishes two-way, outbound and inbound cuts."""
     cuts = partition.parse(FIVE, ["1|2", "1>3", "4>1"])
     assert partition.describe(cuts, "node-1") == "cut from node-2; not heard by node-3; does not hear node-4"
     assert partition.describe(cuts, "node-5") == ""
@@ -72,13 +72,13 @@ def test_what_a_node_is_cut_from_is_told_in_words() -> None:
     ("text", "expected"), [("50", 50.0), ("50ms", 50.0), ("1.5s", 1500.0), ("0", 0.0), ("60s", 60_000.0)]
 )
 def test_times_are_milliseconds_unless_they_say_otherwise(text: str, expected: float) -> None:
-    """A delay is written as 50, 50ms or 1.5s."""
+    """A delay can be written as 50, 50ms or 1.5s."""
     assert delays.milliseconds(text) == expected
 
 
 @pytest.mark.parametrize("text", ["", "-1", "ms", "5m", "61s", "1e9", "nan"])
 def test_what_is_no_time_is_refused(text: str) -> None:
-    """Anything else, and more than a minute, is refused."""
+    """Malformed delays and delays over a minute are rejected."""
     with pytest.raises(InvalidArgument, match="no time"):
         delays.milliseconds(text)
 
@@ -92,7 +92,7 @@ def test_what_is_no_time_is_refused(text: str) -> None:
 def test_late_frames_keep_their_order_and_their_delay(
     gaps_s: list[float], delay_s: float, jitter_s: float, chance: random.Random
 ) -> None:
-    """Every frame leaves once, in its turn, and no earlier than its delay after it came."""
+    """Every frame is sent exactly once, in order, and never before its delay has elapsed."""
     left: list[tuple[float, bytes]] = []
     now_s = 0.0
     way = Way(lambda frame: left.append((now_s, frame)), delay_s, jitter_s, chance)
@@ -111,7 +111,7 @@ def test_late_frames_keep_their_order_and_their_delay(
 
 
 def test_a_full_way_loses_what_comes_last() -> None:
-    """No more frames wait than the limit: those that come to a full queue are lost, as in a switch."""
+    """Frames that arrive at a full queue are dropped, as in a switch."""
     left: list[bytes] = []
     way = Way(left.append, 1.0, 0.0, random.Random(1))
     for number in range(MOST_FRAMES + 10):
@@ -122,7 +122,7 @@ def test_a_full_way_loses_what_comes_last() -> None:
 
 
 def test_faults_are_read_as_they_were_written(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """What one command broke another one knows; where nothing is written, nothing is broken."""
+    """Saved faults load unchanged, and a missing file means no faults."""
     monkeypatch.setattr(Layout, "run_root", property(lambda _: tmp_path))
     assert faults.load(FIVE) == faults.Faults()
     made = faults.Faults(partition.parse(FIVE, ["1|2"]), {"node-3": faults.Delay(50, 5)})
@@ -133,7 +133,7 @@ def test_faults_are_read_as_they_were_written(tmp_path: Path, monkeypatch: pytes
 
 
 def test_ports_of_slow_nodes_fit_the_kernel() -> None:
-    """The longest name of an interface in the switch is within the kernel's 15 characters."""
+    """Interface names in the switch have at most 15 characters."""
     assert len(tap_name("node-1000")) <= 15
 
 
@@ -144,7 +144,7 @@ def test_signals_are_known_by_name_and_number(name: str) -> None:
 
 
 def test_a_process_is_known_by_the_folder_it_was_told(tmp_path: Path) -> None:
-    """A process that was told to work in a node's folder is found wherever it is; one in a like-named folder is not."""
+    """A process is matched by its directory option, but not by a directory with a similar name."""
     words = [sys.executable, "-c", "input()", "--run-dir"]
     told = subprocess.Popen([*words, str(tmp_path / "node-1")], stdin=subprocess.PIPE)
     beneath = subprocess.Popen([*words, str(tmp_path / "node-1" / "runtime")], stdin=subprocess.PIPE)

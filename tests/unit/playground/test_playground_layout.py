@@ -1,4 +1,4 @@
-"""Names, paths and addresses of a playground, and what `down` makes of the kernel's tables."""
+"""A playground's names, paths and addresses, and the parsing of kernel tables."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ def test_every_name_fits_the_kernel(name: str, count: int) -> None:
 
 @pytest.mark.parametrize("name", ["", "A", "1a", "a/b", "../x", "a" * 21, "a b", "a\n"])
 def test_a_name_that_would_leave_its_folders_is_refused(name: str) -> None:
-    """A playground's name is never anything but a plain word."""
+    """A playground's name must be a plain word."""
     with pytest.raises(InvalidArgument):
         Layout(name, DEFAULT_SUBNET, 1)
 
@@ -53,7 +53,7 @@ def test_two_playgrounds_share_nothing() -> None:
 
 
 def test_a_node_is_found_by_name_and_by_number() -> None:
-    """`node-1` and `1` mean the same node; another one is an error that names those there are."""
+    """`node-1` and `1` are the same node. The error for an unknown node lists the valid ones."""
     layout = Layout("x", DEFAULT_SUBNET, 2)
     assert layout.node("2") == layout.node("node-2")
     with pytest.raises(NotFound, match="node-1, node-2"):
@@ -70,17 +70,17 @@ def test_a_node_is_found_by_name_and_by_number() -> None:
     ],
 )
 def test_a_clash_of_addresses_is_found_whichever_range_is_wider(subnet: str, expected: str | None) -> None:
-    """A range collides with routes inside it and around it, and never with the default route."""
+    """A subnet overlaps both narrower and wider routes, but never the default route."""
     assert overlapping_route(ROUTES, IPv4Network(subnet), "orb-x") == expected
 
 
 def test_the_own_bridge_is_no_clash() -> None:
-    """A route over the playground's own bridge does not stand in its way."""
+    """The playground's own route is ignored."""
     assert overlapping_route(ROUTES, IPv4Network("172.17.0.0/16"), "docker0") is None
 
 
 def test_only_mounts_beneath_the_folders_are_taken_the_latest_first() -> None:
-    """`down` unmounts what is below its folders, innermost first, and nothing that merely begins with their name."""
+    """`down` finds the mounts below its directories, and ignores paths that only share a prefix."""
     table = "\n".join(
         f"{number} 1 0:1 / {point} rw - tmpfs tmpfs rw"
         for number, point in enumerate(
@@ -92,12 +92,12 @@ def test_only_mounts_beneath_the_folders_are_taken_the_latest_first() -> None:
 
 
 def test_mountinfo_escapes_are_undone() -> None:
-    """A blank, a tab and a backslash in a mount point are read as they are."""
+    """Escaped spaces, tabs and backslashes in mount points are decoded."""
     assert unescape(r"/a\040b\011c\134d") == "/a b\tc\\d"
 
 
 def test_a_pid_alone_is_no_process() -> None:
-    """A recorded process whose pid belongs to another one now counts as gone, and is not killed."""
+    """A process whose PID has been reused counts as gone, and the new process is left alone."""
     own = identify(1)
     assert own is not None
     assert own.is_alive()
@@ -108,7 +108,7 @@ def test_a_pid_alone_is_no_process() -> None:
 
 
 def test_a_damaged_record_is_told_and_down_goes_on(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A record that cannot be read is an error for `status`, and no hindrance for `down`."""
+    """A corrupt record is an error for `status`, but `down` still works."""
     monkeypatch.setattr(Layout, "state_root", property(lambda _: tmp_path))
     (tmp_path / "playground.json").write_text('{"name": 3')
     with pytest.raises(FailedPrecondition, match="orch playground down --name x"):
@@ -117,7 +117,7 @@ def test_a_damaged_record_is_told_and_down_goes_on(tmp_path: Path, monkeypatch: 
 
 
 def test_a_record_is_read_as_it_was_written(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """What `up` records is what `down` reads; a second `up` is refused while the record is there."""
+    """A record loads unchanged, and prevents a second `up` with the same name."""
     monkeypatch.setattr(Layout, "state_root", property(lambda _: tmp_path))
     made = record.PlaygroundRecord(
         Layout("x", IPv4Network("10.9.0.0/24"), 5), managers=3, show_metrics=True, share_images=True
