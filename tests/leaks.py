@@ -16,8 +16,8 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass, fields
 from pathlib import Path
 
-from orch_playground.layout import NAMESPACES, Layout, NodePlace
-from orch_playground.leftovers import unescape
+from orch_playground.cleanup import unescape
+from orch_playground.layout import NAMESPACES, Layout, NodeLayout
 from orch_playground.processes import all_pids, identify
 
 WHOLE_HOST = os.environ.get("CI") == "true"
@@ -87,7 +87,7 @@ def links_of(namespace: Path) -> list[str]:
     return [line.split(":")[0].strip() for line in table.splitlines()[2:]]
 
 
-def node(place: NodePlace) -> Footprint:
+def node(place: NodeLayout) -> Footprint:
     """The footprint inside a node: what its containers, networks and services put into the kernel."""
     enter = ["nsenter", f"--net={place.namespace_path}", "--"]
     roots = (f"{place.run_dir}/", f"{place.state_dir}/")

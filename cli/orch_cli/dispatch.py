@@ -68,12 +68,12 @@ def parse(group_name: str, name: str, words: Sequence[str], host: str) -> tuple[
 
 
 def _unknown(word: str, known: list[str], where: str) -> UsageError:
-    from orch_compose.syntax.report import nearest
+    from orch_compose.syntax.report import did_you_mean
 
     flag = word.startswith("-")
     prefix = "" if where == "orch" else f"{where}: "  # every error already starts with "orch"
     what = f"{prefix}{'flag' if flag else 'command'} {word!r} is unknown"
-    hint = nearest(word, known) or f"see `{where} --help`"
+    hint = did_you_mean(word, known) or f"see `{where} --help`"
     return UsageError(what, "", hint, status=EXIT_UNKNOWN_FLAG if flag else EXIT_ERROR)
 
 

@@ -7,9 +7,9 @@ from __future__ import annotations
 
 from orch_compose.attributes import TOP, Attribute, Shape, Support, Table, find
 from orch_compose.syntax.nodes import ListNode, MapNode, Mark, Node, ScalarNode, describe, is_null, to_plain
-from orch_compose.syntax.report import Report, nearest
+from orch_compose.syntax.report import Report, did_you_mean
 
-_WORDS = {
+_SHAPE_NAMES = {
     Shape.SCALAR: "a single value",
     Shape.LIST: "a list",
     Shape.PAIRS: "a mapping of names to values",
@@ -42,14 +42,14 @@ def check_table(node: MapNode, table: Table, path: str, report: Report) -> None:
         mark = node.mark_of(key)
         if attribute is None:
             known = [name for name in table if name != "x-"]
-            hint = nearest(key, known) or ("remove it" if len(known) > 12 else f"known keys: {', '.join(known)}")
+            hint = did_you_mean(key, known) or ("remove it" if len(known) > 12 else f"known keys: {', '.join(known)}")
             report.error(mark, where, "the key is unknown", "Compose has no such attribute here", hint)
             continue
-        if _decide(attribute, value, where, mark, report) and not is_null(value):
+        if _check_support(attribute, value, where, mark, report) and not is_null(value):
             check_shape(value, attribute, where, mark, report)
 
 
-def _decide(attribute: Attribute, value: Node, path: str, mark: Mark, report: Report) -> bool:
+def _check_support(attribute: Attribute, value: Node, path: str, mark: Mark, report: Report) -> bool:
     """Reports an unsupported or ignored attribute. Returns whether its value should be checked."""
     if attribute.support in (Support.NOT_YET, Support.REFUSED):
         if to_plain(value):  # An empty value is harmless.
@@ -68,7 +68,7 @@ def check_shape(node: Node, attribute: Attribute, path: str, mark: Mark, report:
         return
     if isinstance(node, ScalarNode):
         if Shape.SCALAR not in shape:
-            _wrong(node, shape, path, mark, report)
+            _report_wrong_type(node, shape, path, mark, report)
     elif isinstance(node, ListNode):
         _check_list(node, attribute, path, mark, report)
     else:
@@ -78,7 +78,7 @@ def check_shape(node: Node, attribute: Attribute, path: str, mark: Mark, report:
 def _check_list(node: ListNode, attribute: Attribute, path: str, mark: Mark, report: Report) -> None:
     shape = attribute.shape
     if not shape & (Shape.LIST | Shape.ENTRIES):
-        _wrong(node, shape, path, mark, report)
+        _report_wrong_type(node, shape, path, mark, report)
         return
     for index, item in enumerate(node.items):
         where = f"{path}[{index}]"
@@ -86,8 +86,8 @@ def _check_list(node: ListNode, attribute: Attribute, path: str, mark: Mark, rep
             check_table(item, attribute.children, where, report)
         elif not isinstance(item, ScalarNode) or Shape.LIST not in shape or item.value is None:
             hint = "quote values that contain `: `" if isinstance(item, MapNode) else ""
-            wanted = "a single value" if Shape.LIST in shape else "a mapping"
-            report.error(item.mark, where, f"expected {wanted}", f"got {describe(item)}", hint)
+            expected = "a single value" if Shape.LIST in shape else "a mapping"
+            report.error(item.mark, where, f"expected {expected}", f"got {describe(item)}", hint)
 
 
 def _check_mapping(node: MapNode, attribute: Attribute, path: str, mark: Mark, report: Report) -> None:
@@ -96,7 +96,7 @@ def _check_mapping(node: MapNode, attribute: Attribute, path: str, mark: Mark, r
         check_table(node, children, path, report)
         return
     if not shape & (Shape.PAIRS | Shape.NAMED):
-        _wrong(node, shape, path, mark, report)
+        _report_wrong_type(node, shape, path, mark, report)
         return
     for key, value in node.entries.items():
         where = f"{path}.{key}"
@@ -107,13 +107,13 @@ def _check_mapping(node: MapNode, attribute: Attribute, path: str, mark: Mark, r
         elif (isinstance(value, ScalarNode) and (Shape.PAIRS in shape or value.value is None)) or key.startswith("x-"):
             continue
         else:
-            wanted = "a single value" if Shape.PAIRS in shape else "a mapping"
-            report.error(node.mark_of(key), where, f"expected {wanted}", f"got {describe(value)}")
+            expected = "a single value" if Shape.PAIRS in shape else "a mapping"
+            report.error(node.mark_of(key), where, f"expected {expected}", f"got {describe(value)}")
 
 
-def _wrong(node: Node, shape: Shape, path: str, mark: Mark, report: Report) -> None:
-    wanted = " or ".join(_WORDS[single] for single in Shape if single in shape and single in _WORDS)
-    report.error(mark, path, f"expected {wanted}", f"got {describe(node)}", _empty_hint(node))
+def _report_wrong_type(node: Node, shape: Shape, path: str, mark: Mark, report: Report) -> None:
+    expected = " or ".join(_SHAPE_NAMES[single] for single in Shape if single in shape and single in _SHAPE_NAMES)
+    report.error(mark, path, f"expected {expected}", f"got {describe(node)}", _empty_hint(node))
 
 
 def _empty_hint(node: Node) -> str:

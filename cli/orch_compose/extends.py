@@ -15,7 +15,7 @@ from orch_compose.merge import merge_service
 from orch_compose.paths import rebase_service
 from orch_compose.syntax.budget import Budget, node_size
 from orch_compose.syntax.nodes import MapNode, Mark, Node, ScalarNode, is_null
-from orch_compose.syntax.report import Report, nearest
+from orch_compose.syntax.report import Report, did_you_mean
 from orch_compose.syntax.view import MappingView
 
 #: Loads and checks a file, given its path and the location of the reference. Returns None after reporting an error.
@@ -26,24 +26,24 @@ Read = Callable[[str, Mark, str], MapNode | None]
 class _File:
     #: Empty for the main file.
     path: str
-    folder: str
+    directory: str
     services: MapNode
 
 
-class Extending:
+class ExtendsResolver:
     """A resolver for ``extends`` in the files of a stack.
 
     Args:
-        folder: The base directory for relative paths.
+        directory: The base directory for relative paths.
         read: Loads other files.
         report: Collects problems.
         budget: Charged for every inherited value.
     """
 
-    def __init__(self, folder: str, read: Read, report: Report, budget: Budget) -> None:
+    def __init__(self, directory: str, read: Read, report: Report, budget: Budget) -> None:
         self._budget = budget
         self._resolved: dict[tuple[str, str], MapNode | None] = {}
-        self._folder = folder
+        self._directory = directory
         self._read = read
         self._report = report
         self._files: dict[str, _File | None] = {}
@@ -54,7 +54,7 @@ class Extending:
         if not isinstance(services, MapNode):
             return root
         imported = MappingView(included, "", self._report).view("services").node.entries
-        file = _File("", self._folder, replace(services, entries={**imported, **services.entries}))
+        file = _File("", self._directory, replace(services, entries={**imported, **services.entries}))
         self._resolved.clear()
         entries = {
             key: node if is_null(node) else self._service(file, key) or node for key, node in services.entries.items()
@@ -81,8 +81,8 @@ class Extending:
         for name, (child_file, child) in reversed(chain.items()):
             if base is not None:
                 self._budget.spend(node_size(base), child.mark_of("extends"), "levels of extends")
-                if file.folder != child_file.folder:
-                    base = rebase_service(base, file.folder)
+                if file.directory != child_file.directory:
+                    base = rebase_service(base, file.directory)
                 own = {word: value for word, value in child.entries.items() if word != "extends"}
                 base = merge_service(base, replace(child, entries=own))
             self._resolved[name], file = base, child_file
@@ -101,18 +101,18 @@ class Extending:
         if target is None:
             return None
         if (target.path, name) in chain:
-            circle = textwrap.shorten(" -> ".join([service for _, service in chain] + [name]), 200)
-            self._report.error(mark, where, "services extend each other in a cycle", circle, "remove one of them")
+            cycle = textwrap.shorten(" -> ".join([service for _, service in chain] + [name]), 200)
+            self._report.error(mark, where, "services extend each other in a cycle", cycle, "remove one of them")
             return None
         if name not in target.services.entries:
             place = f"it is not in {target.path}" if target.path else "it is not in this file"
-            hint = nearest(name, target.services.entries) or "add file: if it is defined in another file"
+            hint = did_you_mean(name, target.services.entries) or "add file: if it is defined in another file"
             self._report.error(mark, where, f"the service {name!r} is not defined", place, hint)
             return None
         return target, name
 
     def _open(self, file: _File, name: str, mark: Mark, where: str) -> _File | None:
-        path = os.path.normpath(os.path.join(file.folder, name))
+        path = os.path.normpath(os.path.join(file.directory, name))
         if path not in self._files:
             root = self._read(path, mark, where)
             services = root.entries.get("services") if root is not None else None
@@ -125,12 +125,12 @@ class Extending:
         return self._files[path]
 
 
-def _parse(wish: Node) -> tuple[str, str]:
+def _parse(extends: Node) -> tuple[str, str]:
     """Returns the service and file from ``extends: NAME`` or ``extends: {service: NAME, file: PATH}``."""
-    if isinstance(wish, ScalarNode):
-        return wish.text, ""
-    if isinstance(wish, MapNode):
-        values = [wish.entries.get(key) for key in ("service", "file")]
+    if isinstance(extends, ScalarNode):
+        return extends.text, ""
+    if isinstance(extends, MapNode):
+        values = [extends.entries.get(key) for key in ("service", "file")]
         service, file = (node.text if isinstance(node, ScalarNode) and not is_null(node) else "" for node in values)
         return service, file
     return "", ""

@@ -10,15 +10,15 @@ from orch_compose.service.relations import read_relations
 from orch_compose.sources import SourceFile, SourceReader
 from orch_compose.stack_name import (
     NameSource,
+    directory_stack_name,
     file_stack_name,
-    folder_stack_name,
     normalize_stack_name,
     stack_name_problem,
 )
 from orch_compose.syntax.encoding import replace_invalid
 from orch_compose.syntax.interpolation import interpolate
 from orch_compose.syntax.nodes import MapNode, Mark, Node, is_null
-from orch_compose.syntax.report import ComposeError, Problem, Report, nearest
+from orch_compose.syntax.report import ComposeError, Problem, Report, did_you_mean
 from orch_compose.syntax.view import MappingView
 
 if TYPE_CHECKING:
@@ -44,7 +44,7 @@ class Model:
 
     name: str
     root: MapNode
-    folder: str
+    directory: str
     variables: Mapping[str, str]
     warnings: tuple[Problem, ...]
     name_source: NameSource
@@ -59,7 +59,7 @@ class LoadedStack:
     warnings: tuple[Problem, ...]
     source: str
     name_source: NameSource
-    folder: str
+    directory: str
 
 
 @dataclass(frozen=True, slots=True)
@@ -67,14 +67,14 @@ class LoadOptions:
     """Options for loading a stack.
 
     Args:
-        folder: The base for relative paths, normally the directory of the first file.
+        directory: The base for relative paths, normally the directory of the first file.
         environment: The client's environment.
         stack: The name from the command line. If empty, `NameSource` lists the fallbacks.
         profiles: The active profiles. ``*`` activates all.
         env_files: The ``--env-file`` files in order. Defaults to ``.env`` in the base directory, if present.
     """
 
-    folder: str
+    directory: str
     environment: Mapping[str, str]
     stack: str = ""
     profiles: frozenset[str] = frozenset()
@@ -91,27 +91,27 @@ def load_model(files: Sequence[SourceFile], options: LoadOptions, read_file: Rea
     """Reads, interpolates, checks and merges the files.
 
     Raises:
-        ComposeError: with every problem found.
+        ComposeError: The stack is invalid. The error lists every problem found.
     """
     report = Report()
     reader = SourceReader(read_file, report)
-    variables = reader.variables(options.folder, options.env_files, options.environment)
+    variables = reader.variables(options.directory, options.env_files, options.environment)
     raw = [root for file in files if (root := reader.parse(file)) is not None]
     report.raise_if_problems()
     if not raw:
         raise ComposeError([Problem(None, "", "no stack file was specified", "", "pass one as an argument or with -c")])
     name, name_source = _stack_name(raw, files[0].name, options, variables, report)
     variables = {"COMPOSE_PROJECT_NAME": name, "STACK": name, **variables}
-    merged = _active_services(reader.combine(raw, options.folder, variables), options.profiles, report)
+    merged = _active_services(reader.combine(raw, options.directory, variables), options.profiles, report)
     report.raise_if_problems()
-    return Model(name, merged, options.folder, variables, tuple(report.warnings), name_source)
+    return Model(name, merged, options.directory, variables, tuple(report.warnings), name_source)
 
 
 def load_stack(files: Sequence[SourceFile], options: LoadOptions, read_file: ReadFile = read_from_disk) -> LoadedStack:
     """Loads a stack from its files.
 
     Raises:
-        ComposeError: with every problem found.
+        ComposeError: The stack is invalid. The error lists every problem found.
     """
     model = load_model(files, options, read_file)
     return build_stack(model, "\n---\n".join(replace_invalid(file.text) for file in files), read_file)
@@ -125,7 +125,7 @@ def build_stack(
     With ``check_only``, a secret or config whose content is unavailable is a warning. Do not deploy the result.
 
     Raises:
-        ComposeError: with every problem found.
+        ComposeError: The stack is invalid. The error lists every problem found.
     """
     # Imported lazily: protobuf dominates start-up time, and is not needed to report syntax errors.
     from orch_compose import project as projects
@@ -135,7 +135,7 @@ def build_stack(
 
     report = Report(warnings=list(model.warnings))
     root = MappingView(model.root, "", report)
-    project = projects.Project(model.name, model.folder, model.variables, read_file, report, check_only=check_only)
+    project = projects.Project(model.name, model.directory, model.variables, read_file, report, check_only=check_only)
     networks = projects.read_networks(root, project)
     volumes = projects.read_volumes(root, project)
     secrets = projects.read_secrets(root, project)
@@ -163,7 +163,7 @@ def build_stack(
     spec.external_configs.extend(sorted(item.name for item in project.configs.values() if item.external))
     _check_names(spec, report)
     report.raise_if_problems()
-    return LoadedStack(spec, tuple(builds), tuple(report.warnings), source, model.name_source, model.folder)
+    return LoadedStack(spec, tuple(builds), tuple(report.warnings), source, model.name_source, model.directory)
 
 
 def _check_names(spec: StackSpec, report: Report) -> None:
@@ -200,9 +200,9 @@ def _stack_name(
         NameSource.KEY: normalize_stack_name(written) or written,
         NameSource.VARIABLE: variables.get("COMPOSE_PROJECT_NAME", ""),
         NameSource.FILE: file_stack_name(first_file),
-        NameSource.FOLDER: folder_stack_name(options.folder),
+        NameSource.DIRECTORY: directory_stack_name(options.directory),
     }
-    source = next((source for source in NameSource if candidates[source]), NameSource.FOLDER)
+    source = next((source for source in NameSource if candidates[source]), NameSource.DIRECTORY)
     name = candidates[source]
     if problem := stack_name_problem(name):
         mark, where = (mark, "name") if source is NameSource.KEY else (None, source.value)
@@ -217,9 +217,9 @@ def _active_services(root: MapNode, profiles: frozenset[str], report: Report) ->
     if not services.entries and any(top.view(key) for key in ("networks", "volumes", "secrets", "configs")):
         top.warn("services", "there are no services", "only secrets and configs are created, as in Swarm")
         return root
-    kept: dict[str, Node] = {}
+    active: dict[str, Node] = {}
     known: set[str] = set()
-    left_out = []
+    skipped = []
     for key, node in services.entries.items():
         if key.startswith("x-"):
             continue
@@ -232,32 +232,32 @@ def _active_services(root: MapNode, profiles: frozenset[str], report: Report) ->
                 "add image: name:tag",
             )
             continue
-        wanted = MappingView(node, f"services.{key}", report).unique_words("profiles")
-        known.update(wanted)
-        if not wanted or "*" in profiles or profiles & set(wanted):
-            kept[key] = node
+        service_profiles = MappingView(node, f"services.{key}", report).unique_strings("profiles")
+        known.update(service_profiles)
+        if not service_profiles or "*" in profiles or profiles & set(service_profiles):
+            active[key] = node
         else:
-            left_out.append(f"{key} ({', '.join(wanted)})")
+            skipped.append(f"{key} ({', '.join(service_profiles)})")
     for profile in sorted(profiles - known - {"*"}):
         report.error(
             None,
             "--profile",
             f"no service has the profile {profile!r}",
             "",
-            nearest(profile, known) or "check profiles: in the file",
+            did_you_mean(profile, known) or "check profiles: in the file",
         )
-    if left_out:
+    if skipped:
         report.warn(
-            None, "profiles", f"left out: {', '.join(left_out)}", "their profiles are not active", "use --profile NAME"
+            None, "profiles", f"left out: {', '.join(skipped)}", "their profiles are not active", "use --profile NAME"
         )
-    if not kept:
+    if not active:
         report.error(
             services.mark,
             "services",
             "there are no services",
-            "all of them belong to inactive profiles" if left_out else "",
+            "all of them belong to inactive profiles" if skipped else "",
             "add one, or use --profile",
         )
     return MapNode(
-        {**root.entries, "services": MapNode(kept, services.mark, services.key_marks)}, root.mark, root.key_marks
+        {**root.entries, "services": MapNode(active, services.mark, services.key_marks)}, root.mark, root.key_marks
     )

@@ -11,10 +11,10 @@ from orch_compose.syntax.nodes import ListNode, MapNode, Node, ScalarNode, is_nu
 from orch_model.build.spec import is_remote
 
 
-def rebase_project(root: MapNode, folder: str) -> MapNode:
-    """Returns the file with the paths of its services, secrets and configs resolved against ``folder``."""
-    files = each_named(lambda item: change_entries(item, {"file": partial(_absolute, folder)}))
-    services = each_named(partial(rebase_service, folder=folder))
+def rebase_project(root: MapNode, directory: str) -> MapNode:
+    """Returns the file with the paths of its services, secrets and configs resolved against ``directory``."""
+    files = each_named(lambda item: change_entries(item, {"file": partial(_absolute, directory)}))
+    services = each_named(partial(rebase_service, directory=directory))
     return change_entries(root, {"services": services, "secrets": files, "configs": files})
 
 
@@ -30,16 +30,16 @@ def each_named(change: Callable[[MapNode], Node]) -> Callable[[Node], Node]:
     return apply
 
 
-def _absolute(folder: str, node: Node) -> Node:
+def _absolute(directory: str, node: Node) -> Node:
     if not isinstance(node, ScalarNode) or is_null(node) or node.text[:1] in ("", "~") or "://" in node.text:
         return node
-    text = os.path.normpath(os.path.join(folder, node.text))
+    text = os.path.normpath(os.path.join(directory, node.text))
     return replace(node, value=text, text=text)
 
 
-def rebase_service(service: MapNode, folder: str) -> MapNode:
+def rebase_service(service: MapNode, directory: str) -> MapNode:
     """Returns the service with its relative paths made absolute."""
-    path = partial(_absolute, folder)
+    path = partial(_absolute, directory)
 
     def under(key: str) -> Callable[[Node], Node]:
         """Returns a function that resolves a scalar, or the value of ``key`` in a mapping."""
@@ -58,17 +58,17 @@ def rebase_service(service: MapNode, folder: str) -> MapNode:
             else path(node)
         )
 
-    def after(mark: str) -> Callable[[Node], Node]:
+    def after(separator: str) -> Callable[[Node], Node]:
         """Returns a function that resolves the path after a separator, as in ``NAME=path``."""
 
         def change(node: Node) -> Node:
             if not isinstance(node, ScalarNode):
                 return node
-            name, found, rest = node.text.partition(mark)
+            name, found, rest = node.text.partition(separator)
             moved = context(replace(node, value=rest, text=rest)) if found and rest else None
             if not isinstance(moved, ScalarNode):
                 return node
-            return replace(node, value=f"{name}{mark}{moved.text}", text=f"{name}{mark}{moved.text}")
+            return replace(node, value=f"{name}{separator}{moved.text}", text=f"{name}{separator}{moved.text}")
 
         return change
 
@@ -92,7 +92,7 @@ def rebase_service(service: MapNode, folder: str) -> MapNode:
             source, colon, rest = node.text.partition(":")
             if not colon or not source.startswith("."):
                 return node
-            text = f"{os.path.normpath(os.path.join(folder, source))}:{rest}"
+            text = f"{os.path.normpath(os.path.join(directory, source))}:{rest}"
             return replace(node, value=text, text=text)
         kind = node.entries.get("type") if isinstance(node, MapNode) else None
         is_bind = isinstance(kind, ScalarNode) and kind.text == "bind"
@@ -111,7 +111,7 @@ def rebase_service(service: MapNode, folder: str) -> MapNode:
 def each_item(change: Callable[[Node], Node]) -> Callable[[Node], Node]:
     """Returns a function that applies ``change`` to each item of a list, or to a single value."""
     return lambda node: (
-        ListNode([change(item) for item in node.items], node.mark, node.tag)
+        ListNode([change(item) for item in node.items], node.separator, node.tag)
         if isinstance(node, ListNode)
         else change(node)
     )
@@ -120,4 +120,4 @@ def each_item(change: Callable[[Node], Node]) -> Callable[[Node], Node]:
 def change_entries(node: MapNode, changes: dict[str, Callable[[Node], Node]]) -> MapNode:
     """Returns a copy of the mapping with each function of ``changes`` applied to the value of its key."""
     entries = {key: changes[key](value) if key in changes else value for key, value in node.entries.items()}
-    return MapNode(entries, node.mark, node.key_marks, node.tag)
+    return MapNode(entries, node.separator, node.key_marks, node.tag)

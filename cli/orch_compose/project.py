@@ -33,7 +33,7 @@ ReadFile = Callable[[str, int], bytes]
 
 
 @dataclass(frozen=True, slots=True)
-class Item:
+class Definition:
     """A top-level network, volume, secret or config, with its full name."""
 
     name: str
@@ -47,15 +47,15 @@ class Project:
     """The context shared by a stack's services. The ``used_*`` sets are filled in as services are parsed."""
 
     stack: str
-    folder: str
+    directory: str
     variables: Mapping[str, str]
     read_file: ReadFile
     report: Report
-    networks: dict[str, Item] = field(default_factory=dict)
-    volumes: dict[str, Item] = field(default_factory=dict)
-    secrets: dict[str, Item] = field(default_factory=dict)
+    networks: dict[str, Definition] = field(default_factory=dict)
+    volumes: dict[str, Definition] = field(default_factory=dict)
+    secrets: dict[str, Definition] = field(default_factory=dict)
     secret_data: dict[str, bytes] = field(default_factory=dict, repr=False)
-    configs: dict[str, Item] = field(default_factory=dict)
+    configs: dict[str, Definition] = field(default_factory=dict)
     #: Volumes that bind a host directory, as (path, read-only).
     bound_volumes: dict[str, tuple[str, bool]] = field(default_factory=dict)
     #: Volumes with driver options, or with a driver other than the local one.
@@ -70,7 +70,7 @@ class Project:
         """Resolves a path against the project directory, expanding ``~`` from HOME."""
         if text == "~" or text.startswith("~/"):
             text = self.variables.get("HOME", "~") + text[1:]
-        return os.path.normpath(os.path.join(self.folder, text))
+        return os.path.normpath(os.path.join(self.directory, text))
 
     def variables_at(self, node: Node | None) -> Mapping[str, str]:
         """Returns the variables of the project, main or included, that a value comes from."""
@@ -81,7 +81,7 @@ class Project:
         return {**own, NAMESPACE_LABEL: self.stack}
 
 
-def _item(view: MappingView, key: str, stack: str, *, placeholders: bool = False) -> Item:
+def _read_definition(view: MappingView, key: str, stack: str, *, placeholders: bool = False) -> Definition:
     """Parses the fields common to top-level objects. ``placeholders`` allows a templated name."""
     external = view.get("external")
     name = view.text("name")
@@ -102,10 +102,10 @@ def _item(view: MappingView, key: str, stack: str, *, placeholders: bool = False
             f"{full!r} is not a valid name",
             "use letters, digits, -, _ and ., starting and ending with a letter or digit",
         )
-    return Item(full, is_external, view.label_pairs("labels"))
+    return Definition(full, is_external, view.label_pairs("labels"))
 
 
-def _reject_with_external(view: MappingView, item: Item, keys: tuple[str, ...]) -> None:
+def _reject_with_external(view: MappingView, item: Definition, keys: tuple[str, ...]) -> None:
     for key in keys:
         if item.external and view.has(key):
             view.error(
@@ -133,15 +133,15 @@ def read_networks(root: MappingView, project: Project) -> dict[str, NetworkSpec]
         tables[DEFAULT_NETWORK] = MappingView(None, f"networks.{DEFAULT_NETWORK}", project.report)
     used = {DEFAULT_NETWORK}
     for _, service in root.named("services"):
-        used.update([*dict(service.named("networks")), *service.words("network_mode")])
+        used.update([*dict(service.named("networks")), *service.strings("network_mode")])
     for key, table in tables.items():
         # Swarm never creates an unused network, so mistakes in one are only warnings.
         is_used = key in used or table.text("name") in used or f"{project.stack}_{key}" in used
         view = table if is_used else MappingView(table.node, table.path, Report())
-        item = _item(view, key, project.stack)
+        item = _read_definition(view, key, project.stack)
         spec = _network_spec(view, item, project)
         subnets = frozenset(6 if ":" in pool.subnet else 4 for pool in spec.ipam.pools if pool.subnet)
-        item = Item(item.name, item.external, item.labels, subnets)
+        item = Definition(item.name, item.external, item.labels, subnets)
         project.networks[key] = item
         specs[key] = spec
         for problem in () if is_used else (*view.report.problems, *view.report.warnings):
@@ -149,7 +149,7 @@ def read_networks(root: MappingView, project: Project) -> dict[str, NetworkSpec]
     return specs
 
 
-def _network_spec(view: MappingView, item: Item, project: Project) -> NetworkSpec:
+def _network_spec(view: MappingView, item: Definition, project: Project) -> NetworkSpec:
     if item.external:
         _warn_if_set(view, ("driver_opts", "ipam", "internal", "labels"))
         return NetworkSpec(annotations=Annotations(name=item.name))
@@ -179,20 +179,20 @@ def _network_spec(view: MappingView, item: Item, project: Project) -> NetworkSpe
         )
     _driver_options(view, spec)
     _ipam(view.view("ipam"), spec)
-    _families(view, spec)
+    _read_address_families(view, spec)
     return spec
 
 
-def _families(view: MappingView, spec: NetworkSpec) -> None:
+def _read_address_families(view: MappingView, spec: NetworkSpec) -> None:
     """Enables IPv4 by default, and IPv6 if it is requested or has a subnet."""
     subnets = {6 if ":" in pool.subnet else 4: pool.subnet for pool in spec.ipam.pools if pool.subnet}
-    wanted = {4: view.boolean("enable_ipv4"), 6: view.boolean("enable_ipv6")}
+    enabled = {4: view.boolean("enable_ipv4"), 6: view.boolean("enable_ipv6")}
     for version, subnet in subnets.items():
-        if wanted[version] is False:
+        if enabled[version] is False:
             key = f"enable_ipv{version}"
             view.error(key, f"conflicts with the subnet {subnet}", "", "remove one of them")
-    spec.disable_ipv4 = wanted[4] is False
-    spec.enable_ipv6 = bool(wanted[6]) or 6 in subnets
+    spec.disable_ipv4 = enabled[4] is False
+    spec.enable_ipv6 = bool(enabled[6]) or 6 in subnets
     if spec.disable_ipv4 and not spec.enable_ipv6:
         view.error("enable_ipv4", "cannot disable IPv4", "the network has no IPv6", "add enable_ipv6: true")
 
@@ -268,7 +268,7 @@ def read_volumes(root: MappingView, project: Project) -> dict[str, VolumeSpec]:
     """Returns the specs of the named volumes by key."""
     specs = {}
     for key, view in root.named("volumes"):
-        item = _item(view, key, project.stack, placeholders=True)
+        item = _read_definition(view, key, project.stack, placeholders=True)
         _reject_with_external(view, item, ("driver", "driver_opts", "labels"))
         driver = _read_volume_driver(view, key, project)
         if driver.options or driver.name != volume_drivers.LOCAL:
@@ -291,9 +291,9 @@ def _read_volume_driver(view: MappingView, key: str, project: Project) -> Volume
             "use the local driver; its driver_opts can mount NFS, CIFS and block devices",
         )
         return VolumeDriverConfig(name=name, options=options)
-    place = view.view("driver_opts")
+    options_view = view.view("driver_opts")
     for unknown in sorted(options.keys() - volume_drivers.LOCAL_OPTIONS):
-        place.warn(unknown, "has no effect", "the local driver takes type, device and o")
+        options_view.warn(unknown, "has no effect", "the local driver takes type, device and o")
     options = {option: options[option] for option in volume_drivers.LOCAL_OPTIONS if options.get(option)}
     file_system = volume_drivers.FileSystem.parse(options)
     if file_system.is_bind and file_system.device:
@@ -312,7 +312,7 @@ def read_secrets(root: MappingView, project: Project) -> list[SecretSpec]:
     """Returns the secrets that the stack owns, including their data."""
     specs = []
     for key, view in root.named("secrets"):
-        item, data = _stored(view, key, project, defaults.SECRET_BYTES, ("file", "environment"))
+        item, data = _read_secret_or_config(view, key, project, defaults.SECRET_BYTES, ("file", "environment"))
         project.secrets[key] = item
         if data is not None:
             project.secret_data[key] = data
@@ -330,7 +330,9 @@ def read_configs(root: MappingView, project: Project) -> list[ConfigSpec]:
     """Returns the configs that the stack owns, including their data."""
     specs = []
     for key, view in root.named("configs"):
-        item, data = _stored(view, key, project, defaults.CONFIG_BYTES, ("file", "environment", "content"))
+        item, data = _read_secret_or_config(
+            view, key, project, defaults.CONFIG_BYTES, ("file", "environment", "content")
+        )
         project.configs[key] = item
         if data is not None:
             specs.append(
@@ -347,25 +349,25 @@ def _is_template(view: MappingView) -> bool:
     return view.choice("template_driver", (files.DRIVER,)) is not None
 
 
-def _stored(
+def _read_secret_or_config(
     view: MappingView, key: str, project: Project, limit: int, sources: tuple[str, ...]
-) -> tuple[Item, bytes | None]:
+) -> tuple[Definition, bytes | None]:
     """Parses a secret or config. The data is None if it is external or unavailable."""
-    item = _item(view, key, project.stack)
+    item = _read_definition(view, key, project.stack)
     if len(item.name) > defaults.SECRET_NAME_LENGTH:
         view.error("name", f"the name {item.name!r} is too long", f"at most {defaults.SECRET_NAME_LENGTH} characters")
     if item.external:
         _warn_if_set(view, (*sources, "labels", "template_driver"))
         return item, None
-    given = [source for source in sources if view.get(source) is not None]
-    if len(given) != 1:
-        what = "more than one source is given" if given else "no source is given"
-        view.error(given[1] if given else "", what, "", f"set one of {', '.join(sources)} or external: true")
+    present = [source for source in sources if view.get(source) is not None]
+    if len(present) != 1:
+        what = "more than one source is given" if present else "no source is given"
+        view.error(present[1] if present else "", what, "", f"set one of {', '.join(sources)} or external: true")
         return item, None
-    data = _read_source(view, given[0], project, limit)
+    data = _read_source(view, present[0], project, limit)
     if data is not None and len(data) > limit:
         view.error(
-            given[0],
+            present[0],
             f"the content is too large ({len(data)} bytes)",
             f"the limit is {limit} bytes",
             "mount a volume instead",
@@ -391,7 +393,7 @@ def _read_source(view: MappingView, source: str, project: Project, limit: int) -
         try:
             return project.read_file(project.path(text), limit)
         except OSError as error:
-            hint = "a deploy needs it; paths are relative to the folder of the first file"
+            hint = "a deploy needs it; paths are relative to the directory of the first file"
             unavailable(source, f"cannot read {project.path(text)}", error.strerror or str(error), hint)
     return None
 
@@ -405,7 +407,7 @@ def read_file(view: MappingView, key: str, path: str, project: Project, limit: i
             key,
             f"cannot read {path}",
             error.strerror or str(error),
-            "paths are relative to the folder of the first file",
+            "paths are relative to the directory of the first file",
         )
         return None
     return data

@@ -1,6 +1,6 @@
 """Reads the files of a stack, follows ``extends`` and ``include``, and merges everything into one tree.
 
-An included file is a project of its own, with its own folder and variables (Compose Specification, section 14).
+An included file is a project of its own, with its own directory and variables (Compose Specification, section 14).
 """
 
 from __future__ import annotations
@@ -12,14 +12,14 @@ from functools import partial
 from typing import TYPE_CHECKING, Final
 
 from orch_compose.check import check_file
-from orch_compose.extends import Extending
+from orch_compose.extends import ExtendsResolver
 from orch_compose.merge import as_pairs, merge_files
 from orch_compose.paths import change_entries, each_item, each_named, rebase_project
 from orch_compose.syntax.budget import Budget
 from orch_compose.syntax.dotenv import EnvFileError, parse_either_dialect
 from orch_compose.syntax.encoding import decode, valid_text
 from orch_compose.syntax.interpolation import interpolate
-from orch_compose.syntax.nodes import MapNode, Mark, Node, ScalarNode, is_null, scalars_of, to_plain
+from orch_compose.syntax.nodes import MapNode, Mark, Node, ScalarNode, is_null, iter_scalars, to_plain
 from orch_compose.syntax.report import Report
 from orch_compose.syntax.view import MappingView
 from orch_compose.syntax.yaml_reader import read_yaml
@@ -59,10 +59,12 @@ class SourceReader:
             return None
         return read_yaml(valid_text(file.text, mark, "", self._report), file.name, self._report, self._budget)
 
-    def variables(self, folder: str, env_files: Sequence[SourceFile], environment: Mapping[str, str]) -> dict[str, str]:
-        """Returns ``environment`` on top of the env files, which default to ``.env`` in ``folder``."""
+    def variables(
+        self, directory: str, env_files: Sequence[SourceFile], environment: Mapping[str, str]
+    ) -> dict[str, str]:
+        """Returns ``environment`` on top of the env files, which default to ``.env`` in ``directory``."""
         values: dict[str, str] = {}
-        for file in env_files or self._dotenv(folder):
+        for file in env_files or self._dotenv(directory):
             try:
                 read = parse_either_dialect(file.text, environment, file.name, self._report, values)
             except EnvFileError as error:
@@ -71,8 +73,8 @@ class SourceReader:
             values.update({name: value for name, value in read.items() if value is not None})
         return {**values, **environment}
 
-    def combine(self, parsed: Sequence[MapNode], folder: str, variables: Mapping[str, str]) -> MapNode:
-        """Interpolates, checks and merges the files of one project, whose relative paths start in ``folder``."""
+    def combine(self, parsed: Sequence[MapNode], directory: str, variables: Mapping[str, str]) -> MapNode:
+        """Interpolates, checks and merges the files of one project, with paths relative to ``directory``."""
 
         def check(root: MapNode) -> MapNode:
             replaced = interpolate(root, variables, "", self._report, self._warned_variables)
@@ -86,18 +88,18 @@ class SourceReader:
 
         roots = [check(root) for root in parsed]
         self._report.raise_if_problems()
-        extending = Extending(folder, read_extended, self._report, self._budget)
+        resolver = ExtendsResolver(directory, read_extended, self._report, self._budget)
         layers = []
         for root in roots:
-            included = self._included(root, folder, variables)
+            included = self._included(root, directory, variables)
             own = replace(root, entries={key: node for key, node in root.entries.items() if key != "include"})
             if included is not None:
                 layers.append(included)
-            layers.append(extending.resolve(own, included))
+            layers.append(resolver.resolve(own, included))
         self._report.raise_if_problems()
         return merge_files(layers)
 
-    def _included(self, root: MapNode, folder: str, variables: Mapping[str, str]) -> MapNode | None:
+    def _included(self, root: MapNode, directory: str, variables: Mapping[str, str]) -> MapNode | None:
         """Returns the definitions of all projects that ``root`` includes, or None if it includes none."""
         projects = []
         seen: dict[tuple[str, str], Node] = {}
@@ -105,7 +107,7 @@ class SourceReader:
             entry = MappingView(
                 node if isinstance(node, MapNode) else MapNode({"path": node}, node.mark), where, self._report
             )
-            project = MappingView(self._include(entry, folder, variables), "", self._report)
+            project = MappingView(self._include(entry, directory, variables), "", self._report)
             sections: dict[str, Node] = {}
             for section in filter(project.has, _SECTIONS):
                 table = project.view(section)
@@ -121,11 +123,11 @@ class SourceReader:
             projects.append(MapNode(sections, root.mark))
         return merge_files(projects) if projects else None
 
-    def _include(self, entry: MappingView, folder: str, variables: Mapping[str, str]) -> MapNode:
+    def _include(self, entry: MappingView, directory: str, variables: Mapping[str, str]) -> MapNode:
         def absolute(path: str) -> str:
-            return os.path.normpath(os.path.join(folder, path))
+            return os.path.normpath(os.path.join(directory, path))
 
-        names = entry.unique_words("path")
+        names = entry.unique_strings("path")
         paths = [absolute(name) for name in names]
         if not paths:
             entry.error("path", "the path is missing", "", "name the file to include")
@@ -141,17 +143,19 @@ class SourceReader:
         self._report.raise_if_problems()
         mark = entry.node.mark
         parsed = [root for path in paths if (root := self._load(path, mark, entry.path))]
-        env_files = [file for name in entry.words("env_file") if (file := self._open(absolute(name), mark, entry.path))]
-        directory = absolute(entry.text("project_directory") or os.path.dirname(paths[0]))
-        own_variables = self.variables(directory, env_files, variables)
+        env_files = [
+            file for name in entry.strings("env_file") if (file := self._open(absolute(name), mark, entry.path))
+        ]
+        project_dir = absolute(entry.text("project_directory") or os.path.dirname(paths[0]))
+        own_variables = self.variables(project_dir, env_files, variables)
         self._including.append(paths[0])
-        project = self.combine(parsed, directory, own_variables)
+        project = self.combine(parsed, project_dir, own_variables)
         self._including.pop()
         project = change_entries(project, {"services": each_named(partial(_make_explicit, own_variables))})
-        for scalar in scalars_of(project):
+        for scalar in iter_scalars(project):
             if scalar.scope is None:
                 scalar.scope = own_variables
-        return rebase_project(project, directory)
+        return rebase_project(project, project_dir)
 
     def _load(self, path: str, mark: Mark, where: str) -> MapNode | None:
         file = self._open(path, mark, where)
@@ -173,8 +177,8 @@ class SourceReader:
             return None
         return SourceFile(path, decode(data)) if self._fits(len(data), Mark(path, 1)) else None
 
-    def _dotenv(self, folder: str) -> list[SourceFile]:
-        path = os.path.join(folder, DOTENV)
+    def _dotenv(self, directory: str) -> list[SourceFile]:
+        path = os.path.join(directory, DOTENV)
         try:
             data = self._read_file(path, defaults.STACK_FILE_BYTES)
         except (FileNotFoundError, NotADirectoryError, IsADirectoryError):

@@ -20,7 +20,7 @@ class NameSource(enum.StrEnum):
     KEY = "`name:` in the file"
     VARIABLE = "COMPOSE_PROJECT_NAME"
     FILE = "the file name"
-    FOLDER = "the folder name"
+    DIRECTORY = "the directory name"
 
 
 def stack_name_problem(name: str) -> str:
@@ -37,9 +37,9 @@ def normalize_stack_name(text: str) -> str:
     return re.sub(r"[^a-z0-9_-]", "", text.lower()).lstrip("_-")
 
 
-def folder_stack_name(folder: str) -> str:
+def directory_stack_name(directory: str) -> str:
     """Derives a stack name from a directory."""
-    return normalize_stack_name(os.path.basename(os.path.abspath(folder)))[: defaults.STACK_NAME_LENGTH]
+    return normalize_stack_name(os.path.basename(os.path.abspath(directory)))[: defaults.STACK_NAME_LENGTH]
 
 
 def file_stack_name(path: str) -> str:

@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Final
 
 from orch_playground import cluster, delays, faults, lifecycle, partition, power, record, status, tools
-from orch_playground.layout import DEFAULT_NAME, DEFAULT_SUBNET, Layout, NodePlace
+from orch_playground.layout import DEFAULT_NAME, DEFAULT_SUBNET, Layout, NodeLayout
 from orch_playground.record import PlaygroundRecord
 from orch_rpc.errors import FailedPrecondition, InvalidArgument, OrchError, PermissionDenied
 
@@ -102,7 +102,9 @@ def _configure_up(parser: argparse.ArgumentParser) -> None:
         help="give each node its own image store instead of sharing one",
     )
     parser.add_argument(
-        "--no-disks", action="store_true", help="keep the nodes' state in plain folders; kill then keeps unsynced data"
+        "--no-disks",
+        action="store_true",
+        help="keep the nodes' state in plain directories; kill then keeps unsynced data",
     )
     parser.add_argument("--no-cluster", action="store_true", help="start the daemons without creating a cluster")
 
@@ -131,11 +133,11 @@ def _require_root() -> None:
 
 
 def _up(options: argparse.Namespace, _: list[str]) -> int:
-    made = PlaygroundRecord(
+    playground = PlaygroundRecord(
         _layout(options), managers=options.managers, show_metrics=options.metrics, share_images=not options.own_images
     )
-    lifecycle.up(made, make_cluster=not options.no_cluster, make_disks=not options.no_disks)
-    print(_welcome(made, in_cluster=not options.no_cluster))
+    lifecycle.up(playground, make_cluster=not options.no_cluster, make_disks=not options.no_disks)
+    print(_welcome(playground, in_cluster=not options.no_cluster))
     return 0
 
 
@@ -160,8 +162,8 @@ def _layout(options: argparse.Namespace) -> Layout:
     return Layout(options.name, subnet, count)
 
 
-def _welcome(made: PlaygroundRecord, *, in_cluster: bool) -> str:
-    layout = made.layout
+def _welcome(playground: PlaygroundRecord, *, in_cluster: bool) -> str:
+    layout = playground.layout
     option = record.name_option(layout.name)
     nodes = ", ".join(f"{node.hostname} at {node.address}" for node in layout.nodes)
     lines = [f"Playground {layout.name} is up: {nodes}.", ""]
@@ -173,14 +175,14 @@ def _welcome(made: PlaygroundRecord, *, in_cluster: bool) -> str:
         ]
     else:
         lines += [f"  Create a cluster on node-1:      orch playground exec{option} node-1 -- orch cluster init"]
-    if made.show_metrics:
+    if playground.show_metrics:
         lines += [f"  Watch it with Prometheus:        prometheus --config.file={layout.scrape_file}"]
     return "\n".join([*lines, f"  Remove it all:                   orch playground down{option}"])
 
 
 def _down(options: argparse.Namespace, _: list[str]) -> int:
-    was_there = lifecycle.down(options.name)
-    print(f"Playground {options.name} removed." if was_there else f"There is no playground {options.name}.")
+    existed = lifecycle.down(options.name)
+    print(f"Playground {options.name} removed." if existed else f"There is no playground {options.name}.")
     return 0
 
 
@@ -196,15 +198,15 @@ def _status(options: argparse.Namespace, _: list[str]) -> int:
 
 
 def _env(options: argparse.Namespace, _: list[str]) -> int:
-    found = record.load(options.name)
-    answer = asyncio.run(cluster.manager_that_answers(found))
-    if answer is None:
+    playground = record.load(options.name)
+    response = asyncio.run(cluster.find_responsive_manager(playground))
+    if response is None:
         raise FailedPrecondition(
             f"cannot find a manager in playground {options.name}",
             "no manager responds",
             f"check it with: orch playground status{record.name_option(options.name)}",
         )
-    print(f"export ORCH_HOST=unix://{answer[0].manager_socket}")
+    print(f"export ORCH_HOST=unix://{response[0].manager_socket}")
     return 0
 
 
@@ -213,8 +215,8 @@ def _exec(options: argparse.Namespace, command: list[str]) -> int:
         raise InvalidArgument(
             "nothing to run", "no command was given", "put it after two hyphens: exec node-1 -- ip address"
         )
-    found = record.load(options.name)
-    node = found.layout.node(options.node)
+    playground = record.load(options.name)
+    node = playground.layout.node(options.node)
     if not node.namespace_path.exists():
         raise FailedPrecondition(
             f"cannot enter {node.hostname}",
@@ -225,13 +227,13 @@ def _exec(options: argparse.Namespace, command: list[str]) -> int:
     identity = record.daemon_of(node)
     if identity is not None and identity.is_alive():
         enter.append(f"--uts=/proc/{identity.pid}/ns/uts")
-    os.execve(enter[0], [*enter, "--", *command], _environment(node))  # noqa: S606 - becomes what was asked for
+    os.execve(enter[0], [*enter, "--", *command], _environment(node))  # noqa: S606 - runs the user's command
 
 
-def _environment(node: NodePlace) -> dict[str, str]:
+def _environment(node: NodeLayout) -> dict[str, str]:
     """Returns an environment in which `orch` is this installation and connects to ``node``."""
-    own_folder = str(Path(sys.executable).parent)
-    path = os.pathsep.join([own_folder, os.environ.get("PATH", os.defpath)])
+    own_directory = str(Path(sys.executable).parent)
+    path = os.pathsep.join([own_directory, os.environ.get("PATH", os.defpath)])
     return {**os.environ, "PATH": path, "ORCH_HOST": f"unix://{node.manager_socket}"}
 
 
@@ -240,10 +242,10 @@ def _environment(node: NodePlace) -> dict[str, str]:
 
 def _kill(options: argparse.Namespace, _: list[str]) -> int:
     number = power.signal_number(options.signal)
-    found = record.load(options.name)
-    node = found.layout.node(options.node)
-    with record.exclusively(found.layout):
-        count = power.send(found, node, options.part, number)
+    playground = record.load(options.name)
+    node = playground.layout.node(options.node)
+    with record.lock(playground.layout):
+        count = power.send(playground, node, options.part, number)
     what = node.hostname if options.part == power.WHOLE_NODE else f"{options.part} of {node.hostname}"
     processes = "1 process" if count == 1 else f"{count} processes"
     if not node.namespace_path.exists():
@@ -254,10 +256,12 @@ def _kill(options: argparse.Namespace, _: list[str]) -> int:
 
 
 def _start(options: argparse.Namespace, _: list[str]) -> int:
-    found = record.load(options.name)
-    nodes = [found.layout.node(name) for name in options.nodes]
-    started = {node: power.start(found, node) for node in nodes or found.layout.nodes}
-    asyncio.run(cluster.answering(found, [node for node, identity in started.items() if identity is not None]))
+    playground = record.load(options.name)
+    nodes = [playground.layout.node(name) for name in options.nodes]
+    started = {node: power.start(playground, node) for node in nodes or playground.layout.nodes}
+    asyncio.run(
+        cluster.wait_for_daemons(playground, [node for node, identity in started.items() if identity is not None])
+    )
     for node, identity in started.items():
         if identity is not None:
             print(f"{node.hostname} started.")
@@ -269,12 +273,12 @@ def _start(options: argparse.Namespace, _: list[str]) -> int:
 
 
 def _partition(options: argparse.Namespace, _: list[str]) -> int:
-    found = record.load(options.name)
-    cuts = partition.parse(found.layout, options.expressions)
-    with record.exclusively(found.layout):
-        partition.apply(found.layout, cuts)
-        faults.save(found.layout, replace(faults.load(found.layout), cuts=cuts))
-    for node in found.layout.nodes:
+    playground = record.load(options.name)
+    cuts = partition.parse(playground.layout, options.expressions)
+    with record.lock(playground.layout):
+        partition.apply(playground.layout, cuts)
+        faults.save(playground.layout, replace(faults.load(playground.layout), cuts=cuts))
+    for node in playground.layout.nodes:
         words = partition.describe(cuts, node.hostname)
         if words:
             print(f"{node.hostname}: {words}")
@@ -282,28 +286,30 @@ def _partition(options: argparse.Namespace, _: list[str]) -> int:
 
 
 def _delay(options: argparse.Namespace, _: list[str]) -> int:
-    found = record.load(options.name)
+    playground = record.load(options.name)
     *names, time = options.words
-    nodes = [found.layout.node(name) for name in names] or found.layout.nodes
-    delay = faults.Delay(delays.milliseconds(time), delays.milliseconds(options.jitter))
-    with record.exclusively(found.layout):
-        before = faults.load(found.layout)
-        wanted = {**before.delays, **{node.hostname: delay for node in nodes}}
-        slow = {name: one for name, one in wanted.items() if one.delay_ms or one.jitter_ms}
-        delays.apply(found.layout, slow)
-        faults.save(found.layout, replace(before, delays=slow))
-    for name, one in sorted(slow.items()):
-        print(f"{name}: packets are {one}, each way")
+    nodes = [playground.layout.node(name) for name in names] or playground.layout.nodes
+    delay = faults.Delay(delays.parse_milliseconds(time), delays.parse_milliseconds(options.jitter))
+    with record.lock(playground.layout):
+        before = faults.load(playground.layout)
+        requested = {**before.delays, **{node.hostname: delay for node in nodes}}
+        slow = {
+            name: node_delay for name, node_delay in requested.items() if node_delay.delay_ms or node_delay.jitter_ms
+        }
+        delays.apply(playground.layout, slow)
+        faults.save(playground.layout, replace(before, delays=slow))
+    for name, node_delay in sorted(slow.items()):
+        print(f"{name}: packets are {node_delay}, each way")
     if not slow:
         print("No packets are delayed.")
     return 0
 
 
 def _heal(options: argparse.Namespace, _: list[str]) -> int:
-    found = record.load(options.name)
-    with record.exclusively(found.layout):
-        partition.apply(found.layout, frozenset())
-        delays.apply(found.layout, {})
-        faults.save(found.layout, faults.Faults())
+    playground = record.load(options.name)
+    with record.lock(playground.layout):
+        partition.apply(playground.layout, frozenset())
+        delays.apply(playground.layout, {})
+        faults.save(playground.layout, faults.Faults())
     print("All nodes can reach each other.")
     return 0

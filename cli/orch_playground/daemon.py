@@ -12,15 +12,15 @@ from pathlib import Path
 from typing import Final
 
 from orch_playground import record, tools
-from orch_playground.layout import NodePlace
+from orch_playground.layout import NodeLayout
 from orch_playground.processes import ProcessId, identify
 from orch_playground.record import PlaygroundRecord
 from orch_proto import daemon_pb2, daemon_pb2_grpc
 from orch_rpc.channels import unix_channel
 from orch_rpc.errors import FailedPrecondition, OutcomeUnknown, Unavailable, rpc_errors
 
-_ANSWER_LIMIT_S: Final = 30.0
-_CALL_LIMIT_S: Final = 2.0
+_START_TIMEOUT_S: Final = 30.0
+_CALL_TIMEOUT_S: Final = 2.0
 _POLL_S: Final = 0.02
 _SHOWN_LOG_LINES: Final = 15
 
@@ -28,7 +28,7 @@ _SHOWN_LOG_LINES: Final = 15
 _NAMED_START: Final = 'hostname "$0" && exec "$@"'
 
 
-def start(found: PlaygroundRecord, node: NodePlace) -> ProcessId:
+def start(playground: PlaygroundRecord, node: NodeLayout) -> ProcessId:
     """Starts the node's daemon in the background, with its output appended to the node's log.
 
     Raises:
@@ -37,10 +37,10 @@ def start(found: PlaygroundRecord, node: NodePlace) -> ProcessId:
     orchd = Path(sys.executable).with_name("orchd")
     node.state_dir.mkdir(parents=True, exist_ok=True)
     node.run_dir.mkdir(parents=True, exist_ok=True)
-    if found.share_images:
-        found.layout.images.mkdir(exist_ok=True)
+    if playground.share_images:
+        playground.layout.images.mkdir(exist_ok=True)
         with contextlib.suppress(FileExistsError):
-            node.images.symlink_to(found.layout.images)
+            node.images.symlink_to(playground.layout.images)
     command = [
         *(tools.find("nsenter"), f"--net={node.namespace_path}", "--"),
         *(tools.find("unshare"), "--uts", "--", "sh", "-c", _NAMED_START, node.hostname),
@@ -48,7 +48,7 @@ def start(found: PlaygroundRecord, node: NodePlace) -> ProcessId:
         *("--cgroup-parent", node.cgroup_parent, "--hostname", node.hostname),
         *("--advertise-address", str(node.address)),
     ]
-    if found.show_metrics:
+    if playground.show_metrics:
         command += ["--metrics-address", node.metrics_address]
         command += ["--manager-metrics-address", node.manager_metrics_address]
     with node.log_file.open("ab") as log:
@@ -57,12 +57,12 @@ def start(found: PlaygroundRecord, node: NodePlace) -> ProcessId:
         )
     identity = identify(process.pid)
     if identity is None:
-        raise did_not_start(node, f"it exited immediately with status {process.wait()}")
-    record.note_daemon(node, identity)
+        raise start_error(node, f"it exited immediately with status {process.wait()}")
+    record.save_daemon(node, identity)
     return identity
 
 
-def last_words(node: NodePlace) -> list[str]:
+def log_tails(node: NodeLayout) -> list[str]:
     """Returns the last lines of each of the node's logs."""
     lines = []
     for path in [node.log_file, *sorted(node.run_dir.glob("*/*.log"))]:
@@ -72,29 +72,29 @@ def last_words(node: NodePlace) -> list[str]:
     return lines
 
 
-def did_not_start(node: NodePlace, why: str) -> FailedPrecondition:
+def start_error(node: NodeLayout, why: str) -> FailedPrecondition:
     """Returns the error for a node that failed to start."""
     return FailedPrecondition(f"cannot start {node.hostname}", why, "see the log lines above")
 
 
-async def wait_for_answer(node: NodePlace, identity: ProcessId) -> None:
+async def wait_until_responsive(node: NodeLayout, identity: ProcessId) -> None:
     """Waits until the daemon responds on its socket.
 
     Raises:
         FailedPrecondition: The daemon exited or timed out.
     """
-    deadline = time.monotonic() + _ANSWER_LIMIT_S
+    deadline = time.monotonic() + _START_TIMEOUT_S
     while True:
         if not identity.is_alive():
-            raise did_not_start(node, "its daemon exited")
+            raise start_error(node, "its daemon exited")
         if node.daemon_socket.exists() and await info(node) is not None:
             return
         if time.monotonic() > deadline:
-            raise did_not_start(node, f"its daemon did not respond within {_ANSWER_LIMIT_S:g} s")
+            raise start_error(node, f"its daemon did not respond within {_START_TIMEOUT_S:g} s")
         await asyncio.sleep(_POLL_S)
 
 
-async def info(node: NodePlace) -> daemon_pb2.NodeInfoResponse | None:
+async def info(node: NodeLayout) -> daemon_pb2.NodeInfoResponse | None:
     """Returns the daemon's node info, or None if it does not respond in time."""
     identity = record.daemon_of(node)
     if identity is None or not identity.is_alive() or identity.is_stopped():
@@ -103,6 +103,6 @@ async def info(node: NodePlace) -> daemon_pb2.NodeInfoResponse | None:
         with rpc_errors(f"query {node.hostname}"):
             async with unix_channel(node.daemon_socket) as channel:
                 stub: daemon_pb2_grpc.DaemonAsyncStub = daemon_pb2_grpc.DaemonStub(channel)
-                return await stub.NodeInfo(daemon_pb2.NodeInfoRequest(), timeout=_CALL_LIMIT_S)
+                return await stub.NodeInfo(daemon_pb2.NodeInfoRequest(), timeout=_CALL_TIMEOUT_S)
     except (Unavailable, OutcomeUnknown):
         return None

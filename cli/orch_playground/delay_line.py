@@ -21,9 +21,9 @@ from collections.abc import Callable
 from typing import Final
 
 #: Queue capacity per direction. Further frames are dropped, as in a switch with full buffers.
-MOST_FRAMES: Final = 20_000
-_LARGEST_FRAME_BYTES: Final = 66 * 1024
-_FRAMES_PER_TURN: Final = 64
+MAX_FRAMES: Final = 20_000
+_MAX_FRAME_BYTES: Final = 66 * 1024
+_BATCH_FRAMES: Final = 64
 
 # include/uapi/linux/if_tun.h
 _TUNSETIFF: Final = 0x400454CA
@@ -44,7 +44,7 @@ def tap_name(node: str) -> str:
     return f"late-{node}"
 
 
-class Way:
+class DelayQueue:
     """A FIFO queue that delays the frames in one direction of a link.
 
     Args:
@@ -54,22 +54,22 @@ class Way:
         rng: The source of jitter.
     """
 
-    def __init__(self, send: Callable[[bytes], object], delay_s: float, jitter_s: float, chance: random.Random) -> None:
+    def __init__(self, send: Callable[[bytes], object], delay_s: float, jitter_s: float, rng: random.Random) -> None:
         self._send = send
         self._delay_s = delay_s
         self._jitter_s = jitter_s
-        self._chance = chance
+        self._rng = rng
         self._waiting: deque[tuple[float, bytes]] = deque()
         self._last_due_s = 0.0
 
-    def take(self, frame: bytes, now_s: float) -> None:
+    def enqueue(self, frame: bytes, now_s: float) -> None:
         """Queues a frame, or drops it if the queue is full."""
-        if len(self._waiting) < MOST_FRAMES:
-            due_s = now_s + self._delay_s + self._jitter_s * self._chance.random()
+        if len(self._waiting) < MAX_FRAMES:
+            due_s = now_s + self._delay_s + self._jitter_s * self._rng.random()
             self._last_due_s = max(due_s, self._last_due_s)
             self._waiting.append((self._last_due_s, frame))
 
-    def let_go(self, now_s: float) -> None:
+    def send_due(self, now_s: float) -> None:
         """Sends the frames that are due, dropping any that the receiver cannot accept."""
         while self._waiting and self._waiting[0][0] <= now_s:
             with contextlib.suppress(OSError):
@@ -88,16 +88,16 @@ def open_tap(name: str) -> int:
     return tap
 
 
-def open_cable(port: str) -> socket.socket:
+def open_packet_socket(port: str) -> socket.socket:
     """Opens a packet socket on a node's switch port."""
-    cable = socket.socket(socket.AF_PACKET, socket.SOCK_RAW | socket.SOCK_NONBLOCK, 0)
-    cable.setsockopt(_SOL_PACKET, _PACKET_VNET_HDR, 1)
-    cable.setsockopt(_SOL_PACKET, _PACKET_IGNORE_OUTGOING, 1)
-    cable.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 8 << 20)
+    link = socket.socket(socket.AF_PACKET, socket.SOCK_RAW | socket.SOCK_NONBLOCK, 0)
+    link.setsockopt(_SOL_PACKET, _PACKET_VNET_HDR, 1)
+    link.setsockopt(_SOL_PACKET, _PACKET_IGNORE_OUTGOING, 1)
+    link.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 8 << 20)
     request = struct.pack("iHH8s", socket.if_nametoindex(port), _PACKET_MR_PROMISC, 0, b"")
-    cable.setsockopt(_SOL_PACKET, _PACKET_ADD_MEMBERSHIP, request)
-    cable.bind((port, _ETH_P_ALL))
-    return cable
+    link.setsockopt(_SOL_PACKET, _PACKET_ADD_MEMBERSHIP, request)
+    link.bind((port, _ETH_P_ALL))
+    return link
 
 
 def serve(nodes: dict[str, tuple[float, float]]) -> None:
@@ -106,38 +106,38 @@ def serve(nodes: dict[str, tuple[float, float]]) -> None:
     Args:
         nodes: Delay and jitter in seconds, by port name.
     """
-    chance = random.Random()  # noqa: S311 - delays are no secret
+    rng = random.Random()  # noqa: S311 - not used for security
     poll = select.epoll()
-    inputs: dict[int, tuple[Callable[[], bytes], Way]] = {}
-    kept: list[socket.socket] = []
+    inputs: dict[int, tuple[Callable[[], bytes], DelayQueue]] = {}
+    sockets: list[socket.socket] = []
     for port, (delay_s, jitter_s) in nodes.items():
-        tap, cable = open_tap(tap_name(port)), open_cable(port)
-        kept.append(cable)
-        outward = Way(lambda frame, tap=tap: os.write(tap, frame), delay_s, jitter_s, chance)  # type: ignore[misc]
-        inward = Way(cable.send, delay_s, jitter_s, chance)
-        inputs[cable.fileno()] = (lambda cable=cable: cable.recv(_LARGEST_FRAME_BYTES), outward)  # type: ignore[misc]
-        inputs[tap] = (lambda tap=tap: os.read(tap, _LARGEST_FRAME_BYTES), inward)  # type: ignore[misc]
+        tap, link = open_tap(tap_name(port)), open_packet_socket(port)
+        sockets.append(link)
+        outward = DelayQueue(lambda frame, tap=tap: os.write(tap, frame), delay_s, jitter_s, rng)  # type: ignore[misc]
+        inward = DelayQueue(link.send, delay_s, jitter_s, rng)
+        inputs[link.fileno()] = (lambda link=link: link.recv(_MAX_FRAME_BYTES), outward)  # type: ignore[misc]
+        inputs[tap] = (lambda tap=tap: os.read(tap, _MAX_FRAME_BYTES), inward)  # type: ignore[misc]
     for number in inputs:
         poll.register(number, select.EPOLLIN)
     print("ready", flush=True)
-    ways = [way for _, way in inputs.values()]
+    queues = [queue for _, queue in inputs.values()]
     while True:
-        due = [way.next_due_s for way in ways if way.next_due_s is not None]
+        due = [queue.next_due_s for queue in queues if queue.next_due_s is not None]
         wait_s = max(0.0, min(due) - time.monotonic()) if due else -1.0
         for number, event in poll.poll(wait_s):
-            receive, way = inputs[number]
-            if not _take_some(receive, way) or event & (select.EPOLLERR | select.EPOLLHUP):
+            receive, queue = inputs[number]
+            if not _receive_batch(receive, queue) or event & (select.EPOLLERR | select.EPOLLHUP):
                 poll.unregister(number)  # the node was powered off, which removed its link
         now_s = time.monotonic()
-        for way in ways:
-            way.let_go(now_s)
+        for queue in queues:
+            queue.send_due(now_s)
 
 
-def _take_some(receive: Callable[[], bytes], way: Way) -> bool:
+def _receive_batch(receive: Callable[[], bytes], queue: DelayQueue) -> bool:
     """Queues a limited batch of frames. Returns False if the interface is gone."""
     try:
-        for _ in range(_FRAMES_PER_TURN):
-            way.take(receive(), time.monotonic())
+        for _ in range(_BATCH_FRAMES):
+            queue.enqueue(receive(), time.monotonic())
     except BlockingIOError:
         return True
     except OSError:

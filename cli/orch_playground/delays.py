@@ -14,14 +14,14 @@ from orch_playground.layout import Layout
 from orch_playground.processes import in_network_namespace, kill_until_gone
 from orch_rpc.errors import FailedPrecondition, InvalidArgument
 
-_END_LIMIT_S: Final = 5.0
-_LONGEST_MS: Final = 60_000.0
+_KILL_TIMEOUT_S: Final = 5.0
+_MAX_DELAY_MS: Final = 60_000.0
 #: Disables segmentation offload, so that each packet is a separate frame.
 _ONE_SEGMENT: Final = 1
 _SEGMENTS: Final = 65_535
 
 
-def milliseconds(text: str) -> float:
+def parse_milliseconds(text: str) -> float:
     """Converts ``50``, ``50ms`` or ``1.5s`` to milliseconds.
 
     Raises:
@@ -29,7 +29,7 @@ def milliseconds(text: str) -> float:
     """
     match = re.fullmatch(r"(\d+(?:\.\d+)?)(ms|s)?", text)
     value = float(match[1]) * (1000 if match[2] == "s" else 1) if match else -1.0
-    if not 0 <= value <= _LONGEST_MS:
+    if not 0 <= value <= _MAX_DELAY_MS:
         raise InvalidArgument(
             f"cannot delay packets by {text!r}",
             "expected a duration of up to 60 s",
@@ -45,7 +45,7 @@ def apply(layout: Layout, delays: Mapping[str, Delay]) -> None:
         FailedPrecondition: The host cannot create TAP devices.
         OrchError: The kernel rejected a change.
     """
-    kill_until_gone(lambda: in_network_namespace(layout.switch_path), _END_LIMIT_S)
+    kill_until_gone(lambda: in_network_namespace(layout.switch_path), _KILL_TIMEOUT_S)
     running = [node for node in layout.nodes if node.namespace_path.exists()]
     slow = {node.hostname: delays[node.hostname] for node in running if node.hostname in delays}
     if slow:
@@ -71,8 +71,8 @@ def _start(layout: Layout, slow: Mapping[str, Delay]) -> None:
             command, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=log, cwd="/", start_new_session=True
         )
     assert process.stdout is not None
-    with process.stdout as said:
-        if said.readline().strip() != b"ready":
+    with process.stdout as output:
+        if output.readline().strip() != b"ready":
             raise FailedPrecondition(
                 "cannot delay packets",
                 "the delay process did not start",
@@ -80,6 +80,6 @@ def _start(layout: Layout, slow: Mapping[str, Delay]) -> None:
             )
 
 
-def line_runs(layout: Layout) -> bool:
+def is_delay_line_running(layout: Layout) -> bool:
     """Returns whether the delay line is running. Without it, delayed nodes are unreachable."""
     return bool(in_network_namespace(layout.switch_path))

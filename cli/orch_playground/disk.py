@@ -1,4 +1,4 @@
-"""A node's disk: a sparse ext4 image mounted on its state folder, so that a power cut can drop unsynced data.
+"""A node's disk: a sparse ext4 image mounted on its state directory, so that a power cut can drop unsynced data.
 
 `mount -o loop` sets the autoclear flag, so the kernel frees the loop device together with the last mount.
 """
@@ -14,12 +14,12 @@ from pathlib import Path
 from typing import Final
 
 from orch_playground import tools
-from orch_playground.layout import NodePlace
+from orch_playground.layout import NodeLayout
 from orch_playground.processes import wait_until
 from orch_rpc.errors import OrchError
 
 _MAX_BYTES: Final = 64 << 30
-_RELEASE_LIMIT_S: Final = 2.0
+_RELEASE_TIMEOUT_S: Final = 2.0
 # include/uapi/linux/ext4.h
 _EXT4_IOC_SHUTDOWN: Final = 0x8004587D
 _EXT4_GOING_FLAGS_NOLOGFLUSH: Final = 2
@@ -32,11 +32,11 @@ _MKFS_OPTIONS: Final = (
 _MOUNT_OPTIONS: Final = "loop,noinit_itable,noauto_da_alloc"
 
 
-def create(node: NodePlace) -> None:
+def create(node: NodeLayout) -> None:
     """Creates and mounts the node's disk.
 
     Raises:
-        OrchError: the host lacks loop devices, ext4 or mkfs.ext4. The node can still use a plain folder.
+        OrchError: The host lacks loop devices, ext4 or mkfs.ext4. The node can still use a plain directory.
     """
     node.disk_image.touch(mode=0o600, exist_ok=False)
     try:
@@ -48,11 +48,11 @@ def create(node: NodePlace) -> None:
         raise
 
 
-def mount(node: NodePlace) -> None:
+def mount(node: NodeLayout) -> None:
     """Mounts the node's disk, unless it is mounted or the node has none.
 
     Raises:
-        OrchError: the mount failed.
+        OrchError: The mount failed.
     """
     if not node.disk_image.exists() or node.state_dir.is_mount():
         return
@@ -63,7 +63,7 @@ def mount(node: NodePlace) -> None:
         node.log_file.symlink_to(node.disk_image.with_suffix(".log"))
 
 
-def drop_unsynced_data(node: NodePlace) -> None:
+def drop_unsynced_data(node: NodeLayout) -> None:
     """Shuts the node's file system down without flushing data or journal. Never touches any other file system."""
     try:
         descriptor = os.open(node.state_dir, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW)
@@ -77,36 +77,36 @@ def drop_unsynced_data(node: NodePlace) -> None:
         os.close(descriptor)
 
 
-def sync(node: NodePlace) -> None:
+def sync(node: NodeLayout) -> None:
     """Writes everything to the node's disk, as an orderly shutdown does."""
     if node.state_dir.is_mount():
         tools.attempt("sync", "--file-system", str(node.state_dir))
 
 
-def remount(node: NodePlace) -> None:
+def remount(node: NodeLayout) -> None:
     """Mounts a disk again that was shut down and unmounted, which replays its journal.
 
     Raises:
-        OrchError: the mount failed.
+        OrchError: The mount failed.
     """
     if not node.disk_image.exists():
         return
     with contextlib.suppress(OSError):
         node.state_dir.rmdir()  # also detaches the copies of the mount in other mount namespaces
-    wait_until(lambda: not _is_attached(node), _RELEASE_LIMIT_S)
+    wait_until(lambda: not _is_attached(node), _RELEASE_TIMEOUT_S)
     if _is_attached(node):
-        # Something keeps the dead file system open, such as a shell in the folder. Leave the old image to it.
+        # Something keeps the dead file system open, such as a shell in the directory. Leave the old image to it.
         copy = node.disk_image.with_suffix(".copy")
         tools.run("cp", "--sparse=always", str(node.disk_image), str(copy))
         copy.rename(node.disk_image)
     mount(node)
 
 
-def _is_attached(node: NodePlace) -> bool:
+def _is_attached(node: NodeLayout) -> bool:
     return any(_is_disk_of(node, device) for device in Path("/sys/block").glob("loop*"))
 
 
-def _is_disk_of(node: NodePlace, device: Path) -> bool:
+def _is_disk_of(node: NodeLayout, device: Path) -> bool:
     try:
         return node.disk_image.samefile(os.fsdecode((device / "loop/backing_file").read_bytes().rstrip(b"\n")))
     except OSError:

@@ -52,6 +52,6 @@ def save(layout: Layout, faults: Faults) -> None:
         "cuts": sorted(faults.cuts),
         "delays": {node: [delay.delay_ms, delay.jitter_ms] for node, delay in faults.delays.items()},
     }
-    aside = layout.faults_file.with_suffix(".new")
-    aside.write_text(json.dumps(content), encoding="utf-8")
-    aside.rename(layout.faults_file)
+    temporary = layout.faults_file.with_suffix(".new")
+    temporary.write_text(json.dumps(content), encoding="utf-8")
+    temporary.rename(layout.faults_file)

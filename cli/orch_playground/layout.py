@@ -23,7 +23,7 @@ _SMALLEST_PREFIX: Final = 26
 
 
 @dataclass(frozen=True)
-class NodePlace:
+class NodeLayout:
     """One node's names, paths and address."""
 
     number: int
@@ -52,7 +52,7 @@ class NodePlace:
 
     @property
     def disk_image(self) -> Path:
-        """The file system image that is mounted on the state folder; missing if the node uses a plain folder."""
+        """The file system image that is mounted on the state directory; missing if the node uses a plain directory."""
         return self.state_dir.with_suffix(".disk")
 
     @property
@@ -183,13 +183,13 @@ class Layout:
         return hashlib.sha256(self.name.encode()).hexdigest()[:6]
 
     @property
-    def nodes(self) -> tuple[NodePlace, ...]:
+    def nodes(self) -> tuple[NodeLayout, ...]:
         """Every node, in order."""
         return tuple(self._node(number) for number in range(1, self.node_count + 1))
 
-    def _node(self, number: int) -> NodePlace:
+    def _node(self, number: int) -> NodeLayout:
         hostname = f"node-{number}"
-        return NodePlace(
+        return NodeLayout(
             number=number,
             hostname=hostname,
             address=self.subnet[_FIRST_NODE_OFFSET + number],
@@ -200,17 +200,17 @@ class Layout:
             cgroup_parent=f"{self.cgroup_root}/{hostname}",
         )
 
-    def node(self, reference: str) -> NodePlace:
+    def node(self, reference: str) -> NodeLayout:
         """Looks up a node by name (``node-1``) or number (``1``).
 
         Raises:
             NotFound: There is no such node.
         """
-        for place in self.nodes:
-            if reference in {place.hostname, str(place.number)}:
-                return place
+        for node in self.nodes:
+            if reference in {node.hostname, str(node.number)}:
+                return node
         raise NotFound(
             f"cannot find node {reference} in playground {self.name}",
-            f"it has {', '.join(place.hostname for place in self.nodes)}",
+            f"it has {', '.join(node.hostname for node in self.nodes)}",
             "use one of these",
         )

@@ -7,16 +7,16 @@ import sys
 from itertools import chain
 from typing import Final
 
-from orch_playground import cluster, daemon, disk, leftovers, network, power, record
-from orch_playground.layout import NodePlace
+from orch_playground import cleanup, cluster, daemon, disk, network, power, record
+from orch_playground.layout import NodeLayout
 from orch_playground.processes import in_network_namespace, kill_until_gone
 from orch_playground.record import PlaygroundRecord
 from orch_rpc.errors import Internal, OrchError
 
-_KILL_LIMIT_S: Final = 20.0
+_KILL_TIMEOUT_S: Final = 20.0
 
 
-def up(made: PlaygroundRecord, *, make_cluster: bool, make_disks: bool) -> None:
+def up(playground: PlaygroundRecord, *, make_cluster: bool, make_disks: bool) -> None:
     """Creates a playground and waits until it is ready. Removes it again if any step fails.
 
     Args:
@@ -27,8 +27,8 @@ def up(made: PlaygroundRecord, *, make_cluster: bool, make_disks: bool) -> None:
     Raises:
         OrchError: A name or address is in use, a tool is missing, or a daemon failed to start.
     """
-    layout = made.layout
-    made.create()
+    layout = playground.layout
+    playground.create()
     try:
         network.check_free(layout)
     except OrchError:
@@ -36,39 +36,41 @@ def up(made: PlaygroundRecord, *, make_cluster: bool, make_disks: bool) -> None:
         layout.state_root.rmdir()
         raise
     try:
-        network.make_switch(layout)
+        network.create_switch(layout)
         for node in layout.nodes:
-            network.make_node(layout, node)
+            network.create_node(layout, node)
             make_disks = make_disks and _try_create_disk(node)
-            daemon.start(made, node)
-        asyncio.run(cluster.form(made) if make_cluster else cluster.answering(made, layout.nodes))
-        if made.show_metrics:
-            layout.scrape_file.write_text(scrape_configuration(made), encoding="utf-8")
+            daemon.start(playground, node)
+        asyncio.run(
+            cluster.bootstrap(playground) if make_cluster else cluster.wait_for_daemons(playground, layout.nodes)
+        )
+        if playground.show_metrics:
+            layout.scrape_file.write_text(scrape_configuration(playground), encoding="utf-8")
     except BaseException as error:
         print(f"playground: failed to start, cleaning up: {type(error).__name__}", file=sys.stderr)
-        for line in chain.from_iterable(daemon.last_words(node) for node in layout.nodes):
+        for line in chain.from_iterable(daemon.log_tails(node) for node in layout.nodes):
             print(f"  {line}", file=sys.stderr)
         down(layout.name)
         raise
 
 
-def _try_create_disk(node: NodePlace) -> bool:
+def _try_create_disk(node: NodeLayout) -> bool:
     try:
         disk.create(node)
     except OrchError as error:
         print(
-            f"playground: using plain folders from {node.hostname} on, so kill will not drop unsynced data: {error}",
+            f"playground: using plain directories from {node.hostname} on, so kill will not drop unsynced data: {error}",
             file=sys.stderr,
         )
         return False
     return True
 
 
-def scrape_configuration(made: PlaygroundRecord) -> str:
+def scrape_configuration(playground: PlaygroundRecord) -> str:
     """Returns the Prometheus configuration for a playground."""
-    layout = made.layout
+    layout = playground.layout
     nodes = ", ".join(f'"{node.metrics_address}"' for node in layout.nodes)
-    managers = ", ".join(f'"{node.manager_metrics_address}"' for node in layout.nodes if made.is_manager(node))
+    managers = ", ".join(f'"{node.manager_metrics_address}"' for node in layout.nodes if playground.is_manager(node))
     return f"""\
 global:
   scrape_interval: 5s
@@ -93,23 +95,23 @@ def down(name: str) -> bool:
     """
     layout = record.load_or_guess(name).layout
     handles = (layout.switch_path, *(node.namespace_path for node in layout.nodes))
-    there = (
+    existed = (
         layout.record.exists()
         or layout.run_root.exists()
-        or bool(leftovers.cgroup_folders(layout.cgroup_root))
+        or bool(cleanup.cgroup_directories(layout.cgroup_root))
         or any(handle.exists() for handle in handles)
     )
-    power.end_processes(layout.nodes)
-    kill_until_gone(lambda: in_network_namespace(layout.switch_path), _KILL_LIMIT_S)
+    power.kill_processes(layout.nodes)
+    kill_until_gone(lambda: in_network_namespace(layout.switch_path), _KILL_TIMEOUT_S)
     for node in layout.nodes:
         disk.drop_unsynced_data(node)  # saves writing what is about to be deleted
-    stuck = [str(path) for path in leftovers.remove_cgroups(layout.cgroup_root)]
+    stuck = [str(path) for path in cleanup.remove_cgroups(layout.cgroup_root)]
     network.remove(layout)
-    stuck += leftovers.remove_folders(layout.run_root, layout.state_root)
+    stuck += cleanup.remove_directories(layout.run_root, layout.state_root)
     if stuck:
         raise Internal(
             f"cannot remove all of playground {name}",
             f"still in use: {', '.join(stuck[:10])}",
             f"stop whatever is using it, then retry: orch playground down{record.name_option(name)}",
         )
-    return there
+    return existed

@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Final, TextIO
 
 from orch_playground import partition, tools
-from orch_playground.layout import Layout, NodePlace
+from orch_playground.layout import Layout, NodeLayout
 from orch_rpc.errors import FailedPrecondition
 
 _LINKS: Final = Path("/sys/class/net")
@@ -23,7 +23,7 @@ _FORWARD: Final = Path("/proc/sys/net/ipv4/ip_forward")
 BRIDGE: Final = "bridge"
 _HOST_PORT: Final = "host"
 #: Stops br_netfilter, if loaded, from passing bridged packets through IP rules and connection tracking.
-_NO_FILTERS_OF_IP: Final = (
+_DISABLE_BRIDGE_NETFILTER: Final = (
     "for f in /proc/sys/net/bridge/bridge-nf-call-*tables; do if [ -e $f ]; then echo 0 > $f; fi; done"
 )
 #: Records which playgrounds need IP forwarding, and the host's original setting.
@@ -75,7 +75,7 @@ def check_free(layout: Layout) -> None:
         )
 
 
-def make_switch(layout: Layout) -> None:
+def create_switch(layout: Layout) -> None:
     """Creates the bridge, connects the host to it, and sets up outbound NAT.
 
     The bridge has its own namespace. This hides node-to-node traffic from the host's firewall, and keeps the partition
@@ -89,15 +89,15 @@ def make_switch(layout: Layout) -> None:
         f"link set {_HOST_PORT} master {BRIDGE} up",
     )
     tools.run("ip", "-netns", layout.switch, "-batch", "-", stdin="\n".join(commands))
-    tools.inside(layout.switch_path, "sh", "-c", _NO_FILTERS_OF_IP)
+    tools.inside(layout.switch_path, "sh", "-c", _DISABLE_BRIDGE_NETFILTER)
     tools.inside(layout.switch_path, "nft", "-f", "-", stdin=partition.RULES)
     tools.run("ip", "address", "add", f"{layout.gateway}/{layout.subnet.prefixlen}", "dev", layout.host_link)
     tools.run("ip", "link", "set", layout.host_link, "up")
-    tools.run("nft", "-f", "-", stdin=_way_out(layout))
+    tools.run("nft", "-f", "-", stdin=_nat_rules(layout))
     _claim_forwarding(layout.name)
 
 
-def make_node(layout: Layout, node: NodePlace) -> None:
+def create_node(layout: Layout, node: NodeLayout) -> None:
     """Creates a node's namespace and connects it to the switch."""
     tools.run("ip", "netns", "add", node.namespace)
     commands = (
@@ -111,7 +111,7 @@ def make_node(layout: Layout, node: NodePlace) -> None:
     tools.run("ip", "-netns", layout.switch, "link", "set", node.port, "master", BRIDGE, "up")
 
 
-def remove_node(node: NodePlace) -> None:
+def remove_node(node: NodeLayout) -> None:
     """Removes a node's namespace, and with it its links. The node's processes must be gone."""
     if node.namespace_path.exists():
         # The kernel destroys namespaces asynchronously. Deleting the link frees the port name immediately.
@@ -119,7 +119,7 @@ def remove_node(node: NodePlace) -> None:
         tools.run("ip", "netns", "delete", node.namespace)
 
 
-def _way_out(layout: Layout) -> str:
+def _nat_rules(layout: Layout) -> str:
     return f"""\
 add table ip {layout.table}
 delete table ip {layout.table}
@@ -194,8 +194,8 @@ def _release_forwarding(name: str) -> None:
         return
     with _forwarding_state() as file:
         before, users = _read_state(file)
-        was_there = name in users
+        existed = name in users
         users = [user for user in users if user != name]
         _write_state(file, before, users)
-        if was_there and not users:
+        if existed and not users:
             _FORWARD.write_text(before, encoding="ascii")

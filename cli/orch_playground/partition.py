@@ -15,7 +15,7 @@ from orch_rpc.errors import InvalidArgument
 Cuts = frozenset[tuple[str, str]]
 
 _TABLE: Final = "faults"
-_HOW: Final = (
+_USAGE: Final = (
     "use 'node-1,node-2|node-3' to separate groups, 'node-1>node-2' to block one direction, or 'node-3' to "
     "isolate a node"
 )
@@ -51,7 +51,7 @@ def parse(layout: Layout, expressions: Sequence[str]) -> Cuts:
         if ">" in expression:
             sides = [_group(layout, side, expression) for side in expression.split(">")]
             if len(sides) != 2:
-                raise InvalidArgument(f"invalid partition {expression!r}", "it has more than one arrow", _HOW)
+                raise InvalidArgument(f"invalid partition {expression!r}", "it has more than one arrow", _USAGE)
             _refuse_overlap(sides, expression)
             cuts.update(product(sides[0], sides[1]))
             continue
@@ -62,22 +62,22 @@ def parse(layout: Layout, expressions: Sequence[str]) -> Cuts:
         for one, other in permutations(groups, 2):
             cuts.update(product(one, other))
     if not cuts:
-        raise InvalidArgument("nothing to partition", f"{' '.join(expressions)!r} does not separate any nodes", _HOW)
+        raise InvalidArgument("nothing to partition", f"{' '.join(expressions)!r} does not separate any nodes", _USAGE)
     return frozenset(cuts)
 
 
 def _group(layout: Layout, text: str, expression: str) -> list[str]:
     names = [name.strip() for name in text.split(",")]
     if "" in names:
-        raise InvalidArgument(f"invalid partition {expression!r}", "a node's name is missing", _HOW)
+        raise InvalidArgument(f"invalid partition {expression!r}", "a node's name is missing", _USAGE)
     return [layout.node(name).hostname for name in names]
 
 
 def _refuse_overlap(groups: Sequence[Sequence[str]], expression: str) -> None:
     names = [name for group in groups for name in group]
-    twice = sorted({name for name in names if names.count(name) > 1})
-    if twice:
-        raise InvalidArgument(f"invalid partition {expression!r}", f"{', '.join(twice)} appears twice", _HOW)
+    duplicates = sorted({name for name in names if names.count(name) > 1})
+    if duplicates:
+        raise InvalidArgument(f"invalid partition {expression!r}", f"{', '.join(duplicates)} appears twice", _USAGE)
 
 
 def apply(layout: Layout, cuts: Cuts) -> None:
@@ -98,7 +98,7 @@ def apply(layout: Layout, cuts: Cuts) -> None:
 def describe(cuts: Cuts, hostname: str) -> str:
     """Describes how a node is partitioned, or returns an empty string."""
     both = sorted(target for source, target in cuts if source == hostname and (target, hostname) in cuts)
-    deaf_to = sorted(source for source, target in cuts if target == hostname and (hostname, source) not in cuts)
-    unheard_by = sorted(target for source, target in cuts if source == hostname and (target, hostname) not in cuts)
-    parts = (("cut off from", both), ("cannot send to", unheard_by), ("cannot receive from", deaf_to))
+    inbound = sorted(source for source, target in cuts if target == hostname and (hostname, source) not in cuts)
+    outbound = sorted(target for source, target in cuts if source == hostname and (target, hostname) not in cuts)
+    parts = (("cut off from", both), ("cannot send to", outbound), ("cannot receive from", inbound))
     return "; ".join(f"{words} {', '.join(names)}" for words, names in parts if names)

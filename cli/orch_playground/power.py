@@ -8,14 +8,14 @@ from itertools import chain
 from pathlib import Path
 from typing import Final
 
-from orch_playground import daemon, delays, disk, faults, leftovers, network, record
-from orch_playground.layout import NodePlace
+from orch_playground import cleanup, daemon, delays, disk, faults, network, record
+from orch_playground.layout import NodeLayout
 from orch_playground.processes import (
     ProcessId,
     in_network_namespace,
     kill_until_gone,
     wait_until,
-    with_folder_option,
+    with_directory_option,
 )
 from orch_playground.record import PlaygroundRecord
 from orch_rpc.errors import FailedPrecondition, Internal, InvalidArgument
@@ -23,9 +23,9 @@ from orch_rpc.errors import FailedPrecondition, Internal, InvalidArgument
 #: Seconds from SIGTERM to SIGKILL, as when a host shuts down.
 SHUTDOWN_GRACE_S: Final = 10.0
 #: orchd limits its own shutdown. This is systemd's limit for a whole reboot.
-_SHUTDOWN_LIMIT_S: Final = 1800.0
-_KILL_LIMIT_S: Final = 20.0
-_SETTLE_LIMIT_S: Final = 5.0
+_SHUTDOWN_TIMEOUT_S: Final = 1800.0
+_KILL_TIMEOUT_S: Final = 20.0
+_SETTLE_TIMEOUT_S: Final = 5.0
 
 WHOLE_NODE: Final = "all"
 DAEMON: Final = "orchd"
@@ -57,25 +57,25 @@ def signal_number(name: str) -> signal.Signals:
         ) from error
 
 
-def processes_of(nodes: Iterable[NodePlace]) -> list[ProcessId]:
+def processes_of(nodes: Iterable[NodeLayout]) -> list[ProcessId]:
     """Returns all processes on ``nodes``: daemons, helpers, containers and `exec` commands."""
-    places = list(nodes)
-    parts = with_folder_option(*(node.run_dir for node in places))
-    inside = in_network_namespace(*(node.namespace_path for node in places))
-    contained = chain.from_iterable(leftovers.processes_in_cgroups(node.cgroup_parent) for node in places)
+    node_list = list(nodes)
+    parts = with_directory_option(*(node.run_dir for node in node_list))
+    inside = in_network_namespace(*(node.namespace_path for node in node_list))
+    contained = chain.from_iterable(cleanup.processes_in_cgroups(node.cgroup_parent) for node in node_list)
     # List the daemons first, so that they cannot restart processes that are being killed.
     return list(dict.fromkeys([*parts, *inside, *contained]))
 
 
-def processes_of_part(node: NodePlace, part: str) -> list[ProcessId]:
+def processes_of_part(node: NodeLayout, part: str) -> list[ProcessId]:
     """Returns the running processes of a component, which must be one of `PARTS`."""
     if part == WHOLE_NODE:
         return processes_of([node])
     if part == DAEMON:
         identity = record.daemon_of(node)
         return [identity] if identity is not None and identity.is_alive() else []
-    told = with_folder_option(node.run_dir)
-    return [identity for identity in told if _runs_module(identity.pid, MODULES[part])]
+    candidates = with_directory_option(node.run_dir)
+    return [identity for identity in candidates if _runs_module(identity.pid, MODULES[part])]
 
 
 def _runs_module(pid: int, module: str) -> bool:
@@ -89,7 +89,7 @@ def _runs_module(pid: int, module: str) -> bool:
     return module.encode() in words and not in_inner_namespace
 
 
-def send(found: PlaygroundRecord, node: NodePlace, part: str, number: signal.Signals) -> int:
+def send(playground: PlaygroundRecord, node: NodeLayout, part: str, number: signal.Signals) -> int:
     """Sends a signal to a component of a node, and returns the number of processes signalled.
 
     For the whole node, SIGKILL simulates a power failure and clears everything that a reboot would. SIGTERM shuts the
@@ -105,12 +105,12 @@ def send(found: PlaygroundRecord, node: NodePlace, part: str, number: signal.Sig
         raise FailedPrecondition(
             f"cannot send SIG{number.name.removeprefix('SIG')} to {what}",
             "it is not running",
-            f"start it with: orch playground start{record.name_option(found.layout.name)} {node.hostname}",
+            f"start it with: orch playground start{record.name_option(playground.layout.name)} {node.hostname}",
         )
     if number == signal.SIGSTOP:
-        return _repeat(node, part, number, lambda identity: not identity.is_stopped())
+        return _signal_repeatedly(node, part, number, lambda identity: not identity.is_stopped())
     if number == signal.SIGCONT:
-        return _repeat(node, part, number, ProcessId.is_stopped)
+        return _signal_repeatedly(node, part, number, ProcessId.is_stopped)
     if part == WHOLE_NODE and number in {signal.SIGKILL, signal.SIGTERM}:
         if number == signal.SIGTERM:
             _shut_down(node)
@@ -119,35 +119,37 @@ def send(found: PlaygroundRecord, node: NodePlace, part: str, number: signal.Sig
         return len(victims)
     sent = sum(identity.send(number) for identity in victims)
     if number == signal.SIGKILL:
-        wait_until(lambda: not any(identity.is_alive() for identity in victims), _SETTLE_LIMIT_S)
+        wait_until(lambda: not any(identity.is_alive() for identity in victims), _SETTLE_TIMEOUT_S)
     return sent
 
 
-def _shut_down(node: NodePlace) -> None:
+def _shut_down(node: NodeLayout) -> None:
     """Does what systemd does: lets orchd stop the tasks, then sends SIGTERM to the remaining processes."""
-    _repeat(node, WHOLE_NODE, signal.SIGCONT, ProcessId.is_stopped)
+    _signal_repeatedly(node, WHOLE_NODE, signal.SIGCONT, ProcessId.is_stopped)
     for identity in processes_of_part(node, DAEMON):
         identity.send(signal.SIGPWR)
-    wait_until(lambda: not processes_of_part(node, DAEMON), _SHUTDOWN_LIMIT_S)
+    wait_until(lambda: not processes_of_part(node, DAEMON), _SHUTDOWN_TIMEOUT_S)
     for identity in processes_of([node]):
         identity.send(signal.SIGTERM)
     wait_until(lambda: not processes_of([node]), SHUTDOWN_GRACE_S)
 
 
-def _repeat(node: NodePlace, part: str, number: signal.Signals, wants: Callable[[ProcessId], bool]) -> int:
+def _signal_repeatedly(
+    node: NodeLayout, part: str, number: signal.Signals, needs_signal: Callable[[ProcessId], bool]
+) -> int:
     """Signals matching processes until none remain, since they may fork in the meantime."""
     reached: set[ProcessId] = set()
 
-    def nobody_left() -> bool:
-        left = [identity for identity in processes_of_part(node, part) if wants(identity)]
-        reached.update(identity for identity in left if identity.send(number))
-        return not left
+    def signal_remaining() -> bool:
+        remaining = [identity for identity in processes_of_part(node, part) if needs_signal(identity)]
+        reached.update(identity for identity in remaining if identity.send(number))
+        return not remaining
 
-    wait_until(nobody_left, _SETTLE_LIMIT_S)
+    wait_until(signal_remaining, _SETTLE_TIMEOUT_S)
     return len(reached)
 
 
-def power_off(node: NodePlace) -> None:
+def power_off(node: NodeLayout) -> None:
     """Simulates a power failure: the node loses its processes, kernel state and unsynced data.
 
     Raises:
@@ -158,11 +160,11 @@ def power_off(node: NodePlace) -> None:
     for identity in processes_of([node]):
         identity.send(signal.SIGSTOP)
     disk.drop_unsynced_data(node)
-    end_processes([node])
-    stuck = [str(path) for path in leftovers.remove_cgroups(node.cgroup_parent)]
+    kill_processes([node])
+    stuck = [str(path) for path in cleanup.remove_cgroups(node.cgroup_parent)]
     network.remove_node(node)
-    stuck += leftovers.unmount_beneath(node.state_dir)
-    stuck += leftovers.remove_folders(node.run_dir)
+    stuck += cleanup.unmount_under(node.state_dir)
+    stuck += cleanup.remove_directories(node.run_dir)
     if stuck:
         raise Internal(
             f"cannot clean up the kernel state of {node.hostname}",
@@ -173,38 +175,38 @@ def power_off(node: NodePlace) -> None:
     disk.remount(node)
 
 
-def end_processes(nodes: Iterable[NodePlace]) -> None:
+def kill_processes(nodes: Iterable[NodeLayout]) -> None:
     """Kills every process on ``nodes``.
 
     Raises:
         FailedPrecondition: A process cannot be killed.
     """
-    places = list(nodes)
-    left = kill_until_gone(lambda: processes_of(places), _KILL_LIMIT_S)
-    if left:
+    node_list = list(nodes)
+    remaining = kill_until_gone(lambda: processes_of(node_list), _KILL_TIMEOUT_S)
+    if remaining:
         raise FailedPrecondition(
-            f"cannot kill all processes on {', '.join(node.hostname for node in places)}",
-            f"still running: {', '.join(str(identity.pid) for identity in left[:10])}",
+            f"cannot kill all processes on {', '.join(node.hostname for node in node_list)}",
+            f"still running: {', '.join(str(identity.pid) for identity in remaining[:10])}",
             "check /proc/PID/stack, then retry",
         )
 
 
-def start(found: PlaygroundRecord, node: NodePlace) -> ProcessId | None:
+def start(playground: PlaygroundRecord, node: NodeLayout) -> ProcessId | None:
     """Restarts a node's daemon, recreating its network if necessary. Returns None if it is already running.
 
     Raises:
         OrchError: The daemon failed to start.
     """
-    with record.exclusively(found.layout):
+    with record.lock(playground.layout):
         last = record.daemon_of(node)
         if last is not None and last.is_alive():
             return None
-        if not found.layout.switch_path.exists():  # the host has rebooted
-            network.make_switch(found.layout)
+        if not playground.layout.switch_path.exists():  # the host has rebooted
+            network.create_switch(playground.layout)
         if not node.namespace_path.exists():
-            network.make_node(found.layout, node)
-            slow = faults.load(found.layout).delays
+            network.create_node(playground.layout, node)
+            slow = faults.load(playground.layout).delays
             if slow:
-                delays.apply(found.layout, slow)
+                delays.apply(playground.layout, slow)
         disk.mount(node)
-        return daemon.start(found, node)
+        return daemon.start(playground, node)

@@ -53,9 +53,9 @@ class ProcessId:
         return _state(self.pid) == b"T"
 
 
-def _send_signal(proc_folder: int, number: int) -> None:
+def _send_signal(proc_directory: int, number: int) -> None:
     """Calls pidfd_send_signal(2) on an open /proc/PID. Some builds of Python lack `signal.pidfd_send_signal`."""
-    if ctypes.CDLL(None, use_errno=True).syscall(_SYS_PIDFD_SEND_SIGNAL, proc_folder, number, None, 0) < 0:
+    if ctypes.CDLL(None, use_errno=True).syscall(_SYS_PIDFD_SEND_SIGNAL, proc_directory, number, None, 0) < 0:
         error = ctypes.get_errno()
         raise OSError(error, os.strerror(error))
 
@@ -88,60 +88,60 @@ def all_pids() -> Iterator[int]:
 
 def in_network_namespace(*namespaces: Path) -> list[ProcessId]:
     """Returns the processes in the given network namespaces, skipping paths that do not exist."""
-    wanted = {identity for path in namespaces if (identity := _inode(path)) is not None}
-    if not wanted:
+    inodes = {identity for path in namespaces if (identity := _inode(path)) is not None}
+    if not inodes:
         return []
-    return _identities(pid for pid in all_pids() if _inode(Path(f"/proc/{pid}/ns/net")) in wanted)
+    return _identities(pid for pid in all_pids() if _inode(Path(f"/proc/{pid}/ns/net")) in inodes)
 
 
 def _inode(path: Path) -> tuple[int, int] | None:
     try:
-        found = path.stat()
+        stat = path.stat()
     except (FileNotFoundError, ProcessLookupError, PermissionError):
         return None
-    return found.st_dev, found.st_ino
+    return stat.st_dev, stat.st_ino
 
 
-def with_folder_option(*folders: Path) -> list[ProcessId]:
+def with_directory_option(*directories: Path) -> list[ProcessId]:
     """Returns the processes whose ``--run-dir`` or ``--root`` is within one of the directories.
 
     This also finds a process that has not yet entered its namespace, or has left it temporarily.
     """
-    exactly = {str(folder).encode() for folder in folders}
-    beneath = tuple(f"{folder}/".encode() for folder in folders)
+    paths = {str(directory).encode() for directory in directories}
+    prefixes = tuple(f"{directory}/".encode() for directory in directories)
 
-    def is_told(pid: int) -> bool:
+    def matches(pid: int) -> bool:
         try:
             words = Path(f"/proc/{pid}/cmdline").read_bytes().split(b"\0")
         except (FileNotFoundError, ProcessLookupError):
             return False
         return any(
-            option in {b"--run-dir", b"--root"} and (value in exactly or value.startswith(beneath))
+            option in {b"--run-dir", b"--root"} and (value in paths or value.startswith(prefixes))
             for option, value in pairwise(words)
         )
 
-    return _identities(pid for pid in all_pids() if is_told(pid))
+    return _identities(pid for pid in all_pids() if matches(pid))
 
 
 def _identities(pids: Iterable[int]) -> list[ProcessId]:
     return [identity for pid in pids if (identity := identify(pid)) is not None]
 
 
-def kill_until_gone(find: Callable[[], Iterable[ProcessId]], limit_s: float) -> list[ProcessId]:
-    """Kills the processes from ``find`` repeatedly, since they may fork. Returns any that survive ``limit_s``."""
-    deadline = time.monotonic() + limit_s
+def kill_until_gone(find: Callable[[], Iterable[ProcessId]], timeout_s: float) -> list[ProcessId]:
+    """Kills the processes from ``find`` repeatedly, since they may fork. Returns any that survive ``timeout_s``."""
+    deadline = time.monotonic() + timeout_s
     while True:
-        left = list(find())
-        if not left or time.monotonic() > deadline:
-            return left
-        for identity in left:
+        remaining = list(find())
+        if not remaining or time.monotonic() > deadline:
+            return remaining
+        for identity in remaining:
             identity.kill()
         time.sleep(_POLL_S)
 
 
-def wait_until(condition: Callable[[], bool], limit_s: float) -> bool:
+def wait_until(condition: Callable[[], bool], timeout_s: float) -> bool:
     """Polls until the condition holds. Returns False on timeout."""
-    deadline = time.monotonic() + limit_s
+    deadline = time.monotonic() + timeout_s
     while not condition():
         if time.monotonic() > deadline:
             return False

@@ -12,12 +12,12 @@ from ipaddress import IPv4Network
 from pathlib import Path
 from typing import Final
 
-from orch_playground.layout import DEFAULT_SUBNET, NAMESPACES, Layout, NodePlace
+from orch_playground.layout import DEFAULT_SUBNET, NAMESPACES, Layout, NodeLayout
 from orch_playground.processes import ProcessId
 from orch_rpc.errors import FailedPrecondition, NotFound
 
 #: A valid record is only a few hundred bytes long.
-_LARGEST_BYTES: Final = 64 * 1024
+_MAX_BYTES: Final = 64 * 1024
 
 
 @dataclass(frozen=True)
@@ -36,15 +36,15 @@ class PlaygroundRecord:
     show_metrics: bool
     share_images: bool
 
-    def is_manager(self, node: NodePlace) -> bool:
+    def is_manager(self, node: NodeLayout) -> bool:
         """Returns whether the node started as a manager. Its role may have changed since."""
         return node.number <= self.managers
 
     @property
     def daemons(self) -> dict[str, ProcessId]:
         """The nodes' daemons by hostname, including those that have exited."""
-        found = ((node.hostname, daemon_of(node)) for node in self.layout.nodes)
-        return {hostname: identity for hostname, identity in found if identity is not None}
+        identities = ((node.hostname, daemon_of(node)) for node in self.layout.nodes)
+        return {hostname: identity for hostname, identity in identities if identity is not None}
 
     def create(self) -> None:
         """Writes the record, which reserves the name before anything else is created.
@@ -61,7 +61,7 @@ class PlaygroundRecord:
             raise FailedPrecondition(
                 f"cannot start playground {self.layout.name}",
                 "it already exists",
-                f"look at it with: orch playground status{name_option(self.layout.name)}, "
+                f"check it with: orch playground status{name_option(self.layout.name)}, "
                 f"or remove it with: orch playground down{name_option(self.layout.name)}",
             ) from error
 
@@ -78,14 +78,14 @@ class PlaygroundRecord:
         )
 
 
-def note_daemon(node: NodePlace, identity: ProcessId) -> None:
+def save_daemon(node: NodeLayout, identity: ProcessId) -> None:
     """Saves the identity of the node's daemon atomically."""
-    aside = node.daemon_file.with_suffix(".new")
-    aside.write_text(f"{identity.pid} {identity.start_time}", encoding="ascii")
-    aside.rename(node.daemon_file)
+    temporary = node.daemon_file.with_suffix(".new")
+    temporary.write_text(f"{identity.pid} {identity.start_time}", encoding="ascii")
+    temporary.rename(node.daemon_file)
 
 
-def daemon_of(node: NodePlace) -> ProcessId | None:
+def daemon_of(node: NodeLayout) -> ProcessId | None:
     """Returns the node's most recent daemon, which may have exited, or None if none is recorded."""
     try:
         pid, start_time = node.daemon_file.read_text(encoding="ascii").split()
@@ -95,7 +95,7 @@ def daemon_of(node: NodePlace) -> ProcessId | None:
 
 
 @contextmanager
-def exclusively(layout: Layout) -> Iterator[None]:
+def lock(layout: Layout) -> Iterator[None]:
     """Holds the lock that serialises commands which start, kill or partition nodes.
 
     Raises:
@@ -142,15 +142,15 @@ def load_or_guess(name: str) -> PlaygroundRecord:
         return _parse(name, path)
     except (OSError, FailedPrecondition):
         return PlaygroundRecord(
-            Layout(name, DEFAULT_SUBNET, _left_nodes(name)), managers=1, show_metrics=False, share_images=False
+            Layout(name, DEFAULT_SUBNET, _guess_node_count(name)), managers=1, show_metrics=False, share_images=False
         )
 
 
-def _left_nodes(name: str) -> int:
+def _guess_node_count(name: str) -> int:
     layout = Layout(name, DEFAULT_SUBNET, 1)
     numbers = [1]
-    beginning = layout.nodes[0].namespace.removesuffix("1")
-    for root, prefix in ((layout.run_root, "node-"), (layout.state_root, "node-"), (NAMESPACES, beginning)):
+    namespace_prefix = layout.nodes[0].namespace.removesuffix("1")
+    for root, prefix in ((layout.run_root, "node-"), (layout.state_root, "node-"), (NAMESPACES, namespace_prefix)):
         if root.is_dir():
             names = [entry.removeprefix(prefix) for entry in os.listdir(root) if entry.startswith(prefix)]
             numbers += [int(text) for text in names if text.isdecimal()]
@@ -159,7 +159,7 @@ def _left_nodes(name: str) -> int:
 
 def _parse(name: str, path: Path) -> PlaygroundRecord:
     with path.open(encoding="utf-8") as file:
-        text = file.read(_LARGEST_BYTES)
+        text = file.read(_MAX_BYTES)
     try:
         content = json.loads(text)
         return PlaygroundRecord(

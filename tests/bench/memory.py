@@ -17,7 +17,7 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
 from bench.playground_setup import SLEEPER, bench_playground
 from cluster.playground_driver import MODULES, Playground, command_line
-from orch_playground.leftovers import processes_in_cgroups
+from orch_playground.cleanup import processes_in_cgroups
 from orch_playground.processes import in_network_namespace
 
 SETTLE_S = 10.0

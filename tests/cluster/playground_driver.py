@@ -19,8 +19,8 @@ from typing import TypeVar
 
 import grpc
 
-from orch_playground.layout import Layout, NodePlace
-from orch_playground.leftovers import cgroup_folders
+from orch_playground.cleanup import cgroup_directories
+from orch_playground.layout import Layout, NodeLayout
 from orch_playground.power import MODULES, processes_of, processes_of_part
 from orch_playground.processes import ProcessId, identify
 from orch_proto import control_pb2, control_pb2_grpc, objects_pb2, types_pb2
@@ -94,15 +94,15 @@ class Playground:
         return Layout(self.name, IPv4Network(self.subnet), self.managers + self.workers)
 
     @property
-    def nodes(self) -> tuple[NodePlace, ...]:
+    def nodes(self) -> tuple[NodeLayout, ...]:
         return self.layout.nodes
 
     @property
-    def node(self) -> NodePlace:
+    def node(self) -> NodeLayout:
         """The first node, which many tests have no other beside."""
         return self.layout.nodes[0]
 
-    def place(self, node: int) -> NodePlace:
+    def place(self, node: int) -> NodeLayout:
         return self.layout.nodes[node - 1]
 
     # ---- the command line ------------------------------------------------------------------------
@@ -145,7 +145,7 @@ class Playground:
 
         By default, all containers of a playground together get the CPU share of a single process.
         """
-        for folder in cgroup_folders(self.layout.cgroup_root):
+        for folder in cgroup_directories(self.layout.cgroup_root):
             for name, highest in (("cpu.shares", "262144"), ("cpu.weight", "10000")):
                 if (folder / name).exists():
                     (folder / name).write_text(highest)
@@ -191,7 +191,7 @@ class Playground:
         return wait_for(ask, "an answer of a manager")
 
     @staticmethod
-    def _ask(node: NodePlace, question: Callable[[control_pb2_grpc.ControlStub], T]) -> T | None:
+    def _ask(node: NodeLayout, question: Callable[[control_pb2_grpc.ControlStub], T]) -> T | None:
         if not node.manager_socket.exists():
             return None
         with grpc.insecure_channel(f"unix:{node.manager_socket}") as channel:
@@ -337,7 +337,7 @@ class Playground:
         return wait_for(ask, f"an answer at port {port}", limit_s)
 
 
-def on_node(place: NodePlace, make: Callable[[], T]) -> T:
+def on_node(place: NodeLayout, make: Callable[[], T]) -> T:
     """Calls a function in a node's network: sockets that it makes belong to the node for ever."""
     return in_network_namespace(place.namespace_path, make)
 

@@ -121,8 +121,8 @@ def test_a_one_way_partition_lets_the_other_way_through(whole: Playground) -> No
         assert not arrives(two, one)
         assert arrives(one, two)
         status = whole.playground("status").stdout.splitlines()
-        assert status[1].endswith("does not hear node-2")
-        assert status[2].endswith("not heard by node-1")
+        assert status[1].endswith("cannot receive from node-2")
+        assert status[2].endswith("cannot send to node-1")
         assert status[3].endswith("ok")
 
 
@@ -233,7 +233,7 @@ def test_power_loss_takes_all_but_the_disk(whole: Playground) -> None:
     assert not place.run_dir.exists()
     assert whole.playground("status").stdout.splitlines()[2].split()[2] == "off"
     assert "it is off" in whole.run_on(2, "true", ok=False).stderr
-    assert "nothing of it runs" in whole.playground("kill", "2", ok=False).stderr
+    assert "it is not running" in whole.playground("kill", "2", ok=False).stderr
     whole.start(2)
     assert (place.state_dir / "on-disk").read_text() == "kept"
     with datagrams(whole, 1) as one, datagrams(whole, 2) as two:
@@ -283,8 +283,8 @@ def test_a_killed_daemon_is_started_again_alone(whole: Playground) -> None:
     assert "not running" in whole.playground("status").stdout.splitlines()[1]
     assert "node-1 is started" in whole.playground("start", "1").stdout
     after = whole.process("orchd", 1)
-    assert "runs already" in whole.playground("start", "1").stdout
-    assert "All nodes run already" in whole.playground("start").stdout
+    assert "is already running" in whole.playground("start", "1").stdout
+    assert "All nodes are already running" in whole.playground("start").stdout
     assert whole.process("orchd", 1) == after
 
 
@@ -294,13 +294,13 @@ def test_a_killed_daemon_is_started_again_alone(whole: Playground) -> None:
         (("partition", "1|1"), "twice"),
         (("partition", "1>2>3"), "more than one arrow"),
         (("partition", "1,,2|3"), "name is missing"),
-        (("partition", "1,2,3"), "no two nodes"),
+        (("partition", "1,2,3"), "does not separate any nodes"),
         (("partition", "1|7"), "cannot find node 7"),
         (("kill", "1", "--signal", "LOUD"), "no such signal"),
-        (("kill", "1", "--part", "manager"), "nothing of it runs"),
-        (("delay", "2", "soon"), "no time"),
+        (("kill", "1", "--part", "manager"), "it is not running"),
+        (("delay", "2", "soon"), "expected a duration"),
         (("exec", "1"), "no command"),
-        (("env",), "none answers"),
+        (("env",), "no manager responds"),
     ],
 )
 def test_words_that_mean_nothing_change_nothing(whole: Playground, words: tuple[str, ...], part: str) -> None:

@@ -1,6 +1,6 @@
-"""Compares orch's verdict on a folder of Compose files with those of `docker stack config` and `docker compose config`.
+"""Compares orch's verdict on a directory of Compose files with those of `docker stack config` and `docker compose config`.
 
-Usage: python tests/conformance/compose_files.py FOLDER [--compose PROGRAM] [--cache FILE]
+Usage: python tests/conformance/compose_files.py DIRECTORY [--compose PROGRAM] [--cache FILE]
 
 orch accepts a file if both the loader and the manager's validation do. No daemon is needed. The oracles only parse, so
 they accept some files that they could not deploy: read each disagreement. The exit status is 1 if there is any.
@@ -55,7 +55,7 @@ def orch_problems(path: Path) -> list[str]:
 def main() -> int:
     """Prints the files that only orch refuses, then the totals."""
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("folder", type=Path)
+    parser.add_argument("directory", type=Path)
     parser.add_argument("--compose", default="docker compose", help="the Compose command")
     parser.add_argument("--cache", type=Path, help="a JSON file that keeps the oracles' verdicts between runs")
     arguments = parser.parse_args()
@@ -63,10 +63,10 @@ def main() -> int:
         del os.environ[name]  # The verdicts must not depend on the caller's variables.
     verdicts = json.loads(arguments.cache.read_text()) if arguments.cache and arguments.cache.exists() else {}
     totals: Counter[str] = Counter()
-    for path in sorted(arguments.folder.resolve().rglob("*.y*ml")):
+    for path in sorted(arguments.directory.resolve().rglob("*.y*ml")):
         if not path.is_file() or not _COMPOSE_FILE.search(path.read_bytes()):
             continue
-        name = str(path.relative_to(arguments.folder.resolve()))
+        name = str(path.relative_to(arguments.directory.resolve()))
         if name not in verdicts:
             verdicts[name] = accepting_oracles(path, arguments.compose)
             if arguments.cache:

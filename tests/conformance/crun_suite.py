@@ -20,8 +20,8 @@ import tempfile
 from collections import Counter
 from pathlib import Path
 
-import own_mounts
-from crun_expectations import EXPECTED_FAILURES, LEFT_OUT, PRIVATE
+import mount_namespace
+from crun_expectations import CRUN_SPECIFIC, EXPECTED_FAILURES, SKIPPED_FILES
 
 TIMEOUT_S = 240
 _RESULT = re.compile(r"^(ok|not ok) \d+ - (.*?)( *#SKIP.*?)?( # [\d.]+s)?$")
@@ -42,12 +42,12 @@ def run_file(checkout: Path, name: str, runtime: str, init: Path) -> dict[str, s
         done = subprocess.run(
             [sys.executable, f"tests/{name}"], cwd=checkout, env=environment, stdin=subprocess.DEVNULL,
             capture_output=True, text=True, errors="replace", timeout=TIMEOUT_S, check=False,
-            preexec_fn=own_mounts.enter,
+            preexec_fn=mount_namespace.enter,
         )  # fmt: skip
         output = done.stdout
     except subprocess.TimeoutExpired as expired:
         output = expired.stdout.decode(errors="replace") if isinstance(expired.stdout, bytes) else ""
-        print(f"{name}: {runtime} did not end within {TIMEOUT_S} s")
+        print(f"{name}: {runtime} did not finish within {TIMEOUT_S} s")
     results = {}
     for line in output.splitlines():
         match = _RESULT.match(line)
@@ -56,19 +56,19 @@ def run_file(checkout: Path, name: str, runtime: str, init: Path) -> dict[str, s
     return results
 
 
-def answering(runtime: Path, folder: Path) -> str:
+def feature_wrapper(runtime: Path, directory: Path) -> str:
     """Returns the path of a wrapper that reports the runtime's features in crun's format."""
-    script = folder / "runtime"
+    script = directory / "runtime"
     script.write_text(_ANSWERING.format(runtime=runtime.resolve()))
     script.chmod(0o755)
     return str(script)
 
 
-def tell(name: str, results: dict[str, str]) -> int:
+def report_failures(name: str, results: dict[str, str]) -> int:
     """Prints the failures, and returns the number of unexpected ones."""
     unexpected = 0
     for test, result in results.items():
-        reason = PRIVATE.get((name, test)) or EXPECTED_FAILURES.get((name, test))
+        reason = CRUN_SPECIFIC.get((name, test)) or EXPECTED_FAILURES.get((name, test))
         if result == "not ok" and reason is None:
             unexpected += 1
             print(f"{name}: {test}: FAILED", flush=True)
@@ -85,7 +85,7 @@ def compare(name: str, ours: dict[str, str], theirs: dict[str, str]) -> int:
         pair = ours.get(test, "no result"), theirs.get(test, "no result")
         if "ok" in pair and pair[0] != pair[1]:
             print(f"    {name}: {test}: orch-runtime {pair[0]}, peer {pair[1]}")
-    return sum(result == "ok" and (name, test) in PRIVATE for test, result in theirs.items())
+    return sum(result == "ok" and (name, test) in CRUN_SPECIFIC for test, result in theirs.items())
 
 
 def _arguments() -> argparse.Namespace:
@@ -93,7 +93,7 @@ def _arguments() -> argparse.Namespace:
     parser.add_argument("checkout", type=Path)
     parser.add_argument("init", type=Path)
     parser.add_argument("--runtime", type=Path, default=shutil.which("orch-runtime") or "orch-runtime")
-    parser.add_argument("--peer", default="", help="crun itself, to be compared with")
+    parser.add_argument("--peer", default="", help="crun itself, for comparison")
     parser.add_argument("--only", default="", help="one file, such as test_exec.py")
     arguments = parser.parse_args()
     if os.geteuid() != 0:
@@ -107,20 +107,20 @@ def main() -> int:
     """Runs the suite."""
     arguments = _arguments()
     init = arguments.init.resolve()
-    folder = tempfile.TemporaryDirectory(prefix="orch-conformance-")
-    runtime = answering(arguments.runtime, Path(folder.name))
+    directory = tempfile.TemporaryDirectory(prefix="orch-conformance-")
+    runtime = feature_wrapper(arguments.runtime, Path(directory.name))
     ours: Counter[str] = Counter()
     theirs: Counter[str] = Counter()
     unexpected = private = 0
     for path in sorted((arguments.checkout / "tests").glob("test_*.py")):
         name = path.name
-        if name in LEFT_OUT or (arguments.only and name != arguments.only):
+        if name in SKIPPED_FILES or (arguments.only and name != arguments.only):
             continue
         results = run_file(arguments.checkout, name, runtime, init)
         if not results:
-            print(f"{name}: no result: does it need Python modules that are not there?")
+            print(f"{name}: no result: a required Python module may be missing")
         ours.update(results.values())
-        unexpected += tell(name, results)
+        unexpected += report_failures(name, results)
         if arguments.peer:
             peers = run_file(arguments.checkout, name, str(Path(arguments.peer).resolve()), init)
             theirs.update(peers.values())

@@ -35,13 +35,13 @@ CHANGES = ("ENV PATH=/bin", 'CMD ["of the base"]', "LABEL base=yes")
 TIME_LIMIT_S = 60
 
 #: The reasons for intended differences, keyed by case and by setting or file name (`*` for all).
-_OLD_IGNORE = "docker 20.10 looks into no folder that was left out, though a ! behind it with ** brings files back"
-MEANT: dict[tuple[str, str], str] = {
+_OLD_IGNORE = "docker 20.10 skips excluded directories even if a later ! pattern with ** matches files in them"
+EXPECTED_DIFFERENCES: dict[tuple[str, str], str] = {
     ("env-expansion", "WorkingDir"): "docker 20.10 keeps two slashes in a row, newer ones do not",
-    ("refused-user", "*"): "BuildKit takes root for a user that is not there, in silence",
-    ("refused-many-to-file", "*"): "BuildKit lets the last file win in silence; docker's reference wants a folder",
+    ("refused-user", "*"): "BuildKit silently uses root for an unknown user",
+    ("refused-many-to-file", "*"): "BuildKit silently keeps the last file; Docker's reference requires a directory",
     **{
-        ("run-mounts", name): "docker 20.10 leaves the places of mounts in the layer, newer ones do not"
+        ("run-mounts", name): "docker 20.10 leaves mount points in the layer, newer ones do not"
         for name in ("c", "ctx", "in", "in/stage", "mnt", "mnt/ctx", "run", "run/secrets", "var/cache", "var/cache/x")
     },
     **{
@@ -56,15 +56,15 @@ class Outcome:
     """A built image, or the reason that the build failed."""
 
     contents: Contents | None
-    said: str
+    output: str
 
 
 class Docker:
     """The reference builder."""
 
-    def __init__(self, peer: dockerd.Docker, folder: Path) -> None:
+    def __init__(self, peer: dockerd.Docker, directory: Path) -> None:
         self._peer = peer
-        self._archive = folder / "docker.tar"
+        self._archive = directory / "docker.tar"
 
     def run(self, *words: str) -> subprocess.CompletedProcess[str]:
         """Runs a Docker command."""
@@ -89,9 +89,9 @@ class Docker:
 class Orch:
     """The builder under test."""
 
-    def __init__(self, playground: Playground, folder: Path) -> None:
+    def __init__(self, playground: Playground, directory: Path) -> None:
         self._playground = playground
-        self._archive = folder / "orch.tar"
+        self._archive = directory / "orch.tar"
 
     def build(self, *words: str) -> Outcome:
         """Builds an image and reads it."""
@@ -106,11 +106,11 @@ def compare(name: str, theirs: Outcome, ours: Outcome) -> list[str]:
     """Returns one line per unexpected difference."""
     if name.startswith("refused-"):
         who = [who for who, outcome in (("docker", theirs), ("orch", ours)) if outcome.contents]
-        is_meant = who == ["docker"] and (name, "*") in MEANT
+        is_meant = who == ["docker"] and (name, "*") in EXPECTED_DIFFERENCES
         return [f"built by {' and '.join(who)}, and was to be refused"] if who and not is_meant else []
     if theirs.contents is None or ours.contents is None:
-        who, said = ("docker", theirs.said) if theirs.contents is None else ("orch", ours.said)
-        return [] if (name, "*") in MEANT else [f"{who} refuses it: {said[-1500:]}"]
+        who, output = ("docker", theirs.output) if theirs.contents is None else ("orch", ours.output)
+        return [] if (name, "*") in EXPECTED_DIFFERENCES else [f"{who} refuses it: {output[-1500:]}"]
     found = []
     for one, other in (
         (theirs.contents.settings, ours.contents.settings),
@@ -119,7 +119,7 @@ def compare(name: str, theirs: Outcome, ours: Outcome) -> list[str]:
         found += [
             f"{key}\n      docker: {one.get(key, '-')}\n      orch:   {other.get(key, '-')}"
             for key in sorted(one.keys() | other.keys())
-            if one.get(key) != other.get(key) and (name, key) not in MEANT
+            if one.get(key) != other.get(key) and (name, key) not in EXPECTED_DIFFERENCES
         ]
     return found
 
@@ -132,33 +132,33 @@ def main() -> int:
         return 0
     assert busybox is not None
     names = sys.argv[1:] or sorted(path.stem for path in DOCKERFILES.glob("*.Dockerfile"))
-    folder = Path(tempfile.mkdtemp(prefix="orch-conformance-", dir="/var/tmp"))
+    directory = Path(tempfile.mkdtemp(prefix="orch-conformance-", dir="/var/tmp"))
     try:
-        context = folder / "context"
+        context = directory / "context"
         context.mkdir()
         build_context.make_context(context)
-        root = build_context.make_root(folder, Path(busybox))
-        (folder / "token").write_text("a secret")
+        root = build_context.make_root(directory, Path(busybox))
+        (directory / "token").write_text("a secret")
         with bench_playground() as playground, dockerd.swarm() as peer:
-            docker, orch = Docker(peer, folder), Orch(playground, folder)
+            docker, orch = Docker(peer, directory), Orch(playground, directory)
             changes = [word for change in CHANGES for word in ("--change", change)]
             docker.run("import", *changes, str(root), BASE).check_returncode()
             playground.orch("image", "import", *changes, str(root), BASE)
-            return run(names, folder, docker, orch)
+            return run(names, directory, docker, orch)
     finally:
-        shutil.rmtree(folder)
+        shutil.rmtree(directory)
 
 
-def run(names: list[str], folder: Path, docker: Docker, orch: Orch) -> int:
+def run(names: list[str], directory: Path, docker: Docker, orch: Orch) -> int:
     """Builds and compares; returns the exit status."""
     differing = 0
     for name in names:
         file = DOCKERFILES / f"{name}.Dockerfile"
-        words = ("-f", str(file), "--secret", f"id=token,src={folder / 'token'}", str(folder / "context"))
+        words = ("-f", str(file), "--secret", f"id=token,src={directory / 'token'}", str(directory / "context"))
         theirs, ours = docker.build(*words), orch.build(*words)
         first = file.read_text().partition("\n")[0]
         if first.startswith("# needs ") and theirs.contents is None:
-            print(f"{name}: {'built' if ours.contents else ours.said}; this docker is older than {first[8:]}")
+            print(f"{name}: {'built' if ours.contents else ours.output}; this docker is older than {first[8:]}")
             differing += ours.contents is None
             continue
         found = compare(name, theirs, ours)

@@ -62,11 +62,11 @@ def _apply(layer: tarfile.TarFile, files: dict[str, str]) -> None:
     """Applies a layer: first its whiteouts, then its files."""
     members = [(member.name.removeprefix("./").strip("/"), member) for member in layer]
     for path, _ in members:
-        folder, _, name = path.rpartition("/")
+        directory, _, name = path.rpartition("/")
         if name == _OPAQUE:
-            _remove(files, folder, with_itself=False)
+            _remove(files, directory, with_itself=False)
         elif name.startswith(_WHITEOUT):
-            _remove(files, f"{folder}/{name[len(_WHITEOUT) :]}".lstrip("/"), with_itself=True)
+            _remove(files, f"{directory}/{name[len(_WHITEOUT) :]}".lstrip("/"), with_itself=True)
     brought: dict[str, str] = {}
     for path, member in members:
         if path in ("", ".") or path.rpartition("/")[2].startswith(_WHITEOUT):
@@ -94,7 +94,7 @@ def _text(layer: tarfile.TarFile, member: tarfile.TarInfo) -> str:
     owner = f"{member.uid}:{member.gid}"
     if member.issym():
         return f"link to {member.linkname} of {owner}"
-    kind, content = "folder", ""
+    kind, content = "directory", ""
     if member.isfile():
         stream = layer.extractfile(member)
         assert stream is not None

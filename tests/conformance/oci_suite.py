@@ -16,7 +16,7 @@ import subprocess
 from dataclasses import dataclass
 from pathlib import Path
 
-import own_mounts
+import mount_namespace
 
 TIMEOUT_S = 60
 _RESULT = re.compile(r"^\s*(ok|not ok) \d+( - )?(.*?)( *# ?SKIP.*)?$", re.IGNORECASE)
@@ -25,7 +25,7 @@ _RESULT = re.compile(r"^\s*(ok|not ok) \d+( - )?(.*?)( *# ?SKIP.*)?$", re.IGNORE
 _NO_CONTROLLER = "the test machine has no such controller, or its files are gone from the kernel"
 _CAPABILITY = "the test machine's root lacks CAP_SYS_RESOURCE"
 EXPECTED_FAILURES: dict[str, str] = {
-    "delete": "wants delete of a created container refused; engines rely on its being done, as runc and crun do",
+    "delete": "expects deleting a created container to fail; runc and crun allow it, and engines rely on that",
     "linux_cgroups_blkio": _NO_CONTROLLER,
     "linux_cgroups_hugetlb": _NO_CONTROLLER,
     "linux_cgroups_memory": "kernel memory limits are gone from the kernel",
@@ -36,11 +36,11 @@ EXPECTED_FAILURES: dict[str, str] = {
     "linux_cgroups_relative_network": _NO_CONTROLLER,
     "linux_process_apparmor_profile": "the test machine's kernel has no AppArmor",
     "misc_props": "runs its program in a bundle that does not hold it; fails for runc and crun too",
-    "pidfile": "kills a program that has ended, which the specification makes an error",
+    "pidfile": "kills a program that has exited, which the specification makes an error",
     "process_capabilities": _CAPABILITY,
     "process_capabilities_fail": _CAPABILITY,
     "process_rlimits": _CAPABILITY,
-    "start": "wants a container made whose config has no process; fails for runc and crun too",
+    "start": "creates a container without a process; fails for runc and crun too",
 }
 
 
@@ -64,10 +64,10 @@ def run_program(checkout: Path, program: Path, runtime: str) -> Outcome:
     try:
         done = subprocess.run(
             [str(program)], cwd=checkout, env=environment, stdin=subprocess.DEVNULL, capture_output=True, text=True,
-            errors="replace", timeout=TIMEOUT_S, check=False, preexec_fn=own_mounts.enter,
+            errors="replace", timeout=TIMEOUT_S, check=False, preexec_fn=mount_namespace.enter,
         )  # fmt: skip
     except subprocess.TimeoutExpired:
-        return Outcome(0, 0, [f"did not end within {TIMEOUT_S} s"])
+        return Outcome(0, 0, [f"did not finish within {TIMEOUT_S} s"])
     outcome = Outcome(0, 0, [])
     for line in done.stdout.splitlines():
         match = _RESULT.match(line)
@@ -80,8 +80,8 @@ def run_program(checkout: Path, program: Path, runtime: str) -> Outcome:
         else:
             outcome.failed.append(match[3])
     if done.returncode and outcome.is_clean:
-        said = (done.stderr or done.stdout).strip().splitlines()
-        outcome.failed.append(f"ended with {done.returncode}: {said[-1] if said else ''}")
+        output = (done.stderr or done.stdout).strip().splitlines()
+        outcome.failed.append(f"ended with {done.returncode}: {output[-1] if output else ''}")
     return outcome
 
 
@@ -113,7 +113,7 @@ def _arguments() -> argparse.Namespace:
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0] if __doc__ else "")
     parser.add_argument("checkout", type=Path)
     parser.add_argument("--runtime", default=shutil.which("orch-runtime") or "orch-runtime")
-    parser.add_argument("--peer", default="", help="crun or another runtime, to be compared with")
+    parser.add_argument("--peer", default="", help="crun or another runtime, for comparison")
     parser.add_argument("--only", default="", help="one program, such as hooks")
     arguments = parser.parse_args()
     if os.geteuid() != 0:

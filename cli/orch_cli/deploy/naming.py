@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING
 
 from orch_cli.errors import CliError
 from orch_cli.queries import fetch, note
-from orch_compose.stack_name import NameSource, folder_stack_name
+from orch_compose.stack_name import NameSource, directory_stack_name
 from orch_proto.control_pb2 import Filter
 from orch_proto.objects_pb2 import Service
 from orch_proto.types_pb2 import OBJECT_KIND_SERVICE
@@ -22,7 +22,7 @@ async def check_directory_stack(stub: ControlAsyncStub, stack: LoadedStack) -> N
     Raises:
         CliError: the stack does not exist yet, and the directory's stack has some of the same services.
     """
-    name, old_name = stack.spec.name, folder_stack_name(stack.folder)
+    name, old_name = stack.spec.name, directory_stack_name(stack.directory)
     if stack.name_source is not NameSource.FILE or old_name in ("", name):
         return
     keys = {service.annotations.name.removeprefix(f"{name}_") for service in stack.spec.services}

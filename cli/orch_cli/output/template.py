@@ -7,7 +7,7 @@ from collections.abc import Collection
 from typing import Final
 
 from orch_cli.errors import UsageError
-from orch_compose.syntax.report import nearest
+from orch_compose.syntax.report import did_you_mean
 
 _PLACEHOLDER = re.compile(r"\{\{\s*(.*?)\s*\}\}")
 _FIELD = re.compile(r"\.([A-Za-z][A-Za-z0-9]*)")
@@ -55,6 +55,6 @@ def _field(expression: str, fields: Collection[str]) -> str:
         )
     name = match.group(1)
     if name not in fields:
-        hint = nearest(name, fields) or f"fields: {', '.join(sorted(fields))}"
+        hint = did_you_mean(name, fields) or f"fields: {', '.join(sorted(fields))}"
         raise UsageError(f"cannot show the field {name!r}", "this list has no such field", hint)
     return name

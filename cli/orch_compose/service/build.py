@@ -7,7 +7,7 @@ import os
 from orch_compose.project import Project
 from orch_compose.service.container import read_hosts, read_ulimits
 from orch_compose.syntax.nodes import MapNode, ScalarNode
-from orch_compose.syntax.short_forms import check_reference
+from orch_compose.syntax.short_forms import image_reference_problem
 from orch_compose.syntax.view import MappingView
 from orch_model.build.spec import IMAGE, Build, is_remote
 
@@ -40,8 +40,8 @@ def read_build(view: MappingView, image: str, root: MappingView, project: Projec
         name: project.variables.get(name) if value is None else value for name, value in table.pairs("args").items()
     }
     tags: tuple[str, ...] = ()
-    for tag in table.unique_words("tags"):
-        if problem := check_reference(tag):
+    for tag in table.unique_strings("tags"):
+        if problem := image_reference_problem(tag):
             table.warn("tags", f"the invalid image name {tag!r} is ignored", problem)
         else:
             tags += (tag,)
@@ -59,7 +59,7 @@ def read_build(view: MappingView, image: str, root: MappingView, project: Projec
         labels=table.label_pairs("labels"),
         target=table.text("target"),
         no_cache=table.boolean("no_cache"),
-        no_cache_stages=table.unique_words("no_cache_filter"),
+        no_cache_stages=table.unique_strings("no_cache_filter"),
         cache_from=_cache_images(table),
         pull=table.boolean("pull"),
         network=_build_network(table),
@@ -73,7 +73,7 @@ def read_build(view: MappingView, image: str, root: MappingView, project: Projec
 
 def _is_insecure(table: MappingView) -> bool:
     """Returns whether ``privileged`` or an entitlement allows ``RUN --security=insecure``."""
-    entitlements = table.unique_words("entitlements")
+    entitlements = table.unique_strings("entitlements")
     for word in entitlements:
         if word not in ("security.insecure", "network.host"):
             known = "security.insecure, and network.host, which every build has"
@@ -104,7 +104,7 @@ def _build_contexts(table: MappingView, root: MappingView, project: Project) -> 
 def _cache_images(table: MappingView) -> list[str]:
     """Returns the images in ``cache_from``, and warns about other cache types."""
     result = []
-    for word in table.unique_words("cache_from"):
+    for word in table.unique_strings("cache_from"):
         options = dict(item.partition("=")[::2] for item in word.split(","))
         if "=" not in word or options.get("type") == "registry":
             result.append(options.get("ref", word))
@@ -122,7 +122,7 @@ def _build_network(table: MappingView) -> str:
 
 
 def _build_platform(table: MappingView, service: MappingView) -> str:
-    platforms = table.unique_words("platforms")
+    platforms = table.unique_strings("platforms")
     if len(platforms) > 1:
         built = service.text("platform") or ""
         which = built or "the platform of the building node"

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import re
 import signal
 from collections.abc import Mapping
@@ -12,17 +11,19 @@ from orch_compose.project import Project, read_file
 from orch_compose.service.commands import read_command, read_hooks
 from orch_compose.service.devices import read_device_rules, read_devices
 from orch_compose.service.env_files import read_env_files
+from orch_compose.service.healthcheck import read_healthcheck
 from orch_compose.service.mounts import read_config_references, read_mounts, read_secret_references
 from orch_compose.service.namespaces import read_namespaces
-from orch_compose.service.ports_and_networks import predefined_network
+from orch_compose.service.networks import predefined_network
+from orch_compose.service.security import read_capabilities, read_privileges, read_sysctls
 from orch_compose.syntax.budget import text_size
 from orch_compose.syntax.dotenv import MAX_BYTES, EnvFileError, parse_env_file
 from orch_compose.syntax.encoding import decode, valid_text
-from orch_compose.syntax.nodes import ListNode, MapNode, Mark, ScalarNode
-from orch_compose.syntax.report import nearest
+from orch_compose.syntax.nodes import MapNode, Mark, ScalarNode
+from orch_compose.syntax.report import did_you_mean
 from orch_compose.syntax.short_forms import (
-    check_address,
     parse_host_address,
+    parse_ip_address,
     split_extra_host,
 )
 from orch_compose.syntax.view import MappingView
@@ -31,58 +32,10 @@ from orch_model.support.text import is_decimal
 from orch_model.templates import placeholders
 from orch_proto import defaults
 from orch_proto.specs_pb2 import ContainerSpec
-from orch_proto.types_pb2 import HealthConfig, HostEntry, Privileges, Ulimit
+from orch_proto.types_pb2 import HostEntry, Ulimit
 
-#: Matches the node's limit in orch_runtime.config.seccomp_profile.
-MAX_PROFILE_BYTES: Final = 128 << 10
 #: From resolv.conf(5). Matches the node's limit in orch_network.limits.
 MAX_NAME_SERVERS: Final = 3
-CAPABILITIES: Final = frozenset(
-    [
-        "AUDIT_CONTROL",
-        "AUDIT_READ",
-        "AUDIT_WRITE",
-        "BLOCK_SUSPEND",
-        "BPF",
-        "CHECKPOINT_RESTORE",
-        "CHOWN",
-        "DAC_OVERRIDE",
-        "DAC_READ_SEARCH",
-        "FOWNER",
-        "FSETID",
-        "IPC_LOCK",
-        "IPC_OWNER",
-        "KILL",
-        "LEASE",
-        "LINUX_IMMUTABLE",
-        "MAC_ADMIN",
-        "MAC_OVERRIDE",
-        "MKNOD",
-        "NET_ADMIN",
-        "NET_BIND_SERVICE",
-        "NET_BROADCAST",
-        "NET_RAW",
-        "PERFMON",
-        "SETFCAP",
-        "SETGID",
-        "SETPCAP",
-        "SETUID",
-        "SYS_ADMIN",
-        "SYS_BOOT",
-        "SYS_CHROOT",
-        "SYS_MODULE",
-        "SYS_NICE",
-        "SYS_PACCT",
-        "SYS_PTRACE",
-        "SYS_RAWIO",
-        "SYS_RESOURCE",
-        "SYS_TIME",
-        "SYS_TTY_CONFIG",
-        "SYSLOG",
-        "WAKE_ALARM",
-    ]
-)
-_SYSCTL = re.compile(r"net\..+|kernel\.(?:shm\w+|msg\w+|sem|domainname)|fs\.mqueue\..+")
 _HOSTNAME = re.compile(r"[!-~]{1,64}")
 _ENV_NAME = re.compile(r"[^=\0]+")
 
@@ -98,7 +51,7 @@ def read_container(service: MappingView, image: str, project: Project) -> Contai
         env=_environment(service, project),
         working_dir=_absolute(service, "working_dir"),
         user=service.text("user") or "",
-        groups=service.unique_words("group_add"),
+        groups=service.unique_strings("group_add"),
         hostname=_hostname(service),
         domainname=service.text("domainname") or "",
         tty=service.boolean("tty") or False,
@@ -110,12 +63,12 @@ def read_container(service: MappingView, image: str, project: Project) -> Contai
         secrets=read_secret_references(service, project),
         configs=read_config_references(service, project),
         hosts=read_hosts(service),
-        cap_add=_capabilities(service, "cap_add"),
-        cap_drop=_capabilities(service, "cap_drop"),
-        sysctls=_sysctls(service),
+        cap_add=read_capabilities(service, "cap_add"),
+        cap_drop=read_capabilities(service, "cap_drop"),
+        sysctls=read_sysctls(service),
         ulimits=read_ulimits(service),
         pull_policy=_pull_policy(service),
-        privileges=_privileges(service, project),
+        privileges=read_privileges(service, project),
         devices=read_devices(service),
         device_cgroup_rules=read_device_rules(service),
         post_start=read_hooks(service, "post_start", project.variables),
@@ -231,37 +184,9 @@ def _stop_signal(service: MappingView) -> str:
         "stop_signal",
         f"{text!r} is not a valid signal",
         "expected a name such as SIGTERM or SIGINT",
-        nearest(name, known),
+        did_you_mean(name, known),
     )
     return ""
-
-
-def _capabilities(service: MappingView, key: str) -> list[str]:
-    result = []
-    for word in service.unique_words(key):
-        name = word.upper().removeprefix("CAP_")
-        if name != "ALL" and name not in CAPABILITIES:
-            service.error(
-                key, f"{word!r} is not a valid capability", "Linux does not define it", nearest(name, CAPABILITIES)
-            )
-        result.append(name)
-    return list(dict.fromkeys(result))
-
-
-def _sysctls(service: MappingView) -> dict[str, str]:
-    result = {}
-    for name, value in service.pairs("sysctls").items():
-        if not _SYSCTL.fullmatch(name) or value is None:
-            why = "it has no value" if value is None else "it is not namespaced and would affect the whole node"
-            service.error(
-                "sysctls",
-                f"{name!r} cannot be set",
-                why,
-                "allowed: net.*, kernel.shm*, kernel.msg*, kernel.sem, fs.mqueue.*",
-            )
-            continue
-        result[name] = value
-    return result
 
 
 def read_ulimits(service: MappingView) -> list[Ulimit]:
@@ -271,7 +196,7 @@ def read_ulimits(service: MappingView) -> list[Ulimit]:
     for name, node in sorted(table.node.entries.items()):
         if name not in ULIMITS:
             table.error(
-                name, f"{name!r} is not a valid resource limit", "Linux does not define it", nearest(name, ULIMITS)
+                name, f"{name!r} is not a valid resource limit", "Linux does not define it", did_you_mean(name, ULIMITS)
             )
         elif isinstance(node, MapNode):
             pair = table.view(name)
@@ -296,75 +221,15 @@ def _pull_policy(service: MappingView) -> str:
         service.warn("pull_policy", f"{text!r} has no effect", "images are resolved only during a deploy")
         return text
     known = ("always", "missing", "if_not_present", "never", "build", "daily", "weekly")
-    service.error("pull_policy", f"{text!r} is not valid", f"known: {', '.join(known)}", nearest(text, known))
+    service.error("pull_policy", f"{text!r} is not valid", f"known: {', '.join(known)}", did_you_mean(text, known))
     return ""
-
-
-def _privileges(service: MappingView, project: Project) -> Privileges | None:
-    """Parses ``privileged`` and ``security_opt``."""
-    result = Privileges(privileged=service.boolean("privileged") or False, allow_new_privileges=True)
-    for word in service.unique_words("security_opt"):
-        name, _, value = word.replace("=", ":", 1).partition(":")
-        if name == "no-new-privileges":
-            if value not in ("", "true", "false"):
-                service.error("security_opt", f"{word!r} is not valid", "no-new-privileges takes true or false")
-            result.allow_new_privileges = value == "false"
-        elif name == "apparmor":
-            if not value or not value.isprintable():
-                service.error(
-                    "security_opt", f"{word!r} does not name a profile", "apparmor takes a name or unconfined"
-                )
-            result.apparmor = value
-        elif name in ("label", "systempaths"):
-            service.warn("security_opt", f"{word!r} has no effect", "orch sets no such profile")
-        elif name == "seccomp" and value == "unconfined":
-            result.seccomp = "unconfined"
-        elif name == "seccomp" and value == "builtin":
-            result.seccomp = ""
-        elif name == "seccomp":
-            result.seccomp = _seccomp_profile(service, value, project)
-        else:
-            known = ("no-new-privileges", "seccomp", "apparmor", "label", "systempaths")
-            service.warn(
-                "security_opt",
-                f"{word!r} is not known and is ignored",
-                f"known: {', '.join(known)}",
-                nearest(name, known),
-            )
-    return result if result.ByteSize() else None
-
-
-def _seccomp_profile(service: MappingView, name: str, project: Project) -> str:
-    """Returns the profile as compact JSON. The node validates its rules."""
-    full = project.path(name) if name else ""
-    try:
-        data = project.read_file(full, MAX_PROFILE_BYTES) if full else b""
-    except OSError as error:
-        unavailable = service.warn if project.check_only else service.error
-        unavailable("security_opt", f"cannot read the seccomp profile {full}", error.strerror or str(error))
-        return ""
-    hint = "name a file in Docker's format, or unconfined"
-    if len(data) > MAX_PROFILE_BYTES:
-        service.error("security_opt", f"{full} is too large", f"the limit is {MAX_PROFILE_BYTES} bytes")
-        return ""
-    try:
-        profile = json.loads(data)
-    except (ValueError, RecursionError) as error:
-        service.error(
-            "security_opt", f"{full or 'an empty name'} is not a valid seccomp profile", f"no JSON: {error}", hint
-        )
-        return ""
-    if not isinstance(profile, dict) or not isinstance(profile.get("defaultAction"), str):
-        service.error("security_opt", f"{full} is not a valid seccomp profile", "it has no defaultAction", hint)
-        return ""
-    return json.dumps(profile, separators=(",", ":"))
 
 
 def read_hosts(service: MappingView) -> list[HostEntry]:
     """Returns the extra /etc/hosts entries of a service or build."""
     table = service.view("extra_hosts")
-    entries = [(name, address) for name in table.node.entries for address in table.words(name)]
-    entries += map(split_extra_host, service.unique_words("extra_hosts"))
+    entries = [(name, address) for name in table.node.entries for address in table.strings(name)]
+    entries += map(split_extra_host, service.unique_strings("extra_hosts"))
     result = []
     for name, address in entries:
         if not name or not address:
@@ -379,57 +244,20 @@ def read_hosts(service: MappingView) -> list[HostEntry]:
 
 
 def _dns(service: MappingView, spec: ContainerSpec) -> None:
-    for server in service.unique_words("dns"):
+    for server in service.unique_strings("dns"):
         if server == "127.0.0.11":
             service.warn("dns", f"{server} is ignored", "it is the built-in resolver, which every task queries first")
         elif len(spec.dns.nameservers) == MAX_NAME_SERVERS:
             service.warn("dns", f"{server} is ignored", f"only the first {MAX_NAME_SERVERS} name servers are used")
         else:
             try:
-                spec.dns.nameservers.append(check_address(server))
+                spec.dns.nameservers.append(parse_ip_address(server))
             except ValueError as error:
                 service.error("dns", str(error))
-    spec.dns.search.extend(service.unique_words("dns_search"))
-    spec.dns.options.extend(service.unique_words("dns_opt"))
+    spec.dns.search.extend(service.unique_strings("dns_search"))
+    spec.dns.options.extend(service.unique_strings("dns_opt"))
     if not spec.dns.ByteSize():
         spec.ClearField("dns")
-
-
-def read_healthcheck(view: MappingView) -> HealthConfig | None:
-    """Returns the health check, or None to inherit the image's."""
-    if not view:
-        return None
-    disabled = view.boolean("disable")
-    test = _health_test(view)
-    if disabled and test not in ([], ["NONE"]):
-        view.warn("disable", "the test is ignored", "disable switches the check off", "remove test, or disable")
-    config = HealthConfig(test=["NONE"] if disabled else test)
-    for key in ("interval", "timeout", "start_period", "start_interval"):
-        # Zero means "inherit from the image", as in Docker.
-        if value := view.duration_ms(key):
-            setattr(config, f"{key}_ms", value)
-    if retries := view.integer("retries", 0, 2**31 - 1):
-        config.retries = retries
-    return config
-
-
-def _health_test(view: MappingView) -> list[str]:
-    node = view.get("test")
-    if isinstance(node, ScalarNode):
-        text = view.text("test")
-        return [] if text is None else ["NONE"] if text == "NONE" else ["CMD-SHELL", text]
-    words = view.words("test")
-    if isinstance(node, ListNode) and words:
-        if words[0] not in ("CMD", "CMD-SHELL", "NONE"):
-            why = f"the list must start with CMD, CMD-SHELL or NONE, not {words[0]!r}"
-            view.warn("test", "no health check runs, as in Swarm", why, "put CMD before it")
-            return ["NONE"]
-        if words[0] == "CMD-SHELL" and len(words) > 2:
-            why = "the other words become the shell's $0, $1 and so on, as in Docker"
-            view.warn("test", f"the shell runs only {words[1]!r}", why, "use CMD for a list of words")
-        elif words[0] != "NONE" and len(words) < 2:
-            view.error("test", f"{words[0]} needs a command", "the list has no other items")
-    return words
 
 
 def read_log_options(view: MappingView) -> tuple[str, Mapping[str, str]] | None:

@@ -1,14 +1,12 @@
-"""Parses ``deploy``: mode, resources, restart policy, updates and placement."""
+"""Parses ``deploy``: mode, restart policy, updates and placement."""
 
 from __future__ import annotations
 
 import re
 from typing import Final
 
-from orch_compose.service.block_io import read_block_io
-from orch_compose.service.generic_resources import read_generic_resources
 from orch_compose.syntax.nodes import ScalarNode
-from orch_compose.syntax.report import nearest
+from orch_compose.syntax.report import did_you_mean
 from orch_compose.syntax.view import MappingView, variable_hint
 from orch_model.platforms import normal_architecture
 from orch_model.support.text import is_decimal
@@ -23,12 +21,9 @@ from orch_proto.types_pb2 import (
     RESTART_CONDITION_ON_FAILURE,
     UPDATE_ORDER_START_FIRST,
     UPDATE_ORDER_STOP_FIRST,
-    Limits,
     Placement,
     PlacementPreference,
     Platform,
-    ResourceRequirements,
-    Resources,
     RestartPolicy,
     UpdateConfig,
 )
@@ -45,7 +40,6 @@ _ACTIONS: Final = {
     "rollback": FAILURE_ACTION_ROLLBACK,
 }
 _ORDERS: Final = {"stop-first": UPDATE_ORDER_STOP_FIRST, "start-first": UPDATE_ORDER_START_FIRST}
-_CPUSET = re.compile(r"\d{1,4}(-\d{1,4})?(,\d{1,4}(-\d{1,4})?)*")
 _SPREAD = re.compile(r"(?:node|engine)\.labels\..+|node\.(?:id|hostname)")
 _CONSTRAINT = re.compile(r"\s*([A-Za-z][A-Za-z0-9_.\-/]*)\s*(==|!=)\s*(\S.*?)\s*")
 _CONSTRAINT_KEYS: Final = (
@@ -103,105 +97,6 @@ def _replicas(service: MappingView, deploy: MappingView) -> int:
     return defaults.REPLICAS if replicas is None else replicas
 
 
-# ---- resources ---------------------------------------------------------------------------------------
-
-
-def read_resources(service: MappingView, deploy: MappingView) -> ResourceRequirements | None:
-    """Returns the limits and reservations from ``deploy.resources`` and the legacy service attributes."""
-    resources = deploy.view("resources")
-    limits, reserved = resources.view("limits"), resources.view("reservations")
-    result = ResourceRequirements(
-        limits=Limits(
-            nano_cpus=_same(service, "cpus", service.nano_cpus("cpus"), limits.nano_cpus("cpus")),
-            memory_bytes=_same(service, "mem_limit", service.size_bytes("mem_limit"), limits.size_bytes("memory")),
-            cpu_shares=service.integer("cpu_shares", 2, 262_144) or 0,
-            cpu_quota_us=_cpu_time(service, "cpu_quota"),
-            cpu_period_us=_cpu_time(service, "cpu_period"),
-        ),
-        reservations=Resources(
-            nano_cpus=reserved.nano_cpus("cpus") or 0,
-            generic=read_generic_resources(reserved),
-            memory_bytes=_same(
-                service, "mem_reservation", service.size_bytes("mem_reservation"), reserved.size_bytes("memory")
-            ),
-        ),
-    )
-    pids = _same_optional(service, "pids_limit", service.integer("pids_limit", -1), limits.integer("pids", -1))
-    if pids is not None:
-        result.limits.pids = max(pids, 0)
-    _swap(service, result.limits)
-    _cpuset(service, result.limits)
-    read_block_io(service, result.limits)
-    _check_amounts(limits, result.limits.nano_cpus, result.limits.memory_bytes, service)
-    _check_amounts(reserved, result.reservations.nano_cpus, result.reservations.memory_bytes, service)
-    limit, reservation = result.limits, result.reservations
-    if limit.memory_bytes and reservation.memory_bytes > limit.memory_bytes:
-        reserved.warn(
-            "memory", "more memory is reserved than allowed", f"{reservation.memory_bytes} > {limit.memory_bytes} bytes"
-        )
-    if limit.nano_cpus and reservation.nano_cpus > limit.nano_cpus:
-        reserved.warn("cpus", "more CPUs are reserved than allowed")
-    if limit.nano_cpus and (limit.cpu_quota_us or limit.cpu_period_us):
-        service.error(
-            "cpu_quota", "cpus conflicts with cpu_quota", "both limit CPU time", "remove cpu_quota and cpu_period"
-        )
-    return result if result.limits.ByteSize() or result.reservations.ByteSize() else None
-
-
-def _check_amounts(view: MappingView, nano_cpus: int, memory_bytes: int, service: MappingView) -> None:
-    if 0 < nano_cpus < defaults.MIN_NANO_CPUS:
-        (view if view.has("cpus") else service).error("cpus", "too few CPUs", "the minimum is 0.001")
-    if 0 < memory_bytes < defaults.MIN_MEMORY_BYTES:
-        key = "memory" if view.has("memory") else "mem_limit"
-        (view if view.has("memory") else service).error(
-            key, "too little memory", f"the minimum is {defaults.MIN_MEMORY_BYTES} bytes (4M)"
-        )
-
-
-def _same_optional(service: MappingView, key: str, old: int | None, new: int | None) -> int | None:
-    if old is not None and new is not None and old != new:
-        service.error(key, "differs from deploy.resources", f"{old} and {new}", f"remove {key}")
-    return new if new is not None else old
-
-
-def _same(service: MappingView, key: str, old: int | None, new: int | None) -> int:
-    return _same_optional(service, key, old, new) or 0
-
-
-def _cpu_time(service: MappingView, key: str) -> int:
-    """Parses a number of microseconds or a duration, and returns microseconds."""
-    node = service.scalar(key)
-    if node is None:
-        return 0
-    if isinstance(node.value, int) or is_decimal(node.text):
-        return service.integer(key, 1000, 1_000_000_000) or 0
-    return (service.duration_ms(key, 1) or 0) * 1000
-
-
-def _cpuset(service: MappingView, limits: Limits) -> None:
-    text = service.text("cpuset") or ""
-    if text and not _CPUSET.fullmatch(text):
-        service.error("cpuset", f"{text!r} is not a valid CPU set", "expected numbers and ranges", "write 0-3,7")
-    limits.cpuset = text
-
-
-def _swap(service: MappingView, limits: Limits) -> None:
-    node = service.scalar("memswap_limit")
-    if node is None:
-        return
-    value = -1 if node.text == "-1" else service.size_bytes("memswap_limit")
-    if value is None:
-        return
-    if not limits.memory_bytes:
-        service.error(
-            "memswap_limit", "requires a memory limit", "swap is counted together with memory", "add mem_limit"
-        )
-    elif value not in (-1, 0) and value < limits.memory_bytes:
-        service.error("memswap_limit", "it is below the memory limit", "it is memory plus swap")
-    if value:
-        limits.memory_swap_bytes = value
-
-
 # ---- restart, update ---------------------------------------------------------------------------------
 
 
@@ -209,7 +104,7 @@ def read_restart(service: MappingView, deploy: MappingView) -> RestartPolicy | N
     """Parses ``deploy.restart_policy``, falling back to ``restart``. Returns None for the default policy."""
     view = deploy.view("restart_policy")
     if not deploy.has("restart_policy"):
-        return _old_restart(service)
+        return _legacy_restart(service)
     word = view.text("condition")
     if word in ("always", "unless-stopped"):
         view.warn("condition", f"{word} is read as any", "Swarm supports none, on-failure and any")
@@ -228,7 +123,7 @@ def read_restart(service: MappingView, deploy: MappingView) -> RestartPolicy | N
     return policy
 
 
-def _old_restart(service: MappingView) -> RestartPolicy | None:
+def _legacy_restart(service: MappingView) -> RestartPolicy | None:
     node = service.scalar("restart")
     if node is None or not node.text:
         return None
@@ -237,7 +132,9 @@ def _old_restart(service: MappingView) -> RestartPolicy | None:
     word, colon, count = node.text.partition(":")
     if word not in _RESTART or (colon and (word != "on-failure" or not is_decimal(count))):
         known = ("no", "always", "unless-stopped", "on-failure", "on-failure:3")
-        service.error("restart", f"{node.text!r} is not valid", f"known: {', '.join(known)}", nearest(node.text, known))
+        service.error(
+            "restart", f"{node.text!r} is not valid", f"known: {', '.join(known)}", did_you_mean(node.text, known)
+        )
         return None
     return RestartPolicy(condition=_CONDITIONS[_RESTART[word]], max_attempts=int(count) if count else 0)
 
@@ -321,7 +218,7 @@ def check_constraint(text: str) -> tuple[tuple[str, str] | None, str]:
             return None, f"{fixed}{key[len(fixed) :]}{operator}{value}"
     return (
         f"the key {key!r} is unknown",
-        nearest(key, _CONSTRAINT_KEYS) or f"known: {', '.join(_CONSTRAINT_KEYS)}",
+        did_you_mean(key, _CONSTRAINT_KEYS) or f"known: {', '.join(_CONSTRAINT_KEYS)}",
     ), text
 
 

@@ -44,7 +44,7 @@ def read_devices(service: MappingView) -> list[DeviceMapping]:
 
 def read_device_rules(service: MappingView) -> list[str]:
     """Returns the cgroup rules that allow devices by major and minor number."""
-    rules = service.unique_words("device_cgroup_rules")
+    rules = service.unique_strings("device_cgroup_rules")
     for rule in rules:
         if not _RULE.fullmatch(rule):
             why = "expected a type (a, b, c), MAJOR:MINOR (* for any), and a combination of r, w and m"

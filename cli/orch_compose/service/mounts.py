@@ -7,9 +7,9 @@ import re
 from collections.abc import Mapping
 from typing import Final
 
-from orch_compose.project import Item, Project
+from orch_compose.project import Definition, Project
 from orch_compose.syntax.nodes import MapNode, Node, ScalarNode
-from orch_compose.syntax.report import nearest
+from orch_compose.syntax.report import did_you_mean
 from orch_compose.syntax.short_forms import PROPAGATIONS, SECRETS_DIRECTORY, parse_volume
 from orch_compose.syntax.units import parse_size_bytes
 from orch_compose.syntax.view import MappingView, variable_hint
@@ -61,9 +61,9 @@ def read_mounts(service: MappingView, project: Project) -> list[Mount]:
     seen: dict[str, str] = {}
     for node, path in service.items("volumes"):
         mount = (
-            _short(node, path, project)
+            _read_short_syntax(node, path, project)
             if isinstance(node, ScalarNode)
-            else _long(MappingView(node, path, project.report), project)
+            else _read_long_syntax(MappingView(node, path, project.report), project)
         )
         if mount is not None:
             _add(mounts, mount, node, path, seen=seen, project=project)
@@ -98,7 +98,7 @@ def _add(mounts: list[Mount], mount: Mount, node: Node, path: str, *, seen: dict
     mounts.append(mount)
 
 
-def _short(node: ScalarNode, path: str, project: Project) -> Mount | None:
+def _read_short_syntax(node: ScalarNode, path: str, project: Project) -> Mount | None:
     try:
         form = parse_volume(node.text)
     except ValueError as error:
@@ -137,19 +137,19 @@ def _named_volume(
             why, hint = "it is not a valid volume name", "a path must start with /, ./ or ~/"
         else:
             why = "it is not in the top-level `volumes:`"
-            hint = nearest(source, project.volumes) or f"add `volumes: {{{source}: }}` at the top level"
+            hint = did_you_mean(source, project.volumes) or f"add `volumes: {{{source}: }}` at the top level"
         project.report.error(node.mark, path, f"the volume {source!r} is not defined", why, hint)
         return None
     if source in project.bound_volumes:
-        path, is_fixed = project.bound_volumes[source]
-        return Mount(type=MOUNT_TYPE_BIND, source=path, target=target, read_only=read_only or is_fixed)
+        path, volume_read_only = project.bound_volumes[source]
+        return Mount(type=MOUNT_TYPE_BIND, source=path, target=target, read_only=read_only or volume_read_only)
     project.used_volumes.add(source)
     labels = item.labels if item.external else project.labels(item.labels)
     options = VolumeOptions(no_copy=no_copy, labels=labels, driver=project.volume_drivers.get(source))
     return Mount(type=MOUNT_TYPE_VOLUME, source=item.name, target=target, read_only=read_only, volume=options)
 
 
-def _long(view: MappingView, project: Project) -> Mount | None:
+def _read_long_syntax(view: MappingView, project: Project) -> Mount | None:
     kind = view.choice("type", ("volume", "bind", "tmpfs", "image"), " or not supported yet as a mount type")
     target = view.text("target")
     source = view.text("source")
@@ -241,7 +241,7 @@ def _tmpfs(node: ScalarNode, path: str, project: Project) -> Mount | None:
             elif word in _TMPFS_FLAGS or (equals and name in _TMPFS_VALUES):
                 options.options.append(word)
             else:
-                hint = nearest(name, _TMPFS_FLAGS | _TMPFS_VALUES)
+                hint = did_you_mean(name, _TMPFS_FLAGS | _TMPFS_VALUES)
                 project.report.warn(node.mark, path, f"the option {word!r} is unknown", "it is ignored", hint)
         except ValueError as error:
             project.report.error(node.mark, path, f"the option {word!r} is not valid", str(error))
@@ -268,8 +268,8 @@ def read_config_references(service: MappingView, project: Project) -> list[Confi
 
 
 def _references(
-    service: MappingView, key: str, defined: Mapping[str, Item], base: str, project: Project
-) -> list[tuple[Item, FileTarget]]:
+    service: MappingView, key: str, defined: Mapping[str, Definition], base: str, project: Project
+) -> list[tuple[Definition, FileTarget]]:
     result = []
     seen: dict[str, str] = {}
     for node, path in service.items(key):
@@ -290,7 +290,7 @@ def _references(
             continue
         item = defined.get(source)
         if item is None:
-            hint = nearest(source, defined) or f"add it to the top-level `{key}:`"
+            hint = did_you_mean(source, defined) or f"add it to the top-level `{key}:`"
             project.report.error(
                 node.mark, path, f"{source!r} is not defined", f"it is not in the top-level `{key}:`", hint
             )

@@ -25,7 +25,7 @@ def read_relations(root: MappingView) -> Relations:
     relations = Relations()
     services = dict(root.named("services"))
     for service in services.values():
-        for word in service.words("links"):
+        for word in service.strings("links"):
             target, _, alias = word.partition(":")
             if alias:
                 relations.aliases.setdefault(target, []).append(alias)

@@ -8,11 +8,13 @@ from typing import Final
 from orch_compose.project import IMAGE_LABEL, Project
 from orch_compose.service.build import read_build
 from orch_compose.service.container import read_container, read_log_options
-from orch_compose.service.deploy import read_mode, read_placement, read_resources, read_restart, read_update
-from orch_compose.service.ports_and_networks import read_attachments, read_endpoint
+from orch_compose.service.deploy import read_mode, read_placement, read_restart, read_update
+from orch_compose.service.networks import read_attachments
+from orch_compose.service.ports import read_endpoint
 from orch_compose.service.relations import Relations
+from orch_compose.service.resources import read_resources
 from orch_compose.syntax.nodes import MapNode
-from orch_compose.syntax.short_forms import check_reference
+from orch_compose.syntax.short_forms import image_reference_problem
 from orch_compose.syntax.view import MappingView
 from orch_model.build.spec import Build
 from orch_proto import defaults
@@ -47,11 +49,11 @@ def read_service(
     deploy = view.view("deploy")
     build, image = _image(key, view, root, project)
     container = read_container(view, image, project)
-    aliases = [*view.unique_words("container_name"), *relations.aliases.get(key, ())]
+    aliases = [*view.unique_strings("container_name"), *relations.aliases.get(key, ())]
     task = TaskSpec(
         container=container,
         resources=read_resources(view, deploy),
-        restart=read_restart(view, deploy) or _restart_of_the_awaited(key, relations),
+        restart=read_restart(view, deploy) or _default_restart_policy(key, relations),
         placement=read_placement(view, deploy),
         networks=read_attachments(view, key, project, aliases),
         disconnect_grace_ms=view.view("x-orch").duration_ms("disconnect_grace") or 0,
@@ -114,7 +116,7 @@ def _image(key: str, view: MappingView, root: MappingView, project: Project) -> 
                 "", "neither image nor build is given", "a service needs a program to run", "add image: name:tag"
             )
         return None, ""
-    if image is not None and (problem := check_reference(image)):
+    if image is not None and (problem := image_reference_problem(image)):
         view.error("image", f"{image!r} is not a valid image reference", problem)
     if node is None:
         return None, image or ""
@@ -153,7 +155,7 @@ def _dependencies(
     return sorted(result, key=lambda dependency: dependency.service)
 
 
-def _restart_of_the_awaited(key: str, relations: Relations) -> RestartPolicy | None:
+def _default_restart_policy(key: str, relations: Relations) -> RestartPolicy | None:
     """Returns an on-failure policy if other services wait for this one to complete."""
     return RestartPolicy(condition=RESTART_CONDITION_ON_FAILURE) if key in relations.awaited else None
 

@@ -33,7 +33,7 @@ class Budget:
         """Counts values that ``cause`` adds at ``mark``.
 
         Raises:
-            ComposeError: the stack is over the limit.
+            ComposeError: The stack is over the limit.
         """
         self.spent += values
         if self.spent > defaults.STACK_VALUES:

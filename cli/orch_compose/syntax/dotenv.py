@@ -86,7 +86,7 @@ def parse_either_dialect(
     """Reads Compose's dialect, and falls back to that of ``docker stack deploy`` with a warning.
 
     Raises:
-        EnvFileError: the file is valid in neither dialect, or a required variable is not set.
+        EnvFileError: The file is valid in neither dialect, or a required variable is not set.
     """
     try:
         return parse_env_file(text, outside, earlier)

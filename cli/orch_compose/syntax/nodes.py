@@ -81,16 +81,16 @@ def describe(node: Node) -> str:
     return f"the string {node.text!r}"
 
 
-def scalars_of(node: Node) -> Iterator[ScalarNode]:
+def iter_scalars(node: Node) -> Iterator[ScalarNode]:
     """Yields every scalar in the tree."""
     if isinstance(node, ScalarNode):
         yield node
     elif isinstance(node, ListNode):
         for item in node.items:
-            yield from scalars_of(item)
+            yield from iter_scalars(item)
     else:
         for item in node.entries.values():
-            yield from scalars_of(item)
+            yield from iter_scalars(item)
 
 
 def to_plain(node: Node) -> object:

@@ -70,7 +70,7 @@ class Report:
             raise ComposeError(sorted(self.problems, key=lambda problem: problem.mark or Mark("", 0)))
 
 
-def nearest(word: str, known: Iterable[str]) -> str:
+def did_you_mean(word: str, known: Iterable[str]) -> str:
     """Returns a hint such as ``did you mean "replicas"?``, or an empty string if nothing is similar."""
     candidates = list(known)
     folded = {candidate.replace("-", "_").lower(): candidate for candidate in candidates}

@@ -43,7 +43,7 @@ _REFERENCE = re.compile(
 )
 
 
-def check_reference(text: str) -> str:
+def image_reference_problem(text: str) -> str:
     """Returns why ``text`` is not a valid image reference, or an empty string."""
     if _REFERENCE.fullmatch(text):
         return ""
@@ -106,10 +106,10 @@ def _split_port(text: str) -> tuple[str, str, str]:
     if not host:
         return target, published, ""
     address = host[1:-1] if host.startswith("[") and host.endswith("]") else host
-    return target, published, check_address(address)
+    return target, published, parse_ip_address(address)
 
 
-def check_address(text: str) -> str:
+def parse_ip_address(text: str) -> str:
     """Validates an IP address and returns its canonical form."""
     try:
         return str(ipaddress.ip_address(text))
@@ -163,4 +163,4 @@ def parse_host_address(text: str) -> str:
     """Parses ``host-gateway`` or an IP address. Brackets around IPv6 addresses are optional."""
     if text == "host-gateway":
         return text
-    return check_address(text[1:-1] if text.startswith("[") and text.endswith("]") else text)
+    return parse_ip_address(text[1:-1] if text.startswith("[") and text.endswith("]") else text)

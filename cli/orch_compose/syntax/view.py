@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterator
 from typing import Final
 
 from orch_compose.syntax.nodes import ListNode, MapNode, Mark, Node, ScalarNode, describe, is_null
-from orch_compose.syntax.report import Report, nearest
+from orch_compose.syntax.report import Report, did_you_mean
 from orch_compose.syntax.units import MAX_INT64, parse_duration_ms, parse_nano_cpus, parse_size_bytes
 
 _TRUE_WORDS: Final = frozenset({"true", "yes", "on", "y", "1"})
@@ -122,7 +122,7 @@ class MappingView:
             key,
             f"{text!r} is not valid{what}",
             f"known: {', '.join(words)}",
-            nearest(text, words) or variable_hint(node),
+            did_you_mean(text, words) or variable_hint(node),
         )
         return None
 
@@ -224,7 +224,7 @@ class MappingView:
 
     # ---- collections ---------------------------------------------------------------------------------
 
-    def words(self, key: str) -> list[str]:
+    def strings(self, key: str) -> list[str]:
         """Returns a list of strings, keeping duplicates. A scalar counts as a one-item list."""
         result = []
         for node, path in self.items(key):
@@ -234,9 +234,9 @@ class MappingView:
                 result.append(node.text)
         return result
 
-    def unique_words(self, key: str) -> list[str]:
+    def unique_strings(self, key: str) -> list[str]:
         """Returns a list of strings without duplicates or empty entries."""
-        return list(dict.fromkeys(filter(None, self.words(key))))
+        return list(dict.fromkeys(filter(None, self.strings(key))))
 
     def pairs(self, key: str, *, separators: str = "=") -> dict[str, str | None]:
         """Parses a mapping or a list of ``NAME=value``. A name without a value maps to None."""

@@ -185,10 +185,10 @@ def test_builds_are_ordered_by_dependency() -> None:
     ("build", "message"),
     [
         ("{context: ., secrets: [none]}", "'none' is not defined"),
-        ("{context: ., secrets: [ext]}", "is not known here"),
-        ("{context: ., additional_contexts: {a: 'ftp://x'}}", "neither a folder"),
+        ("{context: ., secrets: [ext]}", "is not available to the build"),
+        ("{context: ., additional_contexts: {a: 'ftp://x'}}", "expected a directory"),
         ("{context: ., additional_contexts: {a: 'service:x'}}", "there is no service 'x'"),
-        ("{context: ., entitlements: [all]}", "is no entitlement"),
+        ("{context: ., entitlements: [all]}", "is not a valid entitlement"),
     ],
 )
 def test_invalid_build_options_are_reported(build: str, message: str) -> None:

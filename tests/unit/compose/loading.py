@@ -8,7 +8,7 @@ from orch_compose.loader import LoadedStack, LoadOptions, SourceFile, load_stack
 from orch_compose.syntax.report import ComposeError
 from orch_proto.specs_pb2 import ContainerSpec, ServiceSpec
 
-FOLDER = "/stack"
+DIRECTORY = "/stack"
 
 
 def load(
@@ -18,16 +18,16 @@ def load(
     profiles: frozenset[str] = frozenset(),
     stack: str = "shop",
 ) -> LoadedStack:
-    """Loads the texts as files a.yml, b.yml, … in a folder whose other files are ``files``."""
+    """Loads the texts as files a.yml, b.yml, … in a directory whose other files are ``files``."""
 
     def read(path: str, limit: int) -> bytes:
         for name, content in (files or {}).items():
-            if path == f"{FOLDER}/{name}":
+            if path == f"{DIRECTORY}/{name}":
                 return content.encode("utf-8", "surrogateescape")[: limit + 1]
         raise FileNotFoundError(2, "No such file or directory", path)
 
     sources = [SourceFile(f"{'abcdef'[index]}.yml", text) for index, text in enumerate(texts)]
-    return load_stack(sources, LoadOptions(FOLDER, env or {}, stack=stack, profiles=profiles), read)
+    return load_stack(sources, LoadOptions(DIRECTORY, env or {}, stack=stack, profiles=profiles), read)
 
 
 def service(text: str, **options: object) -> ServiceSpec:

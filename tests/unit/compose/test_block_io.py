@@ -6,7 +6,7 @@ from orch_proto.types_pb2 import BlockDeviceLimit
 from unit.compose.loading import service
 
 
-def test_limits_of_devices_are_gathered() -> None:
+def test_limits_are_grouped_by_device() -> None:
     """Settings for the same device form one limit, sizes accept units, and cpuset is passed on."""
     text = """
 blkio_config:

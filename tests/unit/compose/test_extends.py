@@ -27,7 +27,7 @@ def web(text: str, **options: object) -> ContainerSpec:
     return next(each.task.container for each in loaded.spec.services if each.annotations.name == "shop_web")
 
 
-def test_own_words_win_over_those_of_the_extended_service() -> None:
+def test_extending_service_takes_precedence() -> None:
     """Scalars are replaced and mappings are merged, across several levels."""
     text = "services: {a: {image: x, labels: {l: a}, cap_add: [CHOWN]}, b: {extends: a, labels: {m: b}},"
     made = web(text + " web: {extends: {service: b}, image: y, cap_add: [KILL]}}")
@@ -36,7 +36,7 @@ def test_own_words_win_over_those_of_the_extended_service() -> None:
     assert [word.removeprefix("CAP_") for word in made.cap_add] == ["CHOWN", "KILL"]
 
 
-def test_another_file_is_read_with_its_own_folder() -> None:
+def test_paths_are_relative_to_the_extended_file() -> None:
     """Paths are relative to the extended file, but volumes come from the extending file."""
     text = """
 services: {web: {extends: {file: common/services.yml, service: middle}, volumes: ['./own:/own']}}
@@ -60,13 +60,13 @@ volumes: {named: }
         ("extends: {file: common/services.yml, service: bas}", 'did you mean "base"?'),
         ("extends: {file: other.yml, service: base}", "the file /stack/other.yml cannot be read"),
         ("extends: {file: common/services.yml}", "service is missing"),
-        ("extends: web", "in a circle; web -> web"),
+        ("extends: web", "in a cycle; web -> web"),
         ("extends: {service: base, from: x}", "the key is unknown"),
         ("extends: {file: empty.yml, service: base}", "the file /stack/empty.yml has no services"),
         ("extends: {file: broken.yml, service: base}", "broken.yml:1: services.base.imag"),
     ],
 )
-def test_what_cannot_be_extended_is_told_with_its_place(text: str, why: str) -> None:
+def test_invalid_extends_reports_its_location(text: str, why: str) -> None:
     """Each error names the file and line that caused it."""
     broken = {**FILES, "broken.yml": "services: {base: {imag: x}}", "empty.yml": "services:"}
     found = problems(f"services: {{web: {{image: x, {text}}}}}", files=broken)

@@ -6,7 +6,7 @@ from orch_proto.types_pb2 import Hook
 from unit.compose.loading import container, service_problems
 
 
-def test_hooks_are_carried() -> None:
+def test_hooks_reach_the_spec() -> None:
     """Commands use shell quoting, and bare variables come from the client's environment if set."""
     text = """
 post_start:
@@ -24,7 +24,7 @@ pre_stop: [{command: drain}]
     assert list(found.pre_stop) == [Hook(command=["drain"])]
 
 
-def test_what_a_hook_cannot_have_is_told() -> None:
+def test_invalid_hooks_are_rejected() -> None:
     """A hook needs a command and an absolute working directory, and cannot be privileged."""
     for wrong in ("{user: a}", "{command: x, working_dir: w}", "{command: x, privileged: true}"):
         assert len(service_problems(f"post_start: [{wrong}]")) == 1

@@ -1,11 +1,11 @@
-"""`include` loads other projects with their own folders and variables."""
+"""`include` loads other projects with their own directories and variables."""
 
 import pytest
 
 from unit.compose.loading import load, problems
 
 
-def test_an_included_file_has_its_own_folder_and_variables() -> None:
+def test_an_included_file_has_its_own_directory_and_variables() -> None:
     """Paths are relative to the included file, and its .env supplies variables that are otherwise unset."""
     files = {
         "db/c.yml": """

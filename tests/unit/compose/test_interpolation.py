@@ -45,20 +45,20 @@ def test_forms(text: str, result: str) -> None:
 @pytest.mark.parametrize(
     "text", ["${1}", "${}", "${V", "${V:3}", "${V/x/y}", "${V.x}", "${UNSET:?m}", "${EMPTY:?m}", "${UNSET?m}"]
 )
-def test_wrong_forms_and_required_variables_fail(text: str) -> None:
+def test_invalid_expressions_and_missing_variables_fail(text: str) -> None:
     """Invalid syntax and unset required variables are errors."""
     with pytest.raises(InterpolationError):
         substitute(text, Variables(VALUES))
 
 
 @given(st.text(alphabet=st.characters(exclude_characters="$"), max_size=40))
-def test_text_without_dollar_is_itself(text: str) -> None:
+def test_text_without_dollar_is_unchanged(text: str) -> None:
     """Text without a dollar sign is unchanged."""
     assert substitute(text, Variables({})) == text
 
 
 @given(st.text(max_size=40))
-def test_escaped_text_comes_through(text: str) -> None:
+def test_escaped_text_round_trips(text: str) -> None:
     """Doubling the dollar signs protects any text from interpolation."""
     assert substitute(text.replace("$", "$$"), Variables({"a": "b"})) == text
 
@@ -81,7 +81,7 @@ def test_an_unset_variable_is_warned_about_once() -> None:
     ]
 
 
-def test_typed_places_take_variables() -> None:
+def test_typed_attributes_accept_variables() -> None:
     """Numbers, booleans, octal modes and ports may come from variables."""
     spec = service("read_only: $T\nports: ['${P}:80']\ndeploy: {replicas: $N}", env={"T": "yes", "P": "8080", "N": "4"})
     assert spec.task.container.read_only_root
@@ -95,7 +95,7 @@ def test_an_empty_variable_is_named_where_a_value_is_missing() -> None:
     assert "variable N is not set" in service_problems("deploy: {replicas: $N}")[0]
 
 
-def test_dotenv_is_below_the_environment() -> None:
+def test_environment_overrides_dotenv() -> None:
     """The environment takes precedence over .env."""
     env = container(
         "environment: {A: $A, B: $B, C: }", files={".env": "A=file\nB=file\nC=file\n"}, env={"A": "shell"}

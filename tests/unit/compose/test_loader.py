@@ -16,7 +16,7 @@ from orch_proto.types_pb2 import (
 from unit.compose.loading import container, load, problems, service, service_problems
 
 
-def test_names_and_labels_are_those_of_a_docker_stack() -> None:
+def test_names_and_labels_match_docker_stack() -> None:
     """Objects get Docker's names and labels, and a service joins the default network with its key as an alias."""
     spec = load("services: {web: {image: 'web:1'}}").spec
     web = spec.services[0]
@@ -34,7 +34,7 @@ def test_the_same_file_gives_the_same_stack() -> None:
     assert first == second
 
 
-def test_only_used_networks_and_volumes_are_made() -> None:
+def test_only_used_networks_and_volumes_are_created() -> None:
     """Unused networks and volumes are omitted, and external ones are listed separately."""
     text = """
 services: {web: {image: x, networks: {front: {aliases: [w]}, ext: }, volumes: ['data:/d', 'old:/o']}}
@@ -51,7 +51,7 @@ volumes: {data: , other: , old: {external: true}}
     assert [mount.source for mount in spec.services[0].task.container.mounts] == ["shop_data", "old"]
 
 
-def test_networks_have_the_families_that_are_asked_for() -> None:
+def test_network_address_families() -> None:
     """IPv4 is on by default, a flag or subnet enables IPv6, and conflicting settings are errors."""
     text = """
 services:
@@ -71,9 +71,9 @@ networks:
     }
     assert [each.ipv6_address for each in spec.services[0].task.networks if each.target == "shop_two"] == ["fd00:9::5"]
     service = "services: {web: {image: x, networks: [n]}}\nnetworks:\n"
-    assert "enable_ipv4: cannot be switched off alone" in problems(f"{service}  n: {{enable_ipv4: false}}\n")[0]
+    assert "enable_ipv4: cannot disable IPv4" in problems(f"{service}  n: {{enable_ipv4: false}}\n")[0]
     both = problems(f"{service}  n: {{enable_ipv6: false, ipam: {{config: [{{subnet: 'fd00:8::/64'}}]}}}}\n")
-    assert "does not go together with the subnet fd00:8::/64" in both[0]
+    assert "conflicts with the subnet fd00:8::/64" in both[0]
 
 
 def test_nodes_fill_in_placeholders() -> None:
@@ -96,16 +96,16 @@ volumes: {data: {name: "data-{{.Task.Slot}}"}}
     assert "{{.Node.Zone}} is no placeholder" in found
 
 
-def test_a_global_service_has_no_number_of_tasks() -> None:
+def test_global_service_rejects_a_replica_count() -> None:
     """``mode: global`` runs one task per node, so a replica count is an error."""
     assert service("deploy: {mode: global}").mode.WhichOneof("mode") == "global"
     assert service("deploy: {mode: replicated, replicas: 3}").mode.replicated.replicas == 3
     for text in ("{mode: global, replicas: 2}", "{mode: global-job, replicas: 2}"):
         (found,) = service_problems(f"deploy: {text}")
-        assert "is for replicated services; a global one has one task on every node" in found
+        assert "is for replicated services; a global service runs one task per node" in found
 
 
-def test_every_problem_is_told_at_once() -> None:
+def test_all_problems_are_reported_together() -> None:
     """One run reports every problem, each with its line and attribute."""
     found = problems(
         "services:\n  web:\n    image: x\n    deploi: {}\n    gpus: all\n    environment: {A: [1]}\n"
@@ -130,7 +130,7 @@ def test_every_problem_is_told_at_once() -> None:
         "deploy: {resources: {reservations: {devices: [{capabilities: [gpu]}]}}}",
     ],
 )
-def test_what_orch_does_not_do_is_refused(text: str) -> None:
+def test_unsupported_attributes_are_rejected(text: str) -> None:
     """An unsupported attribute is an error that names the file and line."""
     found = service_problems(text)
     assert len(found) == 1
@@ -183,7 +183,7 @@ def test_what_orch_does_not_do_is_refused(text: str) -> None:
         "volumes: [{type: tmpfs, target: /x, volume: {nocopy: true}}]",
     ],
 )
-def test_wrong_values_are_refused_with_their_place(text: str) -> None:
+def test_invalid_values_report_their_location(text: str) -> None:
     """An invalid value is an error that names the file, line and attribute."""
     found = service_problems(text)
     assert len(found) == 1, found
@@ -275,7 +275,7 @@ configs: {c1: {content: "hi $NAME"}}
     assert (own.configs[0].file.path, own.configs[0].file.mode) == ("etc/c", 0o440)
 
 
-def test_restart_words_of_all_ages() -> None:
+def test_restart_and_restart_policy() -> None:
     """Both attributes produce a restart policy, and Compose's values map to Swarm's."""
     assert service("restart: no").task.restart.condition == RESTART_CONDITION_NONE
     assert service("restart: unless-stopped").task.restart.condition == RESTART_CONDITION_ANY
@@ -307,7 +307,7 @@ def test_dependencies_have_their_conditions() -> None:
     assert not loaded.warnings
 
 
-def test_what_others_wait_for_to_complete_is_not_started_again_for_ever() -> None:
+def test_awaited_service_restarts_only_on_failure() -> None:
     """A service that others expect to complete defaults to restarting on failure."""
     text = "services: {{a: {{image: x, depends_on: {{b: {{condition: {}}}}}}}, b: {{image: y{}}}}}"
     ends = "service_completed_successfully"
@@ -326,7 +326,7 @@ def test_container_name_and_links_become_aliases() -> None:
     assert len(loaded.warnings) == 2
 
 
-def test_profiles_leave_services_out_with_a_note() -> None:
+def test_inactive_profiles_are_skipped_with_a_warning() -> None:
     """A service with a profile is skipped with a warning unless --profile activates it."""
     text = "services: {web: {image: x}, debug: {image: y, profiles: [dev]}}"
     loaded = load(text)
@@ -354,17 +354,17 @@ def test_builds_name_their_image() -> None:
     assert outside.dockerfile == "/stack/File"
 
 
-def test_the_stacks_name_comes_from_the_command_line_or_the_file() -> None:
+def test_stack_name_precedence() -> None:
     """The command line overrides `name:`, which overrides the file name. Invalid names are rejected."""
     assert load("name: file\nservices: {a: {image: x}}", stack="line").spec.name == "line"
     assert load("name: ${N}\nservices: {a: {image: x}}", stack="", env={"N": "file"}).spec.name == "file"
     assert load("services: {a: {image: x}}", stack="").spec.name == "a"
-    assert "cannot name a stack" in problems("services: {a: {image: x}}", stack="A b")[0]
+    assert "is not a valid stack name" in problems("services: {a: {image: x}}", stack="A b")[0]
 
 
-def test_files_without_services_say_so() -> None:
+def test_files_without_services_are_rejected() -> None:
     """Version 1 files, empty files and files without services each get their own error."""
-    assert "old form" in problems("web: {image: x}")[0]
+    assert "version 1 format" in problems("web: {image: x}")[0]
     assert "empty" in problems("# nothing")[0]
     assert "services" in problems("services: {}")[0]
 

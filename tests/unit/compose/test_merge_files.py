@@ -10,12 +10,12 @@ def merged(first: str, second: str) -> ServiceSpec:
     return load(f"services: {{web: {{image: x, {first}}}}}", f"services: {{web: {{{second}}}}}").spec.services[0]
 
 
-def test_scalars_are_replaced_also_by_false() -> None:
+def test_false_overrides_true() -> None:
     """A later false overrides an earlier true."""
     assert not merged("read_only: true", "read_only: false").task.container.read_only_root
 
 
-def test_null_keeps_what_was_there() -> None:
+def test_null_keeps_the_earlier_value() -> None:
     """A later null changes nothing."""
     assert merged("hostname: h", "hostname: ").task.container.hostname == "h"
 
@@ -57,7 +57,7 @@ def test_volumes_merge_by_target() -> None:
     assert [(mount.source, mount.target) for mount in spec.task.container.mounts] == [("/c", "/x"), ("/b", "/y")]
 
 
-def test_lists_join_without_doubles() -> None:
+def test_lists_merge_without_duplicates() -> None:
     """Lists are concatenated and duplicates are dropped."""
     assert list(merged("cap_add: [NET_ADMIN, KILL]", "cap_add: [KILL, CHOWN]").task.container.cap_add) == [
         "NET_ADMIN",

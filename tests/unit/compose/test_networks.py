@@ -10,7 +10,7 @@ PREDEFINED = "services: {{web: {{image: x, networks: [n]{more}}}}}\nnetworks: {{
 
 
 @pytest.mark.parametrize("name", ["host", "none"])
-def test_the_nodes_own_network_or_none(name: str) -> None:
+def test_host_and_none_networks(name: str) -> None:
     """Selecting host or none, by mode or as an external network, leaves the service without attachments."""
     for spec in (
         service(f"network_mode: {name}"),
@@ -29,12 +29,12 @@ def test_the_nodes_own_network_or_none(name: str) -> None:
         "services: {web: {image: x, networks: [n]}}\nnetworks: {n: {driver: weave}}",
     ],
 )
-def test_what_does_not_go_with_them(text: str) -> None:
+def test_host_and_none_exclude_other_networks(text: str) -> None:
     """They cannot be combined with other networks or created by a stack."""
     assert len(problems(text)) == 1
 
 
-def test_the_bridge_of_docker_is_the_default_network() -> None:
+def test_bridge_means_the_default_network() -> None:
     """An external network `bridge` and `network_mode: bridge` both select the default network."""
     spec = load(PREDEFINED.format(name="bridge", more="")).spec
     assert [each.target for each in spec.services[0].task.networks] == ["shop_default"]
@@ -42,7 +42,7 @@ def test_the_bridge_of_docker_is_the_default_network() -> None:
     assert [each.target for each in service("network_mode: bridge").task.networks] == ["shop_default"]
 
 
-def test_options_go_to_the_driver_that_knows_them() -> None:
+def test_options_depend_on_the_driver() -> None:
     """Macvlan accepts a parent and mode, and overlay accepts encryption. Other options cause a warning."""
     loaded = load(
         "services: {web: {image: x, networks: [lan, safe, odd]}}\n"

@@ -7,7 +7,7 @@ from orch_proto.types_pb2 import DeviceMapping
 from unit.compose.loading import container, service, service_problems
 
 
-def test_privileges_are_carried() -> None:
+def test_privileges_reach_the_spec() -> None:
     """Privileged mode, host networking and devices reach the spec and require the matching privileges."""
     assert privileges.required_by_container(container("privileged: true")) == ("privileged",)
     assert privileges.required_by_container(container("network_mode: host")) == ("host-network",)

@@ -19,6 +19,6 @@ from orch_compose.loader import LoadOptions, SourceFile, load_model
     ],
 )
 def test_default_names(file: str, header: str, name: str) -> None:
-    """`name:` is normalized as in Compose and wins over the file name; generic files take the folder's name."""
+    """`name:` is normalized as in Compose and wins over the file name; generic files take the directory's name."""
     source = SourceFile(file, header + "\nservices: {web: {image: x}}")
     assert load_model([source], LoadOptions("/nonexistent/My App", {})).name == name

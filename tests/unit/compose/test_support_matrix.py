@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from orch_compose.attributes import TOP, Attribute, Shape, Support, Table
-from orch_compose.matrix import replace
+from orch_compose.support_matrix import replace
 
 PAGE = Path(__file__).resolve().parents[3] / "docs" / "compose.md"
 
@@ -20,14 +20,14 @@ def rows(table: Table, prefix: str = "") -> Iterator[tuple[str, Attribute]]:
             yield from rows(attribute.children, f"{prefix}{key}.")
 
 
-def test_the_page_is_fresh() -> None:
-    """The page matches the table. Update it with: python -m orch_compose.matrix docs/compose.md."""
+def test_page_is_up_to_date() -> None:
+    """The page matches the table. Update it with: python -m orch_compose.support_matrix docs/compose.md."""
     page = PAGE.read_text()
     assert replace(page) == page
 
 
 @pytest.mark.parametrize(("path", "attribute"), list(rows(TOP)))
-def test_every_row_makes_sense(path: str, attribute: Attribute) -> None:
+def test_every_row_is_complete(path: str, attribute: Attribute) -> None:
     """Ignored and rejected attributes give a reason, and nested tables list their keys."""
     if attribute.support in (Support.ACCEPTED, Support.WARNED, Support.REFUSED):
         assert attribute.note, path

@@ -37,14 +37,14 @@ def test_durations(text: str, ms: int) -> None:
 
 
 @pytest.mark.parametrize("text", ["10", "1h30", "10S", " 10s", "-1s", "", "s", "1 s", "99999999999w"])
-def test_wrong_durations(text: str) -> None:
+def test_invalid_durations(text: str) -> None:
     """Durations that lack a unit, contain spaces, or are negative or too long are rejected."""
     with pytest.raises(ValueError, match=r"."):
         parse_duration_ms(text)
 
 
 @given(st.integers(0, 10**9))
-def test_milliseconds_come_back(value: int) -> None:
+def test_milliseconds_round_trip(value: int) -> None:
     """Any whole number of milliseconds parses exactly."""
     assert parse_duration_ms(f"{value}ms") == value
 
@@ -71,7 +71,7 @@ def test_sizes(text: str, size: int) -> None:
 
 
 @pytest.mark.parametrize("text", ["1Gi", "5x", "", "-1M", "M", "99999999999999P"])
-def test_wrong_sizes(text: str) -> None:
+def test_invalid_sizes(text: str) -> None:
     """Unknown units are rejected."""
     with pytest.raises(ValueError, match=r"."):
         parse_size_bytes(text)
@@ -124,7 +124,7 @@ def test_ports(text: str, ports: list[tuple[int, int, str, str]]) -> None:
 @pytest.mark.parametrize(
     "text", ["8080:", "65536:80", "80:90:100", "/foo", "80-82:80-81", "0", "82-80", "80/icmp", "", "a:b", "1-60000"]
 )
-def test_wrong_ports(text: str) -> None:
+def test_invalid_ports(text: str) -> None:
     """Out-of-range ports, mismatched ranges and malformed text are rejected."""
     with pytest.raises(ValueError, match=r"."):
         parse_ports(text)
@@ -190,7 +190,7 @@ def test_extra_hosts() -> None:
         ('A="\\$x"', "$x"),
     ],
 )
-def test_env_file_dialect_of_compose(line: str, value: str | None) -> None:
+def test_compose_env_file_dialect(line: str, value: str | None) -> None:
     """Quotes and comments are stripped, variables are interpolated, and bare names are allowed."""
     assert parse_env_file(f"\ufeff# c\n\n{line}\n", {"HOME": "/h"}) == {"A": value}
 
@@ -199,7 +199,7 @@ def test_env_file_dialect_of_compose(line: str, value: str | None) -> None:
     ("line", "value"),
     [('A="1"', '"1"'), ("A=a # c", "a # c"), ("A= 1", " 1"), ("A=$HOME", "$HOME"), ("A", None), ("A=", "client")],
 )
-def test_env_file_dialect_of_docker(line: str, value: str | None) -> None:
+def test_docker_env_file_dialect(line: str, value: str | None) -> None:
     """With ``format: raw``, everything after ``=`` is the value. Empty values come from the client."""
     assert parse_raw_env_file(f"# c\n  {line}\n", {"HOME": "/h", "A": "client"}) == {"A": value}
 

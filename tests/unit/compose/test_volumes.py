@@ -10,7 +10,7 @@ from unit.compose.loading import load, problems
 SERVICE = "services: {{web: {{image: x, volumes: [{use}]}}}}\nvolumes: {{data: {volume}}}\n"
 
 
-def test_a_volume_bound_to_a_folder() -> None:
+def test_a_volume_bound_to_a_directory() -> None:
     """Docker's bind options produce a bind mount, so the node's bind policy applies."""
     volume = "{driver_opts: {type: none, o: 'bind,ro', device: /srv/data/}}"
     spec = load(SERVICE.format(use="'data:/d'", volume=volume)).spec
@@ -19,7 +19,7 @@ def test_a_volume_bound_to_a_folder() -> None:
     assert not spec.volumes
 
 
-def test_a_part_of_a_volume() -> None:
+def test_volume_subpath() -> None:
     """A subpath reaches the mount."""
     use = "{type: volume, source: data, target: /d, volume: {subpath: a/b}}"
     mount = load(SERVICE.format(use=use, volume="")).spec.services[0].task.container.mounts[0]
@@ -52,10 +52,10 @@ def test_a_service_can_opt_out_of_volume_affinity() -> None:
     [
         ("{type: image, target: /d}", "", "source is missing"),
         ("'data:/d'", "{external: true, driver_opts: {o: bind, device: /x}}", "together with external"),
-        ("{type: volume, source: data, target: /d, volume: {subpath: ../x}}", "", "no path within the volume"),
+        ("{type: volume, source: data, target: /d, volume: {subpath: ../x}}", "", "not a path within the volume"),
     ],
 )
-def test_what_cannot_be_mounted(use: str, volume: str, said: str) -> None:
+def test_invalid_mounts_are_rejected(use: str, volume: str, said: str) -> None:
     """Incomplete mounts and paths that escape the volume are rejected with a hint."""
     found = problems(SERVICE.format(use=use, volume=volume))
     assert len(found) == 1, found

@@ -54,7 +54,7 @@ def test_plain_scalars_follow_yaml_1_2(text: str, value: object) -> None:
 def test_a_key_given_twice_names_both_lines() -> None:
     """A duplicate key is refused with the lines of both."""
     _, problems = read("a: 1\nb: 2\na: 3\n")
-    assert problems == ["f.yml:3: a: the key is given twice; the first is in line 1; remove one of them"]
+    assert problems == ["f.yml:3: a: the key appears twice; the first is on line 1; remove one of them"]
 
 
 def test_merge_keys_fill_in_and_own_keys_win() -> None:
@@ -78,14 +78,14 @@ def test_merge_keys_fill_in_and_own_keys_win() -> None:
         "a: [",
     ],
 )
-def test_what_is_no_stack_file_is_refused_with_its_line(text: str) -> None:
+def test_invalid_documents_report_their_line(text: str) -> None:
     """Duplicate merge keys, non-string keys, recursive aliases, tabs and top-level lists are errors."""
     _, problems = read(text)
     assert problems
     assert all(problem.startswith("f.yml:") for problem in problems)
 
 
-def test_aliases_that_multiply_are_cut_off() -> None:
+def test_alias_expansion_is_limited() -> None:
     """A file whose aliases expand beyond the limit is rejected before it exhausts memory."""
     lines = ["a0: &a0 [x, x, x, x, x, x, x, x, x, x]"]
     lines += [f"a{n}: &a{n} [{', '.join([f'*a{n - 1}'] * 10)}]" for n in range(1, 9)]
@@ -93,7 +93,7 @@ def test_aliases_that_multiply_are_cut_off() -> None:
     assert "too large once it is expanded" in problems[0]
 
 
-def test_places_and_texts_are_kept() -> None:
+def test_locations_and_spelling_are_preserved() -> None:
     """Every value records its line, and numbers keep their original spelling."""
     node, _ = read("\ufeffa:\r\n  b: 1.10\r\n")
     assert node is not None

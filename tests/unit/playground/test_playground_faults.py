@@ -15,9 +15,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from orch_playground import delays, faults, partition, power
-from orch_playground.delay_line import MOST_FRAMES, Way, tap_name
+from orch_playground.delay_line import MAX_FRAMES, DelayQueue, tap_name
 from orch_playground.layout import Layout
-from orch_playground.processes import identify, with_folder_option
+from orch_playground.processes import identify, with_directory_option
 from orch_rpc.errors import InvalidArgument
 
 FIVE = Layout("x", IPv4Network("10.9.0.0/24"), 5)
@@ -43,13 +43,13 @@ def cut(*expressions: str) -> set[str]:
         (["1,2,3,4"], {"15", "25", "35", "45", "51", "52", "53", "54"}),
     ],
 )
-def test_expressions_cut_what_they_say(expressions: list[str], expected: set[str]) -> None:
+def test_partition_expressions(expressions: list[str], expected: set[str]) -> None:
     """Groups are cut both ways, arrows one way, and a lone group from all others. Expressions are combined."""
     assert cut(*expressions) == expected
 
 
 @given(st.lists(st.sets(st.sampled_from(NAMES), min_size=1), min_size=2, max_size=3))
-def test_groups_are_cut_alike_both_ways_and_never_inside(groups: list[set[str]]) -> None:
+def test_group_partitions_are_symmetric(groups: list[set[str]]) -> None:
     """A partition into groups is symmetric, and keeps the links within each group."""
     text = "|".join(",".join(sorted(group)) for group in groups)
     if any(one & other for one, other in permutations(groups, 2)):
@@ -61,26 +61,28 @@ def test_groups_are_cut_alike_both_ways_and_never_inside(groups: list[set[str]])
     assert not any({source, target} <= group for source, target in cuts for group in groups)
 
 
-def test_what_a_node_is_cut_from_is_told_in_words() -> None:
+def test_partition_description() -> None:
     """The description distinguishes two-way, outbound and inbound cuts."""
     cuts = partition.parse(FIVE, ["1|2", "1>3", "4>1"])
-    assert partition.describe(cuts, "node-1") == "cut from node-2; not heard by node-3; does not hear node-4"
+    assert (
+        partition.describe(cuts, "node-1") == "cut off from node-2; cannot send to node-3; cannot receive from node-4"
+    )
     assert partition.describe(cuts, "node-5") == ""
 
 
 @pytest.mark.parametrize(
     ("text", "expected"), [("50", 50.0), ("50ms", 50.0), ("1.5s", 1500.0), ("0", 0.0), ("60s", 60_000.0)]
 )
-def test_times_are_milliseconds_unless_they_say_otherwise(text: str, expected: float) -> None:
+def test_delays_default_to_milliseconds(text: str, expected: float) -> None:
     """A delay can be written as 50, 50ms or 1.5s."""
-    assert delays.milliseconds(text) == expected
+    assert delays.parse_milliseconds(text) == expected
 
 
 @pytest.mark.parametrize("text", ["", "-1", "ms", "5m", "61s", "1e9", "nan"])
-def test_what_is_no_time_is_refused(text: str) -> None:
+def test_invalid_delays_are_rejected(text: str) -> None:
     """Malformed delays and delays over a minute are rejected."""
-    with pytest.raises(InvalidArgument, match="no time"):
-        delays.milliseconds(text)
+    with pytest.raises(InvalidArgument, match="expected a duration"):
+        delays.parse_milliseconds(text)
 
 
 @given(
@@ -89,39 +91,37 @@ def test_what_is_no_time_is_refused(text: str) -> None:
     st.floats(0, 1),
     st.randoms(use_true_random=False),
 )
-def test_late_frames_keep_their_order_and_their_delay(
-    gaps_s: list[float], delay_s: float, jitter_s: float, chance: random.Random
-) -> None:
+def test_delayed_frames_stay_in_order(gaps_s: list[float], delay_s: float, jitter_s: float, rng: random.Random) -> None:
     """Every frame is sent exactly once, in order, and never before its delay has elapsed."""
     left: list[tuple[float, bytes]] = []
     now_s = 0.0
-    way = Way(lambda frame: left.append((now_s, frame)), delay_s, jitter_s, chance)
+    queue = DelayQueue(lambda frame: left.append((now_s, frame)), delay_s, jitter_s, rng)
     came: list[float] = []
     for number, gap_s in enumerate(gaps_s):
         now_s += gap_s
         came.append(now_s)
-        way.take(b"%d" % number, now_s)
-        way.let_go(now_s)
-    while way.next_due_s is not None:
-        now_s = max(now_s, way.next_due_s)
-        way.let_go(now_s)
+        queue.enqueue(b"%d" % number, now_s)
+        queue.send_due(now_s)
+    while queue.next_due_s is not None:
+        now_s = max(now_s, queue.next_due_s)
+        queue.send_due(now_s)
     assert [frame for _, frame in left] == [b"%d" % number for number in range(len(gaps_s))]
     for (at_s, _), came_s in zip(left, came, strict=True):
         assert at_s >= came_s + delay_s - 1e-9
 
 
-def test_a_full_way_loses_what_comes_last() -> None:
+def test_full_queue_drops_new_frames() -> None:
     """Frames that arrive at a full queue are dropped, as in a switch."""
     left: list[bytes] = []
-    way = Way(left.append, 1.0, 0.0, random.Random(1))
-    for number in range(MOST_FRAMES + 10):
-        way.take(b"%d" % number, 0.0)
-    way.let_go(2.0)
-    assert len(left) == MOST_FRAMES
-    assert left[-1] == b"%d" % (MOST_FRAMES - 1)
+    queue = DelayQueue(left.append, 1.0, 0.0, random.Random(1))
+    for number in range(MAX_FRAMES + 10):
+        queue.enqueue(b"%d" % number, 0.0)
+    queue.send_due(2.0)
+    assert len(left) == MAX_FRAMES
+    assert left[-1] == b"%d" % (MAX_FRAMES - 1)
 
 
-def test_faults_are_read_as_they_were_written(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_faults_round_trip(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Saved faults load unchanged, and a missing file means no faults."""
     monkeypatch.setattr(Layout, "run_root", property(lambda _: tmp_path))
     assert faults.load(FIVE) == faults.Faults()
@@ -132,7 +132,7 @@ def test_faults_are_read_as_they_were_written(tmp_path: Path, monkeypatch: pytes
     assert faults.load(FIVE) == faults.Faults()
 
 
-def test_ports_of_slow_nodes_fit_the_kernel() -> None:
+def test_tap_names_fit_the_kernel_limit() -> None:
     """Interface names in the switch have at most 15 characters."""
     assert len(tap_name("node-1000")) <= 15
 
@@ -143,14 +143,14 @@ def test_signals_are_known_by_name_and_number(name: str) -> None:
     assert power.signal_number(name) == signal.SIGKILL
 
 
-def test_a_process_is_known_by_the_folder_it_was_told(tmp_path: Path) -> None:
+def test_process_is_found_by_its_run_directory(tmp_path: Path) -> None:
     """A process is matched by its directory option, but not by a directory with a similar name."""
     words = [sys.executable, "-c", "input()", "--run-dir"]
     told = subprocess.Popen([*words, str(tmp_path / "node-1")], stdin=subprocess.PIPE)
     beneath = subprocess.Popen([*words, str(tmp_path / "node-1" / "runtime")], stdin=subprocess.PIPE)
     other = subprocess.Popen([*words, str(tmp_path / "node-12")], stdin=subprocess.PIPE)
     try:
-        assert set(with_folder_option(tmp_path / "node-1")) == {identify(told.pid), identify(beneath.pid)}
+        assert set(with_directory_option(tmp_path / "node-1")) == {identify(told.pid), identify(beneath.pid)}
     finally:
         for process in (told, beneath, other):
             process.communicate(b"\n", timeout=10)

@@ -10,8 +10,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from orch_playground import record
+from orch_playground.cleanup import mounts_under, unescape
 from orch_playground.layout import DEFAULT_SUBNET, Layout
-from orch_playground.leftovers import mounts_beneath, unescape
 from orch_playground.network import overlapping_route
 from orch_playground.processes import ProcessId, identify
 from orch_rpc.errors import FailedPrecondition, InvalidArgument, NotFound
@@ -38,7 +38,7 @@ def test_every_name_fits_the_kernel(name: str, count: int) -> None:
 
 
 @pytest.mark.parametrize("name", ["", "A", "1a", "a/b", "../x", "a" * 21, "a b", "a\n"])
-def test_a_name_that_would_leave_its_folders_is_refused(name: str) -> None:
+def test_unsafe_names_are_rejected(name: str) -> None:
     """A playground's name must be a plain word."""
     with pytest.raises(InvalidArgument):
         Layout(name, DEFAULT_SUBNET, 1)
@@ -69,17 +69,17 @@ def test_a_node_is_found_by_name_and_by_number() -> None:
         ("172.17.5.0/24", "172.17.0.0/16 on docker0"),
     ],
 )
-def test_a_clash_of_addresses_is_found_whichever_range_is_wider(subnet: str, expected: str | None) -> None:
+def test_overlapping_routes_are_detected(subnet: str, expected: str | None) -> None:
     """A subnet overlaps both narrower and wider routes, but never the default route."""
     assert overlapping_route(ROUTES, IPv4Network(subnet), "orb-x") == expected
 
 
-def test_the_own_bridge_is_no_clash() -> None:
+def test_own_route_is_not_an_overlap() -> None:
     """The playground's own route is ignored."""
     assert overlapping_route(ROUTES, IPv4Network("172.17.0.0/16"), "docker0") is None
 
 
-def test_only_mounts_beneath_the_folders_are_taken_the_latest_first() -> None:
+def test_mounts_are_listed_innermost_first() -> None:
     """`down` finds the mounts below its directories, and ignores paths that only share a prefix."""
     table = "\n".join(
         f"{number} 1 0:1 / {point} rw - tmpfs tmpfs rw"
@@ -87,7 +87,7 @@ def test_only_mounts_beneath_the_folders_are_taken_the_latest_first() -> None:
             ["/", "/run", "/run/orch-x", "/run/orch-x/a\\040b", "/run/orch-xy", "/var/lib/orch-x/n/m"]
         )
     )
-    found = mounts_beneath(table, (Path("/run/orch-x"), Path("/var/lib/orch-x")))
+    found = mounts_under(table, (Path("/run/orch-x"), Path("/var/lib/orch-x")))
     assert found == ["/var/lib/orch-x/n/m", "/run/orch-x/a b", "/run/orch-x"]
 
 
@@ -96,7 +96,7 @@ def test_mountinfo_escapes_are_undone() -> None:
     assert unescape(r"/a\040b\011c\134d") == "/a b\tc\\d"
 
 
-def test_a_pid_alone_is_no_process() -> None:
+def test_reused_pid_is_not_killed() -> None:
     """A process whose PID has been reused counts as gone, and the new process is left alone."""
     own = identify(1)
     assert own is not None
@@ -107,7 +107,7 @@ def test_a_pid_alone_is_no_process() -> None:
     assert own.is_alive()
 
 
-def test_a_damaged_record_is_told_and_down_goes_on(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_corrupt_record_does_not_block_down(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """A corrupt record is an error for `status`, but `down` still works."""
     monkeypatch.setattr(Layout, "state_root", property(lambda _: tmp_path))
     (tmp_path / "playground.json").write_text('{"name": 3')
@@ -116,7 +116,7 @@ def test_a_damaged_record_is_told_and_down_goes_on(tmp_path: Path, monkeypatch: 
     assert record.load_or_guess("x").layout.node_count == 1
 
 
-def test_a_record_is_read_as_it_was_written(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_record_round_trips(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """A record loads unchanged, and prevents a second `up` with the same name."""
     monkeypatch.setattr(Layout, "state_root", property(lambda _: tmp_path))
     made = record.PlaygroundRecord(
@@ -124,5 +124,5 @@ def test_a_record_is_read_as_it_was_written(tmp_path: Path, monkeypatch: pytest.
     )
     made.create()
     assert record.load("x") == made
-    with pytest.raises(FailedPrecondition, match="exists already"):
+    with pytest.raises(FailedPrecondition, match="already exists"):
         made.create()

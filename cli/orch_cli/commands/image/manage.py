@@ -254,9 +254,9 @@ def _configure_tag(parser: argparse.ArgumentParser) -> None:
 async def _run_tag(arguments: argparse.Namespace) -> int:
     from orch_cli.connection import control
     from orch_cli.deploy.build import tag_image
-    from orch_compose.syntax.short_forms import check_reference
+    from orch_compose.syntax.short_forms import image_reference_problem
 
-    if problem := check_reference(arguments.target):
+    if problem := image_reference_problem(arguments.target):
         raise UsageError(f"{arguments.target!r} is not a valid image name", problem, "use name:tag")
     async with control(arguments.host) as stub:
         await tag_image(stub, arguments.source, arguments.target, arguments.node)

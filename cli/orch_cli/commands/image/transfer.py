@@ -34,10 +34,10 @@ def _configure_pull(parser: argparse.ArgumentParser) -> None:
 
 
 async def _run_pull(arguments: argparse.Namespace) -> int:
-    from orch_compose.syntax.short_forms import check_reference
+    from orch_compose.syntax.short_forms import image_reference_problem
     from orch_proto.node_pb2 import ImagePullCall, RelayCall
 
-    if problem := check_reference(arguments.reference):
+    if problem := image_reference_problem(arguments.reference):
         raise UsageError(f"{arguments.reference!r} is not a valid image name", problem, "use name:tag")
     call = RelayCall(image_pull=ImagePullCall(reference=arguments.reference, platform=arguments.platform))
     await _send(arguments, call, iter(()), f"pull {arguments.reference}")

@@ -85,7 +85,7 @@ def read_files(arguments: argparse.Namespace) -> tuple[list[SourceFile], LoadOpt
     files = [_read(path) for path in paths]
     first = next((path for path in paths if path != "-"), "")
     options = LoadOptions(
-        folder=os.path.dirname(os.path.abspath(first)) if first else os.getcwd(),
+        directory=os.path.dirname(os.path.abspath(first)) if first else os.getcwd(),
         environment=dict(os.environ),
         stack=stack,
         profiles=frozenset(name for item in arguments.profile for name in item.split(",")),

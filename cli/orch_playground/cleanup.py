@@ -18,7 +18,7 @@ from orch_playground.processes import ProcessId, identify
 _MOUNTS: Final = Path("/proc/self/mountinfo")
 _POLL_S: Final = 0.02
 _THAWING: Final = {"freezer.state": "THAWED", "cgroup.freeze": "0"}
-_CGROUP_LIMIT_S: Final = 10.0
+_CGROUP_TIMEOUT_S: Final = 10.0
 
 
 def unescape(field: str) -> str:
@@ -26,7 +26,7 @@ def unescape(field: str) -> str:
     return re.sub(r"\\([0-7]{3})", lambda match: chr(int(match[1], 8)), field)
 
 
-def mounts_beneath(table: str, roots: tuple[Path, ...]) -> list[str]:
+def mounts_under(table: str, roots: tuple[Path, ...]) -> list[str]:
     """Returns the mount points at or below ``roots`` in a mountinfo table, newest first."""
     prefixes = tuple(str(root) for root in roots)
     points = [unescape(line.split(" ")[4]) for line in table.splitlines()]
@@ -37,31 +37,31 @@ def mounts_beneath(table: str, roots: tuple[Path, ...]) -> list[str]:
     ]
 
 
-def cgroup_folders(cgroup: str) -> list[Path]:
+def cgroup_directories(cgroup: str) -> list[Path]:
     """Returns a cgroup's directory in every hierarchy that contains it.
 
     Args:
         cgroup: The path relative to the hierarchy root.
     """
-    folders = []
+    directories = []
     for line in _MOUNTS.read_text(encoding="utf-8").splitlines():
         left, _, right = line.partition(" - ")
         if right.split(" ")[0] in {"cgroup", "cgroup2"}:
-            folder = Path(unescape(left.split(" ")[4])) / cgroup.lstrip("/")
-            if folder.is_dir():
-                folders.append(folder)
-    return folders
+            directory = Path(unescape(left.split(" ")[4])) / cgroup.lstrip("/")
+            if directory.is_dir():
+                directories.append(directory)
+    return directories
 
 
 def processes_in_cgroups(cgroup: str, *, thaw: bool = True) -> Iterator[ProcessId]:
     """Yields every process in a cgroup subtree. ``thaw`` unfreezes them so that they can be killed."""
-    for root in cgroup_folders(cgroup):
-        for folder, _, files in os.walk(root):
+    for root in cgroup_directories(cgroup):
+        for directory, _, files in os.walk(root):
             for name in _THAWING.keys() & set(files) if thaw else ():
                 with contextlib.suppress(OSError):
-                    Path(folder, name).write_text(_THAWING[name], encoding="ascii")
+                    Path(directory, name).write_text(_THAWING[name], encoding="ascii")
             try:
-                pids = Path(folder, "cgroup.procs").read_text(encoding="ascii").split()
+                pids = Path(directory, "cgroup.procs").read_text(encoding="ascii").split()
             except (FileNotFoundError, OSError):
                 continue
             yield from (identity for pid in pids if (identity := identify(int(pid))) is not None)
@@ -69,33 +69,33 @@ def processes_in_cgroups(cgroup: str, *, thaw: bool = True) -> Iterator[ProcessI
 
 def remove_cgroups(cgroup: str) -> list[Path]:
     """Removes a cgroup subtree from every hierarchy. Returns the cgroups that could not be removed."""
-    deadline = time.monotonic() + _CGROUP_LIMIT_S
+    deadline = time.monotonic() + _CGROUP_TIMEOUT_S
     while True:
-        left = []
-        for root in cgroup_folders(cgroup):
-            for folder, _, _ in os.walk(root, topdown=False):
+        remaining = []
+        for root in cgroup_directories(cgroup):
+            for directory, _, _ in os.walk(root, topdown=False):
                 try:
-                    Path(folder).rmdir()
+                    Path(directory).rmdir()
                 except FileNotFoundError:
                     continue
                 except OSError:
                     # The cgroup stays busy until the kernel has released recently killed processes.
-                    left.append(Path(folder))
-        if not left or time.monotonic() > deadline:
-            return left
+                    remaining.append(Path(directory))
+        if not remaining or time.monotonic() > deadline:
+            return remaining
         time.sleep(_POLL_S)
 
 
-def unmount_beneath(*roots: Path) -> list[str]:
+def unmount_under(*roots: Path) -> list[str]:
     """Unmounts everything at or below ``roots``. Returns the mount points that remain."""
-    for point in mounts_beneath(_MOUNTS.read_text(encoding="utf-8"), roots):
+    for point in mounts_under(_MOUNTS.read_text(encoding="utf-8"), roots):
         subprocess.run([tools.find("umount"), "--lazy", point], capture_output=True, check=False)
-    return mounts_beneath(_MOUNTS.read_text(encoding="utf-8"), roots)
+    return mounts_under(_MOUNTS.read_text(encoding="utf-8"), roots)
 
 
-def remove_folders(*roots: Path) -> list[str]:
+def remove_directories(*roots: Path) -> list[str]:
     """Unmounts and removes directory trees. Returns the mount points that prevented removal."""
-    still_mounted = unmount_beneath(*roots)
+    still_mounted = unmount_under(*roots)
     if still_mounted:
         # Removing the directories now would delete files inside the mounts.
         return still_mounted

@@ -32,13 +32,13 @@ def render() -> str:
         ("Services", "services.*.", SERVICE),
     )
     for title, prefix, table in sections:
-        lines += [f"### {title}", "", "| attribute | orch | remarks |", "|---|---|---|"]
+        lines += [f"### {title}", "", "| Attribute | Support | Notes |", "|---|---|---|"]
         for path, attribute in _rows(table, prefix):
             counts[attribute.support] = counts.get(attribute.support, 0) + 1
             note = attribute.note.replace("|", "\\|").replace("<", "&lt;")
             lines.append(f"| `{path}` | {_MARKS[attribute.support]} | {note} |".replace("|  |", "| |"))
         lines.append("")
-    summary = ", ".join(f"{counts[support]} {support.value}" for support in Support if support in counts)
+    summary = "; ".join(f"{counts[support]} {support.value}" for support in Support if support in counts)
     lines += [f"Total: {summary}.", "", END]
     return "\n".join(lines)
 
