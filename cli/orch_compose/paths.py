@@ -111,7 +111,7 @@ def rebase_service(service: MapNode, directory: str) -> MapNode:
 def each_item(change: Callable[[Node], Node]) -> Callable[[Node], Node]:
     """Returns a function that applies ``change`` to each item of a list, or to a single value."""
     return lambda node: (
-        ListNode([change(item) for item in node.items], node.separator, node.tag)
+        ListNode([change(item) for item in node.items], node.mark, node.tag)
         if isinstance(node, ListNode)
         else change(node)
     )
@@ -120,4 +120,4 @@ def each_item(change: Callable[[Node], Node]) -> Callable[[Node], Node]:
 def change_entries(node: MapNode, changes: dict[str, Callable[[Node], Node]]) -> MapNode:
     """Returns a copy of the mapping with each function of ``changes`` applied to the value of its key."""
     entries = {key: changes[key](value) if key in changes else value for key, value in node.entries.items()}
-    return MapNode(entries, node.separator, node.key_marks, node.tag)
+    return MapNode(entries, node.mark, node.key_marks, node.tag)

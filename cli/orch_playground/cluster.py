@@ -131,7 +131,7 @@ async def _wait_until_ready(playground: PlaygroundRecord, manager: NodeLayout) -
             managers = sum(member.reachable and not member.learner for member in state.members)
             if ready >= playground.layout.node_count and managers >= playground.managers:
                 return
-            why = f"{ready} of {playground.layout.node_count} nodes are ready, {managers} of {playground.managers} managers"
+            why = f"{ready}/{playground.layout.node_count} nodes ready, {managers}/{playground.managers} managers"
         await asyncio.sleep(_POLL_S)
     raise daemon.start_error(manager, f"timed out after {_READY_TIMEOUT_S:g} s: {why}")
 

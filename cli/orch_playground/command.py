@@ -26,8 +26,8 @@ def run(argv: Sequence[str]) -> int:
     words, command = _split_command(list(argv))
     try:
         options = _parser().parse_args(words)
-    except SystemExit as end:
-        return end.code if isinstance(end.code, int) else 2
+    except SystemExit as usage:
+        return usage.code if isinstance(usage.code, int) else 2
     action: _Action = options.action
     try:
         _require_root()

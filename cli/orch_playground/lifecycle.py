@@ -59,7 +59,7 @@ def _try_create_disk(node: NodeLayout) -> bool:
         disk.create(node)
     except OrchError as error:
         print(
-            f"playground: using plain directories from {node.hostname} on, so kill will not drop unsynced data: {error}",
+            f"playground: using plain directories from {node.hostname} on, so kill keeps unsynced data: {error}",
             file=sys.stderr,
         )
         return False

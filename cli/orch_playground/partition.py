@@ -59,8 +59,8 @@ def parse(layout: Layout, expressions: Sequence[str]) -> Cuts:
         _refuse_overlap(groups, expression)
         if len(groups) == 1:
             groups.append([node.hostname for node in layout.nodes if node.hostname not in groups[0]])
-        for one, other in permutations(groups, 2):
-            cuts.update(product(one, other))
+        for sources, targets in permutations(groups, 2):
+            cuts.update(product(sources, targets))
     if not cuts:
         raise InvalidArgument("nothing to partition", f"{' '.join(expressions)!r} does not separate any nodes", _USAGE)
     return frozenset(cuts)

@@ -181,7 +181,7 @@ def test_a_slow_node_is_late_both_ways_and_loses_nothing(whole: Playground) -> N
                 received += far.recv(1 << 20)
             sending.result()
         assert received == content
-    assert "40 to 45 ms late" in whole.playground("status").stdout
+    assert "delayed by 40 to 45 ms" in whole.playground("status").stdout
     near, far = connection(whole, client=3, server=1)
     with near, far:
         assert round_trip_ms(near, far) < 80
@@ -281,7 +281,7 @@ def test_a_killed_daemon_is_started_again_alone(whole: Playground) -> None:
     assert not before.is_alive()
     assert whole.place(1).namespace_path.exists()
     assert "not running" in whole.playground("status").stdout.splitlines()[1]
-    assert "node-1 is started" in whole.playground("start", "1").stdout
+    assert "node-1 started" in whole.playground("start", "1").stdout
     after = whole.process("orchd", 1)
     assert "is already running" in whole.playground("start", "1").stdout
     assert "All nodes are already running" in whole.playground("start").stdout

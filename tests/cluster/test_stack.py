@@ -320,7 +320,7 @@ def test_a_second_playground_of_the_same_name_is_refused(playground: Playground)
     before = playground.process("orchd")
     result = playground.orch("playground", "up", "--name", playground.name, "--subnet", playground.subnet, ok=False)
     assert result.status == 1
-    assert "exists already" in result.stderr
+    assert "already exists" in result.stderr
     assert playground.process("orchd") == before
 
 

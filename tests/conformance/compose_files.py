@@ -1,4 +1,4 @@
-"""Compares orch's verdict on a directory of Compose files with those of `docker stack config` and `docker compose config`.
+"""Compares orch's verdicts on Compose files with those of `docker stack config` and `docker compose config`.
 
 Usage: python tests/conformance/compose_files.py DIRECTORY [--compose PROGRAM] [--cache FILE]
 

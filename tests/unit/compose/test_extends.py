@@ -56,7 +56,7 @@ volumes: {named: }
 @pytest.mark.parametrize(
     ("text", "why"),
     [
-        ("extends: nobody", "the service 'nobody' is not there"),
+        ("extends: nobody", "the service 'nobody' is not defined"),
         ("extends: {file: common/services.yml, service: bas}", 'did you mean "base"?'),
         ("extends: {file: other.yml, service: base}", "the file /stack/other.yml cannot be read"),
         ("extends: {file: common/services.yml}", "service is missing"),

@@ -93,7 +93,7 @@ volumes: {data: {name: "data-{{.Task.Slot}}"}}
     assert [mount.source for mount in made.mounts] == ["data-{{.Task.Slot}}", "/srv/{{.Node.ID}}"]
     assert not spec.volumes, "each node makes its own"
     (found,) = problems(text.replace("Node.ID", "Node.Zone"))
-    assert "{{.Node.Zone}} is no placeholder" in found
+    assert "{{.Node.Zone}} is not a valid placeholder" in found
 
 
 def test_global_service_rejects_a_replica_count() -> None:
@@ -114,7 +114,7 @@ def test_all_problems_are_reported_together() -> None:
     assert [item.split(";")[0] for item in found] == [
         "a.yml:4: services.web.deploi: the key is unknown",
         "a.yml:5: services.web.gpus: not supported yet",
-        "a.yml:6: services.web.environment.A: a single value is needed",
+        "a.yml:6: services.web.environment.A: expected a single value",
         "a.yml:8: services.db.imag: the key is unknown",
     ]
     assert 'did you mean "deploy"?' in found[0]
