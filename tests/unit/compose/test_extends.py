@@ -30,10 +30,10 @@ def web(text: str, **options: object) -> ContainerSpec:
 def test_extending_service_takes_precedence() -> None:
     """Scalars are replaced and mappings are merged, across several levels."""
     text = "services: {a: {image: x, labels: {l: a}, cap_add: [CHOWN]}, b: {extends: a, labels: {m: b}},"
-    made = web(text + " web: {extends: {service: b}, image: y, cap_add: [KILL]}}")
-    assert made.image == "y"
-    assert {"l": "a", "m": "b"}.items() <= dict(made.labels).items()
-    assert [word.removeprefix("CAP_") for word in made.cap_add] == ["CHOWN", "KILL"]
+    actual = web(text + " web: {extends: {service: b}, image: y, cap_add: [KILL]}}")
+    assert actual.image == "y"
+    assert {"l": "a", "m": "b"}.items() <= dict(actual.labels).items()
+    assert [word.removeprefix("CAP_") for word in actual.cap_add] == ["CHOWN", "KILL"]
 
 
 def test_paths_are_relative_to_the_extended_file() -> None:
@@ -42,10 +42,10 @@ def test_paths_are_relative_to_the_extended_file() -> None:
 services: {web: {extends: {file: common/services.yml, service: middle}, volumes: ['./own:/own']}}
 volumes: {named: }
 """
-    made = web(text, files=FILES)
-    assert made.image == "base:1"
-    assert list(made.env) == ["A=1", "B=2", "C=2", "FROM_FILE=yes"]
-    assert {mount.target: mount.source for mount in made.mounts} == {
+    actual = web(text, files=FILES)
+    assert actual.image == "base:1"
+    assert list(actual.env) == ["A=1", "B=2", "C=2", "FROM_FILE=yes"]
+    assert {mount.target: mount.source for mount in actual.mounts} == {
         "/data": "/stack/common/data",
         "/named": "shop_named",
         "/conf": "/stack/common/conf",

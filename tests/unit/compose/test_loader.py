@@ -88,9 +88,9 @@ services:
 volumes: {data: {name: "data-{{.Task.Slot}}"}}
 """
     spec = load(text).spec
-    made = spec.services[0].task.container
-    assert made.hostname == "db-{{.Task.Slot}}"
-    assert [mount.source for mount in made.mounts] == ["data-{{.Task.Slot}}", "/srv/{{.Node.ID}}"]
+    actual = spec.services[0].task.container
+    assert actual.hostname == "db-{{.Task.Slot}}"
+    assert [mount.source for mount in actual.mounts] == ["data-{{.Task.Slot}}", "/srv/{{.Node.ID}}"]
     assert not spec.volumes, "each node makes its own"
     (found,) = problems(text.replace("Node.ID", "Node.Zone"))
     assert "{{.Node.Zone}} is not a valid placeholder" in found

@@ -48,15 +48,15 @@ def test_a_service_can_opt_out_of_volume_affinity() -> None:
 
 
 @pytest.mark.parametrize(
-    ("use", "volume", "said"),
+    ("use", "volume", "message"),
     [
         ("{type: image, target: /d}", "", "source is missing"),
         ("'data:/d'", "{external: true, driver_opts: {o: bind, device: /x}}", "together with external"),
         ("{type: volume, source: data, target: /d, volume: {subpath: ../x}}", "", "not a path within the volume"),
     ],
 )
-def test_invalid_mounts_are_rejected(use: str, volume: str, said: str) -> None:
+def test_invalid_mounts_are_rejected(use: str, volume: str, message: str) -> None:
     """Incomplete mounts and paths that escape the volume are rejected with a hint."""
     found = problems(SERVICE.format(use=use, volume=volume))
     assert len(found) == 1, found
-    assert said in found[0]
+    assert message in found[0]

@@ -125,9 +125,9 @@ def test_faults_round_trip(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> N
     """Saved faults load unchanged, and a missing file means no faults."""
     monkeypatch.setattr(Layout, "run_root", property(lambda _: tmp_path))
     assert faults.load(FIVE) == faults.Faults()
-    made = faults.Faults(partition.parse(FIVE, ["1|2"]), {"node-3": faults.Delay(50, 5)})
-    faults.save(FIVE, made)
-    assert faults.load(FIVE) == made
+    original = faults.Faults(partition.parse(FIVE, ["1|2"]), {"node-3": faults.Delay(50, 5)})
+    faults.save(FIVE, original)
+    assert faults.load(FIVE) == original
     FIVE.faults_file.write_text('{"cuts": 3}')
     assert faults.load(FIVE) == faults.Faults()
 
@@ -146,11 +146,11 @@ def test_signals_are_known_by_name_and_number(name: str) -> None:
 def test_process_is_found_by_its_run_directory(tmp_path: Path) -> None:
     """A process is matched by its directory option, but not by a directory with a similar name."""
     words = [sys.executable, "-c", "input()", "--run-dir"]
-    told = subprocess.Popen([*words, str(tmp_path / "node-1")], stdin=subprocess.PIPE)
+    matching = subprocess.Popen([*words, str(tmp_path / "node-1")], stdin=subprocess.PIPE)
     beneath = subprocess.Popen([*words, str(tmp_path / "node-1" / "runtime")], stdin=subprocess.PIPE)
     other = subprocess.Popen([*words, str(tmp_path / "node-12")], stdin=subprocess.PIPE)
     try:
-        assert set(with_directory_option(tmp_path / "node-1")) == {identify(told.pid), identify(beneath.pid)}
+        assert set(with_directory_option(tmp_path / "node-1")) == {identify(matching.pid), identify(beneath.pid)}
     finally:
-        for process in (told, beneath, other):
+        for process in (matching, beneath, other):
             process.communicate(b"\n", timeout=10)

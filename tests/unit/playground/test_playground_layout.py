@@ -119,10 +119,10 @@ def test_corrupt_record_does_not_block_down(tmp_path: Path, monkeypatch: pytest.
 def test_record_round_trips(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """A record loads unchanged, and prevents a second `up` with the same name."""
     monkeypatch.setattr(Layout, "state_root", property(lambda _: tmp_path))
-    made = record.PlaygroundRecord(
+    original = record.PlaygroundRecord(
         Layout("x", IPv4Network("10.9.0.0/24"), 5), managers=3, show_metrics=True, share_images=True
     )
-    made.create()
-    assert record.load("x") == made
+    original.create()
+    assert record.load("x") == original
     with pytest.raises(FailedPrecondition, match="already exists"):
-        made.create()
+        original.create()
