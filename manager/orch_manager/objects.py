@@ -8,10 +8,6 @@ from orch_proto.specs_pb2 import PolicyRules, TaskSpec
 
 #: The stack that an object belongs to, as in Docker.
 NAMESPACE_LABEL: Final = "com.docker.stack.namespace"
-#: Marks a secret or config that was replaced by new content. It is kept while it is in use.
-SUPERSEDED_LABEL: Final = "orch.superseded-by"
-#: Marks a secret or config that `--prune` removes once it is unused.
-PRUNED_LABEL: Final = "orch.pruned"
 
 
 def cluster_rules(reader: StoreReader) -> PolicyRules:

@@ -34,11 +34,11 @@ from orch_manager.control_loops.orchestrator import jobs
 from orch_manager.control_loops.orchestrator.dependencies import restarts_with, start_waiting
 from orch_manager.control_loops.orchestrator.rolling_update import PAUSED
 from orch_manager.control_loops.orchestrator.slots import Slots
-from orch_manager.objects import SUPERSEDED_LABEL
 from orch_manager.registry_credentials import check_mountable
 from orch_manager.store.schema import SCHEMA, Kind, StoreObject, copy_of
 from orch_manager.store.tables import StoreReader
 from orch_manager.volume_options import inherit_drivers
+from orch_model.labels import SUPERSEDED_LABEL
 from orch_model.modes import is_job
 from orch_model.support.batching import by_size
 from orch_proto import defaults

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterator
 
-from orch_manager.objects import PRUNED_LABEL, SUPERSEDED_LABEL, referenced_ids
+from orch_manager.objects import referenced_ids
 from orch_manager.store.schema import copy_of
 from orch_manager.store.tables import StoreReader
+from orch_model.labels import PRUNED_LABEL, SUPERSEDED_LABEL
 from orch_proto.objects_pb2 import Config, Network, Secret, Service
 
 

@@ -7,10 +7,11 @@ from typing import Any
 
 from orch_manager import task_states
 from orch_manager.control_loops.orchestrator.rolling_update import UNFINISHED
-from orch_manager.objects import PRUNED_LABEL, SUPERSEDED_LABEL, referenced_ids
+from orch_manager.objects import referenced_ids
 from orch_manager.store.schema import Kind, StoreObject, copy_of
 from orch_manager.store.tables import StoreReader
 from orch_manager.store.transaction import Transaction
+from orch_model.labels import PRUNED_LABEL, is_obsolete
 from orch_proto.objects_pb2 import Config, Network, Secret, Service, Stack, Task, Volume
 
 
@@ -35,7 +36,7 @@ class RemovalLoop:
             self._dirty = self._dirty or new.pending_delete
         elif new is None and kind in (Task, Service):
             self._dirty = True
-        elif isinstance(new, (Secret, Config)) and _is_obsolete(new):
+        elif isinstance(new, (Secret, Config)) and is_obsolete(new):
             self._superseded = self._dirty = True
         waits = self._superseded or self._emptying
         if waits and (isinstance(new, Service) or (isinstance(new, Task) and task_states.is_terminal(new))):
@@ -99,7 +100,7 @@ class RemovalLoop:
         left = False
         for kind in (Secret, Config):
             items: list[Any] = transaction.all(kind)
-            old = [item for item in items if _is_obsolete(item)]
+            old = [item for item in items if is_obsolete(item)]
             if not old:
                 continue
             users = _ids_in_use(transaction)
@@ -138,10 +139,6 @@ class RemovalLoop:
             transaction.stage(freed)
         if not retained:
             transaction.stage_delete(Stack, stack.id)
-
-
-def _is_obsolete(item: Secret | Config) -> bool:
-    return any(label in item.spec.annotations.labels for label in (SUPERSEDED_LABEL, PRUNED_LABEL))
 
 
 def _ids_in_use(transaction: Transaction) -> set[str]:

@@ -1,0 +1,179 @@
+"""The ``/networks`` endpoints."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from ipaddress import ip_interface
+from typing import Final
+
+from aiohttp import web
+
+from orch_gateway.backend import Backend, kind_of
+from orch_gateway.docker.filters import Filters
+from orch_gateway.docker.routing import ApiRequest, ApiRoute
+from orch_model.docker.documents import Json
+from orch_model.docker.networks import INGRESS, LOCAL_NETWORKS, network_document, read_network_spec
+from orch_model.templates.placeholders import slot_name
+from orch_proto.control_pb2 import CreateRequest, RemoveRequest, Spec
+from orch_proto.objects_pb2 import Network, Service, Task
+from orch_proto.types_pb2 import TASK_STATE_RUNNING
+from orch_rpc.callers import UserRole
+from orch_rpc.errors import AlreadyExists, FailedPrecondition, InvalidArgument, NotFound, PermissionDenied, rpc_errors
+
+_VIRTUAL: Final = (*LOCAL_NETWORKS.values(), INGRESS)
+
+
+async def _stored_networks(backend: Backend) -> list[Network]:
+    networks = await backend.all(Network) if backend.is_manager else []
+    return [network for network in networks if not network.pending_delete]
+
+
+async def _all_networks(backend: Backend) -> list[Network]:
+    stored = await _stored_networks(backend)
+    names = {network.spec.annotations.name for network in stored}
+    return stored + [network for network in _VIRTUAL if network.spec.annotations.name not in names]
+
+
+async def find_network(backend: Backend, reference: str) -> Network:
+    """Returns a stored or predefined network by ID, name or ID prefix.
+
+    Raises:
+        NotFound: The client can see no such network.
+        InvalidArgument: The prefix is ambiguous.
+    """
+    networks = await _all_networks(backend)
+    found = (
+        [network for network in networks if network.id == reference]
+        or [network for network in networks if network.spec.annotations.name == reference]
+        or [network for network in networks if network.id.startswith(reference)]
+    )
+    if not found:
+        raise NotFound(f"network {reference} not found")
+    if len(found) > 1:
+        raise InvalidArgument(f"network {reference} is ambiguous", f"{len(found)} IDs match", "use a longer prefix")
+    return found[0]
+
+
+async def _ids_in_use(backend: Backend) -> set[str]:
+    services = await backend.all(Service) if backend.is_manager else []
+    specs = [service.spec.task for service in services if not service.pending_delete]
+    return {item.target for spec in specs for item in spec.networks} | {network.id for network in _VIRTUAL}
+
+
+def _matches(filters: Filters, network: Json, used: set[str]) -> bool:
+    return (
+        filters.matches("id", network["Id"].startswith)
+        and filters.matches("name", lambda part: part in f"^{network['Name']}$")
+        and filters.equals("driver", network["Driver"])
+        and filters.equals("scope", network["Scope"])
+        and filters.equals("type", "builtin" if network["Name"] in LOCAL_NETWORKS else "custom")
+        and filters.matches("dangling", lambda value: (value in {"true", "1"}) != (network["Id"] in used))
+        and filters.has_labels(network["Labels"])
+    )
+
+
+async def list_networks(request: ApiRequest) -> web.Response:
+    """Lists the networks."""
+    filters = request.filters("dangling", "driver", "id", "label", "name", "scope", "type")
+    used = await _ids_in_use(request.backend) if filters.values("dangling") else set()
+    documents = map(network_document, await _all_networks(request.backend))
+    return web.json_response([document for document in documents if _matches(filters, document, used)])
+
+
+async def inspect_network(request: ApiRequest) -> web.Response:
+    """Describes a network with this node's containers and, if ``verbose`` is set, the services of all nodes."""
+    backend = request.backend
+    network = await find_network(backend, request.reference)
+    document = network_document(network)
+    if request.text("scope") not in {"", document["Scope"]}:
+        raise NotFound(f"network {request.reference} not found")
+    if network in _VIRTUAL:
+        return web.json_response(document)
+    node_id = (await backend.node_info()).node_id
+    tasks = await (backend.all(Task) if request.flag("verbose") else backend.all(Task, node=node_id))
+    members = [(task, endpoint) for task in tasks if (endpoint := _endpoint(task, network))]
+    document["Containers"] = {task.id: endpoint for task, endpoint in members if task.node_id == node_id}
+    if request.flag("verbose"):
+        document["Services"] = {
+            service.spec.annotations.name: _service(service, network, members)
+            for service in await backend.all(Service)
+            if any(item.target == network.id for item in service.spec.task.networks)
+        }
+    return web.json_response(document)
+
+
+def _endpoint(task: Task, network: Network) -> Json | None:
+    addresses = [address for item in task.networks if item.network_id == network.id for address in item.addresses]
+    if not addresses or task.status.state != TASK_STATE_RUNNING:
+        return None
+    return {
+        "Name": f"{slot_name(task)}.{task.id}",
+        "EndpointID": task.id,
+        "MacAddress": task.spec.container.mac_address,
+        "IPv4Address": next((address for address in addresses if ":" not in address), ""),
+        "IPv6Address": next((address for address in addresses if ":" in address), ""),
+    }
+
+
+def _service(service: Service, network: Network, members: list[tuple[Task, Json]]) -> Json:
+    return {
+        "VIP": next((vip.address for vip in service.endpoint.virtual_ips if vip.network_id == network.id), ""),
+        "Ports": [f"Target: {port.target_port}, Publish: {port.published_port}" for port in service.endpoint.ports],
+        "LocalLBIndex": 0,
+        "Tasks": [
+            {
+                "Name": endpoint["Name"],
+                "EndpointID": endpoint["EndpointID"],
+                "EndpointIP": str(ip_interface(endpoint["IPv4Address"] or endpoint["IPv6Address"]).ip),
+                "Info": {},
+            }
+            for task, endpoint in members
+            if task.service_id == service.id
+        ],
+    }
+
+
+async def create_network(request: ApiRequest) -> web.Response:
+    """Creates a network."""
+    spec, warnings = read_network_spec(await request.document())
+    name = spec.annotations.name
+    if name in LOCAL_NETWORKS:
+        raise PermissionDenied(f"{name} is a pre-defined network and cannot be created")
+    if any(network.spec.annotations.name == name for network in await _all_networks(request.backend)):
+        raise AlreadyExists(f"network with name {name} already exists")  # scripts look for Docker's words
+    response = await request.backend.control.Create(CreateRequest(spec=Spec(network=spec)))
+    return web.json_response({"Id": response.object.network.id, "Warning": "; ".join(warnings)}, status=201)
+
+
+async def remove_network(request: ApiRequest) -> web.Response:
+    """Removes a network."""
+    network = await find_network(request.backend, request.reference)
+    if network in _VIRTUAL:
+        raise PermissionDenied(f"{network.spec.annotations.name} is a pre-defined network and cannot be removed")
+    await request.backend.control.Remove(RemoveRequest(kind=kind_of(Network), reference=network.id))
+    return web.Response(status=204)
+
+
+async def prune_networks(request: ApiRequest) -> web.Response:
+    """Removes the unused networks."""
+    filters = request.filters("label", "label!")
+    used = await _ids_in_use(request.backend)
+    removed = []
+    for network in await _stored_networks(request.backend):
+        labels = network.spec.annotations.labels
+        is_excluded = filters.values("label!") and filters.has_labels(labels, "label!")
+        if network.id not in used and filters.has_labels(labels) and not is_excluded:
+            with suppress(FailedPrecondition, NotFound), rpc_errors("remove a network"):
+                await request.backend.control.Remove(RemoveRequest(kind=kind_of(Network), reference=network.id))
+                removed.append(network.spec.annotations.name)
+    return web.json_response({"NetworksDeleted": removed})
+
+
+ROUTES: Final = (
+    ApiRoute("GET", "/networks", list_networks, UserRole.READ),
+    ApiRoute("GET", "/networks/", list_networks, UserRole.READ),
+    ApiRoute("GET", "/networks/{id}", inspect_network, UserRole.READ),
+    ApiRoute("POST", "/networks/create", create_network, UserRole.DEPLOY, managers_only=True),
+    ApiRoute("POST", "/networks/prune", prune_networks, UserRole.DEPLOY),
+    ApiRoute("DELETE", "/networks/{id}", remove_network, UserRole.DEPLOY, managers_only=True),
+)

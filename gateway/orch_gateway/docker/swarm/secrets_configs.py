@@ -1,0 +1,126 @@
+"""The ``/secrets`` and ``/configs`` endpoints, which differ only in that a secret's data is never returned."""
+
+from __future__ import annotations
+
+import base64
+from functools import partial
+from typing import Final
+
+from aiohttp import web
+
+from orch_gateway.backend import kind_of
+from orch_gateway.docker.routing import ApiRequest, ApiRoute
+from orch_model.docker.documents import Document, Json, object_header
+from orch_model.labels import is_obsolete
+from orch_model.templates import files
+from orch_proto.control_pb2 import CreateRequest, RemoveRequest, Spec, UpdateRequest
+from orch_proto.objects_pb2 import Config, Secret
+from orch_rpc.callers import UserRole
+from orch_rpc.errors import InvalidArgument, NotFound
+
+_Kind = type[Secret | Config]
+
+
+def _is_shown(item: Secret | Config) -> bool:
+    """Hides registry logins, and the replaced or removed objects that the manager deletes by itself."""
+    return not is_obsolete(item) and not (isinstance(item, Secret) and item.spec.registry)
+
+
+def _document(item: Secret | Config) -> Json:
+    spec: Json = {"Name": item.spec.annotations.name, "Labels": dict(item.spec.annotations.labels)}
+    if isinstance(item, Config):
+        spec["Data"] = base64.b64encode(item.spec.data).decode()
+    if item.spec.templated:
+        spec["Templating"] = {"Name": files.DRIVER}
+    return {**object_header(item.id, item.meta), "Spec": spec}
+
+
+def _read_spec(kind: _Kind, body: Document) -> Spec:
+    if body.child("Driver").text("Name"):
+        raise body.error("Driver", "external secret stores are not supported: send the data instead")
+    templating = body.child("Templating").text("Name")
+    if templating not in {"", files.DRIVER}:
+        raise body.error("Templating", f"the only template driver is {files.DRIVER}")
+    wrapper = Spec()
+    spec = wrapper.secret if kind is Secret else wrapper.config
+    spec.annotations.name = body.text("Name")
+    spec.annotations.labels.update(body.mapping("Labels"))
+    spec.templated = bool(templating)
+    try:
+        spec.data = base64.b64decode("".join(body.text("Data").splitlines()), validate=True)
+    except ValueError as error:
+        raise body.error("Data", "expected base64") from error
+    return wrapper
+
+
+async def _find(kind: _Kind, request: ApiRequest) -> Secret | Config:
+    missing = NotFound(f"{kind.__name__.lower()} {request.reference} not found")
+    try:
+        item: Secret | Config = await request.backend.get(kind, request.reference)
+    except NotFound as error:
+        raise missing from error
+    if not _is_shown(item):
+        raise missing
+    return item
+
+
+async def _list(kind: _Kind, request: ApiRequest) -> web.Response:
+    filters = request.filters("id", "label", "name", "names")
+    items: list[Secret | Config] = await request.backend.all(kind)
+    documents = [
+        _document(item)
+        for item in filter(_is_shown, items)
+        if filters.matches("id", item.id.startswith)
+        and filters.matches("name", item.spec.annotations.name.startswith)
+        and filters.equals("names", item.spec.annotations.name)
+        and filters.has_labels(item.spec.annotations.labels)
+    ]
+    return web.json_response(documents)
+
+
+async def _inspect(kind: _Kind, request: ApiRequest) -> web.Response:
+    return web.json_response(_document(await _find(kind, request)))
+
+
+async def _create(kind: _Kind, request: ApiRequest) -> web.Response:
+    body = await request.document()
+    spec = _read_spec(kind, body)
+    if kind is Secret and not spec.secret.data:
+        raise body.error("Data", "a secret cannot be empty")
+    created = (await request.backend.control.Create(CreateRequest(spec=spec))).object
+    return web.json_response({"ID": created.secret.id or created.config.id}, status=201)
+
+
+async def _update(kind: _Kind, request: ApiRequest) -> web.Response:
+    version = request.integer("version")
+    if version < 1:
+        raise InvalidArgument(f"invalid version {version}", "", "send the object's Version.Index")
+    item = await _find(kind, request)
+    spec = _read_spec(kind, await request.document())
+    new = spec.secret if kind is Secret else spec.config
+    name = item.spec.annotations.name
+    if new.annotations.name != name or (new.data and new.templated != item.spec.templated):
+        raise InvalidArgument(f"cannot update {name}", "only updates to Labels are allowed")
+    await request.backend.control.Update(
+        UpdateRequest(kind=kind_of(kind), id=item.id, version_index=version, spec=spec)
+    )
+    return web.Response()
+
+
+async def _remove(kind: _Kind, request: ApiRequest) -> web.Response:
+    item = await _find(kind, request)
+    await request.backend.control.Remove(RemoveRequest(kind=kind_of(kind), reference=item.id))
+    return web.Response(status=204)
+
+
+def _routes(kind: _Kind, path: str) -> tuple[ApiRoute, ...]:
+    return (
+        ApiRoute("GET", path, partial(_list, kind), UserRole.READ, managers_only=True),
+        ApiRoute("GET", path + "/{id}", partial(_inspect, kind), UserRole.READ, managers_only=True),
+        ApiRoute("POST", path + "/create", partial(_create, kind), UserRole.DEPLOY, managers_only=True),
+        ApiRoute("POST", path + "/{id}/update", partial(_update, kind), UserRole.DEPLOY, managers_only=True),
+        ApiRoute("DELETE", path + "/{id}", partial(_remove, kind), UserRole.DEPLOY, managers_only=True),
+    )
+
+
+ROUTES: Final = (*_routes(Secret, "/secrets"), *_routes(Config, "/configs"))

@@ -1,0 +1,15 @@
+"""The labels that mark secrets and configs for deletion."""
+
+from typing import Final
+
+from orch_proto.objects_pb2 import Config, Secret
+
+#: Marks a secret or config that was replaced by new content. It is kept while it is in use.
+SUPERSEDED_LABEL: Final = "orch.superseded-by"
+#: Marks a secret or config that was pruned or removed while tasks still used it.
+PRUNED_LABEL: Final = "orch.pruned"
+
+
+def is_obsolete(item: Secret | Config) -> bool:
+    """Returns whether the manager deletes a secret or config once nothing needs it."""
+    return any(label in item.spec.annotations.labels for label in (SUPERSEDED_LABEL, PRUNED_LABEL))
