@@ -1,0 +1,226 @@
+"""Docker's three kinds of streams: framed output, newline-delimited JSON, and hijacked connections.
+
+Each function returns when the client disconnects, and cancels the work that produced the stream.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import select
+import struct
+from collections.abc import AsyncGenerator, Callable, Coroutine, Iterator, Mapping
+from contextlib import aclosing, contextmanager, suppress
+from enum import IntEnum
+from typing import Any, Final
+
+from aiohttp import web
+
+from orch_gateway.docker.routing import ApiRequest
+from orch_gateway.docker.versions import API_VERSION
+from orch_model.docker.documents import Json
+from orch_rpc.errors import Cancelled, OrchError, rpc_errors
+
+_DISCONNECT_POLL_S: Final = 1.0
+_READ_BYTES: Final = 64 * 1024
+
+
+class FrameKind(IntEnum):
+    """The first byte of a frame."""
+
+    STDOUT = 1
+    STDERR = 2
+    #: An error of the daemon, which makes the client fail.
+    ERROR = 3
+
+
+def frame(kind: FrameKind, data: bytes, *, tty: bool = False) -> bytes:
+    """Returns the data as one frame. The output of a terminal has no frames."""
+    return data if tty or not data else struct.pack(">BxxxI", kind, len(data)) + data
+
+
+def output_type(request: ApiRequest, *, tty: bool) -> str:
+    """Returns the content type of a container's output."""
+    return f"application/vnd.docker.{'raw' if tty or request.version < (1, 42) else 'multiplexed'}-stream"
+
+
+async def stream_bytes(
+    request: ApiRequest,
+    chunks: AsyncGenerator[bytes],
+    content_type: str,
+    *,
+    headers: Mapping[str, str] | None = None,
+    encode_error: Callable[[OrchError], bytes] | None = None,
+) -> web.StreamResponse:
+    """Sends a chunked response.
+
+    Args:
+        request: the request to respond to.
+        chunks: the body. The headers are sent with the first chunk, which may be empty for that purpose.
+        content_type: the type of the body.
+        headers: further headers.
+        encode_error: returns the last chunk for an error after the headers. By default the connection is aborted,
+            so that the client cannot take the body for complete.
+
+    Raises:
+        OrchError: `chunks` failed before its first item.
+    """
+    response = web.StreamResponse(headers={"Content-Type": content_type, **(headers or {})})
+    transport = _transport(request)
+
+    async def send() -> None:
+        try:
+            with rpc_errors("continue the stream"):
+                async with aclosing(chunks):
+                    async for chunk in chunks:
+                        await response.prepare(request.http)
+                        await response.write(chunk)
+        except OrchError as error:
+            if not response.prepared:
+                raise
+            if encode_error is None:
+                transport.abort()
+            else:
+                await response.write(encode_error(error))
+
+    await _while_connected(transport, send())
+    return response
+
+
+async def stream_json(request: ApiRequest, items: AsyncGenerator[Json | None]) -> web.StreamResponse:
+    """Sends one JSON object per line. An item of None only sends the headers. A later error is the last object.
+
+    Raises:
+        OrchError: `items` failed before its first item.
+    """
+
+    async def lines() -> AsyncGenerator[bytes]:
+        async with aclosing(items):
+            async for item in items:
+                yield b"" if item is None else json_line(item)
+
+    def last_line(error: OrchError) -> bytes:
+        return json_line({"errorDetail": {"message": str(error)}, "error": str(error)})
+
+    return await stream_bytes(request, lines(), "application/json", encode_error=last_line)
+
+
+def json_line(item: Json) -> bytes:
+    """Encodes an object as one line."""
+    return json.dumps(item, separators=(",", ":")).encode() + b"\n"
+
+
+class HijackedConnection:
+    """A connection that carries a process's input and output instead of HTTP."""
+
+    def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, *, tty: bool) -> None:
+        self._reader = reader
+        self._writer = writer
+        self.tty = tty
+
+    async def read(self) -> bytes:
+        """Returns input, or no bytes once the client has closed its half. It may still be reading then."""
+        return await self._reader.read(_READ_BYTES)
+
+    async def write(self, kind: FrameKind, data: bytes) -> None:
+        """Sends output, and waits if the client is slow."""
+        self._writer.write(frame(kind, data, tty=self.tty))
+        await self._writer.drain()
+
+
+class _HijackedResponse(web.StreamResponse):
+    """Keeps aiohttp from writing to a hijacked connection."""
+
+    async def prepare(self, _request: web.BaseRequest) -> None:
+        """Sends nothing."""
+
+    async def write_eof(self, _data: bytes = b"") -> None:
+        """Sends nothing."""
+
+
+async def hijack(
+    request: ApiRequest, serve: Callable[[HijackedConnection], Coroutine[Any, Any, None]], *, tty: bool
+) -> web.StreamResponse:
+    """Takes over the connection, runs `serve` and closes it. An `OrchError` is written to standard error."""
+    await request.http.read()
+    transport, http_protocol = _transport(request), request.http.protocol
+    previous = transport.get_protocol()
+    reader = asyncio.StreamReader()
+    protocol = asyncio.StreamReaderProtocol(reader)
+    transport.set_protocol(protocol)
+    protocol.connection_made(transport)
+    transport.resume_reading()
+    reader.feed_data(http_protocol._message_tail)  # noqa: SLF001 -- input that arrived with the request
+    writer = asyncio.StreamWriter(transport, protocol, reader, asyncio.get_running_loop())
+    is_upgrade = "Upgrade" in request.http.headers
+    status = "101 UPGRADED\r\nConnection: Upgrade\r\nUpgrade: tcp" if is_upgrade else "200 OK"
+    content_type = output_type(request, tty=tty)
+    writer.write(f"HTTP/1.1 {status}\r\nContent-Type: {content_type}\r\nApi-Version: {API_VERSION}\r\n\r\n".encode())
+    connection = HijackedConnection(reader, writer, tty=tty)
+
+    async def run() -> None:
+        try:
+            with rpc_errors("continue the stream"):
+                await serve(connection)
+        except OrchError as error:
+            await connection.write(FrameKind.STDERR, f"{error}\r\n".encode())
+
+    try:
+        with _tls_half_close(transport):
+            await _while_connected(transport, run())
+        writer.close()
+        with suppress(OSError):
+            await writer.wait_closed()
+    except BaseException:
+        transport.abort()
+        raise
+    finally:
+        previous.connection_lost(None)  # The server counts the connection until it is told.
+    return _HijackedResponse()
+
+
+@contextmanager
+def _tls_half_close(transport: asyncio.Transport) -> Iterator[None]:
+    """Keeps a TLS connection writable after the client's close_notify (RFC 8446, section 6.1).
+
+    Docker's clients end their input that way. asyncio responds by shutting down, and has no option to prevent it.
+    """
+    tls = getattr(transport, "_ssl_protocol", None)
+    if tls is None:
+        yield
+        return
+    tls._start_shutdown = lambda: transport.abort() if transport.is_closing() else None  # noqa: SLF001
+    try:
+        yield
+    finally:
+        del tls._start_shutdown  # noqa: SLF001
+
+
+def _transport(request: ApiRequest) -> asyncio.Transport:
+    transport = request.http.transport
+    if transport is None or transport.is_closing():
+        raise Cancelled("the client has disconnected")
+    return transport
+
+
+async def _while_connected(transport: asyncio.Transport, work: Coroutine[Any, Any, None]) -> None:
+    task = asyncio.create_task(work)
+    try:
+        await asyncio.wait({task}, timeout=_DISCONNECT_POLL_S)
+        while not task.done() and _is_connected(transport):
+            await asyncio.wait({task}, timeout=_DISCONNECT_POLL_S)
+        if task.done():
+            with suppress(ConnectionError):
+                task.result()
+    finally:
+        task.cancel()
+        await asyncio.wait({task})
+
+
+def _is_connected(transport: asyncio.Transport) -> bool:
+    """Returns whether the client can still read. Only POLLHUP tells a closed socket from a half-closed one."""
+    if transport.is_closing() or (sock := transport.get_extra_info("socket")) is None or sock.fileno() < 0:
+        return False
+    poller = select.poll()
+    poller.register(sock.fileno(), select.POLLHUP)
+    return not poller.poll(0)
