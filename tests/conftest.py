@@ -8,6 +8,8 @@ import shutil
 import pytest
 from hypothesis import HealthCheck, settings
 
+from cluster.shared_playgrounds import clean, playground, trio  # noqa: F401 -- fixtures
+
 # Tests call tools for people; the shells of ordinary users lack the folders where these stand.
 os.environ["PATH"] = os.pathsep.join([os.environ.get("PATH", os.defpath), "/usr/sbin", "/sbin"])
 

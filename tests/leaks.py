@@ -98,7 +98,12 @@ def node(place: NodeLayout) -> Footprint:
         links=Counter(_numberless(name) for name in links_of(place.namespace_path)),
         namespaces=Counter(),
         rules=Counter(_ruleset([*enter, "nft"])),
-        processes=Counter(_process_name(line) for line in _command_lines() if f"{place.run_dir}/" in line),
+        # The gateway comes and goes with its clients.
+        processes=Counter(
+            _process_name(line)
+            for line in _command_lines()
+            if f"{place.run_dir}/" in line and "orch_gateway" not in line
+        ),
     )
 
 

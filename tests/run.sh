@@ -15,7 +15,7 @@ unset PYTHONDONTWRITEBYTECODE
 unprivileged=(tests/unit tests/mutation)
 # These do not depend on the wall clock, so they can run on whatever CPU time the others leave.
 background=(tests/simulation tests/fuzz)
-privileged=(tests/cluster tests/network tests/runtime_images tests/runtime tests/faults tests/guest)
+privileged=(tests/cluster tests/gateway tests/network tests/runtime_images tests/runtime tests/faults tests/guest)
 all_folders=("${unprivileged[@]}" "${background[@]}" "${privileged[@]}")
 marks=(-m "not long")
 quick=
@@ -41,6 +41,7 @@ fi
 
 if [ -n "$quick" ]; then deploy/prepare-host.sh --python-only; else deploy/prepare-host.sh --tests; fi
 export PATH="$PWD/.venv/bin:$PATH:/usr/sbin:/sbin"
+[ -n "$quick" ] || tests/gateway/install-clients.sh
 
 # The long tests include tests/guest, which boots its own kernel (User-Mode Linux, x86 only).
 if [ -z "$quick" ] && [ ${#marks[@]} = 0 ] && [ "$(uname -m)" = x86_64 ]; then tests/guest/build-kernel.sh; fi

@@ -59,7 +59,7 @@ def _parser() -> argparse.ArgumentParser:
     _configure_up(add("up", _up, "Create a playground and wait until its cluster is ready."))
     add("down", _down, "Remove a playground and all its data, even if it is broken.")
     add("status", _status, "Show a playground's nodes and injected faults.")
-    add("env", _env, "Print a shell command that points orch at a working manager.")
+    add("env", _env, "Print shell commands that point orch and docker at a working manager.")
     _configure_kill(add("kill", _kill, "Simulate a power failure on a node, or send a signal to one of its processes."))
     start = add("start", _start, "Restart nodes or daemons that were killed.")
     start.add_argument("nodes", metavar="NODE", nargs="*", help=f"{_NODE_HELP} (default: all that are not running)")
@@ -207,6 +207,7 @@ def _env(options: argparse.Namespace, _: list[str]) -> int:
             f"check it with: orch playground status{record.name_option(options.name)}",
         )
     print(f"export ORCH_HOST=unix://{response[0].manager_socket}")
+    print(f"export DOCKER_HOST=unix://{response[0].docker_socket}")
     return 0
 
 
@@ -234,7 +235,12 @@ def _environment(node: NodeLayout) -> dict[str, str]:
     """Returns an environment in which `orch` is this installation and connects to ``node``."""
     own_directory = str(Path(sys.executable).parent)
     path = os.pathsep.join([own_directory, os.environ.get("PATH", os.defpath)])
-    return {**os.environ, "PATH": path, "ORCH_HOST": f"unix://{node.manager_socket}"}
+    return {
+        **os.environ,
+        "PATH": path,
+        "ORCH_HOST": f"unix://{node.manager_socket}",
+        "DOCKER_HOST": f"unix://{node.docker_socket}",
+    }
 
 
 # ---- failures ----------------------------------------------------------------------------------------

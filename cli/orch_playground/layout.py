@@ -66,6 +66,11 @@ class NodeLayout:
         return self.run_dir / "orchd.sock"
 
     @property
+    def docker_socket(self) -> Path:
+        """The socket of the Docker Engine API."""
+        return self.run_dir / "docker.sock"
+
+    @property
     def manager_socket(self) -> Path:
         """The manager's API socket."""
         return self.run_dir / "manager.sock"

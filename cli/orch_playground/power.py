@@ -31,6 +31,7 @@ WHOLE_NODE: Final = "all"
 DAEMON: Final = "orchd"
 #: The Python module that each of the other components runs.
 MODULES: Final = {
+    "gateway": "orch_gateway",
     "manager": "orch_manager",
     "keeper": "orch_runtime.keeper",
     "supervisor": "orch_runtime.supervisor.main",

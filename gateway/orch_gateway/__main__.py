@@ -1,34 +1,36 @@
-"""Runs the gateway: ``python -m orch_gateway --run-dir DIR``."""
+"""The gateway process. orchd starts it and passes the listening sockets through standard input."""
 
 from __future__ import annotations
 
 import argparse
-import os
+import asyncio
+import resource
+import socket
+import sys
 from pathlib import Path
 
-from aiohttp import web
-
-from orch_gateway.backend import Backend, Principal, Upstreams
-from orch_gateway.docker.app import add_docker_api
+from orch_gateway.server import GatewayServer
 from orch_model.support import logs
-from orch_rpc.callers import UserRole
+from orch_proto import defaults
 
 
-async def _application(run_dir: Path) -> web.Application:
-    app = web.Application()
-    backend = Backend(Upstreams(run_dir), Principal("docker.sock", UserRole.ADMIN))
-    add_docker_api(app, lambda _http: backend)
-    return app
+async def _serve(options: argparse.Namespace) -> None:
+    with socket.socket(fileno=sys.stdin.fileno()) as channel:
+        await GatewayServer(options.run_dir).run(channel, options.idle_ms / 1000)
 
 
 def main() -> None:
-    """Serves ``docker.sock`` in the node's run directory."""
-    parser = argparse.ArgumentParser(prog="orch_gateway")
+    """Runs the gateway."""
+    parser = argparse.ArgumentParser(prog="orch_gateway", description=__doc__)
     parser.add_argument("--run-dir", type=Path, required=True)
-    run_dir = parser.parse_args().run_dir
-    logs.configure()
-    os.umask(0o117)
-    web.run_app(_application(run_dir), path=run_dir / "docker.sock", access_log=None, print=None)
+    parser.add_argument("--identity-dir", type=Path, required=True)
+    parser.add_argument("--log-level", default="info")
+    parser.add_argument("--idle-ms", type=int, default=defaults.GATEWAY_IDLE_MS)
+    options = parser.parse_args()
+    logs.configure(level=options.log_level)
+    _, open_files = resource.getrlimit(resource.RLIMIT_NOFILE)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (open_files, open_files))
+    asyncio.run(_serve(options))
 
 
 if __name__ == "__main__":

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
@@ -39,6 +40,8 @@ class Principal:
     role: UserRole
     #: Limits the client to the stacks with this prefix, unless it is empty.
     stack_prefix: str = ""
+    #: Where the client connected from, for the audit log.
+    address: str = dataclasses.field(default="", compare=False)
 
 
 class Upstreams:
@@ -57,7 +60,7 @@ class _ActingStub:
 
     def __init__(self, stub: object, principal: Principal) -> None:
         self._stub = stub
-        self._metadata = act_as(principal.name, principal.role, principal.stack_prefix)
+        self._metadata = act_as(principal.name, principal.role, principal.stack_prefix, principal.address)
 
     def __getattr__(self, name: str) -> Any:
         method = getattr(self._stub, name)

@@ -101,15 +101,16 @@ LOCAL: Final = Caller(CallerKind.LOCAL)
 ANONYMOUS: Final = Caller(CallerKind.ANONYMOUS)
 
 
-def act_as(name: str, role: UserRole, stack_prefix: str = "") -> tuple[tuple[str, bytes], ...]:
+def act_as(name: str, role: UserRole, stack_prefix: str = "", address: str = "") -> tuple[tuple[str, bytes], ...]:
     """Returns metadata that makes a call over the Unix socket count as a user's, for authorization and auditing.
 
     Args:
         name: the user's name.
         role: the user's role.
         stack_prefix: limits the deploy and read roles to the stacks with this prefix.
+        address: where the user connected from, if the caller is a proxy.
     """
-    user = Caller(CallerKind.USER, name, user_role=role, stack_prefix=stack_prefix)
+    user = Caller(CallerKind.USER, name, user_role=role, stack_prefix=stack_prefix, address=address)
     return ((ACT_AS_KEY, dict(user.to_metadata())[FORWARDED_CALLER_KEY]),)
 
 
@@ -139,7 +140,7 @@ def _acting_user(values: list[bytes], peer: Caller) -> Caller:
     user = _parse_caller(values, peer)
     if user.kind is not CallerKind.USER or not user.id or (user.stack_prefix and user.user_role is UserRole.ADMIN):
         raise PermissionDenied(what, "the user needs a name and a role, and an admin cannot have a stack prefix")
-    return replace(user, address=peer.address)
+    return replace(user, address=user.address or peer.address)
 
 
 def peer_of(context: Any) -> Caller:

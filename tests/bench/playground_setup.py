@@ -10,8 +10,8 @@ from contextlib import contextmanager
 from pathlib import Path
 from statistics import median
 
-from cluster.conftest import build_test_image
 from cluster.playground_driver import Playground, own_subnet
+from cluster.shared_playgrounds import build_test_image
 
 #: A process that waits for ever and ends at once when told to: what is measured is orch, not a grace period.
 SLEEPER = """\

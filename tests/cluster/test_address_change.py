@@ -10,8 +10,8 @@ from pathlib import Path
 
 import pytest
 
-from cluster.conftest import build_test_image, standing
 from cluster.playground_driver import Playground, own_subnet, wait_for
+from cluster.shared_playgrounds import build_test_image, standing
 from network.netlab import ping
 from orch_proto import types_pb2
 

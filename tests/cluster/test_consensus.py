@@ -16,11 +16,11 @@ from pathlib import Path
 import grpc
 import pytest
 
-from cluster.conftest import build_test_image, standing
 from cluster.consensus_disk import small_disk, write_large_objects
 from cluster.consensus_faults import Nemesis, converged
 from cluster.consensus_workload import Client, Ran, acknowledged, run_clients
 from cluster.playground_driver import ORCH, Playground, own_subnet, wait_for
+from cluster.shared_playgrounds import build_test_image, standing
 from linearizability.explain import NotLinearizable
 from linearizability.history import History, saved_on_failure
 from orch_playground.power import processes_of_part

@@ -9,9 +9,9 @@ from pathlib import Path
 
 import pytest
 
-from cluster.conftest import build_test_image, standing
 from cluster.node_registry import busybox_image, registry_on_first_node
 from cluster.playground_driver import Playground, on_node, own_subnet
+from cluster.shared_playgrounds import build_test_image, standing
 from unit.images.registries import DOCKER_REGISTRY
 
 EVERYWHERE = """

@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from cluster.conftest import standing
 from cluster.playground_driver import Playground, own_subnet, wait_for
+from cluster.shared_playgrounds import standing
 from orch_proto.objects_pb2 import NODE_STATE_READY
 from orch_proto.types_pb2 import OBJECT_KIND_NODE
 

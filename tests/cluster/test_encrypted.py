@@ -9,8 +9,8 @@ from pathlib import Path
 
 import pytest
 
-from cluster.conftest import build_test_image
 from cluster.playground_driver import Playground, on_node, own_subnet, wait_for
+from cluster.shared_playgrounds import build_test_image
 from orch_network.host.features import can_encrypt
 
 WORD = "nobody-reads-this"

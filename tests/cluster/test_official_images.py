@@ -13,8 +13,8 @@ from pathlib import Path
 
 import pytest
 
-from cluster.conftest import standing
 from cluster.playground_driver import Playground, own_subnet, wait_for
+from cluster.shared_playgrounds import standing
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(1800)]
 

@@ -16,8 +16,8 @@ from pathlib import Path
 import pytest
 
 import leaks
-from cluster.conftest import standing
 from cluster.playground_driver import ORCH, Playground, on_node, own_subnet, task_processes, wait_for
+from cluster.shared_playgrounds import standing
 from orch_playground import record, tools
 from orch_playground.delay_line import tap_name
 from orch_playground.processes import in_network_namespace
@@ -381,7 +381,7 @@ def test_env_names_a_manager_that_has_a_majority(calm: Playground) -> None:
     calm.power_off(1)
     named = wait_for(lambda: calm.playground("env", ok=False).stdout, "a manager")
     assert host not in named
-    answer = calm.orch("node", "ls", env={"ORCH_HOST": named.strip().removeprefix("export ORCH_HOST=")})
+    answer = calm.orch("node", "ls", env={"ORCH_HOST": named.splitlines()[0].removeprefix("export ORCH_HOST=")})
     assert "node-5" in answer.stdout
 
 

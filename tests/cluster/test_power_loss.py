@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from cluster.conftest import build_test_image, standing
 from cluster.playground_driver import Playground, own_subnet, wait_for
+from cluster.shared_playgrounds import build_test_image, standing
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(300)]
 STACK = """

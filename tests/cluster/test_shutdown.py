@@ -10,9 +10,9 @@ from pathlib import Path
 
 import pytest
 
-from cluster.conftest import build_test_image, standing
 from cluster.load import Load
 from cluster.playground_driver import Playground, own_subnet, wait_for
+from cluster.shared_playgrounds import build_test_image, standing
 from orch_proto import objects_pb2, types_pb2
 
 PORT = 8094

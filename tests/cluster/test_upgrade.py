@@ -19,8 +19,8 @@ from urllib.request import ProxyHandler, build_opener
 import pytest
 
 from cluster import playground_driver
-from cluster.conftest import build_test_image, standing
 from cluster.playground_driver import ORCH, Playground, own_subnet, task_processes, wait_for
+from cluster.shared_playgrounds import build_test_image, standing
 from orch_agent.daemon.upgrade import network_process_ids
 
 pytestmark = pytest.mark.skipif(sys.version_info >= (3, 14), reason="the previous release needs Python 3.11 to 3.13")

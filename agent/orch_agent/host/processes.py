@@ -65,7 +65,7 @@ class ChildProcess:
             try:
                 code = await process.wait()
             except asyncio.CancelledError:
-                await _stop(process)
+                await stop_process(process)
                 raise
             finally:
                 self.pid = None
@@ -83,7 +83,8 @@ class ChildProcess:
             self.restarts += 1
 
 
-async def _stop(process: asyncio.subprocess.Process) -> None:
+async def stop_process(process: asyncio.subprocess.Process) -> None:
+    """Terminates a process, and kills it if it does not exit in time."""
     if process.returncode is not None:
         return
     process.terminate()

@@ -84,3 +84,17 @@ AUDIT_TEXT_CHARACTERS: Final = _group.add("length of an audit field", 400, "coun
 AUDIT_PAGE_RECORDS: Final = _group.add("audit records per response", 500, "count", "limit", "fits in a message")
 AUDIT_DENIALS: Final = _group.add("denials per window", 60, "count", "limit", "per caller and method; then counted")
 AUDIT_WINDOW_MS: Final = _group.add("window for denials", 60_000, "ms", "default", "one summary a minute in a flood")
+
+_group = SettingGroup("Gateway")
+GATEWAY_IDLE_MS: Final = _group.add("gateway exits after", 60_000, "ms", "default", "without any connection")
+GATEWAY_CONNECTIONS: Final = _group.add("gateway connections", 2048, "count", "limit", "of tasks and remote users")
+GATEWAY_CLIENT_CONNECTIONS: Final = _group.add(
+    "gateway connections per client", 512, "count", "limit", "`docker stats` opens one per container"
+)
+GATEWAY_HANDSHAKES: Final = _group.add("TLS handshakes", 256, "count", "limit", "an eighth for each address")
+GATEWAY_READ_TIMEOUT_MS: Final = _group.add(
+    "time to send a handshake, a first request or a JSON body", 10_000, "ms", "limit", "against slow clients"
+)
+GATEWAY_KEEPALIVE_MS: Final = _group.add("time between requests", 120_000, "ms", "limit", "Go clients wait 90 s")
+GATEWAY_BODY_BYTES: Final = _group.add("size of a JSON body", 2 * MIB, "bytes", "limit", "a config in Base64")
+GATEWAY_CLIENT_BODIES: Final = _group.add("JSON bodies in transit per client", 8, "count", "limit", "others wait")

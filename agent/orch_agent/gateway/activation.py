@@ -1,0 +1,119 @@
+"""Socket activation of the gateway. While it is not running, new connections wait in the listeners' queues."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import socket
+import time
+from collections.abc import AsyncIterator
+from pathlib import Path
+
+from orch_agent.host.processes import RESTART_FIRST_S, RESTART_LAST_S, STEADY_S, python_module, stop_process
+from orch_model.docker.listeners import GatewayListener, send_listener
+from orch_model.support import logs
+
+log = logs.get("gateway")
+_SEND_RETRY_S = 0.05
+
+
+def gateway_command(run_dir: Path, state_dir: Path, log_level: str) -> list[str]:
+    """Returns the command line of the gateway process."""
+    return python_module(
+        "orch_gateway", "--run-dir", str(run_dir), "--identity-dir", str(state_dir), "--log-level", log_level
+    )
+
+
+class GatewayActivator:
+    """Holds the listening sockets and runs the gateway whenever a client is waiting."""
+
+    def __init__(self, command: list[str]) -> None:
+        self._command = command
+        self._listeners: dict[GatewayListener, socket.socket] = {}
+        self._listeners_changed = asyncio.Event()
+        self._has_client = asyncio.Event()
+
+    def add(self, listener: GatewayListener, listening: socket.socket) -> None:
+        """Serves a listening socket and takes ownership of it."""
+        self.remove(listener)
+        listening.listen(socket.SOMAXCONN)  # Go clients fail at once if the queue of a Unix socket is full.
+        self._listeners[listener] = listening
+        self._watch(listening)
+        self._listeners_changed.set()
+
+    def remove(self, listener: GatewayListener) -> None:
+        """Closes a listener, if it exists, and its connections."""
+        if listening := self._listeners.pop(listener, None):
+            asyncio.get_running_loop().remove_reader(listening)
+            listening.close()
+            self._listeners_changed.set()
+
+    @contextlib.asynccontextmanager
+    async def running(self) -> AsyncIterator[None]:
+        """Serves clients until the block ends, then stops the gateway and closes the listeners."""
+        task = asyncio.create_task(self._run(), name="gateway-process")
+        try:
+            yield
+        finally:
+            task.cancel()
+            await asyncio.wait({task})
+            for listener in list(self._listeners):
+                self.remove(listener)
+
+    def _watch(self, listening: socket.socket) -> None:
+        loop = asyncio.get_running_loop()
+
+        def notice_client() -> None:
+            loop.remove_reader(listening)
+            self._has_client.set()
+
+        loop.add_reader(listening, notice_client)
+
+    async def _run(self) -> None:
+        delay_s = RESTART_FIRST_S
+        while True:
+            await self._has_client.wait()
+            started_at = time.monotonic()
+            failure = await self._run_process()
+            if not failure or time.monotonic() - started_at > STEADY_S:
+                delay_s = RESTART_FIRST_S
+            if failure:
+                log.warning("process.exited", name="gateway", why=failure, restart_in_s=delay_s)
+                await asyncio.sleep(delay_s)
+                delay_s = min(delay_s * 2, RESTART_LAST_S)
+            self._has_client.clear()
+            for listening in self._listeners.values():
+                self._watch(listening)
+
+    async def _run_process(self) -> str:
+        """Runs the gateway once. Returns why it failed, or an empty string if it exited because it was idle."""
+        try:
+            channel, child_end = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET | socket.SOCK_NONBLOCK)
+            with channel, child_end:
+                process = await asyncio.create_subprocess_exec(*self._command, stdin=child_end.fileno())
+                log.info("process.started", name="gateway", pid=process.pid)
+                sender = asyncio.create_task(self._send_listeners(channel))
+                try:
+                    status = await process.wait()
+                finally:
+                    sender.cancel()
+                    await stop_process(process)
+        except OSError as error:
+            return str(error)
+        return f"exit status {status}" if status else ""
+
+    async def _send_listeners(self, channel: socket.socket) -> None:
+        sent: dict[GatewayListener, socket.socket] = {}
+        while True:
+            self._listeners_changed.clear()
+            try:
+                for listener, _ in sent.items() - self._listeners.items():
+                    send_listener(channel, listener, None)
+                    del sent[listener]
+                for listener, listening in self._listeners.items() - sent.items():
+                    send_listener(channel, listener, listening)
+                    sent[listener] = listening
+            except OSError:  # the channel is full
+                await asyncio.sleep(_SEND_RETRY_S)
+            else:
+                await self._listeners_changed.wait()

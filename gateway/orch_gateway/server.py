@@ -1,0 +1,76 @@
+"""The HTTP server. It serves the listeners that orchd sends, until it is idle or orchd is gone."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import signal
+import socket
+from pathlib import Path
+from typing import Final
+
+from aiohttp import web
+from aiohttp.typedefs import Handler
+
+from orch_gateway.backend import Backend, Upstreams
+from orch_gateway.connections import ConnectionTable
+from orch_gateway.docker.app import add_docker_api
+from orch_model.docker.listeners import receive_listener
+from orch_proto import defaults
+
+_SWEEP_INTERVAL_S: Final = 1.0
+_SHUTDOWN_GRACE_S: Final = 0.5
+
+
+class GatewayServer:
+    """Connects the listeners, the HTTP application and the node's gRPC services."""
+
+    def __init__(self, run_dir: Path) -> None:
+        self._upstreams = Upstreams(run_dir)
+        self._stopping = asyncio.Event()
+        self._connections: ConnectionTable
+
+    async def run(self, channel: socket.socket, idle_s: float) -> None:
+        """Serves until there has been no connection for `idle_s` seconds, `channel` closes, or a signal arrives."""
+        app = web.Application(middlewares=[self._track_request], client_max_size=defaults.GATEWAY_BODY_BYTES)
+        add_docker_api(app, self._authenticate)
+        runner = web.AppRunner(
+            app, access_log=None, shutdown_timeout=_SHUTDOWN_GRACE_S, handler_cancellation=True, auto_decompress=False
+        )
+        await runner.setup()
+        assert runner.server is not None
+        self._connections = ConnectionTable(runner.server)
+        loop = asyncio.get_running_loop()
+        for number in (signal.SIGTERM, signal.SIGINT):
+            loop.add_signal_handler(number, self._stopping.set)
+        loop.add_reader(channel, self._receive, channel)
+        while not self._stopping.is_set() and self._connections.sweep() < idle_s:
+            with contextlib.suppress(TimeoutError):
+                await asyncio.wait_for(self._stopping.wait(), min(idle_s, _SWEEP_INTERVAL_S))
+        # Nothing is awaited between the last sweep and here, so an idle exit cannot drop an accepted connection.
+        loop.remove_reader(channel)
+        self._connections.stop_accepting()
+        await runner.cleanup()
+
+    def _receive(self, channel: socket.socket) -> None:
+        try:
+            listener, listening = receive_listener(channel)
+        except (EOFError, ConnectionError):
+            self._stopping.set()
+            return
+        if listening is None:
+            self._connections.remove(listener)
+        else:
+            self._connections.listen(listener, listening)
+
+    def _authenticate(self, http: web.Request) -> Backend:
+        return Backend(self._upstreams, self._connections[http.protocol].principal)
+
+    @web.middleware
+    async def _track_request(self, request: web.Request, handler: Handler) -> web.StreamResponse:
+        connection = self._connections[request.protocol]
+        connection.begin_request()
+        try:
+            return await handler(request)
+        finally:
+            connection.end_request()

@@ -1,0 +1,42 @@
+"""How orchd passes listening sockets to the gateway.
+
+The gateway's standard input is a SOCK_SEQPACKET socket. Each packet is a `GatewayListener` in JSON. A packet with a
+file descriptor adds the listener, and one without removes it.
+"""
+
+from __future__ import annotations
+
+import json
+import socket
+from dataclasses import asdict, dataclass
+from typing import Final, Literal
+
+_PACKET_BYTES: Final = 4096
+
+
+@dataclass(frozen=True, slots=True)
+class GatewayListener:
+    """Says how the clients of a listening socket are identified."""
+
+    #: By their user ID, by their certificate, or as the task that the other fields describe.
+    kind: Literal["local", "tls", "task"]
+    name: str = ""
+    role: str = ""
+    stack_prefix: str = ""
+
+
+def send_listener(channel: socket.socket, listener: GatewayListener, listening: socket.socket | None) -> None:
+    """Adds a listener, or removes it if `listening` is None."""
+    socket.send_fds(channel, [json.dumps(asdict(listener)).encode()], [listening.fileno()] if listening else [])
+
+
+def receive_listener(channel: socket.socket) -> tuple[GatewayListener, socket.socket | None]:
+    """Returns the arguments of the next `send_listener`.
+
+    Raises:
+        EOFError: orchd has closed the channel.
+    """
+    packet, descriptors, _, _ = socket.recv_fds(channel, _PACKET_BYTES, 1)
+    if not packet:
+        raise EOFError
+    return GatewayListener(**json.loads(packet)), socket.socket(fileno=descriptors[0]) if descriptors else None

@@ -1,0 +1,119 @@
+"""Clients of the Docker Engine API for tests: the real ``docker`` command and plain HTTP."""
+
+from __future__ import annotations
+
+import http.client
+import json
+import os
+import socket
+import subprocess
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+from urllib.parse import urlencode
+
+import pytest
+
+from cluster.playground_driver import COMMAND_LIMIT_S, Playground, Result
+
+CACHE = Path("/var/cache/orch-tests")
+
+
+def installed_client(package: str) -> Path:
+    """Returns the program of ``docker-28``, ``docker-29`` or ``traefik-3``, or skips the test."""
+    path = CACHE / package / "bin" / package.partition("-")[0]
+    if not path.exists():
+        pytest.skip(f"{package} is missing: put micromamba on PATH and run tests/gateway/install-clients.sh")
+    return path
+
+
+class DockerCli:
+    """Runs ``docker`` against one node of a playground."""
+
+    def __init__(self, playground: Playground, version: int = 29, node: int = 1) -> None:
+        self.playground = playground
+        self.program = installed_client(f"docker-{version}")
+        self.env = {name: value for name, value in os.environ.items() if not name.startswith("DOCKER_")} | {
+            "DOCKER_HOST": f"unix://{playground.place(node).docker_socket}",
+            "DOCKER_CONFIG": str(playground.folder / "docker-config"),
+        }
+
+    def __call__(self, *words: str, ok: bool = True, stdin: str = "", env: dict[str, str] | None = None) -> Result:
+        """Runs a command, which must succeed unless ``ok`` is False."""
+        process = subprocess.run(
+            [self.program, *words],
+            capture_output=True,
+            text=True,
+            timeout=COMMAND_LIMIT_S,
+            check=False,
+            input=stdin,
+            env=self.env | (env or {}),
+        )
+        result = Result(process.returncode, process.stdout, process.stderr)
+        assert not ok or result.status == 0, f"docker {' '.join(words)}: {result}\n{self.playground.log_tail()}"
+        return result
+
+
+@dataclass(frozen=True)
+class ApiResponse:
+    """A complete HTTP response."""
+
+    status: int
+    headers: http.client.HTTPMessage
+    body: bytes
+
+    def json(self) -> Any:
+        return json.loads(self.body)
+
+
+@dataclass(frozen=True)
+class ApiClient:
+    """Sends HTTP requests to a Unix socket, each on its own connection."""
+
+    path: Path
+
+    def connect(self) -> socket.socket:
+        """Returns a raw connection, which the caller must close."""
+        client = socket.socket(socket.AF_UNIX)
+        try:
+            client.connect(str(self.path))
+        except OSError:
+            client.close()
+            raise
+        client.settimeout(COMMAND_LIMIT_S)
+        return client
+
+    def request(
+        self, method: str, path: str, body: object = None, headers: dict[str, str] | None = None, **query: object
+    ) -> ApiResponse:
+        """Sends a request. A body other than bytes, and parameters other than strings, are encoded as JSON."""
+        parameters = {name: value if isinstance(value, str) else json.dumps(value) for name, value in query.items()}
+        data = body if body is None or isinstance(body, bytes) else json.dumps(body).encode()
+        connection = http.client.HTTPConnection("docker")
+        with self.connect() as connection.sock:
+            connection.request(method, f"{path}?{urlencode(parameters)}" if query else path, data, headers or {})
+            with connection.getresponse() as response:
+                return ApiResponse(response.status, response.headers, response.read())
+
+    def get(self, path: str, **query: object) -> Any:
+        """Returns the JSON of a GET request that must succeed."""
+        response = self.request("GET", path, None, None, **query)
+        assert response.status == 200, response
+        return response.json()
+
+
+def shape_differences(actual: Any, example: Any, path: str = "$") -> list[str]:
+    """Lists where a JSON value lacks a key of the example or has another type. None in the example matches anything."""
+    if example is None or (type(example), type(actual)) == (float, int):
+        return []
+    if type(actual) is not type(example):
+        return [f"{path} is {type(actual).__name__}, not {type(example).__name__}"]
+    found = []
+    if isinstance(example, dict):
+        for key, value in example.items():
+            where = f"{path}.{key}"
+            found += shape_differences(actual[key], value, where) if key in actual else [f"{where} is missing"]
+    elif isinstance(example, list) and example:
+        for index, item in enumerate(actual):
+            found += shape_differences(item, example[0], f"{path}[{index}]")
+    return found
