@@ -1,4 +1,4 @@
-"""Builds of a folder as it stands, without a client that sends it."""
+"""Builds images directly from a local directory, without a client."""
 
 from pathlib import Path
 
@@ -11,6 +11,6 @@ class FolderBuilder(Builder):
     """A builder for tests."""
 
     def build_folder(self, folder: Path, **options: object) -> ImageInfo:
-        """Builds the Dockerfile of a folder; options as for `Builder.build`."""
+        """Builds a directory's Dockerfile. The options are passed to `Builder.build`."""
         text = (folder / "Dockerfile").read_text()
         return self.build(BuildContext(folder), text, **options)  # type: ignore[arg-type]

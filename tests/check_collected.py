@@ -30,7 +30,7 @@ class CollectedFiles:
 
 
 def find_test_files(root: Path) -> set[Path]:
-    """Returns every ``test_*.py`` below a folder, except those in virtual environments."""
+    """Returns every ``test_*.py`` below a directory, except those in virtual environments."""
     found: set[Path] = set()
     for folder, subfolders, names in os.walk(root):
         if "pyvenv.cfg" in names or "conda-meta" in subfolders:

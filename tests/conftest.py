@@ -1,4 +1,4 @@
-"""What all tests share."""
+"""Settings and fixtures shared by all tests."""
 
 from __future__ import annotations
 
@@ -10,14 +10,14 @@ from hypothesis import HealthCheck, settings
 
 from cluster.shared_playgrounds import clean, playground, trio  # noqa: F401 -- fixtures
 
-# Tests call tools for people; the shells of ordinary users lack the folders where these stand.
+# Tests run administration tools, which are not on an ordinary user's PATH.
 os.environ["PATH"] = os.pathsep.join([os.environ.get("PATH", os.defpath), "/usr/sbin", "/sbin"])
 
 # The tests deploy hundreds of times, so new tasks are monitored briefly. Benchmarks do not load this file.
 os.environ["ORCH_MONITOR"] = "500ms"
 
-# The same examples in every run, so that a run can be repeated; the long tests draw new ones each time.
-# How long one takes says how busy the machine is, and nothing of the code.
+# Fixed examples make runs reproducible; the long tests use random ones. There is no deadline, because timing depends on
+# the machine's load.
 settings.register_profile("repeatable", derandomize=True, deadline=None, suppress_health_check=[HealthCheck.too_slow])
 settings.load_profile("repeatable")
 

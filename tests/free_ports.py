@@ -1,4 +1,4 @@
-"""Ports of loopback for programs that have to be told theirs before they listen."""
+"""Allocates loopback ports for programs that need their port number in advance."""
 
 from __future__ import annotations
 
@@ -7,14 +7,14 @@ import socket
 from itertools import count
 from pathlib import Path
 
-# Below the ports that the kernel gives to whoever asks for any, and other ones for each process that runs tests.
+# Below the ephemeral range, with a separate block for each test process.
 _FIRST, _PER_PROCESS = 12_000, 2_000
 _worker = int(os.environ.get("PYTEST_XDIST_WORKER", "gw0").removeprefix("gw"))
 _next = count(_FIRST + _worker * _PER_PROCESS)
 
 
 def free_ports(number: int = 1) -> int:
-    """The first of so many ports beside each other on which nobody listens; no two calls give the same."""
+    """Returns the first of a range of consecutive unused ports. No port is returned twice."""
     while True:
         ports = [next(_next) for _ in range(number)]
         try:
@@ -27,6 +27,6 @@ def free_ports(number: int = 1) -> int:
 
 
 def is_listening(path: Path) -> bool:
-    """Whether a Unix socket accepts connections. Its file appears before it does."""
+    """Returns whether a Unix socket accepts connections. The file exists before it does."""
     with socket.socket(socket.AF_UNIX) as probe:
         return probe.connect_ex(str(path)) == 0

@@ -1,8 +1,8 @@
-"""What a test may leave behind: a footprint of kernel objects before and after, and how they differ.
+"""Detects leaks by comparing kernel objects before and after a test.
 
-In CI nothing else happens on the machine, so the whole host is compared. Elsewhere people do other things while tests
-run, so only what is a playground's own by its name is. Cgroups are always compared by name, because parallel test
-processes share them; in CI, ``tests/run.sh`` compares orch's cgroups before and after the whole run.
+In CI, the whole host is compared. Other machines may be in use, so only objects named after the playground count.
+Cgroups are always matched by name, because parallel test processes share them; in CI, ``tests/run.sh`` compares orch's
+cgroups before and after the whole run.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ POLL_S = 0.05
 
 @dataclass(frozen=True)
 class Footprint:
-    """Kernel objects, each a readable name; a name that stands twice counts twice."""
+    """The names of kernel objects. Duplicates are counted."""
 
     mounts: Counter[str]
     cgroups: Counter[str]
@@ -36,7 +36,7 @@ class Footprint:
     processes: Counter[str]
 
     def difference(self, later: Footprint) -> list[str]:
-        """What a later footprint has more or less, a sentence each."""
+        """Describes each object that was added or removed in a later footprint."""
         found = []
         for field in fields(self):
             before, after = getattr(self, field.name), getattr(later, field.name)
@@ -48,9 +48,9 @@ class Footprint:
 def settled_difference(
     before: Footprint, take: Callable[[], Footprint], *, only_new: bool = False, limit_s: float = 15.0
 ) -> list[str]:
-    """The difference that remains: the kernel lets go of dead namespaces and cgroups a moment later.
+    """Returns the differences that persist. The kernel releases dead namespaces and cgroups with a delay.
 
-    With ``only_new``, what is less than before is fine, as spare children and namespaces are used up.
+    ``only_new`` ignores removed objects, since spare children and namespaces get used up.
     """
     deadline = time.monotonic() + limit_s
     while True:
@@ -61,7 +61,7 @@ def settled_difference(
 
 
 def host(layout: Layout) -> Footprint:
-    """The footprint on the host: all of it in CI, elsewhere what is named for the playground."""
+    """Returns the host's footprint: everything in CI, otherwise only the playground's objects."""
     marks = (f"orch-{layout.name}", layout.host_link, layout.table)
 
     def is_marked(name: str) -> bool:
@@ -81,14 +81,14 @@ def host(layout: Layout) -> Footprint:
 
 
 def links_of(namespace: Path) -> list[str]:
-    """The interfaces of a network namespace."""
+    """Returns the interfaces of a network namespace."""
     command = ["nsenter", f"--net={namespace}", "--", "cat", "/proc/net/dev"]
     table = subprocess.run(command, capture_output=True, text=True, check=True).stdout
     return [line.split(":")[0].strip() for line in table.splitlines()[2:]]
 
 
 def node(place: NodeLayout) -> Footprint:
-    """The footprint inside a node: what its containers, networks and services put into the kernel."""
+    """Returns the kernel objects of a node's containers, networks and services."""
     enter = ["nsenter", f"--net={place.namespace_path}", "--"]
     roots = (f"{place.run_dir}/", f"{place.state_dir}/")
     folders = _cgroups(lambda folder: f"{place.cgroup_parent}/" in folder)
@@ -108,10 +108,9 @@ def node(place: NodeLayout) -> Footprint:
 
 
 def _is_spare(pid: int, words: bytes) -> bool:
-    """Whether a process is a child that a node's supervisor keeps in reserve: it has not become a program yet.
+    """Returns whether a process is one of the supervisor's spare children.
 
-    How many there are follows the demand of the last minutes, so neither they nor their cgroups count. One that
-    outlives the keeper, which is its parent as it is the supervisor's, does.
+    Their number depends on recent demand, so they and their cgroups are not leaks, unless they outlive the keeper.
     """
     if b"orch_runtime.supervisor" not in words:
         return False
@@ -132,12 +131,12 @@ def _has_only_spares(folder: Path) -> bool:
 
 
 def _numberless(name: str) -> str:
-    # Spare children, namespaces and links have numbers or random names; one is as good as another.
+    # Spare children, namespaces and links are interchangeable, so ignore their numbers and random names.
     return re.sub(r"[0-9a-z]{25}|[0-9a-f]{8,}|\d+", "#", name)
 
 
 def _process_name(line: str) -> str:
-    # A manager is told whom to join when it is one of several, and not when it founded the cluster.
+    # A manager's arguments depend on whether it joined or bootstrapped the cluster.
     return "orch_manager" if " -m orch_manager " in line else _numberless(line)
 
 

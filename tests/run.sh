@@ -1,10 +1,10 @@
 #!/usr/bin/env bash
 # Installs what is missing and runs the tests.
 #
-#   tests/run.sh                 checks of the source, then every test but the long ones
-#   tests/run.sh --quick         checks of the source and the fast unit tests: no root needed, under a minute
+#   tests/run.sh                 static checks, then all tests except the long ones
+#   tests/run.sh --quick         static checks and the fast unit tests: no root needed, under a minute
 #   tests/run.sh --long          the long tests as well
-#   tests/run.sh [...] -- ARGS   hands ARGS to pytest (-k name, -x, --lf)
+#   tests/run.sh [...] -- ARGS   passes ARGS to pytest (-k name, -x, --lf)
 #   PYTHON=python3.14 tests/run.sh   recreates .venv with that interpreter first
 set -euo pipefail
 cd "$(dirname "$0")/.."
@@ -16,27 +16,27 @@ unprivileged=(tests/unit tests/mutation)
 # These do not depend on the wall clock, so they can run on whatever CPU time the others leave.
 background=(tests/simulation tests/fuzz)
 privileged=(tests/cluster tests/gateway tests/network tests/runtime_images tests/runtime tests/faults tests/guest)
-all_folders=("${unprivileged[@]}" "${background[@]}" "${privileged[@]}")
+all_directories=("${unprivileged[@]}" "${background[@]}" "${privileged[@]}")
 marks=(-m "not long")
 quick=
-given=("$@")
+original_args=("$@")
 while [ $# -gt 0 ]; do
   case "$1" in
     --quick) quick=yes ;;
     --long) marks=() ;;
     --) shift; break ;;
-    *) printf 'run.sh: unknown option %s: known are --quick, --long and --\n' "$1" >&2; exit 2 ;;
+    *) printf 'run.sh: unknown option %s: use --quick, --long or --\n' "$1" >&2; exit 2 ;;
   esac
   shift
 done
 
-# The other tests make namespaces, cgroups and mounts.
+# The other tests create namespaces, cgroups and mounts.
 if [ -z "$quick" ] && [ "$(id -u)" != 0 ]; then
   command -v sudo >/dev/null || { echo 'run.sh: the tests need root and there is no sudo: run this as root' >&2; exit 1; }
   # As this user, so that .venv stays theirs and pip reads their configuration.
   deploy/prepare-host.sh --tests
   # env, because sudo and sudo-rs differ in which variables they preserve.
-  exec sudo env "PATH=$PATH" ${CI:+"CI=$CI"} bash tests/run.sh "${given[@]}"
+  exec sudo env "PATH=$PATH" ${CI:+"CI=$CI"} bash tests/run.sh "${original_args[@]}"
 fi
 
 if [ -n "$quick" ]; then deploy/prepare-host.sh --python-only; else deploy/prepare-host.sh --tests; fi
@@ -60,8 +60,8 @@ check "format" ruff format --quiet --check .
 check "types" mypy
 check "imports" lint-imports
 check "generated code" python proto/orch_proto/generate.py --check
-check "page of defaults" python proto/orch_proto/defaults_page.py --check
-[ -n "$quick" ] || check "all tests collected" python tests/check_collected.py "${all_folders[@]}"
+check "defaults page" python proto/orch_proto/defaults_page.py --check
+[ -n "$quick" ] || check "all tests collected" python tests/check_collected.py "${all_directories[@]}"
 failed=()
 for i in "${!names[@]}"; do
   if wait "${pids[i]}"; then
@@ -81,7 +81,7 @@ status=0
 record_status() {
   local code=0
   "$@" || code=$?
-  # 5: nothing was chosen here, as with -k the name of a test of the other group.
+  # 5 means that no test was selected, for example because -k matches only another group.
   [ "$code" = 0 ] || [ "$code" = 5 ] || status=$code
 }
 run_tests() { record_status python -m pytest "$@"; }

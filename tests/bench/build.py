@@ -1,11 +1,11 @@
-"""The guestbook's image built cold, warm and with one changed file: orch against docker build, legacy and BuildKit.
+"""Compares orch with docker build (legacy and BuildKit) on cold builds, warm builds and one changed file.
 
     python tests/bench/build.py [--rounds N] [--base ROOT_FILE_SYSTEM.tar]
 
-All are asked by their command lines, on a daemon that is up already, for folders with the same content; rounds take
-turns, so that what else the machine does meets all alike. With `--base`, a tar of a Debian
-root file system (see docs/performance.md), it builds the guestbook application on that; without it one of the
-same form on busybox, with 2 MB of files. Nothing is fetched. Needs root, busybox-static and Debian's docker.io.
+Each builder is called through its command line, with a running daemon and an identical context. Rounds are interleaved,
+so background load affects all builders equally. `--base` builds the guestbook on a Debian root file system (see
+docs/performance.md). The default is a similar image on busybox with 2 MB of files. Nothing is downloaded. Needs root,
+busybox-static and Debian's docker.io.
 """
 
 from __future__ import annotations
@@ -54,12 +54,12 @@ FILES = 200
 FILE_BYTES = 10_000
 ORCH = "orch"
 
-#: Builds once; given words for the command line such as `--no-cache`.
+#: Runs one build with extra arguments, such as `--no-cache`.
 Build = Callable[..., object]
 
 
 def make_context(folder: Path, base: str) -> None:
-    """A folder of the guestbook's form."""
+    """Creates a build context that resembles the guestbook's."""
     (folder / "library").mkdir(parents=True)
     for number in range(FILES):
         (folder / "library" / f"{number}.py").write_bytes(os.urandom(FILE_BYTES))
@@ -68,7 +68,7 @@ def make_context(folder: Path, base: str) -> None:
 
 
 def docker_build(peer: dockerd.Docker, context: Path, buildkit: str) -> Build:
-    """`docker build` of a folder, with BuildKit ("1") or without."""
+    """Returns a function that runs `docker build`, with BuildKit ("1") or without."""
 
     def build(*words: str) -> object:
         return subprocess.run(
@@ -82,7 +82,7 @@ def docker_build(peer: dockerd.Docker, context: Path, buildkit: str) -> Build:
 
 
 def main() -> None:
-    """Builds and prints."""
+    """Runs the benchmark."""
     parser = argparse.ArgumentParser(description="builds of orch and docker, in turns")
     parser.add_argument("--rounds", type=int, default=7)
     parser.add_argument("--base", type=Path, help="the guestbook's base image as a tar of its root file system")
@@ -113,7 +113,7 @@ def main() -> None:
 
 
 def run(builders: dict[str, Build], contexts: tuple[Path, ...], rounds: int) -> dict[str, dict[str, list[float]]]:
-    """The seconds of each build, by what was built and by whom."""
+    """Returns the build times in seconds, by scenario and builder."""
     taken: dict[str, dict[str, list[float]]] = {"cold": {}, "warm": {}, "one changed file": {}}
 
     def timed(what: str, name: str, *words: str) -> None:
@@ -124,7 +124,7 @@ def run(builders: dict[str, Build], contexts: tuple[Path, ...], rounds: int) -> 
     for number in range(rounds):
         for name, build in builders.items():
             timed("cold", name, "--no-cache")
-            # What was built without the cache is not what legacy docker finds there; one build makes it warm.
+            # The legacy builder does not reuse a --no-cache build, so warm its cache first.
             build()
             timed("warm", name)
             for context in contexts:
@@ -135,7 +135,7 @@ def run(builders: dict[str, Build], contexts: tuple[Path, ...], rounds: int) -> 
 
 
 def report(taken: dict[str, dict[str, list[float]]]) -> None:
-    """Prints the figures, and how many times the peer's time orch takes."""
+    """Prints the times and the ratio of orch to each peer."""
     for what, builders in taken.items():
         for name, values in builders.items():
             ratio = "" if name == ORCH else f"  orch takes {median(builders[ORCH]) / median(values):.2f} of it"

@@ -1,6 +1,6 @@
-/* Starts one container as orch does, with the same system calls, and nothing else: what the kernel alone takes.
+/* Starts one container with the same system calls as orch and nothing else, to measure the cost in the kernel.
  *
- * Says on standard error when it began (microseconds of the monotonic clock), as loading it is no part of a start.
+ * Prints its start time (monotonic microseconds) to standard error, so that loading the program is not counted.
  *
  * usage: container_floor ROOTFS GROUP CONTROLLER...      (GROUP: a group's name below each /sys/fs/cgroup/CONTROLLER)
  */

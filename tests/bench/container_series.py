@@ -1,11 +1,11 @@
-"""Starts of containers in several situations: against a C program, without spare children, many at once, in a row.
+"""Measures container starts against a C baseline, without spare children, in parallel and in sequence.
 
     python tests/bench/container_series.py [--rounds 20] [--pause-ms 60] [--at-once 50] [--in-a-row 200]
 
-The C program (`container_floor.c`) makes the system calls of a start and nothing else; its figure is from its `main`
-to the container's first instruction, orch's from just before the request. All isolate alike, see `container_start.py`.
-Many at once and in a row are from the first start to the end of the last program, which ends at once. "Again" is some
-seconds later: a supervisor that has had many starts at once keeps as many spare children ready, for ten minutes.
+The baseline (`container_floor.c`) makes only the system calls of a start. It is timed from its `main` to the
+container's first instruction, and orch from just before the request. Isolation is as in `container_start.py`. Batches
+are timed from the first start to the last exit. "Again" repeats a batch a few seconds later, because the supervisor
+keeps a larger pool of spare children for ten minutes after a burst.
 """
 
 from __future__ import annotations
@@ -39,10 +39,10 @@ CALM_S = 3.0
 
 
 class Series:
-    """A bench, a second runtime without spare children, and the C program.
+    """Extends a benchmark with the C baseline and a second runtime without spare children.
 
     Args:
-        bench: gives folders, plans and peers.
+        bench: provides the directories, plans and peers.
     """
 
     def __init__(self, bench: Bench) -> None:
@@ -57,11 +57,11 @@ class Series:
         self._controllers = [name for name in CONTROLLERS if Path(f"/sys/fs/cgroup/{name}").is_dir()]
 
     def close(self) -> None:
-        """End the second runtime."""
+        """Stops the second runtime."""
         self._bare.shutdown(force=True)
 
     def floor(self) -> float:
-        """Start by the C program; returns milliseconds to the first instruction."""
+        """Runs the C baseline and returns the milliseconds to the first instruction."""
         self._bench.count += 1
         group = f"orch-bench-floor{self._bench.count}"
         command = [str(self._floor), str(self._bench.rootfs), group, *self._controllers]
@@ -69,7 +69,7 @@ class Series:
         return (int(result.stdout) - int(result.stderr)) / 1000
 
     def without_pool(self) -> float:
-        """Start through a supervisor that has no spare children."""
+        """Starts a container through the supervisor without spare children."""
         with_pool, self._bench.client = self._bench.client, self._bare
         try:
             return self._bench.orch()
@@ -77,7 +77,7 @@ class Series:
             self._bench.client = with_pool
 
     def orch_batch(self, number: int, *, at_once: bool) -> float:
-        """Start many programs that end at once; returns seconds until the last has ended."""
+        """Starts many short-lived containers and returns the seconds until the last one exits."""
         client = self._bench.client
         plans = [self._bench.plan(["/payload"]) for _ in range(number)]
         time.sleep(0.3)
@@ -102,7 +102,7 @@ class Series:
         return elapsed_s
 
     def peer_batch(self, program: str, number: int, *, at_once: bool) -> float:
-        """The same by one process of a peer for each container."""
+        """Times the same batch with one peer process per container."""
         self._bench.peer(program)
         bundle = self._bench.folder / f"bundle-{program}"
         config = json.loads((bundle / "config.json").read_text())
@@ -128,7 +128,7 @@ class Series:
         return elapsed_s
 
     def memory(self) -> None:
-        """Print what an idle container costs in keeper, supervisor and spare children, beyond its own process."""
+        """Prints the memory overhead of an idle container in the keeper, supervisor and spare children."""
         client = self._bench.client
         before, _ = self.own_memory()
         plans = [self._bench.plan(["/payload", "sleep"], overlay=True, log=True) for _ in range(IDLE)]
@@ -143,7 +143,7 @@ class Series:
             client.delete(plan["id"], force=True)
 
     def own_memory(self) -> tuple[int, int]:
-        """KiB (PSS) of the runtime's own processes, and how many of them are spare children."""
+        """Returns the runtime's PSS in KiB and the number of spare children."""
         version = self._bench.client.version()
         keeper = int(version["keeper_pid"])
         containers = {state.pid for state in self._bench.client.list()}
@@ -153,7 +153,7 @@ class Series:
 
 
 def interleaved(variants: dict[str, Callable[[], float]], rounds: int, pause_s: float) -> None:
-    """Measure in turns and print, with the ratio to the C program."""
+    """Measures the variants alternately and prints their ratios to the C baseline."""
     figures: dict[str, list[float]] = {name: [] for name in variants}
     for variant in variants.values():
         variant()
@@ -171,14 +171,14 @@ def interleaved(variants: dict[str, Callable[[], float]], rounds: int, pause_s: 
 
 
 def main() -> int:
-    """Measure and print."""
+    """Runs the benchmark."""
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0] if __doc__ else "")
     parser.add_argument("--rounds", type=int, default=20)
     parser.add_argument("--pause-ms", type=float, default=60.0)
     parser.add_argument("--at-once", type=int, default=50)
     parser.add_argument("--in-a-row", type=int, default=200)
     arguments = parser.parse_args()
-    # Who ends it early gets everything removed as well.
+    # Also clean up if the benchmark is terminated.
     signal.signal(signal.SIGTERM, lambda *_: sys.exit("ended"))
     _without_cgroup2()
     base = "/dev/shm" if Path("/dev/shm").is_dir() else None

@@ -1,15 +1,13 @@
-"""Start of one container to its first instruction: our supervisor beside crun, runc and an unshare + chroot floor.
+"""Compares the time to a container's first instruction under orch, crun, runc and plain unshare + chroot.
 
     .venv/bin/python tests/bench/container_start.py [--rounds 30] [--pause-ms 60] [--burst 100]
 
-Every variant runs the same static program, which writes the monotonic clock as its first act (it is built with gcc).
-Variants are interleaved in random order with a pause before each, as a node that was idle pays for waking up: moving
-a process into a cgroup alone waits 8 to 12 ms then.
+Every variant runs the same static program, built with gcc, which first writes the monotonic time. Variants run in
+random order, each after a pause, because an idle node is slower: moving a process into a cgroup then takes 8 to 12 ms.
 
-All isolate alike: pid, mount, uts, ipc, network and cgroup namespaces,
-the default mounts, masked paths, capabilities and a pids limit. The root file system is one folder (bind), so that no
-variant waits for a disk. The floor has namespaces and chroot only. crun refuses hosts that have v1 controllers and a
-cgroup2 mount side by side, so everything runs in a mount namespace without the latter.
+All runtimes set up PID, mount, UTS, IPC, network and cgroup namespaces, the default mounts, masked paths, capabilities
+and a PID limit. The root is a bind mount, so no variant waits for a disk. The baseline uses only namespaces and chroot.
+crun rejects hybrid cgroup hosts, so the benchmark runs in a mount namespace without cgroup2.
 """
 
 from __future__ import annotations
@@ -53,7 +51,7 @@ int main(int n, char **v) {
 
 
 class Bench:
-    """Folders, a runtime of its own, and the variants."""
+    """The variants, with their directories and a private runtime."""
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder
@@ -74,7 +72,7 @@ class Bench:
         return config
 
     def plan(self, args: list[str], *, overlay: bool = False, log: bool = False, filtered: bool = False) -> Plan:
-        """Make a plan for our runtime."""
+        """Returns a container plan for orch's runtime."""
         self.count += 1
         name = f"b{self.count}"
         rootfs: BindRootfs | OverlayRootfs = BindRootfs(str(self.rootfs))
@@ -92,11 +90,11 @@ class Bench:
         )
 
     def orch_filtered(self) -> float:
-        """Like `orch`, under the default filter of system calls."""
+        """Runs `orch` with the default seccomp filter."""
         return self.orch(filtered=True)
 
     def orch(self, *, filtered: bool = False) -> float:
-        """Start through the supervisor; returns milliseconds to the first instruction."""
+        """Starts a container through the supervisor and returns the milliseconds to its first instruction."""
         plan = self.plan(["/payload"], filtered=filtered)
         reader, writer = os.pipe()
         null = os.open("/dev/null", os.O_RDONLY)
@@ -123,12 +121,12 @@ class Bench:
             raise SystemExit(f"{command[0]} failed: {result.stderr.decode()}") from None
 
     def floor(self) -> float:
-        """Run under unshare + chroot, no cgroup."""
+        """Runs the program under unshare + chroot, without a cgroup."""
         namespaces = ["--pid", "--mount", "--uts", "--ipc", "--net", "--cgroup", "--fork"]
         return self._measure(["unshare", *namespaces, "chroot", str(self.rootfs), "/payload"])
 
     def peer(self, program: str) -> float:
-        """Run by crun or runc."""
+        """Runs the program under crun or runc."""
         self.count += 1
         bundle = self.folder / f"bundle-{program}"
         if not bundle.exists():
@@ -141,7 +139,7 @@ class Bench:
         return self._measure([program, "--root", str(root), "run", "--bundle", str(bundle), f"p{self.count}"])
 
     def burst(self, number: int) -> None:
-        """Start many sleeping containers at once; print time and memory."""
+        """Starts many sleeping containers in parallel and prints the time and memory used."""
         plans = [self.plan(["/payload", "sleep"], overlay=True, log=True) for _ in range(number)]
         time.sleep(0.5)
         begin = time.monotonic()
@@ -174,7 +172,7 @@ def _pss_kib(pid: int) -> int:
 
 
 def _without_cgroup2() -> None:
-    """Go on in a mount namespace where crun finds pure v1."""
+    """Continues in a mount namespace in which crun sees only cgroup v1."""
     if os.environ.get("ORCH_BENCH_INSIDE") or not Path("/sys/fs/cgroup/unified").is_dir():
         return
     os.environ["ORCH_BENCH_INSIDE"] = "1"
@@ -184,7 +182,7 @@ def _without_cgroup2() -> None:
 
 
 def main() -> int:
-    """Measure and print."""
+    """Runs the benchmark."""
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0] if __doc__ else "")
     parser.add_argument("--rounds", type=int, default=30)
     parser.add_argument("--pause-ms", type=float, default=60.0)
@@ -226,7 +224,7 @@ def main() -> int:
         bench.client.shutdown(force=True)
         time.sleep(0.3)
         shutil.rmtree(folder, ignore_errors=True)
-        # crun and runc leave the parent of their groups behind, in hierarchies that we do not use as well.
+        # crun and runc leave their parent cgroup behind, even in hierarchies that orch does not use.
         for group in Path("/sys/fs/cgroup").glob("*/orch-bench"):
             with contextlib.suppress(OSError):
                 group.rmdir()

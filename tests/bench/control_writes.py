@@ -1,10 +1,10 @@
-"""How many writes a second one client gets through the control API, each after the answer to the last.
+"""Measures sequential writes per second through the control API.
 
 Usage: ORCH_HOST=... python tests/bench/control_writes.py [--seconds S] [--clients N]
 
-Runs against a living cluster (`orch playground up --managers 3`, then the line that `orch playground env` prints)
-and leaves nothing in it. Each write creates a config of 480 bytes and each second one removes it. `raft_etcd.py` prints
-etcd's rate at 1 in flight on the same machine: the target is half of it.
+Needs a running cluster (`orch playground up --managers 3`, then `orch playground env`) and leaves it unchanged. Writes
+alternately create and remove a 480-byte config. The target is half the rate that `raft_etcd.py` reports for etcd with
+one write in flight.
 """
 
 import argparse
@@ -26,7 +26,7 @@ VALUE_BYTES = 480
 
 
 async def measure(seconds: float, clients: int) -> None:
-    """Print the rate and how long a write takes."""
+    """Prints the write rate and latency."""
     durations_ms: list[float] = []
     until_s = time.perf_counter() + seconds
     async with connection.control() as stub:
@@ -53,7 +53,7 @@ async def measure(seconds: float, clients: int) -> None:
 
 
 def main() -> None:
-    """Entry point."""
+    """Runs the benchmark."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--seconds", type=float, default=3.0)
     parser.add_argument("--clients", type=int, default=1)

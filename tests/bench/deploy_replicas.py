@@ -1,10 +1,9 @@
-"""How long `orch deploy` takes to run 50 and 100 replicas of a sleeping container, and `orch stack rm` to remove them.
+"""Measures how long it takes to deploy and remove 50 and 100 replicas of a sleeping container.
 
     python tests/bench/deploy_replicas.py [--rounds 3] [--replicas 50 100] [--peer]
 
-A deploy counts from just before the command to the moment at which it says that all replicas run (it then monitors them
-for 5 s, which is not counted); a removal to the command's exit. With --peer the same is done with `docker
-stack deploy` in turns, and the ratio is printed.
+`orch deploy` is timed until it reports that all replicas are running, which excludes the 5 s monitor period. `orch
+stack rm` is timed until it exits. --peer alternates with `docker stack deploy` and prints the ratio.
 """
 
 from __future__ import annotations
@@ -26,7 +25,7 @@ from cluster.playground_driver import ORCH, Playground
 
 
 def timed_deploy(playground: Playground, replicas: int) -> tuple[float, float]:
-    """Seconds of one deploy and of the removal after it."""
+    """Returns the seconds taken by a deploy and by the following removal."""
     file = playground.file(SLEEPER.format(replicas=replicas, delay="0s"))
     began = time.monotonic()
     words = [ORCH, "deploy", "--name", "bench", "--progress", "plain", file]
@@ -47,7 +46,7 @@ def timed_deploy(playground: Playground, replicas: int) -> tuple[float, float]:
 
 
 def main() -> None:
-    """Measures and prints."""
+    """Runs the benchmark."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--replicas", type=int, nargs="+", default=[50, 100])
@@ -58,7 +57,7 @@ def main() -> None:
     with ExitStack() as stack:
         playground = stack.enter_context(bench_playground())
         peer = stack.enter_context(dockerd.swarm()) if options.peer else None
-        timed_deploy(playground, 5)  # the first deploy of a new cluster pays for imports
+        timed_deploy(playground, 5)  # warm-up: the first deploy loads modules
         for replicas in options.replicas:
             ours: list[tuple[float, float]] = []
             theirs: list[tuple[float, float]] = []

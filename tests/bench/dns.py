@@ -1,7 +1,7 @@
-"""Names of services at a task's resolver, beside dnsmasq with the same name: queries a second, CPU, latency. As root.
+"""Compares the throughput, CPU time and latency of a task's DNS resolver with dnsmasq. Needs root.
 
-The client shares the machine with the server, so a server alone does better: what one core could do follows from the
-CPU time per query. Both servers are asked in turns. Latencies are those at 15,000 queries a second.
+The client competes with the server for CPU, so the CPU time per query is the better measure of what one core can do.
+The servers are queried alternately. Latency is measured at 15,000 queries per second.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ _PACED_S = 2.0
 
 @dataclass(frozen=True)
 class Server:
-    """Who is asked, and the process that answers."""
+    """A DNS server's address and process."""
 
     name: str
     address: tuple[str, int]
@@ -37,7 +37,7 @@ class Server:
 
 
 def main() -> None:
-    """Measure and print."""
+    """Runs the benchmark."""
     lab = Lab()
     peer: subprocess.Popen[bytes] | None = None
     try:
@@ -111,7 +111,7 @@ def _flood(path: str, server: Server, in_flight: int) -> None:
 
 
 def _paced(path: str, server: Server) -> list[float]:
-    """Seconds that answers took at a steady rate."""
+    """Returns the latencies in seconds at a constant query rate."""
     sent: dict[bytes, float] = {}
     took: list[float] = []
     with _client(path, server) as client:
@@ -133,7 +133,7 @@ def _paced(path: str, server: Server) -> list[float]:
 
 
 def _cpu_s(pid: int) -> float:
-    """CPU time of a process (of its main thread, the only one) in nanosecond steps."""
+    """Returns the CPU seconds of a single-threaded process, with nanosecond resolution."""
     return int(Path(f"/proc/{pid}/schedstat").read_text().split()[0]) / 1e9
 
 

@@ -1,7 +1,7 @@
-"""Docker Swarm as a peer: a dockerd of our own beside the host's, in namespaces and folders of its own.
+"""Runs a private Docker Swarm for comparison.
 
-Needs Debian's docker.io (dockerd, containerd, runc). The daemon gets a private network namespace (Swarm makes bridges
-and rules), a private mount namespace, and folders that are removed afterwards; it is given nothing to pull.
+Needs Debian's docker.io (dockerd, containerd, runc). The daemon gets temporary directories and its own mount and
+network namespaces, because Swarm creates bridges and firewall rules. It pulls no images.
 """
 
 from __future__ import annotations
@@ -38,12 +38,12 @@ STEP_LIMIT_S = 120.0
 
 
 class Docker:
-    """A running dockerd that is a Swarm of one node."""
+    """A running dockerd that forms a single-node Swarm."""
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder
         self.socket = folder / "docker.sock"
-        #: Its network namespace, once it runs: loopback alone.
+        #: The running daemon's network namespace, which starts with only loopback.
         self.network = Path()
 
     def run(self, *words: str, stdin: bytes | None = None, check: bool = True) -> str:
@@ -61,7 +61,7 @@ class Docker:
         return sum(line.startswith("Running") for line in states.splitlines())
 
     def deploy(self, stack: str, replicas: int, delay: str = "0s") -> float:
-        """Seconds from just before `docker stack deploy` until all replicas are Running."""
+        """Returns the seconds from `docker stack deploy` until all replicas are running."""
         file = self.folder / "stack.yml"
         file.write_text(STACK.format(replicas=replicas, delay=delay))
         began = time.monotonic()
@@ -70,9 +70,9 @@ class Docker:
         return time.monotonic() - began
 
     def batch(self, number: int, *, at_once: bool) -> float:
-        """Seconds for so many containers that end at once, from the first request to the last end.
+        """Runs short-lived containers and returns the seconds from the first request to the last exit.
 
-        The daemon's own interface is called, as its command line takes longer to start than a container.
+        Uses the API directly, because Docker's client takes longer to start than a container.
         """
 
         def one(_: int) -> None:
@@ -92,7 +92,7 @@ class Docker:
         return elapsed_s
 
     def remove(self, stack: str) -> float:
-        """Seconds from just before `docker stack rm` until no container is left."""
+        """Returns the seconds from `docker stack rm` until no container is left."""
         began = time.monotonic()
         self.run("stack", "rm", stack)
         _wait(lambda: not self.run("ps", "-q", "--filter", f"label=com.docker.stack.namespace={stack}"))
@@ -129,23 +129,23 @@ def _wait(condition: Callable[[], bool]) -> None:
 
 
 def docker_client() -> str:
-    """Debian's client, which fits the daemon; another one on PATH may be of any version."""
+    """Returns Debian's client. Another one on PATH might not match the daemon's version."""
     return "/usr/bin/docker" if Path("/usr/bin/docker").exists() else shutil.which("docker") or "docker"
 
 
 def missing() -> str | None:
-    """Why there can be no peer; None if there can."""
+    """Returns why Docker cannot be used, or None if it can."""
     absent = [tool for tool in ("dockerd", "containerd", "runc") if shutil.which(tool) is None]
     return f"{', '.join(absent)} missing: apt-get install docker.io (its service need not run)" if absent else None
 
 
 @contextmanager
 def swarm() -> Iterator[Docker]:
-    """A dockerd with an image `bench:1` of busybox alone, in Swarm mode; all of it is removed at the end."""
+    """Runs a temporary dockerd in Swarm mode, with the busybox image `bench:1`."""
     folder = Path(tempfile.mkdtemp(prefix="orch-bench-docker-", dir="/var/tmp"))
     peer = Docker(folder)
     log = (folder / "log").open("w")
-    # The first process of a pid namespace takes everything with it: containerd, shims and containers.
+    # In a PID namespace, containerd, the shims and the containers all exit with the daemon.
     daemon = subprocess.Popen(
         [
             *("unshare", "--net", "--mount", "--pid", "--fork", "--kill-child", "--mount-proc"),
@@ -168,7 +168,7 @@ def swarm() -> Iterator[Docker]:
         peer.run("swarm", "init", "--advertise-addr", "127.0.0.1", "--listen-addr", "127.0.0.1")
         yield peer
     finally:
-        # With the first process of its pid namespace everything in it dies.
+        # Killing PID 1 kills every process in the namespace.
         daemon.kill()
         daemon.wait()
         time.sleep(1)

@@ -1,11 +1,10 @@
-"""How long after kill -9 of the leading manager the control API takes a write again.
+"""Measures how soon the control API accepts writes after the leader is killed.
 
     python tests/bench/failover.py [--rounds 20] [--pause]
 
-Three managers at default settings, two of which survive. A client at each of the two tries to create an object every
-20 ms, with names of its own, from before the kill on. What is measured ends with the first answer to a write that was
-begun after the kill. With --pause the leader is stopped (SIGSTOP) instead, so that no connection breaks.
-`raft_etcd.py --failovers` compares the engine alone with etcd at equal timers.
+Uses three managers with default settings. A client on each follower tries to create an object every 20 ms. The clock
+stops at the first response to a write that started after the kill. --pause sends SIGSTOP instead of SIGKILL, so
+connections stay open. `raft_etcd.py --failovers` compares the Raft engine alone with etcd.
 """
 
 from __future__ import annotations
@@ -39,7 +38,7 @@ _ROUND_LIMIT_S = 30.0
 
 @contextmanager
 def three_managers() -> Iterator[Playground]:
-    """A playground of three managers that is removed at the end."""
+    """Runs a temporary playground with three managers."""
     with tempfile.TemporaryDirectory() as folder:
         made = Playground(f"bench-{os.getpid()}", own_subnet(2), Path(folder), managers=3)
         made.up()
@@ -50,16 +49,16 @@ def three_managers() -> Iterator[Playground]:
 
 
 class Writer:
-    """Tries to write, again and again; each try has its own call, as one that hangs must not hide the next."""
+    """A client that writes repeatedly. Attempts overlap, so a hanging call cannot delay the next one."""
 
     def __init__(self, socket: Path, name: str) -> None:
         self._socket = socket
         self._name = name
-        #: When the first write that was begun after the kill was answered.
+        #: The completion time of the first write that started after the kill.
         self.first_s: float | None = None
 
     async def run(self, killed_s: asyncio.Future[float], stop: asyncio.Event) -> None:
-        """Writes until told to stop."""
+        """Writes until stopped."""
         async with grpc.aio.insecure_channel(f"unix:{self._socket}") as channel, asyncio.TaskGroup() as group:
             number = 0
             while not stop.is_set():
@@ -84,7 +83,7 @@ class Writer:
 
 
 async def fail_over(playground: Playground, number: int, *, pause: bool) -> float:
-    """Seconds from the kill to the first write."""
+    """Returns the seconds from the kill to the first successful write."""
     leader = playground.leader()
     victim = playground.process("manager", leader)
     survivors = [playground.place(node) for node in (1, 2, 3) if node != leader]
@@ -94,7 +93,7 @@ async def fail_over(playground: Playground, number: int, *, pause: bool) -> floa
     async with asyncio.timeout(_ROUND_LIMIT_S), asyncio.TaskGroup() as group:
         for writer in writers:
             group.create_task(writer.run(killed_s, stop))
-        await asyncio.sleep(0.5)  # the connections stand, and the leader writes
+        await asyncio.sleep(0.5)  # let the clients connect and start writing
         victim.send(signal.SIGSTOP if pause else signal.SIGKILL)
         killed_s.set_result(time.monotonic())
     if pause:
@@ -103,7 +102,7 @@ async def fail_over(playground: Playground, number: int, *, pause: bool) -> floa
 
 
 def main() -> None:
-    """Measures and prints."""
+    """Runs the benchmark."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--rounds", type=int, default=20)
     parser.add_argument("--pause", action="store_true", help="stop the leader instead of killing it")

@@ -1,9 +1,9 @@
-"""How long after kill -9 of a task's process its replacement runs.
+"""Measures how soon a killed task is replaced.
 
     python tests/bench/heal.py [--rounds 20] [--default-rounds 3] [--peer]
 
-With `restart_policy.delay: 0s`, and with the default of five seconds. The end is when the manager shows the new task as
-RUNNING, seen by a watch; for Docker Swarm (--peer), which has no watch of tasks, when a poll every 20 ms shows it.
+Runs with `restart_policy.delay: 0s` and with the default of five seconds. The clock stops when a watch reports the new
+task as RUNNING. Docker Swarm (--peer) cannot watch tasks, so it is polled every 20 ms.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ from orch_proto import control_pb2, control_pb2_grpc, types_pb2
 
 
 def heal_once(playground: Playground) -> float:
-    """Seconds from the kill until the watch shows another running task."""
+    """Returns the seconds from the kill until the watch reports a running replacement."""
     (victim,) = playground.wait_running("heal_sleeper", 1)
     process = task_processes([victim])[victim.id]
     assert process is not None
@@ -46,7 +46,7 @@ def heal_once(playground: Playground) -> float:
 
 
 def heal_once_docker(peer: dockerd.Docker, began_with: str) -> float:
-    """The same for Docker: the process is found through the container's pid."""
+    """Returns the seconds that Docker takes to replace a killed task."""
     container = peer.run("ps", "-q", "--filter", f"name={began_with}")
     pid = int(peer.run("inspect", "--format", "{{.State.Pid}}", container.split()[0]))
     inside = _outer_pid(pid, peer)
@@ -65,7 +65,7 @@ def heal_once_docker(peer: dockerd.Docker, began_with: str) -> float:
 
 
 def _outer_pid(inner: int, peer: dockerd.Docker) -> int:
-    # The peer's daemon lives in a pid namespace of its own and names processes by the numbers of that.
+    # The daemon reports PIDs from its own PID namespace.
     for pid in all_pids():
         try:
             status = Path(f"/proc/{pid}/status").read_text()
@@ -79,7 +79,7 @@ def _outer_pid(inner: int, peer: dockerd.Docker) -> int:
 
 
 def measure(rounds: int, once: Callable[[], float]) -> list[float]:
-    """So many kills, with a pause: back-to-back kills would measure the crash-loop back-off."""
+    """Repeats the measurement, with pauses that avoid the crash-loop back-off."""
     found = []
     for _ in range(rounds):
         found.append(once())
@@ -88,7 +88,7 @@ def measure(rounds: int, once: Callable[[], float]) -> list[float]:
 
 
 def main() -> None:
-    """Measures and prints."""
+    """Runs the benchmark."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--rounds", type=int, default=20)
     parser.add_argument("--default-rounds", type=int, default=3)
@@ -106,7 +106,7 @@ def main() -> None:
             if peer is not None:
                 peer.deploy("heal", 1, delay)
             for number in range(rounds):
-                if number % 3 == 0:  # orch backs off after three failures of a slot: a new stack begins anew
+                if number % 3 == 0:  # A new stack resets the back-off that starts after three failures.
                     playground.orch("stack", "rm", "heal", ok=False)
                     playground.deploy("heal", SLEEPER.format(replicas=1, delay=delay))
                 own += measure(1, lambda: heal_once(playground))

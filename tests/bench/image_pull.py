@@ -1,10 +1,9 @@
-"""An image pulled from a local registry and unpacked: orch against docker, podman and skopeo, in turns.
+"""Compares orch, docker, podman and skopeo at pulling and unpacking an image from a local registry.
 
-    python tests/bench/image_pull.py [ROUNDS] [FOLDER…]
+    python tests/bench/image_pull.py [ROUNDS] [DIRECTORY…]
 
-The image has one layer for each folder of this host (by default some of /usr), about 60 MiB of files each,
-compressed by gzip as `docker push` does it. Each round begins with an empty store, and all programs start anew but
-dockerd, which runs. Needs root, docker-registry, skopeo, podman and Debian's docker.io.
+Each directory (by default, parts of /usr) becomes a gzip layer with about 60 MiB of files. Every round starts with an
+empty store and new processes, except for dockerd. Needs root, docker-registry, skopeo, podman and Debian's docker.io.
 """
 
 from __future__ import annotations
@@ -40,7 +39,7 @@ pull(ImageStore(pathlib.Path(sys.argv[1]), durable=sys.argv[3] == "durable"), sy
 
 
 def layer_of(folder: Path) -> bytes:
-    """A tar of a folder's files, as many as fit."""
+    """Returns a tar archive of a directory's files, up to the layer size."""
     buffer = io.BytesIO()
     with tarfile.open(fileobj=buffer, mode="w") as archive:
         for path in sorted(folder.rglob("*")):
@@ -52,7 +51,7 @@ def layer_of(folder: Path) -> bytes:
 
 
 def programs(peer: dockerd.Docker, name: str, place: Path) -> dict[str, Callable[[], object]]:
-    """What pulls the image into an empty store."""
+    """Returns a function for each tool that pulls the image into an empty store."""
 
     def run(*words: str) -> Callable[[], object]:
         return lambda: subprocess.run(words, check=True, stdout=subprocess.DEVNULL)
@@ -103,7 +102,7 @@ def measure(peer: dockerd.Docker, name: str, folder: Path, rounds: int) -> None:
             pull()
             taken.setdefault(program, []).append(time.perf_counter() - began)
         peer.run("image", "rm", "--force", name)
-        for each in ("podman", "skopeo"):  # they leave their store mounted upon itself
+        for each in ("podman", "skopeo"):  # These tools leave their store bind-mounted.
             subprocess.run(["umount", f"{place}/{each}/overlay"], check=False, stderr=subprocess.DEVNULL)
         shutil.rmtree(place)
         os.sync()

@@ -1,6 +1,6 @@
-"""What deploying costs the manager: a real process over its socket and disk, with an agent whose programs run at once.
+"""Measures the cost of a deploy in a real manager process, with a simulated agent that starts tasks instantly.
 
-Run: python tests/bench/manager_deploy.py [REPLICAS ...]
+Usage: python tests/bench/manager_deploy.py [REPLICAS ...]
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ FAILURES = 20
 
 
 async def all_running(agent: WireAgent, count: int) -> None:
-    """Waits until the manager knows that all run."""
+    """Waits until the manager reports all tasks as running."""
     while True:
         info = await agent.control.ClusterInfo(control.ClusterInfoRequest())
         if info.tasks_by_state["running"] == count:
@@ -35,7 +35,7 @@ def _replaced(agent: WireAgent, victim: Task) -> bool:
 
 
 async def measure(replicas: int) -> None:
-    """Deploys, replaces tasks that fail, removes; prints what each took."""
+    """Times a deploy, the replacement of failed tasks, and the removal."""
     with tempfile.TemporaryDirectory() as folder:
         manager = ManagerProcess(Path(folder))
         await manager.start()
@@ -71,7 +71,7 @@ async def measure(replicas: int) -> None:
 
 
 async def main() -> None:
-    """Each number of replicas with a manager of its own."""
+    """Measures each replica count with a new manager."""
     for replicas in [int(each) for each in sys.argv[1:]] or [10, 100]:
         await measure(replicas)
 

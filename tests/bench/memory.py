@@ -1,9 +1,8 @@
-"""Memory of all processes of orch on a one-node cluster with 100 sleeping tasks.
+"""Measures orch's memory use on a single node with 100 sleeping tasks.
 
     python tests/bench/memory.py [--tasks 100]
 
-PSS from smaps_rollup: memory that processes share is counted once, split among them. The tasks' own processes are shown
-apart, as they are the user's.
+Reports PSS from smaps_rollup, which divides shared memory among the processes. Task processes are listed separately.
 """
 
 from __future__ import annotations
@@ -24,7 +23,7 @@ SETTLE_S = 10.0
 
 
 def pss_bytes(pid: int) -> int:
-    """Proportional set size of a process; 0 when it has ended."""
+    """Returns the proportional set size of a process, or 0 if it has exited."""
     try:
         text = Path(f"/proc/{pid}/smaps_rollup").read_text()
     except (FileNotFoundError, ProcessLookupError):
@@ -33,7 +32,7 @@ def pss_bytes(pid: int) -> int:
 
 
 def by_part(playground: Playground) -> dict[str, list[int]]:
-    """PSS in bytes of every process, by the part of orch that it belongs to."""
+    """Returns the PSS of every process in bytes, grouped by component."""
     tasks = {identity.pid for identity in processes_in_cgroups(playground.layout.cgroup_root)}
     known = {identity.pid for identity in in_network_namespace(playground.node.namespace_path)}
     found: dict[str, list[int]] = {}
@@ -47,7 +46,7 @@ def by_part(playground: Playground) -> dict[str, list[int]]:
 
 
 def main() -> None:
-    """Measures and prints."""
+    """Runs the benchmark."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--tasks", type=int, default=100)
     options = parser.parse_args()

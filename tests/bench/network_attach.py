@@ -1,7 +1,7 @@
-"""What the network process costs: attach, detach, a changed backend. Run as root.
+"""Measures attaching, detaching and changing a backend in the network process. Needs root.
 
-Everything happens in a network namespace made for the purpose. Attach and detach are timed at the client, through the
-control socket, one request at a time. A rest is 60 ms: the pool of namespaces refills, and the processor falls asleep.
+Runs in a private network namespace. Requests go through the control socket one at a time and are timed at the client. A
+60 ms pause lets the namespace pool refill and the CPU go idle.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from orch_network.protocol import Task
 
 
 def main() -> None:
-    """Run all measurements and print a table."""
+    """Runs all measurements and prints a table."""
     parser = argparse.ArgumentParser(description="Time the network process.")
     parser.add_argument("--tasks", type=int, default=100)
     count = parser.parse_args().tasks
@@ -51,7 +51,7 @@ def _attach(net: NetworkClient, lab: Lab, count: int) -> None:
     _report("detach, in a row", [_timed(lambda each=each: net.detach(each.task_id)) for each in tasks])
     print(f"{count} detaches in all: {1e3 * (time.perf_counter() - began):.1f} ms")
     began = time.perf_counter()
-    # Links without an alias wait for tasks to come.
+    # Links without an alias are spares.
     until(lambda: " alias " not in tool(lab.router_path(FRONT.id), "ip", "-o", "link"))
     print(f"… and their links gone {1e3 * (time.perf_counter() - began):.0f} ms later")
 
@@ -78,7 +78,7 @@ def _timed(action: Callable[[], object], pause_s: float = 0.0) -> float:
 
 
 def _timed_after_request(net: NetworkClient, each: Task) -> float:
-    """The pool is filled, and the process has had something to do a moment ago."""
+    """Times an action with a full pool, right after another request."""
     time.sleep(0.06)
     net.detach("nobody")
     return _timed(lambda: net.attach(each))

@@ -1,9 +1,8 @@
-"""What the overlay costs between two nodes, beside a VXLAN made by hand on the same wire. Needs root and iperf3.
+"""Compares the overlay between two nodes with hand-configured VXLAN. Needs root and iperf3.
 
-Two nodes (network namespaces, a network process each) hang on one wire. The peers on it: a bare VXLAN device at each
-end, with the program right behind it, and the usual way of veth, bridge and VXLAN. Throughput is that of one TCP
-connection, all of them in turns. Then requests of one byte from a task to one on the other node, by its address and
-by its service's virtual address, in turns as well: over a kept connection, and with a new connection each.
+The nodes are network namespaces on one link, each with a network process. The baselines are a bare VXLAN device and the
+usual veth, bridge and VXLAN. Throughput is measured on one TCP connection. Latency is measured with one-byte requests
+to a task's address and to its service's virtual IP, on persistent and on new connections. Variants are interleaved.
 """
 
 from __future__ import annotations
@@ -41,12 +40,12 @@ while True:
         while data := peer.recv(16):
             peer.send(data)
 """
-#: By name: the namespace of the client, that of the server, the server's address.
+#: The client namespace, server namespace and server address of each variant.
 Ways = dict[str, tuple[str, str, str]]
 
 
 def main() -> None:
-    """Measure and print."""
+    """Runs the benchmark."""
     parser = argparse.ArgumentParser(description="Compare the overlay with a VXLAN made by hand.")
     parser.add_argument("--rounds", type=int, default=6)
     parser.add_argument("--seconds", type=int, default=1, help="of each transfer")
@@ -77,7 +76,7 @@ def main() -> None:
 
 
 def _connect(labs: tuple[Lab, Lab]) -> list[NetworkClient]:
-    """A wire between the nodes, a task on each, and a service whose task is on the second."""
+    """Links the nodes, and creates a task on each and a service backed by the second task."""
     labs[0].link_to(labs[1], *_WIRE)
     clients = []
     for lab in labs:
@@ -93,7 +92,7 @@ def _connect(labs: tuple[Lab, Lab]) -> list[NetworkClient]:
 
 
 def _vxlan(labs: tuple[Lab, Lab], number: int, vni: int, namespace: str) -> None:
-    """A VXLAN device of the node's, moved to where it is used."""
+    """Creates a VXLAN device on a node and moves it into a namespace."""
     ends = ("local", _WIRE[number], "remote", _WIRE[1 - number], "dstport", "4790", "nolearning")
     path = labs[number].node_path
     tool(path, "ip", "link", "add", f"v{vni}", "mtu", "1450", "type", "vxlan", "id", str(vni), *ends)
@@ -107,7 +106,7 @@ def _namespace(made: list[str], name: str) -> str:
 
 
 def _plain(labs: tuple[Lab, Lab], made: list[str]) -> tuple[str, str, str]:
-    """Nothing but the device between program and wire."""
+    """Sets up the baseline with a bare VXLAN device."""
     paths = []
     for number, lab in enumerate(labs):
         name = f"{lab.node}-plain"
@@ -119,7 +118,7 @@ def _plain(labs: tuple[Lab, Lab], made: list[str]) -> tuple[str, str, str]:
 
 
 def _bridged(labs: tuple[Lab, Lab], made: list[str]) -> tuple[str, str, str]:
-    """A container's veth on a bridge with the device, as in Docker's overlay."""
+    """Sets up the baseline with a veth and a bridge, as in Docker's overlay."""
     paths = []
     for number, lab in enumerate(labs):
         switch, name = f"{lab.node}-switch", f"{lab.node}-box"
@@ -138,7 +137,7 @@ def _bridged(labs: tuple[Lab, Lab], made: list[str]) -> tuple[str, str, str]:
 
 
 def _throughput(ways: Ways, rounds: int, seconds: int) -> None:
-    """One TCP connection at a time, the ways in turns."""
+    """Measures each variant's throughput on one TCP connection."""
     found: dict[str, list[float]] = {name: [] for name in ways}
     for _ in range(rounds):
         for name, (client, server, address) in ways.items():
@@ -161,7 +160,7 @@ def _throughput(ways: Ways, rounds: int, seconds: int) -> None:
 
 
 def _requests(ways: Ways, rounds: int) -> None:
-    """Requests of one byte, the ways in turns."""
+    """Measures each variant's latency with one-byte requests."""
     servers = [_server(path) for path in {way[1] for way in ways.values()}]
     try:
         for what, count, measure in (("a kept connection", 3000, _kept), ("a new connection each", 500, _fresh)):
@@ -186,7 +185,7 @@ def _report_times(found: dict[str, list[float]]) -> None:
 
 
 def _server(path: str) -> subprocess.Popen[bytes]:
-    """A process that sends back what it gets, one client at a time."""
+    """Runs an echo server that serves one client at a time."""
     server = subprocess.Popen(["nsenter", f"--net={path}", "--", sys.executable, "-c", _ECHO, str(_PORT)])
     until(lambda: f":{_PORT}" in tool(path, "ss", "-ltn"))
     return server

@@ -1,7 +1,7 @@
-"""A node's network with many services: programming it from nothing, changing one backend, taking it over. Needs root.
+"""Measures initial setup, backend changes and restart recovery on a node with many services. Needs root.
 
-One network; the tasks are on a hundred other nodes, so that each has a route here. What a change costs should not
-depend on how many services there are: it is timed with ten and with all of them.
+The tasks share one network and run on 100 other nodes, so each needs a route. The cost of a change should not depend on
+the number of services, so it is timed with ten services and with all of them.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ _SWAPS = 300
 
 
 def main() -> None:
-    """Measure and print."""
+    """Runs the benchmark."""
     parser = argparse.ArgumentParser(description="Time a node's network with many services.")
     parser.add_argument("--services", type=int, default=1000)
     parser.add_argument("--replicas", type=int, default=10)
@@ -51,7 +51,7 @@ def main() -> None:
 
 
 def _program(net: NetworkClient, lab: Lab, services: list[Service]) -> None:
-    """Tell a node of services, one after the other, as the agent does."""
+    """Sends the services to a node one by one, as the agent does."""
     began, cpu = time.perf_counter(), _cpu_s(lab)
     for service in services:
         net.service_patch(_NETWORK.id, service)
@@ -60,7 +60,7 @@ def _program(net: NetworkClient, lab: Lab, services: list[Service]) -> None:
 
 
 def _take_over(lab: Lab) -> None:
-    """Kill the process and see when the next one answers, and when it has compared everything."""
+    """Kills the network process and times its successor's first response and first reconciliation."""
     lab.kill()
     began = time.perf_counter()
     lab.start()
@@ -78,7 +78,7 @@ def _address(number: int) -> str:
 
 
 def _service(number: int, replicas: int, *, shift: int = 0) -> Service:
-    """Service NUMBER; with ``shift`` the last backend is another one."""
+    """Returns a numbered service. ``shift`` selects a different last backend."""
     first = 0x10000 + number * (replicas + 2)
     places = [first + slot for slot in range(replicas - 1)] + [first + replicas - 1 + shift]
     endpoints = tuple(Endpoint(f"t{place}", slot, _address(place)) for slot, place in enumerate(places, 1))
@@ -87,7 +87,7 @@ def _service(number: int, replicas: int, *, shift: int = 0) -> Service:
 
 
 def _swap(net: NetworkClient, service: Service, what: str) -> None:
-    """Swap the last backend again and again: with the ways to both, and for ways that stay as they are."""
+    """Swaps the last backend repeatedly, with and without route changes."""
     number, replicas = int(service.id.removeprefix("id")), len(service.endpoints)
     states = [_service(number, replicas, shift=shift) for shift in (1, 0)]
     everywhere = tuple({remote.address: remote for state in states for remote in state.remotes}.values())

@@ -1,10 +1,10 @@
-"""The OCI command line, as engines call it: each command's time from call to end, beside runc and crun.
+"""Compares the duration of each OCI runtime command with runc and crun.
 
     .venv/bin/python tests/bench/oci_commands.py [--rounds 20] [--pause-ms 60] [--python /usr/bin/python3]
 
-The runtimes get the same bundle (one folder as rootfs, the namespaces, mounts, masks and limits that `spec` writes) and
-take turns in random order. `--python` measures orch-runtime with another interpreter than this one: what is
-installed by a distribution starts in half the time of one built for development.
+The runtimes run in random order on the same bundle: a plain directory with the configuration that `spec` generates.
+`--python` selects the interpreter for orch-runtime. A distribution's Python starts twice as fast as a development
+build.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ _TOP = Path(__file__).resolve().parents[2]
 
 
 def launcher(python: str, folder: Path) -> str:
-    """Install the command line for an interpreter; returns its path."""
+    """Installs orch-runtime for an interpreter and returns its path."""
     version = subprocess.run(
         [python, "-c", "import sys; print(sys.version_info[1])"], capture_output=True, text=True, check=True
     ).stdout.strip()
@@ -45,7 +45,7 @@ def launcher(python: str, folder: Path) -> str:
 
 
 class Runtime:
-    """One command line, with a state folder of its own."""
+    """An OCI runtime with its own state directory."""
 
     def __init__(self, path: str, name: str, folder: Path) -> None:
         self.name = name
@@ -67,14 +67,14 @@ class Runtime:
         self._count += 1
         name = f"orch-bench-{self.name}-{self._count}"
         config = default_config(args=list(args), hostname="box")
-        config["ociVersion"] = "1.0.2"  # older peers refuse newer ones
+        config["ociVersion"] = "1.0.2"  # older peers reject newer versions
         config["root"]["path"] = str(self._folder / "rootfs")
         config["linux"]["cgroupsPath"] = f"/orch-bench/{name}"
         (self._bundle / "config.json").write_text(json.dumps(config))
         return name
 
     def round(self, pause_s: float) -> None:
-        """Run one container at once, and lead another through its life."""
+        """Times `run` on one container and each lifecycle command on another."""
         time.sleep(pause_s)
         self._call("run", "--bundle", str(self._bundle), self._write("/payload"))
         name = self._write("/payload", "stay")
@@ -86,7 +86,7 @@ class Runtime:
             self._call("exec", name, "/payload")
             self._call("kill", name, "KILL")
         finally:
-            time.sleep(0.05)  # for the kernel to end it: a delete that waits would be measured otherwise
+            time.sleep(0.05)  # let it exit, so that `delete` does not have to wait
             self._call("delete", name)
 
 
@@ -103,7 +103,7 @@ def _table(runtimes: list[Runtime]) -> None:
 
 
 def main() -> None:
-    """Measure and print."""
+    """Runs the benchmark."""
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0] if __doc__ else "")
     parser.add_argument("--rounds", type=int, default=20)
     parser.add_argument("--pause-ms", type=float, default=60)

@@ -13,7 +13,7 @@ from statistics import median
 from cluster.playground_driver import Playground, own_subnet
 from cluster.shared_playgrounds import build_test_image
 
-#: A process that waits for ever and ends at once when told to: what is measured is orch, not a grace period.
+#: Sleeps forever but exits promptly on SIGTERM, so the grace period does not affect the results.
 SLEEPER = """\
 services:
   sleeper:
@@ -27,7 +27,7 @@ services:
 
 @contextmanager
 def bench_playground() -> Iterator[Playground]:
-    """A playground of one node that is removed at the end."""
+    """Runs a temporary single-node playground."""
     with tempfile.TemporaryDirectory() as folder:
         made = Playground(f"bench-{os.getpid()}", own_subnet(2), Path(folder))
         made.up()
@@ -41,6 +41,6 @@ def bench_playground() -> Iterator[Playground]:
 
 
 def summary(values_s: list[float]) -> str:
-    """Median, least and most of some durations."""
+    """Formats the median, minimum and maximum of the durations."""
     ordered = sorted(values_s)
     return f"p50 {median(ordered):.3f} s  (min {ordered[0]:.3f}, max {ordered[-1]:.3f}, n={len(ordered)})"

@@ -1,9 +1,8 @@
-"""How fast the single manager commits: the engine, and the store over it, beside a bare fdatasync in the same run.
+"""Compares the commit rate of a single manager's Raft engine and store with plain fdatasync.
 
 Usage: python tests/bench/raft_commit.py [--folder FOLDER] [--rounds N] [--tasks N]
 
-Each figure is the median of the rounds. The bare rate is what the disk gives to one writer of 500 bytes that syncs
-each write; `ratio` compares with it.
+Each result is the median of the rounds. `ratio` is relative to one writer that syncs after every 500 bytes.
 """
 
 import argparse
@@ -29,22 +28,22 @@ SECONDS_PER_ROUND = 0.6
 
 
 class NoState:
-    """A state machine that keeps nothing, so that the engine alone is measured."""
+    """An empty state machine, so that only the engine is measured."""
 
     def apply(self, index: int, term: int, data: bytes) -> object:
-        """Do nothing."""
+        """Does nothing."""
 
     def snapshot(self) -> SnapshotWriter:
-        """Write nothing."""
+        """Writes nothing."""
         return lambda _stream: None
 
     def restore(self, _stream: object) -> SnapshotInstaller:
-        """Restore nothing."""
+        """Restores nothing."""
         return lambda: None
 
 
 def bare_syncs_per_s(folder: Path) -> float:
-    """Writes of 500 bytes to a preallocated file, each followed by fdatasync."""
+    """Returns the rate of 500-byte writes to a preallocated file, each followed by fdatasync."""
     descriptor = os.open(folder / "bare", os.O_WRONLY | os.O_CREAT, 0o600)
     try:
         os.posix_fallocate(descriptor, 0, 16 * 1024 * 1024)
@@ -60,7 +59,7 @@ def bare_syncs_per_s(folder: Path) -> float:
 
 
 async def rate(writers: int, operation: Callable[[int, int], Awaitable[object]]) -> tuple[float, float]:
-    """Operations a second, and the 99th percentile of their duration in ms, with so many writers at once."""
+    """Returns the operations per second and the p99 latency in milliseconds for concurrent writers."""
     until_s = time.perf_counter() + SECONDS_PER_ROUND
     durations_ms: list[float] = []
 
@@ -79,14 +78,14 @@ async def rate(writers: int, operation: Callable[[int, int], Awaitable[object]])
 
 
 def report(name: str, rounds: list[tuple[float, float]], bare_per_s: float) -> None:
-    """One line."""
+    """Prints one row of results."""
     per_s = statistics.median(each[0] for each in rounds)
     p99_ms = statistics.median(each[1] for each in rounds)
     print(f"{name:34} {per_s:10,.0f} /s   p99 {p99_ms:7.2f} ms   ratio to bare sync {per_s / bare_per_s:6.2f}")
 
 
 async def measure_engine(folder: Path, rounds: int, bare_per_s: float) -> None:
-    """Proposals to the engine."""
+    """Measures proposals to the engine."""
     bootstrap_cluster(folder, Member(1, "bench"))
     engine = ReplicatedEngine(folder, NoState())
     await engine.start()
@@ -100,7 +99,7 @@ async def measure_engine(folder: Path, rounds: int, bare_per_s: float) -> None:
 
 
 def new_task(number: int) -> Task:
-    """A task of the size that real ones have."""
+    """Returns a task of realistic size."""
     task = Task(id=f"task{number:021d}", service_id=f"service{number % 50}", slot=number, node_id=f"node{number % 100}")
     task.spec.container.image = "registry.example/shop/web:1.2.3"
     task.spec.container.image_digest = "sha256:" + "0" * 64
@@ -110,7 +109,7 @@ def new_task(number: int) -> Task:
 
 
 async def measure_store(folder: Path, rounds: int, tasks: int, bare_per_s: float) -> None:
-    """Status updates of tasks through the store, look-ups, and a restart."""
+    """Measures task status updates, lookups and a restart of the store."""
     bootstrap_cluster(folder, Member(1, "bench"))
     store = Store(lambda machine: ReplicatedEngine(folder, machine))
     await store.start()
@@ -149,7 +148,7 @@ async def measure_store(folder: Path, rounds: int, tasks: int, bare_per_s: float
 
 
 def measure_reads(store: Store, tasks: int) -> None:
-    """Look-ups by index and by id."""
+    """Measures lookups by index and by ID."""
     started_s = time.perf_counter()
     found = sum(len(store.find(Task, node_id=f"node{number}")) for number in range(100))
     each_us = (time.perf_counter() - started_s) / 100 * 1e6

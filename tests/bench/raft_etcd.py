@@ -1,11 +1,11 @@
-"""How fast three members commit, beside etcd in the same run.
+"""Compares the commit rate of a three-member cluster with etcd.
 
 Usage: python tests/bench/raft_etcd.py [--rounds N] [--seconds S] [--failovers N] [--folder FOLDER]
 
-Three members of each, separate processes on loopback, mutual TLS between them, values of 480 bytes, synced writes. The
-rounds of the two are interleaved; each figure is the median of the rounds. orch's proposals are made in the leader's
-process, as its own loops make them; etcd's come from `h2load`, a client in C that costs less than etcd's own, over one
-TLS connection to the leader. Needs `etcd`, `etcdctl` and `h2load` (apt: etcd-server, etcd-client, nghttp2-client).
+Members are separate processes on loopback, with mutual TLS, 480-byte values and synced writes. Each result is the
+median of interleaved rounds. orch proposes inside the leader process, as its control loops do. etcd's writes come over
+one TLS connection from `h2load`, which uses less CPU than etcd's own client. Needs `etcd`, `etcdctl` and `h2load` (apt:
+etcd-server, etcd-client, nghttp2-client).
 """
 
 import argparse
@@ -46,14 +46,14 @@ REQUIRED = {1: 0.9, 16: 2.5, 256: 5.0}
 
 
 def free_port() -> int:
-    """A port of loopback that nobody listens on."""
+    """Returns an unused loopback port."""
     with socket.socket() as probe:
         probe.bind(("127.0.0.1", 0))
         return int(probe.getsockname()[1])
 
 
 class Orch:
-    """Three members of orch's consensus."""
+    """A three-member cluster of orch's Raft engine."""
 
     def __init__(self, folder: Path, heartbeat_ms: int, election_ms: int) -> None:
         self._folder = folder
@@ -65,7 +65,7 @@ class Orch:
         self.leader = 1
 
     async def start(self) -> None:
-        """Found the cluster and let the others join."""
+        """Bootstraps the cluster and adds the other members."""
         authority = TestCluster()
         for raft_id in MEMBERS:
             store_with(self._folder / f"identity-{raft_id}", authority.manager(f"node-{raft_id}"))
@@ -79,7 +79,7 @@ class Orch:
             await self.wait("added")
 
     async def run(self, raft_id: int) -> None:
-        """Start a member's process."""
+        """Starts a member's process."""
         script = Path(__file__).with_name("raft_member.py")
         arguments = [str(self._folder), str(raft_id), str(self._ports[raft_id]), *map(str, self._timers)]
         process = await asyncio.create_subprocess_exec(
@@ -95,13 +95,13 @@ class Orch:
             await self._lines.put(json.loads(line))
 
     def tell(self, raft_id: int, **what: object) -> None:
-        """Give a member a command."""
+        """Sends a command to a member."""
         stdin = self.processes[raft_id].stdin
         assert stdin is not None
         stdin.write(json.dumps(what).encode() + b"\n")
 
     async def wait(self, key: str) -> dict[str, Any]:
-        """The next line with a key."""
+        """Waits for the next message that contains the key."""
         async with asyncio.timeout(TIMEOUT_S):
             while True:
                 line = await self._lines.get()
@@ -111,13 +111,13 @@ class Orch:
                     return line
 
     async def load(self, writers: int, seconds: float) -> tuple[float, float, float]:
-        """Rate, median and 99th percentile in ms."""
+        """Returns the rate, and the median and p99 latency in milliseconds."""
         self.tell(self.leader, load=writers, seconds=seconds)
         line = await self.wait("per_s")
         return line["per_s"], line["p50_ms"], line["p99_ms"]
 
     async def fail_over(self) -> float:
-        """Kill the leader; seconds until the next one has committed an entry."""
+        """Kills the leader and returns the seconds until its successor commits an entry."""
         killed = self.leader
         process = self.processes[killed]
         at_s = time.monotonic()
@@ -129,7 +129,7 @@ class Orch:
         return float(line["at_s"]) - at_s
 
     async def stop(self) -> None:
-        """End all."""
+        """Stops all members."""
         for process in self.processes.values():
             assert process.stdin is not None
             process.stdin.close()
@@ -150,13 +150,13 @@ def _varint(number: int) -> bytes:
 
 
 def put_request() -> bytes:
-    """An etcdserverpb.PutRequest."""
+    """Encodes an etcdserverpb.PutRequest."""
     key, value = b"bench", os.urandom(VALUE_BYTES)
     return b"\x0a" + _varint(len(key)) + key + b"\x12" + _varint(len(value)) + value
 
 
 def make_etcd_certificates(folder: Path) -> None:
-    """A root, and one certificate for servers and clients: etcd asks for the address in it."""
+    """Creates a root CA and a certificate for both servers and clients, with the IP address that etcd requires."""
     now = datetime.now(UTC)
     day = timedelta(days=1)
     keys = [ec.generate_private_key(ec.SECP256R1()) for _ in range(2)]
@@ -194,7 +194,7 @@ def make_etcd_certificates(folder: Path) -> None:
 
 
 class Etcd:
-    """Three members of etcd."""
+    """A three-member etcd cluster."""
 
     def __init__(self, folder: Path, heartbeat_ms: int, election_ms: int) -> None:
         self._folder = folder
@@ -208,13 +208,13 @@ class Etcd:
         (folder / "put").write_bytes(b"\0" + len(put_request()).to_bytes(4, "big") + put_request())
 
     async def start(self) -> None:
-        """Start all, wait for a leader."""
+        """Starts all members and waits for a leader."""
         for number in MEMBERS:
             await self.run(number)
         await self.find_leader()
 
     async def run(self, number: int) -> None:
-        """Start a member's process."""
+        """Starts a member's process."""
         client, peer = (f"https://127.0.0.1:{ports[number]}" for ports in (self._client_ports, self._peer_ports))
         cluster = ",".join(f"m{each}=https://127.0.0.1:{port}" for each, port in self._peer_ports.items())
         tls = {"cert-file": "member.crt", "key-file": "member.key"}
@@ -241,7 +241,7 @@ class Etcd:
         )
 
     async def find_leader(self) -> None:
-        """Ask until all say who leads."""
+        """Polls until all members know the leader."""
         async with asyncio.timeout(TIMEOUT_S):
             while True:
                 endpoints = ",".join(f"https://127.0.0.1:{port}" for port in self._client_ports.values())
@@ -266,7 +266,7 @@ class Etcd:
                 await asyncio.sleep(0.1)
 
     async def load(self, writers: int, seconds: float) -> tuple[float, float, float]:
-        """Rate, mean (twice: h2load tells no percentiles) in ms."""
+        """Returns the rate, and the mean latency in milliseconds twice, since h2load reports no percentiles."""
         process = await asyncio.create_subprocess_exec(
             *("h2load", f"-D{round(seconds * 1000)}ms", "--warm-up-time=300ms", "-c1", "-t1", f"-m{writers}"),
             *("-d", str(self._folder / "put"), "-H", "content-type: application/grpc", "-H", "te: trailers"),
@@ -290,7 +290,7 @@ class Etcd:
         return self._channels[number].unary_unary("/etcdserverpb.KV/Put")(put_request(), timeout=timeout_s)
 
     async def fail_over(self) -> float:
-        """Kill the leader; seconds until a survivor has committed an entry."""
+        """Kills the leader and returns the seconds until a survivor commits an entry."""
         killed = self.leader
         survivors = [number for number in MEMBERS if number != killed]
         for number in survivors:
@@ -302,7 +302,7 @@ class Etcd:
         async def try_until_done(number: int) -> None:
             while not done.is_set():
                 try:
-                    # A write that came before the election is lost for etcd's client: many, each with a short patience.
+                    # etcd drops writes that arrive before the election, so send many with short timeouts.
                     await self._put(number, 0.05)
                 except grpc.aio.AioRpcError:
                     await asyncio.sleep(0.005)
@@ -319,7 +319,7 @@ class Etcd:
         return elapsed_s
 
     async def stop(self) -> None:
-        """End all."""
+        """Stops all members."""
         for channel in self._channels.values():
             await channel.close()
         for process in self.processes.values():
@@ -329,7 +329,7 @@ class Etcd:
 
 
 async def compare_rates(folder: Path, rounds: int, seconds: float) -> None:
-    """Rates at 1, 16 and 256 in flight."""
+    """Compares the rates with 1, 16 and 256 writes in flight."""
     orch, etcd = await both(folder, 100, 1000)
     figures: dict[tuple[str, int], list[tuple[float, float, float]]] = {}
     try:
@@ -357,7 +357,7 @@ async def compare_rates(folder: Path, rounds: int, seconds: float) -> None:
 
 
 async def both(folder: Path, heartbeat_ms: int, election_ms: int) -> tuple[Orch, Etcd]:
-    """Start both."""
+    """Starts both clusters."""
     for name in ("orch", "etcd"):
         (folder / name).mkdir(parents=True)
     orch = Orch(folder / "orch", heartbeat_ms, election_ms)
@@ -368,7 +368,7 @@ async def both(folder: Path, heartbeat_ms: int, election_ms: int) -> tuple[Orch,
 
 
 async def compare_failovers(folder: Path, trials: int) -> None:
-    """From kill -9 of the leader to the first entry that the next one has committed, at equal timers."""
+    """Compares the time from killing the leader to the next commit, with equal timeouts."""
     orch, etcd = await both(folder, 100, 1000)
     times_s: dict[str, list[float]] = {"orch": [], "etcd": []}
     try:
@@ -385,7 +385,7 @@ async def compare_failovers(folder: Path, trials: int) -> None:
 
 
 def main() -> None:
-    """Entry point."""
+    """Runs the benchmark."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--folder", type=Path, help="where to write; the disk there is what is measured")
     parser.add_argument("--rounds", type=int, default=3)

@@ -1,9 +1,9 @@
-"""One member of the cluster that `raft_etcd.py` measures: told what to do by lines of JSON, answers by lines of JSON.
+"""A Raft member for `raft_etcd.py`, controlled through JSON lines on standard input and output.
 
-Usage: python tests/bench/raft_member.py FOLDER RAFT_ID PORT HEARTBEAT_MS ELECTION_MS
+Usage: python tests/bench/raft_member.py DIRECTORY RAFT_ID PORT HEARTBEAT_MS ELECTION_MS
 
-FOLDER holds `raft-RAFT_ID` (founded or prepared) and `identity-RAFT_ID`. Whenever this member comes to lead it writes
-one entry and says when that was committed, by the clock that all processes of the host share.
+DIRECTORY contains `raft-RAFT_ID` (bootstrapped or ready to join) and `identity-RAFT_ID`. On becoming leader, the member
+commits one entry and reports the time on the system-wide clock.
 """
 
 import asyncio
@@ -32,28 +32,28 @@ TIMEOUT_S = 20.0
 
 
 class NoState:
-    """A state machine that keeps nothing, so that consensus alone is measured."""
+    """An empty state machine, so that only consensus is measured."""
 
     def apply(self, _index: int, _term: int, _data: bytes) -> object:
-        """Do nothing."""
+        """Does nothing."""
 
     def snapshot(self) -> SnapshotWriter:
-        """Write nothing."""
+        """Writes nothing."""
         return lambda _stream: None
 
     def restore(self, _stream: Any) -> SnapshotInstaller:
-        """Restore nothing."""
+        """Restores nothing."""
         return lambda: None
 
 
 def say(**what: object) -> None:
-    """One line for the bench."""
+    """Sends a message to the benchmark."""
     sys.stdout.write(json.dumps(what) + "\n")
     sys.stdout.flush()
 
 
 async def add(member: TlsMember, raft_id: int, address: str) -> None:
-    """Let another member join, and vote once it has caught up."""
+    """Adds a learner and promotes it once it has caught up."""
     other = Member(raft_id, f"node-{raft_id}", address)
     engine = member.engine
     await engine.change_membership(MembershipChange(MembershipAction.ADD_LEARNER, other), timeout_s=TIMEOUT_S)
@@ -65,7 +65,7 @@ async def add(member: TlsMember, raft_id: int, address: str) -> None:
 
 
 async def load(member: TlsMember, writers: int, seconds: float) -> None:
-    """Propose from so many writers at once, each the next as soon as its last is committed."""
+    """Runs concurrent writers, each with one proposal in flight."""
     data = os.urandom(VALUE_BYTES)
     engine = member.engine
     until_s = time.perf_counter() + seconds
@@ -84,7 +84,7 @@ async def load(member: TlsMember, writers: int, seconds: float) -> None:
 
 
 async def tell_leadership(member: TlsMember) -> None:
-    """Commit one entry whenever this member leads."""
+    """Commits and reports one entry whenever this member becomes leader."""
     async for change in member.engine.leadership():
         if change.is_leader:
             try:
@@ -96,7 +96,7 @@ async def tell_leadership(member: TlsMember) -> None:
 
 
 async def main(folder: Path, raft_id: int, port: int, heartbeat_ms: int, election_ms: int) -> None:
-    """Run until standard input ends."""
+    """Runs until standard input is closed."""
     options = EngineOptions(heartbeat_ms=heartbeat_ms, election_ms=election_ms)
     source = IdentitySource(IdentityStore(folder / f"identity-{raft_id}"))
     member = TlsMember(folder / f"raft-{raft_id}", source, port, NoState(), options)

@@ -19,7 +19,7 @@ ROUNDS = 5
 
 
 def cluster(count: int) -> NodeSet:
-    """Nodes in ten zones."""
+    """Returns nodes spread over ten zones."""
     nodes = NodeSet()
     for number in range(count):
         node = Node(id=f"node{number}")
@@ -33,7 +33,7 @@ def cluster(count: int) -> NodeSet:
 
 
 def wishes(count: int, *, services: int, spread: bool) -> list[Task]:
-    """Tasks of some services, each with a constraint and a reservation."""
+    """Returns pending tasks, each with a constraint and a reservation."""
     tasks = []
     for number in range(count):
         task = Task(
@@ -49,7 +49,7 @@ def wishes(count: int, *, services: int, spread: bool) -> list[Task]:
 
 
 def main() -> None:
-    """Prints the median of some rounds for each shape."""
+    """Prints the median time for each scenario."""
     for services, spread in ((1, False), (1, True), (50, False)):
         times = []
         for _ in range(ROUNDS):

@@ -1,4 +1,4 @@
-"""Playgrounds for tests: each with a name and addresses of its own, removed afterwards without a trace."""
+"""Playground fixtures. Each has its own name and subnet, and is checked for leaks after removal."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from cluster.shared_playgrounds import build_test_image, standing
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Without root there is no playground: such tests are skipped, with the reason."""
+    """Skips the cluster tests unless running as root."""
     if os.geteuid() != 0:
         for item in items:
             if "cluster" in item.path.parts:
@@ -25,7 +25,7 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
 
 @pytest.fixture(scope="session", autouse=True)
 def _namespace_folder() -> None:
-    """`ip netns` mounts its folder at its first use, for ever; it shall not look like a leak of the first test."""
+    """Triggers the permanent mount that `ip netns` creates on first use, so that it is not reported as a leak."""
     if os.geteuid() == 0:
         subprocess.run(["ip", "netns", "add", "orch-first-use"], check=True)
         subprocess.run(["ip", "netns", "delete", "orch-first-use"], check=True)
@@ -33,7 +33,7 @@ def _namespace_folder() -> None:
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory, busybox: str) -> Iterator[Playground]:
-    """Three managers and two workers that the tests of a module share; use `calm`, which sets them right afterwards."""
+    """Three managers and two workers for one module. Use `healthy_cluster`, which resets them after each test."""
     made = Playground(
         f"cluster-{os.getpid()}", own_subnet(3), tmp_path_factory.mktemp("cluster"), managers=3, workers=2
     )
@@ -44,9 +44,9 @@ def cluster(tmp_path_factory: pytest.TempPathFactory, busybox: str) -> Iterator[
 
 @pytest.fixture
 def calm(cluster: Playground) -> Iterator[Playground]:
-    """The cluster of five, whole and idle; after the test its faults are ended, its nodes started, its stacks removed.
+    """The five-node cluster, healthy and idle.
 
-    A test that leaves something in a node's kernel fails.
+    Teardown clears all faults, starts stopped nodes, removes the stacks and checks for leaked kernel objects.
     """
     before = {node: leaks.node(node) for node in cluster.nodes}
     yield cluster
@@ -61,7 +61,7 @@ def calm(cluster: Playground) -> Iterator[Playground]:
 
 @pytest.fixture(scope="session")
 def talker(trio: Playground) -> str:
-    """The name of an image, there on every node of `trio`, with a server that says who it is and whom it hears."""
+    """The name of an image on `trio` whose server replies with its host name and the client's address."""
     compiler = shutil.which("cc")
     if compiler is None:
         pytest.skip("a C compiler is missing (Debian: gcc, libc6-dev)")

@@ -26,12 +26,12 @@ _LARGE_BYTES = 450_000
 
 @dataclass(frozen=True)
 class SmallDisk:
-    """The folder of a manager's state on a file system of its own."""
+    """A separate file system for a manager's state."""
 
     folder: Path
 
     def fill(self) -> None:
-        """Leaves no byte free."""
+        """Uses up all free space."""
         with (self.folder / _FILLER).open("wb", buffering=0) as file:
             size = 1 << 20
             while size:
@@ -41,7 +41,7 @@ class SmallDisk:
                     size //= 2
 
     def make_room(self) -> None:
-        """Takes away what `fill` wrote."""
+        """Frees the space that `fill` used."""
         (self.folder / _FILLER).unlink()
 
 
@@ -70,7 +70,7 @@ def small_disk(playground: Playground, node: int) -> Iterator[SmallDisk]:
 
 
 def _stop(playground: Playground, node: int) -> None:
-    """Kill -9 of the daemon and its manager; tasks go on."""
+    """Kills the daemon and its manager. Tasks keep running."""
     place = playground.place(node)
 
     def gone() -> bool:
@@ -83,7 +83,7 @@ def _stop(playground: Playground, node: int) -> None:
 
 
 def write_large_objects(playground: Playground, node: int) -> None:
-    """Writes through a manager until every log needs another segment; what was written is removed."""
+    """Creates and removes large objects until every log needs another segment."""
     with grpc.insecure_channel(f"unix:{playground.place(node).manager_socket}") as channel:
         stub = control_pb2_grpc.ControlStub(channel)
         for number in range(_LARGE_WRITES):

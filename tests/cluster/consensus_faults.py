@@ -1,4 +1,4 @@
-"""What is done to a cluster while clients write: each fault is made, held for a while, and ended."""
+"""Faults to inject while clients write. Each is held for a while and then repaired."""
 
 from __future__ import annotations
 
@@ -12,19 +12,19 @@ import grpc
 from cluster.playground_driver import Playground, wait_for
 from orch_proto import control_pb2, control_pb2_grpc, types_pb2
 
-#: Longer than two elections at default settings, so that a fault is met by whoever follows.
+#: Longer than two default election timeouts, so that a new leader takes over during the fault.
 HOLD_S = 2.2
 _ALL_KINDS = (types_pb2.OBJECT_KIND_CONFIG, types_pb2.OBJECT_KIND_SECRET, types_pb2.OBJECT_KIND_SERVICE)
 
 
 @dataclass
 class Nemesis:
-    """Breaks the managers of a playground, the same way for the same seed.
+    """A reproducible fault injector for the managers of a playground.
 
     Args:
-        playground: with at least three managers.
-        chance: which node is hit.
-        hold_s: how long a fault lasts.
+        playground: must have at least three managers.
+        chance: selects the affected node.
+        hold_s: the duration of each fault.
     """
 
     playground: Playground
@@ -38,34 +38,34 @@ class Nemesis:
         return self.playground.place(node).hostname
 
     def _hold(self) -> None:
-        time.sleep(self.hold_s)  # the length of the fault
+        time.sleep(self.hold_s)  # the duration of the fault
 
     def kill_leader(self) -> None:
-        """Kill -9 of the leading manager; its daemon starts another."""
+        """Kills the leader. Its daemon restarts it."""
         self.playground.kill("manager", self.playground.leader())
         self._hold()
 
     def kill_any(self) -> None:
-        """Kill -9 of some manager."""
+        """Kills a random manager."""
         self.playground.kill("manager", self.chance.choice(self._managers()))
         self._hold()
 
     def kill_all(self) -> None:
-        """Kill -9 of all managers at once."""
+        """Kills all managers at once."""
         victims = [self.playground.process("manager", node) for node in self._managers()]
         for victim in victims:
             victim.kill()
         self._hold()
 
     def power_off(self) -> None:
-        """A node loses its power, and starts again."""
+        """Cuts a node's power and starts it again."""
         node = self.chance.choice(self._managers())
         self.playground.power_off(node)
         self._hold()
         self.playground.start(node)
 
     def pause_leader(self) -> None:
-        """The leader stops where it is, and afterwards goes on as if nothing had been."""
+        """Freezes the leader and later resumes it."""
         leader = self.playground.leader()
         self.playground.freeze(leader, "manager")
         try:
@@ -74,27 +74,27 @@ class Nemesis:
             self.playground.thaw(leader, "manager")
 
     def part_leader(self) -> None:
-        """The leader reaches nobody, and nobody reaches it; clients of its node still reach it."""
+        """Isolates the leader from the other nodes. Local clients can still reach it."""
         self._part(self._name(self.playground.leader()))
 
     def part_any(self) -> None:
-        """Some manager reaches nobody."""
+        """Isolates a random manager."""
         self._part(self._name(self.chance.choice(self._managers())))
 
     def deafen_leader(self) -> None:
-        """The leader is heard by all and hears nobody."""
+        """Drops all traffic to the leader."""
         leader = self.playground.leader()
         others = ",".join(self._name(node) for node in self._managers() if node != leader)
         self._part(f"{others}>{self._name(leader)}")
 
     def silence_leader(self) -> None:
-        """The leader hears all and is heard by nobody."""
+        """Drops all traffic from the leader."""
         leader = self.playground.leader()
         others = ",".join(self._name(node) for node in self._managers() if node != leader)
         self._part(f"{self._name(leader)}>{others}")
 
     def part_in_a_chain(self) -> None:
-        """Two managers do not reach each other; both reach the third."""
+        """Separates two managers that can both still reach the third."""
         one, other = self.chance.sample(self._managers(), 2)
         self._part(f"{self._name(one)}|{self._name(other)}")
 
@@ -106,7 +106,7 @@ class Nemesis:
             self.playground.heal()
 
     def all_faults(self) -> list[Callable[[], None]]:
-        """Every fault once."""
+        """Returns one fault of each kind."""
         return [
             self.kill_leader,
             self.part_leader,
@@ -136,7 +136,7 @@ def converged(playground: Playground, limit_s: float = 40.0) -> None:
 
 
 def held(playground: Playground, node: int) -> list[tuple[str, int]] | None:
-    """What a manager itself holds, stale or not: ids and versions; None while it does not answer."""
+    """Returns the IDs and versions in a manager's possibly stale state, or None if it does not respond."""
     found: list[tuple[str, int]] = []
     answers = [ask(playground, node, kind, stale=True) for kind in _ALL_KINDS]
     for answer in answers:
@@ -151,7 +151,7 @@ def held(playground: Playground, node: int) -> list[tuple[str, int]] | None:
 def ask(
     playground: Playground, node: int, kind: types_pb2.ObjectKind.ValueType, *, stale: bool = False
 ) -> control_pb2.ListResponse | None:
-    """What the manager of one node answers; None when it does not."""
+    """Lists objects through one manager. Returns None if it does not respond."""
     socket = playground.place(node).manager_socket
     if not socket.exists():
         return None

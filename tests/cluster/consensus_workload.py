@@ -1,7 +1,7 @@
-"""Clients of a cluster's managers that write down what they asked and what they were told.
+"""Clients that record their requests and responses for the linearizability checker.
 
-Registers are configs: their content cannot change, so what is written is a label. The elements of the set are secrets,
-as a list shows all objects of a kind. Each client talks to one manager, through the socket of its node.
+Registers are configs, with the value in a label because config data is immutable. Set elements are secrets, so one list
+call reads the whole set. Each client uses the local socket of one manager.
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ _INFORMATIVE = {
     grpc.StatusCode.NOT_FOUND: Outcome.MISSING,
     grpc.StatusCode.ABORTED: Outcome.OUT_OF_DATE,
 }
-#: What orch says when it did nothing; without its three-part message the same may come from a broken connection.
+#: Errors that mean nothing changed. Without orch's error details, they may also come from a broken connection.
 _NOT_DONE = {
     grpc.StatusCode.UNAVAILABLE,
     grpc.StatusCode.FAILED_PRECONDITION,
@@ -53,10 +53,10 @@ _LOST = {grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.DEADLINE_EXCEEDED, grpc.St
 
 
 def judged(error: grpc.aio.AioRpcError) -> Outcome | None:
-    """What a failed call tells of the state; None when it was certainly not done, and tells nothing.
+    """Returns the outcome of a failed call, or None if it had no effect and reveals nothing about the state.
 
     Raises:
-        AssertionError: an answer that no correct server gives, as a defect would.
+        AssertionError: a correct server never returns this error.
     """
     code, details = error.code(), error.details() or ""
     from_orch = "\n" in details
@@ -73,16 +73,16 @@ def judged(error: grpc.aio.AioRpcError) -> Outcome | None:
 
 @dataclass
 class Client:
-    """One client: one call at a time.
+    """A client that makes one call at a time.
 
     Args:
-        name: for the history.
-        socket: of its manager.
-        history: where it writes.
-        chance: what it does next.
-        run: of which run it is; registers and elements bear its name, as those of other runs may still be there.
-        stale: whether it is content with reads that are not linearizable.
-        known: versions that it saw last, by key.
+        name: identifies the client in the history.
+        socket: the manager's socket.
+        history: records the operations.
+        chance: selects the next operation.
+        run: included in object names, since objects from other runs may still exist.
+        stale: whether to accept reads that are not linearizable.
+        known: the last version seen for each key.
     """
 
     name: str
@@ -92,12 +92,12 @@ class Client:
     run: str
     stale: bool = False
     known: dict[str, int] = field(default_factory=dict)
-    #: Updates whose answer showed a later write in place of their own.
+    #: Updates whose response showed a later write instead of their own.
     overtaken: int = 0
     _number: int = 0
 
     async def work(self, stop: asyncio.Event) -> None:
-        """Asks until told to stop."""
+        """Sends requests until stopped."""
         async with self.connected() as channel:
             stub: ControlAsyncStub = ControlStub(channel)
             while not stop.is_set():
@@ -110,7 +110,7 @@ class Client:
         return [f"reg-{self.run}-{key}" for key in KEYS]
 
     def connected(self) -> grpc.aio.Channel:
-        """A channel to the client's manager."""
+        """Opens a channel to the client's manager."""
         return grpc.aio.insecure_channel(f"unix:{self.socket}", options=_CHANNEL_OPTIONS)
 
     async def _one(self, stub: ControlAsyncStub) -> None:
@@ -141,13 +141,13 @@ class Client:
             self.known[key] = answer["version"]
 
     async def create(self, stub: ControlAsyncStub, key: str) -> None:
-        """Makes a register."""
+        """Creates a register."""
         spec = self._spec(key)
         request = control.CreateRequest(spec=control.Spec(config=spec))
         await self._write(Action.CREATE, key, stub.Create, request, value=spec.annotations.labels[LABEL])
 
     async def write(self, stub: ControlAsyncStub, key: str, *, base: int) -> None:
-        """Changes a register, if it is still at the version ``base``; 0: in any case."""
+        """Updates a register if it is still at version ``base``, or unconditionally if that is 0."""
         spec = self._spec(key)
         request = control.UpdateRequest(
             kind=types_pb2.OBJECT_KIND_CONFIG, id=key, version_index=base, spec=control.Spec(config=spec)
@@ -193,7 +193,7 @@ class Client:
     # ---- the set ---------------------------------------------------------------------------------
 
     async def add(self, stub: ControlAsyncStub) -> None:
-        """Adds an element that nobody else adds."""
+        """Adds a unique element."""
         spec = SecretSpec(data=b"x")
         spec.annotations.name = f"set-{self.run}-{self._unique()}"
         request = control.CreateRequest(spec=control.Spec(secret=spec))
@@ -220,7 +220,7 @@ class Client:
         shown: Callable[[Any], dict[str, Any]],
         **asked: Any,
     ) -> dict[str, Any] | None:
-        """Makes a call and records it; what the answer shows, or None when the call was not done."""
+        """Makes and records a call. Returns the observed result, or None if the call did not succeed."""
         invoked_ns = self.history.now_ns()
         outcome, answer = Outcome.DONE, {}
         try:
@@ -246,13 +246,13 @@ def _config(answer: Any) -> dict[str, Any]:
 
 @dataclass(frozen=True)
 class Ran:
-    """What is left of a run."""
+    """The result of a workload run."""
 
-    #: What the clients saw, the last reads included.
+    #: All operations, including the final reads.
     history: History
-    #: Who they were.
+    #: The clients that took part.
     clients: list[Client]
-    #: How many of the reads at the end had no answer.
+    #: The number of final reads that got no response.
     last_reads_failed: int = 0
 
     def assert_linearizable(self) -> None:
@@ -268,7 +268,7 @@ class Ran:
 
 
 def acknowledged(history: History) -> int:
-    """How many writes were acknowledged."""
+    """Returns the number of acknowledged writes."""
     writes = {Action.CREATE, Action.WRITE, Action.ADD, Action.REMOVE}
     return sum(one.action in writes and one.outcome is Outcome.DONE for one in history.operations)
 
@@ -282,15 +282,15 @@ async def run_clients(
     history: History | None = None,
     quiesce: Callable[[], None] = lambda: None,
 ) -> Ran:
-    """Runs clients at every manager while ``disturb`` works in a thread; at its end everybody reads everything.
+    """Runs clients against every manager while ``disturb`` runs in a thread, then reads everything back.
 
     Args:
-        sockets: of the managers.
-        disturb: breaks things, and takes as long as the run shall take.
-        seed: of the clients' choices, and the run's name; used once in a cluster.
-        clients_each: clients at each manager.
-        history: to write to; else one of the run's own.
-        quiesce: called before the last reads; waits until every manager answers.
+        sockets: the managers' sockets.
+        disturb: injects faults. The run ends when it returns.
+        seed: seeds the clients and names the run. Must be unique within a cluster.
+        clients_each: the number of clients per manager.
+        history: the history to append to. Defaults to a new one.
+        quiesce: called before the final reads to wait until every manager responds.
     """
     history = history if history is not None else History()
     clients = [

@@ -1,11 +1,11 @@
-"""A constant load of small requests to a `talker`, and what became of every one.
+"""Sends small requests to a `talker` at a constant rate and records each outcome.
 
-Run as a program it speaks from the network namespace in which it was started: first argument the requests per second,
-then addresses, asked in turn. It goes on until its standard input ends, then prints a `Tally` as JSON.
+As a program, it takes the requests per second followed by addresses, which it uses round-robin. When standard input is
+closed, it prints a `Tally` as JSON.
 
-An address is KIND:HOST:PORT. Requests of the kind `new` have a connection each, those of `kept` share one per address,
-those of `udp` are datagrams of one flow per address. The kind `optional` is `new` for a node that may be away: as for a
-load balancer, a request counts as lost only if the node has accepted its connection.
+An address is KIND:HOST:PORT. `new` opens a connection per request, `kept` reuses one per address, and `udp` uses one
+flow per address. `optional` is like `new`, for a node that may be down: as with a load balancer, a request counts as
+lost only if the node accepted the connection.
 """
 
 from __future__ import annotations
@@ -27,18 +27,18 @@ UNREACHABLE = "unreachable"
 OPTIONAL_CONNECT_S = 2.0
 #: How long a datagram may stay unanswered after a later one of its flow was answered.
 REORDER_S = 2.0
-#: How long a request may take to be connected and to be answered; the kernel asks again after 1, 3, 7, 15 and 31 s.
+#: Connect and response timeouts. The kernel retransmits after 1, 3, 7, 15 and 31 s.
 CONNECT_S, ANSWER_S = 45.0, 20.0
 
 
 @dataclass
 class Tally:
-    """How many requests were answered, by whom, and what became of the others."""
+    """Counts of successful and failed requests."""
 
     answered: int = 0
     slowest_s: float = 0.0
     by_server: Counter[str] = field(default_factory=Counter)
-    #: Kept connections that ended, by server.
+    #: Persistent connections that were closed, by server.
     ended: Counter[str] = field(default_factory=Counter)
     #: "seconds since the start, address: what happened"
     failures: list[str] = field(default_factory=list)
@@ -50,7 +50,7 @@ class Tally:
 
 
 class Load:
-    """A running load, in a process of its own."""
+    """A load generator running in a separate process."""
 
     def __init__(self, per_second: float, addresses: list[str], netns: str = "") -> None:
         enter = ["nsenter", f"--net={netns}", "--"] if netns else []
@@ -62,12 +62,12 @@ class Load:
         )
 
     def end(self) -> None:
-        """Asks nothing more."""
+        """Stops sending requests."""
         assert self._process.stdin is not None
         self._process.stdin.close()
 
     def tally(self) -> Tally:
-        """After `end`: waits for the answers under way."""
+        """Waits for outstanding responses and returns the result. Call `end` first."""
         assert self._process.stdout is not None
         with self._process:
             found = json.loads(self._process.stdout.read())
@@ -89,7 +89,7 @@ class Connection:
             return cls(*await asyncio.open_connection(host, port))
 
     async def ask(self) -> str:
-        """The server's name; ConnectionError if it ends the connection instead."""
+        """Returns the server's name. Raises ConnectionError if the server closes the connection."""
         async with asyncio.timeout(ANSWER_S):
             self._writer.write(b"?\n")
             answer = await self._reader.readline()
@@ -103,7 +103,7 @@ class Connection:
 
 
 class Flow(asyncio.DatagramProtocol):
-    """Datagrams from one socket, each answered by one."""
+    """A UDP flow with one response per datagram."""
 
     def __init__(self) -> None:
         self._waiting: dict[int, asyncio.Future[str]] = {}
@@ -111,7 +111,8 @@ class Flow(asyncio.DatagramProtocol):
         self._transport: asyncio.DatagramTransport
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        self._transport = cast("asyncio.DatagramTransport", transport)  # what asyncio gives says so from 3.12 on
+        # a DatagramTransport subclass only since Python 3.12
+        self._transport = cast("asyncio.DatagramTransport", transport)
 
     def datagram_received(self, data: bytes, addr: object) -> None:
         del addr
@@ -128,10 +129,10 @@ class Flow(asyncio.DatagramProtocol):
                 answer.set_exception(TimeoutError("later datagrams were answered"))
 
     def error_received(self, exc: Exception) -> None:
-        """A refusal belongs to no request: who is not answered runs out of time."""
+        """Ignores the error, which cannot be matched to a request. The affected request times out."""
 
     async def ask(self) -> str:
-        """The name of the server that answered."""
+        """Returns the name of the server that responded."""
         self._number += 1
         answer = self._waiting[self._number] = asyncio.get_running_loop().create_future()
         self._transport.sendto(f"{self._number}\n".encode())
@@ -140,7 +141,7 @@ class Flow(asyncio.DatagramProtocol):
 
 
 class Client:
-    """Asks in each of the ways, and keeps what is kept between requests."""
+    """A client for all request kinds, which holds the persistent connections and flows."""
 
     def __init__(self, tally: Tally) -> None:
         self._tally = tally
@@ -169,7 +170,7 @@ class Client:
             return await connection.ask()
 
     async def ask_again(self, host: str, port: int) -> str:
-        """Over the connection that stands; where the server ended it, over another one, as HTTP's clients do."""
+        """Reuses the open connection. Like an HTTP client, it reconnects if the server has closed it."""
         key = f"{host}:{port}"
         connection = self._idle.pop(key, None)
         if connection is not None:
@@ -225,13 +226,13 @@ async def _run(per_second: float, addresses: list[str]) -> Tally:
         while not over.is_set():
             group.create_task(_ask(client, addresses[count % len(addresses)], tally, began_s))
             count += 1
-            # By the clock and not by pauses: a slow moment must not lower the load.
+            # Follow an absolute schedule, so that a stall does not reduce the load.
             await asyncio.sleep(max(0.0, began_s + count / per_second - time.monotonic()))
     return tally
 
 
 def main() -> None:
-    """See the module."""
+    """Generates load until standard input is closed, then prints the tally."""
     tally = asyncio.run(_run(float(sys.argv[1]), sys.argv[2:]))
     print(json.dumps(tally.__dict__))
 

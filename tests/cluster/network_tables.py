@@ -1,4 +1,4 @@
-"""What the kernel of each node holds for a network, and what it should hold by the cluster's state."""
+"""Compares each node's kernel tables for a network with the cluster state."""
 
 from __future__ import annotations
 
@@ -20,23 +20,23 @@ from orch_proto import objects_pb2, types_pb2
 
 @dataclass(frozen=True)
 class Tables:
-    """The entries of one network on one node, in words."""
+    """The kernel entries of one network on one node."""
 
-    #: The ids of the tasks that have one.
+    #: The IDs of the tasks that have a link.
     links: frozenset[str]
-    #: The addresses of tasks, here and elsewhere.
+    #: The addresses of local and remote tasks.
     routes: frozenset[str]
-    #: The addresses of tasks here, and of nodes that have others.
+    #: The addresses of local tasks and of the nodes that run remote tasks.
     neighbours: frozenset[str]
-    #: The addresses of these nodes.
+    #: The addresses of the nodes that run remote tasks.
     forwarding: frozenset[str]
-    #: How many slots of virtual addresses lead to each task.
+    #: The number of virtual IP slots that point to each task.
     slots: Counter[str]
-    #: Who has asked or answered in a tracked connection and is nobody's address.
+    #: Unallocated addresses that appear in tracked connections.
     strangers: frozenset[str] = frozenset()
 
     def difference(self, found: Tables) -> dict[str, object]:
-        """Where the kernel differs: what is lacking and what is too much, by table."""
+        """Returns the missing and unexpected entries, by table."""
         different = {}
         for field in fields(self):
             wanted, there = getattr(self, field.name), getattr(found, field.name)
@@ -46,13 +46,13 @@ class Tables:
 
 
 def router(playground: Playground, number: int, network_id: str) -> Path:
-    """Where the router of a network is mounted on a node."""
+    """Returns the path of a network's router namespace on a node."""
     (path,) = playground.place(number).run_dir.glob(f"**/netns/net-{network_id}")
     return path
 
 
 def present(path: Path, known: frozenset[str]) -> Tables:
-    """What a router has; ``known`` are the addresses of its subnet that somebody has."""
+    """Reads a router's tables. ``known`` holds the allocated addresses of its subnet."""
     with inside(str(path)):
         link, nftables = NetlinkSocket(NETLINK_ROUTE), Nftables()
     try:
@@ -87,13 +87,13 @@ def present(path: Path, known: frozenset[str]) -> Tables:
 
 
 def address_of(task: objects_pb2.Task, network_id: str) -> str:
-    """A task's address in a network; empty if it is in none of that id."""
+    """Returns a task's address in a network, or an empty string if it is not attached."""
     found = (each.addresses[0] for each in task.networks if each.network_id == network_id and each.addresses)
     return next(found, "").partition("/")[0]
 
 
 def wanted(playground: Playground, network: objects_pb2.Network) -> dict[int, tuple[Tables, frozenset[str]]]:
-    """By node, what its router should have, and which addresses of the subnet somebody has."""
+    """Returns the expected tables of each node and the allocated addresses of the subnet."""
     numbers = {node.hostname: node.number for node in playground.nodes}
     nodes = {
         each.node.id: numbers[each.node.description.hostname] for each in playground.objects(types_pb2.OBJECT_KIND_NODE)
@@ -132,7 +132,7 @@ def wanted(playground: Playground, network: objects_pb2.Network) -> dict[int, tu
 
 
 def differences(playground: Playground, network: objects_pb2.Network) -> dict[int, dict[str, object]]:
-    """Nodes whose kernel is not as the cluster's state says, and where."""
+    """Returns the differences between the kernel and the cluster state, by node."""
     found = {}
     for number, (tables, known) in wanted(playground, network).items():
         different = tables.difference(present(router(playground, number, network.id), known))

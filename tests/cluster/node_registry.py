@@ -13,7 +13,7 @@ from unit.images.registries import Content, RealRegistry, image
 
 
 def busybox_image(busybox: str, note: str) -> Content:
-    """An image that sleeps; `note` tells one from another."""
+    """Returns an image that sleeps. `note` makes it unique."""
     layer = tar(
         folder("bin"),
         entry("bin/busybox", Path(busybox).read_bytes(), mode=0o755),
@@ -26,7 +26,7 @@ def busybox_image(busybox: str, note: str) -> Content:
 
 @contextmanager
 def registry_on_first_node(playground: Playground, *, requires_login: bool = False) -> Iterator[RealRegistry]:
-    """The registry, running; `on_node` speaks with it."""
+    """Runs the registry. Use `on_node` to connect to it."""
     place = playground.folder / f"registry-{os.urandom(4).hex()}"
     place.mkdir()
     made = on_node(playground.node, lambda: RealRegistry(place, requires_login=requires_login).__enter__())

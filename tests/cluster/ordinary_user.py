@@ -1,7 +1,6 @@
-"""Runs a command as an ordinary user of a host made for it: ``python ordinary_user.py FOLDER COMMAND...``, as root.
+"""Runs a command as a temporary unprivileged user: ``python ordinary_user.py DIRECTORY COMMAND...``. Needs root.
 
-The user, and the ids that the administrator gave them, stand in files that are seen in a mount namespace of the
-command's own; nothing of the machine changes.
+The account and its subordinate IDs exist only in a private mount namespace, so the host is not modified.
 """
 
 from __future__ import annotations
@@ -20,7 +19,7 @@ _SUBORDINATE = f"{NAME}:{SUBORDINATE_FIRST}:65536\n"
 
 
 def make_folder(folder: Path) -> None:
-    """Fill an empty folder with the user's home, runtime folder and account files."""
+    """Creates the user's home, runtime directory and account files in an empty directory."""
     folder.chmod(0o755)
     for name in ("home", "run"):
         (folder / name).mkdir(mode=0o700)
@@ -46,11 +45,11 @@ def _enter_host(folder: Path) -> None:
 
 
 def expose(folders: list[Path]) -> None:
-    """Let every user reach folders below private ones, such as root's home, and hide everything else there.
+    """Makes directories below private ones, such as root's home, accessible to all users, and hides their siblings.
 
     Call this in a private mount namespace.
     """
-    # Clone all first: the tmpfs that covers a private folder also hides the other folders below it.
+    # Clone all first, because the tmpfs that covers a private directory hides everything below it.
     trees = {
         folder: mounts.open_tree(mounts.AT_FDCWD, str(folder), mounts.OPEN_TREE_CLONE | mounts.AT_RECURSIVE)
         for folder in sorted({folder.resolve() for folder in folders})
@@ -70,7 +69,7 @@ def expose(folders: list[Path]) -> None:
 
 
 def main() -> None:
-    """Become the user and execute the command."""
+    """Switches to the user and executes the command."""
     folder, command = Path(sys.argv[1]), sys.argv[2:]
     _enter_host(folder)
     os.setgroups([])

@@ -1,4 +1,4 @@
-"""Drives a playground as a person does, with the command line, and looks into it with the control API."""
+"""Drives a playground through the command line and inspects it through the control API."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ T = TypeVar("T")
 
 @dataclass(frozen=True)
 class Result:
-    """What a command answered."""
+    """The exit status and output of a command."""
 
     status: int
     stdout: str
@@ -55,7 +55,7 @@ class Result:
 
 
 def wait_for(condition: Callable[[], T | None], what: str, limit_s: float = 20.0) -> T:
-    """Polls until a condition is true and returns its value; fails with what it was last."""
+    """Polls until a condition is true and returns its value. Fails with the last value on timeout."""
     deadline = time.monotonic() + limit_s
     pause_s = POLL_S
     while True:
@@ -70,15 +70,15 @@ def wait_for(condition: Callable[[], T | None], what: str, limit_s: float = 20.0
 
 
 def own_subnet(number: int) -> str:
-    """An address range that other runs of the tests on this machine hardly have: they have another pid."""
+    """Returns a subnet derived from the PID, so that concurrent test runs are unlikely to collide."""
     return f"172.31.{(os.getpid() * 8 + number) % 240}.0/24"
 
 
 @dataclass
 class Playground:
-    """One playground; with one node, a manager, unless told otherwise.
+    """A playground, by default with a single manager.
 
-    A node is meant by its number: `playground.kill(node=2)`. `allow` is what nodes let tasks do beyond the usual.
+    Nodes are numbered from 1, as in `playground.power_off(2)`. `allow` lists the privileges that nodes grant to tasks.
     """
 
     name: str
@@ -99,7 +99,7 @@ class Playground:
 
     @property
     def node(self) -> NodeLayout:
-        """The first node, which many tests have no other beside."""
+        """The first node."""
         return self.layout.nodes[0]
 
     def place(self, node: int) -> NodeLayout:
@@ -116,7 +116,7 @@ class Playground:
         node: int = 1,
         stdin: str = "",
     ) -> Result:
-        """Runs `orch` against the manager of a node; unless ``ok`` is False it must succeed."""
+        """Runs `orch` against a node's manager. The command must succeed unless ``ok`` is False."""
         process = subprocess.run(
             [ORCH, *words],
             capture_output=True,
@@ -132,7 +132,7 @@ class Playground:
         return result
 
     def playground(self, verb: str, *words: str, ok: bool = True) -> Result:
-        """`orch playground VERB` for this playground."""
+        """Runs `orch playground VERB` for this playground."""
         env = {"ORCHD_ALLOW": self.allow, "ORCHD_GENERIC_RESOURCES": "gpu=a gpu=b licence=4"}
         return self.orch("playground", verb, "--name", self.name, *words, ok=ok, env=env)
 
@@ -154,7 +154,7 @@ class Playground:
         self.playground("down")
 
     def file(self, text: str, name: str = "stack.yml") -> str:
-        """A stack file in a folder of its own."""
+        """Writes a stack file to a new directory and returns its path."""
         self._index += 1
         folder = self.folder / f"stack{self._index}"
         folder.mkdir()
@@ -167,22 +167,22 @@ class Playground:
     # ---- the control API -------------------------------------------------------------------------
 
     def objects(self, kind: types_pb2.ObjectKind.ValueType) -> list[objects_pb2.Object]:
-        """All objects of a kind; asked again while a manager that was killed comes back."""
+        """Returns all objects of a kind. Retries while the managers are unavailable."""
         request = control_pb2.ListRequest(kind=kind)
         return list(self._ask_any(lambda stub: stub.List(request, timeout=5)).objects)
 
     def info(self) -> control_pb2.ClusterInfoResponse:
-        """What a manager that has a majority says of the cluster and of its managers."""
+        """Returns the cluster information from a manager that has a quorum."""
 
         def question(stub: control_pb2_grpc.ControlStub) -> control_pb2.ClusterInfoResponse:
-            # Unlike this, ClusterInfo is answered without a majority as well.
+            # List requires a quorum, whereas ClusterInfo does not.
             stub.List(control_pb2.ListRequest(kind=types_pb2.OBJECT_KIND_CLUSTER), timeout=5)
             return stub.ClusterInfo(control_pb2.ClusterInfoRequest(), timeout=5)
 
         return self._ask_any(question)
 
     def _ask_any(self, question: Callable[[control_pb2_grpc.ControlStub], T]) -> T:
-        """The answer of the first manager that has one."""
+        """Returns the response of the first available manager."""
 
         def ask() -> T | None:
             answers = (self._ask(node, question) for node in self.nodes)
@@ -207,7 +207,7 @@ class Playground:
         return {service.spec.annotations.name: service for service in found}
 
     def tasks(self, service: str | None = None) -> list[objects_pb2.Task]:
-        """Tasks, of one service or all, the newest last."""
+        """Returns the tasks of one service or of all, sorted by slot and then by creation time."""
         ids = {name: one.id for name, one in self.services().items()}
         tasks = [one.task for one in self.objects(types_pb2.OBJECT_KIND_TASK)]
         chosen = [task for task in tasks if service is None or task.service_id == ids.get(service)]
@@ -217,7 +217,7 @@ class Playground:
         return [task for task in self.tasks(service) if is_up(task)]
 
     def wait_running(self, service: str, count: int, limit_s: float = 30.0) -> list[objects_pb2.Task]:
-        """Waits until exactly so many tasks run, each in a slot of its own, and no other is wanted."""
+        """Waits until exactly ``count`` tasks are running in distinct slots and no others are pending."""
 
         def converged() -> list[objects_pb2.Task]:
             tasks = self.tasks(service)
@@ -229,7 +229,7 @@ class Playground:
 
     @contextmanager
     def heartbeats(self, period_s: int) -> Iterator[None]:
-        """Nodes speak up so often, and are missed the sooner; afterwards as often as usual."""
+        """Changes the heartbeat period temporarily, so that node failures are detected sooner."""
         self.orch("cluster", "update", "--dispatcher-heartbeat", f"{period_s}s", node=self.leader())
         try:
             yield
@@ -239,7 +239,7 @@ class Playground:
     # ---- failures --------------------------------------------------------------------------------
 
     def process(self, part: str, node: int = 1) -> ProcessId:
-        """The process of a part of a node: orchd, manager, keeper, supervisor or network."""
+        """Returns one of a node's processes: orchd, manager, keeper, supervisor or network."""
 
         def find() -> ProcessId | None:
             return next(iter(processes_of_part(self.place(node), part)), None)
@@ -247,7 +247,7 @@ class Playground:
         return wait_for(find, f"a {part} process of node {node}")
 
     def kill(self, part: str, node: int = 1) -> ProcessId:
-        """Kill -9 of a part; where nobody else starts it again, as for orchd, the test does."""
+        """Kills a component and waits for it to exit. If it is orchd, the test must restart it."""
         victim = self.process(part, node)
         victim.kill()
         wait_for(lambda: not victim.is_alive(), f"the end of {part}")
@@ -257,29 +257,29 @@ class Playground:
         self.playground("start", self.place(node).hostname)
 
     def power_off(self, node: int) -> None:
-        """Ends a node with its containers as a loss of power does."""
+        """Simulates a power loss on a node."""
         self.playground("kill", self.place(node).hostname)
 
     def freeze(self, node: int, part: str = "all") -> None:
-        """Stops a node's processes where they are."""
+        """Sends SIGSTOP to a node's processes."""
         self.playground("kill", self.place(node).hostname, "--signal", "STOP", "--part", part)
 
     def thaw(self, node: int, part: str = "all") -> None:
         self.playground("kill", self.place(node).hostname, "--signal", "CONT", "--part", part)
 
     def start(self, *nodes: int) -> None:
-        """Starts nodes, or all that do not run."""
+        """Starts the given nodes, or all stopped nodes by default."""
         self.playground("start", *(self.place(node).hostname for node in nodes))
 
     def partition(self, *expressions: str) -> None:
-        """Parts nodes, in place of what was parted before: see `orch playground partition --help`."""
+        """Replaces the current network partition. See `orch playground partition --help`."""
         self.playground("partition", *expressions)
 
     def heal(self) -> None:
         self.playground("heal")
 
     def processes(self, node: int) -> list[ProcessId]:
-        """All processes of a node, containers included."""
+        """Returns all processes of a node, including containers."""
         return processes_of([self.place(node)])
 
     def run_on(self, node: int, *command: str, ok: bool = True) -> Result:
@@ -287,7 +287,7 @@ class Playground:
         return self.playground("exec", self.place(node).hostname, "--", *command, ok=ok)
 
     def leader(self) -> int:
-        """The number of the node whose manager leads, by what a majority's managers say."""
+        """Returns the leader's node number, according to a manager that has a quorum."""
         by_name = {node.hostname: node.number for node in self.nodes}
 
         def find() -> int | None:
@@ -297,7 +297,7 @@ class Playground:
         return wait_for(find, "a leader")
 
     def calm(self, limit_s: float = 40.0) -> None:
-        """Ends all faults, starts what is off, and waits until every node is ready."""
+        """Clears all faults, starts stopped nodes, and waits until every node is ready."""
         self.heal()
         for node in self.nodes:
             self.playground("kill", node.hostname, "--signal", "CONT", ok=False)
@@ -312,7 +312,7 @@ class Playground:
         wait_for(all_ready, "all nodes ready", limit_s)
 
     def log_tail(self, lines: int = 40) -> str:
-        """The end of the daemon's log, for the message of a failed test."""
+        """Returns the end of the daemon's log, for failure messages."""
         try:
             return "\n".join(self.node.log_file.read_text(errors="replace").splitlines()[-lines:])
         except FileNotFoundError:
@@ -321,7 +321,7 @@ class Playground:
     # ---- the network -----------------------------------------------------------------------------
 
     def get(self, port: int, path: str = "/", limit_s: float = 10.0) -> str:
-        """The answer of a published port; waits until there is one."""
+        """Retries an HTTP request to a published port until it succeeds, and returns the body."""
         opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
 
         def ask() -> str | None:
@@ -338,7 +338,7 @@ class Playground:
 
 
 def on_node(place: NodeLayout, make: Callable[[], T]) -> T:
-    """Calls a function in a node's network: sockets that it makes belong to the node for ever."""
+    """Calls a function in a node's network namespace. Sockets that it creates stay in that namespace."""
     return in_network_namespace(place.namespace_path, make)
 
 
@@ -348,7 +348,7 @@ def in_network_namespace(path: Path, make: Callable[[], T]) -> T:
 
     def inside() -> T:
         with path.open("rb") as handle:
-            # Of this thread alone, which ends afterwards.
+            # This affects only the current thread, which exits afterwards.
             assert libc.setns(handle.fileno(), _CLONE_NEWNET) == 0, os.strerror(ctypes.get_errno())
         return make()
 
@@ -357,12 +357,12 @@ def in_network_namespace(path: Path, make: Callable[[], T]) -> T:
 
 
 def is_up(task: objects_pb2.Task) -> bool:
-    """Whether a task is wanted and runs."""
+    """Returns whether a task's desired and actual states are both RUNNING."""
     return task.status.state == types_pb2.TASK_STATE_RUNNING and task.desired_state == types_pb2.TASK_STATE_RUNNING
 
 
 def command_line(pid: int) -> list[str]:
-    """The words of a process' command line; none when it has ended."""
+    """Returns the arguments of a process, or an empty list if it has exited."""
     try:
         return Path(f"/proc/{pid}/cmdline").read_bytes().decode(errors="replace").rstrip("\0").split("\0")
     except (FileNotFoundError, ProcessLookupError):
@@ -370,5 +370,5 @@ def command_line(pid: int) -> list[str]:
 
 
 def task_processes(tasks: Iterable[objects_pb2.Task]) -> dict[str, ProcessId | None]:
-    """The first process of each task, by task id."""
+    """Returns the main process of each task, by task ID."""
     return {task.id: identify(task.status.container.pid) for task in tasks}

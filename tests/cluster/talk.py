@@ -1,4 +1,4 @@
-"""Asking a `talker` (talker.c) who it is, and whom it hears."""
+"""A client for the test server in talker.c."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from orch_proto.objects_pb2 import Task
 
 
 def talk(address: str, port: int, kind: int = socket.SOCK_STREAM, *, path: Path | None = None) -> tuple[str, str]:
-    """The server's name and the address that it takes for the client's; from the host, or a network namespace."""
+    """Returns the server's name and the client address that it saw. ``path`` selects a network namespace."""
     with inside(str(path)) if path is not None else contextlib.nullcontext():
         client = socket.socket(family_of(address), kind)
     with client:
@@ -24,7 +24,7 @@ def talk(address: str, port: int, kind: int = socket.SOCK_STREAM, *, path: Path 
 
 
 def homes(playground: Playground, service: str, count: int) -> dict[int, tuple[Task, Path]]:
-    """The tasks of a service, with their network namespaces, by the numbers of their nodes; one a node."""
+    """Returns a service's task and its network namespace by node number. Expects at most one task per node."""
     by_id = {task.id: task for task in playground.wait_running(service, count)}
 
     def find() -> dict[int, tuple[Task, Path]]:

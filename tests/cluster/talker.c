@@ -1,7 +1,6 @@
 /*
- * A server for tests: to every line it answers "NAME CLIENT LINE", where NAME is its $HOSTNAME and CLIENT the address
- * that it takes for the caller's. It listens at port 7 (TCP and UDP), and at port 8 to connections that begin with a header
- * of the PROXY protocol, version 2, and believes that.
+ * A test server that replies to each line with "NAME CLIENT LINE". NAME is its $HOSTNAME and CLIENT is the peer address.
+ * It listens on port 7 (TCP and UDP) and on port 8, where it takes the address from a PROXY protocol version 2 header.
  */
 #include <arpa/inet.h>
 #include <netinet/in.h>

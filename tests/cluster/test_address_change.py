@@ -47,7 +47,7 @@ def change_address(playground: Playground, number: int, address: IPv4Address, *,
 
 
 def overlay_works(playground: Playground) -> bool:
-    """Whether every task reaches every other task."""
+    """Returns whether every task can reach every other task."""
     for client, server in permutations(playground.running(), 2):
         (path,) = (path for node in playground.nodes for path in node.run_dir.glob(f"network/netns/task-{client.id}"))
         address = server.networks[0].addresses[0].partition("/")[0]

@@ -1,6 +1,6 @@
-"""Real managers under faults: what clients saw has one order, nothing acknowledged is lost, and the cluster heals.
+"""Under faults, real managers stay linearizable, keep acknowledged writes and recover.
 
-The seeds are fixed: which faults come, and what clients ask, is the same in every run; when exactly is not.
+Fixed seeds make the faults and requests reproducible, but not their timing.
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ def trio(tmp_path_factory: pytest.TempPathFactory, busybox: str) -> Iterator[Pla
 def run(
     playground: Playground, disturb: Callable[[], None], seed: str, folder: Path, history: History | None = None
 ) -> Ran:
-    """Clients at every manager while something is done to the cluster; checks what they saw, and that it healed."""
+    """Runs clients against every manager during faults, then checks the history and the recovery."""
     sockets = [playground.place(node).manager_socket for node in range(1, playground.managers + 1)]
     ran = asyncio.run(run_clients(sockets, disturb, seed=seed, history=history, quiesce=lambda: converged(playground)))
     print(ran.history.summary())
@@ -54,7 +54,7 @@ def run(
 
 @pytest.mark.timeout(180)
 def test_histories_under_faults_are_linearizable(trio: Playground, tmp_path: Path) -> None:
-    """While managers are killed, stopped, switched off and parted, clients see one order of all writes and reads."""
+    """Reads and writes are linearizable while managers are killed, frozen, powered off and partitioned."""
     nemesis = Nemesis(trio, random.Random("faults"))
 
     def disturb() -> None:
@@ -67,7 +67,7 @@ def test_histories_under_faults_are_linearizable(trio: Playground, tmp_path: Pat
 
 @pytest.mark.timeout(120)
 def test_stale_reads_are_told_from_others(trio: Playground) -> None:
-    """Reads that were asked for as stale show the past at a manager that is cut off: the checker finds it."""
+    """The checker detects stale reads from a partitioned manager."""
     converged(trio)
     leader = trio.leader()
     follower = next(node for node in (1, 2, 3) if node != leader)
@@ -100,7 +100,7 @@ def test_stale_reads_are_told_from_others(trio: Playground) -> None:
 
 @pytest.mark.timeout(180)
 def test_a_leader_whose_disk_is_full_gives_way(trio: Playground, tmp_path: Path) -> None:
-    """A leader that cannot write stops and another leads; nothing acknowledged is lost, and with room it comes back."""
+    """A leader with a full disk steps down, loses no acknowledged write, and rejoins once there is space."""
     leader = trio.leader()
     with small_disk(trio, leader) as disk:
         converged(trio)
@@ -131,7 +131,7 @@ services:
 
 @pytest.mark.timeout(120)
 def test_a_deploy_converges_though_the_leader_is_killed_in_the_middle(trio: Playground) -> None:
-    """A deploy through a follower's manager, during which the leader is killed, ends converged by itself."""
+    """A deploy through a follower converges even if the leader is killed midway."""
     chance = random.Random("deploys")
     for generation in (1, 2):
         leader = trio.leader()
@@ -154,7 +154,7 @@ def test_a_deploy_converges_though_the_leader_is_killed_in_the_middle(trio: Play
 
 
 def kill_leaders_while_writing(playground: Playground, kills: int, run_name: str, folder: Path) -> None:
-    """Kills leader after leader; every write that was acknowledged is there at the end."""
+    """Kills successive leaders and checks that every acknowledged write survives."""
     history = History()
 
     def disturb() -> None:
@@ -168,23 +168,20 @@ def kill_leaders_while_writing(playground: Playground, kills: int, run_name: str
 
 @pytest.mark.timeout(120)
 def test_leaders_killed_in_a_row_lose_nothing(trio: Playground, tmp_path: Path) -> None:
-    """Of six leaders, each killed after its first acknowledged write, none takes an acknowledged write along."""
+    """No write is lost when six leaders are each killed after their first acknowledged write."""
     kill_leaders_while_writing(trio, 6, "row", tmp_path)
 
 
 @pytest.mark.long
 @pytest.mark.timeout(1200)
 def test_a_hundred_leaders_killed_in_a_row_lose_nothing(trio: Playground, tmp_path: Path) -> None:
-    """The same for a hundred."""
+    """No acknowledged write is lost when 100 successive leaders are killed."""
     kill_leaders_while_writing(trio, 100, "hundred", tmp_path)
 
 
 @pytest.mark.timeout(180)
 def test_every_manager_is_replaced_under_load(trio: Playground, tmp_path: Path) -> None:
-    """Each manager is demoted, leaves, and joins anew while clients write: none of their writes fails.
-
-    Before a manager goes, the one that went before it is back as a worker and promoted.
-    """
+    """No write fails while each manager in turn is demoted, leaves, rejoins and is promoted."""
 
     def replace_all() -> None:
         for node in (1, 2, 3):
@@ -196,13 +193,13 @@ def test_every_manager_is_replaced_under_load(trio: Playground, tmp_path: Path) 
     assert len(after) == 3
     assert not before & after, "each manager is another member now"
     assert acknowledged(ran.history) > 50
-    # Only a manager that is being removed may turn clients away, and then says so.
+    # Only a manager that is being removed may refuse requests, and it must give that reason.
     refused = [reason for reason in ran.history.refused if "nothing is listening" not in reason]
     assert all("was removed from the cluster" in reason for reason in refused), ran.history.refused
 
 
 def replace_manager(playground: Playground, node: int) -> None:
-    """Demotes a manager, has its node leave, removes it, and lets it join again as a worker that is promoted."""
+    """Demotes and removes a manager, then rejoins its node as a worker and promotes it."""
     place = playground.place(node)
     other = 1 + node % 3
     name = place.hostname
@@ -210,7 +207,7 @@ def replace_manager(playground: Playground, node: int) -> None:
     playground.orch("node", "demote", name, node=other)
     playground.run_on(node, str(ORCH), "cluster", "leave")
     assert not processes_of_part(place, "manager")
-    # It said that it leaves: nobody has to wait for its heartbeats, or to use force.
+    # The node announced its departure, so removal needs neither a heartbeat timeout nor --force.
     playground.orch("node", "rm", old_id, node=other)
     token = playground.orch("cluster", "token", "worker", "-q", node=other).stdout.strip()
     address = str(playground.place(other).address)
@@ -220,13 +217,13 @@ def replace_manager(playground: Playground, node: int) -> None:
 
 
 def node_ids(playground: Playground) -> dict[str, str]:
-    """Ids of the nodes, by host name."""
+    """Returns the node IDs by host name."""
     found = [one.node for one in playground.objects(types_pb2.OBJECT_KIND_NODE)]
     return {node.description.hostname: node.id for node in found}
 
 
 def cluster_info(playground: Playground, node: int) -> control_pb2.ClusterInfoResponse | None:
-    """What a manager says of the cluster; None while it does not answer."""
+    """Returns a manager's cluster information, or None if it does not respond."""
     with grpc.insecure_channel(f"unix:{playground.place(node).manager_socket}") as channel:
         try:
             return control_pb2_grpc.ControlStub(channel).ClusterInfo(control_pb2.ClusterInfoRequest(), timeout=5)
@@ -235,13 +232,13 @@ def cluster_info(playground: Playground, node: int) -> control_pb2.ClusterInfoRe
 
 
 def voters(playground: Playground, node: int) -> set[str]:
-    """Host names of the managers that vote, by what one of them says."""
+    """Returns the host names of the voters, according to one manager."""
     info = cluster_info(playground, node)
     return {one.hostname for one in info.members if not one.learner} if info is not None else set()
 
 
 def raft_members(playground: Playground) -> set[int]:
-    """The raft ids of the managers."""
+    """Returns the Raft IDs of the managers."""
     info = wait_for(lambda: cluster_info(playground, 1), "an answer")
     return {one.raft_id for one in info.members}
 
@@ -250,7 +247,7 @@ def raft_members(playground: Playground) -> set[int]:
 @pytest.mark.timeout(1800)
 @pytest.mark.parametrize("seed", range(8))
 def test_long_histories_under_random_faults_are_linearizable(trio: Playground, tmp_path: Path, seed: int) -> None:
-    """The same for a hundred seconds a seed, with faults of random kinds and lengths one after the other."""
+    """Histories stay linearizable through 100 seconds of random faults per seed."""
     chance = random.Random(f"long {seed}")
 
     def disturb() -> None:

@@ -1,4 +1,4 @@
-"""Commands about one running task, from the command line through the managers to its node."""
+"""End-to-end tests of the commands that act on one running task."""
 
 from __future__ import annotations
 
@@ -28,14 +28,14 @@ services:
 
 @pytest.fixture
 def web(clean: Playground) -> Iterator[Playground]:
-    """Two tasks that say something again and again."""
+    """Two tasks that print continuously."""
     clean.deploy("box", STACK)
     yield clean
     clean.orch("stack", "rm", "box")
 
 
 class Typist:
-    """`orch` on a terminal of its own."""
+    """An `orch` process on a pseudo-terminal."""
 
     def __init__(self, playground: Playground, *words: str) -> None:
         self._seen = b""
@@ -56,7 +56,7 @@ class Typist:
         os.write(self.fd, text)
 
     def status(self) -> int:
-        with contextlib.suppress(OSError):  # the end of a terminal
+        with contextlib.suppress(OSError):  # the terminal was closed
             while os.read(self.fd, 65536):
                 pass
         os.close(self.fd)
@@ -64,7 +64,7 @@ class Typist:
 
 
 def test_exec(web: Playground) -> None:
-    """A command's streams, its exit code and its refusal come back as if it had run here."""
+    """Exec passes on a command's streams, exit code and start errors."""
     result = web.orch("exec", "-u", "5:6", "-e", "A=1", "box_web.2", "sh", "-c", "id -u; echo $A >&2; exit 3", ok=False)
     assert (result.status, result.stdout, result.stderr) == (3, "5\n", "1\n")
     piped = subprocess.run(
@@ -83,7 +83,7 @@ def test_exec(web: Playground) -> None:
 
 
 def test_exec_on_a_terminal(web: Playground) -> None:
-    """Keys, Ctrl-C and the exit code pass through a terminal; what is left running outlives restarts of the node."""
+    """Keys, Ctrl-C and the exit code pass through a terminal. Background processes survive daemon restarts."""
     script = "trap 'echo caught; exit 6' INT; echo begun; read line; echo got $line; while true; do sleep 0.1; done"
     typist = Typist(web, "exec", "-it", "box_web.1", "sh", "-c", script)
     typist.sees(b"begun")
@@ -107,7 +107,7 @@ def test_exec_on_a_terminal(web: Playground) -> None:
 
 
 def test_a_command_ends_with_its_caller(web: Playground) -> None:
-    """When the command line is killed, what it ran in the container is ended."""
+    """Killing the client terminates its command in the container."""
     typist = Typist(web, "exec", "-t", "box_web.1", "sh", "-c", "echo begun; sleep 62")
     typist.sees(b"begun")
     os.kill(typist.pid, signal.SIGKILL)
@@ -116,7 +116,7 @@ def test_a_command_ends_with_its_caller(web: Playground) -> None:
 
 
 def test_copies(web: Playground, tmp_path: Path) -> None:
-    """Files go into a task and come out again; a link in the container leads nowhere else."""
+    """Files can be copied into and out of a task, and symlinks cannot escape the container."""
     (tmp_path / "file").write_bytes(os.urandom(3_000_000))
     web.orch("cp", str(tmp_path / "file"), "box_web.1:/tmp-file")
     web.orch("cp", "box_web.1:/tmp-file", str(tmp_path / "back"))
@@ -129,7 +129,7 @@ def test_copies(web: Playground, tmp_path: Path) -> None:
 
 
 def test_pause_and_usage(web: Playground) -> None:
-    """A paused task is shown as such, runs nothing, and can be stopped; usage has a row for each task."""
+    """A paused task is listed as paused, runs nothing and can be stopped. Usage is shown for each task."""
     web.orch("pause", "box_web.1")
     assert "Running (paused)" in wait_for(
         lambda: next((text for text in [web.orch("ps").stdout] if "(paused)" in text), ""), "the pause is shown"
@@ -143,7 +143,7 @@ def test_pause_and_usage(web: Playground) -> None:
 
 
 def test_a_process_that_runs_out_of_memory_is_told(clean: Playground) -> None:
-    """When the kernel kills a process of a task that runs on, the list of tasks says so."""
+    """The task list reports an out-of-memory kill even if the task keeps running."""
     command = "sh -c 'while true; do tail -c 64m /dev/zero > /dev/null; sleep 0.2; done'"
     rest = "stop_signal: KILL\n    deploy: {resources: {limits: {memory: 16m}}}"
     clean.deploy("oom", f"services:\n  eater:\n    image: test:1\n    command: {command}\n    {rest}\n")
@@ -152,7 +152,7 @@ def test_a_process_that_runs_out_of_memory_is_told(clean: Playground) -> None:
 
 
 def test_attach(web: Playground) -> None:
-    """Attach shows what comes from now on; with --sig-proxy signals reach the task; its exit code is the answer."""
+    """Attach shows new output, forwards signals with --sig-proxy, and returns the task's exit code."""
     process = subprocess.Popen(
         [ORCH, "attach", "--sig-proxy", "box_web.2"],
         env={**os.environ, "ORCH_HOST": f"unix://{web.node.manager_socket}"},
@@ -178,7 +178,7 @@ services:
 
 
 def test_attach_to_a_terminal(clean: Playground) -> None:
-    """A service's terminal is typed on by all who are attached, over a kill of the runtime, and left by its keys."""
+    """Attached clients share the terminal, which survives a runtime crash. The detach keys disconnect a client."""
     clean.deploy("con", CONSOLE)
     first = Typist(clean, "attach", "con_shell")
     first.types(b"echo $((20+3))\n")
@@ -197,7 +197,7 @@ def test_attach_to_a_terminal(clean: Playground) -> None:
 
 
 def test_attach_to_an_open_input(clean: Playground) -> None:
-    """The end of what one caller says leaves the task's input open for the next."""
+    """The task's standard input stays open after one client closes its own."""
     clean.deploy("con", CONSOLE)
     environment = {**os.environ, "ORCH_HOST": f"unix://{clean.node.manager_socket}"}
     for word in (b"one\n", b"two\n"):

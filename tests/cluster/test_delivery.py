@@ -1,4 +1,4 @@
-"""Images without a registry: nodes with image stores of their own, as hosts have, get them from each other."""
+"""Nodes with separate image stores fetch images from each other, without a registry."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ services:
 
 @pytest.fixture(scope="module")
 def apart(tmp_path_factory: pytest.TempPathFactory, busybox: str) -> Iterator[Playground]:
-    """A manager and two workers, whose image stores are not shared; `test:1` is on the manager's node alone."""
+    """A manager and two workers with separate image stores. Only the manager has `test:1`."""
     made = Playground(f"delivery-{os.getpid()}", own_subnet(4), tmp_path_factory.mktemp("delivery"), workers=2)
     with standing(made, "--own-images"):
         build_test_image(made, Path(busybox))
@@ -34,13 +34,13 @@ def apart(tmp_path_factory: pytest.TempPathFactory, busybox: str) -> Iterator[Pl
 
 
 def holders(apart: Playground, name: str) -> dict[str, str]:
-    """The id of an image on each node that has it."""
+    """Returns an image's ID on each node that has it."""
     listed = apart.orch("image", "ls", name, "--no-trunc", "--format", "{{.Node}} {{.ID}}").stdout
     return dict(line.split() for line in listed.splitlines())
 
 
 def test_a_task_brings_its_image_from_a_node_that_has_it(apart: Playground) -> None:
-    """Tasks on three nodes start from an image that was built on one; it is the same one, and nothing is left over."""
+    """Three nodes run an image that was built on one of them, and no temporary files remain."""
     assert len(holders(apart, "test:1")) == 1
     apart.deploy("everywhere", EVERYWHERE.replace("IMAGE", "test:1"))
     found = holders(apart, "test:1")
@@ -54,7 +54,7 @@ def test_a_task_brings_its_image_from_a_node_that_has_it(apart: Playground) -> N
 
 @pytest.mark.skipif(DOCKER_REGISTRY is None, reason="needs docker-registry")
 def test_what_a_registry_does_not_give_comes_from_a_node_that_has_it(apart: Playground, busybox: str) -> None:
-    """Only the first node reaches the registry: the others get the pulled image from it, under the pinned digest."""
+    """Nodes that cannot reach the registry fetch the pinned image from a node that can."""
     with registry_on_first_node(apart) as registry:
         on_node(apart.node, lambda: registry.push("app", "1", busybox_image(busybox, "pulled")))
         name = f"{registry.host}/app:1"
@@ -68,7 +68,7 @@ def test_what_a_registry_does_not_give_comes_from_a_node_that_has_it(apart: Play
 
 
 def test_an_image_is_delivered_to_all_nodes(apart: Playground, tmp_path: Path) -> None:
-    """By hand, then there is nothing to do; and saved in one place, loaded in another, it is still the same."""
+    """Manual delivery is idempotent, and saving and loading an image preserves its ID."""
     apart.orch("image", "tag", "test:1", "mine:1", "--node", apart.nodes[0].hostname)
     delivered = apart.orch("image", "push", "--to-cluster", "mine:1")
     assert delivered.stderr.count("mine:1 delivered to ") == 2
@@ -85,7 +85,7 @@ def test_an_image_is_delivered_to_all_nodes(apart: Playground, tmp_path: Path) -
 
 
 def test_what_a_stack_builds_is_delivered(apart: Playground, busybox: str) -> None:
-    """`deploy --build` gives the image to each node before the stack is applied; a second version takes its place."""
+    """`deploy --build` delivers the image to every node before applying the stack. A rebuild replaces it."""
     context = apart.folder / "built"
     context.mkdir()
     (context / "busybox").write_bytes(Path(busybox).read_bytes())
@@ -104,7 +104,7 @@ def test_what_a_stack_builds_is_delivered(apart: Playground, busybox: str) -> No
         ids.append(next(iter(found.values())))
     assert ids[0] != ids[1]
     assert len(apart.running("built_web")) == 3
-    # The first one has lost its name, but is what a rollback would go back to.
+    # The first image has lost its tag, but a rollback still needs it.
     assert "Freed: 0B" in apart.orch("image", "prune").stdout
     assert "Freed: 0B" in apart.orch("image", "prune", "--all", "--node", apart.nodes[1].hostname).stdout
     assert "Freed: " in apart.orch("system", "prune").stdout
@@ -117,7 +117,7 @@ def test_what_a_stack_builds_is_delivered(apart: Playground, busybox: str) -> No
 
 @pytest.mark.long
 def test_the_image_tagged_last_is_deployed(apart: Playground, tmp_path: Path, busybox: str) -> None:
-    """That holds for metadata-only builds, cached builds, builds on other nodes, tags, loads and deliveries."""
+    """The latest tag wins after metadata-only, cached and remote builds, and after tags, loads and deliveries."""
     build_test_image(replace(apart, folder=tmp_path), Path(busybox))  # an earlier test prunes it
     apart.orch("image", "push", "--to-cluster", "test:1")
 

@@ -1,4 +1,4 @@
-"""Containers behave as their authors know it from Docker: output, memory kills, health checks and files."""
+"""Output, out-of-memory kills, health checks and files behave as they do under Docker."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ services:
 
 
 def logs(playground: Playground, *words: str) -> tuple[bytes, bytes]:
-    """The standard output and standard error of `orch logs`."""
+    """Returns the standard output and standard error of `orch logs`."""
     environment = {**os.environ, "ORCH_HOST": f"unix://{playground.node.manager_socket}"}
     result = subprocess.run([ORCH, "logs", *words], env=environment, capture_output=True, check=True, timeout=60)
     return result.stdout, result.stderr

@@ -1,4 +1,4 @@
-"""A network that is encrypted from node to node. Where the kernel has no WireGuard, `tests/guest` runs this."""
+"""Encrypted overlay networks. `tests/guest` runs this module on a kernel with WireGuard."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ def pair(tmp_path: Path, busybox: str) -> Iterator[Playground]:
 
 
 def listen(playground: Playground, node: int) -> socket.socket:
-    """Hears every packet of a node's interface."""
+    """Captures all packets on a node's interface."""
     ear = on_node(playground.place(node), lambda: socket.socket(socket.AF_PACKET, socket.SOCK_RAW, socket.htons(3)))
     ear.bind(("eth0", 3))
     ear.settimeout(0)
@@ -51,7 +51,7 @@ def listen(playground: Playground, node: int) -> socket.socket:
 
 
 def test_nodes_learn_each_others_keys_and_encrypt(pair: Playground) -> None:
-    """One node passes a call on to a task of the other; nobody on the way reads it. After a restart too."""
+    """Traffic forwarded to a task on another node is encrypted, before and after a restart."""
     pair.deploy("safe", STACK)
     with listen(pair, 2) as ear:
         assert pair.get(8090, "/word").strip() == WORD

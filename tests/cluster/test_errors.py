@@ -1,4 +1,4 @@
-"""What a person does wrong gets one clear message, a status other than 0, and changes nothing."""
+"""A user error produces one clear message and a non-zero exit status, and changes nothing."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ ALL_KINDS = (
 
 
 def everything(playground: Playground) -> list[bytes]:
-    """All objects of the store that a deploy could change."""
+    """Returns all objects that a deploy could change."""
     return sorted(one.SerializeToString(deterministic=True) for kind in ALL_KINDS for one in playground.objects(kind))
 
 
@@ -49,14 +49,14 @@ BASE = "services:\n  web:\n    image: test:1\n"
     ],
 )
 def test_a_wrong_stack_file_changes_nothing(clean: Playground, text: str, parts: tuple[str, ...]) -> None:
-    """An unknown key, a missing variable and an unknown image are each told with their place or name."""
+    """Unknown keys, missing variables and unknown images are reported with their location or name."""
     before = everything(clean)
     assert_one_clear_message(clean.deploy("wrong", text, ok=False), *parts)
     assert everything(clean) == before
 
 
 def test_a_port_in_use_names_its_owner(clean: Playground) -> None:
-    """A stack that publishes another one's port is refused as a whole, with the owner's name."""
+    """A port conflict rejects the whole stack, and the error names the port's owner."""
     clean.deploy("first", BASE + '    init: true\n    ports: ["8095:80"]\n')
     before = everything(clean)
     result = clean.deploy("second", BASE + '    init: true\n    ports: ["8095:80"]\n', ok=False)
@@ -65,7 +65,7 @@ def test_a_port_in_use_names_its_owner(clean: Playground) -> None:
 
 
 def test_too_little_memory_is_explained(clean: Playground) -> None:
-    """A reservation that no node can ever fulfil is refused with both figures, and nothing is changed."""
+    """A reservation that no node can satisfy is rejected with the requested and available amounts."""
     before = everything(clean)
     text = BASE + "    deploy: {resources: {reservations: {memory: 900G}}}\n"
     assert_one_clear_message(clean.deploy("big", text, ok=False), "big_web", "memory", "900.0 GiB")
@@ -73,7 +73,7 @@ def test_too_little_memory_is_explained(clean: Playground) -> None:
 
 
 def test_no_room_now_is_explained(clean: Playground) -> None:
-    """A service for which other reservations leave no room waits; the deploy ends with 4 and says what is missing."""
+    """If other reservations leave no room, tasks stay pending, and the deploy explains why and exits with 4."""
     free = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE") * 3 // 5
     text = BASE + f"    init: true\n    deploy: {{resources: {{reservations: {{memory: {free}b}}}}}}\n"
     clean.deploy("first", text)
@@ -83,21 +83,21 @@ def test_no_room_now_is_explained(clean: Playground) -> None:
 
 
 def test_a_second_cluster_on_a_node_is_refused(clean: Playground) -> None:
-    """`orch cluster init` on a node that has a cluster is refused and says which; the cluster goes on as it was."""
+    """`orch cluster init` fails on a cluster member, names the existing cluster and leaves it intact."""
     before = everything(clean)
     assert_one_clear_message(clean.orch("cluster", "init", ok=False), "cluster", "leave")
     assert everything(clean) == before
 
 
 def test_a_manager_that_is_not_running_is_told(clean: Playground) -> None:
-    """Where no manager answers, every command says which socket it tried and what to do, and exits with 1."""
+    """Without a manager, commands name the socket, suggest a fix and exit with 1."""
     nowhere = {"ORCH_HOST": "unix:///run/orch-nowhere/manager.sock"}
     result = clean.orch("service", "ls", ok=False, env=nowhere)
     assert_one_clear_message(result, "/run/orch-nowhere/manager.sock")
 
 
 def test_errors_stay_off_standard_output(clean: Playground) -> None:
-    """What goes wrong goes to standard error: a script that reads JSON gets JSON or nothing."""
+    """Errors go to standard error, so they cannot corrupt JSON output."""
     result = clean.orch("service", "inspect", "nosuch", ok=False)
     assert result.status == 1
     assert "nosuch" in result.stderr

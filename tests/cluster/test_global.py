@@ -1,4 +1,4 @@
-"""A global service follows the nodes: what suits it runs it, what does not stops it."""
+"""A global service runs on exactly the eligible nodes."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ def stack(word: str = "one", constraint: str = '"node.labels.watched != no"') ->
 
 
 def test_a_global_service_runs_once_on_every_node_that_suits(trio: Playground) -> None:
-    """Deployed it is everywhere; drained and relabelled nodes lose it alone, and get it back; an update reaches all."""
+    """Draining or relabelling a node stops only its task, undoing that restores it, and updates reach every node."""
     first, second, third = (trio.place(number).hostname for number in (1, 2, 3))
     try:
         plan = trio.orch("plan", "--name", "all", trio.file(stack()), ok=False).stdout
@@ -57,7 +57,7 @@ def test_a_global_service_runs_once_on_every_node_that_suits(trio: Playground) -
 
 
 def test_a_service_keeps_its_mode(trio: Playground) -> None:
-    """A file that makes a global service replicated is refused before anything changes, as is a scale."""
+    """A global service can be neither scaled nor changed to replicated mode."""
     trio.deploy("mode", stack())
     try:
         refused = trio.deploy("mode", stack().replace("mode: global", "replicas: 2"), ok=False)

@@ -1,4 +1,4 @@
-"""The guestbook of compose-examples: a web application and a Redis, its data in a volume."""
+"""The guestbook example: a web application and Redis, with the data in a volume."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ def guestbook(clean: Playground) -> Playground:
 
 
 def sign(playground: Playground, entry: str) -> None:
-    """Writes an entry through the page, as the form does."""
+    """Submits an entry through the web form."""
     data = urllib.parse.urlencode({"entry": entry}).encode()
     opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
 
@@ -37,20 +37,20 @@ def sign(playground: Playground, entry: str) -> None:
 
 
 def assert_shown(playground: Playground, *entries: str) -> None:
-    """Every entry is on the page, whichever replica answers."""
+    """Asserts that the page shows every entry, whichever replica responds."""
     wait_for(lambda: all(entry in playground.get(PORT) for entry in entries), f"{entries} on the page", 30)
 
 
 @pytest.mark.timeout(300)
 def test_entries_survive_scaling_kills_and_deploys(guestbook: Playground) -> None:
-    """What was written through the page is there after a scale, a kill of Redis, and a second deploy."""
+    """Entries survive scaling, a Redis crash and a second deploy."""
     sign(guestbook, "before the scale")
     guestbook.orch("service", "scale", "guestbook_web=4")
     assert_shown(guestbook, "before the scale")
 
     sign(guestbook, "before the kill")
     (redis,) = guestbook.wait_running("guestbook_redis", 1)
-    # Redis syncs its file every second: a kill may cost what it was told in the last one.
+    # Redis syncs once per second, so a kill may lose the latest writes.
     wait_for(lambda: "before the kill" in append_only_files(guestbook), "the entry on the disk", 10)
     process = task_processes([redis])[redis.id]
     assert process is not None
@@ -67,6 +67,6 @@ def test_entries_survive_scaling_kills_and_deploys(guestbook: Playground) -> Non
 
 
 def append_only_files(playground: Playground) -> str:
-    """All that Redis has written into its volume."""
+    """Returns the contents of Redis's append-only files."""
     volume = playground.node.state_dir / "volumes"
     return "".join(path.read_text(errors="replace") for path in volume.rglob("*.aof"))

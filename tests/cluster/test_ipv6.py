@@ -1,4 +1,4 @@
-"""Networks with both address families over three nodes: all that holds for IPv4 holds for IPv6."""
+"""Dual-stack networks on three nodes work the same over IPv6 as over IPv4."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ networks: {default: {enable_ipv6: true}}
 
 @dataclass
 class Dual:
-    """A playground whose nodes have an IPv6 address each, and two stacks there with the same names."""
+    """A playground with IPv6 node addresses and two stacks that use the same service names."""
 
     playground: Playground
 
@@ -57,7 +57,7 @@ def ipv6(task: Task) -> str:
 
 
 def test_names_lead_to_tasks_on_all_nodes_by_ipv6(dual: Dual) -> None:
-    """AAAA of a service is one address that all its tasks answer at; each stack's names are its own."""
+    """A service's AAAA record is a virtual IP that reaches all its tasks. Names are scoped to the stack."""
     one, two = (homes(dual.playground, f"{stack}_web", 2) for stack in ("one", "two"))
     for here, others in ((one, two), (two, one)):
         own = sorted(ipv6(task) for task, _ in here.values())
@@ -72,7 +72,7 @@ def test_names_lead_to_tasks_on_all_nodes_by_ipv6(dual: Dual) -> None:
 
 
 def test_every_node_answers_at_its_ipv6_address(dual: Dual) -> None:
-    """Also one without a task; a task on the node that is called sees its client."""
+    """Even nodes without a task serve the port. A local task sees the client's address."""
     here = homes(dual.playground, "one_web", 2)
     client = next(node for node in dual.playground.nodes if node.number in here)
     for node in dual.playground.nodes:
@@ -86,7 +86,7 @@ def test_every_node_answers_at_its_ipv6_address(dual: Dual) -> None:
 
 
 def test_tasks_speak_outward_with_their_nodes_address(dual: Dual) -> None:
-    """Who is called by IPv6 sees the node of the task."""
+    """Outbound IPv6 traffic has the node's source address."""
     (number, (_, path)), *_ = homes(dual.playground, "one_web", 2).items()
     other = next(node for node in dual.playground.nodes if node.number != number)
     seen: list[str] = []

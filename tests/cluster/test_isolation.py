@@ -1,4 +1,4 @@
-"""Two stacks with the same services over three nodes: each is one flat network, and neither knows of the other."""
+"""Two identical stacks on three nodes are fully connected internally and isolated from each other."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ STACK = "services:" + "".join(
 
 @dataclass(frozen=True)
 class Member:
-    """A task of a stack: what it answers as, where it is known, and its network namespace."""
+    """A task with its name, address and network namespace."""
 
     service: str
     slot: int
@@ -38,7 +38,7 @@ class Member:
 
 
 def members(playground: Playground, stack: str) -> list[Member]:
-    """All tasks of a stack: one of each service on each node."""
+    """Returns a stack's tasks: one per service and node."""
     return [
         Member(service, task.slot, task.id[:12], task.networks[0].addresses[0].partition("/")[0], path)
         for service in SERVICES
@@ -48,9 +48,9 @@ def members(playground: Playground, stack: str) -> list[Member]:
 
 @pytest.fixture(scope="module")
 def stacks(trio: Playground, talker: str) -> Iterator[dict[str, list[Member]]]:
-    """The members of two stacks of one stack file, by the stacks' names.
+    """The tasks of two identical stacks, by stack name.
 
-    What leaves a network goes no further than its node: packets to private addresses do not get out of the playground.
+    The nodes drop outbound traffic, so packets to private addresses cannot leave the playground.
     """
     assert talker in STACK
     for stack in ("here", "there"):
@@ -65,7 +65,7 @@ def stacks(trio: Playground, talker: str) -> Iterator[dict[str, list[Member]]]:
 
 @pytest.mark.parametrize("stack", ["here", "there"])
 def test_every_task_reaches_every_other_of_its_network(stacks: dict[str, list[Member]], stack: str) -> None:
-    """By address, by the name of its slot and by its service's, from any node to any other, by TCP and UDP."""
+    """Tasks reach each other across nodes by address, slot name and service name, over TCP and UDP."""
     own = stacks[stack]
     for member in own:
         for other in own:
@@ -81,7 +81,7 @@ def test_every_task_reaches_every_other_of_its_network(stacks: dict[str, list[Me
 
 @contextlib.contextmanager
 def calls(member: Member, addresses: set[str]) -> Iterator[list[socket.socket]]:
-    """Connections of a task that nobody waits for."""
+    """Starts non-blocking connections from a task."""
     with inside(str(member.path)):
         clients = [socket.socket() for _ in addresses]
     for client, address in zip(clients, addresses, strict=True):
@@ -96,14 +96,14 @@ def calls(member: Member, addresses: set[str]) -> Iterator[list[socket.socket]]:
 
 @pytest.mark.parametrize(("stack", "other"), [("here", "there"), ("there", "here")])
 def test_no_task_reaches_one_of_another_network(stacks: dict[str, list[Member]], stack: str, other: str) -> None:
-    """From no node, neither a task nor a service's virtual address; nor are the other stack's names known."""
+    """Another stack's tasks and virtual IPs are unreachable from every node, and its names do not resolve."""
     strangers = {each.address for each in stacks[other]}
     for service in SERVICES:
         strangers |= set(addresses(resolve(str(stacks[other][0].path), service)))
     assert len(strangers) == 8
     for member in stacks[stack]:
         with calls(member, strangers) as unanswered:
-            # Those of its own network are asked later: whoever could be reached has answered by then.
+            # Query the task's own network last. By then, any reachable foreign task would have responded.
             for each in stacks[stack]:
                 assert talk(each.address, 7, path=member.path)[0] == each.name
             for client in unanswered:

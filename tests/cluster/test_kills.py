@@ -1,7 +1,7 @@
-"""kill -9 of every part of a node, again and again, while stacks are being deployed.
+"""Repeatedly kills each component of a node during deploys.
 
-Each round kills one part in the middle of a deploy. Afterwards the stack converges, what was acknowledged is there,
-every slot runs once, no container is lost or doubled, exit codes are known, and the node's kernel state is what it was.
+After each round, the stack must converge with one task per slot. No acknowledged write, container or exit code may be
+lost, and no kernel object may leak.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ pytestmark = pytest.mark.slow
 REPLICAS = 6
 MARK = "orch-kill-test"
 
-# Every container carries the mark, so that containers nobody knows of any more would be found.
+# Every container carries this marker, so that orphans can be found.
 STACK = """\
 services:
   a:
@@ -44,7 +44,7 @@ def stack_file(playground: Playground, generation: int) -> str:
 
 
 def containers() -> dict[int, str]:
-    """The first process of every container of these tests, and which generation it is; none may be unaccounted for."""
+    """Returns the main process and generation of every marked container."""
     found = {}
     for pid in all_pids():
         words = command_line(pid)
@@ -54,7 +54,7 @@ def containers() -> dict[int, str]:
 
 
 def first_in_its_namespace(pid: int) -> bool:
-    """Whether a process is number 1 of a pid namespace: a container's own first process, and not a child of it."""
+    """Returns whether a process is PID 1 of its namespace."""
     try:
         status = Path(f"/proc/{pid}/status").read_text()
     except (FileNotFoundError, ProcessLookupError):
@@ -76,7 +76,7 @@ def assert_each_slot_runs_once(playground: Playground, generation: int) -> None:
 @pytest.mark.parametrize("rounds", [pytest.param(3, id="few"), pytest.param(20, id="many", marks=pytest.mark.long)])
 @pytest.mark.parametrize("part", ["orchd", "manager", "supervisor", "network"])
 def test_a_part_killed_in_the_middle_of_deploys(clean: Playground, part: str, rounds: int) -> None:
-    """A part is killed during each of some deploys: each converges, every slot runs once, and nothing leaks."""
+    """Deploys converge with one task per slot and no leaks, even if a component is killed midway."""
     chance = random.Random(part)
     for generation in range(1, rounds + 1):
         deploy = subprocess.Popen(
@@ -94,7 +94,7 @@ def test_a_part_killed_in_the_middle_of_deploys(clean: Playground, part: str, ro
         stdout, stderr = deploy.communicate(timeout=60)
         assert "Traceback" not in stderr
         if deploy.returncode != 0 and part in {"orchd", "manager"}:
-            # The answer was lost with the manager, and the command line said so: repeating it is what a person does.
+            # The client reported that it lost the manager, so retry as a user would.
             clean.services()
             clean.orch("deploy", "--name", "kills", stack_file(clean, generation))
         else:
@@ -106,7 +106,7 @@ def test_a_part_killed_in_the_middle_of_deploys(clean: Playground, part: str, ro
 
 @pytest.mark.timeout(120)
 def test_no_exit_code_is_lost_with_the_supervisor(clean: Playground) -> None:
-    """Tasks that end while the supervisor is being killed are reported with the code that they ended with."""
+    """Tasks that exit while the supervisor is being killed report the correct exit code."""
     codes = {f"c{code}": code for code in range(1, 9)}
     services = "\n".join(
         f"""\
@@ -141,7 +141,7 @@ def test_no_exit_code_is_lost_with_the_supervisor(clean: Playground) -> None:
 
 @pytest.mark.timeout(120)
 def test_containers_outlive_the_keeper(clean: Playground) -> None:
-    """After kill -9 of the keeper every container runs on; what it could no longer tell is an unknown code, no more."""
+    """Containers keep running when the keeper is killed. Only their exit codes become unknown."""
     clean.orch("deploy", "--name", "kills", stack_file(clean, 1))
     before = task_processes(clean.wait_running("kills_a", REPLICAS))
     clean.kill("keeper")
@@ -154,7 +154,7 @@ def test_containers_outlive_the_keeper(clean: Playground) -> None:
 
 @pytest.mark.timeout(120)
 def test_what_was_acknowledged_is_there_after_a_kill(clean: Playground) -> None:
-    """Each `orch secret create` that returned 0 right before kill -9 of the manager is there afterwards."""
+    """Secrets acknowledged just before the manager is killed still exist afterwards."""
     acknowledged = []
     for number in range(5):
         name = f"kept-{number}"
@@ -196,7 +196,7 @@ services:
     daemon = clean.process("orchd")
     network = clean.process("network")
     network_pid = network.pid
-    os.kill(network_pid, signal.SIGSTOP)  # killed, it would be back too soon to see anything
+    os.kill(network_pid, signal.SIGSTOP)  # if killed, it would restart too quickly
     try:
         daemon.kill()
         manager.kill()
@@ -211,7 +211,7 @@ services:
 
 @pytest.mark.timeout(120)
 def test_a_playground_with_everything_killed_is_removed_whole(tmp_path: Path) -> None:
-    """After kill -9 of every process of a node `orch playground down` removes all that is left, and may be repeated."""
+    """`orch playground down` cleans up after all processes were killed, and is idempotent."""
     made = Playground(f"ruin-{os.getpid()}", own_subnet(1), tmp_path)
     made.down()
     before = leaks.host(made.layout)

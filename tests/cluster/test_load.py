@@ -1,7 +1,7 @@
-"""Requests under constant load while tasks come and go: none is lost.
+"""No request is lost while tasks start and stop under constant load.
 
-From outside, to the published port of each node, and from a task, to the service's virtual address; over connections of
-their own, over kept ones, and by UDP.
+Requests go from outside to each node's published port, and from a task to the virtual IP. They use new connections,
+persistent connections and UDP.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from orch_proto import objects_pb2, types_pb2
 
 PORT = 8090
 PER_SECOND = 100.0
-#: Requests of each load in the short form, however fast the change is.
+#: The minimum number of requests per generator in the short variant.
 LEAST = 100
 STACK = """
 services:
@@ -41,7 +41,7 @@ services:
 
 @pytest.fixture(scope="module")
 def web(trio: Playground, talker: str) -> Iterator[Playground]:
-    """Three servers with a health check, published, and a task that calls them by their virtual address."""
+    """Three published servers with health checks, and a client task."""
     assert talker in STACK
     trio.deploy("load", STACK % ("1", "stop-first"))
     trio.prioritize_containers()
@@ -50,13 +50,13 @@ def web(trio: Playground, talker: str) -> Iterator[Playground]:
 
 
 class Loads:
-    """A load from outside, over some nodes, and one from a task."""
+    """Two load generators: one outside the cluster and one in a task."""
 
     def __init__(self, web: Playground, nodes: tuple[int, ...] = (1, 2, 3)) -> None:
         (self.client,) = web.wait_running("load_client", 1)
         (netns,) = web.place(1).run_dir.glob(f"**/netns/task-{self.client.id}")
         (vip,) = web.services()["load_web"].endpoint.virtual_ips
-        # Of the requests every second has a connection of its own.
+        # Every other request opens a new connection.
         kinds = ("new", "kept", "new", "udp")
         outside = [f"{kind}:{web.place(node).address}:{PORT}" for node in nodes for kind in kinds]
         self._outside = Load(PER_SECOND, outside)
@@ -64,7 +64,7 @@ class Loads:
         self.began_s = time.monotonic()
 
     def stop(self, requests: int) -> tuple[Tally, Tally]:
-        """Ends both when each has asked so often."""
+        """Stops both generators once each has sent enough requests."""
         time.sleep(max(0.0, self.began_s + requests / PER_SECOND - time.monotonic()))
         for load in (self._outside, self._inside):
             load.end()
@@ -100,9 +100,9 @@ def drain(web: Playground) -> None:
 @pytest.mark.parametrize("requests", [LEAST, pytest.param(10_000, marks=pytest.mark.long)])
 @pytest.mark.parametrize("change", [update("stop-first"), update("start-first"), scale, drain])
 def test_no_request_is_lost(web: Playground, change: Callable[[Playground], None], requests: int) -> None:
-    """While a service is updated, scaled, or moved off a node, every request is answered.
+    """Every TCP request succeeds while a service is updated, scaled or drained from a node.
 
-    Of datagrams one in some hundreds is lost. Connections to tasks that stay are not touched.
+    One datagram in several hundred may be lost. Connections to the remaining tasks stay open.
     """
     loads = Loads(web)
     stayed = {task.id for task in web.running("load_web")}
@@ -118,7 +118,7 @@ def test_no_request_is_lost(web: Playground, change: Callable[[Playground], None
     for tally in tallies:
         datagrams = [failure for failure in tally.failures if " udp:" in failure]
         assert len(datagrams) == len(tally.failures), str(tally)
-        # The kernel forgets a flow in one moment; an answer that is on its way then does not find back.
+        # A response that is in flight when the kernel deletes its flow cannot be delivered.
         assert len(datagrams) <= max(2, tally.answered // 500), str(tally)
         assert tally.answered > 0.8 * requests, "the load itself was held up"
         assert len(tally.by_server) >= 3, "the load was spread"
@@ -128,9 +128,9 @@ def test_no_request_is_lost(web: Playground, change: Callable[[Playground], None
 @pytest.mark.long
 @pytest.mark.timeout(150)
 def test_a_dead_node_costs_the_requests_in_flight(web: Playground) -> None:
-    """Who waits for an answer when the node dies may lose it; who calls later is answered by others.
+    """A node failure loses only the requests in flight.
 
-    The nodes notice among themselves, long before the managers miss it.
+    The other nodes detect the failure and reroute long before the managers do.
     """
     name = web.place(3).hostname
 
@@ -140,7 +140,7 @@ def test_a_dead_node_costs_the_requests_in_flight(web: Playground) -> None:
 
     loads = Loads(web, (1, 2))
     try:
-        time.sleep(2)  # of load before it happens
+        time.sleep(2)  # let the load run before the failure
         web.power_off(3)
         died_s = time.monotonic() - loads.began_s
         wait_for(lambda: state() == objects_pb2.NODE_STATE_DOWN, "the node to be DOWN", 40)
@@ -151,7 +151,7 @@ def test_a_dead_node_costs_the_requests_in_flight(web: Playground) -> None:
         web.start(3)
         wait_for(lambda: state() == objects_pb2.NODE_STATE_READY, "the node's return", 40)
     for tally in tallies:
-        # A datagram is sent once, so that those of the detection time are lost; a connection is tried again.
+        # Datagrams are lost until the failure is detected, whereas TCP retransmits.
         late = [
             failure
             for failure in tally.failures

@@ -1,4 +1,4 @@
-"""A network over three nodes while its tasks are replaced again and again, and while somebody deletes its entries."""
+"""A three-node network stays consistent when tasks are replaced repeatedly or kernel entries are deleted."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from orch_network import limits
 from orch_network.client import NetworkClient
 from orch_proto import objects_pb2, types_pb2
 
-# The subnet has room for little more than twice the tasks: were addresses lost, a replacement would soon find none.
+# The subnet holds just over twice the tasks, so an address leak soon exhausts it.
 STACK = """
 services:
   churn:
@@ -42,7 +42,7 @@ networks:
 
 
 def _stack(replicas: int, subnet: str, *, number: int = 0, order: str = "stop-first") -> str:
-    """The stack file; another ``number`` replaces all tasks of the service."""
+    """Returns the stack file. Changing ``number`` replaces all tasks."""
     values = {"REPLICAS": str(replicas), "SUBNET": subnet, "NUMBER": str(number), "ORDER": order}
     return re.sub("|".join(values), lambda found: values[found.group()], STACK)
 
@@ -58,7 +58,7 @@ def _control(playground: Playground, number: int) -> NetworkClient:
 
 
 def _settled(playground: Playground, limit_s: float = 20.0) -> None:
-    """Waits until the kernel of each node has what the cluster's state says, and nothing else."""
+    """Waits until each node's kernel tables match the cluster state."""
     network = _network(playground)
     found: dict[int, dict[str, object]] = {}
 
@@ -88,7 +88,7 @@ def soaked(trio: Playground) -> Iterator[Playground]:
     ],
 )
 def test_replaced_tasks_leave_nothing(soaked: Playground, replicas: int, rounds: int, subnet: str) -> None:
-    """After many replacements under traffic tables have what is wanted, no address is lost, nothing needs repair."""
+    """After many replacements under load, the tables are correct without repairs and no address has leaked."""
     for number in range(rounds + 1):
         order = "start-first" if number <= rounds // 2 else "stop-first"
         soaked.deploy("soak", _stack(replicas, subnet, number=number, order=order))
@@ -100,7 +100,7 @@ def test_replaced_tasks_leave_nothing(soaked: Playground, replicas: int, rounds:
 
 
 def _repairs(playground: Playground) -> Counter[str]:
-    """What Prometheus is told of repairs, by kind, of all nodes."""
+    """Returns the repair counters of all nodes, by kind."""
     found: Counter[str] = Counter()
     opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
     for node in playground.nodes:
@@ -117,7 +117,7 @@ def _said(path: object, command: str) -> list[str]:
 
 
 def _vandalise(path: object, chance: random.Random) -> set[str]:
-    """Deletes entries of each kind from a router, chosen at random; returns what repairs of them are called."""
+    """Deletes random entries of each kind from a router, and returns the expected repair kinds."""
 
     def some(command: str) -> list[list[str]]:
         lines = [line.split() for line in _said(path, command)]
@@ -141,7 +141,7 @@ def _vandalise(path: object, chance: random.Random) -> set[str]:
 @pytest.mark.long
 @pytest.mark.timeout(300)
 def test_entries_that_somebody_deletes_are_back_within_35_seconds(soaked: Playground) -> None:
-    """Without being asked, on each node, and counted by kind where Prometheus sees it."""
+    """Every node restores deleted entries automatically and counts the repairs in its metrics."""
     chance = random.Random("vandal")
     soaked.deploy("soak", _stack(6, "10.77.0.0/27"))
     _settled(soaked)

@@ -23,14 +23,14 @@ services:
 
 
 def states(playground: Playground) -> dict[str, objects_pb2.NodeStatus]:
-    """The status of each node by its name."""
+    """Returns each node's status by name."""
     nodes = [one.node for one in playground.objects(types_pb2.OBJECT_KIND_NODE)]
     return {node.description.hostname: node.status for node in nodes}
 
 
 @pytest.mark.timeout(150)
 def test_a_partition_within_the_grace_restarts_nothing_and_else_moves_once(calm: Playground) -> None:
-    """A service with a grace is as it was after the partition; another one moved, and its stale task is stopped."""
+    """A service with a disconnect grace is unaffected. Another is rescheduled, and its stale task is stopped."""
     with calm.heartbeats(2):
         _cut_off_and_back(calm)
 

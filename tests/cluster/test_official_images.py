@@ -53,7 +53,7 @@ def shop(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Playground]:
 
 
 def shell(shop: Playground, service: str, script: str, user: str = "root") -> str:
-    """The output of a script, which must succeed, in the task of a service."""
+    """Runs a script in a service's task and returns its output. The script must succeed."""
     return shop.orch("exec", "--user", user, f"shop_{service}", "sh", "-ec", script).stdout.strip()
 
 

@@ -58,14 +58,14 @@ def three(trio: Playground) -> Iterator[Playground]:
 
 
 def by_node(three: Playground, service: str) -> dict[int, objects_pb2.Task]:
-    """The running tasks of a service by the number of their node."""
+    """Returns the running tasks of a service by node number."""
     numbers = {node.hostname: node.number for node in three.nodes}
     nodes = {one.node.id: one.node for one in three.objects(types_pb2.OBJECT_KIND_NODE)}
     return {numbers[nodes[task.node_id].description.hostname]: task for task in three.running(service)}
 
 
 def inside(three: Playground, number: int, task: objects_pb2.Task, *command: str) -> str:
-    """What a command says that runs in the network and the files of a task."""
+    """Runs a command in a task's network and file system, and returns its output."""
     folder = three.place(number).run_dir
     (path,) = folder.glob(f"**/netns/task-{task.id}")
     process = subprocess.run(
@@ -75,7 +75,7 @@ def inside(three: Playground, number: int, task: objects_pb2.Task, *command: str
 
 
 def resolved(three: Playground, number: int, task: objects_pb2.Task, name: str) -> set[str]:
-    """The addresses of a name, as a task is answered."""
+    """Resolves a name from inside a task."""
     import dnslib  # noqa: PLC0415 -- slow to import
 
     (path,) = three.place(number).run_dir.glob(f"**/netns/task-{task.id}")
@@ -95,7 +95,7 @@ def address(task: objects_pb2.Task) -> str:
 
 
 def fetch(three: Playground, number: int, task: objects_pb2.Task, host: str, path: str = "/name") -> str:
-    """The answer of a web server to a task, empty if there is none."""
+    """Fetches a page from inside a task. Returns an empty string on failure."""
     return (
         inside(three, number, task, "curl", "-sS", "-m", "3", "--noproxy", "*", f"http://{host}{path}")
         .strip()
@@ -115,13 +115,13 @@ def ask_node(three: Playground, number: int, port: int, path: str = "/name") -> 
 
 
 def router(three: Playground, number: int, task: objects_pb2.Task) -> str:
-    """Where the router of a task's network is mounted on a node."""
+    """Returns the path of the router namespace for a task's network on a node."""
     (path,) = three.place(number).run_dir.glob(f"**/netns/net-{task.networks[0].network_id}")
     return str(path)
 
 
 def routed(three: Playground, number: int, task: objects_pb2.Task) -> set[tuple[str, str]]:
-    """The remote routes that a node's router has for the network of a task, as (task's address, node's address)."""
+    """Returns a node's remote routes for a task's network as (task address, node address) pairs."""
     path = router(three, number, task)
     output = subprocess.run(
         ["nsenter", f"--net={path}", "--", "ip", "-4", "route", "show", "dev", "vx0"],
@@ -142,7 +142,7 @@ def wanted_routes(three: Playground, number: int, stack: str) -> set[tuple[str, 
 
 
 def test_tasks_of_a_network_reach_each_other_on_any_node(three: Playground) -> None:
-    """From every node every task of the network answers, by its address; names have the tasks of all nodes."""
+    """Every task is reachable from every node, and DNS lists the tasks of all nodes."""
     everywhere, web = by_node(three, "one_all"), by_node(three, "one_web")
     assert len(everywhere) == 3
     assert len(web) == 2
@@ -156,7 +156,7 @@ def test_tasks_of_a_network_reach_each_other_on_any_node(three: Playground) -> N
 
 
 def test_a_network_says_who_has_its_addresses(three: Playground) -> None:
-    """`orch network inspect` lists the tasks of all nodes; while there are some, the network is not removed."""
+    """`orch network inspect` lists the tasks of all nodes. A network in use cannot be removed."""
     (shown,) = json.loads(three.orch("network", "inspect", "one_default").stdout)
     held = {task["addresses"][0].partition("/")[0] for each in shown["services"] for task in each["tasks"]}
     running = [*by_node(three, "one_all").values(), *by_node(three, "one_web").values()]
@@ -167,7 +167,7 @@ def test_a_network_says_who_has_its_addresses(three: Playground) -> None:
 
 
 def test_a_virtual_address_spreads_over_the_tasks_of_all_nodes(three: Playground) -> None:
-    """A service's name is one address, which leads from every node to each of its tasks, and hides no client's."""
+    """A service name resolves to one virtual IP, which reaches every task and preserves the client address."""
     for number, task in by_node(three, "one_all").items():
         (vip,) = resolved(three, number, task, "web")
         assert len({fetch(three, number, task, vip) for _ in range(16)}) == 2
@@ -175,11 +175,11 @@ def test_a_virtual_address_spreads_over_the_tasks_of_all_nodes(three: Playground
 
 
 def test_stacks_do_not_see_each_other(three: Playground) -> None:
-    """The same service name in two stacks means two services, and no packet of one gets to the other."""
+    """Services with the same name in two stacks are distinct and cannot reach each other."""
     number, task = next(iter(by_node(three, "one_all").items()))
     others = by_node(three, "two_web").values()
     assert resolved(three, number, task, "tasks.web").isdisjoint(map(address, others))
-    # What leaves the network goes no further than the node.
+    # Keep outbound traffic from leaving the node.
     three.run_on(number, "ip", "route", "add", "unreachable", "10.0.0.0/8")
     for other in others:
         assert "curl:" in fetch(three, number, task, address(other))
@@ -187,7 +187,7 @@ def test_stacks_do_not_see_each_other(three: Playground) -> None:
 
 
 def test_every_node_answers_on_a_published_port(three: Playground) -> None:
-    """Nodes without a task answer as well; a local task sees the client, another the node that took the call."""
+    """Nodes without a task also respond. A local task sees the client's address, a remote task the ingress node's."""
     web = by_node(three, "one_web")
     client = str(three.layout.gateway)
     for node in three.nodes:
@@ -196,7 +196,7 @@ def test_every_node_answers_on_a_published_port(three: Playground) -> None:
 
 
 def test_a_task_reaches_a_published_port_of_another_node(three: Playground) -> None:
-    """A node's address means the node to a task of a meshed network, not the node's router."""
+    """From a task in the routing mesh, a node's address reaches the node itself rather than its router."""
     for number, task in by_node(three, "one_all").items():
         for node in three.nodes:
             assert fetch(three, number, task, f"{node.address}:8082"), (number, node)
@@ -219,7 +219,7 @@ networks:
 
 
 def test_tasks_on_a_macvlan_network_stand_in_the_nodes_own(three: Playground) -> None:
-    """They have addresses of its subnet that the cluster gives once, know each other by name, and answer outsiders."""
+    """Macvlan tasks get unique addresses in the nodes' subnet, resolve each other and are reachable from outside."""
     subnet = three.layout.subnet
     upper = next(each for each in subnet.subnets(prefixlen_diff=1) if each.network_address != subnet.network_address)
     stack = LAN.replace("SUBNET", str(subnet)).replace("RANGE", str(upper))
@@ -272,7 +272,7 @@ networks:
 
 
 def test_networks_of_every_kind_in_one_stack(three: Playground) -> None:
-    """Several for one task: internal with a fixed address, IPv6 alone, ending at its node; the node's own; none."""
+    """One stack can combine internal, fixed-address, IPv6-only, node-local, host and no networking."""
     three.orch("network", "create", "--driver", "bridge", "near")
     three.deploy("kinds", KINDS)
     many = by_node(three, "kinds_many")
@@ -303,13 +303,13 @@ def test_networks_of_every_kind_in_one_stack(three: Playground) -> None:
 
 
 def test_the_way_between_nodes_changes_under_running_tasks(three: Playground) -> None:
-    """Another UDP port for all nodes, and a narrower interface of one: tasks go on, and follow with their MTU."""
+    """Tasks keep running when the overlay port or a node's MTU changes, and their MTU is adjusted."""
     number, task = next(iter(by_node(three, "one_all").items()))
     others = [other for there, other in by_node(three, "one_web").items() if there != number]
     (namespace,) = three.place(number).run_dir.glob(f"**/netns/task-{task.id}")
 
     def device(path: str | Path, name: str) -> str:
-        # Empty between the end of the old device and the new one.
+        # Empty while the device is being recreated.
         command = ["nsenter", f"--net={path}", "--", "ip", "-d", "link", "show", name]
         return subprocess.run(command, capture_output=True, text=True, check=False).stdout
 
@@ -336,7 +336,7 @@ def test_the_way_between_nodes_changes_under_running_tasks(three: Playground) ->
 
 
 def test_what_is_removed_by_hand_is_repaired(three: Playground) -> None:
-    """Routes, neighbours, forwarding entries and the device itself come back with one pass, counted by kind."""
+    """One repair pass restores routes, neighbours, forwarding entries and the device, and counts them by kind."""
     number, task = next(iter(by_node(three, "one_all").items()))
     path = router(three, number, task)
     wanted = wanted_routes(three, number, "one")
@@ -385,7 +385,7 @@ def test_entries_go_with_the_tasks_that_they_lead_to(three: Playground) -> None:
 
 
 def test_a_killed_network_process_takes_the_overlay_over(three: Playground) -> None:
-    """After kill -9 of a node's network process ways are as they were, traffic goes on, nothing needs repair."""
+    """Killing the network process leaves routes and traffic intact, and nothing needs repair."""
     number, task = next(iter(by_node(three, "one_all").items()))
     before = wanted_routes(three, number, "one")
     wait_for(lambda: routed(three, number, task) == before, "the routes that are wanted")
@@ -412,7 +412,7 @@ def test_a_killed_network_process_takes_the_overlay_over(three: Playground) -> N
 
 
 def examined(three: Playground) -> dict[str, list[str]]:
-    """What `orch doctor network` finds: nodes by subject. Whether the outside world resolves names is not ours."""
+    """Returns the nodes that `orch doctor network` reports, by subject. Ignores external name resolution."""
     result = three.orch("doctor", "network", "--format", "json", ok=False)
     report = json.loads(result.stdout)
     assert result.status == (0 if report["ok"] else 1), result
@@ -425,13 +425,13 @@ def examined(three: Playground) -> dict[str, list[str]]:
 
 
 def drop(three: Playground, number: int, hook: str, rule: str) -> None:
-    """Has a node drop packets."""
+    """Adds a firewall rule that drops packets on a node."""
     chain = f"add table ip fault; add chain ip fault {hook} {{ type filter hook {hook} priority 0; }}"
     three.run_on(number, "nft", f"{chain}; add rule ip fault {hook} {rule} drop")
 
 
 def test_the_doctor_names_what_is_wrong_and_where(three: Playground) -> None:
-    """A closed VXLAN port, a closed manager port, a firewall, a resolver out of reach and a cut way are told apart."""
+    """The doctor distinguishes blocked VXLAN and manager ports, a firewall, an unreachable resolver and a partition."""
     assert examined(three) == {}
     for namespace in three.place(3).run_dir.glob("**/netns/task-*"):
         rule = "add table ip fault; add chain ip fault output { type filter hook output priority 0; }; "

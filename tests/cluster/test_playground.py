@@ -1,4 +1,4 @@
-"""The playground itself: nodes can be parted, slowed, stopped, switched off and on, and removed without a trace."""
+"""Playground nodes can be partitioned, delayed, frozen, power-cycled and removed without leaks."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ PORT = 9000
 
 @pytest.fixture(scope="module")
 def hosts(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Playground]:
-    """Three nodes whose daemons run, in no cluster."""
+    """Three running nodes that have not joined a cluster."""
     made = Playground(f"hosts-{os.getpid()}", own_subnet(5), tmp_path_factory.mktemp("hosts"), managers=3)
     with standing(made, "--no-cluster"):
         yield made
@@ -45,7 +45,7 @@ def whole(hosts: Playground) -> Iterator[Playground]:
 
 
 def connection(playground: Playground, client: int, server: int) -> tuple[socket.socket, socket.socket]:
-    """The two ends of a TCP connection between nodes."""
+    """Opens a TCP connection between nodes and provides both ends."""
     address = (str(playground.place(server).address), PORT)
     with on_node(playground.place(server), lambda: socket.create_server(address)) as listener:
         listener.settimeout(5)
@@ -58,7 +58,7 @@ def connection(playground: Playground, client: int, server: int) -> tuple[socket
 
 
 def datagrams(playground: Playground, node: int) -> socket.socket:
-    """A datagram socket of a node."""
+    """Opens a UDP socket on a node."""
 
     def make() -> socket.socket:
         made = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
@@ -70,7 +70,7 @@ def datagrams(playground: Playground, node: int) -> socket.socket:
 
 
 def arrives(source: socket.socket, target: socket.socket) -> bool:
-    """Whether a datagram gets from one socket to the other; sent thrice, as an address may have to be found first."""
+    """Returns whether a datagram arrives. Tries three times to allow for address resolution."""
     text = os.urandom(8)
     for _ in range(3):
         source.sendto(text, target.getsockname())
@@ -82,7 +82,7 @@ def arrives(source: socket.socket, target: socket.socket) -> bool:
 
 
 def test_every_node_has_a_name_an_address_and_a_daemon(whole: Playground) -> None:
-    """`exec` runs a command on the node: under its host name, with its address, and `orch` there asks its daemon."""
+    """`exec` runs a command with the node's host name and address, and `orch` there uses the node's daemon."""
     for node in whole.nodes:
         assert whole.run_on(node.number, "hostname").stdout.strip() == node.hostname
         assert f"inet {node.address}/" in whole.run_on(node.number, "ip", "address", "show", "eth0").stdout
@@ -94,7 +94,7 @@ def test_every_node_has_a_name_an_address_and_a_daemon(whole: Playground) -> Non
 
 
 def test_a_partition_swallows_what_connections_carry_and_healing_delivers_it(whole: Playground) -> None:
-    """Between parted nodes established connections fall silent in both directions, unreset; healed, they go on."""
+    """A partition stalls connections in both directions without resetting them. They resume after healing."""
     near, far = connection(whole, client=2, server=1)
     third = connection(whole, client=3, server=1)
     with near, far, third[0], third[1]:
@@ -113,7 +113,7 @@ def test_a_partition_swallows_what_connections_carry_and_healing_delivers_it(who
 
 
 def test_a_one_way_partition_lets_the_other_way_through(whole: Playground) -> None:
-    """With `A>B` nothing of A reaches B, while what B sends reaches A; `status` tells it of both."""
+    """`A>B` drops only the traffic from A to B, and `status` shows this for both nodes."""
     with datagrams(whole, 1) as one, datagrams(whole, 2) as two:
         assert arrives(one, two)
         assert arrives(two, one)
@@ -127,7 +127,7 @@ def test_a_one_way_partition_lets_the_other_way_through(whole: Playground) -> No
 
 
 def test_the_host_reaches_a_node_that_is_cut_from_all(whole: Playground) -> None:
-    """A node cut from all other nodes still answers the host: its socket and its published ports can be looked at."""
+    """The host can still reach an isolated node's socket and published ports."""
     whole.partition("2")
     with datagrams(whole, 1) as one, datagrams(whole, 2) as two, datagrams(whole, 3) as three:
         assert not arrives(two, one)
@@ -141,7 +141,7 @@ def test_the_host_reaches_a_node_that_is_cut_from_all(whole: Playground) -> None
 
 
 def test_the_last_partition_counts(whole: Playground) -> None:
-    """A partition takes the place of the one before; it outlasts the power loss of a node that it cuts."""
+    """A partition replaces the previous one and survives a power cycle."""
     whole.partition("1|2")
     whole.partition("2|3")
     whole.power_off(3)
@@ -153,7 +153,7 @@ def test_the_last_partition_counts(whole: Playground) -> None:
 
 
 def round_trip_ms(near: socket.socket, far: socket.socket) -> float:
-    """The least of three round trips."""
+    """Returns the fastest of three round trips."""
     near.settimeout(10)
     far.settimeout(10)
     found = []
@@ -167,7 +167,7 @@ def round_trip_ms(near: socket.socket, far: socket.socket) -> float:
 
 
 def test_a_slow_node_is_late_both_ways_and_loses_nothing(whole: Playground) -> None:
-    """With `delay NODE 40` a round trip takes at least 80 ms; a megabyte arrives whole; other nodes are not delayed."""
+    """`delay NODE 40` adds at least 80 ms per round trip, loses no data and does not affect other nodes."""
     whole.playground("delay", "node-2", "40ms", "--jitter", "5")
     near, far = connection(whole, client=2, server=1)
     with near, far:
@@ -192,7 +192,7 @@ def test_a_slow_node_is_late_both_ways_and_loses_nothing(whole: Playground) -> N
 
 
 def test_a_slow_node_can_be_parted_and_switched_off(whole: Playground) -> None:
-    """A delay and a partition hold together, and a delay holds after the node's power loss."""
+    """A delay can be combined with a partition and survives a power cycle."""
     whole.playground("delay", "2", "10")
     whole.partition("1|2")
     with datagrams(whole, 1) as one, datagrams(whole, 2) as two:
@@ -206,7 +206,7 @@ def test_a_slow_node_can_be_parted_and_switched_off(whole: Playground) -> None:
 
 
 def test_a_dead_delay_line_is_told(whole: Playground) -> None:
-    """When the process that carries a slow node's frames is killed, `status` says that the node is cut off, and why."""
+    """If the delay process is killed, `status` reports that the node is cut off, and why."""
     whole.playground("delay", "3", "10")
     for identity in in_network_namespace(whole.layout.switch_path):
         identity.kill()
@@ -217,7 +217,7 @@ def test_a_dead_delay_line_is_told(whole: Playground) -> None:
 
 
 def test_power_loss_takes_all_but_the_disk(whole: Playground) -> None:
-    """A killed node has no process, network or memory left; started again it has its disk, name and address."""
+    """A power loss removes a node's processes, network and memory, but keeps its disk, name and address."""
     place = whole.place(2)
     (place.state_dir / "on-disk").write_text("kept")
     subprocess.run(["sync", place.state_dir / "on-disk", place.state_dir], check=True)
@@ -263,7 +263,7 @@ def test_only_power_loss_drops_unsynced_data(whole: Playground, signal_name: str
 
 
 def test_a_stopped_node_is_shown_and_goes_on_where_it_was(whole: Playground) -> None:
-    """SIGSTOP freezes a node's processes, `status` says so at once, and SIGCONT lets the same processes go on."""
+    """SIGSTOP freezes a node, `status` shows it immediately, and SIGCONT resumes the same processes."""
     daemon = whole.process("orchd", 3)
     whole.freeze(3)
     assert daemon.is_stopped()
@@ -275,7 +275,7 @@ def test_a_stopped_node_is_shown_and_goes_on_where_it_was(whole: Playground) -> 
 
 
 def test_a_killed_daemon_is_started_again_alone(whole: Playground) -> None:
-    """`kill --part orchd` ends the daemon and nothing else; `start` starts it, and is idle where all runs."""
+    """`kill --part orchd` kills only the daemon. `start` restarts it and is idempotent."""
     before = whole.process("orchd", 1)
     whole.playground("kill", "node-1", "--part", "orchd")
     assert not before.is_alive()
@@ -304,7 +304,7 @@ def test_a_killed_daemon_is_started_again_alone(whole: Playground) -> None:
     ],
 )
 def test_words_that_mean_nothing_change_nothing(whole: Playground, words: tuple[str, ...], part: str) -> None:
-    """A wrong node, signal, time or partition is refused with one message, and no fault is made."""
+    """An invalid node, signal, duration or partition produces one error and injects no fault."""
     result = whole.playground(*words, ok=False)
     assert result.status == 1
     assert part in result.stderr
@@ -312,7 +312,7 @@ def test_words_that_mean_nothing_change_nothing(whole: Playground, words: tuple[
 
 
 def test_an_up_that_was_killed_halfway_is_removed_whole(tmp_path: Path) -> None:
-    """Wherever kill -9 hits `orch playground up`, `down` leaves nothing of it: no link, namespace, process or file."""
+    """`down` removes every link, namespace, process and file, no matter when `up` was killed."""
     made = Playground(f"half-{os.getpid()}", own_subnet(1), tmp_path, managers=2)
     made.down()
     before = leaks.host(made.layout)
@@ -334,7 +334,7 @@ def test_an_up_that_was_killed_halfway_is_removed_whole(tmp_path: Path) -> None:
 
 
 def test_a_lost_record_is_no_hindrance_to_down(tmp_path: Path) -> None:
-    """Without its record a playground is still found by its names, and removed whole."""
+    """`down` finds a playground's resources by name if its record is lost."""
     made = Playground(f"half-{os.getpid()}", own_subnet(1), tmp_path, managers=2)
     before = leaks.host(made.layout)
     made.up("--no-cluster")
@@ -357,7 +357,7 @@ services:
 
 
 def test_up_makes_one_cluster_of_managers_and_workers(calm: Playground) -> None:
-    """After `up --managers 3 --workers 2` all five nodes are ready, three of them managers, of which one leads."""
+    """`up --managers 3 --workers 2` yields five ready nodes, with three managers and one leader."""
     rows = [row.split() for row in calm.playground("status").stdout.splitlines()[1:]]
     assert [row[5] for row in rows] == ["leader", "running", "running", "-", "-"]
     assert {row[4] for row in rows} == {"active"}
@@ -373,7 +373,7 @@ def test_every_node_can_run_what_one_node_built(calm: Playground) -> None:
 
 
 def test_env_names_a_manager_that_has_a_majority(calm: Playground) -> None:
-    """With the first manager cut off or without power `env` names another one, whose answers `orch` gets."""
+    """`env` selects another manager if the first one is partitioned or powered off."""
     host = f"unix://{calm.node.manager_socket}"
     calm.partition("node-1")
     wait_for(lambda: host not in calm.playground("env", ok=False).stdout, "another manager")
@@ -386,7 +386,7 @@ def test_env_names_a_manager_that_has_a_majority(calm: Playground) -> None:
 
 
 def test_a_node_that_lost_power_comes_back_as_itself(calm: Playground) -> None:
-    """A worker started after a loss of power is the same node, ready again, and its tasks are replaced."""
+    """After a power loss, a worker keeps its identity and becomes ready, and its tasks are replaced."""
     calm.deploy("back", STACK)
     before = {task.id: task.node_id for task in calm.wait_running("back_web", 5)}
     calm.power_off(5)
@@ -401,7 +401,7 @@ def test_a_node_that_lost_power_comes_back_as_itself(calm: Playground) -> None:
 
 
 def test_frozen_containers_go_on_after_a_thaw(calm: Playground) -> None:
-    """Stopping a whole node stops its containers; after SIGCONT the very same processes run."""
+    """Freezing a node freezes its containers, and SIGCONT resumes the same processes."""
     calm.deploy("ice", STACK)
     tasks = calm.wait_running("ice_web", 5)
     nodes = {one.node.id: one.node.description.hostname for one in calm.objects(types_pb2.OBJECT_KIND_NODE)}

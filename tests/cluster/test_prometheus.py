@@ -44,7 +44,7 @@ Series = dict[str, str]
 
 
 class Prometheus:
-    """Asks a running Prometheus."""
+    """A client for a running Prometheus."""
 
     def __init__(self) -> None:
         self._opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
@@ -95,7 +95,7 @@ def prometheus(clean: Playground, tmp_path: Path) -> Iterator[Prometheus]:
 
 
 def test_prometheus_sees_the_cluster_and_its_containers(clean: Playground, prometheus: Prometheus) -> None:
-    """Both targets are up, and the series tell what runs: nodes, tasks, replicas, each container's use and limits."""
+    """Both targets are up and export nodes, tasks, replicas, and each container's usage and limits."""
     clean.deploy("seen", STACK)
     tasks = clean.wait_running("seen_web", 2)
     first = task_processes(tasks[:1])[tasks[0].id]
@@ -131,7 +131,7 @@ def test_prometheus_sees_the_cluster_and_its_containers(clean: Playground, prome
 
 
 def unknown_series(prometheus: Prometheus) -> set[str]:
-    """Names in the shipped rules, alerts and dashboard that Prometheus has never seen."""
+    """Returns the series in the shipped rules, alerts and dashboard that Prometheus has never seen."""
     expressions = [
         rule["expr"]
         for file in DEPLOY.glob("prometheus/*/orch.yml")
@@ -147,7 +147,7 @@ def unknown_series(prometheus: Prometheus) -> set[str]:
         known = prometheus.get("/api/v1/label/__name__/values")
         assert isinstance(known, list)
         missing = wanted - set(known)
-        # Only a repair of the kernel's state makes this one appear.
+        # This series appears only after a repair.
         missing -= {"orch_agent_reconcile_drift_total"}
         if not missing or time.monotonic() > deadline:
             return missing
@@ -155,7 +155,7 @@ def unknown_series(prometheus: Prometheus) -> set[str]:
 
 
 def test_metrics_pass_prometheus_own_linter(clean: Playground) -> None:
-    """What the node and the manager export is well-formed and named by Prometheus' conventions, cAdvisor's apart."""
+    """All metrics are well-formed and follow Prometheus naming conventions, except for the cAdvisor names."""
     opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
     for address in (clean.node.metrics_address, clean.node.manager_metrics_address):
         with opener.open(f"http://{address}/metrics", timeout=5) as answer:

@@ -1,4 +1,4 @@
-"""Published ports of a cluster, as people outside of it find them."""
+"""Published ports, as seen from outside the cluster."""
 
 from __future__ import annotations
 
@@ -36,19 +36,19 @@ services:
 
 @pytest.fixture(scope="module")
 def published(trio: Playground, talker: str) -> Iterator[tuple[Playground, str]]:
-    """A playground with the stack, and what the deploy said."""
+    """A playground with the stack deployed, and the output of the deploy."""
     assert talker in STACK
     yield trio, trio.deploy("open", STACK).stdout
     trio.orch("stack", "rm", "open")
 
 
 def ask(playground: Playground, node: int, port: int, kind: int = socket.SOCK_STREAM) -> tuple[str, str]:
-    """Who answers from outside at a node's port, and whom it takes for the client."""
+    """Connects to a node's port and returns the server's name and the client address that it saw."""
     return talk(str(playground.place(node).address), port, kind)
 
 
 def test_a_task_is_told_who_calls_on_whatever_node(published: tuple[Playground, str]) -> None:
-    """With the PROXY protocol a server knows its client's address, also when another node took the call."""
+    """The PROXY protocol preserves the client address even if another node accepted the connection."""
     playground, said = published
     ((task, _),) = homes(playground, "open_told", 1).values()
     for node in playground.nodes:
@@ -58,7 +58,7 @@ def test_a_task_is_told_who_calls_on_whatever_node(published: tuple[Playground, 
 
 
 def test_host_mode_is_the_tasks_own_node(published: tuple[Playground, str]) -> None:
-    """Only there the port answers, by TCP and UDP, and the task sees its client; `orch ps` tells the port."""
+    """A host-mode port serves TCP and UDP only on the task's node, keeps the client address and shows in `orch ps`."""
     playground, said = published
     ((here, (task, _)),) = homes(playground, "open_near", 1).items()
     for node in playground.nodes:
@@ -73,7 +73,7 @@ def test_host_mode_is_the_tasks_own_node(published: tuple[Playground, str]) -> N
 
 
 def test_ports_are_chosen_and_bound(published: tuple[Playground, str]) -> None:
-    """A port without a number gets one that the deploy tells; ranges, interfaces and addresses are as asked for."""
+    """The deploy reports automatically assigned ports. Ranges, interfaces and addresses are honoured."""
     playground, said = published
     chosen = re.search(r"any: .*\*:(30\d\d\d)->7/tcp", said)
     assert chosen is not None, said
@@ -92,7 +92,7 @@ def test_ports_are_chosen_and_bound(published: tuple[Playground, str]) -> None:
 
 
 def test_a_port_that_is_taken_is_refused(published: tuple[Playground, str]) -> None:
-    """By another service, in whatever mode, or by a program of a node, which is named; nothing is changed then."""
+    """A conflict with another service or a host process names the owner and changes nothing."""
     playground, _ = published
     text = "services: {web: {image: 'test:1', command: [sleep, '9'], ports: ['%s:80']}}"
     for port, owner in ((8094, "open_near"), (8096, "open_any")):

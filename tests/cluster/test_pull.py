@@ -1,4 +1,4 @@
-"""Images come from a registry when a stack is deployed: a real registry on a node's own loopback."""
+"""Deploys pull images from a real registry on the node's loopback interface."""
 
 from __future__ import annotations
 
@@ -17,13 +17,13 @@ pytestmark = pytest.mark.skipif(DOCKER_REGISTRY is None, reason="needs docker-re
 
 @pytest.fixture
 def registry(clean: Playground) -> Iterator[RealRegistry]:
-    """A registry in the node's network namespace: its own loopback is the only way to it."""
+    """A registry that is reachable only from the node's network namespace."""
     with registry_on_first_node(clean) as made:
         yield made
 
 
 def test_a_deploy_pulls_what_no_node_has_and_pins_it(clean: Playground, registry: RealRegistry, busybox: str) -> None:
-    """The tag is looked up once; three tasks share one pull; a tag that moves counts with pull_policy always alone."""
+    """The tag is resolved once and three tasks share one pull. Only `pull_policy: always` follows a moved tag."""
     push = lambda note: on_node(clean.node, lambda: registry.push("app", "1", busybox_image(busybox, note)))  # noqa: E731
     push("first")
     text = (
@@ -55,7 +55,7 @@ def test_a_deploy_pulls_what_no_node_has_and_pins_it(clean: Playground, registry
 
 
 def test_the_cluster_keeps_a_login_for_all_nodes(clean: Playground, busybox: str) -> None:
-    """Checked first, used for deploys, pulls, pushes and builds, shown to nobody; a deploy can bring one of its own."""
+    """Credentials are verified, never shown, and used to deploy, pull, push and build. A deploy can supply its own."""
     with registry_on_first_node(clean, requires_login=True) as registry:
         on_node(clean.node, lambda: registry.push("app", "1", busybox_image(busybox, "private")))
         name = f"{registry.host}/app:1"
@@ -94,7 +94,7 @@ def test_the_cluster_keeps_a_login_for_all_nodes(clean: Playground, busybox: str
         assert "converged" in brought.stdout
         clean.orch("stack", "rm", "brings")
         assert clean.orch("registry", "ls", "-q").stdout == ""
-        # Pulled by a task, it has no tag, so that the next deploy asks the registry again.
+        # An image pulled for a task has no tag, so the next deploy queries the registry again.
         (left,) = clean.orch("image", "ls", f"{registry.host}/app", "--format", "{{.ID}} {{.Tag}}").stdout.splitlines()
         assert left.endswith(" <none>")
         clean.orch("image", "rm", "--force", left.split()[0])

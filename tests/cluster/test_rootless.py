@@ -1,4 +1,4 @@
-"""An ordinary user runs orchd, and with it a cluster of one node, without root."""
+"""An unprivileged user runs a single-node cluster."""
 
 from __future__ import annotations
 
@@ -53,7 +53,7 @@ ENV PATH=/bin
 
 
 class User:
-    """The ordinary user: a folder with their home, their command line, and their orchd."""
+    """An unprivileged user with a home directory and an orchd."""
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder
@@ -72,13 +72,13 @@ class User:
         return Result(done.returncode, done.stdout, done.stderr)
 
     def orch(self, *arguments: str) -> str:
-        """Runs the command line, which must succeed; returns what it prints."""
+        """Runs `orch`, which must succeed, and returns its output."""
         result = self.run("orch", *arguments)
         assert result.status == 0, f"orch {' '.join(arguments)}: {result.stdout}{result.stderr}\n{self.log()}"
         return result.stdout
 
     def log(self) -> str:
-        """What orchd has said."""
+        """Returns orchd's log."""
         path = self.folder / "orchd.log"
         return path.read_text() if path.exists() else ""
 
@@ -92,7 +92,7 @@ class User:
         wait_for(socket.exists, f"orchd's socket; it said:\n{self.log()}")
 
     def end(self, number: signal.Signals) -> None:
-        """Signals orchd, and waits for the end of every process of the user."""
+        """Signals orchd and waits until all of the user's processes have exited."""
         if self._orchd is not None:
             orchd, self._orchd = self._orchd, None
             orchd.send_signal(number)
@@ -106,7 +106,7 @@ class User:
 
 
 def processes() -> list[str]:
-    """The living processes of the user and of the ids that they were given."""
+    """Returns the live processes of the user and their subordinate IDs."""
     found = []
     for entry in Path("/proc").iterdir():
         if not entry.name.isdigit():
@@ -123,7 +123,7 @@ def processes() -> list[str]:
 
 @pytest.fixture(scope="module")
 def user(busybox: str) -> Iterator[User]:
-    """The user with an orchd that has made a cluster, and an image; afterwards nothing of it is left."""
+    """A user with a running cluster and an image. Teardown checks for leaks."""
     assert processes() == []
     folder = Path(tempfile.mkdtemp(prefix="orch-rootless-"))
     try:
@@ -150,7 +150,7 @@ def user(busybox: str) -> Iterator[User]:
 
 
 def page() -> str:
-    """What the published port answers on the host; empty when nobody does."""
+    """Returns the response from the published port, or an empty string on failure."""
     try:
         with urllib.request.urlopen(f"http://127.0.0.1:{PORT}/", timeout=2) as answer:
             return str(answer.read().decode())
@@ -159,7 +159,7 @@ def page() -> str:
 
 
 def test_an_ordinary_user_runs_a_stack(user: User) -> None:
-    """Without root: images are built, a stack runs, answers on the host, is looked into, restarted and removed."""
+    """A user can build an image and deploy, reach, inspect, restart and remove a stack without root."""
     user.orch("deploy", "--name", "web", str(user.folder / "context" / "stack.yml"))
     assert wait_for(page, "the published port to answer") == "hello\n"
     assert "7 8" in user.orch("exec", "web_web.1", "stat", "-c", "%u %g", "/www/below")
@@ -177,7 +177,7 @@ def test_an_ordinary_user_runs_a_stack(user: User) -> None:
 
 @pytest.mark.long
 def test_the_death_of_orchd_is_the_end_of_all_it_ran_and_the_next_one_goes_on(user: User) -> None:
-    """SIGKILL of orchd's outer half leaves no process behind; the next one runs the same stacks with their data."""
+    """Killing orchd's outer process leaves no process behind. A restart restores the stacks and their data."""
     user.orch("deploy", "--name", "web", str(user.folder / "context" / "stack.yml"))
     user.orch("exec", "web_web.1", "sh", "-c", "echo there > /kept/file")
     user.end(signal.SIGKILL)
@@ -192,7 +192,7 @@ def test_the_death_of_orchd_is_the_end_of_all_it_ran_and_the_next_one_goes_on(us
 
 
 def test_what_cannot_be_done_without_root_is_refused_with_its_reason(user: User) -> None:
-    """Joining a cluster and a second orchd are refused in a sentence each."""
+    """Joining a cluster and starting a second orchd each fail with a clear reason."""
     joined = user.run("orch", "cluster", "join", "--token", "none", "192.0.2.1")
     assert joined.status == 1
     assert "this orchd runs without root" in joined.stderr

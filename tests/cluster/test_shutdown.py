@@ -1,4 +1,4 @@
-"""Nodes that shut down in order, or leave the cluster."""
+"""Nodes that shut down gracefully or leave the cluster."""
 
 from __future__ import annotations
 
@@ -141,7 +141,7 @@ def test_a_leader_hands_over_when_it_shuts_down(calm: Playground, tmp_path: Path
 @pytest.mark.long
 @pytest.mark.timeout(300)
 def test_a_node_without_managers_stops_its_tasks_by_itself(calm: Playground, tmp_path: Path) -> None:
-    """Tasks get their stop signal although no leader can be told."""
+    """Tasks get their stop signal even if no leader is reachable."""
     calm.deploy("halt", SLEEPERS % tmp_path)
     calm.partition("node-5")
     shut_down(calm, 5)

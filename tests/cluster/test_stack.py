@@ -1,4 +1,4 @@
-"""A stack's life on one node, through the command line: deploy, answer, scale, read its words, heal, remove."""
+"""The lifecycle of a stack on one node: deploy, serve, scale, log, recover and remove."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from orch_proto import types_pb2
 
 pytestmark = pytest.mark.slow
 
-# A shell that ends at once when it is told to stop.
+# A shell that exits promptly on SIGTERM.
 QUICK_STOP = 'trap "exit 0" TERM; while :; do sleep 3600 & wait $!; done'
 
 WEB = """\
@@ -68,7 +68,7 @@ def test_the_same_stack_again_changes_nothing(clean: Playground) -> None:
 
 
 def test_scaling_starts_and_stops_only_what_it_must(clean: Playground) -> None:
-    """Scaling from 2 to 5 and to 1 keeps running tasks running, and removes the containers that are too many."""
+    """Scaling from 2 to 5 to 1 restarts no task and removes the surplus containers."""
     clean.deploy("s", sleeper(replicas=2))
     first = task_processes(clean.wait_running("s_sleeper", 2))
     clean.orch("service", "scale", "s_sleeper=5")
@@ -128,7 +128,7 @@ def test_logs_of_much_output_are_complete(clean: Playground) -> None:
 
 
 def test_following_logs_goes_on_with_later_tasks(clean: Playground) -> None:
-    """`orch logs -f SERVICE` shows a task that a scale adds, no line twice, and ends when the service is removed."""
+    """`orch logs -f SERVICE` picks up new tasks, repeats no line, and exits when the service is removed."""
     clean.deploy("on", sleeper(script=f"echo begun; {QUICK_STOP}"))
     with subprocess.Popen(
         [ORCH, "logs", "-f", "--no-trunc", "on_sleeper"],
@@ -148,7 +148,7 @@ def test_following_logs_goes_on_with_later_tasks(clean: Playground) -> None:
 
 
 def test_a_removed_stack_leaves_nothing(clean: Playground) -> None:
-    """After `orch stack rm` no task, service or network of the stack is left, no container runs, its port is closed."""
+    """`orch stack rm` removes the stack's tasks, services, networks and containers, and closes its port."""
     clean.deploy("gone", WEB.format(port=8092, replicas=3))
     processes = task_processes(clean.wait_running("gone_web", 3))
     clean.orch("stack", "rm", "gone")
@@ -160,7 +160,7 @@ def test_a_removed_stack_leaves_nothing(clean: Playground) -> None:
 
 
 def test_a_killed_task_is_replaced_in_its_slot(clean: Playground) -> None:
-    """After kill -9 of a task's process a new task of the same slot runs; the old one is kept with its exit code."""
+    """A killed task is replaced in the same slot and stays in the history with its exit code."""
     clean.deploy("heal", sleeper(replicas=2))
     victim, other = clean.wait_running("heal_sleeper", 2)
     process = task_processes([victim])[victim.id]
@@ -179,7 +179,7 @@ def test_a_killed_task_is_replaced_in_its_slot(clean: Playground) -> None:
 
 
 def test_the_default_policy_waits_before_it_restarts(clean: Playground) -> None:
-    """Without a policy a failed task's replacement is there at once and starts five seconds after the failure."""
+    """By default, a replacement is created immediately and starts five seconds after the failure."""
     clean.deploy("wait", sleeper(policy="condition: any"))
     (victim,) = clean.wait_running("wait_sleeper", 1)
     process = task_processes([victim])[victim.id]
@@ -211,7 +211,7 @@ def test_a_task_that_finishes_is_not_restarted_on_failure_policy(clean: Playgrou
 
 
 def test_a_changed_image_or_command_replaces_the_tasks(clean: Playground) -> None:
-    """A deploy with another command replaces every task; one with another number of replicas replaces none."""
+    """Changing the command replaces every task. Changing the replica count replaces none."""
     clean.deploy("change", sleeper(replicas=2))
     first = task_processes(clean.wait_running("change_sleeper", 2))
     clean.deploy("change", sleeper(replicas=3))
@@ -223,7 +223,7 @@ def test_a_changed_image_or_command_replaces_the_tasks(clean: Playground) -> Non
 
 
 def test_memory_beyond_its_limit_is_reported(clean: Playground) -> None:
-    """A task that takes more memory than its limit is killed, and its task says that memory ran out."""
+    """A task that exceeds its memory limit is killed and reported as out of memory."""
     clean.deploy(
         "oom",
         """\
@@ -247,9 +247,9 @@ services:
 
 
 def test_a_volume_outlives_its_tasks(clean: Playground) -> None:
-    """What a task wrote into a named volume is there for the next task, also after the stack was removed.
+    """A named volume keeps its data when tasks are replaced or the stack is removed.
 
-    `orch volume rm` alone removes it, and not while a task uses it.
+    Only `orch volume rm` removes it, and not while it is in use.
     """
     text = """\
 services:
@@ -279,7 +279,7 @@ volumes:
 
 
 def test_secrets_and_configs_are_files_of_their_tasks_alone(clean: Playground) -> None:
-    """A task reads its secret and its config as files; the secret's value stands in no inspect, log or argument."""
+    """Secrets and configs are mounted as files. A secret never appears in inspect output, logs or arguments."""
     folder = clean.folder / "with-secret"
     folder.mkdir()
     (folder / "password.txt").write_text("correct horse")
@@ -309,14 +309,14 @@ configs:
 
 @pytest.mark.parametrize("verb", ["status", "env"])
 def test_the_playground_tells_of_itself(playground: Playground, verb: str) -> None:
-    """`orch playground status` shows the node ready, and `env` the line that points the command line at it."""
+    """`orch playground status` shows the node as ready, and `env` prints how to connect to it."""
     output = playground.orch("playground", verb, "--name", playground.name).stdout
     expected = {"status": "ready", "env": f"export ORCH_HOST=unix://{playground.node.manager_socket}"}
     assert expected[verb] in output
 
 
 def test_a_second_playground_of_the_same_name_is_refused(playground: Playground) -> None:
-    """`orch playground up` twice says that it exists, changes nothing and exits with 1."""
+    """A second `orch playground up` reports that the playground exists, changes nothing and exits with 1."""
     before = playground.process("orchd")
     result = playground.orch("playground", "up", "--name", playground.name, "--subnet", playground.subnet, ok=False)
     assert result.status == 1
@@ -325,7 +325,7 @@ def test_a_second_playground_of_the_same_name_is_refused(playground: Playground)
 
 
 def test_limits_change_in_place(clean: Playground) -> None:
-    """New limits reach running tasks; one that holds more memory than it may is replaced, and it is said why."""
+    """New limits apply to running tasks. A task above its new memory limit is replaced, with the reason."""
     text = """
 services:
   eater:
@@ -356,7 +356,7 @@ services:
 
 
 def test_each_replica_can_have_a_name_and_a_volume_of_its_own(clean: Playground) -> None:
-    """Placeholders in a host name, a variable and a volume's name are filled in by the node; the name resolves."""
+    """The node expands templates in host names, variables and volume names, and the host name resolves."""
     clean.deploy(
         "own",
         f"""\
@@ -376,7 +376,7 @@ volumes:
     for slot in (1, 2):
         found = clean.orch("exec", f"own_db.{slot}", "cat", "/data/who").stdout
         assert found == f"db-{slot} on {clean.node.hostname}\n"
-    # It may not send what it wants to, but says whom it found.
+    # The command may be unable to send packets, but it still prints the resolved address.
     assert "PING db-2 (10." in clean.orch("exec", "own_db.1", "ping", "-c", "1", "db-2", ok=False).stdout
     names = clean.orch("volume", "ls", "-q").stdout.split()
     assert {"own-1", "own-2"} <= set(names)
@@ -407,7 +407,7 @@ volumes: {{shared: }}
 
 
 def test_services_begin_when_those_they_depend_on_are_ready(clean: Playground) -> None:
-    """At the first deploy and at an update `web` starts after `db` is healthy and `migrate` has done its work."""
+    """On both deploy and update, `web` starts after `db` is healthy and `migrate` has completed."""
     for version in ("one", "two"):
         deployed = clean.deploy("order", DEPENDENT.format(version=version, slow=1, stop=QUICK_STOP))
         assert "waits for order_migrate to complete" in deployed.stderr
@@ -422,7 +422,7 @@ def test_services_begin_when_those_they_depend_on_are_ready(clean: Playground) -
 
 
 def test_a_deploy_ends_when_what_others_wait_for_fails(clean: Playground) -> None:
-    """Who waits for a program that has failed for good is not waited for either; both are named."""
+    """The deploy stops waiting when a dependency has permanently failed, and names both services."""
     text = """\
 services:
   web: {image: test:1, depends_on: {setup: {condition: service_completed_successfully}}}
@@ -435,7 +435,7 @@ services:
 
 
 def test_versions_that_never_get_healthy_are_rolled_back(clean: Playground) -> None:
-    """However long the health check takes to say so; by hand one goes back, and restarts, as well."""
+    """An unhealthy update is rolled back however slow the health check is. Manual rollback and restart also work."""
     text = """\
 services:
   web:
@@ -466,7 +466,7 @@ services:
 
 
 def test_a_stack_is_named_after_its_file(clean: Playground) -> None:
-    """The deploy says so, and refuses to duplicate a stack that runs under the name of the folder."""
+    """The deploy reports the name, and refuses to duplicate a stack that is named after the directory."""
     path = clean.file("services: {web: {image: 'test:1', deploy: {replicas: 0}}}", "shop.yml")
     folder = Path(path).parent.name
     clean.orch("deploy", "--detach", "--stack", folder, path)

@@ -36,7 +36,7 @@ secrets:
 
 
 def shell(playground: Playground, service: str, script: str) -> list[str]:
-    """The words that a script prints in a task."""
+    """Runs a script in a task and returns its output, split into words."""
     return playground.orch("exec", f"ns_{service}", "sh", "-ec", script).stdout.split()
 
 

@@ -1,4 +1,4 @@
-"""A node whose manager does not answer: what runs goes on, what ends is replaced, and the manager learns of it."""
+"""A node without a manager keeps its tasks running, replaces those that exit, and reports back later."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ services:
 
 @pytest.mark.timeout(120)
 def test_an_agent_without_its_manager_restarts_what_fails_and_reports_it(clean: Playground) -> None:
-    """A container that dies while the manager is stopped is replaced by the node; the manager takes that in later."""
+    """The node replaces a container that dies while the manager is frozen, and the manager later adopts it."""
     clean.deploy("alone", STACK)
     first, second = clean.wait_running("alone_a", 2)
     (once,) = clean.wait_running("alone_once", 1)
@@ -42,7 +42,7 @@ def test_an_agent_without_its_manager_restarts_what_fails_and_reports_it(clean: 
         assert kept.is_alive()
     finally:
         os.kill(manager.pid, signal.SIGCONT)
-    # Until the node is heard again the manager shows what it last knew.
+    # The manager shows the last known state until the node reconnects.
     wait_for(lambda: first.id not in {task.id for task in clean.running("alone_a")}, "the manager to hear of it", 30)
     after = {task.slot: task for task in clean.wait_running("alone_a", 2)}
     assert after[second.slot].id == second.id

@@ -1,4 +1,4 @@
-"""A fault test that drives orch only through its command line. See README.md in this folder."""
+"""A fault test that drives orch only through its command line. See README.md in this directory."""
 
 from __future__ import annotations
 

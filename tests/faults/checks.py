@@ -1,4 +1,4 @@
-"""The checkers. They take what runs and what is left from the kernel, not from orch."""
+"""The checkers. They read running processes and leaked resources from the kernel rather than from orch."""
 
 from __future__ import annotations
 

@@ -62,7 +62,7 @@ class Driver:
         return self._run(("playground", verb, "--name", self.name, *arguments), environment, "", 180)
 
     def eventually(self, kind: str, find_problems: Callable[[], object]) -> None:
-        """Polls until nothing is found. Reports a violation if problems or errors outlast the patience."""
+        """Polls until no problem is found. Reports a violation if problems or errors persist past the timeout."""
         deadline_s = time.monotonic() + self.patience_s
         while True:
             is_last = time.monotonic() > deadline_s

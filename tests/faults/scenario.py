@@ -92,7 +92,7 @@ class Scenario:
         self.report.event("checked", after_s=round(time.monotonic() - began_s))
 
     def run(self, minutes: float, kinds: Sequence[str]) -> None:
-        """Starts rounds until the time is up. Every kind of fault takes its turn."""
+        """Runs rounds until the time is up, cycling through all kinds of faults."""
         order = random.Random(self.seed).sample(kinds, len(kinds))
         end_s, number = time.monotonic() + minutes * 60, 0
         while time.monotonic() < end_s:

@@ -1,16 +1,16 @@
 #!/usr/bin/env bash
-# Builds the kernel that the tests of this folder run as a program, from Debian's source: once, in five minutes on two
-# cores. Needs root for the packages that are missing, 2 GB of disk on the way, and leaves one file of 10 MB.
+# Builds the User Mode Linux kernel for these tests from Debian's source and caches it (10 MB). Takes five minutes on
+# two cores and 2 GB of temporary disk space. Needs root to install missing packages.
 #
 #   tests/guest/build-kernel.sh
 set -euo pipefail
 cd "$(dirname "$0")"
 
 config=$PWD/kernel.config
-# As in machine.py: another configuration is another kernel.
+# As in machine.py: the cache is keyed by the configuration.
 kernel=/var/cache/orch-tests/linux-$(sha256sum "$config" | cut -c1-12)
 if [ -x "$kernel" ]; then
-  echo "build-kernel: $kernel is there"
+  echo "build-kernel: $kernel already exists"
   exit
 fi
 
@@ -28,8 +28,8 @@ echo "build-kernel: building $(basename "$source" .tar.xz)"
 tar --extract --file "$source" --directory "$work" --strip-components 1
 make --directory "$work" ARCH=um KCONFIG_ALLCONFIG="$config" allnoconfig >"$work/log" 2>&1
 while read -r option; do
-  grep --quiet --fixed-strings --line-regexp "$option" "$work/.config" || { echo "build-kernel: this source has no $option" >&2; exit 1; }
+  grep --quiet --fixed-strings --line-regexp "$option" "$work/.config" || { echo "build-kernel: this kernel source does not support $option" >&2; exit 1; }
 done < <(grep --invert-match '^#' "$config")
 make --directory "$work" ARCH=um --jobs "$(nproc)" linux >>"$work/log" 2>&1 || { tail -n 20 "$work/log" >&2; exit 1; }
 install -D "$work/linux" "$kernel"
-echo "build-kernel: made $kernel"
+echo "build-kernel: built $kernel"

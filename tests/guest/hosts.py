@@ -33,7 +33,7 @@ _CA_BUNDLE = Path("/etc/ssl/certs/ca-certificates.crt")
 
 
 def base_image(release: str) -> Path:
-    """Returns the folder that ``make-disk.sh`` fills for a Debian release, and runs the script if it is missing."""
+    """Returns the output directory of ``make-disk.sh`` for a Debian release, running the script if necessary."""
     script = _HERE / "make-disk.sh"
     folder = machine.CACHE / f"{release}-{hashlib.sha256(script.read_bytes()).hexdigest()[:12]}"
     if not folder.exists():

@@ -1,8 +1,7 @@
-"""A machine with a kernel of its own, for what the kernel of this host lacks.
+"""A virtual machine for testing features that the host's kernel lacks.
 
-It is Linux as a program of this host (User Mode Linux), made by ``build-kernel.sh``: it asks nothing of the host's
-kernel, and runs programs at their own speed, only system calls take longer. The machine has one processor, the host's
-files, which it cannot change, and nothing else of the host.
+It runs User Mode Linux from ``build-kernel.sh``, which needs no host support and slows down only system calls. The
+machine has one CPU and read-only access to the host's files.
 """
 
 from __future__ import annotations
@@ -18,7 +17,7 @@ from pathlib import Path
 _HERE = Path(__file__).resolve().parent
 CACHE = Path("/var/cache/orch-tests")
 _ENDED = re.compile(r"^machine ended with (\d+)$", re.MULTILINE)
-# What programs write goes to memory.
+# Writes go to memory.
 _INIT = """#!/bin/sh
 export PATH={path} HOME=/tmp PYTHONDONTWRITEBYTECODE=1
 mount -t proc proc /proc
@@ -37,30 +36,30 @@ busybox poweroff -f
 
 
 def kernel() -> Path:
-    """Where ``build-kernel.sh`` leaves the kernel of the present configuration."""
+    """Returns the path of the kernel that ``build-kernel.sh`` builds for the current configuration."""
     digest = hashlib.sha256((_HERE / "kernel.config").read_bytes()).hexdigest()
     return CACHE / f"linux-{digest[:12]}"
 
 
 @dataclass(frozen=True, slots=True)
 class Result:
-    """How a command in the machine ended, and all that the machine said."""
+    """A command's exit status and the machine's console output."""
 
     status: int
     output: str
 
 
 def run(command: str, *, folder: Path, scratch: Path, timeout_s: float) -> Result:
-    """Boots a machine, runs a line of shell in it as root, and waits for its end.
+    """Boots a machine, runs a shell command as root, and waits for it to exit.
 
     Args:
-        command: the line.
-        folder: where it begins.
-        scratch: a folder for the script that the machine begins with.
-        timeout_s: after this time the machine is stopped.
+        command: the shell command.
+        folder: the working directory.
+        scratch: a directory for the init script.
+        timeout_s: the time after which the machine is stopped.
 
     Raises:
-        subprocess.TimeoutExpired: it was not done by then.
+        subprocess.TimeoutExpired: the command did not finish in time.
     """
     init = scratch / "init"
     path = f"{Path(sys.executable).parent}:{os.defpath}:/usr/sbin:/sbin"

@@ -1,4 +1,4 @@
-"""Runs tests of ours in a machine of their own, where they may not be skipped."""
+"""Runs parts of the test suite in a virtual machine."""
 
 from __future__ import annotations
 
@@ -12,11 +12,11 @@ _TOP = Path(__file__).resolve().parents[2]
 
 
 def run_tests(scratch: Path, *tests: str) -> None:
-    """Runs tests in the machine; they all have to pass, and none may be skipped.
+    """Runs tests in the virtual machine and asserts that all pass and none is skipped.
 
     Args:
-        scratch: a folder for files on the way.
-        tests: arguments of pytest.
+        scratch: a directory for temporary files.
+        tests: arguments for pytest.
     """
     if not machine.kernel().exists():
         pytest.skip("there is no kernel for it yet: tests/guest/build-kernel.sh makes it, once, in five minutes")

@@ -1,4 +1,4 @@
-"""Containers where there are control groups of version 2 alone."""
+"""Containers on a host with only cgroup v2."""
 
 from __future__ import annotations
 
@@ -12,8 +12,8 @@ pytestmark = [pytest.mark.long, pytest.mark.timeout(700)]
 
 
 def test_containers_on_cgroup_v2(tmp_path: Path) -> None:
-    """Limits, usage, rules about devices, pauses and want of memory are there for both ways to run a container."""
+    """Limits, usage, device rules, pausing and out-of-memory kills work in the supervisor and the OCI runtime."""
     tests = [f"tests/runtime/test_{name}.py" for name in ("oci_command", "runtime_cgroup_v2", "runtime_limits")]
-    # That machine has one processor and no disk; tests/unit/runtime/test_runtime_parts.py looks at what is written.
+    # The guest has one CPU and no disk. Unit tests cover the values that are written.
     lacking = [f"--deselect=tests/runtime/test_runtime_limits.py::test_{name}" for name in ("processors", "block_io")]
     run_tests(tmp_path, *tests, *lacking)

@@ -1,4 +1,4 @@
-"""Networks that need a kernel with WireGuard, VLANs and ipvlan, which hosts of tests often lack."""
+"""Networks that need WireGuard, VLAN or ipvlan support, which test hosts often lack."""
 
 from __future__ import annotations
 
@@ -12,10 +12,10 @@ pytestmark = [pytest.mark.long, pytest.mark.timeout(700)]
 
 
 def test_network_drivers_on_a_kernel_that_has_them_all(tmp_path: Path) -> None:
-    """The tests of encrypted, macvlan, ipvlan and VLAN networks pass there, and none is skipped."""
+    """The encrypted, macvlan, ipvlan and VLAN network tests pass in the guest, and none is skipped."""
     run_tests(tmp_path, "tests/network/test_encryption.py", "tests/network/test_direct_networks.py")
 
 
 def test_a_cluster_encrypts_between_its_nodes(tmp_path: Path) -> None:
-    """Two nodes learn each other's keys by their manager."""
+    """Two nodes exchange keys through their manager."""
     run_tests(tmp_path, "tests/cluster/test_encrypted.py")
