@@ -27,7 +27,7 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
 from bench.playground_setup import summary
 from cluster.consensus_faults import converged
-from cluster.playground_driver import Playground, own_subnet
+from cluster.playground_driver import Playground, unique_subnet
 from orch_proto import control_pb2, control_pb2_grpc, defaults
 from orch_proto.specs_pb2 import SecretSpec
 
@@ -40,7 +40,7 @@ _ROUND_LIMIT_S = 30.0
 def three_managers() -> Iterator[Playground]:
     """Runs a temporary playground with three managers."""
     with tempfile.TemporaryDirectory() as folder:
-        made = Playground(f"bench-{os.getpid()}", own_subnet(2), Path(folder), managers=3)
+        made = Playground(f"bench-{os.getpid()}", unique_subnet(2), Path(folder), managers=3)
         made.up()
         try:
             yield made
@@ -86,7 +86,7 @@ async def fail_over(playground: Playground, number: int, *, pause: bool) -> floa
     """Returns the seconds from the kill to the first successful write."""
     leader = playground.leader()
     victim = playground.process("manager", leader)
-    survivors = [playground.place(node) for node in (1, 2, 3) if node != leader]
+    survivors = [playground.node_layout(node) for node in (1, 2, 3) if node != leader]
     stop = asyncio.Event()
     killed_s: asyncio.Future[float] = asyncio.get_running_loop().create_future()
     writers = [Writer(place.manager_socket, f"round-{number}-{place.number}") for place in survivors]

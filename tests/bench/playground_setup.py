@@ -10,7 +10,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from statistics import median
 
-from cluster.playground_driver import Playground, own_subnet
+from cluster.playground_driver import Playground, unique_subnet
 from cluster.shared_playgrounds import build_test_image
 
 #: Sleeps forever but exits promptly on SIGTERM, so the grace period does not affect the results.
@@ -29,7 +29,7 @@ services:
 def bench_playground() -> Iterator[Playground]:
     """Runs a temporary single-node playground."""
     with tempfile.TemporaryDirectory() as folder:
-        made = Playground(f"bench-{os.getpid()}", own_subnet(2), Path(folder))
+        made = Playground(f"bench-{os.getpid()}", unique_subnet(2), Path(folder))
         made.up()
         try:
             busybox = shutil.which("busybox")

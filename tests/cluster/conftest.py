@@ -11,8 +11,8 @@ from pathlib import Path
 import pytest
 
 import leaks
-from cluster.playground_driver import Playground, own_subnet
-from cluster.shared_playgrounds import build_test_image, standing
+from cluster.playground_driver import Playground, unique_subnet
+from cluster.shared_playgrounds import build_test_image, running_playground
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
@@ -24,7 +24,7 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
 
 
 @pytest.fixture(scope="session", autouse=True)
-def _namespace_folder() -> None:
+def _netns_mount() -> None:
     """Triggers the permanent mount that `ip netns` creates on first use, so that it is not reported as a leak."""
     if os.geteuid() == 0:
         subprocess.run(["ip", "netns", "add", "orch-first-use"], check=True)
@@ -35,28 +35,28 @@ def _namespace_folder() -> None:
 def cluster(tmp_path_factory: pytest.TempPathFactory, busybox: str) -> Iterator[Playground]:
     """Three managers and two workers for one module. Use `healthy_cluster`, which resets them after each test."""
     made = Playground(
-        f"cluster-{os.getpid()}", own_subnet(3), tmp_path_factory.mktemp("cluster"), managers=3, workers=2
+        f"cluster-{os.getpid()}", unique_subnet(3), tmp_path_factory.mktemp("cluster"), managers=3, workers=2
     )
-    with standing(made):
+    with running_playground(made):
         build_test_image(made, Path(busybox))
         yield made
 
 
 @pytest.fixture
-def calm(cluster: Playground) -> Iterator[Playground]:
+def healthy_cluster(cluster: Playground) -> Iterator[Playground]:
     """The five-node cluster, healthy and idle.
 
     Teardown clears all faults, starts stopped nodes, removes the stacks and checks for leaked kernel objects.
     """
     before = {node: leaks.node(node) for node in cluster.nodes}
     yield cluster
-    cluster.calm()
+    cluster.recover()
     manager = cluster.leader()
     for stack in cluster.orch("stack", "ls", "--format", "{{.Name}}", node=manager).stdout.split():
         cluster.orch("stack", "rm", stack, node=manager)
     for node, footprint in before.items():
         left = leaks.settled_difference(footprint, lambda node=node: leaks.node(node), only_new=True)  # type: ignore[misc]
-        assert not left, f"the test left in {node.hostname}: {left}"
+        assert not left, f"the test leaked on {node.hostname}: {left}"
 
 
 @pytest.fixture(scope="session")

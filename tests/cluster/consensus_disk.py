@@ -48,7 +48,7 @@ class SmallDisk:
 @contextmanager
 def small_disk(playground: Playground, node: int) -> Iterator[SmallDisk]:
     """Moves the state of a node's manager to a small disk, and back at the end."""
-    folder = playground.place(node).state_dir / "manager"
+    folder = playground.node_layout(node).state_dir / "manager"
     aside = folder.with_name("manager-aside")
     _stop(playground, node)
     folder.rename(aside)
@@ -71,7 +71,7 @@ def small_disk(playground: Playground, node: int) -> Iterator[SmallDisk]:
 
 def _stop(playground: Playground, node: int) -> None:
     """Kills the daemon and its manager. Tasks keep running."""
-    place = playground.place(node)
+    place = playground.node_layout(node)
 
     def gone() -> bool:
         left = [*processes_of_part(place, "orchd"), *processes_of_part(place, "manager")]
@@ -84,7 +84,7 @@ def _stop(playground: Playground, node: int) -> None:
 
 def write_large_objects(playground: Playground, node: int) -> None:
     """Creates and removes large objects until every log needs another segment."""
-    with grpc.insecure_channel(f"unix:{playground.place(node).manager_socket}") as channel:
+    with grpc.insecure_channel(f"unix:{playground.node_layout(node).manager_socket}") as channel:
         stub = control_pb2_grpc.ControlStub(channel)
         for number in range(_LARGE_WRITES):
             spec = ConfigSpec(data=bytes(_LARGE_BYTES))

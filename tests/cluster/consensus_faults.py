@@ -35,7 +35,7 @@ class Nemesis:
         return list(range(1, self.playground.managers + 1))
 
     def _name(self, node: int) -> str:
-        return self.playground.place(node).hostname
+        return self.playground.node_layout(node).hostname
 
     def _hold(self) -> None:
         time.sleep(self.hold_s)  # the duration of the fault
@@ -123,7 +123,7 @@ class Nemesis:
 
 def converged(playground: Playground, limit_s: float = 40.0) -> None:
     """Waits until every manager answers, and all of them hold the same state."""
-    playground.calm(limit_s)
+    playground.recover(limit_s)
 
     def same() -> bool:
         managers = range(1, playground.managers + 1)
@@ -152,7 +152,7 @@ def ask(
     playground: Playground, node: int, kind: types_pb2.ObjectKind.ValueType, *, stale: bool = False
 ) -> control_pb2.ListResponse | None:
     """Lists objects through one manager. Returns None if it does not respond."""
-    socket = playground.place(node).manager_socket
+    socket = playground.node_layout(node).manager_socket
     if not socket.exists():
         return None
     metadata = (("orch-stale", "1"),) if stale else ()

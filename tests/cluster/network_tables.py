@@ -47,7 +47,7 @@ class Tables:
 
 def router(playground: Playground, number: int, network_id: str) -> Path:
     """Returns the path of a network's router namespace on a node."""
-    (path,) = playground.place(number).run_dir.glob(f"**/netns/net-{network_id}")
+    (path,) = playground.node_layout(number).run_dir.glob(f"**/netns/net-{network_id}")
     return path
 
 
@@ -117,7 +117,7 @@ def wanted(playground: Playground, network: objects_pb2.Network) -> dict[int, tu
     result = {}
     for here in numbers.values():
         local = {address for _, address, number in tasks if number == here}
-        others = {str(playground.place(number).address) for _, _, number in tasks if number != here}
+        others = {str(playground.node_layout(number).address) for _, _, number in tasks if number != here}
         result[here] = (
             Tables(
                 links=frozenset(task.id for task, _, number in tasks if number == here),

@@ -26,7 +26,7 @@ from orch_playground.processes import ProcessId, identify
 from orch_proto import control_pb2, control_pb2_grpc, objects_pb2, types_pb2
 
 ORCH = Path(sys.executable).with_name("orch")
-COMMAND_LIMIT_S = 50.0
+COMMAND_TIMEOUT_S = 50.0
 POLL_S = 0.02
 MAX_POLL_S = 0.1
 
@@ -37,8 +37,8 @@ __all__ = [
     "command_line",
     "is_up",
     "on_node",
-    "own_subnet",
     "task_processes",
+    "unique_subnet",
     "wait_for",
 ]
 _CLONE_NEWNET = 0x40000000  # include/uapi/linux/sched.h
@@ -63,13 +63,13 @@ def wait_for(condition: Callable[[], T | None], what: str, limit_s: float = 20.0
         if value:
             return value
         if time.monotonic() > deadline:
-            raise AssertionError(f"not within {limit_s:g} s: {what}; last seen: {value!r}")
+            raise AssertionError(f"timed out after {limit_s:g} s waiting for {what}; last value: {value!r}")
         time.sleep(pause_s)
         # Polling takes CPU time from the cluster that the test is waiting for.
         pause_s = min(pause_s * 1.1, MAX_POLL_S)
 
 
-def own_subnet(number: int) -> str:
+def unique_subnet(number: int) -> str:
     """Returns a subnet derived from the PID, so that concurrent test runs are unlikely to collide."""
     return f"172.31.{(os.getpid() * 8 + number) % 240}.0/24"
 
@@ -102,7 +102,7 @@ class Playground:
         """The first node."""
         return self.layout.nodes[0]
 
-    def place(self, node: int) -> NodeLayout:
+    def node_layout(self, node: int) -> NodeLayout:
         return self.layout.nodes[node - 1]
 
     # ---- the command line ------------------------------------------------------------------------
@@ -111,7 +111,7 @@ class Playground:
         self,
         *words: str,
         ok: bool = True,
-        limit_s: float = COMMAND_LIMIT_S,
+        limit_s: float = COMMAND_TIMEOUT_S,
         env: dict[str, str] | None = None,
         node: int = 1,
         stdin: str = "",
@@ -124,7 +124,7 @@ class Playground:
             timeout=limit_s,
             check=False,
             input=stdin,
-            env={**os.environ, "ORCH_HOST": f"unix://{self.place(node).manager_socket}", **(env or {})},
+            env={**os.environ, "ORCH_HOST": f"unix://{self.node_layout(node).manager_socket}", **(env or {})},
         )
         result = Result(process.returncode, process.stdout, process.stderr)
         assert not ok or result.status == 0, f"orch {' '.join(words)}: {result}\n{self.log_tail()}"
@@ -161,7 +161,9 @@ class Playground:
         (folder / name).write_text(text)
         return str(folder / name)
 
-    def deploy(self, stack: str, text: str, *options: str, ok: bool = True, limit_s: float = COMMAND_LIMIT_S) -> Result:
+    def deploy(
+        self, stack: str, text: str, *options: str, ok: bool = True, limit_s: float = COMMAND_TIMEOUT_S
+    ) -> Result:
         return self.orch("deploy", "--name", stack, *options, self.file(text), ok=ok, limit_s=limit_s)
 
     # ---- the control API -------------------------------------------------------------------------
@@ -169,7 +171,7 @@ class Playground:
     def objects(self, kind: types_pb2.ObjectKind.ValueType) -> list[objects_pb2.Object]:
         """Returns all objects of a kind. Retries while the managers are unavailable."""
         request = control_pb2.ListRequest(kind=kind)
-        return list(self._ask_any(lambda stub: stub.List(request, timeout=5)).objects)
+        return list(self._call_any(lambda stub: stub.List(request, timeout=5)).objects)
 
     def info(self) -> control_pb2.ClusterInfoResponse:
         """Returns the cluster information from a manager that has a quorum."""
@@ -179,16 +181,16 @@ class Playground:
             stub.List(control_pb2.ListRequest(kind=types_pb2.OBJECT_KIND_CLUSTER), timeout=5)
             return stub.ClusterInfo(control_pb2.ClusterInfoRequest(), timeout=5)
 
-        return self._ask_any(question)
+        return self._call_any(question)
 
-    def _ask_any(self, question: Callable[[control_pb2_grpc.ControlStub], T]) -> T:
+    def _call_any(self, question: Callable[[control_pb2_grpc.ControlStub], T]) -> T:
         """Returns the response of the first available manager."""
 
         def ask() -> T | None:
             answers = (self._ask(node, question) for node in self.nodes)
             return next((answer for answer in answers if answer is not None), None)
 
-        return wait_for(ask, "an answer of a manager")
+        return wait_for(ask, "a response from a manager")
 
     @staticmethod
     def _ask(node: NodeLayout, question: Callable[[control_pb2_grpc.ControlStub], T]) -> T | None:
@@ -242,7 +244,7 @@ class Playground:
         """Returns one of a node's processes: orchd, manager, keeper, supervisor or network."""
 
         def find() -> ProcessId | None:
-            return next(iter(processes_of_part(self.place(node), part)), None)
+            return next(iter(processes_of_part(self.node_layout(node), part)), None)
 
         return wait_for(find, f"a {part} process of node {node}")
 
@@ -250,26 +252,26 @@ class Playground:
         """Kills a component and waits for it to exit. If it is orchd, the test must restart it."""
         victim = self.process(part, node)
         victim.kill()
-        wait_for(lambda: not victim.is_alive(), f"the end of {part}")
+        wait_for(lambda: not victim.is_alive(), f"{part} to exit")
         return victim
 
     def restart_daemon(self, node: int = 1) -> None:
-        self.playground("start", self.place(node).hostname)
+        self.playground("start", self.node_layout(node).hostname)
 
     def power_off(self, node: int) -> None:
         """Simulates a power loss on a node."""
-        self.playground("kill", self.place(node).hostname)
+        self.playground("kill", self.node_layout(node).hostname)
 
     def freeze(self, node: int, part: str = "all") -> None:
         """Sends SIGSTOP to a node's processes."""
-        self.playground("kill", self.place(node).hostname, "--signal", "STOP", "--part", part)
+        self.playground("kill", self.node_layout(node).hostname, "--signal", "STOP", "--part", part)
 
     def thaw(self, node: int, part: str = "all") -> None:
-        self.playground("kill", self.place(node).hostname, "--signal", "CONT", "--part", part)
+        self.playground("kill", self.node_layout(node).hostname, "--signal", "CONT", "--part", part)
 
     def start(self, *nodes: int) -> None:
         """Starts the given nodes, or all stopped nodes by default."""
-        self.playground("start", *(self.place(node).hostname for node in nodes))
+        self.playground("start", *(self.node_layout(node).hostname for node in nodes))
 
     def partition(self, *expressions: str) -> None:
         """Replaces the current network partition. See `orch playground partition --help`."""
@@ -280,11 +282,11 @@ class Playground:
 
     def processes(self, node: int) -> list[ProcessId]:
         """Returns all processes of a node, including containers."""
-        return processes_of([self.place(node)])
+        return processes_of([self.node_layout(node)])
 
     def run_on(self, node: int, *command: str, ok: bool = True) -> Result:
         """Runs a command on a node."""
-        return self.playground("exec", self.place(node).hostname, "--", *command, ok=ok)
+        return self.playground("exec", self.node_layout(node).hostname, "--", *command, ok=ok)
 
     def leader(self) -> int:
         """Returns the leader's node number, according to a manager that has a quorum."""
@@ -296,7 +298,7 @@ class Playground:
 
         return wait_for(find, "a leader")
 
-    def calm(self, limit_s: float = 40.0) -> None:
+    def recover(self, limit_s: float = 40.0) -> None:
         """Clears all faults, starts stopped nodes, and waits until every node is ready."""
         self.heal()
         for node in self.nodes:
@@ -334,7 +336,7 @@ class Playground:
             except OSError:
                 return None
 
-        return wait_for(ask, f"an answer at port {port}", limit_s)
+        return wait_for(ask, f"a response on port {port}", limit_s)
 
 
 def on_node(place: NodeLayout, make: Callable[[], T]) -> T:

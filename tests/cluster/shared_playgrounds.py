@@ -10,12 +10,12 @@ from pathlib import Path
 import pytest
 
 import leaks
-from cluster.playground_driver import Playground, own_subnet
+from cluster.playground_driver import Playground, unique_subnet
 
 
 @contextlib.contextmanager
-def standing(made: Playground, *options: str) -> Iterator[None]:
-    """A playground while the body runs; it goes without a trace."""
+def running_playground(made: Playground, *options: str) -> Iterator[None]:
+    """Runs a playground for the duration of the block, then checks that it left nothing behind."""
     if os.geteuid() != 0:
         pytest.skip("a playground needs root")
     made.down()
@@ -31,26 +31,26 @@ def standing(made: Playground, *options: str) -> Iterator[None]:
 
 @pytest.fixture(scope="session")
 def playground(tmp_path_factory: pytest.TempPathFactory, busybox: str) -> Iterator[Playground]:
-    """A playground that the tests of a run share; each of them removes its stacks."""
-    made = Playground(f"test-{os.getpid()}", own_subnet(0), tmp_path_factory.mktemp("stacks"))
-    with standing(made):
+    """A single-node playground for the whole session. Tests must remove their stacks."""
+    made = Playground(f"test-{os.getpid()}", unique_subnet(0), tmp_path_factory.mktemp("stacks"))
+    with running_playground(made):
         build_test_image(made, Path(busybox))
         yield made
 
 
 @pytest.fixture(scope="session")
 def trio(tmp_path_factory: pytest.TempPathFactory, busybox: str) -> Iterator[Playground]:
-    """A manager and two workers that several modules share; each of them removes its stacks."""
+    """One manager and two workers for the whole session. Tests must remove their stacks."""
     made = Playground(
-        f"trio-{os.getpid()}", own_subnet(2), tmp_path_factory.mktemp("trio"), workers=2, allow="host-network"
+        f"trio-{os.getpid()}", unique_subnet(2), tmp_path_factory.mktemp("trio"), workers=2, allow="host-network"
     )
-    with standing(made):
+    with running_playground(made):
         build_test_image(made, Path(busybox))
         yield made
 
 
 def build_test_image(playground: Playground, busybox: Path) -> None:
-    """`test:1`, an image of nothing but busybox and its names."""
+    """Builds `test:1`, which contains only busybox and its applet links."""
     context = playground.folder / "image"
     context.mkdir()
     (context / "busybox").write_bytes(busybox.read_bytes())
@@ -64,10 +64,10 @@ def build_test_image(playground: Playground, busybox: Path) -> None:
 
 @pytest.fixture
 def clean(playground: Playground) -> Iterator[Playground]:
-    """The shared playground; when the test has removed its stacks, the node is as it was."""
+    """The single-node playground. Teardown removes all stacks and checks for leaks."""
     before = leaks.node(playground.node)
     yield playground
     for stack in playground.orch("stack", "ls", "--format", "{{.Name}}").stdout.split():
         playground.orch("stack", "rm", stack)
     left = leaks.settled_difference(before, lambda: leaks.node(playground.node), only_new=True)
-    assert not left, f"the test left in the node: {left}"
+    assert not left, f"the test leaked on the node: {left}"

@@ -23,7 +23,7 @@ def talk(address: str, port: int, kind: int = socket.SOCK_STREAM, *, path: Path 
     return server, seen
 
 
-def homes(playground: Playground, service: str, count: int) -> dict[int, tuple[Task, Path]]:
+def tasks_by_node(playground: Playground, service: str, count: int) -> dict[int, tuple[Task, Path]]:
     """Returns a service's task and its network namespace by node number. Expects at most one task per node."""
     by_id = {task.id: task for task in playground.wait_running(service, count)}
 
@@ -32,7 +32,7 @@ def homes(playground: Playground, service: str, count: int) -> dict[int, tuple[T
             node.number: (task, path)
             for node in playground.nodes
             for identifier, task in by_id.items()
-            for path in playground.place(node.number).run_dir.glob(f"**/netns/task-{identifier}")
+            for path in playground.node_layout(node.number).run_dir.glob(f"**/netns/task-{identifier}")
         }
 
     return wait_for(lambda: found if len(found := find()) == count else None, f"{count} nodes with a task of {service}")

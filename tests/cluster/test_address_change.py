@@ -10,8 +10,8 @@ from pathlib import Path
 
 import pytest
 
-from cluster.playground_driver import Playground, own_subnet, wait_for
-from cluster.shared_playgrounds import build_test_image, standing
+from cluster.playground_driver import Playground, unique_subnet, wait_for
+from cluster.shared_playgrounds import build_test_image, running_playground
 from network.netlab import ping
 from orch_proto import types_pb2
 
@@ -29,7 +29,7 @@ LIMIT_S = 60.0
 
 def change_address(playground: Playground, number: int, address: IPv4Address, *, restart: bool) -> None:
     """Replaces a node's address, with `restart` while its daemon is down, and waits until the cluster knows it."""
-    place = playground.place(number)
+    place = playground.node_layout(number)
     if restart:
         playground.playground("kill", place.hostname, "--part", "orchd")
     commands = f"address flush dev eth0\naddress add {address}/{playground.layout.subnet.prefixlen} dev eth0\n"
@@ -61,8 +61,8 @@ def overlay_works(playground: Playground) -> bool:
 @pytest.mark.parametrize(("managers", "workers"), [(1, 0), (2, 1), (3, 0)])
 def test_nodes_follow_their_address(tmp_path: Path, busybox: str, managers: int, workers: int) -> None:
     """Workers and managers recover with and without a restart and keep their tasks, even if the quorum needs them."""
-    playground = Playground(f"moving-{os.getpid()}", own_subnet(4), tmp_path, managers=managers, workers=workers)
-    with standing(playground):
+    playground = Playground(f"moving-{os.getpid()}", unique_subnet(4), tmp_path, managers=managers, workers=workers)
+    with running_playground(playground):
         build_test_image(playground, Path(busybox))
         playground.deploy("moving", STACK)
         tasks = {task.id for task in playground.running()}

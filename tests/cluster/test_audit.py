@@ -46,36 +46,41 @@ def test_refused_copy_is_audited(playground: Playground, tmp_path: Path) -> None
 
 
 @pytest.mark.long
-def test_any_manager_shows_all_denials(calm: Playground, tmp_path: Path) -> None:
+def test_any_manager_shows_all_denials(healthy_cluster: Playground, tmp_path: Path) -> None:
     """Denials by role, quota, policy and node appear with their original caller, whichever manager recorded them."""
-    follower, other = sorted({1, 2, 3} - {calm.leader()})
+    follower, other = sorted({1, 2, 3} - {healthy_cluster.leader()})
     file, config = str(tmp_path / "dave"), {"ORCH_CONFIG": str(tmp_path / "config")}
-    calm.orch("cluster", "user", "add", "dave", "--role", "deploy", "-o", file)
-    calm.orch("context", "import", "dave", file, env=config)
-    calm.orch("quota", "set", "shop", "--tasks", "1", "--memory", "1G")
-    calm.orch("quota", "set", "shop", "--memory", "unlimited")
-    assert calm.orch("quota", "ls").stdout.splitlines()[1].split() == ["shop", "0", "1", "0B", "unlimited"]
+    healthy_cluster.orch("cluster", "user", "add", "dave", "--role", "deploy", "-o", file)
+    healthy_cluster.orch("context", "import", "dave", file, env=config)
+    healthy_cluster.orch("quota", "set", "shop", "--tasks", "1", "--memory", "1G")
+    healthy_cluster.orch("quota", "set", "shop", "--memory", "unlimited")
+    assert healthy_cluster.orch("quota", "ls").stdout.splitlines()[1].split() == ["shop", "0", "1", "0B", "unlimited"]
 
     def refusal(*words: str) -> str:
-        return calm.orch("--host", f"tcp://{calm.place(follower).address}:2377", *words, env=config, ok=False).stderr
+        return healthy_cluster.orch(
+            "--host", f"tcp://{healthy_cluster.node_layout(follower).address}:2377", *words, env=config, ok=False
+        ).stderr
 
     def web(settings: str) -> str:
         return f"services: {{web: {{image: test:1, {settings}}}}}"
 
     assert "role admin" in refusal("events", "--audit")
     assert "role admin" in refusal("quota", "rm", "shop")
-    assert "quota for shop*" in refusal("deploy", "--name", "shop", calm.file(web("deploy: {replicas: 2}")))
-    assert "privileged" in refusal("deploy", "--name", "shop", calm.file(web("privileged: true")))
-    read, _, quota, policy = records(calm, "caller=dave", "decision=denied", node=other)
+    assert "quota for shop*" in refusal("deploy", "--name", "shop", healthy_cluster.file(web("deploy: {replicas: 2}")))
+    assert "privileged" in refusal("deploy", "--name", "shop", healthy_cluster.file(web("privileged: true")))
+    read, _, quota, policy = records(healthy_cluster, "caller=dave", "decision=denied", node=other)
     assert read["manager"] == quota["via"] != quota["manager"]
     assert read["address"].split(":")[0] == quota["address"].split(":")[0] != ""
     assert "privileged" in policy["reason"]
-    calm.orch("quota", "rm", "shop")
+    healthy_cluster.orch("quota", "rm", "shop")
 
-    calm.deploy("shop", web("user: no-such-user"), "--detach")
-    assert "shop_web" in wait_for(lambda: records(calm, "method=Node/StartTask"), "a rejected task")[0]["object"]
+    healthy_cluster.deploy("shop", web("user: no-such-user"), "--detach")
+    assert (
+        "shop_web"
+        in wait_for(lambda: records(healthy_cluster, "method=Node/StartTask"), "a rejected task")[0]["object"]
+    )
 
-    calm.power_off(follower)
-    partial = calm.orch("events", "--audit", "--no-follow", node=other, ok=False)
-    assert f"manager {calm.place(follower).hostname} does not answer" in partial.stderr
+    healthy_cluster.power_off(follower)
+    partial = healthy_cluster.orch("events", "--audit", "--no-follow", node=other, ok=False)
+    assert f"manager {healthy_cluster.node_layout(follower).hostname} does not answer" in partial.stderr
     assert 'denied Control/ApplyStack FAILED_PRECONDITION caller="user dave (deploy)"' in partial.stdout

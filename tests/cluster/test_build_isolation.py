@@ -32,10 +32,10 @@ def limited(trio: Playground, tmp_path_factory: pytest.TempPathFactory) -> Orch:
 def servers(trio: Playground, tmp_path: Path, busybox: str) -> Iterator[list[str]]:
     """URLs of a file on the first node's loopback and on the second node's address."""
     (tmp_path / "page").write_text("content\n")
-    addresses = {1: "127.0.0.1:8391", 2: f"{trio.place(2).address}:8391"}
+    addresses = {1: "127.0.0.1:8391", 2: f"{trio.node_layout(2).address}:8391"}
     serve = [busybox, "httpd", "-f", "-h", str(tmp_path), "-p"]
     processes = [
-        subprocess.Popen(["nsenter", f"--net={trio.place(node).namespace_path}", *serve, address])
+        subprocess.Popen(["nsenter", f"--net={trio.node_layout(node).namespace_path}", *serve, address])
         for node, address in addresses.items()
     ]
     urls = [f"http://{address}/page" for address in addresses.values()]
@@ -130,7 +130,7 @@ def test_policy_changes_apply_to_builds(trio: Playground, tmp_path: Path) -> Non
 
 def test_builds_cannot_reach_a_custom_overlay_port(clean: Playground, tmp_path: Path) -> None:
     """A step's UDP packets reach a port of the node until it becomes the cluster's overlay port."""
-    node = clean.place(1)
+    node = clean.node_layout(1)
     step = f"RUN busybox timeout 1 busybox nslookup -type=a name. {node.address}:7789 || true"
 
     def is_reached() -> bool:

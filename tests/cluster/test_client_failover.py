@@ -38,16 +38,18 @@ def background(output: Path, *words: str) -> Iterator[subprocess.Popen[bytes]]:
 
 @pytest.mark.parametrize("fault", ["kill", "freeze", "partition"])
 def test_commands_survive_the_loss_of_the_leader(
-    calm: Playground, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, fault: str
+    healthy_cluster: Playground, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, fault: str
 ) -> None:
     """A context moves to another manager, logs continue without a gap, and the local socket reports the loss."""
     monkeypatch.setenv("ORCH_CONFIG", str(tmp_path))
-    leader = calm.leader()
+    leader = healthy_cluster.leader()
     others = [number for number in (1, 2, 3) if number != leader]
-    endpoints = [f"--endpoint={calm.place(number).address}" for number in (leader, *others)]
-    calm.orch("cluster", "user", "add", fault, "--role", "admin", *endpoints, "-o", str(tmp_path / "context"))
-    calm.orch("context", "import", "remote", str(tmp_path / "context"))
-    local, follower = (f"unix://{calm.place(number).manager_socket}" for number in (leader, others[0]))
+    endpoints = [f"--endpoint={healthy_cluster.node_layout(number).address}" for number in (leader, *others)]
+    healthy_cluster.orch(
+        "cluster", "user", "add", fault, "--role", "admin", *endpoints, "-o", str(tmp_path / "context")
+    )
+    healthy_cluster.orch("context", "import", "remote", str(tmp_path / "context"))
+    local, follower = (f"unix://{healthy_cluster.node_layout(number).manager_socket}" for number in (leader, others[0]))
 
     def shows(name: str, text: str) -> None:
         wait_for(lambda: text in (tmp_path / name).read_text(), f"{text!r} from {name}", 45)
@@ -61,9 +63,9 @@ def test_commands_survive_the_loss_of_the_leader(
             return stack.enter_context(background(tmp_path / name, "--host", host, *words))
 
         start("events", "remote", "events")
-        deploy = start("deploy", "remote", "deploy", calm.file(STACK))
+        deploy = start("deploy", "remote", "deploy", healthy_cluster.file(STACK))
         shows("deploy", "health check")
-        start("local", local, "deploy", calm.file(STACK))
+        start("local", local, "deploy", healthy_cluster.file(STACK))
         start("logs", "remote", "logs", "-f", "--raw", "gate_web")
         start("forwarded", follower, "logs", "-f", "--raw", "gate_web")
         session = start("exec", local, "exec", "gate_web", "sh", "-c", "echo 0; sleep 1000")
@@ -71,9 +73,9 @@ def test_commands_survive_the_loss_of_the_leader(
             shows(name, text)
 
         if fault == "partition":
-            calm.partition(calm.place(leader).hostname)
+            healthy_cluster.partition(healthy_cluster.node_layout(leader).hostname)
         else:
-            (calm.power_off if fault == "kill" else calm.freeze)(leader)
+            (healthy_cluster.power_off if fault == "kill" else healthy_cluster.freeze)(leader)
 
         shows("local", "lost contact")
         shows("events", "are not shown")
@@ -81,7 +83,7 @@ def test_commands_survive_the_loss_of_the_leader(
             shows(name, f"\n{numbers(name)[-1] + 10}\n")
             seen = numbers(name)
             assert seen == list(range(len(seen)))
-        calm.orch("--host", "remote", "exec", "gate_web", "touch", "/open")
+        healthy_cluster.orch("--host", "remote", "exec", "gate_web", "touch", "/open")
         assert deploy.wait(60) == 0
         shows("events", "gate_web.1 running")
         assert session.wait(60) != 0

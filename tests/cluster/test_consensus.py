@@ -19,8 +19,8 @@ import pytest
 from cluster.consensus_disk import small_disk, write_large_objects
 from cluster.consensus_faults import Nemesis, converged
 from cluster.consensus_workload import Client, Ran, acknowledged, run_clients
-from cluster.playground_driver import ORCH, Playground, own_subnet, wait_for
-from cluster.shared_playgrounds import build_test_image, standing
+from cluster.playground_driver import ORCH, Playground, unique_subnet, wait_for
+from cluster.shared_playgrounds import build_test_image, running_playground
 from linearizability.explain import NotLinearizable
 from linearizability.history import History, saved_on_failure
 from orch_playground.power import processes_of_part
@@ -33,8 +33,8 @@ pytestmark = pytest.mark.slow
 @pytest.fixture(scope="module")
 def trio(tmp_path_factory: pytest.TempPathFactory, busybox: str) -> Iterator[Playground]:
     """Three managers, which run tasks as well."""
-    made = Playground(f"raft-{os.getpid()}", own_subnet(3), tmp_path_factory.mktemp("raft"), managers=3)
-    with standing(made):
+    made = Playground(f"raft-{os.getpid()}", unique_subnet(3), tmp_path_factory.mktemp("raft"), managers=3)
+    with running_playground(made):
         build_test_image(made, Path(busybox))
         yield made
 
@@ -43,7 +43,7 @@ def run(
     playground: Playground, disturb: Callable[[], None], seed: str, folder: Path, history: History | None = None
 ) -> Ran:
     """Runs clients against every manager during faults, then checks the history and the recovery."""
-    sockets = [playground.place(node).manager_socket for node in range(1, playground.managers + 1)]
+    sockets = [playground.node_layout(node).manager_socket for node in range(1, playground.managers + 1)]
     ran = asyncio.run(run_clients(sockets, disturb, seed=seed, history=history, quiesce=lambda: converged(playground)))
     print(ran.history.summary())
     with saved_on_failure(ran.history, folder / "history.jsonl"):
@@ -72,9 +72,9 @@ def test_stale_reads_are_told_from_others(trio: Playground) -> None:
     leader = trio.leader()
     follower = next(node for node in (1, 2, 3) if node != leader)
     history = History()
-    writer = Client("writer", trio.place(leader).manager_socket, history, random.Random("writer"), "stale")
+    writer = Client("writer", trio.node_layout(leader).manager_socket, history, random.Random("writer"), "stale")
     reader = Client(
-        "reader", trio.place(follower).manager_socket, history, random.Random("reader"), "stale", stale=True
+        "reader", trio.node_layout(follower).manager_socket, history, random.Random("reader"), "stale", stale=True
     )
 
     async def write_behind_its_back() -> None:
@@ -83,7 +83,7 @@ def test_stale_reads_are_told_from_others(trio: Playground) -> None:
             await writer.create(ControlStub(to_leader), key)
             while not reader.known:
                 await reader.read(ControlStub(to_follower), key)
-            await asyncio.to_thread(trio.partition, trio.place(follower).hostname)
+            await asyncio.to_thread(trio.partition, trio.node_layout(follower).hostname)
             try:
                 before = acknowledged(history)
                 while acknowledged(history) == before:
@@ -109,9 +109,9 @@ def test_a_leader_whose_disk_is_full_gives_way(trio: Playground, tmp_path: Path)
         def disturb() -> None:
             disk.fill()
             write_large_objects(trio, other)
-            wait_for(lambda: not processes_of_part(trio.place(leader), "manager"), "the end of the manager")
+            wait_for(lambda: not processes_of_part(trio.node_layout(leader), "manager"), "the end of the manager")
             disk.make_room()
-            wait_for(lambda: processes_of_part(trio.place(leader), "manager"), "the manager's return", 40)
+            wait_for(lambda: processes_of_part(trio.node_layout(leader), "manager"), "the manager's return", 40)
 
         run(trio, disturb, "disk", tmp_path)
     converged(trio)
@@ -138,7 +138,7 @@ def test_a_deploy_converges_though_the_leader_is_killed_in_the_middle(trio: Play
         follower = next(node for node in (1, 2, 3) if node != leader)
         deploy = subprocess.Popen(
             [ORCH, "deploy", "--name", "shop", "--timeout", "60s", trio.file(DEPLOYED.format(generation=generation))],
-            env={**os.environ, "ORCH_HOST": f"unix://{trio.place(follower).manager_socket}"},
+            env={**os.environ, "ORCH_HOST": f"unix://{trio.node_layout(follower).manager_socket}"},
             stdout=subprocess.PIPE,
             stderr=subprocess.PIPE,
             text=True,
@@ -200,7 +200,7 @@ def test_every_manager_is_replaced_under_load(trio: Playground, tmp_path: Path) 
 
 def replace_manager(playground: Playground, node: int) -> None:
     """Demotes and removes a manager, then rejoins its node as a worker and promotes it."""
-    place = playground.place(node)
+    place = playground.node_layout(node)
     other = 1 + node % 3
     name = place.hostname
     old_id = node_ids(playground)[name]
@@ -210,7 +210,7 @@ def replace_manager(playground: Playground, node: int) -> None:
     # The node announced its departure, so removal needs neither a heartbeat timeout nor --force.
     playground.orch("node", "rm", old_id, node=other)
     token = playground.orch("cluster", "token", "worker", "-q", node=other).stdout.strip()
-    address = str(playground.place(other).address)
+    address = str(playground.node_layout(other).address)
     playground.run_on(node, str(ORCH), "cluster", "join", "--token", token, address)
     playground.orch("node", "promote", name, node=other)
     wait_for(lambda: name in voters(playground, other), f"the vote of {name}", 40)
@@ -224,7 +224,7 @@ def node_ids(playground: Playground) -> dict[str, str]:
 
 def cluster_info(playground: Playground, node: int) -> control_pb2.ClusterInfoResponse | None:
     """Returns a manager's cluster information, or None if it does not respond."""
-    with grpc.insecure_channel(f"unix:{playground.place(node).manager_socket}") as channel:
+    with grpc.insecure_channel(f"unix:{playground.node_layout(node).manager_socket}") as channel:
         try:
             return control_pb2_grpc.ControlStub(channel).ClusterInfo(control_pb2.ClusterInfoRequest(), timeout=5)
         except grpc.RpcError:

@@ -10,8 +10,8 @@ from pathlib import Path
 import pytest
 
 from cluster.node_registry import busybox_image, registry_on_first_node
-from cluster.playground_driver import Playground, on_node, own_subnet
-from cluster.shared_playgrounds import build_test_image, standing
+from cluster.playground_driver import Playground, on_node, unique_subnet
+from cluster.shared_playgrounds import build_test_image, running_playground
 from unit.images.registries import DOCKER_REGISTRY
 
 EVERYWHERE = """
@@ -27,8 +27,8 @@ services:
 @pytest.fixture(scope="module")
 def apart(tmp_path_factory: pytest.TempPathFactory, busybox: str) -> Iterator[Playground]:
     """A manager and two workers with separate image stores. Only the manager has `test:1`."""
-    made = Playground(f"delivery-{os.getpid()}", own_subnet(4), tmp_path_factory.mktemp("delivery"), workers=2)
-    with standing(made, "--own-images"):
+    made = Playground(f"delivery-{os.getpid()}", unique_subnet(4), tmp_path_factory.mktemp("delivery"), workers=2)
+    with running_playground(made, "--own-images"):
         build_test_image(made, Path(busybox))
         yield made
 

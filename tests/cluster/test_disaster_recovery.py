@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from cluster.playground_driver import Playground, own_subnet, wait_for
-from cluster.shared_playgrounds import standing
+from cluster.playground_driver import Playground, unique_subnet, wait_for
+from cluster.shared_playgrounds import running_playground
 from orch_proto.objects_pb2 import NODE_STATE_READY
 from orch_proto.types_pb2 import OBJECT_KIND_NODE
 
@@ -18,8 +18,8 @@ pytestmark = pytest.mark.timeout(300)
 
 def test_only_the_right_key_unlocks_a_killed_manager(tmp_path: Path) -> None:
     """The socket file that a killed manager leaves behind does not make a wrong key look right."""
-    playground = Playground(f"unlock-{os.getpid()}", own_subnet(7), tmp_path)
-    with standing(playground):
+    playground = Playground(f"unlock-{os.getpid()}", unique_subnet(7), tmp_path)
+    with running_playground(playground):
         key = max(playground.orch("cluster", "lock").stdout.split(), key=len)
         wrong = key[:-10] + ("a" if key[-10].lower() != "a" else "b") + key[-9:]
         playground.kill("manager")
@@ -37,13 +37,13 @@ def test_only_the_right_key_unlocks_a_killed_manager(tmp_path: Path) -> None:
 @pytest.mark.long
 def test_nodes_join_after_a_restore_on_another_host(tmp_path: Path) -> None:
     """A new host joins at the address of a lost node, and a surviving worker rejoins under its own id."""
-    playground = Playground(f"restore-{os.getpid()}", own_subnet(7), tmp_path, workers=3)
+    playground = Playground(f"restore-{os.getpid()}", unique_subnet(7), tmp_path, workers=3)
 
     def ready_nodes() -> dict[str, str]:
         nodes = [each.node for each in playground.objects(OBJECT_KIND_NODE) if not each.node.status.restored]
         return {node.description.hostname: node.id for node in nodes if node.status.state == NODE_STATE_READY}
 
-    with standing(playground):
+    with running_playground(playground):
         before, backup = ready_nodes(), str(tmp_path / "backup")
         playground.orch("cluster", "backup", backup)
         playground.power_off(1)

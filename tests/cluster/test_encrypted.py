@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from cluster.playground_driver import Playground, on_node, own_subnet, wait_for
+from cluster.playground_driver import Playground, on_node, unique_subnet, wait_for
 from cluster.shared_playgrounds import build_test_image
 from orch_network.host.features import can_encrypt
 
@@ -33,7 +33,7 @@ def pair(tmp_path: Path, busybox: str) -> Iterator[Playground]:
     """A manager and a worker."""
     if not can_encrypt():
         pytest.skip("this kernel has no WireGuard (tests/guest runs this with one that has)")
-    made = Playground(f"safe-{os.getpid()}", own_subnet(1), tmp_path, workers=1)
+    made = Playground(f"safe-{os.getpid()}", unique_subnet(1), tmp_path, workers=1)
     made.up()
     try:
         build_test_image(made, Path(busybox))
@@ -44,7 +44,9 @@ def pair(tmp_path: Path, busybox: str) -> Iterator[Playground]:
 
 def listen(playground: Playground, node: int) -> socket.socket:
     """Captures all packets on a node's interface."""
-    ear = on_node(playground.place(node), lambda: socket.socket(socket.AF_PACKET, socket.SOCK_RAW, socket.htons(3)))
+    ear = on_node(
+        playground.node_layout(node), lambda: socket.socket(socket.AF_PACKET, socket.SOCK_RAW, socket.htons(3))
+    )
     ear.bind(("eth0", 3))
     ear.settimeout(0)
     return ear

@@ -22,7 +22,7 @@ def stack(word: str = "one", constraint: str = '"node.labels.watched != no"') ->
 
 def test_a_global_service_runs_once_on_every_node_that_suits(trio: Playground) -> None:
     """Draining or relabelling a node stops only its task, undoing that restores it, and updates reach every node."""
-    first, second, third = (trio.place(number).hostname for number in (1, 2, 3))
+    first, second, third = (trio.node_layout(number).hostname for number in (1, 2, 3))
     try:
         plan = trio.orch("plan", "--name", "all", trio.file(stack()), ok=False).stdout
         assert all(name in plan for name in (first, second, third))

@@ -10,7 +10,7 @@ from dataclasses import dataclass
 import pytest
 
 from cluster.playground_driver import Playground, wait_for
-from cluster.talk import homes, talk
+from cluster.talk import talk, tasks_by_node
 from network.netlab import addresses, inside, resolve, tool
 from orch_proto.objects_pb2 import Task
 
@@ -58,7 +58,7 @@ def ipv6(task: Task) -> str:
 
 def test_names_lead_to_tasks_on_all_nodes_by_ipv6(dual: Dual) -> None:
     """A service's AAAA record is a virtual IP that reaches all its tasks. Names are scoped to the stack."""
-    one, two = (homes(dual.playground, f"{stack}_web", 2) for stack in ("one", "two"))
+    one, two = (tasks_by_node(dual.playground, f"{stack}_web", 2) for stack in ("one", "two"))
     for here, others in ((one, two), (two, one)):
         own = sorted(ipv6(task) for task, _ in here.values())
         for task, path in here.values():
@@ -73,7 +73,7 @@ def test_names_lead_to_tasks_on_all_nodes_by_ipv6(dual: Dual) -> None:
 
 def test_every_node_answers_at_its_ipv6_address(dual: Dual) -> None:
     """Even nodes without a task serve the port. A local task sees the client's address."""
-    here = homes(dual.playground, "one_web", 2)
+    here = tasks_by_node(dual.playground, "one_web", 2)
     client = next(node for node in dual.playground.nodes if node.number in here)
     for node in dual.playground.nodes:
         if node.number == client.number:
@@ -87,7 +87,7 @@ def test_every_node_answers_at_its_ipv6_address(dual: Dual) -> None:
 
 def test_tasks_speak_outward_with_their_nodes_address(dual: Dual) -> None:
     """Outbound IPv6 traffic has the node's source address."""
-    (number, (_, path)), *_ = homes(dual.playground, "one_web", 2).items()
+    (number, (_, path)), *_ = tasks_by_node(dual.playground, "one_web", 2).items()
     other = next(node for node in dual.playground.nodes if node.number != number)
     seen: list[str] = []
     with inside(str(other.namespace_path)):

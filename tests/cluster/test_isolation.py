@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from cluster.playground_driver import Playground
-from cluster.talk import homes, talk
+from cluster.talk import talk, tasks_by_node
 from network.netlab import addresses, inside, resolve
 
 SERVICES = ("web", "db")
@@ -42,7 +42,7 @@ def members(playground: Playground, stack: str) -> list[Member]:
     return [
         Member(service, task.slot, task.id[:12], task.networks[0].addresses[0].partition("/")[0], path)
         for service in SERVICES
-        for task, path in homes(playground, f"{stack}_{service}", 3).values()
+        for task, path in tasks_by_node(playground, f"{stack}_{service}", 3).values()
     ]
 
 

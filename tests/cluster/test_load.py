@@ -54,11 +54,11 @@ class Loads:
 
     def __init__(self, web: Playground, nodes: tuple[int, ...] = (1, 2, 3)) -> None:
         (self.client,) = web.wait_running("load_client", 1)
-        (netns,) = web.place(1).run_dir.glob(f"**/netns/task-{self.client.id}")
+        (netns,) = web.node_layout(1).run_dir.glob(f"**/netns/task-{self.client.id}")
         (vip,) = web.services()["load_web"].endpoint.virtual_ips
         # Every other request opens a new connection.
         kinds = ("new", "kept", "new", "udp")
-        outside = [f"{kind}:{web.place(node).address}:{PORT}" for node in nodes for kind in kinds]
+        outside = [f"{kind}:{web.node_layout(node).address}:{PORT}" for node in nodes for kind in kinds]
         self._outside = Load(PER_SECOND, outside)
         self._inside = Load(PER_SECOND, [f"{kind}:{vip.address}:7" for kind in kinds], str(netns))
         self.began_s = time.monotonic()
@@ -87,7 +87,7 @@ def scale(web: Playground) -> None:
 
 
 def drain(web: Playground) -> None:
-    name = web.place(2).hostname
+    name = web.node_layout(2).hostname
     web.orch("node", "drain", name)
     try:
         wait_for(lambda: name not in web.orch("ps", "--filter", "desired-state=running").stdout, "an empty node")
@@ -132,7 +132,7 @@ def test_a_dead_node_costs_the_requests_in_flight(web: Playground) -> None:
 
     The other nodes detect the failure and reroute long before the managers do.
     """
-    name = web.place(3).hostname
+    name = web.node_layout(3).hostname
 
     def state() -> int:
         nodes = [one.node for one in web.objects(types_pb2.OBJECT_KIND_NODE)]

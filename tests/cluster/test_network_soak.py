@@ -53,7 +53,7 @@ def _network(playground: Playground) -> objects_pb2.Network:
 
 
 def _control(playground: Playground, number: int) -> NetworkClient:
-    (socket,) = playground.place(number).run_dir.glob("**/network.sock")
+    (socket,) = playground.node_layout(number).run_dir.glob("**/network.sock")
     return NetworkClient(str(socket))
 
 

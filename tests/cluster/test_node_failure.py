@@ -29,32 +29,34 @@ def states(playground: Playground) -> dict[str, objects_pb2.NodeStatus]:
 
 
 @pytest.mark.timeout(150)
-def test_a_partition_within_the_grace_restarts_nothing_and_else_moves_once(calm: Playground) -> None:
+def test_a_partition_within_the_grace_restarts_nothing_and_else_moves_once(healthy_cluster: Playground) -> None:
     """A service with a disconnect grace is unaffected. Another is rescheduled, and its stale task is stopped."""
-    with calm.heartbeats(2):
-        _cut_off_and_back(calm)
+    with healthy_cluster.heartbeats(2):
+        _cut_off_and_back(healthy_cluster)
 
 
-def _cut_off_and_back(calm: Playground) -> None:
-    calm.deploy("cut", STACK)
-    kept, moved = calm.wait_running("cut_kept", 2), calm.wait_running("cut_moved", 2)
+def _cut_off_and_back(healthy_cluster: Playground) -> None:
+    healthy_cluster.deploy("cut", STACK)
+    kept, moved = healthy_cluster.wait_running("cut_kept", 2), healthy_cluster.wait_running("cut_moved", 2)
     before = task_processes(kept)
-    name = calm.place(WORKER).hostname
-    calm.partition(name)
-    wait_for(lambda: states(calm)[name].state == objects_pb2.NODE_STATE_DOWN, "the worker to be DOWN", 40)
-    assert states(calm)[name].message == "no heartbeat for 6 s"
-    shown = calm.orch("stack", "ps", "cut", "--no-trunc", node=calm.leader()).stdout
+    name = healthy_cluster.node_layout(WORKER).hostname
+    healthy_cluster.partition(name)
+    wait_for(lambda: states(healthy_cluster)[name].state == objects_pb2.NODE_STATE_DOWN, "the worker to be DOWN", 40)
+    assert states(healthy_cluster)[name].message == "no heartbeat for 6 s"
+    shown = healthy_cluster.orch("stack", "ps", "cut", "--no-trunc", node=healthy_cluster.leader()).stdout
     assert "node down, last seen running; waiting up to" in shown
-    calm.wait_running("cut_moved", 2)
-    calm.heal()
-    wait_for(lambda: states(calm)[name].state == objects_pb2.NODE_STATE_READY, "the worker's return", 40)
-    stale = {task.id for task in moved} - {task.id for task in calm.running("cut_moved")}
+    healthy_cluster.wait_running("cut_moved", 2)
+    healthy_cluster.heal()
+    wait_for(lambda: states(healthy_cluster)[name].state == objects_pb2.NODE_STATE_READY, "the worker's return", 40)
+    stale = {task.id for task in moved} - {task.id for task in healthy_cluster.running("cut_moved")}
     assert len(stale) == 1
 
     def stopped() -> bool:
         return all(
-            task.status.state == types_pb2.TASK_STATE_SHUTDOWN for task in calm.tasks("cut_moved") if task.id in stale
+            task.status.state == types_pb2.TASK_STATE_SHUTDOWN
+            for task in healthy_cluster.tasks("cut_moved")
+            if task.id in stale
         )
 
     wait_for(stopped, "the end of the stale task")
-    assert task_processes(calm.wait_running("cut_kept", 2)) == before
+    assert task_processes(healthy_cluster.wait_running("cut_kept", 2)) == before

@@ -13,8 +13,8 @@ from pathlib import Path
 
 import pytest
 
-from cluster.playground_driver import Playground, own_subnet, wait_for
-from cluster.shared_playgrounds import standing
+from cluster.playground_driver import Playground, unique_subnet, wait_for
+from cluster.shared_playgrounds import running_playground
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(1800)]
 
@@ -41,8 +41,8 @@ def shop(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Playground]:
     if not (CACHE / "mysql.tar").exists() and shutil.which("micromamba") is None:
         pytest.skip("micromamba is missing: MySQL and Traefik come from conda-forge")
     subprocess.run([SOURCES / "fetch-packages.sh", CACHE], check=True)
-    playground = Playground(f"official-{os.getpid()}", own_subnet(3), tmp_path_factory.mktemp("official"), workers=1)
-    with standing(playground):
+    playground = Playground(f"official-{os.getpid()}", unique_subnet(3), tmp_path_factory.mktemp("official"), workers=1)
+    with running_playground(playground):
         playground.orch("image", "import", str(CACHE / "debian.tar"), "debian:12", limit_s=LIMIT_S)
         for image, archive in ARCHIVES.items():
             playground.orch("image", "import", str(CACHE / f"{archive}.tar"), f"packages/{archive}", limit_s=LIMIT_S)

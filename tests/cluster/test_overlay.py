@@ -66,7 +66,7 @@ def by_node(three: Playground, service: str) -> dict[int, objects_pb2.Task]:
 
 def inside(three: Playground, number: int, task: objects_pb2.Task, *command: str) -> str:
     """Runs a command in a task's network and file system, and returns its output."""
-    folder = three.place(number).run_dir
+    folder = three.node_layout(number).run_dir
     (path,) = folder.glob(f"**/netns/task-{task.id}")
     process = subprocess.run(
         ["nsenter", f"--net={path}", "--", *command], capture_output=True, text=True, timeout=20, check=False
@@ -78,7 +78,7 @@ def resolved(three: Playground, number: int, task: objects_pb2.Task, name: str) 
     """Resolves a name from inside a task."""
     import dnslib  # noqa: PLC0415 -- slow to import
 
-    (path,) = three.place(number).run_dir.glob(f"**/netns/task-{task.id}")
+    (path,) = three.node_layout(number).run_dir.glob(f"**/netns/task-{task.id}")
     question = dnslib.DNSRecord.question(name).pack()
     script = (
         "import socket, sys; s = socket.socket(socket.AF_INET, socket.SOCK_DGRAM); s.settimeout(5);"
@@ -107,7 +107,7 @@ def fetch(three: Playground, number: int, task: objects_pb2.Task, host: str, pat
 def ask_node(three: Playground, number: int, port: int, path: str = "/name") -> str:
     opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
     try:
-        with opener.open(f"http://{three.place(number).address}:{port}{path}", timeout=3) as answer:
+        with opener.open(f"http://{three.node_layout(number).address}:{port}{path}", timeout=3) as answer:
             text: str = answer.read().decode()
             return text.strip().replace("::ffff:", "").strip("[]")
     except (urllib.error.URLError, OSError):
@@ -116,7 +116,7 @@ def ask_node(three: Playground, number: int, port: int, path: str = "/name") -> 
 
 def router(three: Playground, number: int, task: objects_pb2.Task) -> str:
     """Returns the path of the router namespace for a task's network on a node."""
-    (path,) = three.place(number).run_dir.glob(f"**/netns/net-{task.networks[0].network_id}")
+    (path,) = three.node_layout(number).run_dir.glob(f"**/netns/net-{task.networks[0].network_id}")
     return str(path)
 
 
@@ -134,7 +134,7 @@ def routed(three: Playground, number: int, task: objects_pb2.Task) -> set[tuple[
 
 def wanted_routes(three: Playground, number: int, stack: str) -> set[tuple[str, str]]:
     return {
-        (address(task), str(three.place(there).address))
+        (address(task), str(three.node_layout(there).address))
         for service in ("web", "all")
         for there, task in by_node(three, f"{stack}_{service}").items()
         if there != number
@@ -293,7 +293,7 @@ def test_networks_of_every_kind_in_one_stack(three: Playground) -> None:
             reached = fetch(three, number, task, held[there][near])
             assert reached == other.id[:12] if there == number else "curl:" in reached
     ((number, _),) = by_node(three, "kinds_own").items()
-    assert ask_node(three, number, 8099) == three.place(number).hostname
+    assert ask_node(three, number, 8099) == three.node_layout(number).hostname
     ((number, alone),) = by_node(three, "kinds_alone").items()
     assert [line.split(":")[1].strip() for line in inside(three, number, alone, "ip", "-o", "link").splitlines()] == [
         "lo"
@@ -306,7 +306,7 @@ def test_the_way_between_nodes_changes_under_running_tasks(three: Playground) ->
     """Tasks keep running when the overlay port or a node's MTU changes, and their MTU is adjusted."""
     number, task = next(iter(by_node(three, "one_all").items()))
     others = [other for there, other in by_node(three, "one_web").items() if there != number]
-    (namespace,) = three.place(number).run_dir.glob(f"**/netns/task-{task.id}")
+    (namespace,) = three.node_layout(number).run_dir.glob(f"**/netns/task-{task.id}")
 
     def device(path: str | Path, name: str) -> str:
         # Empty while the device is being recreated.
@@ -323,7 +323,7 @@ def test_the_way_between_nodes_changes_under_running_tasks(three: Playground) ->
         wait_for(lambda: "mtu 1350" in device(namespace, "eth0"), "the smaller MTU")
         report = json.loads(three.orch("doctor", "network", "--format", "json", ok=False).stdout)
         (narrow,) = [each for each in report["findings"] if each["subject"] in ("mtu", "size", "overlay")]
-        assert (narrow["nodes"], narrow["note"]) == ([three.place(number).hostname], True)
+        assert (narrow["nodes"], narrow["note"]) == ([three.node_layout(number).hostname], True)
         assert "more than 1400 bytes" in narrow["what"]
         for other in others:
             wait_for(lambda other=other: "curl:" not in fetch(three, number, task, address(other)), "an answer")  # type: ignore[misc]
@@ -342,7 +342,7 @@ def test_what_is_removed_by_hand_is_repaired(three: Playground) -> None:
     wanted = wanted_routes(three, number, "one")
     (gone, node), *_ = sorted(wanted)
     mac = "02:42:" + ":".join(f"{int(part):02x}" for part in node.split("."))
-    (control,) = three.place(number).run_dir.glob("**/network.sock")
+    (control,) = three.node_layout(number).run_dir.glob("**/network.sock")
     for words, kinds in (
         (["ip", "route", "delete", gone], {"router-route"}),
         (["ip", "route", "add", "10.99.0.1/32", "via", node, "dev", "vx0", "onlink", "proto", "111"], {"stale-route"}),
@@ -393,7 +393,7 @@ def test_a_killed_network_process_takes_the_overlay_over(three: Playground) -> N
     victim = three.kill("network", number)
     assert all("curl:" not in fetch(three, number, task, address(other)) for other in others)
     wait_for(lambda: three.process("network", number) != victim, "another network process")
-    (control,) = three.place(number).run_dir.glob("**/network.sock")
+    (control,) = three.node_layout(number).run_dir.glob("**/network.sock")
 
     def repairs() -> list[str] | None:
         try:
@@ -433,7 +433,7 @@ def drop(three: Playground, number: int, hook: str, rule: str) -> None:
 def test_the_doctor_names_what_is_wrong_and_where(three: Playground) -> None:
     """The doctor distinguishes blocked VXLAN and manager ports, a firewall, an unreachable resolver and a partition."""
     assert examined(three) == {}
-    for namespace in three.place(3).run_dir.glob("**/netns/task-*"):
+    for namespace in three.node_layout(3).run_dir.glob("**/netns/task-*"):
         rule = "add table ip fault; add chain ip fault output { type filter hook output priority 0; }; "
         rule += "add rule ip fault output ip daddr 127.0.0.11 drop"
         subprocess.run(["nsenter", f"--net={namespace}", "--", "nft", rule], check=True)
@@ -445,7 +445,7 @@ def test_the_doctor_names_what_is_wrong_and_where(three: Playground) -> None:
     finally:
         for node in three.nodes:
             three.run_on(node.number, "nft", "delete", "table", "ip", "fault")
-        for namespace in three.place(3).run_dir.glob("**/netns/task-*"):
+        for namespace in three.node_layout(3).run_dir.glob("**/netns/task-*"):
             subprocess.run(["nsenter", f"--net={namespace}", "--", "nft", "delete table ip fault"], check=True)
     names = {node.number: node.hostname for node in three.nodes}
     assert found == {"names": [names[3]], "port": [names[2], names[3]], "firewall": [names[2]], "overlay": [names[3]]}

@@ -16,8 +16,8 @@ from pathlib import Path
 import pytest
 
 import leaks
-from cluster.playground_driver import ORCH, Playground, on_node, own_subnet, task_processes, wait_for
-from cluster.shared_playgrounds import standing
+from cluster.playground_driver import ORCH, Playground, on_node, task_processes, unique_subnet, wait_for
+from cluster.shared_playgrounds import running_playground
 from orch_playground import record, tools
 from orch_playground.delay_line import tap_name
 from orch_playground.processes import in_network_namespace
@@ -31,8 +31,8 @@ PORT = 9000
 @pytest.fixture(scope="module")
 def hosts(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Playground]:
     """Three running nodes that have not joined a cluster."""
-    made = Playground(f"hosts-{os.getpid()}", own_subnet(5), tmp_path_factory.mktemp("hosts"), managers=3)
-    with standing(made, "--no-cluster"):
+    made = Playground(f"hosts-{os.getpid()}", unique_subnet(5), tmp_path_factory.mktemp("hosts"), managers=3)
+    with running_playground(made, "--no-cluster"):
         yield made
 
 
@@ -46,10 +46,10 @@ def whole(hosts: Playground) -> Iterator[Playground]:
 
 def connection(playground: Playground, client: int, server: int) -> tuple[socket.socket, socket.socket]:
     """Opens a TCP connection between nodes and provides both ends."""
-    address = (str(playground.place(server).address), PORT)
-    with on_node(playground.place(server), lambda: socket.create_server(address)) as listener:
+    address = (str(playground.node_layout(server).address), PORT)
+    with on_node(playground.node_layout(server), lambda: socket.create_server(address)) as listener:
         listener.settimeout(5)
-        near = on_node(playground.place(client), lambda: socket.create_connection(address, 5))
+        near = on_node(playground.node_layout(client), lambda: socket.create_connection(address, 5))
         far = listener.accept()[0]
     for end in (near, far):
         end.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
@@ -62,11 +62,11 @@ def datagrams(playground: Playground, node: int) -> socket.socket:
 
     def make() -> socket.socket:
         made = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
-        made.bind((str(playground.place(node).address), PORT))
+        made.bind((str(playground.node_layout(node).address), PORT))
         made.settimeout(0.3)
         return made
 
-    return on_node(playground.place(node), make)
+    return on_node(playground.node_layout(node), make)
 
 
 def arrives(source: socket.socket, target: socket.socket) -> bool:
@@ -218,7 +218,7 @@ def test_a_dead_delay_line_is_told(whole: Playground) -> None:
 
 def test_power_loss_takes_all_but_the_disk(whole: Playground) -> None:
     """A power loss removes a node's processes, network and memory, but keeps its disk, name and address."""
-    place = whole.place(2)
+    place = whole.node_layout(2)
     (place.state_dir / "on-disk").write_text("kept")
     subprocess.run(["sync", place.state_dir / "on-disk", place.state_dir], check=True)
     (place.run_dir / "in-memory").write_text("lost")
@@ -243,7 +243,7 @@ def test_power_loss_takes_all_but_the_disk(whole: Playground) -> None:
 @pytest.mark.parametrize(("signal_name", "held_open"), [("KILL", False), ("KILL", True), ("TERM", False)])
 def test_only_power_loss_drops_unsynced_data(whole: Playground, signal_name: str, *, held_open: bool) -> None:
     """A power cut drops unsynced data, even while an outside process uses the disk. A shutdown keeps the data."""
-    place = whole.place(2)
+    place = whole.node_layout(2)
     if not Path("/dev/loop-control").exists():
         pytest.skip("this host has no loop devices")
     path = place.state_dir / f"unsynced-{signal_name}-{held_open}"
@@ -279,7 +279,7 @@ def test_a_killed_daemon_is_started_again_alone(whole: Playground) -> None:
     before = whole.process("orchd", 1)
     whole.playground("kill", "node-1", "--part", "orchd")
     assert not before.is_alive()
-    assert whole.place(1).namespace_path.exists()
+    assert whole.node_layout(1).namespace_path.exists()
     assert "not running" in whole.playground("status").stdout.splitlines()[1]
     assert "node-1 started" in whole.playground("start", "1").stdout
     after = whole.process("orchd", 1)
@@ -313,7 +313,7 @@ def test_words_that_mean_nothing_change_nothing(whole: Playground, words: tuple[
 
 def test_an_up_that_was_killed_halfway_is_removed_whole(tmp_path: Path) -> None:
     """`down` removes every link, namespace, process and file, no matter when `up` was killed."""
-    made = Playground(f"half-{os.getpid()}", own_subnet(1), tmp_path, managers=2)
+    made = Playground(f"half-{os.getpid()}", unique_subnet(1), tmp_path, managers=2)
     made.down()
     before = leaks.host(made.layout)
     for delay_s in (0.15, 0.2, 0.25, 0.3, 0.4, 0.6, 1.0):
@@ -335,7 +335,7 @@ def test_an_up_that_was_killed_halfway_is_removed_whole(tmp_path: Path) -> None:
 
 def test_a_lost_record_is_no_hindrance_to_down(tmp_path: Path) -> None:
     """`down` finds a playground's resources by name if its record is lost."""
-    made = Playground(f"half-{os.getpid()}", own_subnet(1), tmp_path, managers=2)
+    made = Playground(f"half-{os.getpid()}", unique_subnet(1), tmp_path, managers=2)
     before = leaks.host(made.layout)
     made.up("--no-cluster")
     made.layout.record.unlink()
@@ -356,60 +356,62 @@ services:
 """
 
 
-def test_up_makes_one_cluster_of_managers_and_workers(calm: Playground) -> None:
+def test_up_makes_one_cluster_of_managers_and_workers(healthy_cluster: Playground) -> None:
     """`up --managers 3 --workers 2` yields five ready nodes, with three managers and one leader."""
-    rows = [row.split() for row in calm.playground("status").stdout.splitlines()[1:]]
+    rows = [row.split() for row in healthy_cluster.playground("status").stdout.splitlines()[1:]]
     assert [row[5] for row in rows] == ["leader", "running", "running", "-", "-"]
     assert {row[4] for row in rows} == {"active"}
     assert {row[6] for row in rows} == {"ready"}
-    assert f"unix://{calm.node.manager_socket}" in calm.playground("env").stdout
+    assert f"unix://{healthy_cluster.node.manager_socket}" in healthy_cluster.playground("env").stdout
 
 
-def test_every_node_can_run_what_one_node_built(calm: Playground) -> None:
+def test_every_node_can_run_what_one_node_built(healthy_cluster: Playground) -> None:
     """An image that was built once runs on all nodes of a playground."""
-    calm.deploy("wide", STACK)
-    tasks = calm.wait_running("wide_web", 5)
+    healthy_cluster.deploy("wide", STACK)
+    tasks = healthy_cluster.wait_running("wide_web", 5)
     assert len({task.node_id for task in tasks}) == 5
 
 
-def test_env_names_a_manager_that_has_a_majority(calm: Playground) -> None:
+def test_env_names_a_manager_that_has_a_majority(healthy_cluster: Playground) -> None:
     """`env` selects another manager if the first one is partitioned or powered off."""
-    host = f"unix://{calm.node.manager_socket}"
-    calm.partition("node-1")
-    wait_for(lambda: host not in calm.playground("env", ok=False).stdout, "another manager")
-    calm.heal()
-    calm.power_off(1)
-    named = wait_for(lambda: calm.playground("env", ok=False).stdout, "a manager")
+    host = f"unix://{healthy_cluster.node.manager_socket}"
+    healthy_cluster.partition("node-1")
+    wait_for(lambda: host not in healthy_cluster.playground("env", ok=False).stdout, "another manager")
+    healthy_cluster.heal()
+    healthy_cluster.power_off(1)
+    named = wait_for(lambda: healthy_cluster.playground("env", ok=False).stdout, "a manager")
     assert host not in named
-    answer = calm.orch("node", "ls", env={"ORCH_HOST": named.splitlines()[0].removeprefix("export ORCH_HOST=")})
+    answer = healthy_cluster.orch(
+        "node", "ls", env={"ORCH_HOST": named.splitlines()[0].removeprefix("export ORCH_HOST=")}
+    )
     assert "node-5" in answer.stdout
 
 
-def test_a_node_that_lost_power_comes_back_as_itself(calm: Playground) -> None:
+def test_a_node_that_lost_power_comes_back_as_itself(healthy_cluster: Playground) -> None:
     """After a power loss, a worker keeps its identity and becomes ready, and its tasks are replaced."""
-    calm.deploy("back", STACK)
-    before = {task.id: task.node_id for task in calm.wait_running("back_web", 5)}
-    calm.power_off(5)
-    calm.start(5)
-    calm.calm()
+    healthy_cluster.deploy("back", STACK)
+    before = {task.id: task.node_id for task in healthy_cluster.wait_running("back_web", 5)}
+    healthy_cluster.power_off(5)
+    healthy_cluster.start(5)
+    healthy_cluster.recover()
 
     def replaced() -> bool:
-        now = {task.id: task.node_id for task in calm.running("back_web")}
+        now = {task.id: task.node_id for task in healthy_cluster.running("back_web")}
         return len(now) == 5 and len(now.keys() & before.keys()) == 4 and set(now.values()) == set(before.values())
 
     wait_for(replaced, "the fifth task on the fifth node again", 30)
 
 
-def test_frozen_containers_go_on_after_a_thaw(calm: Playground) -> None:
+def test_frozen_containers_go_on_after_a_thaw(healthy_cluster: Playground) -> None:
     """Freezing a node freezes its containers, and SIGCONT resumes the same processes."""
-    calm.deploy("ice", STACK)
-    tasks = calm.wait_running("ice_web", 5)
-    nodes = {one.node.id: one.node.description.hostname for one in calm.objects(types_pb2.OBJECT_KIND_NODE)}
+    healthy_cluster.deploy("ice", STACK)
+    tasks = healthy_cluster.wait_running("ice_web", 5)
+    nodes = {one.node.id: one.node.description.hostname for one in healthy_cluster.objects(types_pb2.OBJECT_KIND_NODE)}
     (task,) = [task for task in tasks if nodes[task.node_id] == "node-4"]
     process = task_processes([task])[task.id]
     assert process is not None
-    calm.freeze(4)
+    healthy_cluster.freeze(4)
     assert process.is_stopped()
-    calm.thaw(4)
+    healthy_cluster.thaw(4)
     assert not process.is_stopped()
     assert process.is_alive()

@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from cluster.playground_driver import Playground, own_subnet, wait_for
-from cluster.shared_playgrounds import build_test_image, standing
+from cluster.playground_driver import Playground, unique_subnet, wait_for
+from cluster.shared_playgrounds import build_test_image, running_playground
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(300)]
 STACK = """
@@ -25,8 +25,8 @@ volumes: {data: {}}
 @pytest.fixture(scope="module")
 def pair(tmp_path_factory: pytest.TempPathFactory, busybox: str) -> Iterator[Playground]:
     """A manager, and a worker whose task runs its program from a volume that was populated from the image."""
-    made = Playground(f"power-{os.getpid()}", own_subnet(7), tmp_path_factory.mktemp("power"), workers=1)
-    with standing(made, "--own-images"):
+    made = Playground(f"power-{os.getpid()}", unique_subnet(7), tmp_path_factory.mktemp("power"), workers=1)
+    with running_playground(made, "--own-images"):
         build_test_image(made, Path(busybox))
         made.deploy("pv", STACK)
         yield made
@@ -41,7 +41,7 @@ def test_new_state_survives_a_power_loss_of_all_nodes(pair: Playground) -> None:
     (old,) = pair.wait_running("pv_db", 1)
     pair.power_off(2)
     pair.power_off(1)
-    volume = pair.place(2).state_dir / "volumes/pv_data"
+    volume = pair.node_layout(2).state_dir / "volumes/pv_data"
     assert (volume / "volume.json").stat().st_size
     assert (volume / "_data/busybox").stat().st_size
     assert not (volume / "populating").exists()
@@ -52,7 +52,7 @@ def test_new_state_survives_a_power_loss_of_all_nodes(pair: Playground) -> None:
 def test_damaged_volume_and_image_are_repaired(pair: Playground) -> None:
     """A node with empty volume and image metadata says so, fetches the image again and runs its task."""
     (old,) = pair.wait_running("pv_db", 1)
-    state = pair.place(2).state_dir
+    state = pair.node_layout(2).state_dir
     (state / "volumes/pv_data/volume.json").write_bytes(b"")
     assert "volume.json is damaged" in pair.orch("volume", "ls").stderr
     pair.power_off(2)
@@ -68,7 +68,7 @@ def test_damaged_volume_and_image_are_repaired(pair: Playground) -> None:
 def test_damaged_membership_is_reported_and_the_advice_works(pair: Playground, name: str) -> None:
     """The daemon stays up, names the damage, and can leave and join again."""
     pair.power_off(2)
-    (pair.place(2).state_dir / name).write_bytes(b"\xff")
+    (pair.node_layout(2).state_dir / name).write_bytes(b"\xff")
     pair.start(2)
     assert "leave --force" in pair.run_on(2, "orch", "node", "info").stdout
     pair.run_on(2, "orch", "cluster", "leave", "--force")

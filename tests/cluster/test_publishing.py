@@ -10,7 +10,7 @@ from collections.abc import Iterator
 import pytest
 
 from cluster.playground_driver import Playground, on_node, wait_for
-from cluster.talk import homes, talk
+from cluster.talk import talk, tasks_by_node
 
 STACK = """
 services:
@@ -44,13 +44,13 @@ def published(trio: Playground, talker: str) -> Iterator[tuple[Playground, str]]
 
 def ask(playground: Playground, node: int, port: int, kind: int = socket.SOCK_STREAM) -> tuple[str, str]:
     """Connects to a node's port and returns the server's name and the client address that it saw."""
-    return talk(str(playground.place(node).address), port, kind)
+    return talk(str(playground.node_layout(node).address), port, kind)
 
 
 def test_a_task_is_told_who_calls_on_whatever_node(published: tuple[Playground, str]) -> None:
     """The PROXY protocol preserves the client address even if another node accepted the connection."""
     playground, said = published
-    ((task, _),) = homes(playground, "open_told", 1).values()
+    ((task, _),) = tasks_by_node(playground, "open_told", 1).values()
     for node in playground.nodes:
         seen = wait_for(lambda node=node: ask(playground, node.number, 8093), "an answer")  # type: ignore[misc]
         assert seen == (task.id[:12], str(playground.layout.gateway))
@@ -60,7 +60,7 @@ def test_a_task_is_told_who_calls_on_whatever_node(published: tuple[Playground, 
 def test_host_mode_is_the_tasks_own_node(published: tuple[Playground, str]) -> None:
     """A host-mode port serves TCP and UDP only on the task's node, keeps the client address and shows in `orch ps`."""
     playground, said = published
-    ((here, (task, _)),) = homes(playground, "open_near", 1).items()
+    ((here, (task, _)),) = tasks_by_node(playground, "open_near", 1).items()
     for node in playground.nodes:
         if node.number == here:
             assert ask(playground, here, 8094) == (task.id[:12], str(playground.layout.gateway))
@@ -99,9 +99,9 @@ def test_a_port_that_is_taken_is_refused(published: tuple[Playground, str]) -> N
         refused = playground.deploy("more", text % port, ok=False)
         assert refused.status == 1
         assert f"port {port}/tcp is published by service {owner}" in refused.stderr
-    with on_node(playground.place(2), lambda: socket.create_server(("", 8100))):
+    with on_node(playground.node_layout(2), lambda: socket.create_server(("", 8100))):
         refused = playground.deploy("more", text % 8100, ok=False)
     assert refused.status == 1
-    program = rf"port 8100/tcp is taken by .+ \(pid {os.getpid()}\) on node {playground.place(2).hostname}"
+    program = rf"port 8100/tcp is taken by .+ \(pid {os.getpid()}\) on node {playground.node_layout(2).hostname}"
     assert re.search(program, refused.stderr), refused.stderr
     assert "more" not in playground.orch("stack", "ls").stdout

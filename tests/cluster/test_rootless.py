@@ -22,7 +22,7 @@ from cluster.playground_driver import Result, wait_for
 TOOLS = ("newuidmap", "slirp4netns")
 MISSING = [tool for tool in TOOLS if shutil.which(tool) is None]
 ORDINARY = [sys.executable, ordinary_user.__file__]
-COMMAND_LIMIT_S = 40.0
+COMMAND_TIMEOUT_S = 40.0
 PORT = 18473
 
 pytestmark = [
@@ -66,7 +66,7 @@ class User:
             capture_output=True,
             text=True,
             stdin=subprocess.DEVNULL,
-            timeout=COMMAND_LIMIT_S,
+            timeout=COMMAND_TIMEOUT_S,
             check=False,
         )
         return Result(done.returncode, done.stdout, done.stderr)

@@ -11,8 +11,8 @@ from pathlib import Path
 import pytest
 
 from cluster.load import Load
-from cluster.playground_driver import Playground, own_subnet, wait_for
-from cluster.shared_playgrounds import build_test_image, standing
+from cluster.playground_driver import Playground, unique_subnet, wait_for
+from cluster.shared_playgrounds import build_test_image, running_playground
 from orch_proto import objects_pb2, types_pb2
 
 PORT = 8094
@@ -57,12 +57,12 @@ services:
 
 
 def shut_down(playground: Playground, number: int) -> None:
-    playground.playground("kill", playground.place(number).hostname, "--signal", "TERM")
+    playground.playground("kill", playground.node_layout(number).hostname, "--signal", "TERM")
 
 
 def node_object(playground: Playground, number: int) -> objects_pb2.Node:
     nodes = (each.node for each in playground.objects(types_pb2.OBJECT_KIND_NODE))
-    return next(node for node in nodes if node.description.hostname == playground.place(number).hostname)
+    return next(node for node in nodes if node.description.hostname == playground.node_layout(number).hostname)
 
 
 def ask(connection: socket.socket) -> str:
@@ -86,7 +86,7 @@ def web(trio: Playground, talker: str, tmp_path: Path) -> Iterator[Playground]:
     trio.deploy("halt", WEB % tmp_path)
     yield trio
     (tmp_path / "go").touch()
-    trio.calm()
+    trio.recover()
     trio.orch("stack", "rm", "halt")
 
 
@@ -96,10 +96,10 @@ def test_a_node_drains_before_it_shuts_down(web: Playground, tmp_path: Path) -> 
 
     The node's own published port refuses new connections, and still forwards the established ones.
     """
-    node_id, address = node_object(web, 3).id, (str(web.place(3).address), FORWARDED_PORT)
+    node_id, address = node_object(web, 3).id, (str(web.node_layout(3).address), FORWARDED_PORT)
     (slow,) = web.wait_running("halt_slow", 1)
     with socket.create_connection(address, timeout=10) as forwarded, ThreadPoolExecutor() as pool:
-        load = Load(100, [f"new:{web.place(number).address}:{PORT}" for number in (1, 2)])
+        load = Load(100, [f"new:{web.node_layout(number).address}:{PORT}" for number in (1, 2)])
         try:
             shutdown = pool.submit(shut_down, web, 3)
             wait_for(lambda: refuses(address), "the closed port")
@@ -122,29 +122,31 @@ def test_a_node_drains_before_it_shuts_down(web: Playground, tmp_path: Path) -> 
 
 @pytest.mark.long
 @pytest.mark.timeout(300)
-def test_a_leader_hands_over_when_it_shuts_down(calm: Playground, tmp_path: Path) -> None:
+def test_a_leader_hands_over_when_it_shuts_down(healthy_cluster: Playground, tmp_path: Path) -> None:
     """The next leader knows at once that the node is down. A program that ignores its stop signal is killed."""
-    calm.deploy("halt", SLEEPERS % tmp_path)
-    leader = calm.leader()
-    log = calm.place(leader).log_file
+    healthy_cluster.deploy("halt", SLEEPERS % tmp_path)
+    leader = healthy_cluster.leader()
+    log = healthy_cluster.node_layout(leader).log_file
     before = log.stat().st_size
-    shut_down(calm, leader)
+    shut_down(healthy_cluster, leader)
     assert b"leadership handed over" in log.read_bytes()[before:]
-    node = node_object(calm, leader)
+    node = node_object(healthy_cluster, leader)
     assert node.status.state == objects_pb2.NODE_STATE_DOWN
-    assert [task.status.container.exit_code for task in calm.tasks("halt_deaf") if task.node_id == node.id] == [137]
-    calm.wait_running("halt_deaf", 5)
-    calm.start(leader)
-    calm.wait_running("halt_polite", 5)
+    assert [
+        task.status.container.exit_code for task in healthy_cluster.tasks("halt_deaf") if task.node_id == node.id
+    ] == [137]
+    healthy_cluster.wait_running("halt_deaf", 5)
+    healthy_cluster.start(leader)
+    healthy_cluster.wait_running("halt_polite", 5)
 
 
 @pytest.mark.long
 @pytest.mark.timeout(300)
-def test_a_node_without_managers_stops_its_tasks_by_itself(calm: Playground, tmp_path: Path) -> None:
+def test_a_node_without_managers_stops_its_tasks_by_itself(healthy_cluster: Playground, tmp_path: Path) -> None:
     """Tasks get their stop signal even if no leader is reachable."""
-    calm.deploy("halt", SLEEPERS % tmp_path)
-    calm.partition("node-5")
-    shut_down(calm, 5)
+    healthy_cluster.deploy("halt", SLEEPERS % tmp_path)
+    healthy_cluster.partition("node-5")
+    shut_down(healthy_cluster, 5)
     assert [path.name for path in tmp_path.iterdir()] == ["node-5"]
 
 
@@ -152,8 +154,8 @@ def test_a_node_without_managers_stops_its_tasks_by_itself(calm: Playground, tmp
 @pytest.mark.timeout(300)
 def test_tasks_of_a_node_that_leaves_are_replaced_at_once(tmp_path: Path, busybox: str) -> None:
     """Neither the disconnect grace nor the restart delay applies, for a worker and for the leader."""
-    cluster = Playground(f"leave-{os.getpid()}", own_subnet(7), tmp_path, managers=2, workers=1)
-    with standing(cluster):
+    cluster = Playground(f"leave-{os.getpid()}", unique_subnet(7), tmp_path, managers=2, workers=1)
+    with running_playground(cluster):
         build_test_image(cluster, Path(busybox))
         cluster.deploy("halt", SLEEPERS % tmp_path)
         for number in (3, cluster.leader()):

@@ -19,8 +19,8 @@ from urllib.request import ProxyHandler, build_opener
 import pytest
 
 from cluster import playground_driver
-from cluster.playground_driver import ORCH, Playground, own_subnet, task_processes, wait_for
-from cluster.shared_playgrounds import build_test_image, standing
+from cluster.playground_driver import ORCH, Playground, task_processes, unique_subnet, wait_for
+from cluster.shared_playgrounds import build_test_image, running_playground
 from orch_agent.daemon.upgrade import network_process_ids
 
 pytestmark = pytest.mark.skipif(sys.version_info >= (3, 14), reason="the previous release needs Python 3.11 to 3.13")
@@ -117,7 +117,7 @@ def uninterrupted_traffic(playground: Playground) -> Iterator[None]:
 
 def restart(playground: Playground, node: int) -> None:
     """Restarts orchd, and waits until all helper processes but the keeper have been replaced."""
-    run_dir = playground.place(node).run_dir
+    run_dir = playground.node_layout(node).run_dir
 
     def helpers() -> set[int]:
         found = {*network_process_ids(run_dir / "network").values(), playground.process("supervisor", node).pid}
@@ -137,8 +137,8 @@ def test_upgrade_with_running_tasks(tmp_path: Path, busybox: str, monkeypatch: p
     """Tasks, traffic, logs, exec and exit codes survive an upgrade. New features wait for an upgraded node."""
     installation = Installation(tmp_path / "installation")
     monkeypatch.setattr(playground_driver, "ORCH", installation.orch)
-    playground = Playground(f"upgrade-{os.getpid()}", own_subnet(7), tmp_path, workers=1)
-    with standing(playground):
+    playground = Playground(f"upgrade-{os.getpid()}", unique_subnet(7), tmp_path, workers=1)
+    with running_playground(playground):
         # On a busy machine, a restart of orchd can outlast the default heartbeat grace.
         playground.orch("cluster", "update", "--dispatcher-heartbeat", "30s")
         build_test_image(playground, Path(busybox))

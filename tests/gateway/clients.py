@@ -14,7 +14,7 @@ from urllib.parse import urlencode
 
 import pytest
 
-from cluster.playground_driver import COMMAND_LIMIT_S, Playground, Result
+from cluster.playground_driver import COMMAND_TIMEOUT_S, Playground, Result
 
 CACHE = Path("/var/cache/orch-tests")
 
@@ -34,7 +34,7 @@ class DockerCli:
         self.playground = playground
         self.program = installed_client(f"docker-{version}")
         self.env = {name: value for name, value in os.environ.items() if not name.startswith("DOCKER_")} | {
-            "DOCKER_HOST": f"unix://{playground.place(node).docker_socket}",
+            "DOCKER_HOST": f"unix://{playground.node_layout(node).docker_socket}",
             "DOCKER_CONFIG": str(playground.folder / "docker-config"),
         }
 
@@ -44,7 +44,7 @@ class DockerCli:
             [self.program, *words],
             capture_output=True,
             text=True,
-            timeout=COMMAND_LIMIT_S,
+            timeout=COMMAND_TIMEOUT_S,
             check=False,
             input=stdin,
             env=self.env | (env or {}),
@@ -80,7 +80,7 @@ class ApiClient:
         except OSError:
             client.close()
             raise
-        client.settimeout(COMMAND_LIMIT_S)
+        client.settimeout(COMMAND_TIMEOUT_S)
         return client
 
     def request(

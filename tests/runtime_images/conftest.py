@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from building import FolderBuilder
+from building import DirectoryBuilder
 from orch_agent.image_jobs.build_runner import RuntimeStepRunner
 from orch_images.store import ImageStore
 from orch_kernel.descriptors import pidfd_open
@@ -95,9 +95,9 @@ def store(tmp_path: Path) -> ImageStore:
 
 
 @pytest.fixture
-def builder(store: ImageStore, runtime_socket: str) -> FolderBuilder:
+def builder(store: ImageStore, runtime_socket: str) -> DirectoryBuilder:
     """A builder that runs steps in real containers."""
-    return FolderBuilder(store, RuntimeStepRunner(runtime_socket, timeout_s=40))
+    return DirectoryBuilder(store, RuntimeStepRunner(runtime_socket, timeout_s=40))
 
 
 @pytest.fixture

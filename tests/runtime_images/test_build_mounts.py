@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from building import FolderBuilder
+from building import DirectoryBuilder
 from orch_agent.image_jobs import build_session
 from orch_agent.image_jobs.build_session import BuildEnvironment
 from orch_cli.build import client
@@ -43,19 +43,19 @@ def cached(events: list[BuildEvent]) -> list[int]:
     return [event.step for event in events if event.kind is EventKind.CACHED]
 
 
-def test_cache_mount_persists_outside_layers(builder: FolderBuilder, store: ImageStore, context: Context) -> None:
+def test_cache_mount_persists_outside_layers(builder: DirectoryBuilder, store: ImageStore, context: Context) -> None:
     """A cache keeps its content between builds, has the requested owner and mode, and is not part of the image."""
     run = (
         "RUN --mount=type=cache,target=/cache,uid=7,mode=0711 stat -c '%u %a' /cache > /stat; "
         "echo $ROUND >> /cache/rounds; cat /cache/rounds > /seen\n"
     )
-    builder.build_folder(context(f"ARG ROUND\n{run}"), build_args={"ROUND": "1"})
-    info = builder.build_folder(context(f"ARG ROUND\n{run}"), build_args={"ROUND": "2"})
+    builder.build_directory(context(f"ARG ROUND\n{run}"), build_args={"ROUND": "1"})
+    info = builder.build_directory(context(f"ARG ROUND\n{run}"), build_args={"ROUND": "2"})
     assert (text(store, info, "/seen"), text(store, info, "/stat")) == ("1\n2\n", "7 711\n")
     assert "/cache" not in paths(store, info)
 
 
-def test_bind_mounts(builder: FolderBuilder, store: ImageStore, context: Context) -> None:
+def test_bind_mounts(builder: DirectoryBuilder, store: ImageStore, context: Context) -> None:
     """A bind mount exposes the context, a stage or a file. Writes to it are discarded or rejected."""
     directory = context(
         """RUN mkdir /d && echo 1 > /d/gone && echo 2 > /d/kept
@@ -68,21 +68,21 @@ RUN --mount=target=/src --mount=type=bind,from=0,source=/d,target=/d,rw --mount=
 """,
         hello="hello\n",
     )
-    info = builder.build_folder(directory)
+    info = builder.build_directory(directory)
     assert text(store, info, "/listed") == "kept\nnew\n"
     assert text(store, info, "/read") == "hello\n3\n"
     assert paths(store, info) == {"/bin", "/listed", "/read"}
     assert not (directory / "more").exists()
     events: list[BuildEvent] = []
-    builder.build_folder(directory, progress=events.append)
+    builder.build_directory(directory, progress=events.append)
     assert len(cached(events)) == 7
     (directory / "hello").write_text("other\n")
-    assert text(store, builder.build_folder(directory), "/read") == "other\n3\n"
+    assert text(store, builder.build_directory(directory), "/read") == "other\n3\n"
 
 
-def test_tmpfs_is_empty_and_limited(builder: FolderBuilder, store: ImageStore, context: Context) -> None:
+def test_tmpfs_is_empty_and_limited(builder: DirectoryBuilder, store: ImageStore, context: Context) -> None:
     """A tmpfs mount hides the image's content, has the requested size, and leaves nothing behind."""
-    info = builder.build_folder(
+    info = builder.build_directory(
         context(
             "RUN mkdir /t && echo kept > /t/f\n"
             'RUN --mount=type=tmpfs,target=/t,size=1m test -z "$(ls /t)" && '
@@ -94,7 +94,7 @@ def test_tmpfs_is_empty_and_limited(builder: FolderBuilder, store: ImageStore, c
 
 
 def test_secrets_are_visible_only_to_their_step(
-    builder: FolderBuilder, store: ImageStore, context: Context, tmp_path: Path
+    builder: DirectoryBuilder, store: ImageStore, context: Context, tmp_path: Path
 ) -> None:
     """A step sees a secret as a file or variable. No layer, config, cache or host file retains it."""
     dockerfile = (
@@ -107,7 +107,7 @@ def test_secrets_are_visible_only_to_their_step(
     secrets.mkdir()
     builder._secrets_dir = secrets
     events: list[BuildEvent] = []
-    info = builder.build_folder(context(dockerfile), secrets={"token": b"geheim-4711"}, progress=events.append)
+    info = builder.build_directory(context(dockerfile), secrets={"token": b"geheim-4711"}, progress=events.append)
     assert text(store, info, "/stat") == "5 440\n"
     assert text(store, info, "/length") == "11\n"
     assert "/run" not in paths(store, info)
@@ -116,34 +116,36 @@ def test_secrets_are_visible_only_to_their_step(
     assert found.returncode == 1
     assert any("secret other was not given" in event.text for event in events if event.kind is EventKind.WARNING)
     with pytest.raises(DockerfileError, match=r"Dockerfile:4: RUN needs the secret must"):
-        builder.build_folder(context("RUN --mount=type=secret,id=must,required true\n"))
+        builder.build_directory(context("RUN --mount=type=secret,id=must,required true\n"))
 
 
-def test_network_none_has_only_loopback(builder: FolderBuilder, store: ImageStore, context: Context) -> None:
+def test_network_none_has_only_loopback(builder: DirectoryBuilder, store: ImageStore, context: Context) -> None:
     """RUN --network=none sees only loopback. The build's option sets the default for all steps."""
     show = "ls /sys/class/net > /links"
-    info = builder.build_folder(context(f"RUN --network=none {show}\n"))
+    info = builder.build_directory(context(f"RUN --network=none {show}\n"))
     assert text(store, info, "/links") == "lo\n"
     assert (
         text(
             store,
-            builder.build_folder(context(f"RUN {show} \n"), run=RunSettings(network="none")),
+            builder.build_directory(context(f"RUN {show} \n"), run=RunSettings(network="none")),
             "/links",
         )
         == "lo\n"
     )
     local = sorted(os.listdir("/sys/class/net"))  # noqa: PTH208 - names
-    assert sorted(text(store, builder.build_folder(context(f"RUN --network=host {show}\n")), "/links").split()) == local
+    assert (
+        sorted(text(store, builder.build_directory(context(f"RUN --network=host {show}\n")), "/links").split()) == local
+    )
 
 
-def test_heredoc_with_shebang(builder: FolderBuilder, store: ImageStore, context: Context) -> None:
+def test_heredoc_with_shebang(builder: DirectoryBuilder, store: ImageStore, context: Context) -> None:
     """A heredoc that starts with #! is run by that interpreter."""
-    info = builder.build_folder(context('RUN <<EOF\n#!/bin/awk -f\nBEGIN { print 6 * 7 > "/answer" }\nEOF\n'))
+    info = builder.build_directory(context('RUN <<EOF\n#!/bin/awk -f\nBEGIN { print 6 * 7 > "/answer" }\nEOF\n'))
     assert text(store, info, "/answer") == "42\n"
     assert "/dev" not in paths(store, info)
 
 
-def test_failing_stage_cancels_the_others(builder: FolderBuilder, store: ImageStore, context: Context) -> None:
+def test_failing_stage_cancels_the_others(builder: DirectoryBuilder, store: ImageStore, context: Context) -> None:
     """When a stage fails, parallel stages are cancelled and the original error is reported."""
     directory = context(
         """FROM 0 AS base
@@ -159,13 +161,13 @@ COPY --from=bad /bin /b
 """.removeprefix("FROM 0 AS base\n")
     )
     with pytest.raises(StepFailed) as caught:
-        builder.build_folder(directory, tag="t")
+        builder.build_directory(directory, tag="t")
     assert caught.value.exit_code == 9
     assert store.list() == ()
     assert list((store.root / "staging").iterdir()) == []
 
 
-def test_independent_stages_run_in_parallel(builder: FolderBuilder, store: ImageStore, context: Context) -> None:
+def test_independent_stages_run_in_parallel(builder: DirectoryBuilder, store: ImageStore, context: Context) -> None:
     """Two independent stages can each wait for a file that the other writes to a cache."""
     wait = (
         "RUN --mount=type=cache,id=meet,target=/m echo x > /m/{0}; "
@@ -174,26 +176,26 @@ def test_independent_stages_run_in_parallel(builder: FolderBuilder, store: Image
     install = 'COPY busybox /bin/busybox\nRUN ["/bin/busybox","--install","-s","/bin"]\n'
     item, two = wait.replace("{0}", "1").replace("{1}", "2"), wait.replace("{0}", "2").replace("{1}", "1")
     last = "FROM scratch\nCOPY --from=0 /bin/busybox /a\nCOPY --from=b /bin/busybox /b\n"
-    info = builder.build_folder(context(f"{item}FROM scratch AS b\n{install}{two}{last}"))
+    info = builder.build_directory(context(f"{item}FROM scratch AS b\n{install}{two}{last}"))
     assert paths(store, info) == {"/a", "/b"}
 
 
-def test_steps_use_hosts_ulimits_and_shm_size(builder: FolderBuilder, store: ImageStore, context: Context) -> None:
+def test_steps_use_hosts_ulimits_and_shm_size(builder: DirectoryBuilder, store: ImageStore, context: Context) -> None:
     """The build's extra hosts, resource limits and /dev/shm size apply to its steps."""
     run = RunSettings(hosts={"db": "10.9.8.7"}, shm_bytes=1 << 20, ulimits={"nofile": (99, 100)})
     show = (
         "RUN grep 10.9.8.7 /etc/hosts > /out; ulimit -n >> /out; df -k /dev/shm | tail -1 | awk '{print $2}' >> /out\n"
     )
-    info = builder.build_folder(context(show), run=run)
+    info = builder.build_directory(context(show), run=run)
     assert text(store, info, "/out") == "10.9.8.7\tdb\n99\n1024\n"
 
 
-def test_insecure_steps_need_permission(builder: FolderBuilder, store: ImageStore, context: Context) -> None:
+def test_insecure_steps_need_permission(builder: DirectoryBuilder, store: ImageStore, context: Context) -> None:
     """--security=insecure makes a step privileged only if both the client and the node allow it."""
     show = "RUN --security=insecure grep CapEff /proc/self/status > /out; mount -t tmpfs x /tmp && umount /tmp\n"
     with pytest.raises(BuildError, match=r"Dockerfile:4: .*--allow security\.insecure"):
-        builder.build_folder(context(f"RUN mkdir /tmp\n{show}".replace("RUN mkdir /tmp\n", "")))
-    info = builder.build_folder(context(f"RUN mkdir /tmp\n{show}"), run=RunSettings(may_be_insecure=True))
+        builder.build_directory(context(f"RUN mkdir /tmp\n{show}".replace("RUN mkdir /tmp\n", "")))
+    info = builder.build_directory(context(f"RUN mkdir /tmp\n{show}"), run=RunSettings(may_be_insecure=True))
     own = Path("/proc/self/status").read_text().partition("CapPrm:")[2].split()[0]
     assert text(store, info, "/out").split()[1] == own
 
@@ -233,7 +235,7 @@ def test_ssh_agent_is_forwarded(
     assert "/run" not in paths(store, info)
 
 
-def test_invalid_mounts_report_their_line(builder: FolderBuilder, context: Context) -> None:
+def test_invalid_mounts_report_their_line(builder: DirectoryBuilder, context: Context) -> None:
     """An invalid mount is rejected up front with the file, the line and advice."""
     for options, message in {
         "type=nfs,target=/a": "is not a valid mount type",
@@ -246,22 +248,22 @@ def test_invalid_mounts_report_their_line(builder: FolderBuilder, context: Conte
         "type=ssh,required": "pass it with --ssh default",
     }.items():
         with pytest.raises(BuildError, match=r"Dockerfile:4") as caught:
-            builder.build_folder(context(f"RUN --mount={options} true\n"))
+            builder.build_directory(context(f"RUN --mount={options} true\n"))
         assert message in str(caught.value)
 
 
 def test_steps_have_no_raw_sockets_on_the_hosts_network(
-    builder: FolderBuilder, store: ImageStore, context: Context
+    builder: DirectoryBuilder, store: ImageStore, context: Context
 ) -> None:
     """Steps have Docker's capabilities and can use setuid programs, but cannot capture the node's traffic."""
     show = "grep -E 'CapBnd|NoNewPrivs' /proc/self/status"
-    info = builder.build_folder(context(f"RUN {show} > /host\nRUN --network=none {show} > /none\n"))
+    info = builder.build_directory(context(f"RUN {show} > /host\nRUN --network=none {show} > /none\n"))
     assert text(store, info, "/none").split()[1::2] == ["00000000a80425fb", "0"]
     assert text(store, info, "/host").split()[1::2] == ["00000000a80405fb", "0"]
 
 
-def test_builder_opens_no_device_that_a_step_made(builder: FolderBuilder, context: Context) -> None:
+def test_builder_opens_no_device_that_a_step_made(builder: DirectoryBuilder, context: Context) -> None:
     """A device node in place of /etc/passwd counts as a missing file. Opening this one would fail with ENXIO."""
     steps = "RUN mkdir -p /etc; rm -f /etc/passwd; busybox mknod /etc/passwd c 60 0\nCOPY --chown=app Dockerfile /\n"
     with pytest.raises(BuildError, match="has no 'app'"):
-        builder.build_folder(context(steps))
+        builder.build_directory(context(steps))

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from building import FolderBuilder
+from building import DirectoryBuilder
 from orch_agent.image_jobs import step_containers
 from orch_agent.image_jobs.build_runner import RuntimeStepRunner
 from orch_images.build.events import BuildEvent, EventKind
@@ -34,7 +34,7 @@ def outputs(events: list[BuildEvent]) -> list[str]:
 
 
 def test_run_writes_files_with_the_steps_environment(
-    builder: FolderBuilder, store: ImageStore, context: Context
+    builder: DirectoryBuilder, store: ImageStore, context: Context
 ) -> None:
     """RUN sees ENV, ARG, WORKDIR, USER and SHELL of its stage, and what it writes is in the image."""
     accounts = "root:x:0:0::/:/bin/sh\napp:x:7:8::/:/bin/sh\n"
@@ -56,19 +56,19 @@ END
 """,
         accounts=accounts,
     )
-    info = builder.build_folder(directory, tag="t", build_args={"WHO": "me"})
+    info = builder.build_directory(directory, tag="t", build_args={"WHO": "me"})
     assert content(store, info, "/place/out") == "hello world me /place\n"
     assert (content(store, info, "/own/uid"), content(store, info, "/own/gid")) == ("7\n", "8\n")
     assert content(store, info, "/own/heredoc") == "first\n"
 
 
-def test_output_is_reported_line_by_line(builder: FolderBuilder, context: Context) -> None:
+def test_output_is_reported_line_by_line(builder: DirectoryBuilder, context: Context) -> None:
     """Both streams are reported as lines. Long lines are split, and a final partial line is included."""
     events: list[BuildEvent] = []
     directory = context(
         "RUN echo one; echo two >&2; printf 'three\\rfour\\n'; head -c 40000 /dev/zero | tr '\\0' x; printf end\n"
     )
-    builder.build_folder(directory, progress=events.append)
+    builder.build_directory(directory, progress=events.append)
     lines = outputs(events)
     assert lines[:3] == ["one", "two", "four"]
     assert "".join(lines[3:]) == "x" * 40000 + "end"
@@ -77,45 +77,47 @@ def test_output_is_reported_line_by_line(builder: FolderBuilder, context: Contex
 
 
 def test_failing_command_names_its_line_and_leaves_no_image(
-    builder: FolderBuilder, store: ImageStore, context: Context
+    builder: DirectoryBuilder, store: ImageStore, context: Context
 ) -> None:
     """A non-zero exit code fails the build with the file, line and code, and creates no image."""
     events: list[BuildEvent] = []
     directory = context("RUN true\nRUN echo why >&2; exit 7\nRUN echo never\n")
     with pytest.raises(StepFailed, match=r"Dockerfile:5: .*exit code 7") as caught:
-        builder.build_folder(directory, tag="t", progress=events.append)
+        builder.build_directory(directory, tag="t", progress=events.append)
     assert caught.value.exit_code == 7
     assert outputs(events) == ["why"]
     assert store.list() == ()
     assert list((store.root / "staging").iterdir()) == []
 
 
-def test_missing_program_is_explained(builder: FolderBuilder, context: Context) -> None:
+def test_missing_program_is_explained(builder: DirectoryBuilder, context: Context) -> None:
     """The error names the program that is missing from the image."""
     with pytest.raises(BuildError, match="/no/such/program"):
-        builder.build_folder(context('RUN ["/no/such/program"]\n'))
+        builder.build_directory(context('RUN ["/no/such/program"]\n'))
 
 
 def test_command_that_takes_too_long_is_stopped(store: ImageStore, runtime_socket: str, context: Context) -> None:
     """A step that times out is killed completely, even if it has closed its output."""
-    builder = FolderBuilder(store, RuntimeStepRunner(runtime_socket, timeout_s=1))
+    builder = DirectoryBuilder(store, RuntimeStepRunner(runtime_socket, timeout_s=1))
     for command in ("sleep 1000", "exec >/dev/null 2>&1; sleep 1000"):
         with pytest.raises(BuildError, match="was stopped after 1 s"):
-            builder.build_folder(context(f"RUN {command}\n"))
+            builder.build_directory(context(f"RUN {command}\n"))
     with RuntimeClient(runtime_socket) as client:
         assert client.list() == []
 
 
 def test_command_that_writes_too_much_is_stopped(store: ImageStore, runtime_socket: str, context: Context) -> None:
     """A step cannot fill the node's disk."""
-    builder = FolderBuilder(store, RuntimeStepRunner(runtime_socket, timeout_s=90, layer_bytes=1 << 20))
+    builder = DirectoryBuilder(store, RuntimeStepRunner(runtime_socket, timeout_s=90, layer_bytes=1 << 20))
     with pytest.raises(BuildError, match="exceeds its limit of 1 MiB"):
-        builder.build_folder(context("RUN head -c 30000000 /dev/urandom > /big; sleep 1000\n"))
+        builder.build_directory(context("RUN head -c 30000000 /dev/urandom > /big; sleep 1000\n"))
 
 
-def test_layer_contains_only_the_commands_changes(builder: FolderBuilder, store: ImageStore, context: Context) -> None:
+def test_layer_contains_only_the_commands_changes(
+    builder: DirectoryBuilder, store: ImageStore, context: Context
+) -> None:
     """A layer includes deletions but not mount points. A step that changes nothing adds no layer."""
-    info = builder.build_folder(context("RUN echo x > /f\nRUN rm /f\nRUN true\n"))
+    info = builder.build_directory(context("RUN echo x > /f\nRUN rm /f\nRUN true\n"))
     layers = [sorted(path.name for path in Path(lower).iterdir()) for lower in store.lower_dirs(info)]
     assert layers == [["f"], ["f"], ["bin"], ["bin"]]
     tree = MergedTree(store.lower_dirs(info))
@@ -124,13 +126,13 @@ def test_layer_contains_only_the_commands_changes(builder: FolderBuilder, store:
     assert [entry.empty_layer for entry in document.history] == [False, False, False, False, True]
 
 
-def test_rebuild_starts_at_the_first_change(builder: FolderBuilder, store: ImageStore, context: Context) -> None:
+def test_rebuild_starts_at_the_first_change(builder: DirectoryBuilder, store: ImageStore, context: Context) -> None:
     """An unchanged build is fully cached and gives the same image. A change reruns the steps after it."""
     directory = context("COPY a /a\nRUN echo from-a > /1\nCOPY b /b\nRUN cat /b > /2\n", a="a", b="b")
 
     def build(**options: bool) -> tuple[str, list[int]]:
         events: list[BuildEvent] = []
-        info = builder.build_folder(directory, progress=events.append, **options)  # type: ignore[arg-type]
+        info = builder.build_directory(directory, progress=events.append, **options)  # type: ignore[arg-type]
         return info.id, [event.step for event in events if event.kind is EventKind.CACHED]
 
     first, cached = build()
@@ -179,11 +181,13 @@ def test_killed_build_leaves_an_abandoned_container(tmp_path: Path, runtime_sock
     assert list((store.root / "staging").iterdir()) == []
     (directory / "Dockerfile").write_text((directory / "Dockerfile").read_text().replace("sleep 1000", "true"))
     events: list[BuildEvent] = []
-    FolderBuilder(store, RuntimeStepRunner(runtime_socket)).build_folder(directory, tag="t", progress=events.append)
+    DirectoryBuilder(store, RuntimeStepRunner(runtime_socket)).build_directory(
+        directory, tag="t", progress=events.append
+    )
     assert [event.step for event in events if event.kind is EventKind.CACHED] == [2, 3]
 
 
-def test_build_survives_a_supervisor_crash(builder: FolderBuilder, runtime_socket: str, context: Context) -> None:
+def test_build_survives_a_supervisor_crash(builder: DirectoryBuilder, runtime_socket: str, context: Context) -> None:
     """If the supervisor is killed during RUN, the step continues and reports its output and exit code."""
     lines: list[str] = []
 
@@ -194,7 +198,7 @@ def test_build_survives_a_supervisor_crash(builder: FolderBuilder, runtime_socke
                 os.kill(client.version()["pid"], signal.SIGKILL)
 
     with pytest.raises(StepFailed) as caught:
-        builder.build_folder(context("RUN echo before; sleep 0.5; echo after; exit 3\n"), progress=progress)
+        builder.build_directory(context("RUN echo before; sleep 0.5; echo after; exit 3\n"), progress=progress)
     assert caught.value.exit_code == 3
     assert "after" in lines
     deadline = time.monotonic() + 20

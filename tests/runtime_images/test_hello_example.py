@@ -7,7 +7,7 @@ from pathlib import Path
 
 import yaml
 
-from building import FolderBuilder
+from building import DirectoryBuilder
 from orch_images.build.contexts import BuildContext
 from orch_images.layers.snapshots import Snapshots
 from orch_images.store import ImageStore
@@ -38,9 +38,9 @@ def answered(port: int, path: str) -> str | None:
         connection.close()
 
 
-def test_hello_example(tmp_path: Path, store: ImageStore, builder: FolderBuilder, runtime_socket: str) -> None:
+def test_hello_example(tmp_path: Path, store: ImageStore, builder: DirectoryBuilder, runtime_socket: str) -> None:
     """The example builds, serves its page, passes its health check and stops on SIGTERM."""
-    image = builder.build_folder(HELLO, tag="hello-web:1", named={"host": BuildContext(Path("/usr"))})
+    image = builder.build_directory(HELLO, tag="hello-web:1", named={"host": BuildContext(Path("/usr"))})
     with socket.socket() as probe:
         probe.bind(("127.0.0.1", 0))
         port = probe.getsockname()[1]

@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from building import FolderBuilder
+from building import DirectoryBuilder
 from orch_agent.image_jobs import step_containers
 from orch_agent.image_jobs.build_runner import RuntimeStepRunner
 from orch_images.build.build_cache import BuildCache
@@ -138,7 +138,7 @@ def test_cleanup_leaves_only_complete_images(
         pull(store, name, lambda _text: None, Settings())
         check_complete(store)
     assert not list((store.root / "downloads").iterdir())
-    builder = FolderBuilder(store, RuntimeStepRunner(runtime_socket), secrets_dir=root / "secrets")
-    image_built = builder.build_folder(built, secrets={"s": b"geheim"})
+    builder = DirectoryBuilder(store, RuntimeStepRunner(runtime_socket), secrets_dir=root / "secrets")
+    image_built = builder.build_directory(built, secrets={"s": b"geheim"})
     assert (Path(store.lower_dirs(image_built)[1]) / "out").read_text().endswith("\n2000\n")
     print("killed in", dict(killed_in))  # a long run must have interrupted every stage

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from building import FolderBuilder
+from building import DirectoryBuilder
 from orch_images.build.events import BuildEvent, EventKind
 from orch_images.build.runner import Output, StepCommand
 from orch_images.build_errors import BuildError, DockerfileError
@@ -45,8 +45,8 @@ class Project:
     def build(self, dockerfile: str, **options: object) -> ImageInfo:
         (self.folder / "Dockerfile").write_text(dockerfile)
         self.events.clear()
-        builder = FolderBuilder(self.store, NoRunner())
-        return builder.build_folder(self.folder, progress=self.events.append, **options)  # type: ignore[arg-type]
+        builder = DirectoryBuilder(self.store, NoRunner())
+        return builder.build_directory(self.folder, progress=self.events.append, **options)  # type: ignore[arg-type]
 
     def cached(self) -> list[int]:
         return [event.step for event in self.events if event.kind is EventKind.CACHED]
@@ -371,7 +371,7 @@ def test_concurrent_builds_share_a_store(project: Project) -> None:
     """Concurrent builds in one store do not interfere with each other."""
     project.write(a="A")
     (project.folder / "Dockerfile").write_text("FROM scratch\nARG N\nCOPY a /$N\nCOPY a /same\n")
-    build: Callable[[int], ImageInfo] = lambda n: FolderBuilder(project.store, NoRunner()).build_folder(  # noqa: E731
+    build: Callable[[int], ImageInfo] = lambda n: DirectoryBuilder(project.store, NoRunner()).build_directory(  # noqa: E731
         project.folder, tag=f"t{n}", build_args={"N": str(n)}
     )
     with ThreadPoolExecutor(4) as pool:

@@ -16,7 +16,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from building import FolderBuilder
+from building import DirectoryBuilder
 from orch_images.build.events import BuildEvent, EventKind
 from orch_images.build.runner import Output, RunSettings, StepCommand
 from orch_images.build_errors import BuildError
@@ -53,8 +53,8 @@ class Project:
     def build(self, dockerfile: str, **options: object) -> ImageInfo:
         (self.folder / "Dockerfile").write_text(dockerfile)
         self.events.clear()
-        builder = FolderBuilder(self.store, NoRunner())
-        return builder.build_folder(self.folder, progress=self.events.append, **options)  # type: ignore[arg-type]
+        builder = DirectoryBuilder(self.store, NoRunner())
+        return builder.build_directory(self.folder, progress=self.events.append, **options)  # type: ignore[arg-type]
 
     def cached(self) -> list[int]:
         return [event.step for event in self.events if event.kind is EventKind.CACHED]
@@ -404,9 +404,9 @@ def test_absent_base_image_is_fetched_once(project: Project, tmp_path: Path) -> 
         requested.append(name)
         (tmp_path / "other").mkdir()
         (tmp_path / "other/Dockerfile").write_text("FROM scratch\nCOPY Dockerfile /made\n")
-        FolderBuilder(project.store, NoRunner()).build_folder(tmp_path / "other", tag=name)
+        DirectoryBuilder(project.store, NoRunner()).build_directory(tmp_path / "other", tag=name)
 
     (project.folder / "Dockerfile").write_text("FROM far:1 AS a\nFROM far:1\nCOPY --from=a /made /again\n")
-    info = FolderBuilder(project.store, NoRunner(), fetch_image=fetch).build_folder(project.folder)
+    info = DirectoryBuilder(project.store, NoRunner(), fetch_image=fetch).build_directory(project.folder)
     assert requested == ["far:1"]
     assert project.paths(info) == ["/again", "/made"]
