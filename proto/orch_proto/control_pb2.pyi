@@ -478,6 +478,7 @@ class ListRequest(_message.Message):
     PAGED_FIELD_NUMBER: _builtins.int
     PAGE_TOKEN_FIELD_NUMBER: _builtins.int
     BRIEF_FIELD_NUMBER: _builtins.int
+    CHANGED_SINCE_FIELD_NUMBER: _builtins.int
     kind: _types_pb2.ObjectKind.ValueType
     stale: _builtins.bool
     paged: _builtins.bool
@@ -486,6 +487,10 @@ class ListRequest(_message.Message):
     """The next_page_token of the previous page."""
     brief: _builtins.bool
     """Omit the data of configs, and the environment, command, labels and annotations of tasks' containers."""
+    changed_since: _builtins.str
+    """For clients that keep a copy: list only the objects that were written after this ListResponse.revision.
+    If it is empty or comes from another manager process, all objects are listed.
+    """
     @_builtins.property
     def filters(self) -> _containers.RepeatedCompositeFieldContainer[Global___Filter]: ...
     def __init__(
@@ -497,12 +502,15 @@ class ListRequest(_message.Message):
         paged: _builtins.bool = ...,
         page_token: _builtins.str = ...,
         brief: _builtins.bool = ...,
+        changed_since: _builtins.str | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_changed_since", b"_changed_since", "changed_since", b"changed_since"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["brief", b"brief", "filters", b"filters", "kind", b"kind", "page_token", b"page_token", "paged", b"paged", "stale", b"stale"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_changed_since", b"_changed_since", "brief", b"brief", "changed_since", b"changed_since", "filters", b"filters", "kind", b"kind", "page_token", b"page_token", "paged", b"paged", "stale", b"stale"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    _WhichOneofReturnType__changed_since: _TypeAlias = _typing.Literal["changed_since"]  # noqa: Y015
+    _WhichOneofArgType__changed_since: _TypeAlias = _typing.Literal["_changed_since", b"_changed_since"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__changed_since) -> _WhichOneofReturnType__changed_since | None: ...
 
 Global___ListRequest: _TypeAlias = ListRequest  # noqa: Y015
 
@@ -513,22 +521,32 @@ class ListResponse(_message.Message):
     NEXT_PAGE_TOKEN_FIELD_NUMBER: _builtins.int
     OBJECTS_FIELD_NUMBER: _builtins.int
     INDEX_FIELD_NUMBER: _builtins.int
+    REVISION_FIELD_NUMBER: _builtins.int
+    IDS_FIELD_NUMBER: _builtins.int
     next_page_token: _builtins.str
     """Empty on the last page."""
     index: _builtins.int
     """The Raft index that the response reflects."""
+    revision: _builtins.str
+    """With changed_since: identifies the state. If the two are equal, no object of any kind has changed."""
     @_builtins.property
     def objects(self) -> _containers.RepeatedCompositeFieldContainer[_objects_pb2.Object]: ...
+    @_builtins.property
+    def ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """With changed_since, on the first page, if the revision differs: the IDs of all matching objects, oldest first."""
+
     def __init__(
         self,
         *,
         next_page_token: _builtins.str = ...,
         objects: _abc.Iterable[_objects_pb2.Object] | None = ...,
         index: _builtins.int = ...,
+        revision: _builtins.str = ...,
+        ids: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["index", b"index", "next_page_token", b"next_page_token", "objects", b"objects"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["ids", b"ids", "index", b"index", "next_page_token", b"next_page_token", "objects", b"objects", "revision", b"revision"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

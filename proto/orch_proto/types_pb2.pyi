@@ -890,6 +890,7 @@ class RestartPolicy(_message.Message):
     MAX_ATTEMPTS_FIELD_NUMBER: _builtins.int
     WINDOW_MS_FIELD_NUMBER: _builtins.int
     MAX_DELAY_MS_FIELD_NUMBER: _builtins.int
+    DELAY_REMAINDER_NS_FIELD_NUMBER: _builtins.int
     condition: Global___RestartCondition.ValueType
     delay_ms: _builtins.int
     max_attempts: _builtins.int
@@ -898,6 +899,8 @@ class RestartPolicy(_message.Message):
     """The period over which attempts are counted. 0 means no limit."""
     max_delay_ms: _builtins.int
     """The maximum restart backoff. Setting it to delay_ms gives a constant delay, as in Swarm."""
+    delay_remainder_ns: _builtins.int
+    """The part of the delay below 1 ms. It has no effect, but Docker's clients expect to read back what they wrote."""
     def __init__(
         self,
         *,
@@ -906,10 +909,11 @@ class RestartPolicy(_message.Message):
         max_attempts: _builtins.int = ...,
         window_ms: _builtins.int = ...,
         max_delay_ms: _builtins.int | None = ...,
+        delay_remainder_ns: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_delay_ms", b"_delay_ms", "_max_delay_ms", b"_max_delay_ms", "delay_ms", b"delay_ms", "max_delay_ms", b"max_delay_ms"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_delay_ms", b"_delay_ms", "_max_delay_ms", b"_max_delay_ms", "condition", b"condition", "delay_ms", b"delay_ms", "max_attempts", b"max_attempts", "max_delay_ms", b"max_delay_ms", "window_ms", b"window_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_delay_ms", b"_delay_ms", "_max_delay_ms", b"_max_delay_ms", "condition", b"condition", "delay_ms", b"delay_ms", "delay_remainder_ns", b"delay_remainder_ns", "max_attempts", b"max_attempts", "max_delay_ms", b"max_delay_ms", "window_ms", b"window_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__delay_ms: _TypeAlias = _typing.Literal["delay_ms"]  # noqa: Y015
     _WhichOneofArgType__delay_ms: _TypeAlias = _typing.Literal["_delay_ms", b"_delay_ms"]  # noqa: Y015
@@ -935,6 +939,7 @@ class UpdateConfig(_message.Message):
     MAX_FAILURE_RATIO_FIELD_NUMBER: _builtins.int
     ORDER_FIELD_NUMBER: _builtins.int
     PROGRESS_DEADLINE_MS_FIELD_NUMBER: _builtins.int
+    DELAY_REMAINDER_NS_FIELD_NUMBER: _builtins.int
     parallelism: _builtins.int
     """Defaults to 1. 0 updates all slots at once."""
     delay_ms: _builtins.int
@@ -945,6 +950,8 @@ class UpdateConfig(_message.Message):
     order: Global___UpdateOrder.ValueType
     progress_deadline_ms: _builtins.int
     """Longest time a slot may need to reach RUNNING before it counts as failed."""
+    delay_remainder_ns: _builtins.int
+    """The part of the delay below 1 ms. It has no effect, but Docker's clients expect to read back what they wrote."""
     def __init__(
         self,
         *,
@@ -955,10 +962,11 @@ class UpdateConfig(_message.Message):
         max_failure_ratio: _builtins.float = ...,
         order: Global___UpdateOrder.ValueType = ...,
         progress_deadline_ms: _builtins.int | None = ...,
+        delay_remainder_ns: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_monitor_ms", b"_monitor_ms", "_parallelism", b"_parallelism", "_progress_deadline_ms", b"_progress_deadline_ms", "monitor_ms", b"monitor_ms", "parallelism", b"parallelism", "progress_deadline_ms", b"progress_deadline_ms"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_monitor_ms", b"_monitor_ms", "_parallelism", b"_parallelism", "_progress_deadline_ms", b"_progress_deadline_ms", "delay_ms", b"delay_ms", "failure_action", b"failure_action", "max_failure_ratio", b"max_failure_ratio", "monitor_ms", b"monitor_ms", "order", b"order", "parallelism", b"parallelism", "progress_deadline_ms", b"progress_deadline_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_monitor_ms", b"_monitor_ms", "_parallelism", b"_parallelism", "_progress_deadline_ms", b"_progress_deadline_ms", "delay_ms", b"delay_ms", "delay_remainder_ns", b"delay_remainder_ns", "failure_action", b"failure_action", "max_failure_ratio", b"max_failure_ratio", "monitor_ms", b"monitor_ms", "order", b"order", "parallelism", b"parallelism", "progress_deadline_ms", b"progress_deadline_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__monitor_ms: _TypeAlias = _typing.Literal["monitor_ms"]  # noqa: Y015
     _WhichOneofArgType__monitor_ms: _TypeAlias = _typing.Literal["_monitor_ms", b"_monitor_ms"]  # noqa: Y015

@@ -1,0 +1,76 @@
+"""A three-way merge of specs, which keeps whatever a client could not see."""
+
+from __future__ import annotations
+
+from collections.abc import MutableMapping, MutableSequence
+from typing import Any, Final
+
+from google.protobuf.message import Message
+
+#: The fields that identify an item, for lists whose order has no meaning. Docker's clients sort these lists.
+_IDENTITY: Final = {
+    "mounts": ("type", "source", "target"),
+    "networks": ("target",),
+    "ports": ("protocol", "target_port"),
+    "secrets": ("secret_name",),
+    "configs": ("config_name",),
+    "ulimits": ("name",),
+    "generic": ("kind",),
+    "platforms": ("os", "architecture"),
+}
+
+
+def apply_changes(stored: Any, seen: Any, sent: Any) -> None:
+    """Edits `stored` wherever `sent` differs from `seen`.
+
+    Args:
+        stored: the complete message.
+        seen: what remains of `stored` after a round trip through Docker's form. Its lists of messages keep their order.
+        sent: the message that the client sent.
+    """
+    for field in stored.DESCRIPTOR.fields:
+        name = field.name
+        target, old, new = getattr(stored, name), getattr(seen, name), getattr(sent, name)
+        is_removed = field.has_presence and seen.HasField(name) and not sent.HasField(name)
+        if isinstance(target, Message):
+            if old != new:
+                apply_changes(target, old, new)
+                if is_removed and not target.ByteSize():
+                    stored.ClearField(name)
+        elif is_removed:
+            stored.ClearField(name)
+        elif old == new and not (field.has_presence and sent.HasField(name) and not seen.HasField(name)):
+            continue
+        elif isinstance(target, MutableMapping):
+            target.clear()
+            target.update(new)
+        elif isinstance(target, MutableSequence):
+            items = _merged_items(target, old, new, _IDENTITY[name]) if name in _IDENTITY else new
+            stored.ClearField(name)
+            getattr(stored, name).extend(items)
+        else:
+            setattr(stored, name, new)
+
+
+def _merged_items(stored: Any, seen: Any, sent: Any, identity: tuple[str, ...]) -> list[Any]:
+    """Pairs equal items first, then items of the same identity. They keep their order, and new ones follow."""
+    merged = {}
+    unpaired = list(sent)
+    for names in ((), identity):
+        candidates: dict[object, list[int]] = {}
+        for index in reversed(range(len(seen))):
+            if index not in merged:
+                candidates.setdefault(_key(seen[index], names), []).append(index)
+        items, unpaired = unpaired, []
+        for item in items:
+            if indexes := candidates.get(_key(item, names)):
+                index = indexes.pop()
+                merged[index] = stored[index]
+                apply_changes(stored[index], seen[index], item)
+            else:
+                unpaired.append(item)
+    return [merged[index] for index in sorted(merged)] + unpaired
+
+
+def _key(item: Message, names: tuple[str, ...]) -> object:
+    return tuple(getattr(item, name) for name in names) or item.SerializeToString(deterministic=True)
