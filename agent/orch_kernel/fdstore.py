@@ -14,7 +14,7 @@ To the keeper:
     {"op": "put", "name": N}            store the attached descriptors, replacing any with that name
     {"op": "drop", "name": N}           close the stored descriptors
     {"op": "start", "name": N}          start another managed process and keep it running
-    {"op": "rest", "name": N}           stop restarting another managed process
+    {"op": "rest", "name": N}           stop restarting a managed process
     {"op": "consumed", "offset": BYTES} the exit journal has been processed up to here (supervisor only)
     {"op": "shutdown"}                  stop the keeper (supervisor only)
 """
@@ -131,7 +131,7 @@ class FdStore:
         self._send("start", name)
 
     def disable_process(self, name: str) -> None:
-        """Asks the keeper not to restart another managed process when it exits."""
+        """Asks the keeper not to restart a managed process when it exits."""
         self._send("rest", name)
 
     def _send(self, operation: str, name: str, descriptors: list[int] | None = None) -> None:

@@ -96,6 +96,8 @@ PROXY_DIRECTORY: Final = "proxy"
 PROXY_DRAIN_S: Final = 3600.0
 #: The proxy's name among the keeper's managed processes.
 PROXY_PROCESS: Final = "proxy"
+#: The name under which the keeper runs the network process.
+NETWORK_PROCESS: Final = "network"
 
 #: How long an idle flow keeps its address translation, by sysctl name without ``nf_conntrack_``.
 MIN_CONNTRACK_TIMEOUTS_S: Final = {

@@ -28,6 +28,7 @@ from orch_network.dns.server import DnsServer
 from orch_network.dns.upstream import Upstream
 from orch_network.errors import Conflict, InvalidRequest, NetworkError
 from orch_network.host.firewall_watch import FirewallWatch
+from orch_network.limits import NETWORK_PROCESS
 from orch_network.log import ERROR, INFO, WARNING, write_event
 from orch_network.server.control import ControlServer, bind_control_socket
 from orch_network.server.controller import NetworkController, NetworkPaths
@@ -137,6 +138,7 @@ class Netd:
         gc.freeze()
         self.loop.run()
         if self._remove:
+            self._keeper.disable_process(NETWORK_PROCESS)  # a new process would set the node up again
             remove_everything(self.controller)
             with contextlib.suppress(FileNotFoundError):
                 os.unlink(f"{self._options.root}/network.sock")

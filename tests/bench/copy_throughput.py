@@ -19,8 +19,8 @@ def main() -> None:
     """Prints the time and the rate in each direction."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--rounds", type=int, default=5)
-    parser.add_argument("--mib", type=int, default=128)
-    parser.add_argument("--files", type=int, default=2000)
+    parser.add_argument("--mib", type=int, default=64)
+    parser.add_argument("--files", type=int, default=200)
     options = parser.parse_args()
     with bench_playground() as playground:
         playground.deploy("cp", SLEEPER.format(replicas=1, delay="1s"))

@@ -308,11 +308,25 @@ def test_keeper_holds_sockets_across_a_restart(lab: Lab) -> None:
     keeper.close()
 
 
+def test_process_is_not_restarted_after_removing_everything(lab: Lab) -> None:
+    """A restarted process would recreate the firewall table and namespaces of a node that has left its cluster."""
+    ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+    keeper = _Keeper(ours)
+    lab.start(keeper=theirs)
+    net = lab.connect()
+    net.shutdown(remove=True)
+    net.close()
+    assert until(lambda: "network" in keeper.disabled)
+    lab.kill()
+    keeper.close()
+
+
 class _Keeper:
     """A minimal implementation of the keeper's file descriptor store."""
 
     def __init__(self, channel: socket.socket) -> None:
         self.stored: dict[str, int] = {}
+        self.disabled: set[str] = set()
         self._channel: socket.socket | None = None
         self.connect(channel)
 
@@ -338,6 +352,8 @@ class _Keeper:
                 os.close(old)
             if message["op"] == "put":
                 self.stored[message["name"]] = fds[0]
+            elif message["op"] == "rest":
+                self.disabled.add(message["name"])
 
     def close(self) -> None:
         assert self._channel is not None

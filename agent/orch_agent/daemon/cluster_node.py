@@ -24,7 +24,7 @@ from orch_agent.host.processes import network_command, proxy_command
 from orch_agent.host.systemd_scope import ContainerScope
 from orch_kernel import KernelError
 from orch_model.support import logs
-from orch_network.limits import PROXY_PROCESS
+from orch_network.limits import NETWORK_PROCESS, PROXY_PROCESS
 from orch_proto import objects_pb2 as objects
 from orch_proto import specs_pb2 as specs
 from orch_rpc.certificates import CertificateRole, digests
@@ -295,7 +295,7 @@ class ClusterNode:
                 root=str(self._paths.runtime_root),
                 cgroup_parent=self._options.cgroup_parent,
                 managed_processes={
-                    "network": network_command(root=self._paths.network_root, node=self._options.hostname)
+                    NETWORK_PROCESS: network_command(root=self._paths.network_root, node=self._options.hostname)
                 },
                 launch_prefix=scope.launch_prefix() if scope else (),
                 on_demand_processes={PROXY_PROCESS: proxy_command(root=self._paths.network_root)},
