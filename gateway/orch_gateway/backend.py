@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar, cast
 import grpc.aio
 
 from orch_proto import defaults
+from orch_proto.ca_pb2_grpc import CAStub
 from orch_proto.control_pb2 import Filter, GetRequest, ListRequest
 from orch_proto.control_pb2_grpc import ControlStub
 from orch_proto.daemon_pb2 import NodeInfoRequest, NodeInfoResponse
@@ -18,10 +19,11 @@ from orch_proto.daemon_pb2_grpc import DaemonStub
 from orch_proto.objects_pb2 import Cluster, Config, Network, Node, Secret, Service, Stack, Task, Volume
 from orch_proto.types_pb2 import ObjectKind
 from orch_rpc.callers import UserRole, act_as
-from orch_rpc.channels import unix_channel
+from orch_rpc.channels import is_listening, unix_channel
 from orch_rpc.errors import Unavailable, rpc_errors
 
 if TYPE_CHECKING:
+    from orch_proto.ca_pb2_grpc import CAAsyncStub
     from orch_proto.control_pb2_grpc import ControlAsyncStub
     from orch_proto.daemon_pb2_grpc import DaemonAsyncStub
 
@@ -50,9 +52,17 @@ class Upstreams:
     def __init__(self, run_dir: Path) -> None:
         self.manager_socket = run_dir / "manager.sock"
         daemon = unix_channel(run_dir / "orchd.sock")
-        self.manager = ControlStub(unix_channel(self.manager_socket))
+        self._manager_channel = unix_channel(self.manager_socket)
+        self.manager = ControlStub(self._manager_channel)
+        self.ca = CAStub(self._manager_channel)
         self.daemon = DaemonStub(daemon)
         self.worker = ControlStub(daemon)
+
+    @property
+    def has_manager(self) -> bool:
+        """Whether a manager accepts calls on this node."""
+        is_connected = self._manager_channel.get_state() is grpc.ChannelConnectivity.READY
+        return self.manager_socket.exists() and (is_connected or is_listening(self.manager_socket))
 
 
 class _ActingStub:
@@ -83,7 +93,7 @@ class Backend:
     @property
     def is_manager(self) -> bool:
         """Whether a manager runs on this node."""
-        return self._upstreams.manager_socket.exists()
+        return self._upstreams.has_manager
 
     def require_manager(self) -> None:
         """Raises `Unavailable` on other nodes than managers, with the sentence that Docker's clients look for."""
@@ -103,6 +113,16 @@ class Backend:
     def daemon(self) -> DaemonAsyncStub:
         """The API of this node's daemon."""
         return cast("DaemonAsyncStub", _ActingStub(self._upstreams.daemon, self.principal))
+
+    @property
+    def ca(self) -> CAAsyncStub:
+        """The API of the certificate authority, which only managers serve."""
+        return cast("CAAsyncStub", _ActingStub(self._upstreams.ca, self.principal))
+
+    async def cluster(self) -> Cluster:
+        """Returns the cluster as this manager knows it, without asking the leader."""
+        with rpc_errors("read the cluster"):
+            return (await self.control.Get(GetRequest(kind=kind_of(Cluster), stale=True))).object.cluster
 
     async def node_info(self) -> NodeInfoResponse:
         """Returns this node's ID, role and membership state."""

@@ -13,9 +13,10 @@ from orch_manager.volume_options import hide_passwords
 from orch_model.modes import slot_of
 from orch_model.templates.placeholders import slot_name
 from orch_proto.control_pb2 import Filter
-from orch_proto.objects_pb2 import Cluster, Network, Node, Object, Secret, Service, Stack, Task
+from orch_proto.objects_pb2 import Cluster, Network, Node, Object, RootCa, Secret, Service, Stack, Task
 from orch_proto.specs_pb2 import NodeRole
 from orch_proto.types_pb2 import ObjectKind
+from orch_rpc.certificates import bundle_digest, subject_and_key
 from orch_rpc.errors import InvalidArgument, NotFound
 
 #: The list commands that do not follow the pattern `orch KIND ls`.
@@ -151,6 +152,13 @@ def find_target(reader: StoreReader, target: str) -> tuple[str, list[Task]]:
     return service.id, reader.find(Task, service_id=service.id)
 
 
+def _summarize(root: RootCa) -> None:
+    if root.certificate_digest:
+        root.summary.subject_der, root.summary.public_key_der = subject_and_key(root.certificate_pem)
+        root.summary.roots_digest = bundle_digest(root.certificate_pem)
+        root.summary.rotating = root.HasField("rotation")
+
+
 def redacted(item: StoreObject) -> Object:
     """Returns a copy of an object without secret data, keys, tokens or passwords."""
     view = item
@@ -160,6 +168,7 @@ def redacted(item: StoreObject) -> Object:
         view.ClearField("content_digest")  # stored by earlier versions
     elif isinstance(item, Cluster):
         copied = copy_of(item)
+        _summarize(copied.root_ca)
         copied.root_ca.ClearField("key_pem")
         copied.root_ca.ClearField("join_tokens")
         copied.root_ca.ClearField("rotation")

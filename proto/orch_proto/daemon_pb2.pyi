@@ -8,6 +8,7 @@ from google.protobuf import descriptor as _descriptor
 from google.protobuf import message as _message
 from google.protobuf.internal import containers as _containers
 from google.protobuf.internal import enum_type_wrapper as _enum_type_wrapper
+from orch_proto import objects_pb2 as _objects_pb2
 from orch_proto import specs_pb2 as _specs_pb2
 import builtins as _builtins
 import sys
@@ -47,16 +48,56 @@ Global___MembershipState: _TypeAlias = MembershipState  # noqa: Y015
 class NodeInfoRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
+    WITH_HOST_FIELD_NUMBER: _builtins.int
+    with_host: _builtins.bool
+    """Also describe the host, which reads the disk."""
     def __init__(
         self,
+        *,
+        with_host: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["with_host", b"with_host"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___NodeInfoRequest: _TypeAlias = NodeInfoRequest  # noqa: Y015
+
+@_typing.final
+class HostSummary(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    DESCRIPTION_FIELD_NUMBER: _builtins.int
+    STATE_DIR_FIELD_NUMBER: _builtins.int
+    IMAGES_FIELD_NUMBER: _builtins.int
+    RUNNING_CONTAINERS_FIELD_NUMBER: _builtins.int
+    PAUSED_CONTAINERS_FIELD_NUMBER: _builtins.int
+    STOPPED_CONTAINERS_FIELD_NUMBER: _builtins.int
+    state_dir: _builtins.str
+    images: _builtins.int
+    running_containers: _builtins.int
+    paused_containers: _builtins.int
+    stopped_containers: _builtins.int
+    @_builtins.property
+    def description(self) -> _objects_pb2.NodeDescription: ...
+    def __init__(
+        self,
+        *,
+        description: _objects_pb2.NodeDescription | None = ...,
+        state_dir: _builtins.str = ...,
+        images: _builtins.int = ...,
+        running_containers: _builtins.int = ...,
+        paused_containers: _builtins.int = ...,
+        stopped_containers: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["description", b"description"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["description", b"description", "images", b"images", "paused_containers", b"paused_containers", "running_containers", b"running_containers", "state_dir", b"state_dir", "stopped_containers", b"stopped_containers"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___HostSummary: _TypeAlias = HostSummary  # noqa: Y015
 
 @_typing.final
 class NodeInfoResponse(_message.Message):
@@ -74,6 +115,7 @@ class NodeInfoResponse(_message.Message):
     ERROR_FIELD_NUMBER: _builtins.int
     ADVERTISE_ADDRESS_FIELD_NUMBER: _builtins.int
     MANAGER_ADDRESSES_FIELD_NUMBER: _builtins.int
+    HOST_FIELD_NUMBER: _builtins.int
     state: Global___MembershipState.ValueType
     node_id: _builtins.str
     cluster_id: _builtins.str
@@ -88,6 +130,8 @@ class NodeInfoResponse(_message.Message):
     advertise_address: _builtins.str
     @_builtins.property
     def manager_addresses(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
+    @_builtins.property
+    def host(self) -> Global___HostSummary: ...
     def __init__(
         self,
         *,
@@ -103,10 +147,11 @@ class NodeInfoResponse(_message.Message):
         error: _builtins.str = ...,
         advertise_address: _builtins.str = ...,
         manager_addresses: _abc.Iterable[_builtins.str] | None = ...,
+        host: Global___HostSummary | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["host", b"host"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["advertise_address", b"advertise_address", "cluster_id", b"cluster_id", "error", b"error", "hostname", b"hostname", "manager_addresses", b"manager_addresses", "manager_running", b"manager_running", "manager_socket", b"manager_socket", "node_id", b"node_id", "role", b"role", "session_connected", b"session_connected", "state", b"state", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["advertise_address", b"advertise_address", "cluster_id", b"cluster_id", "error", b"error", "host", b"host", "hostname", b"hostname", "manager_addresses", b"manager_addresses", "manager_running", b"manager_running", "manager_socket", b"manager_socket", "node_id", b"node_id", "role", b"role", "session_connected", b"session_connected", "state", b"state", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

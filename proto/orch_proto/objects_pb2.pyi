@@ -155,6 +155,7 @@ class RootCa(_message.Message):
     CERTIFICATE_DIGEST_FIELD_NUMBER: _builtins.int
     JOIN_TOKENS_FIELD_NUMBER: _builtins.int
     ROTATION_FIELD_NUMBER: _builtins.int
+    SUMMARY_FIELD_NUMBER: _builtins.int
     certificate_pem: _builtins.bytes
     key_pem: _builtins.bytes
     """The signing key. Only managers have it, and it is encrypted at rest with the Raft log."""
@@ -163,6 +164,10 @@ class RootCa(_message.Message):
     def join_tokens(self) -> Global___JoinTokens: ...
     @_builtins.property
     def rotation(self) -> Global___RootRotation: ...
+    @_builtins.property
+    def summary(self) -> Global___RootSummary:
+        """Only in responses."""
+
     def __init__(
         self,
         *,
@@ -171,14 +176,46 @@ class RootCa(_message.Message):
         certificate_digest: _builtins.str = ...,
         join_tokens: Global___JoinTokens | None = ...,
         rotation: Global___RootRotation | None = ...,
+        summary: Global___RootSummary | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["join_tokens", b"join_tokens", "rotation", b"rotation"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["join_tokens", b"join_tokens", "rotation", b"rotation", "summary", b"summary"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["certificate_digest", b"certificate_digest", "certificate_pem", b"certificate_pem", "join_tokens", b"join_tokens", "key_pem", b"key_pem", "rotation", b"rotation"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["certificate_digest", b"certificate_digest", "certificate_pem", b"certificate_pem", "join_tokens", b"join_tokens", "key_pem", b"key_pem", "rotation", b"rotation", "summary", b"summary"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___RootCa: _TypeAlias = RootCa  # noqa: Y015
+
+@_typing.final
+class RootSummary(_message.Message):
+    """Facts about the root CA for clients that do not parse certificates."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    SUBJECT_DER_FIELD_NUMBER: _builtins.int
+    PUBLIC_KEY_DER_FIELD_NUMBER: _builtins.int
+    ROOTS_DIGEST_FIELD_NUMBER: _builtins.int
+    ROTATING_FIELD_NUMBER: _builtins.int
+    subject_der: _builtins.bytes
+    public_key_der: _builtins.bytes
+    roots_digest: _builtins.str
+    """The NodeCertificate.roots_digest of nodes that trust only this root."""
+    rotating: _builtins.bool
+    def __init__(
+        self,
+        *,
+        subject_der: _builtins.bytes = ...,
+        public_key_der: _builtins.bytes = ...,
+        roots_digest: _builtins.str = ...,
+        rotating: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["public_key_der", b"public_key_der", "roots_digest", b"roots_digest", "rotating", b"rotating", "subject_der", b"subject_der"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___RootSummary: _TypeAlias = RootSummary  # noqa: Y015
 
 @_typing.final
 class RootRotation(_message.Message):

@@ -121,7 +121,7 @@ class CaConfig(_message.Message):
     FORCE_ROTATE_FIELD_NUMBER: _builtins.int
     node_certificate_lifetime_ms: _builtins.int
     force_rotate: _builtins.int
-    """Increment to start root CA rotation."""
+    """Docker's ForceRotate. The gateway calls CA.RotateRoot when a client changes it."""
     def __init__(
         self,
         *,

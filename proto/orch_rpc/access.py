@@ -245,14 +245,14 @@ _RAFT: Final[Mapping[str, AccessRule]] = {
     "Leave": _write(Callers.MANAGER, lambda request: f"member {request.raft_id}"),
     "ResolveAddress": _read(Callers.MANAGER),
 }
-#: The daemon listens on a Unix socket only.
+#: The daemon listens on a Unix socket only. Users reach it through the gateway (`act_as`).
 _DAEMON: Final[Mapping[str, AccessRule]] = {
-    "NodeInfo": _read(Callers.LOCAL),
-    "InitCluster": _write(Callers.LOCAL),
-    "JoinCluster": _write(Callers.LOCAL, lambda request: f"through {request.remote_address}"),
-    "LeaveCluster": _write(Callers.LOCAL),
-    "UnlockCluster": _write(Callers.LOCAL),
-    "RecoverCluster": _write(Callers.LOCAL),
+    "NodeInfo": _read(Callers.READERS & ~Callers.MANAGER),
+    "InitCluster": _write(Callers.ADMINS),
+    "JoinCluster": _write(Callers.ADMINS, lambda request: f"through {request.remote_address}"),
+    "LeaveCluster": _write(Callers.ADMINS),
+    "UnlockCluster": _write(Callers.ADMINS),
+    "RecoverCluster": _write(Callers.ADMINS),
     "RestoreCluster": _write(Callers.LOCAL),
     "Shutdown": _write(Callers.LOCAL),
 }

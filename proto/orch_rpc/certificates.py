@@ -413,6 +413,15 @@ def bundle_digest(bundle_pem: bytes) -> str:
     return hasher.finalize().hex()
 
 
+def subject_and_key(certificate_pem: bytes) -> tuple[bytes, bytes]:
+    """Returns the subject and the public key of the first certificate, both in DER."""
+    certificate = parse(certificate_pem)
+    key_format = serialization.PublicFormat.SubjectPublicKeyInfo
+    return certificate.subject.public_bytes(), certificate.public_key().public_bytes(
+        serialization.Encoding.DER, key_format
+    )
+
+
 def first(bundle_pem: bytes) -> bytes:
     """Returns only the first certificate of a bundle."""
     return _to_pem(parse(bundle_pem))

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import socket
 from pathlib import Path
 from typing import Final
 
@@ -31,4 +32,12 @@ CLIENT_OPTIONS: Final[tuple[tuple[str, int | str], ...]] = (
 
 def unix_channel(path: Path | str) -> grpc.aio.Channel:
     """Returns a channel to a Unix socket. It connects on first use, and the caller must close it."""
-    return grpc.aio.insecure_channel(f"unix:{Path(path).absolute()}", options=list(CLIENT_OPTIONS))
+    # Connecting is cheap, and a long backoff would fail calls to a process that has already restarted.
+    options = dict(CLIENT_OPTIONS) | {"grpc.max_reconnect_backoff_ms": defaults.AGENT_BACKOFF_FIRST_MS}
+    return grpc.aio.insecure_channel(f"unix:{Path(path).absolute()}", options=list(options.items()))
+
+
+def is_listening(path: Path) -> bool:
+    """Returns whether a Unix socket accepts connections. The file alone may be left over from a killed process."""
+    with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM | socket.SOCK_NONBLOCK) as probe:
+        return probe.connect_ex(str(path)) == 0

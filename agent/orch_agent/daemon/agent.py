@@ -65,6 +65,7 @@ from orch_network import protocol
 from orch_network.host.features import can_encrypt
 from orch_proto import dispatcher_pb2 as dispatcher
 from orch_proto import objects_pb2 as objects
+from orch_proto.daemon_pb2 import HostSummary
 from orch_proto.types_pb2 import GenericResource
 from orch_proto.version import VERSION
 from orch_runtime import names as runtime_names
@@ -322,6 +323,19 @@ class Agent:
             if stop_metrics is not None:
                 await asyncio.to_thread(stop_metrics)
             await self._image_workers.close()  # Otherwise systemd reports a leftover process.
+
+    async def host_summary(self) -> HostSummary:
+        """Describes the host and counts its images and containers."""
+        started = [each for each in self._worker.controllers.values() if each.status.HasField("container")]
+        paused = [each.status.paused for each in started if not each.is_finished]
+        offered, problems = self._paths.generic_resources, self._health.problems
+        return HostSummary(
+            description=describe_node(self._node.hostname, "", generic_resources=offered, problems=problems),
+            images=len(await asyncio.to_thread(self._images.list)),
+            running_containers=paused.count(False),
+            paused_containers=paused.count(True),
+            stopped_containers=len(started) - len(paused),
+        )
 
     def reconnect_now(self) -> None:
         """Skips the session's current backoff because a manager has become available."""

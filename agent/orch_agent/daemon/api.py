@@ -10,6 +10,7 @@ from typing import Any, Protocol
 import grpc
 
 from orch_agent.daemon.cluster_node import ClusterNode
+from orch_agent.host.description import describe_node
 from orch_agent.host.membership import NodeMembership
 from orch_proto import daemon_pb2 as daemon
 from orch_proto import daemon_pb2_grpc, defaults
@@ -70,6 +71,12 @@ class DaemonService(daemon_pb2_grpc.DaemonServicer):
         )
         if self._node.damage is not None:
             info.state, info.error = daemon.MEMBERSHIP_STATE_ERROR, str(self._node.damage)
+        if request.with_host:
+            if member is None:
+                info.host.description.CopyFrom(describe_node(self._node.hostname, ""))
+            else:
+                info.host.CopyFrom(await member.agent.host_summary())
+            info.host.state_dir = str(self._node.state_dir)
         info.hostname = self._node.hostname
         info.version = VERSION
         return info

@@ -9,7 +9,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import shutil
-import socket
 import subprocess
 import time
 from dataclasses import dataclass, replace
@@ -28,6 +27,7 @@ from orch_network.limits import NETWORK_PROCESS, PROXY_PROCESS
 from orch_proto import objects_pb2 as objects
 from orch_proto import specs_pb2 as specs
 from orch_rpc.certificates import CertificateRole, digests
+from orch_rpc.channels import is_listening
 from orch_rpc.errors import Unavailable
 from orch_rpc.identity import Identity, IdentityStore
 from orch_rpc.tls import ManagerChannels
@@ -127,7 +127,7 @@ class ClusterNode:
         """Whether the node has a manager that does not accept connections yet, and is neither locked nor failed."""
         if self.manager is None or self.manager.unavailable_reason:
             return False
-        return not _is_listening(self.manager_socket)
+        return not is_listening(self.manager_socket)
 
     # ---- life cycle --------------------------------------------------------------------------------
 
@@ -165,7 +165,7 @@ class ClusterNode:
                     failure or self.agent.last_error or f"no manager responded within {READY_WAIT_S:g} s",
                     "check orchd's log, and run orch node info in a moment",
                 )
-            if not seen and self.is_manager and _is_listening(self.manager_socket):
+            if not seen and self.is_manager and is_listening(self.manager_socket):
                 seen = True
                 self.agent.reconnect_now()
             await asyncio.sleep(READY_POLL_S)
@@ -179,7 +179,7 @@ class ClusterNode:
             Unavailable: the manager failed or did not start in time.
         """
         deadline = asyncio.get_running_loop().time() + READY_WAIT_S
-        while not (self.manager is not None and self.manager.running and _is_listening(self.manager_socket)):
+        while not (self.manager is not None and self.manager.running and is_listening(self.manager_socket)):
             failure = (
                 self.manager.unavailable_reason if self.manager is not None else "this node is no longer a manager"
             )
@@ -316,9 +316,3 @@ class ClusterNode:
             await asyncio.to_thread(self._ensure_keeper)
         except (RuntimeFailure, KernelError, OSError, subprocess.SubprocessError) as error:
             log.warning("keeper.not_started", why=str(error))
-
-
-def _is_listening(path: Path) -> bool:
-    """Returns whether a Unix socket accepts connections. The file alone may be left over from a killed process."""
-    with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM | socket.SOCK_NONBLOCK) as probe:
-        return probe.connect_ex(str(path)) == 0

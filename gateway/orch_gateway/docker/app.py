@@ -12,7 +12,7 @@ from orch_gateway.backend import Backend
 from orch_gateway.docker import system
 from orch_gateway.docker.errors import error_response
 from orch_gateway.docker.routing import ApiRequest, ApiRoute
-from orch_gateway.docker.swarm import networks, secrets_configs
+from orch_gateway.docker.swarm import cluster, networks, nodes, secrets_configs
 from orch_gateway.docker.versions import API_VERSION, negotiate
 from orch_model.docker.documents import InvalidDocumentError
 from orch_rpc.callers import UserRole
@@ -22,6 +22,8 @@ ROUTES: Final[tuple[ApiRoute, ...]] = (
     *networks.ROUTES,
     *secrets_configs.ROUTES,
     *system.ROUTES,
+    *cluster.ROUTES,
+    *nodes.ROUTES,
     # The first route that matches wins.
 )
 _RANK: Final = {role: rank for rank, role in enumerate(UserRole)}

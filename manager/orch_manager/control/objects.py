@@ -250,7 +250,7 @@ class ObjectApi:
         if isinstance(item, Cluster) and _without_tunables(item.spec) != _without_tunables(spec):
             raise InvalidArgument(
                 what,
-                "only the node policy, quotas, certificate lifetime, heartbeat period, task history and "
+                "only labels, the node policy, quotas, certificate lifetime, heartbeat period, task history and "
                 "data-path port can change this way",
                 "use orch cluster lock for autolock, or orch cluster ca --rotate for the root CA",
             )
@@ -398,13 +398,14 @@ def _without_tunables(spec: ClusterSpec) -> ClusterSpec:
     stripped = ClusterSpec()
     stripped.CopyFrom(spec)
     stripped.ClearField("policy")
-    stripped.ca.ClearField("node_certificate_lifetime_ms")
+    stripped.annotations.ClearField("labels")
+    stripped.ClearField("ca")
     stripped.dispatcher.ClearField("heartbeat_period_ms")
     stripped.orchestration.ClearField("task_history_limit")
     stripped.network.ClearField("data_path_port")
     stripped.ClearField("quotas")
     # An empty submessage is equivalent to an absent one.
-    for part in ("ca", "dispatcher", "orchestration", "network"):
+    for part in ("annotations", "dispatcher", "orchestration", "network"):
         if not getattr(stripped, part).ByteSize():
             stripped.ClearField(part)
     return stripped

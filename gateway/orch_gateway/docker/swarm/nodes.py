@@ -1,0 +1,83 @@
+"""The ``/nodes`` endpoints."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from aiohttp import web
+
+from orch_gateway.docker.filters import Filters
+from orch_gateway.docker.routing import ApiRequest, ApiRoute
+from orch_gateway.docker.swarm.settings import tls_info
+from orch_model.docker.documents import Json
+from orch_model.docker.nodes import node_spec_from_docker, node_to_docker
+from orch_proto.control_pb2 import RemoveRequest, Spec, UpdateRequest
+from orch_proto.objects_pb2 import Cluster, Node
+from orch_proto.specs_pb2 import NODE_ROLE_MANAGER
+from orch_proto.types_pb2 import OBJECT_KIND_NODE
+from orch_rpc.callers import UserRole
+from orch_rpc.errors import InvalidArgument, OutOfDate
+
+_FILTER_VALUES: Final = {"role": ("manager", "worker"), "membership": ("accepted", "pending")}
+
+
+async def list_nodes(request: ApiRequest) -> web.Response:
+    """Lists the nodes that match the filters."""
+    filters = request.filters("id", "name", "label", "node.label", *_FILTER_VALUES)
+    for key, allowed in _FILTER_VALUES.items():
+        if not set(filters.values(key)) <= set(allowed):
+            raise InvalidArgument(f"invalid {key} filter", "", f"use {' or '.join(allowed)}")
+    nodes, cluster = await request.backend.all(Node), await request.backend.cluster()
+    return web.json_response([_document(node, cluster) for node in nodes if _matches(node, filters)])
+
+
+async def inspect_node(request: ApiRequest) -> web.Response:
+    """Returns one node."""
+    node = await request.backend.get(Node, request.reference)
+    return web.json_response(_document(node, await request.backend.cluster()))
+
+
+async def update_node(request: ApiRequest) -> web.Response:
+    """Changes a node's labels, role or availability."""
+    version, document = request.integer("version"), await request.document()
+    node = await request.backend.get(Node, request.reference)
+    if version != node.meta.version_index:
+        raise OutOfDate(f"cannot update node {request.reference}", "it has changed", "read it again and retry")
+    spec = Spec(node=node_spec_from_docker(document, node.spec))
+    await request.backend.control.Update(
+        UpdateRequest(kind=OBJECT_KIND_NODE, id=node.id, version_index=version, spec=spec)
+    )
+    return web.Response()
+
+
+async def remove_node(request: ApiRequest) -> web.Response:
+    """Removes a node from the cluster."""
+    removal = RemoveRequest(kind=OBJECT_KIND_NODE, reference=request.reference, force=request.flag("force"))
+    await request.backend.control.Remove(removal)
+    return web.Response()
+
+
+def _document(node: Node, cluster: Cluster) -> Json:
+    # Clients follow a root CA rotation by comparing each node's TLSInfo with the cluster's.
+    is_current = node.certificate.roots_digest == cluster.root_ca.summary.roots_digest
+    return node_to_docker(node, tls_info(cluster) if is_current else None)
+
+
+def _matches(node: Node, filters: Filters) -> bool:
+    names = (node.description.hostname, node.spec.annotations.name)
+    return (
+        filters.matches("id", node.id.startswith)
+        and any(filters.matches("name", name.startswith) for name in names)
+        and filters.has_labels(node.description.engine.labels)
+        and filters.has_labels(node.spec.annotations.labels, "node.label")
+        and filters.equals("role", "manager" if node.role == NODE_ROLE_MANAGER else "worker")
+        and filters.equals("membership", "accepted")
+    )
+
+
+ROUTES: Final = (
+    ApiRoute("GET", "/nodes", list_nodes, UserRole.READ, managers_only=True),
+    ApiRoute("GET", "/nodes/{id}", inspect_node, UserRole.READ, managers_only=True),
+    ApiRoute("POST", "/nodes/{id}/update", update_node, UserRole.ADMIN, managers_only=True),
+    ApiRoute("DELETE", "/nodes/{id}", remove_node, UserRole.ADMIN, managers_only=True),
+)
