@@ -18,7 +18,7 @@ from orch_proto.objects_pb2 import Cluster
 from orch_proto.specs_pb2 import ClusterSpec
 from orch_proto.types_pb2 import OBJECT_KIND_CLUSTER
 from orch_rpc.callers import UserRole
-from orch_rpc.errors import DeadlineExceeded, FailedPrecondition, OrchError, OutOfDate, Unavailable, rpc_errors
+from orch_rpc.errors import FailedPrecondition, OrchError, OutOfDate, Unavailable, rpc_errors
 
 #: Longer than the daemon waits for a manager to start, or for a demotion and its tasks to stop.
 _MEMBERSHIP_TIMEOUT_S: Final = 180.0
@@ -115,7 +115,7 @@ async def join(request: ApiRequest) -> web.Response:
             with rpc_errors("join the cluster"):
                 await backend.daemon.JoinCluster(joining, timeout=_MEMBERSHIP_TIMEOUT_S)
             return web.Response()
-        except (Unavailable, DeadlineExceeded) as error:
+        except Unavailable as error:
             failure = error
     raise failure or document.error("RemoteAddrs", "expected the address of a manager")
 
@@ -146,7 +146,7 @@ def _node_options(document: Document) -> dict[str, Any]:
     listen_address = document.text("ListenAddr")
     return {
         "advertise_address": document.text("AdvertiseAddr"),
-        # Clients always send this default, which would override the port and the family of the advertised address.
+        # Clients always send this default, which would override the listen address that orchd was configured with.
         "listen_address": "" if listen_address == "0.0.0.0:2377" else listen_address,
         "data_path_address": document.text("DataPathAddr"),
         "availability": availability_from_docker(document),

@@ -16,7 +16,7 @@ _RAFT: Final = {
     "SnapshotInterval": defaults.SNAPSHOT_INTERVAL_ENTRIES,
     "KeepOldSnapshots": 0,
     "LogEntriesForSlowFollowers": defaults.KEEP_ENTRIES,
-    "ElectionTick": 10,
+    "ElectionTick": defaults.RAFT_ELECTION_MS // defaults.RAFT_HEARTBEAT_MS,
     "HeartbeatTick": 1,
 }
 
