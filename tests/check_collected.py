@@ -32,18 +32,18 @@ class CollectedFiles:
 def find_test_files(root: Path) -> set[Path]:
     """Returns every ``test_*.py`` below a directory, except those in virtual environments."""
     found: set[Path] = set()
-    for folder, subfolders, names in os.walk(root):
-        if "pyvenv.cfg" in names or "conda-meta" in subfolders:
-            subfolders.clear()
+    for directory, subdirectories, names in os.walk(root):
+        if "pyvenv.cfg" in names or "conda-meta" in subdirectories:
+            subdirectories.clear()
         else:
-            found.update(Path(folder, name) for name in fnmatch.filter(names, "test_*.py"))
+            found.update(Path(directory, name) for name in fnmatch.filter(names, "test_*.py"))
     return found
 
 
-def main(folders: list[str]) -> int:
+def main(directories: list[str]) -> int:
     root = Path.cwd()
     collected = CollectedFiles(root)
-    status = pytest.main(["--collect-only", "-qq", f"--rootdir={root}", *folders], plugins=[collected])
+    status = pytest.main(["--collect-only", "-qq", f"--rootdir={root}", *directories], plugins=[collected])
     missed = sorted(find_test_files(root) - collected.paths)
     for path in missed:
         print(

@@ -54,9 +54,9 @@ def settled_difference(
     """
     deadline = time.monotonic() + limit_s
     while True:
-        left = [found for found in before.difference(take()) if not only_new or ": new: " in found]
-        if not left or time.monotonic() > deadline:
-            return left
+        remaining = [found for found in before.difference(take()) if not only_new or ": new: " in found]
+        if not remaining or time.monotonic() > deadline:
+            return remaining
         time.sleep(POLL_S)
 
 
@@ -87,32 +87,32 @@ def links_of(namespace: Path) -> list[str]:
     return [line.split(":")[0].strip() for line in table.splitlines()[2:]]
 
 
-def node(place: NodeLayout) -> Footprint:
+def node(layout: NodeLayout) -> Footprint:
     """Returns the kernel objects of a node's containers, networks and services."""
-    enter = ["nsenter", f"--net={place.namespace_path}", "--"]
-    roots = (f"{place.run_dir}/", f"{place.state_dir}/")
-    folders = _cgroups(lambda folder: f"{place.cgroup_parent}/" in folder)
+    enter = ["nsenter", f"--net={layout.namespace_path}", "--"]
+    roots = (f"{layout.run_dir}/", f"{layout.state_dir}/")
+    directories = _cgroups(lambda folder: f"{layout.cgroup_parent}/" in folder)
     return Footprint(
         mounts=Counter(_numberless(point) for point in _mount_points() if point.startswith(roots)),
-        cgroups=Counter(_numberless(folder) for folder in folders),
-        links=Counter(_numberless(name) for name in links_of(place.namespace_path)),
+        cgroups=Counter(_numberless(folder) for folder in directories),
+        links=Counter(_numberless(name) for name in links_of(layout.namespace_path)),
         namespaces=Counter(),
         rules=Counter(_ruleset([*enter, "nft"])),
         # The gateway comes and goes with its clients.
         processes=Counter(
             _process_name(line)
             for line in _command_lines()
-            if f"{place.run_dir}/" in line and "orch_gateway" not in line
+            if f"{layout.run_dir}/" in line and "orch_gateway" not in line
         ),
     )
 
 
-def _is_spare(pid: int, words: bytes) -> bool:
+def _is_spare(pid: int, args: bytes) -> bool:
     """Returns whether a process is one of the supervisor's spare children.
 
     Their number depends on recent demand, so they and their cgroups are not leaks, unless they outlive the keeper.
     """
-    if b"orch_runtime.supervisor" not in words:
+    if b"orch_runtime.supervisor" not in args:
         return False
     try:
         status = dict(line.split(":\t", 1) for line in Path(f"/proc/{pid}/status").read_text().splitlines())
@@ -151,11 +151,11 @@ def _mount_points() -> Iterator[str]:
 
 def _cgroups(is_selected: Callable[[str], bool]) -> Iterator[str]:
     for line in Path("/proc/self/mountinfo").read_text().splitlines():
-        left, _, right = line.partition(" - ")
+        remaining, _, right = line.partition(" - ")
         if right.split(" ")[0] in {"cgroup", "cgroup2"}:
-            for folder, _, _ in os.walk(unescape(left.split(" ")[4])):
-                if is_selected(folder) and not _has_only_spares(Path(folder)):
-                    yield folder
+            for directory, _, _ in os.walk(unescape(remaining.split(" ")[4])):
+                if is_selected(directory) and not _has_only_spares(Path(directory)):
+                    yield directory
 
 
 def _ruleset(nft: list[str]) -> list[str]:
@@ -166,8 +166,8 @@ def _ruleset(nft: list[str]) -> list[str]:
 def _command_lines() -> Iterator[str]:
     for pid in all_pids():
         try:
-            words = Path(f"/proc/{pid}/cmdline").read_bytes()
+            args = Path(f"/proc/{pid}/cmdline").read_bytes()
         except (FileNotFoundError, ProcessLookupError):
             continue
-        if words and identify(pid) is not None and not _is_spare(pid, words):
-            yield words.rstrip(b"\0").replace(b"\0", b" ").decode(errors="replace")
+        if args and identify(pid) is not None and not _is_spare(pid, args):
+            yield args.rstrip(b"\0").replace(b"\0", b" ").decode(errors="replace")

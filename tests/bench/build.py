@@ -70,9 +70,9 @@ def make_context(folder: Path, base: str) -> None:
 def docker_build(peer: dockerd.Docker, context: Path, buildkit: str) -> Build:
     """Returns a function that runs `docker build`, with BuildKit ("1") or without."""
 
-    def build(*words: str) -> object:
+    def build(*args: str) -> object:
         return subprocess.run(
-            [dockerd.docker_client(), "--host", f"unix://{peer.socket}", "build", "-q", "-t", "app:1", *words, context],
+            [dockerd.docker_client(), "--host", f"unix://{peer.socket}", "build", "-q", "-t", "app:1", *args, context],
             env={**os.environ, "DOCKER_BUILDKIT": buildkit},
             capture_output=True,
             check=True,
@@ -83,16 +83,16 @@ def docker_build(peer: dockerd.Docker, context: Path, buildkit: str) -> Build:
 
 def main() -> None:
     """Runs the benchmark."""
-    parser = argparse.ArgumentParser(description="builds of orch and docker, in turns")
+    parser = argparse.ArgumentParser(description="builds of orch and docker,, interleaved")
     parser.add_argument("--rounds", type=int, default=7)
     parser.add_argument("--base", type=Path, help="the guestbook's base image as a tar of its root file system")
     arguments = parser.parse_args()
-    if why := dockerd.missing():
-        sys.exit(f"no peer: {why}")
-    folder = Path(tempfile.mkdtemp(prefix="orch-bench-build-", dir="/var/tmp"))
+    if reason := dockerd.unavailable_reason():
+        sys.exit(f"no peer: {reason}")
+    directory = Path(tempfile.mkdtemp(prefix="orch-bench-build-", dir="/var/tmp"))
     try:
         with bench_playground() as playground, dockerd.swarm() as peer:
-            ours, theirs = folder / ORCH, folder / "docker"
+            ours, theirs = directory / ORCH, directory / "docker"
             if arguments.base:
                 playground.orch("image", "import", str(arguments.base), GUESTBOOK_BASE)
                 peer.run("import", str(arguments.base), GUESTBOOK_BASE)
@@ -103,23 +103,23 @@ def main() -> None:
                 make_context(ours, "test:1")
                 make_context(theirs, "bench:1")
             builders: dict[str, Build] = {
-                ORCH: lambda *words: playground.orch("build", "-q", "-t", "app:1", *words, str(ours)),
+                ORCH: lambda *args: playground.orch("build", "-q", "-t", "app:1", *args, str(ours)),
                 "docker build, legacy": docker_build(peer, theirs, "0"),
                 "docker build, BuildKit": docker_build(peer, theirs, "1"),
             }
             report(run(builders, (ours, theirs), arguments.rounds))
     finally:
-        shutil.rmtree(folder)
+        shutil.rmtree(directory)
 
 
 def run(builders: dict[str, Build], contexts: tuple[Path, ...], rounds: int) -> dict[str, dict[str, list[float]]]:
     """Returns the build times in seconds, by scenario and builder."""
-    taken: dict[str, dict[str, list[float]]] = {"cold": {}, "warm": {}, "one changed file": {}}
+    durations: dict[str, dict[str, list[float]]] = {"cold": {}, "warm": {}, "one changed file": {}}
 
-    def timed(what: str, name: str, *words: str) -> None:
-        began = time.perf_counter()
-        builders[name](*words)
-        taken[what].setdefault(name, []).append(time.perf_counter() - began)
+    def timed(label: str, name: str, *args: str) -> None:
+        started = time.perf_counter()
+        builders[name](*args)
+        durations[label].setdefault(name, []).append(time.perf_counter() - started)
 
     for number in range(rounds):
         for name, build in builders.items():
@@ -131,15 +131,15 @@ def run(builders: dict[str, Build], contexts: tuple[Path, ...], rounds: int) -> 
                 with (context / "guestbook.py").open("a") as file:
                     file.write(f"# {name} {number}\n")
             timed("one changed file", name)
-    return taken
+    return durations
 
 
-def report(taken: dict[str, dict[str, list[float]]]) -> None:
+def report(durations: dict[str, dict[str, list[float]]]) -> None:
     """Prints the times and the ratio of orch to each peer."""
-    for what, builders in taken.items():
+    for label, builders in durations.items():
         for name, values in builders.items():
             ratio = "" if name == ORCH else f"  orch takes {median(builders[ORCH]) / median(values):.2f} of it"
-            print(f"{what:18} {name:24} {summary(values)}{ratio}")
+            print(f"{label:18} {name:24} {summary(values)}{ratio}")
 
 
 if __name__ == "__main__":

@@ -35,7 +35,7 @@ from orch_runtime.protocol import ExitEvent
 CONTROLLERS = ("memory", "cpu", "pids", "freezer", "devices", "blkio")
 IDLE = 100
 EXITS_LIMIT_S = 60.0
-CALM_S = 3.0
+SETTLE_S = 3.0
 
 
 class Series:
@@ -81,7 +81,7 @@ class Series:
         client = self._bench.client
         plans = [self._bench.plan(["/payload"]) for _ in range(number)]
         time.sleep(0.3)
-        begin = time.monotonic()
+        started = time.monotonic()
         if at_once:
             for seq in [client.send("run", plan=plan) for plan in plans]:
                 client.wait(seq)
@@ -96,7 +96,7 @@ class Series:
                 break
         if running:
             raise SystemExit(f"{len(running)} of {number} containers did not end")
-        elapsed_s = time.monotonic() - begin
+        elapsed_s = time.monotonic() - started
         for plan in plans:
             client.delete(plan["id"])
         return elapsed_s
@@ -120,7 +120,7 @@ class Series:
             failed = [process.args for process in started if process.wait() != 0]
         else:
             failed = [
-                each for each in commands if subprocess.run(each, stdout=subprocess.DEVNULL, check=False).returncode
+                item for item in commands if subprocess.run(item, stdout=subprocess.DEVNULL, check=False).returncode
             ]
         elapsed_s = time.monotonic() - begin
         if failed:
@@ -138,7 +138,9 @@ class Series:
         after, spares = self.own_memory()
         print(f"PSS of keeper, supervisor and {spares} spare children: {before} KiB, ", end="")
         print(f"with {IDLE} idle containers {after} KiB: ", end="")
-        print(f"{after / IDLE:.0f} KiB each with the whole share, {(after - before) / IDLE:.1f} KiB each more")
+        print(
+            f"{after / IDLE:.0f} KiB per container in total, {(after - before) / IDLE:.1f} KiB per additional container"
+        )
         for plan in plans:
             client.delete(plan["id"], force=True)
 
@@ -165,9 +167,9 @@ def interleaved(variants: dict[str, Callable[[], float]], rounds: int, pause_s: 
     print(f"{'variant':<20} {'min':>7} {'p50':>7} {'p95':>7}  p50 / C   (ms, n = {rounds})")
     for name, values in figures.items():
         ordered = sorted(values)
-        middle = statistics.median(values)
+        median = statistics.median(values)
         p95 = ordered[min(int(len(ordered) * 0.95), len(ordered) - 1)]
-        print(f"{name:<20} {ordered[0]:>7.2f} {middle:>7.2f} {p95:>7.2f}  {middle / reference:.2f}")
+        print(f"{name:<20} {ordered[0]:>7.2f} {median:>7.2f} {p95:>7.2f}  {median / reference:.2f}")
 
 
 def main() -> int:
@@ -196,22 +198,22 @@ def main() -> int:
         interleaved(variants, arguments.rounds, arguments.pause_ms / 1000)
         series.memory()
         for number, at_once in ((arguments.at_once, True), (arguments.in_a_row, False)):
-            words = [f"orch {series.orch_batch(number, at_once=at_once):.2f} s"]
-            words += [f"{name} {series.peer_batch(name, number, at_once=at_once):.2f} s" for name in peers]
-            time.sleep(CALM_S)
-            words.append(f"orch again {series.orch_batch(number, at_once=at_once):.2f} s")
-            print(f"{number} {'at once' if at_once else 'in a row'}: {', '.join(words)}")
-        if (why := dockerd.missing()) is None:
+            columns = [f"orch {series.orch_batch(number, at_once=at_once):.2f} s"]
+            columns += [f"{name} {series.peer_batch(name, number, at_once=at_once):.2f} s" for name in peers]
+            time.sleep(SETTLE_S)
+            columns.append(f"orch again {series.orch_batch(number, at_once=at_once):.2f} s")
+            print(f"{number} {'at once' if at_once else 'in a row'}: {', '.join(columns)}")
+        if (reason := dockerd.unavailable_reason()) is None:
             with dockerd.swarm() as docker:
                 for number, at_once in ((arguments.at_once, True), (arguments.in_a_row, False)):
                     docker.batch(2, at_once=False)
                     elapsed_s = docker.batch(number, at_once=at_once)
                     print(f"{number} {'at once' if at_once else 'in a row'}: dockerd {elapsed_s:.2f} s")
         else:
-            print(f"without dockerd: {why}")
-        time.sleep(CALM_S)
+            print(f"without dockerd: {reason}")
+        time.sleep(SETTLE_S)
         total, spares = series.own_memory()
-        print(f"after that, for ten minutes: {spares} spare children, {total} KiB in all")
+        print(f"after that, for ten minutes: {spares} spare children, {total} KiB in total")
     finally:
         series.close()
         bench.client.shutdown(force=True)

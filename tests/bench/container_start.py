@@ -77,10 +77,10 @@ class Bench:
         name = f"b{self.count}"
         rootfs: BindRootfs | OverlayRootfs = BindRootfs(str(self.rootfs))
         if overlay:
-            place = self.folder / "layers" / name
-            (place / "u").mkdir(parents=True)
-            (place / "w").mkdir()
-            rootfs = OverlayRootfs((str(self.rootfs),), str(place / "u"), str(place / "w"))
+            cgroup_path = self.folder / "layers" / name
+            (cgroup_path / "u").mkdir(parents=True)
+            (cgroup_path / "w").mkdir()
+            rootfs = OverlayRootfs((str(self.rootfs),), str(cgroup_path / "u"), str(cgroup_path / "w"))
         config = self._config()
         config["process"]["args"] = args
         if filtered:
@@ -98,11 +98,11 @@ class Bench:
         plan = self.plan(["/payload"], filtered=filtered)
         reader, writer = os.pipe()
         null = os.open("/dev/null", os.O_RDONLY)
-        begin = time.monotonic_ns()
+        started = time.monotonic_ns()
         seq = self.client.send("run", plan=plan, descriptors=[null, writer, writer])
         os.close(writer)
         stamp = os.read(reader, 64)
-        elapsed = int(stamp) / 1000 - begin / 1e6
+        elapsed = int(stamp) / 1000 - started / 1e6
         self.client.wait(seq)
         while self.client.state(plan["id"]).status != "exited":
             time.sleep(0.002)
@@ -112,11 +112,11 @@ class Bench:
         return elapsed
 
     def _measure(self, command: list[str], finish: Callable[[], object] = lambda: None) -> float:
-        begin = time.monotonic_ns()
+        started = time.monotonic_ns()
         result = subprocess.run(command, capture_output=True, check=False)
         finish()
         try:
-            return int(result.stdout) / 1000 - begin / 1e6
+            return int(result.stdout) / 1000 - started / 1e6
         except ValueError:
             raise SystemExit(f"{command[0]} failed: {result.stderr.decode()}") from None
 
@@ -142,11 +142,11 @@ class Bench:
         """Starts many sleeping containers in parallel and prints the time and memory used."""
         plans = [self.plan(["/payload", "sleep"], overlay=True, log=True) for _ in range(number)]
         time.sleep(0.5)
-        begin = time.monotonic()
+        started = time.monotonic()
         for seq in [self.client.send("run", plan=plan) for plan in plans]:
             self.client.wait(seq)
-        each = (time.monotonic() - begin) * 1000 / number
-        print(f"burst of {number} (overlay, log, own netns): {each:.2f} ms each")
+        item = (time.monotonic() - started) * 1000 / number
+        print(f"burst of {number} (overlay, log, own netns): {item:.2f} ms each")
         time.sleep(1.0)
         version = self.client.version()
         total = 0
@@ -155,13 +155,13 @@ class Bench:
             total += pss
             print(f"PSS of {'keeper' if name == 'keeper_pid' else 'supervisor'}: {pss / 1024:.1f} MiB")
         print(f"PSS together: {total / 1024:.1f} MiB with {number} containers")
-        begin = time.monotonic()
+        started = time.monotonic()
         self.client.stats()
-        print(f"stats of {number}: {(time.monotonic() - begin) * 1000:.1f} ms")
-        begin = time.monotonic()
+        print(f"stats of {number}: {(time.monotonic() - started) * 1000:.1f} ms")
+        started = time.monotonic()
         for seq in [self.client.send("delete", id=plan["id"], force=True) for plan in plans]:
             self.client.wait(seq)
-        print(f"kill and delete of {number}: {(time.monotonic() - begin) * 1000:.0f} ms")
+        print(f"kill and delete of {number}: {(time.monotonic() - started) * 1000:.0f} ms")
 
 
 def _pss_kib(pid: int) -> int:
@@ -190,8 +190,8 @@ def main() -> int:
     arguments = parser.parse_args()
     _without_cgroup2()
     base = "/dev/shm" if Path("/dev/shm").is_dir() else None
-    folder = Path(tempfile.mkdtemp(prefix="orch-bench-", dir=base))
-    bench = Bench(folder)
+    directory = Path(tempfile.mkdtemp(prefix="orch-bench-", dir=base))
+    bench = Bench(directory)
     try:
         variants: dict[str, Callable[[], float]] = {
             "orch": bench.orch,
@@ -202,7 +202,7 @@ def main() -> int:
             if shutil.which(program):
                 variants[program] = lambda program=program: bench.peer(program)  # type: ignore[misc]
             else:
-                print(f"{program} is not installed: left out")
+                print(f"{program} is not installed: skipped")
         figures: dict[str, list[float]] = {name: [] for name in variants}
         for variant in variants.values():
             variant()
@@ -215,15 +215,15 @@ def main() -> int:
         for name, values in figures.items():
             ordered = sorted(values)
             p95 = ordered[min(int(len(ordered) * 0.95), len(ordered) - 1)]
-            middle = statistics.median(values)
-            print(f"{name:<16} {ordered[0]:>7.2f} {middle:>7.2f} {p95:>7.2f}  {middle / reference:.2f}")
+            median = statistics.median(values)
+            print(f"{name:<16} {ordered[0]:>7.2f} {median:>7.2f} {p95:>7.2f}  {median / reference:.2f}")
         print("pool:", {key: value for key, value in bench.client.version().items() if str(key).startswith("pool")})
         if arguments.burst:
             bench.burst(arguments.burst)
     finally:
         bench.client.shutdown(force=True)
         time.sleep(0.3)
-        shutil.rmtree(folder, ignore_errors=True)
+        shutil.rmtree(directory, ignore_errors=True)
         # crun and runc leave their parent cgroup behind, even in hierarchies that orch does not use.
         for group in Path("/sys/fs/cgroup").glob("*/orch-bench"):
             with contextlib.suppress(OSError):

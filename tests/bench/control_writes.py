@@ -36,20 +36,20 @@ async def measure(seconds: float, clients: int) -> None:
                 request = control.CreateRequest()
                 request.spec.config.annotations.name = f"bench-{secrets.token_hex(8)}"
                 request.spec.config.data = os.urandom(VALUE_BYTES)
-                began_s = time.perf_counter()
-                made = await stub.Create(request)
-                durations_ms.append((time.perf_counter() - began_s) * 1000)
-                began_s = time.perf_counter()
+                start_s = time.perf_counter()
+                created = await stub.Create(request)
+                durations_ms.append((time.perf_counter() - start_s) * 1000)
+                start_s = time.perf_counter()
                 await stub.Remove(
-                    control.RemoveRequest(kind=ObjectKind.OBJECT_KIND_CONFIG, reference=made.object.config.id)
+                    control.RemoveRequest(kind=ObjectKind.OBJECT_KIND_CONFIG, reference=created.object.config.id)
                 )
-                durations_ms.append((time.perf_counter() - began_s) * 1000)
+                durations_ms.append((time.perf_counter() - start_s) * 1000)
 
         started_s = time.perf_counter()
         await asyncio.gather(*(write() for _ in range(clients)))
         per_s = len(durations_ms) / (time.perf_counter() - started_s)
-    cuts = statistics.quantiles(durations_ms, n=100)
-    print(f"{clients} clients: {per_s:.0f} writes/s, p50 {cuts[49]:.2f} ms, p99 {cuts[98]:.2f} ms")
+    percentiles = statistics.quantiles(durations_ms, n=100)
+    print(f"{clients} clients: {per_s:.0f} writes/s, p50 {percentiles[49]:.2f} ms, p99 {percentiles[98]:.2f} ms")
 
 
 def main() -> None:

@@ -33,9 +33,9 @@ def main() -> None:
             for number in range(options.rounds):
                 inside = f"cp_sleeper.1:/{name}{number}"
                 for direction, ends in (("in", (str(source), inside)), ("out", (inside, str(back)))):
-                    began_s = time.monotonic()
+                    started_s = time.monotonic()
                     playground.orch("cp", *ends)
-                    times_s[direction].append(time.monotonic() - began_s)
+                    times_s[direction].append(time.monotonic() - started_s)
                 shutil.rmtree(back)
             for direction, values_s in times_s.items():
                 rate = count * size_bytes / (1 << 20) / median(values_s)

@@ -27,22 +27,22 @@ from cluster.playground_driver import ORCH, Playground
 def timed_deploy(playground: Playground, replicas: int) -> tuple[float, float]:
     """Returns the seconds taken by a deploy and by the following removal."""
     file = playground.file(SLEEPER.format(replicas=replicas, delay="0s"))
-    began = time.monotonic()
-    words = [ORCH, "deploy", "--name", "bench", "--progress", "plain", file]
+    started = time.monotonic()
+    args = [ORCH, "deploy", "--name", "bench", "--progress", "plain", file]
     environment = {**os.environ, "ORCH_HOST": f"unix://{playground.node.manager_socket}"}
     deployed = 0.0
     with subprocess.Popen(
-        words, stdout=subprocess.DEVNULL, stderr=subprocess.PIPE, text=True, env=environment
+        args, stdout=subprocess.DEVNULL, stderr=subprocess.PIPE, text=True, env=environment
     ) as deploy:
         assert deploy.stderr is not None
         for line in deploy.stderr:
             if f"{replicas}/{replicas} running" in line and not deployed:
-                deployed = time.monotonic() - began
+                deployed = time.monotonic() - started
     assert deploy.returncode == 0
     assert len(playground.running("bench_sleeper")) == replicas
-    began = time.monotonic()
+    started = time.monotonic()
     playground.orch("stack", "rm", "bench", limit_s=120)
-    return deployed, time.monotonic() - began
+    return deployed, time.monotonic() - started
 
 
 def main() -> None:
@@ -50,9 +50,9 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--replicas", type=int, nargs="+", default=[50, 100])
-    parser.add_argument("--peer", action="store_true", help="measure Docker Swarm in turns with orch")
+    parser.add_argument("--peer", action="store_true", help="measure Docker Swarm alternately with orch")
     options = parser.parse_args()
-    if options.peer and (reason := dockerd.missing()):
+    if options.peer and (reason := dockerd.unavailable_reason()):
         sys.exit(f"no peer: {reason}")
     with ExitStack() as stack:
         playground = stack.enter_context(bench_playground())
@@ -65,13 +65,13 @@ def main() -> None:
                 ours.append(timed_deploy(playground, replicas))
                 if peer is not None:
                     theirs.append((peer.deploy("bench", replicas), peer.remove("bench")))
-            for index, what in enumerate(("deploy", "rm")):
+            for index, label in enumerate(("deploy", "rm")):
                 own = sorted(pair[index] for pair in ours)
-                print(f"{what} of {replicas}: orch   {summary(own)}")
+                print(f"{label} of {replicas}: orch   {summary(own)}")
                 if theirs:
                     other = sorted(pair[index] for pair in theirs)
                     ratio = median(other) / median(own)
-                    print(f"{what} of {replicas}: docker {summary(other)}  orch is {ratio:.1f} times as fast")
+                    print(f"{label} of {replicas}: docker {summary(other)}  orch is {ratio:.1f} times as fast")
 
 
 if __name__ == "__main__":

@@ -56,7 +56,7 @@ def main() -> None:
                 servers.append(Server("dnsmasq", ("127.0.0.1", 5300), peer.pid))
                 until(lambda: _answers(path, servers[1]))
             else:
-                print("no dnsmasq here: orch alone")
+                print("dnsmasq is not installed: measuring only orch")
             for _ in range(_ROUNDS):
                 for server in servers:
                     _measure(path, server)
@@ -72,14 +72,16 @@ def main() -> None:
 def _measure(path: str, server: Server) -> None:
     parts = []
     for in_flight in (1, 32):
-        began, cpu = time.perf_counter(), _cpu_s(server.pid)
+        started, cpu = time.perf_counter(), _cpu_s(server.pid)
         _flood(path, server, in_flight)
-        rate, spent = _QUERIES / (time.perf_counter() - began), (_cpu_s(server.pid) - cpu) / _QUERIES
+        rate, spent = _QUERIES / (time.perf_counter() - started), (_cpu_s(server.pid) - cpu) / _QUERIES
         parts.append(f"{in_flight} in flight {rate:6.0f}/s, CPU {1e6 * spent:4.1f} us ({1 / spent:6.0f}/s of a core)")
     latencies = sorted(_paced(path, server))
-    half, most = (1e3 * latencies[int(share * (len(latencies) - 1))] for share in (0.5, 0.99))
+    median, tail = (1e3 * latencies[int(share * (len(latencies) - 1))] for share in (0.5, 0.99))
     lost = int(_RATE * _PACED_S) - len(latencies)
-    print(f"{server.name:8} {'; '.join(parts)}; at {_RATE}/s p50 {half:.2f} p99 {most:.2f} ms, {lost} lost", flush=True)
+    print(
+        f"{server.name:8} {'; '.join(parts)}; at {_RATE}/s p50 {median:.2f} p99 {tail:.2f} ms, {lost} lost", flush=True
+    )
 
 
 def _client(path: str, server: Server) -> socket.socket:
@@ -113,23 +115,23 @@ def _flood(path: str, server: Server, in_flight: int) -> None:
 def _paced(path: str, server: Server) -> list[float]:
     """Returns the latencies in seconds at a constant query rate."""
     sent: dict[bytes, float] = {}
-    took: list[float] = []
+    elapsed: list[float] = []
     with _client(path, server) as client:
         client.settimeout(0)
-        began = time.perf_counter()
+        started = time.perf_counter()
         count = 0
-        while (now := time.perf_counter()) < began + _PACED_S + 0.5:
-            while count < min(now - began, _PACED_S) * _RATE:
+        while (now := time.perf_counter()) < started + _PACED_S + 0.5:
+            while count < min(now - started, _PACED_S) * _RATE:
                 number = (count & 0xFFFF).to_bytes(2, "big")
                 sent[number] = now
                 client.send(number + _QUESTION)
                 count += 1
             try:
                 while True:
-                    took.append(time.perf_counter() - sent.pop(client.recv(512)[:2]))
+                    elapsed.append(time.perf_counter() - sent.pop(client.recv(512)[:2]))
             except BlockingIOError:
                 continue
-    return took
+    return elapsed
 
 
 def _cpu_s(pid: int) -> float:

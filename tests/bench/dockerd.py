@@ -46,12 +46,12 @@ class Docker:
         #: The running daemon's network namespace, which starts with only loopback.
         self.network = Path()
 
-    def run(self, *words: str, stdin: bytes | None = None, check: bool = True) -> str:
+    def run(self, *args: str, stdin: bytes | None = None, check: bool = True) -> str:
         result = subprocess.run(
-            [docker_client(), "--host", f"unix://{self.socket}", *words], input=stdin, capture_output=True, check=False
+            [docker_client(), "--host", f"unix://{self.socket}", *args], input=stdin, capture_output=True, check=False
         )
         if check and result.returncode != 0:
-            raise RuntimeError(f"docker {' '.join(words)}: {result.stderr.decode()}")
+            raise RuntimeError(f"docker {' '.join(args)}: {result.stderr.decode()}")
         return result.stdout.decode().strip()
 
     def running(self, service: str) -> int:
@@ -64,10 +64,10 @@ class Docker:
         """Returns the seconds from `docker stack deploy` until all replicas are running."""
         file = self.folder / "stack.yml"
         file.write_text(STACK.format(replicas=replicas, delay=delay))
-        began = time.monotonic()
+        started = time.monotonic()
         self.run("stack", "deploy", "--resolve-image", "never", "-c", str(file), stack)
         _wait(lambda: self.running(f"{stack}_sleeper") >= replicas)
-        return time.monotonic() - began
+        return time.monotonic() - started
 
     def batch(self, number: int, *, at_once: bool) -> float:
         """Runs short-lived containers and returns the seconds from the first request to the last exit.
@@ -77,26 +77,26 @@ class Docker:
 
         def one(_: int) -> None:
             connection = _Connection(self.socket)
-            wish = {"Image": "bench:1", "Cmd": ["sh", "-c", ":"], "HostConfig": {"NetworkMode": "none"}}
-            made = connection.post("/containers/create", wish)["Id"]
-            connection.post(f"/containers/{made}/start")
-            if connection.post(f"/containers/{made}/wait")["StatusCode"]:
-                raise RuntimeError(f"container {made} failed")
+            request = {"Image": "bench:1", "Cmd": ["sh", "-c", ":"], "HostConfig": {"NetworkMode": "none"}}
+            created = connection.post("/containers/create", request)["Id"]
+            connection.post(f"/containers/{created}/start")
+            if connection.post(f"/containers/{created}/wait")["StatusCode"]:
+                raise RuntimeError(f"container {created} failed")
             connection.close()
 
-        began = time.monotonic()
+        started = time.monotonic()
         with ThreadPoolExecutor(number if at_once else 1) as threads:
             list(threads.map(one, range(number)))
-        elapsed_s = time.monotonic() - began
+        elapsed_s = time.monotonic() - started
         self.run("container", "prune", "--force")
         return elapsed_s
 
     def remove(self, stack: str) -> float:
         """Returns the seconds from `docker stack rm` until no container is left."""
-        began = time.monotonic()
+        started = time.monotonic()
         self.run("stack", "rm", stack)
         _wait(lambda: not self.run("ps", "-q", "--filter", f"label=com.docker.stack.namespace={stack}"))
-        return time.monotonic() - began
+        return time.monotonic() - started
 
 
 class _Connection(http.client.HTTPConnection):
@@ -112,9 +112,9 @@ class _Connection(http.client.HTTPConnection):
 
     def post(self, path: str, body: dict[str, Any] | None = None) -> dict[str, Any]:
         self.request("POST", path, json.dumps(body) if body else None, {"Content-Type": "application/json"})
-        answer = self.getresponse()
-        content = answer.read()
-        if answer.status >= 400:
+        response = self.getresponse()
+        content = response.read()
+        if response.status >= 400:
             raise RuntimeError(f"docker {path}: {content.decode()}")
         found: dict[str, Any] = json.loads(content) if content else {}
         return found
@@ -133,7 +133,7 @@ def docker_client() -> str:
     return "/usr/bin/docker" if Path("/usr/bin/docker").exists() else shutil.which("docker") or "docker"
 
 
-def missing() -> str | None:
+def unavailable_reason() -> str | None:
     """Returns why Docker cannot be used, or None if it can."""
     absent = [tool for tool in ("dockerd", "containerd", "runc") if shutil.which(tool) is None]
     return f"{', '.join(absent)} missing: apt-get install docker.io (its service need not run)" if absent else None
@@ -142,16 +142,23 @@ def missing() -> str | None:
 @contextmanager
 def swarm() -> Iterator[Docker]:
     """Runs a temporary dockerd in Swarm mode, with the busybox image `bench:1`."""
-    folder = Path(tempfile.mkdtemp(prefix="orch-bench-docker-", dir="/var/tmp"))
-    peer = Docker(folder)
-    log = (folder / "log").open("w")
+    directory = Path(tempfile.mkdtemp(prefix="orch-bench-docker-", dir="/var/tmp"))
+    peer = Docker(directory)
+    log = (directory / "log").open("w")
     # In a PID namespace, containerd, the shims and the containers all exit with the daemon.
     daemon = subprocess.Popen(
         [
             *("unshare", "--net", "--mount", "--pid", "--fork", "--kill-child", "--mount-proc"),
             *("sh", "-c", 'ip link set lo up; exec dockerd "$@"', "dockerd"),
-            *("--data-root", str(folder / "data"), "--exec-root", str(folder / "exec")),
-            *("--pidfile", str(folder / "pid"), "--host", f"unix://{peer.socket}", "--cgroup-parent", folder.name),
+            *("--data-root", str(directory / "data"), "--exec-root", str(directory / "exec")),
+            *(
+                "--pidfile",
+                str(directory / "pid"),
+                "--host",
+                f"unix://{peer.socket}",
+                "--cgroup-parent",
+                directory.name,
+            ),
         ],
         stdout=log,
         stderr=log,
@@ -162,9 +169,9 @@ def swarm() -> Iterator[Docker]:
         deadline = time.monotonic() + START_LIMIT_S
         while not peer.run("version", "--format", "{{.Server.Version}}", check=False):
             if daemon.poll() is not None or time.monotonic() > deadline:
-                raise RuntimeError(f"dockerd did not start: {(folder / 'log').read_text()[-2000:]}")
+                raise RuntimeError(f"dockerd did not start: {(directory / 'log').read_text()[-2000:]}")
             time.sleep(0.1)
-        peer.run("import", "--change", "ENV PATH=/bin", "-", "bench:1", stdin=_root_file_system(folder))
+        peer.run("import", "--change", "ENV PATH=/bin", "-", "bench:1", stdin=_root_file_system(directory))
         peer.run("swarm", "init", "--advertise-addr", "127.0.0.1", "--listen-addr", "127.0.0.1")
         yield peer
     finally:
@@ -173,7 +180,7 @@ def swarm() -> Iterator[Docker]:
         daemon.wait()
         time.sleep(1)
         log.close()
-        _remove(folder)
+        _remove(directory)
 
 
 def _root_file_system(folder: Path) -> bytes:

@@ -39,13 +39,13 @@ _ROUND_LIMIT_S = 30.0
 @contextmanager
 def three_managers() -> Iterator[Playground]:
     """Runs a temporary playground with three managers."""
-    with tempfile.TemporaryDirectory() as folder:
-        made = Playground(f"bench-{os.getpid()}", unique_subnet(2), Path(folder), managers=3)
-        made.up()
+    with tempfile.TemporaryDirectory() as directory:
+        playground = Playground(f"bench-{os.getpid()}", unique_subnet(2), Path(directory), managers=3)
+        playground.up()
         try:
-            yield made
+            yield playground
         finally:
-            made.down()
+            playground.down()
 
 
 class Writer:
@@ -72,12 +72,12 @@ class Writer:
         spec = SecretSpec(data=b"x")
         spec.annotations.name = f"{self._name}-{number}"
         request = control_pb2.CreateRequest(spec=control_pb2.Spec(secret=spec))
-        began_s = time.monotonic()
+        started_s = time.monotonic()
         try:
             await control_pb2_grpc.ControlStub(channel).Create(request, timeout=_TRY_LIMIT_S)
         except grpc.aio.AioRpcError:
             return
-        if killed_s.done() and began_s >= killed_s.result() and self.first_s is None:
+        if killed_s.done() and started_s >= killed_s.result() and self.first_s is None:
             self.first_s = time.monotonic()
             stop.set()
 
@@ -89,7 +89,7 @@ async def fail_over(playground: Playground, number: int, *, pause: bool) -> floa
     survivors = [playground.node_layout(node) for node in (1, 2, 3) if node != leader]
     stop = asyncio.Event()
     killed_s: asyncio.Future[float] = asyncio.get_running_loop().create_future()
-    writers = [Writer(place.manager_socket, f"round-{number}-{place.number}") for place in survivors]
+    writers = [Writer(layout.manager_socket, f"round-{number}-{layout.number}") for layout in survivors]
     async with asyncio.timeout(_ROUND_LIMIT_S), asyncio.TaskGroup() as group:
         for writer in writers:
             group.create_task(writer.run(killed_s, stop))

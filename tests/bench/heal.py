@@ -37,30 +37,30 @@ def heal_once(playground: Playground) -> float:
         for event in events:
             if event.action == control_pb2.WATCH_ACTION_SNAPSHOT_END:
                 break
-        began = time.monotonic()
+        started = time.monotonic()
         process.kill()
         for event in events:
             if event.object.task.id != victim.id and is_up(event.object.task):
-                return time.monotonic() - began
+                return time.monotonic() - started
     raise AssertionError("the watch ended")
 
 
-def heal_once_docker(peer: dockerd.Docker, began_with: str) -> float:
+def heal_once_docker(peer: dockerd.Docker, original: str) -> float:
     """Returns the seconds that Docker takes to replace a killed task."""
-    container = peer.run("ps", "-q", "--filter", f"name={began_with}")
+    container = peer.run("ps", "-q", "--filter", f"name={original}")
     pid = int(peer.run("inspect", "--format", "{{.State.Pid}}", container.split()[0]))
     inside = _outer_pid(pid, peer)
     victim = identify(inside)
     assert victim is not None
-    before = set(peer.run("service", "ps", "-q", "--no-trunc", began_with).split())
-    began = time.monotonic()
+    before = set(peer.run("service", "ps", "-q", "--no-trunc", original).split())
+    started = time.monotonic()
     victim.kill()
     while True:
-        rows = peer.run("service", "ps", "--no-trunc", "--format", "{{.ID}} {{.CurrentState}}", began_with)
+        rows = peer.run("service", "ps", "--no-trunc", "--format", "{{.ID}} {{.CurrentState}}", original)
         for row in rows.splitlines():
             task, state = row.split(" ", 1)
             if task not in before and state.startswith("Running"):
-                return time.monotonic() - began
+                return time.monotonic() - started
         time.sleep(0.02)
 
 
@@ -92,9 +92,9 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--rounds", type=int, default=20)
     parser.add_argument("--default-rounds", type=int, default=3)
-    parser.add_argument("--peer", action="store_true", help="measure Docker Swarm in turns with orch")
+    parser.add_argument("--peer", action="store_true", help="measure Docker Swarm alternately with orch")
     options = parser.parse_args()
-    if options.peer and (reason := dockerd.missing()):
+    if options.peer and (reason := dockerd.unavailable_reason()):
         sys.exit(f"no peer: {reason}")
     with ExitStack() as stack:
         playground = stack.enter_context(bench_playground())

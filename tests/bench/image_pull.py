@@ -28,7 +28,7 @@ from playground_setup import summary
 from orch_kernel import process
 from unit.images.registries import DOCKER_REGISTRY, RealRegistry, image
 
-FOLDERS = ("/usr/bin", "/usr/lib/python3", "/usr/lib/x86_64-linux-gnu", "/usr/share")
+DIRECTORIES = ("/usr/bin", "/usr/lib/python3", "/usr/lib/x86_64-linux-gnu", "/usr/share")
 LAYER_BYTES = 60 * 1024 * 1024
 PULL = """
 import pathlib, sys
@@ -50,17 +50,17 @@ def layer_of(folder: Path) -> bytes:
     return buffer.getvalue()
 
 
-def programs(peer: dockerd.Docker, name: str, place: Path) -> dict[str, Callable[[], object]]:
+def programs(peer: dockerd.Docker, name: str, work_dir: Path) -> dict[str, Callable[[], object]]:
     """Returns a function for each tool that pulls the image into an empty store."""
 
-    def run(*words: str) -> Callable[[], object]:
-        return lambda: subprocess.run(words, check=True, stdout=subprocess.DEVNULL)
+    def run(*args: str) -> Callable[[], object]:
+        return lambda: subprocess.run(args, check=True, stdout=subprocess.DEVNULL)
 
-    stores = [f"--root={place}/podman", f"--runroot={place}/podman-run"]
-    target = f"containers-storage:[overlay@{place}/skopeo+{place}/skopeo-run]{name}"
+    stores = [f"--root={work_dir}/podman", f"--runroot={work_dir}/podman-run"]
+    target = f"containers-storage:[overlay@{work_dir}/skopeo+{work_dir}/skopeo-run]{name}"
     return {
-        "orch": run(sys.executable, "-c", PULL, f"{place}/orch", name, "durable"),
-        "orch, unsynced": run(sys.executable, "-c", PULL, f"{place}/orch-unsynced", name, ""),
+        "orch": run(sys.executable, "-c", PULL, f"{work_dir}/orch", name, "durable"),
+        "orch, unsynced": run(sys.executable, "-c", PULL, f"{work_dir}/orch-unsynced", name, ""),
         "docker pull": lambda: peer.run("pull", "-q", name),
         "podman pull": run("podman", *stores, "pull", "-q", "--tls-verify=false", name),
         "skopeo copy": run("skopeo", "copy", "-q", "--src-tls-verify=false", f"docker://{name}", target),
@@ -69,14 +69,14 @@ def programs(peer: dockerd.Docker, name: str, place: Path) -> dict[str, Callable
 
 def main() -> None:
     rounds = int(sys.argv[1]) if len(sys.argv) > 1 else 5
-    folders = [Path(folder) for folder in sys.argv[2:] or FOLDERS if Path(folder).is_dir()]
-    absent = [tool for tool in ("docker-registry", "skopeo", "podman") if shutil.which(tool) is None]
-    if why := dockerd.missing() or (absent and f"{', '.join(absent)} missing"):
-        sys.exit(f"no peer: {why}")
+    directories = [Path(directory) for directory in sys.argv[2:] or DIRECTORIES if Path(directory).is_dir()]
+    missing = [tool for tool in ("docker-registry", "skopeo", "podman") if shutil.which(tool) is None]
+    if reason := dockerd.unavailable_reason() or (missing and f"{', '.join(missing)} missing"):
+        sys.exit(f"no peer: {reason}")
     assert DOCKER_REGISTRY is not None
-    folder = Path(tempfile.mkdtemp(prefix="orch-bench-pull-", dir="/var/tmp"))
+    directory = Path(tempfile.mkdtemp(prefix="orch-bench-pull-", dir="/var/tmp"))
     try:
-        layers = [layer_of(each) for each in folders]
+        layers = [layer_of(item) for item in directories]
         content = image(layers, compress=lambda raw: gzip.compress(raw, 6, mtime=0))
         packed = sum(len(blob) for blob in content.blobs.values())
         print(f"{len(layers)} layers, {packed >> 20} MiB, {sum(map(len, layers)) >> 20} MiB unpacked", flush=True)
@@ -84,29 +84,29 @@ def main() -> None:
             descriptor = os.open(peer.network, os.O_RDONLY)
             process.setns(descriptor, process.CLONE_NEWNET, "docker's network")
             os.close(descriptor)
-            with RealRegistry(folder) as registry:
+            with RealRegistry(directory) as registry:
                 registry.push("bench", "1", content)
                 name = f"{registry.host}/bench:1"
-                measure(peer, name, folder, rounds)
+                measure(peer, name, directory, rounds)
     finally:
-        shutil.rmtree(folder)
+        shutil.rmtree(directory)
 
 
 def measure(peer: dockerd.Docker, name: str, folder: Path, rounds: int) -> None:
-    taken: dict[str, list[float]] = {}
+    durations: dict[str, list[float]] = {}
     for number in range(rounds):
-        place = folder / str(number)
-        place.mkdir()
-        for program, pull in programs(peer, name, place).items():
-            began = time.perf_counter()
+        work_dir = folder / str(number)
+        work_dir.mkdir()
+        for program, pull in programs(peer, name, work_dir).items():
+            started = time.perf_counter()
             pull()
-            taken.setdefault(program, []).append(time.perf_counter() - began)
+            durations.setdefault(program, []).append(time.perf_counter() - started)
         peer.run("image", "rm", "--force", name)
-        for each in ("podman", "skopeo"):  # These tools leave their store bind-mounted.
-            subprocess.run(["umount", f"{place}/{each}/overlay"], check=False, stderr=subprocess.DEVNULL)
-        shutil.rmtree(place)
+        for item in ("podman", "skopeo"):  # These tools leave their store bind-mounted.
+            subprocess.run(["umount", f"{work_dir}/{item}/overlay"], check=False, stderr=subprocess.DEVNULL)
+        shutil.rmtree(work_dir)
         os.sync()
-    for program, values in taken.items():
+    for program, values in durations.items():
         print(f"{program:16} {summary(values)}")
 
 

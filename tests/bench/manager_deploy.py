@@ -36,8 +36,8 @@ def _replaced(agent: WireAgent, victim: Task) -> bool:
 
 async def measure(replicas: int) -> None:
     """Times a deploy, the replacement of failed tasks, and the removal."""
-    with tempfile.TemporaryDirectory() as folder:
-        manager = ManagerProcess(Path(folder))
+    with tempfile.TemporaryDirectory() as directory:
+        manager = ManagerProcess(Path(directory))
         await manager.start()
         agent = WireAgent(manager.socket)
         serving = asyncio.create_task(agent.serve())
@@ -48,7 +48,7 @@ async def measure(replicas: int) -> None:
             f"{replicas} replicas: deployed in {time.perf_counter() - started:.2f} s, "
             f"manager CPU {manager.cpu_s() - cpu_s:.2f} s, memory {idle_kib // 1024} -> {manager.pss_kib() // 1024} MiB"
         )
-        healing = []
+        recovery_times = []
         tasks = await agent.until(replicas)
         for victim in tasks[: min(FAILURES, replicas)]:
             started = time.perf_counter()
@@ -56,15 +56,15 @@ async def measure(replicas: int) -> None:
             while not _replaced(agent, victim):
                 agent.assignments_changed.clear()
                 await agent.assignments_changed.wait()
-            healing.append((time.perf_counter() - started) * 1000)
-        healing.sort()
-        median_ms = healing[len(healing) // 2]
-        print(f"  failure told -> replacement assigned: median {median_ms:.1f} ms, worst {healing[-1]:.1f}")
+            recovery_times.append((time.perf_counter() - started) * 1000)
+        recovery_times.sort()
+        median_ms = recovery_times[len(recovery_times) // 2]
+        print(f"  failure reported -> replacement assigned: median {median_ms:.1f} ms, worst {recovery_times[-1]:.1f}")
         started = time.perf_counter()
         await agent.control.RemoveStack(control.RemoveStackRequest(name="shop"))
         while (await agent.control.ClusterInfo(control.ClusterInfoRequest())).stacks:  # noqa: ASYNC110 - another process
             await asyncio.sleep(0.005)
-        print(f"  removed in {time.perf_counter() - started:.2f} s, manager CPU in all {manager.cpu_s():.2f} s")
+        print(f"  removed in {time.perf_counter() - started:.2f} s, manager CPU total {manager.cpu_s():.2f} s")
         serving.cancel()
         await agent.close()
         await manager.stop()
@@ -72,7 +72,7 @@ async def measure(replicas: int) -> None:
 
 async def main() -> None:
     """Measures each replica count with a new manager."""
-    for replicas in [int(each) for each in sys.argv[1:]] or [10, 100]:
+    for replicas in [int(item) for item in sys.argv[1:]] or [10, 100]:
         await measure(replicas)
 
 

@@ -37,10 +37,10 @@ def by_part(playground: Playground) -> dict[str, list[int]]:
     known = {identity.pid for identity in in_network_namespace(playground.node.namespace_path)}
     found: dict[str, list[int]] = {}
     for pid in tasks | known:
-        words = command_line(pid)
-        part = next((name for name, module in MODULES.items() if module in words), None)
+        args = command_line(pid)
+        part = next((name for name, module in MODULES.items() if module in args), None)
         if part is None:
-            part = "orchd" if any(word.endswith("/orchd") for word in words) else "tasks" if pid in tasks else "others"
+            part = "orchd" if any(word.endswith("/orchd") for word in args) else "tasks" if pid in tasks else "others"
         found.setdefault(part, []).append(pss_bytes(pid))
     return found
 
@@ -60,7 +60,7 @@ def main() -> None:
             for part, values in sorted(by_part(playground).items()):
                 print(f"  {part:<12} {sum(values) / 2**20:8.1f} MiB in {len(values)} processes")
                 total += 0 if part == "tasks" else sum(values)
-            print(f"  {'orch in all':<12} {total / 2**20:8.1f} MiB")
+            print(f"  {'orch total':<12} {total / 2**20:8.1f} MiB")
 
 
 if __name__ == "__main__":

@@ -47,13 +47,13 @@ def _attach(net: NetworkClient, lab: Lab, count: int) -> None:
     _report("attach, after a rest", [_timed(lambda each=each: net.attach(each), pause_s=0.06) for each in tasks[:20]])
     _report("attach, after a request", [_timed_after_request(net, each) for each in tasks[20:40]])
     _report("attach, in a row", [_timed(lambda each=each: net.attach(each)) for each in tasks[40:]])
-    began = time.perf_counter()
+    started = time.perf_counter()
     _report("detach, in a row", [_timed(lambda each=each: net.detach(each.task_id)) for each in tasks])
-    print(f"{count} detaches in all: {1e3 * (time.perf_counter() - began):.1f} ms")
-    began = time.perf_counter()
+    print(f"{count} detaches in total: {1e3 * (time.perf_counter() - started):.1f} ms")
+    started = time.perf_counter()
     # Links without an alias are spares.
     until(lambda: " alias " not in tool(lab.router_path(FRONT.id), "ip", "-o", "link"))
-    print(f"… and their links gone {1e3 * (time.perf_counter() - began):.0f} ms later")
+    print(f"… and their links gone {1e3 * (time.perf_counter() - started):.0f} ms later")
 
 
 def _balance(net: NetworkClient) -> None:
@@ -72,9 +72,9 @@ def _balance(net: NetworkClient) -> None:
 def _timed(action: Callable[[], object], pause_s: float = 0.0) -> float:
     if pause_s:
         time.sleep(pause_s)
-    began = time.perf_counter()
+    started = time.perf_counter()
     action()
-    return 1e3 * (time.perf_counter() - began)
+    return 1e3 * (time.perf_counter() - started)
 
 
 def _timed_after_request(net: NetworkClient, each: Task) -> float:
@@ -84,10 +84,12 @@ def _timed_after_request(net: NetworkClient, each: Task) -> float:
     return _timed(lambda: net.attach(each))
 
 
-def _report(what: str, milliseconds: list[float]) -> None:
+def _report(label: str, milliseconds: list[float]) -> None:
     ordered = sorted(milliseconds)
     p95 = ordered[int(0.95 * (len(ordered) - 1))]
-    print(f"{what:28} n={len(ordered):4}  min {ordered[0]:.2f}  p50 {statistics.median(ordered):.2f}  p95 {p95:.2f} ms")
+    print(
+        f"{label:28} n={len(ordered):4}  min {ordered[0]:.2f}  p50 {statistics.median(ordered):.2f}  p95 {p95:.2f} ms"
+    )
 
 
 def _rss_kib(pid: int) -> int:

@@ -41,35 +41,35 @@ while True:
             peer.send(data)
 """
 #: The client namespace, server namespace and server address of each variant.
-Ways = dict[str, tuple[str, str, str]]
+Variants = dict[str, tuple[str, str, str]]
 
 
 def main() -> None:
     """Runs the benchmark."""
     parser = argparse.ArgumentParser(description="Compare the overlay with a VXLAN made by hand.")
     parser.add_argument("--rounds", type=int, default=6)
-    parser.add_argument("--seconds", type=int, default=1, help="of each transfer")
+    parser.add_argument("--seconds", type=int, default=1, help="duration of each transfer")
     options = parser.parse_args()
     labs = (Lab(), Lab())
-    made: list[str] = []
+    namespaces: list[str] = []
     try:
         clients = _connect(labs)
-        ways: Ways = {"orch": (labs[0].task_path("here"), labs[1].task_path("there"), _TASKS[1])}
-        ways["orch, by the VIP"] = (*ways["orch"][:2], _VIP)
-        ways["plain VXLAN"] = _plain(labs, made)
-        ways["veth, bridge, VXLAN"] = _bridged(labs, made)
+        variants: Variants = {"orch": (labs[0].task_path("here"), labs[1].task_path("there"), _TASKS[1])}
+        variants["orch, by the VIP"] = (*variants["orch"][:2], _VIP)
+        variants["plain VXLAN"] = _plain(labs, namespaces)
+        variants["veth, bridge, VXLAN"] = _bridged(labs, namespaces)
         if shutil.which("iperf3"):
-            _throughput(ways, options.rounds, options.seconds)
+            _throughput(variants, options.rounds, options.seconds)
         else:
-            print("no iperf3 here: throughput left out")
-        _requests(ways, options.rounds)
+            print("iperf3 is not installed: skipping throughput")
+        _requests(variants, options.rounds)
         for lab, client in zip(labs, clients, strict=True):
             client.shutdown(remove=True)
             client.close()
             assert lab.netd is not None
             lab.netd.wait()
     finally:
-        for name in made:
+        for name in namespaces:
             subprocess.run(["ip", "netns", "delete", name], check=False)
         for lab in labs:
             lab.close()
@@ -82,12 +82,12 @@ def _connect(labs: tuple[Lab, Lab]) -> list[NetworkClient]:
     for lab in labs:
         lab.start()
         clients.append(lab.connect())
-    everybody = service("web", _VIP, ("there", _TASKS[1]))
+    members = service("web", _VIP, ("there", _TASKS[1]))
     for number, (client, name) in enumerate(zip(clients, ("here", "there"), strict=True)):
         client.network_set(replace(FRONT, vni=4711, underlay=_WIRE[number]))
         client.attach(task(name, _TASKS[number]))
         away = 1 - number
-        client.service_patch(FRONT.id, replace(everybody, remotes=(Remote(_TASKS[away], _WIRE[away]),)))
+        client.service_patch(FRONT.id, replace(members, remotes=(Remote(_TASKS[away], _WIRE[away]),)))
     return clients
 
 
@@ -99,30 +99,30 @@ def _vxlan(labs: tuple[Lab, Lab], number: int, vni: int, namespace: str) -> None
     tool(path, "ip", "link", "set", f"v{vni}", "netns", namespace)
 
 
-def _namespace(made: list[str], name: str) -> str:
+def _namespace(namespaces: list[str], name: str) -> str:
     subprocess.run(["ip", "netns", "add", name], check=True)
-    made.append(name)
+    namespaces.append(name)
     return f"/run/netns/{name}"
 
 
-def _plain(labs: tuple[Lab, Lab], made: list[str]) -> tuple[str, str, str]:
+def _plain(labs: tuple[Lab, Lab], namespaces: list[str]) -> tuple[str, str, str]:
     """Sets up the baseline with a bare VXLAN device."""
     paths = []
     for number, lab in enumerate(labs):
         name = f"{lab.node}-plain"
-        paths.append(_namespace(made, name))
+        paths.append(_namespace(namespaces, name))
         _vxlan(labs, number, 100, name)
         tool(paths[-1], "ip", "addr", "add", f"10.201.0.{number + 1}/24", "dev", "v100")
         tool(paths[-1], "ip", "link", "set", "v100", "up")
     return paths[0], paths[1], "10.201.0.2"
 
 
-def _bridged(labs: tuple[Lab, Lab], made: list[str]) -> tuple[str, str, str]:
+def _bridged(labs: tuple[Lab, Lab], namespaces: list[str]) -> tuple[str, str, str]:
     """Sets up the baseline with a veth and a bridge, as in Docker's overlay."""
     paths = []
     for number, lab in enumerate(labs):
         switch, name = f"{lab.node}-switch", f"{lab.node}-box"
-        switch_path, path = _namespace(made, switch), _namespace(made, name)
+        switch_path, path = _namespace(namespaces, switch), _namespace(namespaces, name)
         paths.append(path)
         _vxlan(labs, number, 200, switch)
         tool(switch_path, "ip", "link", "add", "br0", "mtu", "1450", "type", "bridge")
@@ -136,39 +136,39 @@ def _bridged(labs: tuple[Lab, Lab], made: list[str]) -> tuple[str, str, str]:
     return paths[0], paths[1], "10.202.0.2"
 
 
-def _throughput(ways: Ways, rounds: int, seconds: int) -> None:
+def _throughput(variants: Variants, rounds: int, seconds: int) -> None:
     """Measures each variant's throughput on one TCP connection."""
-    found: dict[str, list[float]] = {name: [] for name in ways}
+    found: dict[str, list[float]] = {name: [] for name in variants}
     for _ in range(rounds):
-        for name, (client, server, address) in ways.items():
+        for name, (client, server, address) in variants.items():
             enter = ["nsenter", f"--net={server}", "--"]
             command = [*enter, "iperf3", "-s", "-1", "-p", str(_IPERF_PORT)]
             listening = subprocess.Popen(command, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
             try:
                 until(lambda server=server: f":{_IPERF_PORT}" in tool(server, "ss", "-ltn"))  # type: ignore[misc]
-                said = tool(client, "iperf3", "-c", address, "-p", str(_IPERF_PORT), "-t", str(seconds), "-J")
-                found[name].append(json.loads(said)["end"]["sum_received"]["bits_per_second"] / 1e9)
+                output = tool(client, "iperf3", "-c", address, "-p", str(_IPERF_PORT), "-t", str(seconds), "-J")
+                found[name].append(json.loads(output)["end"]["sum_received"]["bits_per_second"] / 1e9)
             finally:
                 listening.terminate()
                 listening.wait()
     plain = statistics.median(found["plain VXLAN"])
-    print(f"throughput of one connection, Gbit/s, {rounds} times {seconds} s in turns")
+    print(f"throughput of one connection, Gbit/s, {rounds} times {seconds} s, interleaved")
     for name, rates in found.items():
-        middle = statistics.median(rates)
+        median = statistics.median(rates)
         spread = f"min {min(rates):6.2f}  max {max(rates):6.2f}"
-        print(f"  {name:22} p50 {middle:6.2f}  {spread}  {middle / plain:.2f} of plain")
+        print(f"  {name:22} p50 {median:6.2f}  {spread}  {median / plain:.2f} of plain")
 
 
-def _requests(ways: Ways, rounds: int) -> None:
+def _requests(variants: Variants, rounds: int) -> None:
     """Measures each variant's latency with one-byte requests."""
-    servers = [_server(path) for path in {way[1] for way in ways.values()}]
+    servers = [_server(path) for path in {variant[1] for variant in variants.values()}]
     try:
-        for what, count, measure in (("a kept connection", 3000, _kept), ("a new connection each", 500, _fresh)):
-            found: dict[str, list[float]] = {name: [] for name in ways}
+        for label, count, measure in (("a kept connection", 3000, _persistent), ("a new connection each", 500, _fresh)):
+            found: dict[str, list[float]] = {name: [] for name in variants}
             for _ in range(rounds):
-                for name, (client, _, address) in ways.items():
+                for name, (client, _, address) in variants.items():
                     found[name] += measure(client, address, count)
-            print(f"request of one byte over {what}, us, {rounds} times {count} in turns")
+            print(f"request of one byte over {label}, us, {rounds} times {count}, interleaved")
             _report_times(found)
     finally:
         for server in servers:
@@ -180,8 +180,8 @@ def _report_times(found: dict[str, list[float]]) -> None:
     direct = statistics.median(found["orch"])
     for name, times in found.items():
         ordered = sorted(times)
-        middle, most = ordered[len(ordered) // 2], ordered[int(0.99 * len(ordered))]
-        print(f"  {name:22} p50 {middle:6.1f}  p99 {most:6.1f}  {middle / direct:.2f} of a direct one")
+        median, tail = ordered[len(ordered) // 2], ordered[int(0.99 * len(ordered))]
+        print(f"  {name:22} p50 {median:6.1f}  p99 {tail:6.1f}  {median / direct:.2f} of a direct one")
 
 
 def _server(path: str) -> subprocess.Popen[bytes]:
@@ -192,12 +192,12 @@ def _server(path: str) -> subprocess.Popen[bytes]:
 
 
 def _timed(action: Callable[[], object]) -> float:
-    began = time.perf_counter()
+    started = time.perf_counter()
     action()
-    return 1e6 * (time.perf_counter() - began)
+    return 1e6 * (time.perf_counter() - started)
 
 
-def _kept(path: str, address: str, count: int) -> list[float]:
+def _persistent(path: str, address: str, count: int) -> list[float]:
     with inside(path):
         client = socket.socket()
     with client:

@@ -44,7 +44,7 @@ def main() -> None:
             _program(net, lab, services[_FEW:])
             _swap(net, services[0], f"one of {options.replicas} backends swapped, {len(services)} services")
             first, second = _ms(net.reconcile), _ms(net.reconcile)
-            print(f"comparing all of it with the kernel: {first:.0f} ms, again {second:.0f} ms")
+            print(f"full reconciliation: {first:.0f} ms, again {second:.0f} ms")
         _take_over(lab)
     finally:
         lab.close()
@@ -52,22 +52,22 @@ def main() -> None:
 
 def _program(net: NetworkClient, lab: Lab, services: list[Service]) -> None:
     """Sends the services to a node one by one, as the agent does."""
-    began, cpu = time.perf_counter(), _cpu_s(lab)
+    started, cpu = time.perf_counter(), _cpu_s(lab)
     for service in services:
         net.service_patch(_NETWORK.id, service)
-    took, cpu = time.perf_counter() - began, _cpu_s(lab) - cpu
-    print(f"{len(services)} services programmed in {took:.2f} s, {cpu:.2f} s of it CPU of the network process")
+    elapsed, cpu = time.perf_counter() - started, _cpu_s(lab) - cpu
+    print(f"{len(services)} services programmed in {elapsed:.2f} s, {cpu:.2f} s of CPU time in the network process")
 
 
 def _take_over(lab: Lab) -> None:
     """Kills the network process and times its successor's first response and first reconciliation."""
     lab.kill()
-    began = time.perf_counter()
+    started = time.perf_counter()
     lab.start()
     with lab.connect() as net:
-        answers = time.perf_counter() - began
+        response_s = time.perf_counter() - started
         repairs = net.reconcile()
-        print(f"after kill -9 the next process answers in {answers:.2f} s; {len(repairs)} repairs left")
+        print(f"after kill -9 the next process answers in {response_s:.2f} s; {len(repairs)} repairs left")
         net.shutdown(remove=True)
     assert lab.netd is not None
     lab.netd.wait()
@@ -81,28 +81,28 @@ def _service(number: int, replicas: int, *, shift: int = 0) -> Service:
     """Returns a numbered service. ``shift`` selects a different last backend."""
     first = 0x10000 + number * (replicas + 2)
     places = [first + slot for slot in range(replicas - 1)] + [first + replicas - 1 + shift]
-    endpoints = tuple(Endpoint(f"t{place}", slot, _address(place)) for slot, place in enumerate(places, 1))
-    remotes = tuple(Remote(_address(place), f"192.0.2.{100 + place % _NODES}") for place in places)
+    endpoints = tuple(Endpoint(f"t{position}", slot, _address(position)) for slot, position in enumerate(places, 1))
+    remotes = tuple(Remote(_address(position), f"192.0.2.{100 + position % _NODES}") for position in places)
     return Service(f"id{number}", f"service-{number}", (), _address(256 + number), endpoints, remotes)
 
 
-def _swap(net: NetworkClient, service: Service, what: str) -> None:
+def _swap(net: NetworkClient, service: Service, label: str) -> None:
     """Swaps the last backend repeatedly, with and without route changes."""
     number, replicas = int(service.id.removeprefix("id")), len(service.endpoints)
     states = [_service(number, replicas, shift=shift) for shift in (1, 0)]
     everywhere = tuple({remote.address: remote for state in states for remote in state.remotes}.values())
-    for extra, versions in (("", states), (", ways stay", [replace(each, remotes=everywhere) for each in states])):
+    for extra, versions in (("", states), (", ways stay", [replace(item, remotes=everywhere) for item in states])):
         net.service_patch(_NETWORK.id, versions[1])
         times = sorted(_ms(partial(net.service_patch, _NETWORK.id, versions[turn % 2])) for turn in range(_SWAPS))
-        middle, most = times[len(times) // 2], times[int(0.95 * len(times))]
-        print(f"{what}{extra}: min {times[0]:.2f}  p50 {middle:.2f}  p95 {most:.2f} ms")
+        median, tail = times[len(times) // 2], times[int(0.95 * len(times))]
+        print(f"{label}{extra}: min {times[0]:.2f}  p50 {median:.2f}  p95 {tail:.2f} ms")
     net.service_patch(_NETWORK.id, service)
 
 
 def _ms(action: Callable[[], object]) -> float:
-    began = time.perf_counter()
+    started = time.perf_counter()
     action()
-    return 1e3 * (time.perf_counter() - began)
+    return 1e3 * (time.perf_counter() - started)
 
 
 def _cpu_s(lab: Lab) -> float:

@@ -28,7 +28,7 @@ from bench.container_start import PAYLOAD, _without_cgroup2
 from orch_runtime.config import default_config
 
 COMMANDS = ("run", "create", "start", "state", "exec", "kill", "delete")
-_TOP = Path(__file__).resolve().parents[2]
+_REPOSITORY = Path(__file__).resolve().parents[2]
 
 
 def launcher(python: str, folder: Path) -> str:
@@ -38,10 +38,10 @@ def launcher(python: str, folder: Path) -> str:
     ).stdout.strip()
     packages = folder / f"lib/python3.{version}/site-packages"
     packages.mkdir(parents=True)
-    (packages / "_orch.pth").write_text(str(_TOP / "agent"))
+    (packages / "_orch.pth").write_text(str(_REPOSITORY / "agent"))
     (folder / "bin").mkdir()
     (folder / "bin/python").symlink_to(shutil.which(python) or python)
-    return shutil.copy(_TOP / "agent/orch-runtime", folder / "bin")
+    return shutil.copy(_REPOSITORY / "agent/orch-runtime", folder / "bin")
 
 
 class Runtime:
@@ -53,22 +53,22 @@ class Runtime:
         self._words = [path, "--root", str(folder / f"{name}-root")]
         self._bundle = folder / f"{name}-bundle"
         self._bundle.mkdir()
-        self._folder = folder
+        self._directory = folder
         self._count = 0
 
-    def _call(self, command: str, *words: str) -> None:
-        began = time.perf_counter()
+    def _call(self, command: str, *args: str) -> None:
+        started = time.perf_counter()
         subprocess.run(
-            [*self._words, command, *words], stdin=subprocess.DEVNULL, stdout=subprocess.DEVNULL, check=True
+            [*self._words, command, *args], stdin=subprocess.DEVNULL, stdout=subprocess.DEVNULL, check=True
         )  # fmt: skip
-        self.times[command].append((time.perf_counter() - began) * 1000)
+        self.times[command].append((time.perf_counter() - started) * 1000)
 
     def _write(self, *args: str) -> str:
         self._count += 1
         name = f"orch-bench-{self.name}-{self._count}"
         config = default_config(args=list(args), hostname="box")
         config["ociVersion"] = "1.0.2"  # older peers reject newer versions
-        config["root"]["path"] = str(self._folder / "rootfs")
+        config["root"]["path"] = str(self._directory / "rootfs")
         config["linux"]["cgroupsPath"] = f"/orch-bench/{name}"
         (self._bundle / "config.json").write_text(json.dumps(config))
         return name
@@ -93,12 +93,12 @@ class Runtime:
 def _table(runtimes: list[Runtime]) -> None:
     print(f"{'ms, p50 (min)':<16}" + "".join(f"{runtime.name:>20}" for runtime in runtimes) + "   orch to others")
     for command in COMMANDS:
-        middles = [statistics.median(runtime.times[command]) for runtime in runtimes]
+        medians = [statistics.median(runtime.times[command]) for runtime in runtimes]
         row = "".join(
-            f"{f'{middle:.1f} ({min(runtime.times[command]):.1f})':>20}"
-            for middle, runtime in zip(middles, runtimes, strict=True)
+            f"{f'{median:.1f} ({min(runtime.times[command]):.1f})':>20}"
+            for median, runtime in zip(medians, runtimes, strict=True)
         )
-        ratios = "  ".join(f"{middles[0] / middle:.2f}" for middle in middles[1:])
+        ratios = "  ".join(f"{medians[0] / median:.2f}" for median in medians[1:])
         print(f"{command:<16}{row}   {ratios}")
 
 
@@ -113,15 +113,15 @@ def main() -> None:
         parser.error("needs root")
     _without_cgroup2()
     with contextlib.ExitStack() as stack:
-        folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="orch-bench-")))
+        directory = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="orch-bench-")))
         for name in ("proc", "sys", "dev", "etc"):
-            (folder / "rootfs" / name).mkdir(parents=True)
-        (folder / "payload.c").write_text(PAYLOAD)
+            (directory / "rootfs" / name).mkdir(parents=True)
+        (directory / "payload.c").write_text(PAYLOAD)
         subprocess.run(
-            ["gcc", "-O2", "-static", "-o", folder / "rootfs/payload", folder / "payload.c"], check=True
+            ["gcc", "-O2", "-static", "-o", directory / "rootfs/payload", directory / "payload.c"], check=True
         )  # fmt: skip
-        runtimes = [Runtime(launcher(arguments.python, folder / "orch"), "orch-runtime", folder)]
-        runtimes += [Runtime(path, name, folder) for name in ("runc", "crun") if (path := shutil.which(name))]
+        runtimes = [Runtime(launcher(arguments.python, directory / "orch"), "orch-runtime", directory)]
+        runtimes += [Runtime(path, name, directory) for name in ("runc", "crun") if (path := shutil.which(name))]
         for _ in range(arguments.rounds):
             for runtime in random.sample(runtimes, len(runtimes)):
                 runtime.round(arguments.pause_ms / 1000)

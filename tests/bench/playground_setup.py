@@ -28,16 +28,16 @@ services:
 @contextmanager
 def bench_playground() -> Iterator[Playground]:
     """Runs a temporary single-node playground."""
-    with tempfile.TemporaryDirectory() as folder:
-        made = Playground(f"bench-{os.getpid()}", unique_subnet(2), Path(folder))
-        made.up()
+    with tempfile.TemporaryDirectory() as directory:
+        playground = Playground(f"bench-{os.getpid()}", unique_subnet(2), Path(directory))
+        playground.up()
         try:
             busybox = shutil.which("busybox")
             assert busybox is not None, "install busybox-static"
-            build_test_image(made, Path(busybox))
-            yield made
+            build_test_image(playground, Path(busybox))
+            yield playground
         finally:
-            made.down()
+            playground.down()
 
 
 def summary(values_s: list[float]) -> str:

@@ -66,9 +66,9 @@ async def rate(writers: int, operation: Callable[[int, int], Awaitable[object]])
     async def write(writer: int) -> None:
         number = 0
         while time.perf_counter() < until_s:
-            began_s = time.perf_counter()
+            start_s = time.perf_counter()
             await operation(writer, number)
-            durations_ms.append((time.perf_counter() - began_s) * 1000)
+            durations_ms.append((time.perf_counter() - start_s) * 1000)
             number += 1
 
     started_s = time.perf_counter()
@@ -79,8 +79,8 @@ async def rate(writers: int, operation: Callable[[int, int], Awaitable[object]])
 
 def report(name: str, rounds: list[tuple[float, float]], bare_per_s: float) -> None:
     """Prints one row of results."""
-    per_s = statistics.median(each[0] for each in rounds)
-    p99_ms = statistics.median(each[1] for each in rounds)
+    per_s = statistics.median(item[0] for item in rounds)
+    p99_ms = statistics.median(item[1] for item in rounds)
     print(f"{name:34} {per_s:10,.0f} /s   p99 {p99_ms:7.2f} ms   ratio to bare sync {per_s / bare_per_s:6.2f}")
 
 
@@ -161,16 +161,16 @@ def measure_reads(store: Store, tasks: int) -> None:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--folder", type=Path, help="where to write; the disk there is what is measured")
+    parser.add_argument("--folder", type=Path, help="a directory on the disk to measure")
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--tasks", type=int, default=10_000)
     arguments = parser.parse_args()
     with tempfile.TemporaryDirectory(dir=arguments.folder) as name:
-        folder = Path(name)
-        bare_per_s = statistics.median(bare_syncs_per_s(folder) for _ in range(arguments.rounds))
+        directory = Path(name)
+        bare_per_s = statistics.median(bare_syncs_per_s(directory) for _ in range(arguments.rounds))
         print(f"{'bare write and fdatasync':34} {bare_per_s:10,.0f} /s")
-        asyncio.run(measure_engine(folder / "engine", arguments.rounds, bare_per_s))
-        asyncio.run(measure_store(folder / "store", arguments.rounds, arguments.tasks, bare_per_s))
+        asyncio.run(measure_engine(directory / "engine", arguments.rounds, bare_per_s))
+        asyncio.run(measure_store(directory / "store", arguments.rounds, arguments.tasks, bare_per_s))
 
 
 if __name__ == "__main__":

@@ -56,7 +56,7 @@ class Orch:
     """A three-member cluster of orch's Raft engine."""
 
     def __init__(self, folder: Path, heartbeat_ms: int, election_ms: int) -> None:
-        self._folder = folder
+        self._directory = folder
         self._timers = (heartbeat_ms, election_ms)
         self._ports = {raft_id: free_port() for raft_id in MEMBERS}
         self.processes: dict[int, Process] = {}
@@ -68,20 +68,20 @@ class Orch:
         """Bootstraps the cluster and adds the other members."""
         authority = TestCluster()
         for raft_id in MEMBERS:
-            store_with(self._folder / f"identity-{raft_id}", authority.manager(f"node-{raft_id}"))
-        bootstrap_cluster(self._folder / "raft-1", Member(1, "node-1", f"127.0.0.1:{self._ports[1]}"))
+            store_with(self._directory / f"identity-{raft_id}", authority.manager(f"node-{raft_id}"))
+        bootstrap_cluster(self._directory / "raft-1", Member(1, "node-1", f"127.0.0.1:{self._ports[1]}"))
         await self.run(1)
         await self.wait("leads")
         for raft_id in MEMBERS[1:]:
-            prepare_joiner(self._folder / f"raft-{raft_id}", raft_id)
+            prepare_joiner(self._directory / f"raft-{raft_id}", raft_id)
             await self.run(raft_id)
-            self.tell(1, add=raft_id, address=f"127.0.0.1:{self._ports[raft_id]}")
+            self.send(1, add=raft_id, address=f"127.0.0.1:{self._ports[raft_id]}")
             await self.wait("added")
 
     async def run(self, raft_id: int) -> None:
         """Starts a member's process."""
         script = Path(__file__).with_name("raft_member.py")
-        arguments = [str(self._folder), str(raft_id), str(self._ports[raft_id]), *map(str, self._timers)]
+        arguments = [str(self._directory), str(raft_id), str(self._ports[raft_id]), *map(str, self._timers)]
         process = await asyncio.create_subprocess_exec(
             sys.executable, str(script), *arguments, stdin=PIPE, stdout=PIPE, stderr=asyncio.subprocess.DEVNULL
         )
@@ -94,11 +94,11 @@ class Orch:
         while line := await process.stdout.readline():
             await self._lines.put(json.loads(line))
 
-    def tell(self, raft_id: int, **what: object) -> None:
+    def send(self, raft_id: int, **message: object) -> None:
         """Sends a command to a member."""
         stdin = self.processes[raft_id].stdin
         assert stdin is not None
-        stdin.write(json.dumps(what).encode() + b"\n")
+        stdin.write(json.dumps(message).encode() + b"\n")
 
     async def wait(self, key: str) -> dict[str, Any]:
         """Waits for the next message that contains the key."""
@@ -112,7 +112,7 @@ class Orch:
 
     async def load(self, writers: int, seconds: float) -> tuple[float, float, float]:
         """Returns the rate, and the median and p99 latency in milliseconds."""
-        self.tell(self.leader, load=writers, seconds=seconds)
+        self.send(self.leader, load=writers, seconds=seconds)
         line = await self.wait("per_s")
         return line["per_s"], line["p50_ms"], line["p99_ms"]
 
@@ -197,7 +197,7 @@ class Etcd:
     """A three-member etcd cluster."""
 
     def __init__(self, folder: Path, heartbeat_ms: int, election_ms: int) -> None:
-        self._folder = folder
+        self._directory = folder
         self._timers = [f"--heartbeat-interval={heartbeat_ms}", f"--election-timeout={election_ms}"]
         self._client_ports = {number: free_port() for number in MEMBERS}
         self._peer_ports = {number: free_port() for number in MEMBERS}
@@ -216,13 +216,13 @@ class Etcd:
     async def run(self, number: int) -> None:
         """Starts a member's process."""
         client, peer = (f"https://127.0.0.1:{ports[number]}" for ports in (self._client_ports, self._peer_ports))
-        cluster = ",".join(f"m{each}=https://127.0.0.1:{port}" for each, port in self._peer_ports.items())
+        cluster = ",".join(f"m{item}=https://127.0.0.1:{port}" for item, port in self._peer_ports.items())
         tls = {"cert-file": "member.crt", "key-file": "member.key"}
         peer_tls = {**tls, "trusted-ca-file": "root.crt"}
         self.processes[number] = await asyncio.create_subprocess_exec(
             "etcd",
             f"--name=m{number}",
-            f"--data-dir={self._folder / f'm{number}'}",
+            f"--data-dir={self._directory / f'm{number}'}",
             f"--listen-client-urls={client}",
             f"--advertise-client-urls={client}",
             f"--listen-peer-urls={peer}",
@@ -233,8 +233,8 @@ class Etcd:
             "--log-level=error",
             "--pre-vote=true",
             *self._timers,
-            *(f"--{option}={self._folder / file}" for option, file in tls.items()),
-            *(f"--peer-{option}={self._folder / file}" for option, file in peer_tls.items()),
+            *(f"--{option}={self._directory / file}" for option, file in tls.items()),
+            *(f"--peer-{option}={self._directory / file}" for option, file in peer_tls.items()),
             "--peer-client-cert-auth",
             stdout=asyncio.subprocess.DEVNULL,
             stderr=asyncio.subprocess.DEVNULL,
@@ -248,7 +248,7 @@ class Etcd:
                 process = await asyncio.create_subprocess_exec(
                     "etcdctl",
                     f"--endpoints={endpoints}",
-                    f"--cacert={self._folder / 'root.crt'}",
+                    f"--cacert={self._directory / 'root.crt'}",
                     "endpoint",
                     "status",
                     "-w=json",
@@ -261,7 +261,7 @@ class Etcd:
                 for status in statuses if len(statuses) == len(MEMBERS) else ():
                     if status["Status"]["leader"] == status["Status"]["header"]["member_id"]:
                         port = int(status["Endpoint"].rsplit(":", 1)[1])
-                        self.leader = next(each for each, known in self._client_ports.items() if known == port)
+                        self.leader = next(item for item, known in self._client_ports.items() if known == port)
                         return
                 await asyncio.sleep(0.1)
 
@@ -269,7 +269,7 @@ class Etcd:
         """Returns the rate, and the mean latency in milliseconds twice, since h2load reports no percentiles."""
         process = await asyncio.create_subprocess_exec(
             *("h2load", f"-D{round(seconds * 1000)}ms", "--warm-up-time=300ms", "-c1", "-t1", f"-m{writers}"),
-            *("-d", str(self._folder / "put"), "-H", "content-type: application/grpc", "-H", "te: trailers"),
+            *("-d", str(self._directory / "put"), "-H", "content-type: application/grpc", "-H", "te: trailers"),
             f"https://127.0.0.1:{self._client_ports[self.leader]}/etcdserverpb.KV/Put",
             stdout=PIPE,
         )
@@ -284,7 +284,7 @@ class Etcd:
 
     def _put(self, number: int, timeout_s: float) -> Any:
         if number not in self._channels:
-            credentials = grpc.ssl_channel_credentials((self._folder / "root.crt").read_bytes())
+            credentials = grpc.ssl_channel_credentials((self._directory / "root.crt").read_bytes())
             address = f"127.0.0.1:{self._client_ports[number]}"
             self._channels[number] = grpc.aio.secure_channel(address, credentials)
         return self._channels[number].unary_unary("/etcdserverpb.KV/Put")(put_request(), timeout=timeout_s)
@@ -330,7 +330,7 @@ class Etcd:
 
 async def compare_rates(folder: Path, rounds: int, seconds: float) -> None:
     """Compares the rates with 1, 16 and 256 writes in flight."""
-    orch, etcd = await both(folder, 100, 1000)
+    orch, etcd = await start_clusters(folder, 100, 1000)
     figures: dict[tuple[str, int], list[tuple[float, float, float]]] = {}
     try:
         for _ in range(rounds):
@@ -347,7 +347,7 @@ async def compare_rates(folder: Path, rounds: int, seconds: float) -> None:
     )
     for writers in WRITERS:
         ours, theirs = (
-            [statistics.median(each[column] for each in figures[name, writers]) for column in range(3)]
+            [statistics.median(item[column] for item in figures[name, writers]) for column in range(3)]
             for name in ("orch", "etcd")
         )
         print(
@@ -356,7 +356,7 @@ async def compare_rates(folder: Path, rounds: int, seconds: float) -> None:
         )
 
 
-async def both(folder: Path, heartbeat_ms: int, election_ms: int) -> tuple[Orch, Etcd]:
+async def start_clusters(folder: Path, heartbeat_ms: int, election_ms: int) -> tuple[Orch, Etcd]:
     """Starts both clusters."""
     for name in ("orch", "etcd"):
         (folder / name).mkdir(parents=True)
@@ -369,7 +369,7 @@ async def both(folder: Path, heartbeat_ms: int, election_ms: int) -> tuple[Orch,
 
 async def compare_failovers(folder: Path, trials: int) -> None:
     """Compares the time from killing the leader to the next commit, with equal timeouts."""
-    orch, etcd = await both(folder, 100, 1000)
+    orch, etcd = await start_clusters(folder, 100, 1000)
     times_s: dict[str, list[float]] = {"orch": [], "etcd": []}
     try:
         for _ in range(trials):
@@ -387,10 +387,10 @@ async def compare_failovers(folder: Path, trials: int) -> None:
 def main() -> None:
     """Runs the benchmark."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--folder", type=Path, help="where to write; the disk there is what is measured")
+    parser.add_argument("--folder", type=Path, help="a directory on the disk to measure")
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--seconds", type=float, default=1.5)
-    parser.add_argument("--failovers", type=int, default=0, help="also kill the leaders so many times")
+    parser.add_argument("--failovers", type=int, default=0, help="number of leader failovers to measure")
     arguments = parser.parse_args()
     for tool in ("etcd", "etcdctl", "h2load"):
         if shutil.which(tool) is None:

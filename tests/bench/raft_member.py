@@ -46,9 +46,9 @@ class NoState:
         return lambda: None
 
 
-def say(**what: object) -> None:
+def send(**message: object) -> None:
     """Sends a message to the benchmark."""
-    sys.stdout.write(json.dumps(what) + "\n")
+    sys.stdout.write(json.dumps(message) + "\n")
     sys.stdout.flush()
 
 
@@ -61,7 +61,7 @@ async def add(member: TlsMember, raft_id: int, address: str) -> None:
         while not all(peer.caught_up for peer in engine.status().peers):  # noqa: ASYNC110  # nothing tells of it
             await asyncio.sleep(0.01)
     await engine.change_membership(MembershipChange(MembershipAction.PROMOTE, other), timeout_s=TIMEOUT_S)
-    say(added=raft_id)
+    send(added=raft_id)
 
 
 async def load(member: TlsMember, writers: int, seconds: float) -> None:
@@ -72,27 +72,27 @@ async def load(member: TlsMember, writers: int, seconds: float) -> None:
     durations_ms: list[float] = []
 
     async def write() -> None:
-        while (began_s := time.perf_counter()) < until_s:
+        while (start_s := time.perf_counter()) < until_s:
             await engine.propose(data, timeout_s=TIMEOUT_S)
-            durations_ms.append((time.perf_counter() - began_s) * 1000)
+            durations_ms.append((time.perf_counter() - start_s) * 1000)
 
     started_s = time.perf_counter()
     await asyncio.gather(*(write() for _ in range(writers)))
     elapsed_s = time.perf_counter() - started_s
-    cuts = statistics.quantiles(durations_ms, n=100)
-    say(per_s=len(durations_ms) / elapsed_s, p50_ms=cuts[49], p99_ms=cuts[98])
+    percentiles = statistics.quantiles(durations_ms, n=100)
+    send(per_s=len(durations_ms) / elapsed_s, p50_ms=percentiles[49], p99_ms=percentiles[98])
 
 
-async def tell_leadership(member: TlsMember) -> None:
+async def report_leadership(member: TlsMember) -> None:
     """Commits and reports one entry whenever this member becomes leader."""
     async for change in member.engine.leadership():
         if change.is_leader:
             try:
                 await member.engine.propose(b"x", timeout_s=TIMEOUT_S)
             except ProposalError as error:
-                say(lost=str(error))
+                send(lost=str(error))
             else:
-                say(leads=member.engine.status().member_id, at_s=time.monotonic(), term=change.term)
+                send(leads=member.engine.status().member_id, at_s=time.monotonic(), term=change.term)
 
 
 async def main(folder: Path, raft_id: int, port: int, heartbeat_ms: int, election_ms: int) -> None:
@@ -101,8 +101,8 @@ async def main(folder: Path, raft_id: int, port: int, heartbeat_ms: int, electio
     source = IdentitySource(IdentityStore(folder / f"identity-{raft_id}"))
     member = TlsMember(folder / f"raft-{raft_id}", source, port, NoState(), options)
     await member.start()
-    say(started=raft_id)
-    leadership = asyncio.create_task(tell_leadership(member))
+    send(started=raft_id)
+    leadership = asyncio.create_task(report_leadership(member))
     reader = asyncio.StreamReader()
     await asyncio.get_running_loop().connect_read_pipe(lambda: asyncio.StreamReaderProtocol(reader), sys.stdin)
     while line := await reader.readline():

@@ -32,7 +32,7 @@ def cluster(count: int) -> NodeSet:
     return nodes
 
 
-def wishes(count: int, *, services: int, spread: bool) -> list[Task]:
+def pending_tasks(count: int, *, services: int, spread: bool) -> list[Task]:
     """Returns pending tasks, each with a constraint and a reservation."""
     tasks = []
     for number in range(count):
@@ -53,11 +53,11 @@ def main() -> None:
     for services, spread in ((1, False), (1, True), (50, False)):
         times = []
         for _ in range(ROUNDS):
-            nodes, tasks = cluster(1000), wishes(1000, services=services, spread=spread)
+            nodes, tasks = cluster(1000), pending_tasks(1000, services=services, spread=spread)
             started = time.perf_counter()
             outcome = place(tasks, nodes, NOW_MS)
             times.append((time.perf_counter() - started) * 1000)
-            assert all(each.node_id for each in outcome.placements)
+            assert all(item.node_id for item in outcome.placements)
         shape = f"1000 tasks of {services} service(s) on 1000 nodes{', spread over zones' if spread else ''}"
         print(f"{shape}: median {statistics.median(times):.0f} ms, {min(times):.0f} to {max(times):.0f}")
 

@@ -34,12 +34,12 @@ def _netns_mount() -> None:
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory, busybox: str) -> Iterator[Playground]:
     """Three managers and two workers for one module. Use `healthy_cluster`, which resets them after each test."""
-    made = Playground(
+    playground = Playground(
         f"cluster-{os.getpid()}", unique_subnet(3), tmp_path_factory.mktemp("cluster"), managers=3, workers=2
     )
-    with running_playground(made):
-        build_test_image(made, Path(busybox))
-        yield made
+    with running_playground(playground):
+        build_test_image(playground, Path(busybox))
+        yield playground
 
 
 @pytest.fixture
@@ -55,8 +55,8 @@ def healthy_cluster(cluster: Playground) -> Iterator[Playground]:
     for stack in cluster.orch("stack", "ls", "--format", "{{.Name}}", node=manager).stdout.split():
         cluster.orch("stack", "rm", stack, node=manager)
     for node, footprint in before.items():
-        left = leaks.settled_difference(footprint, lambda node=node: leaks.node(node), only_new=True)  # type: ignore[misc]
-        assert not left, f"the test leaked on {node.hostname}: {left}"
+        remaining = leaks.settled_difference(footprint, lambda node=node: leaks.node(node), only_new=True)  # type: ignore[misc]
+        assert not remaining, f"the test leaked on {node.hostname}: {remaining}"
 
 
 @pytest.fixture(scope="session")

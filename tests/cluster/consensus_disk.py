@@ -48,36 +48,38 @@ class SmallDisk:
 @contextmanager
 def small_disk(playground: Playground, node: int) -> Iterator[SmallDisk]:
     """Moves the state of a node's manager to a small disk, and back at the end."""
-    folder = playground.node_layout(node).state_dir / "manager"
-    aside = folder.with_name("manager-aside")
+    directory = playground.node_layout(node).state_dir / "manager"
+    backup = directory.with_name("manager-aside")
     _stop(playground, node)
-    folder.rename(aside)
-    folder.mkdir(mode=0o700)
-    subprocess.run(["mount", "-t", "tmpfs", "-o", f"size={DISK_MIB}m", "orch-test", str(folder)], check=True)
+    directory.rename(backup)
+    directory.mkdir(mode=0o700)
+    subprocess.run(["mount", "-t", "tmpfs", "-o", f"size={DISK_MIB}m", "orch-test", str(directory)], check=True)
     try:
-        shutil.copytree(aside, folder, dirs_exist_ok=True)
+        shutil.copytree(backup, directory, dirs_exist_ok=True)
         playground.start(node)
-        yield SmallDisk(folder)
+        yield SmallDisk(directory)
     finally:
         _stop(playground, node)
-        shutil.rmtree(aside)
-        shutil.copytree(folder, aside, ignore=shutil.ignore_patterns(_FILLER))
+        shutil.rmtree(backup)
+        shutil.copytree(directory, backup, ignore=shutil.ignore_patterns(_FILLER))
         # A killed process keeps its files open until its last thread has exited.
-        wait_for(lambda: subprocess.run(["umount", str(folder)], check=False).returncode == 0, "the disk is unmounted")
-        folder.rmdir()
-        aside.rename(folder)
+        wait_for(
+            lambda: subprocess.run(["umount", str(directory)], check=False).returncode == 0, "the disk is unmounted"
+        )
+        directory.rmdir()
+        backup.rename(directory)
         playground.start(node)
 
 
 def _stop(playground: Playground, node: int) -> None:
     """Kills the daemon and its manager. Tasks keep running."""
-    place = playground.node_layout(node)
+    layout = playground.node_layout(node)
 
     def gone() -> bool:
-        left = [*processes_of_part(place, "orchd"), *processes_of_part(place, "manager")]
-        for one in left:
-            one.kill()
-        return not left
+        remaining = [*processes_of_part(layout, "orchd"), *processes_of_part(layout, "manager")]
+        for item in remaining:
+            item.kill()
+        return not remaining
 
     wait_for(gone, f"the end of the manager of node {node}")
 

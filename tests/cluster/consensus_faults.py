@@ -23,12 +23,12 @@ class Nemesis:
 
     Args:
         playground: must have at least three managers.
-        chance: selects the affected node.
+        rng: selects the affected node.
         hold_s: the duration of each fault.
     """
 
     playground: Playground
-    chance: random.Random
+    rng: random.Random
     hold_s: float = HOLD_S
 
     def _managers(self) -> list[int]:
@@ -47,7 +47,7 @@ class Nemesis:
 
     def kill_any(self) -> None:
         """Kills a random manager."""
-        self.playground.kill("manager", self.chance.choice(self._managers()))
+        self.playground.kill("manager", self.rng.choice(self._managers()))
         self._hold()
 
     def kill_all(self) -> None:
@@ -59,7 +59,7 @@ class Nemesis:
 
     def power_off(self) -> None:
         """Cuts a node's power and starts it again."""
-        node = self.chance.choice(self._managers())
+        node = self.rng.choice(self._managers())
         self.playground.power_off(node)
         self._hold()
         self.playground.start(node)
@@ -73,32 +73,32 @@ class Nemesis:
         finally:
             self.playground.thaw(leader, "manager")
 
-    def part_leader(self) -> None:
+    def isolate_leader(self) -> None:
         """Isolates the leader from the other nodes. Local clients can still reach it."""
-        self._part(self._name(self.playground.leader()))
+        self._partition(self._name(self.playground.leader()))
 
-    def part_any(self) -> None:
+    def isolate_any(self) -> None:
         """Isolates a random manager."""
-        self._part(self._name(self.chance.choice(self._managers())))
+        self._partition(self._name(self.rng.choice(self._managers())))
 
-    def deafen_leader(self) -> None:
+    def drop_leader_inbound(self) -> None:
         """Drops all traffic to the leader."""
         leader = self.playground.leader()
         others = ",".join(self._name(node) for node in self._managers() if node != leader)
-        self._part(f"{others}>{self._name(leader)}")
+        self._partition(f"{others}>{self._name(leader)}")
 
-    def silence_leader(self) -> None:
+    def drop_leader_outbound(self) -> None:
         """Drops all traffic from the leader."""
         leader = self.playground.leader()
         others = ",".join(self._name(node) for node in self._managers() if node != leader)
-        self._part(f"{self._name(leader)}>{others}")
+        self._partition(f"{self._name(leader)}>{others}")
 
-    def part_in_a_chain(self) -> None:
+    def partition_partially(self) -> None:
         """Separates two managers that can both still reach the third."""
-        one, other = self.chance.sample(self._managers(), 2)
-        self._part(f"{self._name(one)}|{self._name(other)}")
+        item, other = self.rng.sample(self._managers(), 2)
+        self._partition(f"{self._name(item)}|{self._name(other)}")
 
-    def _part(self, expression: str) -> None:
+    def _partition(self, expression: str) -> None:
         self.playground.partition(expression)
         try:
             self._hold()
@@ -109,15 +109,15 @@ class Nemesis:
         """Returns one fault of each kind."""
         return [
             self.kill_leader,
-            self.part_leader,
+            self.isolate_leader,
             self.pause_leader,
-            self.deafen_leader,
+            self.drop_leader_inbound,
             self.kill_all,
-            self.silence_leader,
-            self.part_any,
+            self.drop_leader_outbound,
+            self.isolate_any,
             self.power_off,
             self.kill_any,
-            self.part_in_a_chain,
+            self.partition_partially,
         ]
 
 
@@ -129,21 +129,21 @@ def converged(playground: Playground, limit_s: float = 40.0) -> None:
         managers = range(1, playground.managers + 1)
         if any(ask(playground, node, types_pb2.OBJECT_KIND_CONFIG) is None for node in managers):
             return False
-        states = [held(playground, node) for node in managers]
+        states = [stored_versions(playground, node) for node in managers]
         return None not in states and all(state == states[0] for state in states)
 
     wait_for(same, "the same state on every manager", limit_s)
 
 
-def held(playground: Playground, node: int) -> list[tuple[str, int]] | None:
+def stored_versions(playground: Playground, node: int) -> list[tuple[str, int]] | None:
     """Returns the IDs and versions in a manager's possibly stale state, or None if it does not respond."""
     found: list[tuple[str, int]] = []
-    answers = [ask(playground, node, kind, stale=True) for kind in _ALL_KINDS]
-    for answer in answers:
-        if answer is None:
+    responses = [ask(playground, node, kind, stale=True) for kind in _ALL_KINDS]
+    for response in responses:
+        if response is None:
             return None
-        for one in answer.objects:
-            item = getattr(one, one.WhichOneof("object") or "")
+        for entry in response.objects:
+            item = getattr(entry, entry.WhichOneof("object") or "")
             found.append((item.id, item.meta.version_index))
     return sorted(found)
 

@@ -52,7 +52,7 @@ _NOT_DONE = {
 _LOST = {grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.DEADLINE_EXCEEDED, grpc.StatusCode.CANCELLED}
 
 
-def judged(error: grpc.aio.AioRpcError) -> Outcome | None:
+def classify_error(error: grpc.aio.AioRpcError) -> Outcome | None:
     """Returns the outcome of a failed call, or None if it had no effect and reveals nothing about the state.
 
     Raises:
@@ -79,7 +79,7 @@ class Client:
         name: identifies the client in the history.
         socket: the manager's socket.
         history: records the operations.
-        chance: selects the next operation.
+        rng: selects the next operation.
         run: included in object names, since objects from other runs may still exist.
         stale: whether to accept reads that are not linearizable.
         known: the last version seen for each key.
@@ -88,7 +88,7 @@ class Client:
     name: str
     socket: Path
     history: History
-    chance: random.Random
+    rng: random.Random
     run: str
     stale: bool = False
     known: dict[str, int] = field(default_factory=dict)
@@ -101,8 +101,8 @@ class Client:
         async with self.connected() as channel:
             stub: ControlAsyncStub = ControlStub(channel)
             while not stop.is_set():
-                await self._one(stub)
-                await asyncio.sleep(self.chance.uniform(*_PAUSE_S))
+                await self._run_operation(stub)
+                await asyncio.sleep(self.rng.uniform(*_PAUSE_S))
 
     @property
     def keys(self) -> list[str]:
@@ -113,20 +113,20 @@ class Client:
         """Opens a channel to the client's manager."""
         return grpc.aio.insecure_channel(f"unix:{self.socket}", options=_CHANNEL_OPTIONS)
 
-    async def _one(self, stub: ControlAsyncStub) -> None:
-        key = self.chance.choice(self.keys)
-        dice = self.chance.random()
-        if dice < 0.35:
+    async def _run_operation(self, stub: ControlAsyncStub) -> None:
+        key = self.rng.choice(self.keys)
+        roll = self.rng.random()
+        if roll < 0.35:
             await self.read(stub, key)
-        elif dice < 0.65:
+        elif roll < 0.65:
             await self.write(stub, key, base=self.known.get(key, 0))
-        elif dice < 0.70:
+        elif roll < 0.70:
             await self.write(stub, key, base=0)
-        elif dice < 0.80:
+        elif roll < 0.80:
             await self.create(stub, key)
-        elif dice < 0.83:
+        elif roll < 0.83:
             await self.remove(stub, key)
-        elif dice < 0.94:
+        elif roll < 0.94:
             await self.add(stub)
         else:
             await self.list(stub)
@@ -136,9 +136,9 @@ class Client:
     async def read(self, stub: ControlAsyncStub, key: str) -> None:
         """Reads a register."""
         request = control.GetRequest(kind=types_pb2.OBJECT_KIND_CONFIG, reference=key, stale=self.stale)
-        answer = await self._ask(Action.READ, key, stub.Get, request, shown=_config)
-        if answer is not None:
-            self.known[key] = answer["version"]
+        response = await self._call(Action.READ, key, stub.Get, request, shown=_config)
+        if response is not None:
+            self.known[key] = response["version"]
 
     async def create(self, stub: ControlAsyncStub, key: str) -> None:
         """Creates a register."""
@@ -157,7 +157,7 @@ class Client:
     async def remove(self, stub: ControlAsyncStub, key: str) -> None:
         """Removes a register."""
         request = control.RemoveRequest(kind=types_pb2.OBJECT_KIND_CONFIG, reference=key)
-        await self._ask(Action.REMOVE, key, stub.Remove, request, shown=lambda _: {})
+        await self._call(Action.REMOVE, key, stub.Remove, request, shown=lambda _: {})
 
     def _spec(self, key: str) -> ConfigSpec:
         spec = ConfigSpec(data=b"x")
@@ -179,16 +179,16 @@ class Client:
         value: str,
         base: int = 0,
     ) -> None:
-        def shown(answer: Any) -> dict[str, Any]:
-            found = _config(answer)
+        def shown(response: Any) -> dict[str, Any]:
+            found = _config(response)
             if found["value"] != value:
                 self.overtaken += 1
                 return {"version": 0}
             return {"version": found["version"]}
 
-        answer = await self._ask(action, key, call, request, shown=shown, value=value, base=base)
-        if answer is not None and answer["version"]:
-            self.known[key] = answer["version"]
+        response = await self._call(action, key, call, request, shown=shown, value=value, base=base)
+        if response is not None and response["version"]:
+            self.known[key] = response["version"]
 
     # ---- the set ---------------------------------------------------------------------------------
 
@@ -197,20 +197,20 @@ class Client:
         spec = SecretSpec(data=b"x")
         spec.annotations.name = f"set-{self.run}-{self._unique()}"
         request = control.CreateRequest(spec=control.Spec(secret=spec))
-        await self._ask(Action.ADD, "", stub.Create, request, shown=lambda _: {}, value=spec.annotations.name)
+        await self._call(Action.ADD, "", stub.Create, request, shown=lambda _: {}, value=spec.annotations.name)
 
     async def list(self, stub: ControlAsyncStub) -> None:
         """Reads the whole set."""
         request = control.ListRequest(kind=types_pb2.OBJECT_KIND_SECRET, stale=self.stale)
-        await self._ask(Action.LIST, "", stub.List, request, shown=self._elements)
+        await self._call(Action.LIST, "", stub.List, request, shown=self._elements)
 
-    def _elements(self, answer: control.ListResponse) -> dict[str, Any]:
-        names = (one.secret.spec.annotations.name for one in answer.objects)
+    def _elements(self, response: control.ListResponse) -> dict[str, Any]:
+        names = (item.secret.spec.annotations.name for item in response.objects)
         return {"elements": frozenset(name for name in names if name.startswith(f"set-{self.run}-"))}
 
     # ---- any call --------------------------------------------------------------------------------
 
-    async def _ask(
+    async def _call(
         self,
         action: Action,
         key: str,
@@ -218,34 +218,34 @@ class Client:
         request: Any,
         *,
         shown: Callable[[Any], dict[str, Any]],
-        **asked: Any,
+        **request_fields: Any,
     ) -> dict[str, Any] | None:
         """Makes and records a call. Returns the observed result, or None if the call did not succeed."""
         invoked_ns = self.history.now_ns()
-        outcome, answer = Outcome.DONE, {}
+        outcome, response = Outcome.DONE, {}
         try:
             metadata = (("orch-stale", "1"),) if self.stale else ()
-            answer = shown(await call(request, timeout=CALL_LIMIT_S, metadata=metadata))
+            response = shown(await call(request, timeout=CALL_LIMIT_S, metadata=metadata))
         except grpc.aio.AioRpcError as error:
-            judgement = judged(error)
-            if judgement is None:
-                why = (error.details() or "").split("\n")
-                self.history.refuse(why[1] if len(why) > 1 else "nothing is listening")
+            verdict = classify_error(error)
+            if verdict is None:
+                reason = (error.details() or "").split("\n")
+                self.history.refuse(reason[1] if len(reason) > 1 else "nothing is listening")
                 return None
-            outcome = judgement
+            outcome = verdict
         answered_ns = NEVER_NS if outcome is Outcome.UNKNOWN else self.history.now_ns()
-        fields = {**asked, **answer}
+        fields = {**request_fields, **response}
         self.history.add(Operation(self.name, action, key, invoked_ns, answered_ns, outcome, **fields))
-        return answer if outcome is Outcome.DONE else None
+        return response if outcome is Outcome.DONE else None
 
 
-def _config(answer: Any) -> dict[str, Any]:
-    found = answer.object.config
+def _config(response: Any) -> dict[str, Any]:
+    found = response.object.config
     return {"value": found.spec.annotations.labels[LABEL], "version": found.meta.version_index}
 
 
 @dataclass(frozen=True)
-class Ran:
+class WorkloadResult:
     """The result of a workload run."""
 
     #: All operations, including the final reads.
@@ -263,14 +263,14 @@ class Ran:
         """
         in_set = {Action.ADD, Action.LIST}
         operations = self.history.operations
-        assert_linearizable(Register(), [one for one in operations if one.action not in in_set])
-        assert_linearizable(GrowingSet(), [one for one in operations if one.action in in_set])
+        assert_linearizable(Register(), [item for item in operations if item.action not in in_set])
+        assert_linearizable(GrowingSet(), [item for item in operations if item.action in in_set])
 
 
 def acknowledged(history: History) -> int:
     """Returns the number of acknowledged writes."""
     writes = {Action.CREATE, Action.WRITE, Action.ADD, Action.REMOVE}
-    return sum(one.action in writes and one.outcome is Outcome.DONE for one in history.operations)
+    return sum(item.action in writes and item.outcome is Outcome.DONE for item in history.operations)
 
 
 async def run_clients(
@@ -281,7 +281,7 @@ async def run_clients(
     clients_each: int = 2,
     history: History | None = None,
     quiesce: Callable[[], None] = lambda: None,
-) -> Ran:
+) -> WorkloadResult:
     """Runs clients against every manager while ``disturb`` runs in a thread, then reads everything back.
 
     Args:
@@ -307,12 +307,12 @@ async def run_clients(
         finally:
             stop.set()
     await asyncio.to_thread(quiesce)
-    before, asked = len(history.operations), 0
+    before, request_fields = len(history.operations), 0
     for client in clients[::clients_each]:
         async with client.connected() as channel:
             stub: ControlAsyncStub = ControlStub(channel)
             for key in client.keys:
                 await client.read(stub, key)
             await client.list(stub)
-            asked += len(client.keys) + 1
-    return Ran(history, clients, before + asked - len(history.operations))
+            request_fields += len(client.keys) + 1
+    return WorkloadResult(history, clients, before + request_fields - len(history.operations))

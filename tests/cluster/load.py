@@ -88,14 +88,14 @@ class Connection:
         async with asyncio.timeout(CONNECT_S):
             return cls(*await asyncio.open_connection(host, port))
 
-    async def ask(self) -> str:
+    async def request(self) -> str:
         """Returns the server's name. Raises ConnectionError if the server closes the connection."""
         async with asyncio.timeout(ANSWER_S):
             self._writer.write(b"?\n")
-            answer = await self._reader.readline()
-        if not answer:
+            response = await self._reader.readline()
+        if not response:
             raise ConnectionResetError("it was ended")
-        self.server = answer.split()[0].decode()
+        self.server = response.split()[0].decode()
         return self.server
 
     def close(self) -> None:
@@ -117,27 +117,27 @@ class Flow(asyncio.DatagramProtocol):
     def datagram_received(self, data: bytes, addr: object) -> None:
         del addr
         server, _, number = data.decode().split()
-        answer = self._waiting.pop(int(number), None)
-        if answer is not None and not answer.done():
-            answer.set_result(server)
+        response = self._waiting.pop(int(number), None)
+        if response is not None and not response.done():
+            response.set_result(server)
         asyncio.get_running_loop().call_later(REORDER_S, self._expire_before, int(number))
 
     def _expire_before(self, answered: int) -> None:
         for number in [number for number in self._waiting if number < answered]:
-            answer = self._waiting.pop(number)
-            if not answer.done():
-                answer.set_exception(TimeoutError("later datagrams were answered"))
+            response = self._waiting.pop(number)
+            if not response.done():
+                response.set_exception(TimeoutError("later datagrams were answered"))
 
     def error_received(self, exc: Exception) -> None:
         """Ignores the error, which cannot be matched to a request. The affected request times out."""
 
-    async def ask(self) -> str:
+    async def request(self) -> str:
         """Returns the name of the server that responded."""
         self._number += 1
-        answer = self._waiting[self._number] = asyncio.get_running_loop().create_future()
+        response = self._waiting[self._number] = asyncio.get_running_loop().create_future()
         self._transport.sendto(f"{self._number}\n".encode())
         async with asyncio.timeout(ANSWER_S):
-            return await answer
+            return await response
 
 
 class Client:
@@ -148,34 +148,34 @@ class Client:
         self._idle: dict[str, Connection] = {}
         self._flows: dict[str, Flow] = {}
         self.ways: dict[str, Callable[[str, int], Awaitable[str]]] = {
-            "new": self.ask_anew,
-            "optional": self.ask_if_reachable,
-            "kept": self.ask_again,
-            "udp": self.ask_by_datagram,
+            "new": self.request_on_new_connection,
+            "optional": self.request_if_reachable,
+            "kept": self.request_on_open_connection,
+            "udp": self.request_over_udp,
         }
 
-    async def ask_anew(self, host: str, port: int) -> str:
+    async def request_on_new_connection(self, host: str, port: int) -> str:
         connection = await Connection.open(host, port)
         try:
-            return await connection.ask()
+            return await connection.request()
         finally:
             connection.close()
 
-    async def ask_if_reachable(self, host: str, port: int) -> str:
+    async def request_if_reachable(self, host: str, port: int) -> str:
         try:
             connection = await asyncio.wait_for(Connection.open(host, port), OPTIONAL_CONNECT_S)
         except OSError:
             return UNREACHABLE
         with contextlib.closing(connection):
-            return await connection.ask()
+            return await connection.request()
 
-    async def ask_again(self, host: str, port: int) -> str:
+    async def request_on_open_connection(self, host: str, port: int) -> str:
         """Reuses the open connection. Like an HTTP client, it reconnects if the server has closed it."""
         key = f"{host}:{port}"
         connection = self._idle.pop(key, None)
         if connection is not None:
             try:
-                server = await connection.ask()
+                server = await connection.request()
             except ConnectionError:
                 self._tally.ended[connection.server] += 1
                 connection.close()
@@ -183,28 +183,28 @@ class Client:
                 self._idle[key] = connection
                 return server
         connection = await Connection.open(host, port)
-        server = await connection.ask()
+        server = await connection.request()
         self._idle[key] = connection
         return server
 
-    async def ask_by_datagram(self, host: str, port: int) -> str:
+    async def request_over_udp(self, host: str, port: int) -> str:
         flow = self._flows.get(f"{host}:{port}")
         if flow is None:
             loop = asyncio.get_running_loop()
             _, flow = await loop.create_datagram_endpoint(Flow, remote_addr=(host, port))
             self._flows[f"{host}:{port}"] = flow
-        return await flow.ask()
+        return await flow.request()
 
 
-async def _ask(client: Client, address: str, tally: Tally, began_s: float) -> None:
+async def _request(client: Client, address: str, tally: Tally, start_s: float) -> None:
     started_s = time.monotonic()
     kind, _, where = address.partition(":")
     host, _, port = where.rpartition(":")
     try:
         server = await client.ways[kind](host.strip("[]"), int(port))
     except (OSError, TimeoutError) as error:
-        what = f"{started_s - began_s:.2f} s, {address}: {type(error).__name__} {error}"
-        tally.failures.append(f"{what} after {time.monotonic() - started_s:.2f} s")
+        label = f"{started_s - start_s:.2f} s, {address}: {type(error).__name__} {error}"
+        tally.failures.append(f"{label} after {time.monotonic() - started_s:.2f} s")
     else:
         tally.answered += 1
         tally.by_server[server] += 1
@@ -215,19 +215,19 @@ async def _run(per_second: float, addresses: list[str]) -> Tally:
     loop = asyncio.get_running_loop()
     over = asyncio.Event()
 
-    def until_told() -> None:
+    def until_stdin_closes() -> None:
         sys.stdin.read()
         loop.call_soon_threadsafe(over.set)
 
-    threading.Thread(target=until_told, daemon=True).start()
-    tally, began_s, count = Tally(), time.monotonic(), 0
+    threading.Thread(target=until_stdin_closes, daemon=True).start()
+    tally, started_s, count = Tally(), time.monotonic(), 0
     client = Client(tally)
     async with asyncio.TaskGroup() as group:
         while not over.is_set():
-            group.create_task(_ask(client, addresses[count % len(addresses)], tally, began_s))
+            group.create_task(_request(client, addresses[count % len(addresses)], tally, started_s))
             count += 1
             # Follow an absolute schedule, so that a stall does not reduce the load.
-            await asyncio.sleep(max(0.0, began_s + count / per_second - time.monotonic()))
+            await asyncio.sleep(max(0.0, started_s + count / per_second - time.monotonic()))
     return tally
 
 

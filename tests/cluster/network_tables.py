@@ -33,15 +33,15 @@ class Tables:
     #: The number of virtual IP slots that point to each task.
     slots: Counter[str]
     #: Unallocated addresses that appear in tracked connections.
-    strangers: frozenset[str] = frozenset()
+    unknown_peers: frozenset[str] = frozenset()
 
     def difference(self, found: Tables) -> dict[str, object]:
         """Returns the missing and unexpected entries, by table."""
         different = {}
         for field in fields(self):
-            wanted, there = getattr(self, field.name), getattr(found, field.name)
-            if wanted != there:
-                different[field.name] = {"lacking": wanted - there, "too much": there - wanted}
+            expected, there = getattr(self, field.name), getattr(found, field.name)
+            if expected != there:
+                different[field.name] = {"lacking": expected - there, "too much": there - expected}
         return different
 
 
@@ -51,13 +51,13 @@ def router(playground: Playground, number: int, network_id: str) -> Path:
     return path
 
 
-def present(path: Path, known: frozenset[str]) -> Tables:
+def read_tables(path: Path, known: frozenset[str]) -> Tables:
     """Reads a router's tables. ``known`` holds the allocated addresses of its subnet."""
     with inside(str(path)):
         link, nftables = NetlinkSocket(NETLINK_ROUTE), Nftables()
     try:
         links = list(map(rt.read_link, link.dump(rt.list_links())))
-        number = next((each.index for each in links if each.name == limits.OVERLAY_LINK), 0)
+        number = next((item.index for item in links if item.name == limits.OVERLAY_LINK), 0)
         routes = [route for body in link.dump(rt.list_routes(IPV4)) if (route := rt.read_route(body)) is not None]
         neighbours = [rt.read_neighbour(body) for body in link.dump(rt.list_neighbours(IPV4))]
         forwarding = [vxlan.read_forwarding(body) for body in link.dump(vxlan.list_forwarding())]
@@ -69,18 +69,18 @@ def present(path: Path, known: frozenset[str]) -> Tables:
     gateway = next(address for _, address, prefix_length in own if prefix_length == IPV4.bits)
     network = format_address(gateway).rpartition(".")[0]
     return Tables(
-        links=frozenset(each.alias for each in links if each.name.startswith(limits.TASK_LINK_PREFIX) and each.alias),
+        links=frozenset(item.alias for item in links if item.name.startswith(limits.TASK_LINK_PREFIX) and item.alias),
         routes=frozenset(
             format_address(route.destination)
             for route in routes
             if route.prefix_length == IPV4.bits and route.table == rt.RT_TABLE_MAIN
         ),
-        neighbours=frozenset(format_address(each.address) for each in neighbours if each is not None),
+        neighbours=frozenset(format_address(item.address) for item in neighbours if item is not None),
         forwarding=frozenset(
-            format_address(each.node) for each in forwarding if each is not None and each.link == number
+            format_address(item.node) for item in forwarding if item is not None and item.link == number
         ),
         slots=Counter(format_address(address[: IPV4.size_bytes]) for address in slots),
-        strangers=frozenset(
+        unknown_peers=frozenset(
             address for address in tracked(str(path)) if address.startswith(f"{network}.") and address not in known
         ),
     )
@@ -88,15 +88,15 @@ def present(path: Path, known: frozenset[str]) -> Tables:
 
 def address_of(task: objects_pb2.Task, network_id: str) -> str:
     """Returns a task's address in a network, or an empty string if it is not attached."""
-    found = (each.addresses[0] for each in task.networks if each.network_id == network_id and each.addresses)
+    found = (item.addresses[0] for item in task.networks if item.network_id == network_id and item.addresses)
     return next(found, "").partition("/")[0]
 
 
-def wanted(playground: Playground, network: objects_pb2.Network) -> dict[int, tuple[Tables, frozenset[str]]]:
+def expected_tables(playground: Playground, network: objects_pb2.Network) -> dict[int, tuple[Tables, frozenset[str]]]:
     """Returns the expected tables of each node and the allocated addresses of the subnet."""
     numbers = {node.hostname: node.number for node in playground.nodes}
     nodes = {
-        each.node.id: numbers[each.node.description.hostname] for each in playground.objects(types_pb2.OBJECT_KIND_NODE)
+        item.node.id: numbers[item.node.description.hostname] for item in playground.objects(types_pb2.OBJECT_KIND_NODE)
     }
     tasks = [
         (task, address, nodes[task.node_id])
@@ -112,8 +112,8 @@ def wanted(playground: Playground, network: objects_pb2.Network) -> dict[int, tu
         for vip in service.endpoint.virtual_ips
         if vip.network_id == network.id
     }
-    everybody = frozenset(address for _, address, _ in tasks)
-    known = everybody | vips | {pool.gateway.partition("/")[0] for pool in network.ipam.pools}
+    allocated = frozenset(address for _, address, _ in tasks)
+    known = allocated | vips | {pool.gateway.partition("/")[0] for pool in network.ipam.pools}
     result = {}
     for here in numbers.values():
         local = {address for _, address, number in tasks if number == here}
@@ -121,7 +121,7 @@ def wanted(playground: Playground, network: objects_pb2.Network) -> dict[int, tu
         result[here] = (
             Tables(
                 links=frozenset(task.id for task, _, number in tasks if number == here),
-                routes=everybody,
+                routes=allocated,
                 neighbours=frozenset(local | others),
                 forwarding=frozenset(others),
                 slots=slots,
@@ -134,8 +134,8 @@ def wanted(playground: Playground, network: objects_pb2.Network) -> dict[int, tu
 def differences(playground: Playground, network: objects_pb2.Network) -> dict[int, dict[str, object]]:
     """Returns the differences between the kernel and the cluster state, by node."""
     found = {}
-    for number, (tables, known) in wanted(playground, network).items():
-        different = tables.difference(present(router(playground, number, network.id), known))
+    for number, (tables, known) in expected_tables(playground, network).items():
+        different = tables.difference(read_tables(router(playground, number, network.id), known))
         if different:
             found[number] = different
     return found

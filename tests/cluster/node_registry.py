@@ -27,10 +27,10 @@ def busybox_image(busybox: str, note: str) -> Content:
 @contextmanager
 def registry_on_first_node(playground: Playground, *, requires_login: bool = False) -> Iterator[RealRegistry]:
     """Runs the registry. Use `on_node` to connect to it."""
-    place = playground.folder / f"registry-{os.urandom(4).hex()}"
-    place.mkdir()
-    made = on_node(playground.node, lambda: RealRegistry(place, requires_login=requires_login).__enter__())
+    layout = playground.folder / f"registry-{os.urandom(4).hex()}"
+    layout.mkdir()
+    registry = on_node(playground.node, lambda: RealRegistry(layout, requires_login=requires_login).__enter__())
     try:
-        yield made
+        yield registry
     finally:
-        made.__exit__()
+        registry.__exit__()

@@ -44,25 +44,25 @@ def _enter_host(folder: Path) -> None:
     expose([Path(sys.base_prefix), Path(sys.prefix), Path(__file__).resolve().parents[2]])
 
 
-def expose(folders: list[Path]) -> None:
+def expose(directories: list[Path]) -> None:
     """Makes directories below private ones, such as root's home, accessible to all users, and hides their siblings.
 
     Call this in a private mount namespace.
     """
     # Clone all first, because the tmpfs that covers a private directory hides everything below it.
     trees = {
-        folder: mounts.open_tree(mounts.AT_FDCWD, str(folder), mounts.OPEN_TREE_CLONE | mounts.AT_RECURSIVE)
-        for folder in sorted({folder.resolve() for folder in folders})
+        directory: mounts.open_tree(mounts.AT_FDCWD, str(directory), mounts.OPEN_TREE_CLONE | mounts.AT_RECURSIVE)
+        for directory in sorted({directory.resolve() for directory in directories})
     }
     umask = os.umask(0o022)
-    for folder, tree in trees.items():
-        for parent in reversed(folder.parents):
+    for directory, tree in trees.items():
+        for parent in reversed(directory.parents):
             if parent.exists() and not parent.stat().st_mode & stat.S_IXOTH:
                 mounts.mount("tmpfs", str(parent), "tmpfs", 0, "mode=755")
-        if not folder.exists():
-            folder.mkdir(parents=True)
-            target = os.open(folder, os.O_PATH)
-            mounts.move_mount_fd(tree, target, str(folder))
+        if not directory.exists():
+            directory.mkdir(parents=True)
+            target = os.open(directory, os.O_PATH)
+            mounts.move_mount_fd(tree, target, str(directory))
             os.close(target)
         os.close(tree)
     os.umask(umask)
@@ -70,16 +70,16 @@ def expose(folders: list[Path]) -> None:
 
 def main() -> None:
     """Switches to the user and executes the command."""
-    folder, command = Path(sys.argv[1]), sys.argv[2:]
-    _enter_host(folder)
+    directory, command = Path(sys.argv[1]), sys.argv[2:]
+    _enter_host(directory)
     os.setgroups([])
     os.setresgid(UID, UID, UID)
     os.setresuid(UID, UID, UID)
-    os.chdir(folder / "home")
+    os.chdir(directory / "home")
     environment = {
         "PATH": f"{Path(sys.executable).parent}:/usr/bin:/bin:/usr/sbin:/sbin",
-        "HOME": str(folder / "home"),
-        "XDG_RUNTIME_DIR": str(folder / "run"),
+        "HOME": str(directory / "home"),
+        "XDG_RUNTIME_DIR": str(directory / "run"),
     }
     os.execvpe(command[0], command, environment)
 

@@ -109,7 +109,7 @@ class Playground:
 
     def orch(
         self,
-        *words: str,
+        *args: str,
         ok: bool = True,
         limit_s: float = COMMAND_TIMEOUT_S,
         env: dict[str, str] | None = None,
@@ -118,7 +118,7 @@ class Playground:
     ) -> Result:
         """Runs `orch` against a node's manager. The command must succeed unless ``ok`` is False."""
         process = subprocess.run(
-            [ORCH, *words],
+            [ORCH, *args],
             capture_output=True,
             text=True,
             timeout=limit_s,
@@ -127,14 +127,14 @@ class Playground:
             env={**os.environ, "ORCH_HOST": f"unix://{self.node_layout(node).manager_socket}", **(env or {})},
         )
         result = Result(process.returncode, process.stdout, process.stderr)
-        assert not ok or result.status == 0, f"orch {' '.join(words)}: {result}\n{self.log_tail()}"
+        assert not ok or result.status == 0, f"orch {' '.join(args)}: {result}\n{self.log_tail()}"
         assert "Traceback" not in result.stderr, result.stderr
         return result
 
-    def playground(self, verb: str, *words: str, ok: bool = True) -> Result:
+    def playground(self, verb: str, *args: str, ok: bool = True) -> Result:
         """Runs `orch playground VERB` for this playground."""
         env = {"ORCHD_ALLOW": self.allow, "ORCHD_GENERIC_RESOURCES": "gpu=a gpu=b licence=4"}
-        return self.orch("playground", verb, "--name", self.name, *words, ok=ok, env=env)
+        return self.orch("playground", verb, "--name", self.name, *args, ok=ok, env=env)
 
     def up(self, *options: str) -> None:
         size = ("--managers", str(self.managers), "--workers", str(self.workers))
@@ -145,10 +145,10 @@ class Playground:
 
         By default, all containers of a playground together get the CPU share of a single process.
         """
-        for folder in cgroup_directories(self.layout.cgroup_root):
+        for directory in cgroup_directories(self.layout.cgroup_root):
             for name, highest in (("cpu.shares", "262144"), ("cpu.weight", "10000")):
-                if (folder / name).exists():
-                    (folder / name).write_text(highest)
+                if (directory / name).exists():
+                    (directory / name).write_text(highest)
 
     def down(self) -> None:
         self.playground("down")
@@ -156,10 +156,10 @@ class Playground:
     def file(self, text: str, name: str = "stack.yml") -> str:
         """Writes a stack file to a new directory and returns its path."""
         self._index += 1
-        folder = self.folder / f"stack{self._index}"
-        folder.mkdir()
-        (folder / name).write_text(text)
-        return str(folder / name)
+        directory = self.folder / f"stack{self._index}"
+        directory.mkdir()
+        (directory / name).write_text(text)
+        return str(directory / name)
 
     def deploy(
         self, stack: str, text: str, *options: str, ok: bool = True, limit_s: float = COMMAND_TIMEOUT_S
@@ -176,42 +176,42 @@ class Playground:
     def info(self) -> control_pb2.ClusterInfoResponse:
         """Returns the cluster information from a manager that has a quorum."""
 
-        def question(stub: control_pb2_grpc.ControlStub) -> control_pb2.ClusterInfoResponse:
+        def call(stub: control_pb2_grpc.ControlStub) -> control_pb2.ClusterInfoResponse:
             # List requires a quorum, whereas ClusterInfo does not.
             stub.List(control_pb2.ListRequest(kind=types_pb2.OBJECT_KIND_CLUSTER), timeout=5)
             return stub.ClusterInfo(control_pb2.ClusterInfoRequest(), timeout=5)
 
-        return self._call_any(question)
+        return self._call_any(call)
 
-    def _call_any(self, question: Callable[[control_pb2_grpc.ControlStub], T]) -> T:
+    def _call_any(self, call: Callable[[control_pb2_grpc.ControlStub], T]) -> T:
         """Returns the response of the first available manager."""
 
-        def ask() -> T | None:
-            answers = (self._ask(node, question) for node in self.nodes)
-            return next((answer for answer in answers if answer is not None), None)
+        def attempt() -> T | None:
+            responses = (self._call(node, call) for node in self.nodes)
+            return next((response for response in responses if response is not None), None)
 
-        return wait_for(ask, "a response from a manager")
+        return wait_for(attempt, "a response from a manager")
 
     @staticmethod
-    def _ask(node: NodeLayout, question: Callable[[control_pb2_grpc.ControlStub], T]) -> T | None:
+    def _call(node: NodeLayout, call: Callable[[control_pb2_grpc.ControlStub], T]) -> T | None:
         if not node.manager_socket.exists():
             return None
         with grpc.insecure_channel(f"unix:{node.manager_socket}") as channel:
             try:
-                return question(control_pb2_grpc.ControlStub(channel))
+                return call(control_pb2_grpc.ControlStub(channel))
             except grpc.RpcError as error:
                 if error.code() not in {grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.DEADLINE_EXCEEDED}:
                     raise
                 return None
 
     def services(self) -> dict[str, objects_pb2.Service]:
-        found = [one.service for one in self.objects(types_pb2.OBJECT_KIND_SERVICE)]
+        found = [item.service for item in self.objects(types_pb2.OBJECT_KIND_SERVICE)]
         return {service.spec.annotations.name: service for service in found}
 
     def tasks(self, service: str | None = None) -> list[objects_pb2.Task]:
         """Returns the tasks of one service or of all, sorted by slot and then by creation time."""
-        ids = {name: one.id for name, one in self.services().items()}
-        tasks = [one.task for one in self.objects(types_pb2.OBJECT_KIND_TASK)]
+        ids = {name: item.id for name, item in self.services().items()}
+        tasks = [item.task for item in self.objects(types_pb2.OBJECT_KIND_TASK)]
         chosen = [task for task in tasks if service is None or task.service_id == ids.get(service)]
         return sorted(chosen, key=lambda task: (task.slot, task.meta.created_at_unix_ms, task.meta.version_index))
 
@@ -223,9 +223,9 @@ class Playground:
 
         def converged() -> list[objects_pb2.Task]:
             tasks = self.tasks(service)
-            wanted = [task for task in tasks if task.desired_state <= types_pb2.TASK_STATE_RUNNING]
-            up = [task for task in wanted if is_up(task)]
-            return up if len(up) == len(wanted) == count == len({task.slot or task.node_id for task in up}) else []
+            desired = [task for task in tasks if task.desired_state <= types_pb2.TASK_STATE_RUNNING]
+            up = [task for task in desired if is_up(task)]
+            return up if len(up) == len(desired) == count == len({task.slot or task.node_id for task in up}) else []
 
         return wait_for(converged, f"{count} running tasks of {service}", limit_s)
 
@@ -307,7 +307,7 @@ class Playground:
 
         def all_ready() -> bool:
             info = self.info()
-            voters = [one for one in info.members if one.reachable and not one.learner]
+            voters = [item for item in info.members if item.reachable and not item.learner]
             connected = info.nodes_by_state["ready"] + info.nodes_by_state["unhealthy"]
             return connected == len(self.nodes) and len(voters) >= self.managers
 
@@ -326,7 +326,7 @@ class Playground:
         """Retries an HTTP request to a published port until it succeeds, and returns the body."""
         opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
 
-        def ask() -> str | None:
+        def attempt() -> str | None:
             try:
                 with opener.open(f"http://{self.node.address}:{port}{path}", timeout=3) as answer:
                     return answer.read().decode()
@@ -336,15 +336,15 @@ class Playground:
             except OSError:
                 return None
 
-        return wait_for(ask, f"a response on port {port}", limit_s)
+        return wait_for(attempt, f"a response on port {port}", limit_s)
 
 
-def on_node(place: NodeLayout, make: Callable[[], T]) -> T:
+def on_node(layout: NodeLayout, function: Callable[[], T]) -> T:
     """Calls a function in a node's network namespace. Sockets that it creates stay in that namespace."""
-    return in_network_namespace(place.namespace_path, make)
+    return in_network_namespace(layout.namespace_path, function)
 
 
-def in_network_namespace(path: Path, make: Callable[[], T]) -> T:
+def in_network_namespace(path: Path, function: Callable[[], T]) -> T:
     """Calls a function in a network namespace. Sockets that it creates stay in that namespace."""
     libc = ctypes.CDLL(None, use_errno=True)
 
@@ -352,7 +352,7 @@ def in_network_namespace(path: Path, make: Callable[[], T]) -> T:
         with path.open("rb") as handle:
             # This affects only the current thread, which exits afterwards.
             assert libc.setns(handle.fileno(), _CLONE_NEWNET) == 0, os.strerror(ctypes.get_errno())
-        return make()
+        return function()
 
     with ThreadPoolExecutor(max_workers=1) as thread:
         return thread.submit(inside).result()

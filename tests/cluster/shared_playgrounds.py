@@ -14,39 +14,39 @@ from cluster.playground_driver import Playground, unique_subnet
 
 
 @contextlib.contextmanager
-def running_playground(made: Playground, *options: str) -> Iterator[None]:
+def running_playground(playground: Playground, *options: str) -> Iterator[None]:
     """Runs a playground for the duration of the block, then checks that it left nothing behind."""
     if os.geteuid() != 0:
         pytest.skip("a playground needs root")
-    made.down()
-    before = leaks.host(made.layout)
-    made.up(*options)
+    playground.down()
+    before = leaks.host(playground.layout)
+    playground.up(*options)
     try:
         yield
     finally:
-        made.down()
-    left = leaks.settled_difference(before, lambda: leaks.host(made.layout))
-    assert not left, f"the playground left behind: {left}"
+        playground.down()
+    remaining = leaks.settled_difference(before, lambda: leaks.host(playground.layout))
+    assert not remaining, f"the playground left behind: {remaining}"
 
 
 @pytest.fixture(scope="session")
 def playground(tmp_path_factory: pytest.TempPathFactory, busybox: str) -> Iterator[Playground]:
     """A single-node playground for the whole session. Tests must remove their stacks."""
-    made = Playground(f"test-{os.getpid()}", unique_subnet(0), tmp_path_factory.mktemp("stacks"))
-    with running_playground(made):
-        build_test_image(made, Path(busybox))
-        yield made
+    created = Playground(f"test-{os.getpid()}", unique_subnet(0), tmp_path_factory.mktemp("stacks"))
+    with running_playground(created):
+        build_test_image(created, Path(busybox))
+        yield created
 
 
 @pytest.fixture(scope="session")
 def trio(tmp_path_factory: pytest.TempPathFactory, busybox: str) -> Iterator[Playground]:
     """One manager and two workers for the whole session. Tests must remove their stacks."""
-    made = Playground(
+    playground = Playground(
         f"trio-{os.getpid()}", unique_subnet(2), tmp_path_factory.mktemp("trio"), workers=2, allow="host-network"
     )
-    with running_playground(made):
-        build_test_image(made, Path(busybox))
-        yield made
+    with running_playground(playground):
+        build_test_image(playground, Path(busybox))
+        yield playground
 
 
 def build_test_image(playground: Playground, busybox: Path) -> None:
@@ -69,5 +69,5 @@ def clean(playground: Playground) -> Iterator[Playground]:
     yield playground
     for stack in playground.orch("stack", "ls", "--format", "{{.Name}}").stdout.split():
         playground.orch("stack", "rm", stack)
-    left = leaks.settled_difference(before, lambda: leaks.node(playground.node), only_new=True)
-    assert not left, f"the test leaked on the node: {left}"
+    remaining = leaks.settled_difference(before, lambda: leaks.node(playground.node), only_new=True)
+    assert not remaining, f"the test leaked on the node: {remaining}"

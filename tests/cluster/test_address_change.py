@@ -29,21 +29,21 @@ LIMIT_S = 60.0
 
 def change_address(playground: Playground, number: int, address: IPv4Address, *, restart: bool) -> None:
     """Replaces a node's address, with `restart` while its daemon is down, and waits until the cluster knows it."""
-    place = playground.node_layout(number)
+    layout = playground.node_layout(number)
     if restart:
-        playground.playground("kill", place.hostname, "--part", "orchd")
+        playground.playground("kill", layout.hostname, "--part", "orchd")
     commands = f"address flush dev eth0\naddress add {address}/{playground.layout.subnet.prefixlen} dev eth0\n"
-    subprocess.run(["ip", "-netns", place.namespace, "-batch", "-"], input=commands, text=True, check=True)
+    subprocess.run(["ip", "-netns", layout.namespace, "-batch", "-"], input=commands, text=True, check=True)
     if restart:
         playground.restart_daemon(number)
 
     def is_known() -> bool:
-        nodes = (each.node for each in playground.objects(types_pb2.OBJECT_KIND_NODE))
-        node = next(each for each in nodes if each.description.hostname == place.hostname)
+        nodes = (item.node for item in playground.objects(types_pb2.OBJECT_KIND_NODE))
+        node = next(item for item in nodes if item.description.hostname == layout.hostname)
         manager = f"{address}:2377" if number <= playground.managers else ""
         return (node.description.data_path_address, node.manager.address) == (str(address), manager)
 
-    wait_for(is_known, f"{place.hostname} is at {address}", LIMIT_S)
+    wait_for(is_known, f"{layout.hostname} is at {address}", LIMIT_S)
 
 
 def overlay_works(playground: Playground) -> bool:

@@ -13,7 +13,7 @@ from cluster.playground_driver import Playground, wait_for
 
 
 def records(cluster: Playground, *filters: str, node: int = 1) -> list[dict[str, Any]]:
-    options = (f"--filter={each}" for each in filters)
+    options = (f"--filter={item}" for item in filters)
     result = cluster.orch("events", "--audit", "--no-follow", "--format=json", *options, node=node)
     return [json.loads(line) for line in result.stdout.splitlines()]
 
@@ -27,7 +27,7 @@ def test_relayed_calls_have_their_real_outcome(playground: Playground, tmp_path:
         archive.add(tmp_path / "Dockerfile", "file")
     playground.orch(*build)
     playground.orch("image", "import", str(tmp_path / "root.tar"), "audited:2")
-    outcomes = [each["outcome"] for each in records(playground, "method=SendToNode") if each["outcome"] != "STARTED"]
+    outcomes = [item["outcome"] for item in records(playground, "method=SendToNode") if item["outcome"] != "STARTED"]
     playground.orch("image", "rm", "audited:1", "audited:2")
     assert outcomes[-3:] == ["FAILED_PRECONDITION", "OK", "OK"]
     assert records(playground, "object=image_import on node")
@@ -39,7 +39,7 @@ def test_refused_copy_is_audited(playground: Playground, tmp_path: Path) -> None
     (tmp_path / "etc").symlink_to(".")
     assert "unsafe copy" in playground.orch("cp", "copied_web:/etc", str(tmp_path), ok=False).stderr
     playground.orch("stack", "rm", "copied")
-    found = {each["method"]: each for each in records(playground, "object=copied_web")}
+    found = {item["method"]: item for item in records(playground, "object=copied_web")}
     assert found["Control/ReportRefusal"]["decision"] == "denied"
     assert found["Control/Exec"]["object"].startswith("copy_out in task copied_web.1")
     assert " on node " in found["Control/Exec"]["object"]

@@ -20,12 +20,12 @@ Orch = Callable[..., Result]
 @pytest.fixture(scope="module")
 def limited(trio: Playground, tmp_path_factory: pytest.TempPathFactory) -> Orch:
     """Runs orch as a user who is limited to the prefix `shop`."""
-    folder = tmp_path_factory.mktemp("limited")
-    env, file = {"ORCH_CONFIG": str(folder), "ORCH_HOST": ""}, str(folder / "context")
+    directory = tmp_path_factory.mktemp("limited")
+    env, file = {"ORCH_CONFIG": str(directory), "ORCH_HOST": ""}, str(directory / "context")
     trio.orch("cluster", "user", "add", "builder", "--role", "deploy", "--stack-prefix", "shop", "-o", file)
     trio.orch("context", "import", "builder", file, env=env)
     trio.orch("context", "use", "builder", env=env)
-    return lambda *words, ok=True: trio.orch(*words, ok=ok, env=env)
+    return lambda *args, ok=True: trio.orch(*args, ok=ok, env=env)
 
 
 @pytest.fixture

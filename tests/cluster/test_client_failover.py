@@ -26,9 +26,9 @@ services:
 
 
 @contextmanager
-def background(output: Path, *words: str) -> Iterator[subprocess.Popen[bytes]]:
+def background(output: Path, *args: str) -> Iterator[subprocess.Popen[bytes]]:
     """Runs `orch` with both streams in a file."""
-    with output.open("wb") as file, subprocess.Popen([ORCH, *words], stdout=file, stderr=file) as process:
+    with output.open("wb") as file, subprocess.Popen([ORCH, *args], stdout=file, stderr=file) as process:
         try:
             yield process
         finally:

@@ -18,7 +18,7 @@ import pytest
 
 from cluster.consensus_disk import small_disk, write_large_objects
 from cluster.consensus_faults import Nemesis, converged
-from cluster.consensus_workload import Client, Ran, acknowledged, run_clients
+from cluster.consensus_workload import Client, WorkloadResult, acknowledged, run_clients
 from cluster.playground_driver import ORCH, Playground, unique_subnet, wait_for
 from cluster.shared_playgrounds import build_test_image, running_playground
 from linearizability.explain import NotLinearizable
@@ -33,23 +33,25 @@ pytestmark = pytest.mark.slow
 @pytest.fixture(scope="module")
 def trio(tmp_path_factory: pytest.TempPathFactory, busybox: str) -> Iterator[Playground]:
     """Three managers, which run tasks as well."""
-    made = Playground(f"raft-{os.getpid()}", unique_subnet(3), tmp_path_factory.mktemp("raft"), managers=3)
-    with running_playground(made):
-        build_test_image(made, Path(busybox))
-        yield made
+    playground = Playground(f"raft-{os.getpid()}", unique_subnet(3), tmp_path_factory.mktemp("raft"), managers=3)
+    with running_playground(playground):
+        build_test_image(playground, Path(busybox))
+        yield playground
 
 
 def run(
     playground: Playground, disturb: Callable[[], None], seed: str, folder: Path, history: History | None = None
-) -> Ran:
+) -> WorkloadResult:
     """Runs clients against every manager during faults, then checks the history and the recovery."""
     sockets = [playground.node_layout(node).manager_socket for node in range(1, playground.managers + 1)]
-    ran = asyncio.run(run_clients(sockets, disturb, seed=seed, history=history, quiesce=lambda: converged(playground)))
-    print(ran.history.summary())
-    with saved_on_failure(ran.history, folder / "history.jsonl"):
-        ran.assert_linearizable()
-        assert ran.last_reads_failed == 0, "a manager of a healed cluster does not answer reads"
-    return ran
+    result = asyncio.run(
+        run_clients(sockets, disturb, seed=seed, history=history, quiesce=lambda: converged(playground))
+    )
+    print(result.history.summary())
+    with saved_on_failure(result.history, folder / "history.jsonl"):
+        result.assert_linearizable()
+        assert result.last_reads_failed == 0, "a manager of a healed cluster does not answer reads"
+    return result
 
 
 @pytest.mark.timeout(180)
@@ -61,12 +63,12 @@ def test_histories_under_faults_are_linearizable(trio: Playground, tmp_path: Pat
         for fault in nemesis.all_faults():
             fault()
 
-    ran = run(trio, disturb, "faults", tmp_path)
-    assert acknowledged(ran.history) > 100
+    result = run(trio, disturb, "faults", tmp_path)
+    assert acknowledged(result.history) > 100
 
 
 @pytest.mark.timeout(120)
-def test_stale_reads_are_told_from_others(trio: Playground) -> None:
+def test_the_checker_detects_stale_reads(trio: Playground) -> None:
     """The checker detects stale reads from a partitioned manager."""
     converged(trio)
     leader = trio.leader()
@@ -77,7 +79,7 @@ def test_stale_reads_are_told_from_others(trio: Playground) -> None:
         "reader", trio.node_layout(follower).manager_socket, history, random.Random("reader"), "stale", stale=True
     )
 
-    async def write_behind_its_back() -> None:
+    async def write_during_partition() -> None:
         key = writer.keys[0]
         async with writer.connected() as to_leader, reader.connected() as to_follower:
             await writer.create(ControlStub(to_leader), key)
@@ -92,14 +94,14 @@ def test_stale_reads_are_told_from_others(trio: Playground) -> None:
             finally:
                 await asyncio.to_thread(trio.heal)
 
-    asyncio.run(write_behind_its_back())
+    asyncio.run(write_during_partition())
     with pytest.raises(NotLinearizable, match="no order of these"):
-        Ran(history, [writer, reader]).assert_linearizable()
+        WorkloadResult(history, [writer, reader]).assert_linearizable()
     converged(trio)
 
 
 @pytest.mark.timeout(180)
-def test_a_leader_whose_disk_is_full_gives_way(trio: Playground, tmp_path: Path) -> None:
+def test_a_leader_with_a_full_disk_steps_down(trio: Playground, tmp_path: Path) -> None:
     """A leader with a full disk steps down, loses no acknowledged write, and rejoins once there is space."""
     leader = trio.leader()
     with small_disk(trio, leader) as disk:
@@ -130,9 +132,9 @@ services:
 
 
 @pytest.mark.timeout(120)
-def test_a_deploy_converges_though_the_leader_is_killed_in_the_middle(trio: Playground) -> None:
+def test_a_deploy_survives_a_leader_kill(trio: Playground) -> None:
     """A deploy through a follower converges even if the leader is killed midway."""
-    chance = random.Random("deploys")
+    rng = random.Random("deploys")
     for generation in (1, 2):
         leader = trio.leader()
         follower = next(node for node in (1, 2, 3) if node != leader)
@@ -143,7 +145,7 @@ def test_a_deploy_converges_though_the_leader_is_killed_in_the_middle(trio: Play
             stderr=subprocess.PIPE,
             text=True,
         )
-        time.sleep(chance.uniform(0.3, 1.0))  # anywhere between the request and the last container's start
+        time.sleep(rng.uniform(0.3, 1.0))  # anywhere between the request and the last container's start
         trio.kill("manager", leader)
         stdout, stderr = deploy.communicate(timeout=80)
         assert deploy.returncode == 0, (stdout, stderr)
@@ -188,25 +190,25 @@ def test_every_manager_is_replaced_under_load(trio: Playground, tmp_path: Path) 
             replace_manager(trio, node)
 
     before = raft_members(trio)
-    ran = run(trio, replace_all, "replaced", tmp_path)
+    result = run(trio, replace_all, "replaced", tmp_path)
     after = raft_members(trio)
     assert len(after) == 3
     assert not before & after, "each manager is another member now"
-    assert acknowledged(ran.history) > 50
+    assert acknowledged(result.history) > 50
     # Only a manager that is being removed may refuse requests, and it must give that reason.
-    refused = [reason for reason in ran.history.refused if "nothing is listening" not in reason]
-    assert all("was removed from the cluster" in reason for reason in refused), ran.history.refused
+    refused = [reason for reason in result.history.refused if "nothing is listening" not in reason]
+    assert all("was removed from the cluster" in reason for reason in refused), result.history.refused
 
 
 def replace_manager(playground: Playground, node: int) -> None:
     """Demotes and removes a manager, then rejoins its node as a worker and promotes it."""
-    place = playground.node_layout(node)
+    layout = playground.node_layout(node)
     other = 1 + node % 3
-    name = place.hostname
+    name = layout.hostname
     old_id = node_ids(playground)[name]
     playground.orch("node", "demote", name, node=other)
     playground.run_on(node, str(ORCH), "cluster", "leave")
-    assert not processes_of_part(place, "manager")
+    assert not processes_of_part(layout, "manager")
     # The node announced its departure, so removal needs neither a heartbeat timeout nor --force.
     playground.orch("node", "rm", old_id, node=other)
     token = playground.orch("cluster", "token", "worker", "-q", node=other).stdout.strip()
@@ -218,7 +220,7 @@ def replace_manager(playground: Playground, node: int) -> None:
 
 def node_ids(playground: Playground) -> dict[str, str]:
     """Returns the node IDs by host name."""
-    found = [one.node for one in playground.objects(types_pb2.OBJECT_KIND_NODE)]
+    found = [item.node for item in playground.objects(types_pb2.OBJECT_KIND_NODE)]
     return {node.description.hostname: node.id for node in found}
 
 
@@ -234,13 +236,13 @@ def cluster_info(playground: Playground, node: int) -> control_pb2.ClusterInfoRe
 def voters(playground: Playground, node: int) -> set[str]:
     """Returns the host names of the voters, according to one manager."""
     info = cluster_info(playground, node)
-    return {one.hostname for one in info.members if not one.learner} if info is not None else set()
+    return {item.hostname for item in info.members if not item.learner} if info is not None else set()
 
 
 def raft_members(playground: Playground) -> set[int]:
     """Returns the Raft IDs of the managers."""
     info = wait_for(lambda: cluster_info(playground, 1), "an answer")
-    return {one.raft_id for one in info.members}
+    return {item.raft_id for item in info.members}
 
 
 @pytest.mark.long
@@ -248,11 +250,11 @@ def raft_members(playground: Playground) -> set[int]:
 @pytest.mark.parametrize("seed", range(8))
 def test_long_histories_under_random_faults_are_linearizable(trio: Playground, tmp_path: Path, seed: int) -> None:
     """Histories stay linearizable through 100 seconds of random faults per seed."""
-    chance = random.Random(f"long {seed}")
+    rng = random.Random(f"long {seed}")
 
     def disturb() -> None:
         for _ in range(25):
-            nemesis = Nemesis(trio, chance, hold_s=chance.choice([0.2, 1.0, 3.0, 8.0]))
-            chance.choice(nemesis.all_faults())()
+            nemesis = Nemesis(trio, rng, hold_s=rng.choice([0.2, 1.0, 3.0, 8.0]))
+            rng.choice(nemesis.all_faults())()
 
     run(trio, disturb, f"long-{seed}", tmp_path)

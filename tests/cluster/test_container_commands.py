@@ -34,25 +34,23 @@ def web(clean: Playground) -> Iterator[Playground]:
     clean.orch("stack", "rm", "box")
 
 
-class Typist:
+class Terminal:
     """An `orch` process on a pseudo-terminal."""
 
-    def __init__(self, playground: Playground, *words: str) -> None:
+    def __init__(self, playground: Playground, *args: str) -> None:
         self._seen = b""
         self.pid, self.fd = pty.fork()
         if self.pid == 0:
-            os.execve(
-                ORCH, [str(ORCH), *words], {**os.environ, "ORCH_HOST": f"unix://{playground.node.manager_socket}"}
-            )
+            os.execve(ORCH, [str(ORCH), *args], {**os.environ, "ORCH_HOST": f"unix://{playground.node.manager_socket}"})
 
-    def sees(self, wanted: bytes, limit_s: float = 20.0) -> None:
+    def expect(self, expected: bytes, limit_s: float = 20.0) -> None:
         deadline = time.monotonic() + limit_s
-        while wanted not in self._seen:
+        while expected not in self._seen:
             ready, _, _ = select.select([self.fd], [], [], max(deadline - time.monotonic(), 0))
-            assert ready, f"{wanted!r} did not come, but {self._seen!r}"
+            assert ready, f"{expected!r} did not come, but {self._seen!r}"
             self._seen += os.read(self.fd, 65536)
 
-    def types(self, text: bytes) -> None:
+    def send(self, text: bytes) -> None:
         os.write(self.fd, text)
 
     def status(self) -> int:
@@ -85,17 +83,17 @@ def test_exec(web: Playground) -> None:
 def test_exec_on_a_terminal(web: Playground) -> None:
     """Keys, Ctrl-C and the exit code pass through a terminal. Background processes survive daemon restarts."""
     script = "trap 'echo caught; exit 6' INT; echo begun; read line; echo got $line; while true; do sleep 0.1; done"
-    typist = Typist(web, "exec", "-it", "box_web.1", "sh", "-c", script)
-    typist.sees(b"begun")
-    typist.types(b"hello\n")
-    typist.sees(b"got hello")
-    typist.types(b"\x03")
-    typist.sees(b"caught")
-    assert typist.status() == 6
-    typist = Typist(web, "exec", "-it", "box_web.1", "sh", "-c", "echo begun; sleep 61")
-    typist.sees(b"begun")
-    typist.types(b"\x10\x11")
-    assert typist.status() == 0
+    terminal = Terminal(web, "exec", "-it", "box_web.1", "sh", "-c", script)
+    terminal.expect(b"begun")
+    terminal.send(b"hello\n")
+    terminal.expect(b"got hello")
+    terminal.send(b"\x03")
+    terminal.expect(b"caught")
+    assert terminal.status() == 6
+    terminal = Terminal(web, "exec", "-it", "box_web.1", "sh", "-c", "echo begun; sleep 61")
+    terminal.expect(b"begun")
+    terminal.send(b"\x10\x11")
+    assert terminal.status() == 0
     web.orch("exec", "-d", "box_web.1", "sleep", "63")
     for part in ("supervisor", "orchd"):
         web.kill(part)
@@ -108,10 +106,10 @@ def test_exec_on_a_terminal(web: Playground) -> None:
 
 def test_a_command_ends_with_its_caller(web: Playground) -> None:
     """Killing the client terminates its command in the container."""
-    typist = Typist(web, "exec", "-t", "box_web.1", "sh", "-c", "echo begun; sleep 62")
-    typist.sees(b"begun")
-    os.kill(typist.pid, signal.SIGKILL)
-    assert typist.status() == -signal.SIGKILL
+    terminal = Terminal(web, "exec", "-t", "box_web.1", "sh", "-c", "echo begun; sleep 62")
+    terminal.expect(b"begun")
+    os.kill(terminal.pid, signal.SIGKILL)
+    assert terminal.status() == -signal.SIGKILL
     wait_for(lambda: "sleep 62" not in web.orch("top", "box_web.1").stdout, "the command is ended")
 
 
@@ -142,7 +140,7 @@ def test_pause_and_usage(web: Playground) -> None:
     assert [row.split()[0] for row in rows if row] == ["box_web.1", "box_web.2"]
 
 
-def test_a_process_that_runs_out_of_memory_is_told(clean: Playground) -> None:
+def test_an_oom_kill_is_reported(clean: Playground) -> None:
     """The task list reports an out-of-memory kill even if the task keeps running."""
     command = "sh -c 'while true; do tail -c 64m /dev/zero > /dev/null; sleep 0.2; done'"
     rest = "stop_signal: KILL\n    deploy: {resources: {limits: {memory: 16m}}}"
@@ -180,18 +178,18 @@ services:
 def test_attach_to_a_terminal(clean: Playground) -> None:
     """Attached clients share the terminal, which survives a runtime crash. The detach keys disconnect a client."""
     clean.deploy("con", CONSOLE)
-    first = Typist(clean, "attach", "con_shell")
-    first.types(b"echo $((20+3))\n")
-    first.sees(b"23\r\n")
-    second = Typist(clean, "attach", "con_shell")
-    second.types(b"echo $((20+4))\n")
-    first.sees(b"24\r\n")
+    first = Terminal(clean, "attach", "con_shell")
+    first.send(b"echo $((20+3))\n")
+    first.expect(b"23\r\n")
+    second = Terminal(clean, "attach", "con_shell")
+    second.send(b"echo $((20+4))\n")
+    first.expect(b"24\r\n")
     clean.kill("supervisor")
-    second.types(b"echo $((20+5))\n")
-    first.sees(b"25\r\n")
-    second.types(b"\x10\x11")
+    second.send(b"echo $((20+5))\n")
+    first.expect(b"25\r\n")
+    second.send(b"\x10\x11")
     assert second.status() == 0
-    first.types(b"exit 9\n")
+    first.send(b"exit 9\n")
     assert first.status() == 9
     clean.orch("stack", "rm", "con")
 

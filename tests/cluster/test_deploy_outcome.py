@@ -21,8 +21,8 @@ def test_late_crashes_fail_the_deploy(clean: Playground) -> None:
     """A crash loop and a failed one-shot task are reported with their output, before the monitor period ends."""
     result = clean.deploy("late", CRASHING, "--monitor", "5m", ok=False)
     assert result.status == 1
-    for words in ("times in a row", "no database", "migrate.1 failed", "bad schema"):
-        assert words in result.stderr
+    for args in ("times in a row", "no database", "migrate.1 failed", "bad schema"):
+        assert args in result.stderr
 
 
 def test_pruned_objects_are_gone_when_the_deploy_returns(clean: Playground) -> None:

@@ -40,7 +40,7 @@ def test_nodes_join_after_a_restore_on_another_host(tmp_path: Path) -> None:
     playground = Playground(f"restore-{os.getpid()}", unique_subnet(7), tmp_path, workers=3)
 
     def ready_nodes() -> dict[str, str]:
-        nodes = [each.node for each in playground.objects(OBJECT_KIND_NODE) if not each.node.status.restored]
+        nodes = [item.node for item in playground.objects(OBJECT_KIND_NODE) if not item.node.status.restored]
         return {node.description.hostname: node.id for node in nodes if node.status.state == NODE_STATE_READY}
 
     with running_playground(playground):

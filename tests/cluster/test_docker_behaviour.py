@@ -35,10 +35,10 @@ services:
 """
 
 
-def logs(playground: Playground, *words: str) -> tuple[bytes, bytes]:
+def logs(playground: Playground, *args: str) -> tuple[bytes, bytes]:
     """Returns the standard output and standard error of `orch logs`."""
     environment = {**os.environ, "ORCH_HOST": f"unix://{playground.node.manager_socket}"}
-    result = subprocess.run([ORCH, "logs", *words], env=environment, capture_output=True, check=True, timeout=60)
+    result = subprocess.run([ORCH, "logs", *args], env=environment, capture_output=True, check=True, timeout=60)
     return result.stdout, result.stderr
 
 

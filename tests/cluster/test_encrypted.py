@@ -33,40 +33,40 @@ def pair(tmp_path: Path, busybox: str) -> Iterator[Playground]:
     """A manager and a worker."""
     if not can_encrypt():
         pytest.skip("this kernel has no WireGuard (tests/guest runs this with one that has)")
-    made = Playground(f"safe-{os.getpid()}", unique_subnet(1), tmp_path, workers=1)
-    made.up()
+    playground = Playground(f"safe-{os.getpid()}", unique_subnet(1), tmp_path, workers=1)
+    playground.up()
     try:
-        build_test_image(made, Path(busybox))
-        yield made
+        build_test_image(playground, Path(busybox))
+        yield playground
     finally:
-        made.down()
+        playground.down()
 
 
 def listen(playground: Playground, node: int) -> socket.socket:
     """Captures all packets on a node's interface."""
-    ear = on_node(
+    capture = on_node(
         playground.node_layout(node), lambda: socket.socket(socket.AF_PACKET, socket.SOCK_RAW, socket.htons(3))
     )
-    ear.bind(("eth0", 3))
-    ear.settimeout(0)
-    return ear
+    capture.bind(("eth0", 3))
+    capture.settimeout(0)
+    return capture
 
 
 def test_nodes_learn_each_others_keys_and_encrypt(pair: Playground) -> None:
     """Traffic forwarded to a task on another node is encrypted, before and after a restart."""
     pair.deploy("safe", STACK)
-    with listen(pair, 2) as ear:
+    with listen(pair, 2) as capture:
         assert pair.get(8090, "/word").strip() == WORD
-        heard = []
-        while not heard or heard[-1]:
+        captured = []
+        while not captured or captured[-1]:
             try:
-                heard.append(ear.recv(65_535))
+                captured.append(capture.recv(65_535))
             except BlockingIOError:
-                heard.append(b"")
-    ports = {int.from_bytes(each[36:38], "big") for each in heard if each[12:14] == b"\x08\x00" and each[23] == 17}
+                captured.append(b"")
+    ports = {int.from_bytes(item[36:38], "big") for item in captured if item[12:14] == b"\x08\x00" and item[23] == 17}
     assert 4790 in ports
     assert 4789 not in ports
-    assert not any(WORD.encode() in each for each in heard)
+    assert not any(WORD.encode() in item for item in captured)
     pair.power_off(2)
     pair.start(2)
     pair.wait_running("safe_vault", 1)

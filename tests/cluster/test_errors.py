@@ -20,9 +20,9 @@ ALL_KINDS = (
 )
 
 
-def everything(playground: Playground) -> list[bytes]:
+def all_objects(playground: Playground) -> list[bytes]:
     """Returns all objects that a deploy could change."""
-    return sorted(one.SerializeToString(deterministic=True) for kind in ALL_KINDS for one in playground.objects(kind))
+    return sorted(item.SerializeToString(deterministic=True) for kind in ALL_KINDS for item in playground.objects(kind))
 
 
 def assert_one_clear_message(result: Result, *parts: str) -> None:
@@ -48,31 +48,31 @@ BASE = "services:\n  web:\n    image: test:1\n"
         pytest.param(BASE + "    gpus: all\n", ("stack.yml:4", "gpus"), id="a key for later"),
     ],
 )
-def test_a_wrong_stack_file_changes_nothing(clean: Playground, text: str, parts: tuple[str, ...]) -> None:
+def test_an_invalid_stack_file_changes_nothing(clean: Playground, text: str, parts: tuple[str, ...]) -> None:
     """Unknown keys, missing variables and unknown images are reported with their location or name."""
-    before = everything(clean)
+    before = all_objects(clean)
     assert_one_clear_message(clean.deploy("wrong", text, ok=False), *parts)
-    assert everything(clean) == before
+    assert all_objects(clean) == before
 
 
 def test_a_port_in_use_names_its_owner(clean: Playground) -> None:
     """A port conflict rejects the whole stack, and the error names the port's owner."""
     clean.deploy("first", BASE + '    init: true\n    ports: ["8095:80"]\n')
-    before = everything(clean)
+    before = all_objects(clean)
     result = clean.deploy("second", BASE + '    init: true\n    ports: ["8095:80"]\n', ok=False)
     assert_one_clear_message(result, "8095", "first_web")
-    assert everything(clean) == before
+    assert all_objects(clean) == before
 
 
 def test_too_little_memory_is_explained(clean: Playground) -> None:
     """A reservation that no node can satisfy is rejected with the requested and available amounts."""
-    before = everything(clean)
+    before = all_objects(clean)
     text = BASE + "    deploy: {resources: {reservations: {memory: 900G}}}\n"
     assert_one_clear_message(clean.deploy("big", text, ok=False), "big_web", "memory", "900.0 GiB")
-    assert everything(clean) == before
+    assert all_objects(clean) == before
 
 
-def test_no_room_now_is_explained(clean: Playground) -> None:
+def test_exhausted_capacity_is_explained(clean: Playground) -> None:
     """If other reservations leave no room, tasks stay pending, and the deploy explains why and exits with 4."""
     free = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE") * 3 // 5
     text = BASE + f"    init: true\n    deploy: {{resources: {{reservations: {{memory: {free}b}}}}}}\n"
@@ -84,12 +84,12 @@ def test_no_room_now_is_explained(clean: Playground) -> None:
 
 def test_a_second_cluster_on_a_node_is_refused(clean: Playground) -> None:
     """`orch cluster init` fails on a cluster member, names the existing cluster and leaves it intact."""
-    before = everything(clean)
+    before = all_objects(clean)
     assert_one_clear_message(clean.orch("cluster", "init", ok=False), "cluster", "leave")
-    assert everything(clean) == before
+    assert all_objects(clean) == before
 
 
-def test_a_manager_that_is_not_running_is_told(clean: Playground) -> None:
+def test_a_missing_manager_is_reported(clean: Playground) -> None:
     """Without a manager, commands name the socket, suggest a fix and exit with 1."""
     nowhere = {"ORCH_HOST": "unix:///run/orch-nowhere/manager.sock"}
     result = clean.orch("service", "ls", ok=False, env=nowhere)

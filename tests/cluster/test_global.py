@@ -20,7 +20,7 @@ def stack(word: str = "one", constraint: str = '"node.labels.watched != no"') ->
     return STACK.format(word=word, constraint=constraint)
 
 
-def test_a_global_service_runs_once_on_every_node_that_suits(trio: Playground) -> None:
+def test_a_global_service_runs_on_every_eligible_node(trio: Playground) -> None:
     """Draining or relabelling a node stops only its task, undoing that restores it, and updates reach every node."""
     first, second, third = (trio.node_layout(number).hostname for number in (1, 2, 3))
     try:
@@ -36,13 +36,13 @@ def test_a_global_service_runs_once_on_every_node_that_suits(trio: Playground) -
 
         trio.orch("node", "update", "--availability", "drain", second)
         trio.orch("node", "update", "--label-add", "watched=no", third)
-        left = task_processes(trio.wait_running("all_watcher", 1))
-        assert left.items() <= before.items()
+        remaining = task_processes(trio.wait_running("all_watcher", 1))
+        assert remaining.items() <= before.items()
         wait_for(lambda: "1/1" in trio.orch("service", "ls").stdout, "the count of nodes")
         trio.orch("node", "update", "--availability", "active", second)
         trio.orch("node", "update", "--label-rm", "watched", third)
         again = task_processes(trio.wait_running("all_watcher", 3))
-        assert left.items() <= again.items()
+        assert remaining.items() <= again.items()
 
         trio.deploy("all", stack("two"))
         assert not task_processes(trio.wait_running("all_watcher", 3)).keys() & again.keys()

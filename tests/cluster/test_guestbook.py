@@ -28,8 +28,8 @@ def sign(playground: Playground, entry: str) -> None:
 
     def post() -> bool:
         try:
-            with opener.open(f"http://{playground.node.address}:{PORT}/", data=data, timeout=5) as answer:
-                return bool(answer.status < 400)
+            with opener.open(f"http://{playground.node.address}:{PORT}/", data=data, timeout=5) as response:
+                return bool(response.status < 400)
         except OSError:
             return False
 

@@ -28,7 +28,7 @@ networks: {default: {enable_ipv6: true}}
 
 
 @dataclass
-class Dual:
+class DualStack:
     """A playground with IPv6 node addresses and two stacks that use the same service names."""
 
     playground: Playground
@@ -38,40 +38,40 @@ class Dual:
 
 
 @pytest.fixture(scope="module")
-def dual(trio: Playground, talker: str) -> Iterator[Dual]:
+def dual(trio: Playground, talker: str) -> Iterator[DualStack]:
     assert talker in STACK
-    made = Dual(trio)
+    stacks = DualStack(trio)
     for node in trio.nodes:
-        tool(str(node.namespace_path), "ip", "addr", "add", f"{made.address(node.number)}/64", "dev", "eth0", "nodad")
+        tool(str(node.namespace_path), "ip", "addr", "add", f"{stacks.address(node.number)}/64", "dev", "eth0", "nodad")
     trio.deploy("one", STACK % 8111)
     trio.deploy("two", STACK % 8112)
-    yield made
+    yield stacks
     for stack in ("one", "two"):
         trio.orch("stack", "rm", stack)
     for node in trio.nodes:
-        tool(str(node.namespace_path), "ip", "addr", "del", f"{made.address(node.number)}/64", "dev", "eth0")
+        tool(str(node.namespace_path), "ip", "addr", "del", f"{stacks.address(node.number)}/64", "dev", "eth0")
 
 
 def ipv6(task: Task) -> str:
     return task.networks[0].addresses[1].partition("/")[0]
 
 
-def test_names_lead_to_tasks_on_all_nodes_by_ipv6(dual: Dual) -> None:
+def test_service_discovery_over_ipv6(dual: DualStack) -> None:
     """A service's AAAA record is a virtual IP that reaches all its tasks. Names are scoped to the stack."""
-    one, two = (tasks_by_node(dual.playground, f"{stack}_web", 2) for stack in ("one", "two"))
-    for here, others in ((one, two), (two, one)):
+    first, two = (tasks_by_node(dual.playground, f"{stack}_web", 2) for stack in ("one", "two"))
+    for here, others in ((first, two), (two, first)):
         own = sorted(ipv6(task) for task, _ in here.values())
         for task, path in here.values():
             assert addresses(resolve(str(path), "tasks.web", AAAA)) == own
             (vip,) = addresses(resolve(str(path), "web", AAAA))
-            answers = [talk(vip, 7, path=path) for _ in range(24)]
-            assert {server for server, _ in answers} == {other.id[:12] for other, _ in here.values()}
-            seen_elsewhere = {seen for server, seen in answers if server != task.id[:12]}
+            responses = [talk(vip, 7, path=path) for _ in range(24)]
+            assert {server for server, _ in responses} == {other.id[:12] for other, _ in here.values()}
+            seen_elsewhere = {seen for server, seen in responses if server != task.id[:12]}
             assert seen_elsewhere == {ipv6(task)}, "a virtual address hides no client"
             assert set(own).isdisjoint(ipv6(other) for other, _ in others.values())
 
 
-def test_every_node_answers_at_its_ipv6_address(dual: Dual) -> None:
+def test_every_node_answers_at_its_ipv6_address(dual: DualStack) -> None:
     """Even nodes without a task serve the port. A local task sees the client's address."""
     here = tasks_by_node(dual.playground, "one_web", 2)
     client = next(node for node in dual.playground.nodes if node.number in here)
@@ -85,7 +85,7 @@ def test_every_node_answers_at_its_ipv6_address(dual: Dual) -> None:
             assert seen == dual.address(client.number)
 
 
-def test_tasks_speak_outward_with_their_nodes_address(dual: Dual) -> None:
+def test_outbound_traffic_uses_the_node_address(dual: DualStack) -> None:
     """Outbound IPv6 traffic has the node's source address."""
     (number, (_, path)), *_ = tasks_by_node(dual.playground, "one_web", 2).items()
     other = next(node for node in dual.playground.nodes if node.number != number)

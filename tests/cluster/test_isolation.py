@@ -64,7 +64,7 @@ def stacks(trio: Playground, talker: str) -> Iterator[dict[str, list[Member]]]:
 
 
 @pytest.mark.parametrize("stack", ["here", "there"])
-def test_every_task_reaches_every_other_of_its_network(stacks: dict[str, list[Member]], stack: str) -> None:
+def test_tasks_on_one_network_reach_each_other(stacks: dict[str, list[Member]], stack: str) -> None:
     """Tasks reach each other across nodes by address, slot name and service name, over TCP and UDP."""
     own = stacks[stack]
     for member in own:
@@ -80,7 +80,7 @@ def test_every_task_reaches_every_other_of_its_network(stacks: dict[str, list[Me
 
 
 @contextlib.contextmanager
-def calls(member: Member, addresses: set[str]) -> Iterator[list[socket.socket]]:
+def start_connections(member: Member, addresses: set[str]) -> Iterator[list[socket.socket]]:
     """Starts non-blocking connections from a task."""
     with inside(str(member.path)):
         clients = [socket.socket() for _ in addresses]
@@ -95,18 +95,18 @@ def calls(member: Member, addresses: set[str]) -> Iterator[list[socket.socket]]:
 
 
 @pytest.mark.parametrize(("stack", "other"), [("here", "there"), ("there", "here")])
-def test_no_task_reaches_one_of_another_network(stacks: dict[str, list[Member]], stack: str, other: str) -> None:
+def test_networks_are_isolated(stacks: dict[str, list[Member]], stack: str, other: str) -> None:
     """Another stack's tasks and virtual IPs are unreachable from every node, and its names do not resolve."""
-    strangers = {each.address for each in stacks[other]}
+    foreign = {item.address for item in stacks[other]}
     for service in SERVICES:
-        strangers |= set(addresses(resolve(str(stacks[other][0].path), service)))
-    assert len(strangers) == 8
+        foreign |= set(addresses(resolve(str(stacks[other][0].path), service)))
+    assert len(foreign) == 8
     for member in stacks[stack]:
-        with calls(member, strangers) as unanswered:
+        with start_connections(member, foreign) as unanswered:
             # Query the task's own network last. By then, any reachable foreign task would have responded.
-            for each in stacks[stack]:
-                assert talk(each.address, 7, path=member.path)[0] == each.name
+            for item in stacks[stack]:
+                assert talk(item.address, 7, path=member.path)[0] == item.name
             for client in unanswered:
                 with pytest.raises(OSError, match="not connected"):
                     client.getpeername()
-    assert strangers.isdisjoint(addresses(resolve(str(stacks[stack][0].path), f"{other}_web")))
+    assert foreign.isdisjoint(addresses(resolve(str(stacks[stack][0].path), f"{other}_web")))

@@ -47,13 +47,13 @@ def containers() -> dict[int, str]:
     """Returns the main process and generation of every marked container."""
     found = {}
     for pid in all_pids():
-        words = command_line(pid)
-        if len(words) == 3 and MARK in words[2] and words[:2] == ["sh", "-c"] and first_in_its_namespace(pid):
-            found[pid] = words[2].split(MARK)[1].split(";")[0].strip()
+        args = command_line(pid)
+        if len(args) == 3 and MARK in args[2] and args[:2] == ["sh", "-c"] and is_namespace_init(pid):
+            found[pid] = args[2].split(MARK)[1].split(";")[0].strip()
     return found
 
 
-def first_in_its_namespace(pid: int) -> bool:
+def is_namespace_init(pid: int) -> bool:
     """Returns whether a process is PID 1 of its namespace."""
     try:
         status = Path(f"/proc/{pid}/status").read_text()
@@ -75,9 +75,9 @@ def assert_each_slot_runs_once(playground: Playground, generation: int) -> None:
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize("rounds", [pytest.param(3, id="few"), pytest.param(20, id="many", marks=pytest.mark.long)])
 @pytest.mark.parametrize("part", ["orchd", "manager", "supervisor", "network"])
-def test_a_part_killed_in_the_middle_of_deploys(clean: Playground, part: str, rounds: int) -> None:
+def test_deploys_survive_a_component_kill(clean: Playground, part: str, rounds: int) -> None:
     """Deploys converge with one task per slot and no leaks, even if a component is killed midway."""
-    chance = random.Random(part)
+    rng = random.Random(part)
     for generation in range(1, rounds + 1):
         deploy = subprocess.Popen(
             [ORCH, "deploy", "--name", "kills", "--timeout", "45s", stack_file(clean, generation)],
@@ -87,7 +87,7 @@ def test_a_part_killed_in_the_middle_of_deploys(clean: Playground, part: str, ro
             text=True,
         )
         # Anywhere between the first byte of the request and the last container's start.
-        time.sleep(chance.uniform(0.1, 1.2))
+        time.sleep(rng.uniform(0.1, 1.2))
         clean.kill(part)
         if part == "orchd":
             clean.restart_daemon()
@@ -153,7 +153,7 @@ def test_containers_outlive_the_keeper(clean: Playground) -> None:
 
 
 @pytest.mark.timeout(120)
-def test_what_was_acknowledged_is_there_after_a_kill(clean: Playground) -> None:
+def test_acknowledged_writes_survive_a_kill(clean: Playground) -> None:
     """Secrets acknowledged just before the manager is killed still exist afterwards."""
     acknowledged = []
     for number in range(5):
@@ -170,7 +170,7 @@ def test_what_was_acknowledged_is_there_after_a_kill(clean: Playground) -> None:
             acknowledged.append(name)
         clean.kill("manager")
         wait_for(lambda: clean.process("manager"), "the next manager")
-    names = {one.secret.spec.annotations.name for one in clean.objects(types_pb2.OBJECT_KIND_SECRET)}
+    names = {item.secret.spec.annotations.name for item in clean.objects(types_pb2.OBJECT_KIND_SECRET)}
     assert acknowledged
     assert names >= set(acknowledged)
     for name in names:
@@ -210,15 +210,15 @@ services:
 
 
 @pytest.mark.timeout(120)
-def test_a_playground_with_everything_killed_is_removed_whole(tmp_path: Path) -> None:
+def test_down_cleans_up_a_killed_playground(tmp_path: Path) -> None:
     """`orch playground down` cleans up after all processes were killed, and is idempotent."""
-    made = Playground(f"ruin-{os.getpid()}", unique_subnet(1), tmp_path)
-    made.down()
-    before = leaks.host(made.layout)
-    made.up()
-    victims = [made.process(part) for part in ("orchd", "manager", "keeper", "supervisor", "network")]
+    playground = Playground(f"ruin-{os.getpid()}", unique_subnet(1), tmp_path)
+    playground.down()
+    before = leaks.host(playground.layout)
+    playground.up()
+    victims = [playground.process(part) for part in ("orchd", "manager", "keeper", "supervisor", "network")]
     for victim in victims:
         victim.kill()
-    made.down()
-    made.down()
-    assert not leaks.settled_difference(before, lambda: leaks.host(made.layout))
+    playground.down()
+    playground.down()
+    assert not leaks.settled_difference(before, lambda: leaks.host(playground.layout))

@@ -18,7 +18,7 @@ from orch_proto import objects_pb2, types_pb2
 PORT = 8090
 PER_SECOND = 100.0
 #: The minimum number of requests per generator in the short variant.
-LEAST = 100
+MIN_REQUESTS = 100
 STACK = """
 services:
   web:
@@ -97,7 +97,7 @@ def drain(web: Playground) -> None:
 
 
 @pytest.mark.timeout(400)
-@pytest.mark.parametrize("requests", [LEAST, pytest.param(10_000, marks=pytest.mark.long)])
+@pytest.mark.parametrize("requests", [MIN_REQUESTS, pytest.param(10_000, marks=pytest.mark.long)])
 @pytest.mark.parametrize("change", [update("stop-first"), update("start-first"), scale, drain])
 def test_no_request_is_lost(web: Playground, change: Callable[[Playground], None], requests: int) -> None:
     """Every TCP request succeeds while a service is updated, scaled or drained from a node.
@@ -105,15 +105,15 @@ def test_no_request_is_lost(web: Playground, change: Callable[[Playground], None
     One datagram in several hundred may be lost. Connections to the remaining tasks stay open.
     """
     loads = Loads(web)
-    stayed = {task.id for task in web.running("load_web")}
+    survivors = {task.id for task in web.running("load_web")}
     try:
         change(web)
         while time.monotonic() < loads.began_s + requests / PER_SECOND:
             change(web)
-            stayed &= {task.id for task in web.running("load_web")}
+            survivors &= {task.id for task in web.running("load_web")}
     finally:
         tallies = loads.stop(requests)
-    stayed &= {task.id for task in web.running("load_web")}
+    survivors &= {task.id for task in web.running("load_web")}
     assert [task.id for task in web.running("load_client")] == [loads.client.id], "the client itself was replaced"
     for tally in tallies:
         datagrams = [failure for failure in tally.failures if " udp:" in failure]
@@ -122,7 +122,7 @@ def test_no_request_is_lost(web: Playground, change: Callable[[Playground], None
         assert len(datagrams) <= max(2, tally.answered // 500), str(tally)
         assert tally.answered > 0.8 * requests, "the load itself was held up"
         assert len(tally.by_server) >= 3, "the load was spread"
-        assert tally.ended.keys().isdisjoint(task_id[:12] for task_id in stayed), "a kept connection was broken"
+        assert tally.ended.keys().isdisjoint(task_id[:12] for task_id in survivors), "a kept connection was broken"
 
 
 @pytest.mark.long
@@ -135,7 +135,7 @@ def test_a_dead_node_costs_the_requests_in_flight(web: Playground) -> None:
     name = web.node_layout(3).hostname
 
     def state() -> int:
-        nodes = [one.node for one in web.objects(types_pb2.OBJECT_KIND_NODE)]
+        nodes = [item.node for item in web.objects(types_pb2.OBJECT_KIND_NODE)]
         return next(node.status.state for node in nodes if node.description.hostname == name)
 
     loads = Loads(web, (1, 2))

@@ -48,8 +48,8 @@ def _stack(replicas: int, subnet: str, *, number: int = 0, order: str = "stop-fi
 
 
 def _network(playground: Playground) -> objects_pb2.Network:
-    found = (one.network for one in playground.objects(types_pb2.OBJECT_KIND_NETWORK))
-    return next(each for each in found if each.spec.annotations.name == "soak_default")
+    found = (entry.network for entry in playground.objects(types_pb2.OBJECT_KIND_NETWORK))
+    return next(item for item in found if item.spec.annotations.name == "soak_default")
 
 
 def _control(playground: Playground, number: int) -> NetworkClient:
@@ -57,7 +57,7 @@ def _control(playground: Playground, number: int) -> NetworkClient:
     return NetworkClient(str(socket))
 
 
-def _settled(playground: Playground, limit_s: float = 20.0) -> None:
+def _wait_for_tables(playground: Playground, limit_s: float = 20.0) -> None:
     """Waits until each node's kernel tables match the cluster state."""
     network = _network(playground)
     found: dict[int, dict[str, object]] = {}
@@ -74,7 +74,7 @@ def _settled(playground: Playground, limit_s: float = 20.0) -> None:
 
 
 @pytest.fixture
-def soaked(trio: Playground) -> Iterator[Playground]:
+def soak_cluster(trio: Playground) -> Iterator[Playground]:
     """The shared cluster; the stack of these tests is removed afterwards."""
     yield trio
     trio.orch("stack", "rm", "soak")
@@ -87,15 +87,15 @@ def soaked(trio: Playground) -> Iterator[Playground]:
         pytest.param(30, 34, "10.77.0.0/25", marks=[pytest.mark.long, pytest.mark.timeout(1200)]),
     ],
 )
-def test_replaced_tasks_leave_nothing(soaked: Playground, replicas: int, rounds: int, subnet: str) -> None:
+def test_replaced_tasks_leave_nothing(soak_cluster: Playground, replicas: int, rounds: int, subnet: str) -> None:
     """After many replacements under load, the tables are correct without repairs and no address has leaked."""
     for number in range(rounds + 1):
         order = "start-first" if number <= rounds // 2 else "stop-first"
-        soaked.deploy("soak", _stack(replicas, subnet, number=number, order=order))
-    assert len(soaked.wait_running("soak_churn", replicas)) == replicas
-    _settled(soaked)
-    for node in soaked.nodes:
-        with _control(soaked, node.number) as control:
+        soak_cluster.deploy("soak", _stack(replicas, subnet, number=number, order=order))
+    assert len(soak_cluster.wait_running("soak_churn", replicas)) == replicas
+    _wait_for_tables(soak_cluster)
+    for node in soak_cluster.nodes:
+        with _control(soak_cluster, node.number) as control:
             assert control.reconcile() == []
 
 
@@ -104,34 +104,34 @@ def _repairs(playground: Playground) -> Counter[str]:
     found: Counter[str] = Counter()
     opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
     for node in playground.nodes:
-        with opener.open(f"http://{node.address}:9323/metrics", timeout=10) as answer:
-            text = answer.read().decode()
+        with opener.open(f"http://{node.address}:9323/metrics", timeout=10) as response:
+            text = response.read().decode()
         for kind, count in re.findall(r'^orch_agent_reconcile_drift_total\{kind="([^"]+)"\} (\S+)', text, re.MULTILINE):
             found[kind] += int(float(count))
     return found
 
 
-def _said(path: object, command: str) -> list[str]:
-    words = ["nsenter", f"--net={path}", "--", *command.split()]
-    return subprocess.run(words, capture_output=True, text=True, check=True).stdout.splitlines()
+def _output(path: object, command: str) -> list[str]:
+    args = ["nsenter", f"--net={path}", "--", *command.split()]
+    return subprocess.run(args, capture_output=True, text=True, check=True).stdout.splitlines()
 
 
-def _vandalise(path: object, chance: random.Random) -> set[str]:
+def _delete_random_entries(path: object, rng: random.Random) -> set[str]:
     """Deletes random entries of each kind from a router, and returns the expected repair kinds."""
 
     def some(command: str) -> list[list[str]]:
-        lines = [line.split() for line in _said(path, command)]
-        return chance.sample(lines, k=(len(lines) + 1) // 2)
+        lines = [line.split() for line in _output(path, command)]
+        return rng.sample(lines, k=(len(lines) + 1) // 2)
 
     for route in some("ip -4 route show dev vx0"):
-        _said(path, f"ip route delete {route[0]}")
+        _output(path, f"ip route delete {route[0]}")
     for neighbour in some("ip neigh show dev vx0 nud permanent"):
-        _said(path, f"ip neigh delete {neighbour[0]} dev vx0")
+        _output(path, f"ip neigh delete {neighbour[0]} dev vx0")
     for entry in some("bridge fdb show dev vx0"):
-        _said(path, f"bridge fdb delete {entry[0]} dev vx0 dst {entry[entry.index('dst') + 1]}")
-    _said(path, "nft flush map ip orch backends")
-    _said(path, "ip rule delete priority 100")
-    _said(path, "ip address flush dev up0")
+        _output(path, f"bridge fdb delete {entry[0]} dev vx0 dst {entry[entry.index('dst') + 1]}")
+    _output(path, "nft flush map ip orch backends")
+    _output(path, "ip rule delete priority 100")
+    _output(path, "ip address flush dev up0")
     return {
         *("router-route", "router-neighbour", "overlay-forwarding"),
         *("router-elements", "router-rule", "router-address"),
@@ -140,17 +140,19 @@ def _vandalise(path: object, chance: random.Random) -> set[str]:
 
 @pytest.mark.long
 @pytest.mark.timeout(300)
-def test_entries_that_somebody_deletes_are_back_within_35_seconds(soaked: Playground) -> None:
+def test_deleted_entries_are_repaired_within_35_seconds(soak_cluster: Playground) -> None:
     """Every node restores deleted entries automatically and counts the repairs in its metrics."""
-    chance = random.Random("vandal")
-    soaked.deploy("soak", _stack(6, "10.77.0.0/27"))
-    _settled(soaked)
-    network = _network(soaked)
+    rng = random.Random("vandal")
+    soak_cluster.deploy("soak", _stack(6, "10.77.0.0/27"))
+    _wait_for_tables(soak_cluster)
+    network = _network(soak_cluster)
     for _ in range(3):
-        before, began = _repairs(soaked), time.monotonic()
+        before, started = _repairs(soak_cluster), time.monotonic()
         kinds = set()
-        for node in soaked.nodes:
-            kinds |= _vandalise(network_tables.router(soaked, node.number, network.id), chance)
-        assert network_tables.differences(soaked, network)
-        _settled(soaked, limits.RECONCILE_EVERY_S + 5 - (time.monotonic() - began))
-        wait_for(lambda before=before, kinds=kinds: kinds <= (_repairs(soaked) - before).keys(), f"counts of {kinds}")  # type: ignore[misc]
+        for node in soak_cluster.nodes:
+            kinds |= _delete_random_entries(network_tables.router(soak_cluster, node.number, network.id), rng)
+        assert network_tables.differences(soak_cluster, network)
+        _wait_for_tables(soak_cluster, limits.RECONCILE_EVERY_S + 5 - (time.monotonic() - started))
+        wait_for(
+            lambda before=before, kinds=kinds: kinds <= (_repairs(soak_cluster) - before).keys(), f"counts of {kinds}"
+        )  # type: ignore[misc]

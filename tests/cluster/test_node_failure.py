@@ -24,12 +24,12 @@ services:
 
 def states(playground: Playground) -> dict[str, objects_pb2.NodeStatus]:
     """Returns each node's status by name."""
-    nodes = [one.node for one in playground.objects(types_pb2.OBJECT_KIND_NODE)]
+    nodes = [item.node for item in playground.objects(types_pb2.OBJECT_KIND_NODE)]
     return {node.description.hostname: node.status for node in nodes}
 
 
 @pytest.mark.timeout(150)
-def test_a_partition_within_the_grace_restarts_nothing_and_else_moves_once(healthy_cluster: Playground) -> None:
+def test_a_partition_moves_only_tasks_without_a_grace_period(healthy_cluster: Playground) -> None:
     """A service with a disconnect grace is unaffected. Another is rescheduled, and its stale task is stopped."""
     with healthy_cluster.heartbeats(2):
         _cut_off_and_back(healthy_cluster)

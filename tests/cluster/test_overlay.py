@@ -60,34 +60,34 @@ def three(trio: Playground) -> Iterator[Playground]:
 def by_node(three: Playground, service: str) -> dict[int, objects_pb2.Task]:
     """Returns the running tasks of a service by node number."""
     numbers = {node.hostname: node.number for node in three.nodes}
-    nodes = {one.node.id: one.node for one in three.objects(types_pb2.OBJECT_KIND_NODE)}
+    nodes = {item.node.id: item.node for item in three.objects(types_pb2.OBJECT_KIND_NODE)}
     return {numbers[nodes[task.node_id].description.hostname]: task for task in three.running(service)}
 
 
 def inside(three: Playground, number: int, task: objects_pb2.Task, *command: str) -> str:
     """Runs a command in a task's network and file system, and returns its output."""
-    folder = three.node_layout(number).run_dir
-    (path,) = folder.glob(f"**/netns/task-{task.id}")
+    directory = three.node_layout(number).run_dir
+    (path,) = directory.glob(f"**/netns/task-{task.id}")
     process = subprocess.run(
         ["nsenter", f"--net={path}", "--", *command], capture_output=True, text=True, timeout=20, check=False
     )
     return process.stdout + process.stderr
 
 
-def resolved(three: Playground, number: int, task: objects_pb2.Task, name: str) -> set[str]:
+def resolve(three: Playground, number: int, task: objects_pb2.Task, name: str) -> set[str]:
     """Resolves a name from inside a task."""
     import dnslib  # noqa: PLC0415 -- slow to import
 
     (path,) = three.node_layout(number).run_dir.glob(f"**/netns/task-{task.id}")
-    question = dnslib.DNSRecord.question(name).pack()
+    query = dnslib.DNSRecord.question(name).pack()
     script = (
         "import socket, sys; s = socket.socket(socket.AF_INET, socket.SOCK_DGRAM); s.settimeout(5);"
-        f"s.connect(('127.0.0.11', 53)); s.send({question!r}); sys.stdout.write(s.recv(4096).hex())"
+        f"s.connect(('127.0.0.11', 53)); s.send({query!r}); sys.stdout.write(s.recv(4096).hex())"
     )
-    answer = subprocess.run(
+    response = subprocess.run(
         ["nsenter", f"--net={path}", "--", "python3", "-c", script], capture_output=True, text=True, check=True
     )
-    return {str(record.rdata) for record in dnslib.DNSRecord.parse(bytes.fromhex(answer.stdout)).rr}
+    return {str(record.rdata) for record in dnslib.DNSRecord.parse(bytes.fromhex(response.stdout)).rr}
 
 
 def address(task: objects_pb2.Task) -> str:
@@ -104,11 +104,11 @@ def fetch(three: Playground, number: int, task: objects_pb2.Task, host: str, pat
     )
 
 
-def ask_node(three: Playground, number: int, port: int, path: str = "/name") -> str:
+def fetch_from_node(three: Playground, number: int, port: int, path: str = "/name") -> str:
     opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
     try:
-        with opener.open(f"http://{three.node_layout(number).address}:{port}{path}", timeout=3) as answer:
-            text: str = answer.read().decode()
+        with opener.open(f"http://{three.node_layout(number).address}:{port}{path}", timeout=3) as response:
+            text: str = response.read().decode()
             return text.strip().replace("::ffff:", "").strip("[]")
     except (urllib.error.URLError, OSError):
         return ""
@@ -120,7 +120,7 @@ def router(three: Playground, number: int, task: objects_pb2.Task) -> str:
     return str(path)
 
 
-def routed(three: Playground, number: int, task: objects_pb2.Task) -> set[tuple[str, str]]:
+def remote_routes(three: Playground, number: int, task: objects_pb2.Task) -> set[tuple[str, str]]:
     """Returns a node's remote routes for a task's network as (task address, node address) pairs."""
     path = router(three, number, task)
     output = subprocess.run(
@@ -129,10 +129,10 @@ def routed(three: Playground, number: int, task: objects_pb2.Task) -> set[tuple[
         text=True,
         check=True,
     ).stdout
-    return {(words[0], words[2]) for words in map(str.split, output.splitlines()) if words[1] == "via"}
+    return {(args[0], args[2]) for args in map(str.split, output.splitlines()) if args[1] == "via"}
 
 
-def wanted_routes(three: Playground, number: int, stack: str) -> set[tuple[str, str]]:
+def expected_routes(three: Playground, number: int, stack: str) -> set[tuple[str, str]]:
     return {
         (address(task), str(three.node_layout(there).address))
         for service in ("web", "all")
@@ -149,16 +149,16 @@ def test_tasks_of_a_network_reach_each_other_on_any_node(three: Playground) -> N
     names = {number: fetch(three, number, task, address(task)) for number, task in web.items()}
     assert len(set(names.values())) == 2
     for number, task in everywhere.items():
-        assert resolved(three, number, task, "tasks.all") == set(map(address, everywhere.values()))
-        assert resolved(three, number, task, "tasks.web") == set(map(address, web.values()))
+        assert resolve(three, number, task, "tasks.all") == set(map(address, everywhere.values()))
+        assert resolve(three, number, task, "tasks.web") == set(map(address, web.values()))
         for there, other in web.items():
             assert fetch(three, number, task, address(other)) == names[there]
 
 
-def test_a_network_says_who_has_its_addresses(three: Playground) -> None:
+def test_network_inspect_lists_tasks(three: Playground) -> None:
     """`orch network inspect` lists the tasks of all nodes. A network in use cannot be removed."""
     (shown,) = json.loads(three.orch("network", "inspect", "one_default").stdout)
-    held = {task["addresses"][0].partition("/")[0] for each in shown["services"] for task in each["tasks"]}
+    held = {task["addresses"][0].partition("/")[0] for item in shown["services"] for task in item["tasks"]}
     running = [*by_node(three, "one_all").values(), *by_node(three, "one_web").values()]
     assert held == set(map(address, running))
     refused = three.orch("network", "rm", "one_default", ok=False)
@@ -169,7 +169,7 @@ def test_a_network_says_who_has_its_addresses(three: Playground) -> None:
 def test_a_virtual_address_spreads_over_the_tasks_of_all_nodes(three: Playground) -> None:
     """A service name resolves to one virtual IP, which reaches every task and preserves the client address."""
     for number, task in by_node(three, "one_all").items():
-        (vip,) = resolved(three, number, task, "web")
+        (vip,) = resolve(three, number, task, "web")
         assert len({fetch(three, number, task, vip) for _ in range(16)}) == 2
         assert fetch(three, number, task, vip, "/cgi-bin/who") == address(task)
 
@@ -178,7 +178,7 @@ def test_stacks_do_not_see_each_other(three: Playground) -> None:
     """Services with the same name in two stacks are distinct and cannot reach each other."""
     number, task = next(iter(by_node(three, "one_all").items()))
     others = by_node(three, "two_web").values()
-    assert resolved(three, number, task, "tasks.web").isdisjoint(map(address, others))
+    assert resolve(three, number, task, "tasks.web").isdisjoint(map(address, others))
     # Keep outbound traffic from leaving the node.
     three.run_on(number, "ip", "route", "add", "unreachable", "10.0.0.0/8")
     for other in others:
@@ -191,7 +191,7 @@ def test_every_node_answers_on_a_published_port(three: Playground) -> None:
     web = by_node(three, "one_web")
     client = str(three.layout.gateway)
     for node in three.nodes:
-        seen = wait_for(lambda node=node: ask_node(three, node.number, 8081, "/cgi-bin/who"), "an answer")  # type: ignore[misc]
+        seen = wait_for(lambda node=node: fetch_from_node(three, node.number, 8081, "/cgi-bin/who"), "an answer")  # type: ignore[misc]
         assert seen == (client if node.number in web else str(node.address))
 
 
@@ -218,7 +218,7 @@ networks:
 """
 
 
-def test_tasks_on_a_macvlan_network_stand_in_the_nodes_own(three: Playground) -> None:
+def test_macvlan_tasks_join_the_node_subnet(three: Playground) -> None:
     """Macvlan tasks get unique addresses in the nodes' subnet, resolve each other and are reachable from outside."""
     subnet = three.layout.subnet
     upper = next(each for each in subnet.subnets(prefixlen_diff=1) if each.network_address != subnet.network_address)
@@ -231,13 +231,13 @@ def test_tasks_on_a_macvlan_network_stand_in_the_nodes_own(three: Playground) ->
     assert len(found) == len(tasks) == 3
     assert all(ipaddress.ip_address(each) in upper for each in found)
     for number, task in tasks.items():
-        assert resolved(three, number, task, "lan") == found
+        assert resolve(three, number, task, "lan") == found
         for each in found:
             wait_for(lambda each=each: "curl:" not in fetch(three, number, task, each), f"an answer of {each}")  # type: ignore[misc]  # noqa: B023 -- called at once
     opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
     for each in found:
-        with opener.open(f"http://{each}/name", timeout=5) as answer:
-            assert answer.status == 200
+        with opener.open(f"http://{each}/name", timeout=5) as response:
+            assert response.status == 200
     three.orch("stack", "rm", "lan")
 
 
@@ -277,23 +277,23 @@ def test_networks_of_every_kind_in_one_stack(three: Playground) -> None:
     three.deploy("kinds", KINDS)
     many = by_node(three, "kinds_many")
     held = {number: [on.addresses[0].partition("/")[0] for on in task.networks] for number, task in many.items()}
-    ways = {on.network_id: place for place, on in enumerate(many[1].networks)}
+    routes = {on.network_id: layout for layout, on in enumerate(many[1].networks)}
     names = {
-        each.network.spec.annotations.name: each.network.id for each in three.objects(types_pb2.OBJECT_KIND_NETWORK)
+        item.network.spec.annotations.name: item.network.id for item in three.objects(types_pb2.OBJECT_KIND_NETWORK)
     }
-    back, six, near = (ways[names[name]] for name in ("kinds_back", "kinds_six", "near"))
+    back, six, near = (routes[names[name]] for name in ("kinds_back", "kinds_six", "near"))
     for number, task in many.items():
-        (vip,) = resolved(three, number, task, "store")
-        assert resolved(three, number, task, "tasks.fixed") == {"10.66.0.50"}
+        (vip,) = resolve(three, number, task, "store")
+        assert resolve(three, number, task, "tasks.fixed") == {"10.66.0.50"}
         assert fetch(three, number, task, vip) == fetch(three, number, task, "10.66.0.50") == "fixed"
         everywhere = {addresses[back] for addresses in held.values()}
-        assert resolved(three, number, task, "tasks.many") == everywhere | {held[number][near]}
+        assert resolve(three, number, task, "tasks.many") == everywhere | {held[number][near]}
         for there, other in many.items():
             assert fetch(three, number, task, f"[{held[there][six]}]") == other.id[:12]
             reached = fetch(three, number, task, held[there][near])
             assert reached == other.id[:12] if there == number else "curl:" in reached
     ((number, _),) = by_node(three, "kinds_own").items()
-    assert ask_node(three, number, 8099) == three.node_layout(number).hostname
+    assert fetch_from_node(three, number, 8099) == three.node_layout(number).hostname
     ((number, alone),) = by_node(three, "kinds_alone").items()
     assert [line.split(":")[1].strip() for line in inside(three, number, alone, "ip", "-o", "link").splitlines()] == [
         "lo"
@@ -302,7 +302,7 @@ def test_networks_of_every_kind_in_one_stack(three: Playground) -> None:
     three.orch("network", "rm", "near")
 
 
-def test_the_way_between_nodes_changes_under_running_tasks(three: Playground) -> None:
+def test_overlay_port_and_mtu_change_with_running_tasks(three: Playground) -> None:
     """Tasks keep running when the overlay port or a node's MTU changes, and their MTU is adjusted."""
     number, task = next(iter(by_node(three, "one_all").items()))
     others = [other for there, other in by_node(three, "one_web").items() if there != number]
@@ -322,7 +322,7 @@ def test_the_way_between_nodes_changes_under_running_tasks(three: Playground) ->
         three.run_on(number, "ip", "link", "set", "eth0", "mtu", "1400")
         wait_for(lambda: "mtu 1350" in device(namespace, "eth0"), "the smaller MTU")
         report = json.loads(three.orch("doctor", "network", "--format", "json", ok=False).stdout)
-        (narrow,) = [each for each in report["findings"] if each["subject"] in ("mtu", "size", "overlay")]
+        (narrow,) = [item for item in report["findings"] if item["subject"] in ("mtu", "size", "overlay")]
         assert (narrow["nodes"], narrow["note"]) == ([three.node_layout(number).hostname], True)
         assert "more than 1400 bytes" in narrow["what"]
         for other in others:
@@ -335,15 +335,15 @@ def test_the_way_between_nodes_changes_under_running_tasks(three: Playground) ->
         wait_for(lambda other=other: "curl:" not in fetch(three, number, task, address(other)), "an answer")  # type: ignore[misc]
 
 
-def test_what_is_removed_by_hand_is_repaired(three: Playground) -> None:
+def test_deleted_entries_are_repaired(three: Playground) -> None:
     """One repair pass restores routes, neighbours, forwarding entries and the device, and counts them by kind."""
     number, task = next(iter(by_node(three, "one_all").items()))
     path = router(three, number, task)
-    wanted = wanted_routes(three, number, "one")
-    (gone, node), *_ = sorted(wanted)
+    expected = expected_routes(three, number, "one")
+    (gone, node), *_ = sorted(expected)
     mac = "02:42:" + ":".join(f"{int(part):02x}" for part in node.split("."))
     (control,) = three.node_layout(number).run_dir.glob("**/network.sock")
-    for words, kinds in (
+    for args, kinds in (
         (["ip", "route", "delete", gone], {"router-route"}),
         (["ip", "route", "add", "10.99.0.1/32", "via", node, "dev", "vx0", "onlink", "proto", "111"], {"stale-route"}),
         (["ip", "neigh", "delete", node, "dev", "vx0"], {"router-neighbour"}),
@@ -353,20 +353,20 @@ def test_what_is_removed_by_hand_is_repaired(three: Playground) -> None:
         (["ip", "link", "set", "vx0", "down"], {"router-link"}),
         (["ip", "link", "delete", "vx0"], {"overlay-link"}),
     ):
-        subprocess.run(["nsenter", f"--net={path}", "--", *words], check=True)
+        subprocess.run(["nsenter", f"--net={path}", "--", *args], check=True)
         client = NetworkClient(str(control))
         try:
             found = {repair["kind"] for repair in client.reconcile()}
-            assert kinds <= found, (words, found)
+            assert kinds <= found, (args, found)
             assert not client.reconcile()
         finally:
             client.close()
-        assert routed(three, number, task) == wanted
+        assert remote_routes(three, number, task) == expected
     for other in by_node(three, "one_web").values():
         assert "curl:" not in fetch(three, number, task, address(other))
 
 
-def test_entries_go_with_the_tasks_that_they_lead_to(three: Playground) -> None:
+def test_routes_follow_scaling(three: Playground) -> None:
     """After scaling, each node has a route to every running task of another node, and to nothing else."""
     try:
         for count in (1, 3):
@@ -375,7 +375,7 @@ def test_entries_go_with_the_tasks_that_they_lead_to(three: Playground) -> None:
             for number, task in by_node(three, "one_all").items():
                 wait_for(
                     lambda number=number, task=task: (
-                        not routed(three, number, task) ^ wanted_routes(three, number, "one")
+                        not remote_routes(three, number, task) ^ expected_routes(three, number, "one")
                     ),  # type: ignore[misc]
                     f"the routes of node {number}",
                 )
@@ -384,11 +384,11 @@ def test_entries_go_with_the_tasks_that_they_lead_to(three: Playground) -> None:
         three.wait_running("one_web", 2)
 
 
-def test_a_killed_network_process_takes_the_overlay_over(three: Playground) -> None:
+def test_the_overlay_survives_a_network_process_kill(three: Playground) -> None:
     """Killing the network process leaves routes and traffic intact, and nothing needs repair."""
     number, task = next(iter(by_node(three, "one_all").items()))
-    before = wanted_routes(three, number, "one")
-    wait_for(lambda: routed(three, number, task) == before, "the routes that are wanted")
+    before = expected_routes(three, number, "one")
+    wait_for(lambda: remote_routes(three, number, task) == before, "the routes that are wanted")
     others = [other for there, other in by_node(three, "one_web").items() if there != number]
     victim = three.kill("network", number)
     assert all("curl:" not in fetch(three, number, task, address(other)) for other in others)
@@ -408,19 +408,19 @@ def test_a_killed_network_process_takes_the_overlay_over(three: Playground) -> N
             client.close()
 
     assert wait_for(repairs, "the network process' answer") == ["answered"]
-    assert routed(three, number, task) == before
+    assert remote_routes(three, number, task) == before
 
 
-def examined(three: Playground) -> dict[str, list[str]]:
+def doctor_findings(three: Playground) -> dict[str, list[str]]:
     """Returns the nodes that `orch doctor network` reports, by subject. Ignores external name resolution."""
     result = three.orch("doctor", "network", "--format", "json", ok=False)
     report = json.loads(result.stdout)
     assert result.status == (0 if report["ok"] else 1), result
     assert report["ways"] == 6, result
     return {
-        each["subject"]: each["nodes"]
-        for each in report["findings"]
-        if each["subject"] != "resolver" and not each["note"]
+        item["subject"]: item["nodes"]
+        for item in report["findings"]
+        if item["subject"] != "resolver" and not item["note"]
     }
 
 
@@ -430,9 +430,9 @@ def drop(three: Playground, number: int, hook: str, rule: str) -> None:
     three.run_on(number, "nft", f"{chain}; add rule ip fault {hook} {rule} drop")
 
 
-def test_the_doctor_names_what_is_wrong_and_where(three: Playground) -> None:
+def test_the_doctor_locates_faults(three: Playground) -> None:
     """The doctor distinguishes blocked VXLAN and manager ports, a firewall, an unreachable resolver and a partition."""
-    assert examined(three) == {}
+    assert doctor_findings(three) == {}
     for namespace in three.node_layout(3).run_dir.glob("**/netns/task-*"):
         rule = "add table ip fault; add chain ip fault output { type filter hook output priority 0; }; "
         rule += "add rule ip fault output ip daddr 127.0.0.11 drop"
@@ -441,7 +441,7 @@ def test_the_doctor_names_what_is_wrong_and_where(three: Playground) -> None:
     drop(three, 2, "forward", "iifname orn-*")
     drop(three, 3, "input", "udp dport 4789")
     try:
-        found = examined(three)
+        found = doctor_findings(three)
     finally:
         for node in three.nodes:
             three.run_on(node.number, "nft", "delete", "table", "ip", "fault")
@@ -451,10 +451,10 @@ def test_the_doctor_names_what_is_wrong_and_where(three: Playground) -> None:
     assert found == {"names": [names[3]], "port": [names[2], names[3]], "firewall": [names[2]], "overlay": [names[3]]}
     three.partition(f"{names[2]}|{names[3]}")
     try:
-        assert examined(three) == {"way": [names[2], names[3]]}
+        assert doctor_findings(three) == {"way": [names[2], names[3]]}
     finally:
         three.heal()
-    assert examined(three) == {}
+    assert doctor_findings(three) == {}
 
 
 def test_routers_block_networks_that_their_node_does_not_have(three: Playground) -> None:

@@ -31,13 +31,13 @@ PORT = 9000
 @pytest.fixture(scope="module")
 def hosts(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Playground]:
     """Three running nodes that have not joined a cluster."""
-    made = Playground(f"hosts-{os.getpid()}", unique_subnet(5), tmp_path_factory.mktemp("hosts"), managers=3)
-    with running_playground(made, "--no-cluster"):
-        yield made
+    playground = Playground(f"hosts-{os.getpid()}", unique_subnet(5), tmp_path_factory.mktemp("hosts"), managers=3)
+    with running_playground(playground, "--no-cluster"):
+        yield playground
 
 
 @pytest.fixture
-def whole(hosts: Playground) -> Iterator[Playground]:
+def healthy_hosts(hosts: Playground) -> Iterator[Playground]:
     """The three nodes, healed and running after each test."""
     yield hosts
     hosts.heal()
@@ -61,10 +61,10 @@ def datagrams(playground: Playground, node: int) -> socket.socket:
     """Opens a UDP socket on a node."""
 
     def make() -> socket.socket:
-        made = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
-        made.bind((str(playground.node_layout(node).address), PORT))
-        made.settimeout(0.3)
-        return made
+        created = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
+        created.bind((str(playground.node_layout(node).address), PORT))
+        created.settimeout(0.3)
+        return created
 
     return on_node(playground.node_layout(node), make)
 
@@ -81,24 +81,24 @@ def arrives(source: socket.socket, target: socket.socket) -> bool:
     return False
 
 
-def test_every_node_has_a_name_an_address_and_a_daemon(whole: Playground) -> None:
+def test_every_node_has_a_name_an_address_and_a_daemon(healthy_hosts: Playground) -> None:
     """`exec` runs a command with the node's host name and address, and `orch` there uses the node's daemon."""
-    for node in whole.nodes:
-        assert whole.run_on(node.number, "hostname").stdout.strip() == node.hostname
-        assert f"inet {node.address}/" in whole.run_on(node.number, "ip", "address", "show", "eth0").stdout
-        answer = whole.run_on(node.number, "orch", "node", "info").stdout
-        assert node.hostname in answer
-    rows = whole.playground("status").stdout.splitlines()[1:]
+    for node in healthy_hosts.nodes:
+        assert healthy_hosts.run_on(node.number, "hostname").stdout.strip() == node.hostname
+        assert f"inet {node.address}/" in healthy_hosts.run_on(node.number, "ip", "address", "show", "eth0").stdout
+        response = healthy_hosts.run_on(node.number, "orch", "node", "info").stdout
+        assert node.hostname in response
+    rows = healthy_hosts.playground("status").stdout.splitlines()[1:]
     assert [row.split()[0] for row in rows] == ["node-1", "node-2", "node-3"]
     assert all("inactive" in row and row.endswith("ok") for row in rows)
 
 
-def test_a_partition_swallows_what_connections_carry_and_healing_delivers_it(whole: Playground) -> None:
+def test_a_partition_stalls_connections_until_healed(healthy_hosts: Playground) -> None:
     """A partition stalls connections in both directions without resetting them. They resume after healing."""
-    near, far = connection(whole, client=2, server=1)
-    third = connection(whole, client=3, server=1)
+    near, far = connection(healthy_hosts, client=2, server=1)
+    third = connection(healthy_hosts, client=3, server=1)
     with near, far, third[0], third[1]:
-        whole.partition("1,3|2")
+        healthy_hosts.partition("1,3|2")
         near.sendall(b"there")
         far.sendall(b"back")
         for end in (near, far):
@@ -106,50 +106,50 @@ def test_a_partition_swallows_what_connections_carry_and_healing_delivers_it(who
                 end.recv(100)
         third[0].sendall(b"x")
         assert third[1].recv(1) == b"x", "nodes on the same side hear each other"
-        whole.heal()
+        healthy_hosts.heal()
         for end, text in ((far, b"there"), (near, b"back")):
             end.settimeout(10)
             assert end.recv(100) == text
 
 
-def test_a_one_way_partition_lets_the_other_way_through(whole: Playground) -> None:
+def test_a_one_way_partition_lets_the_other_way_through(healthy_hosts: Playground) -> None:
     """`A>B` drops only the traffic from A to B, and `status` shows this for both nodes."""
-    with datagrams(whole, 1) as one, datagrams(whole, 2) as two:
-        assert arrives(one, two)
-        assert arrives(two, one)
-        whole.partition("node-2>node-1")
-        assert not arrives(two, one)
-        assert arrives(one, two)
-        status = whole.playground("status").stdout.splitlines()
+    with datagrams(healthy_hosts, 1) as first, datagrams(healthy_hosts, 2) as two:
+        assert arrives(first, two)
+        assert arrives(two, first)
+        healthy_hosts.partition("node-2>node-1")
+        assert not arrives(two, first)
+        assert arrives(first, two)
+        status = healthy_hosts.playground("status").stdout.splitlines()
         assert status[1].endswith("cannot receive from node-2")
         assert status[2].endswith("cannot send to node-1")
         assert status[3].endswith("ok")
 
 
-def test_the_host_reaches_a_node_that_is_cut_from_all(whole: Playground) -> None:
+def test_the_host_reaches_an_isolated_node(healthy_hosts: Playground) -> None:
     """The host can still reach an isolated node's socket and published ports."""
-    whole.partition("2")
-    with datagrams(whole, 1) as one, datagrams(whole, 2) as two, datagrams(whole, 3) as three:
-        assert not arrives(two, one)
+    healthy_hosts.partition("2")
+    with datagrams(healthy_hosts, 1) as first, datagrams(healthy_hosts, 2) as two, datagrams(healthy_hosts, 3) as three:
+        assert not arrives(two, first)
         assert not arrives(three, two)
-        assert arrives(one, three)
+        assert arrives(first, three)
         with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as host:
-            host.bind((str(whole.layout.gateway), 0))
+            host.bind((str(healthy_hosts.layout.gateway), 0))
             host.settimeout(0.3)
             assert arrives(host, two)
             assert arrives(two, host)
 
 
-def test_the_last_partition_counts(whole: Playground) -> None:
+def test_a_partition_replaces_the_previous_one(healthy_hosts: Playground) -> None:
     """A partition replaces the previous one and survives a power cycle."""
-    whole.partition("1|2")
-    whole.partition("2|3")
-    whole.power_off(3)
-    whole.start(3)
-    with datagrams(whole, 1) as one, datagrams(whole, 2) as two, datagrams(whole, 3) as three:
-        assert arrives(one, two)
+    healthy_hosts.partition("1|2")
+    healthy_hosts.partition("2|3")
+    healthy_hosts.power_off(3)
+    healthy_hosts.start(3)
+    with datagrams(healthy_hosts, 1) as first, datagrams(healthy_hosts, 2) as two, datagrams(healthy_hosts, 3) as three:
+        assert arrives(first, two)
         assert not arrives(two, three)
-        assert arrives(one, three)
+        assert arrives(first, three)
 
 
 def round_trip_ms(near: socket.socket, far: socket.socket) -> float:
@@ -158,18 +158,18 @@ def round_trip_ms(near: socket.socket, far: socket.socket) -> float:
     far.settimeout(10)
     found = []
     for _ in range(3):
-        began = time.monotonic()
+        started = time.monotonic()
         near.sendall(b"x")
         far.sendall(far.recv(1))
         near.recv(1)
-        found.append((time.monotonic() - began) * 1000)
+        found.append((time.monotonic() - started) * 1000)
     return min(found)
 
 
-def test_a_slow_node_is_late_both_ways_and_loses_nothing(whole: Playground) -> None:
+def test_a_delay_is_symmetric_and_lossless(healthy_hosts: Playground) -> None:
     """`delay NODE 40` adds at least 80 ms per round trip, loses no data and does not affect other nodes."""
-    whole.playground("delay", "node-2", "40ms", "--jitter", "5")
-    near, far = connection(whole, client=2, server=1)
+    healthy_hosts.playground("delay", "node-2", "40ms", "--jitter", "5")
+    near, far = connection(healthy_hosts, client=2, server=1)
     with near, far:
         assert round_trip_ms(near, far) >= 80
         content = random.Random(1).randbytes(1_000_000)
@@ -181,111 +181,112 @@ def test_a_slow_node_is_late_both_ways_and_loses_nothing(whole: Playground) -> N
                 received += far.recv(1 << 20)
             sending.result()
         assert received == content
-    assert "delayed by 40 to 45 ms" in whole.playground("status").stdout
-    near, far = connection(whole, client=3, server=1)
+    assert "delayed by 40 to 45 ms" in healthy_hosts.playground("status").stdout
+    near, far = connection(healthy_hosts, client=3, server=1)
     with near, far:
         assert round_trip_ms(near, far) < 80
-    whole.heal()
-    near, far = connection(whole, client=2, server=1)
+    healthy_hosts.heal()
+    near, far = connection(healthy_hosts, client=2, server=1)
     with near, far:
         assert round_trip_ms(near, far) < 80
 
 
-def test_a_slow_node_can_be_parted_and_switched_off(whole: Playground) -> None:
+def test_a_delay_combines_with_other_faults(healthy_hosts: Playground) -> None:
     """A delay can be combined with a partition and survives a power cycle."""
-    whole.playground("delay", "2", "10")
-    whole.partition("1|2")
-    with datagrams(whole, 1) as one, datagrams(whole, 2) as two:
-        assert not arrives(one, two)
-        assert not arrives(two, one)
-    whole.power_off(2)
-    whole.start(2)
-    with datagrams(whole, 3) as three, datagrams(whole, 2) as two:
+    healthy_hosts.playground("delay", "2", "10")
+    healthy_hosts.partition("1|2")
+    with datagrams(healthy_hosts, 1) as first, datagrams(healthy_hosts, 2) as two:
+        assert not arrives(first, two)
+        assert not arrives(two, first)
+    healthy_hosts.power_off(2)
+    healthy_hosts.start(2)
+    with datagrams(healthy_hosts, 3) as three, datagrams(healthy_hosts, 2) as two:
         assert arrives(three, two)
-    assert tap_name("node-2") in leaks.links_of(whole.layout.switch_path)
+    assert tap_name("node-2") in leaks.links_of(healthy_hosts.layout.switch_path)
 
 
-def test_a_dead_delay_line_is_told(whole: Playground) -> None:
+def test_a_dead_delay_process_is_reported(healthy_hosts: Playground) -> None:
     """If the delay process is killed, `status` reports that the node is cut off, and why."""
-    whole.playground("delay", "3", "10")
-    for identity in in_network_namespace(whole.layout.switch_path):
+    healthy_hosts.playground("delay", "3", "10")
+    for identity in in_network_namespace(healthy_hosts.layout.switch_path):
         identity.kill()
-    wait_for(lambda: "delay line died" in whole.playground("status").stdout.splitlines()[3], "the sentence")
-    whole.heal()
-    with datagrams(whole, 1) as one, datagrams(whole, 3) as three:
-        assert arrives(one, three)
+    wait_for(lambda: "delay line died" in healthy_hosts.playground("status").stdout.splitlines()[3], "the sentence")
+    healthy_hosts.heal()
+    with datagrams(healthy_hosts, 1) as first, datagrams(healthy_hosts, 3) as three:
+        assert arrives(first, three)
 
 
-def test_power_loss_takes_all_but_the_disk(whole: Playground) -> None:
+def test_only_the_disk_survives_a_power_loss(healthy_hosts: Playground) -> None:
     """A power loss removes a node's processes, network and memory, but keeps its disk, name and address."""
-    place = whole.node_layout(2)
-    (place.state_dir / "on-disk").write_text("kept")
-    subprocess.run(["sync", place.state_dir / "on-disk", place.state_dir], check=True)
-    (place.run_dir / "in-memory").write_text("lost")
+    layout = healthy_hosts.node_layout(2)
+    (layout.state_dir / "on-disk").write_text("kept")
+    subprocess.run(["sync", layout.state_dir / "on-disk", layout.state_dir], check=True)
+    (layout.run_dir / "in-memory").write_text("lost")
     lingering = subprocess.Popen(
-        [ORCH, "playground", "exec", "--name", whole.name, "node-2", "--", "sleep", "1000"], stdin=subprocess.DEVNULL
+        [ORCH, "playground", "exec", "--name", healthy_hosts.name, "node-2", "--", "sleep", "1000"],
+        stdin=subprocess.DEVNULL,
     )
-    wait_for(lambda: len(whole.processes(2)) >= 2, "the command on the node")
-    whole.power_off(2)
+    wait_for(lambda: len(healthy_hosts.processes(2)) >= 2, "the command on the node")
+    healthy_hosts.power_off(2)
     assert lingering.wait(10) == -signal.SIGKILL
-    assert not whole.processes(2)
-    assert not place.namespace_path.exists()
-    assert not place.run_dir.exists()
-    assert whole.playground("status").stdout.splitlines()[2].split()[2] == "off"
-    assert "it is off" in whole.run_on(2, "true", ok=False).stderr
-    assert "it is not running" in whole.playground("kill", "2", ok=False).stderr
-    whole.start(2)
-    assert (place.state_dir / "on-disk").read_text() == "kept"
-    with datagrams(whole, 1) as one, datagrams(whole, 2) as two:
-        assert arrives(one, two)
+    assert not healthy_hosts.processes(2)
+    assert not layout.namespace_path.exists()
+    assert not layout.run_dir.exists()
+    assert healthy_hosts.playground("status").stdout.splitlines()[2].split()[2] == "off"
+    assert "it is off" in healthy_hosts.run_on(2, "true", ok=False).stderr
+    assert "it is not running" in healthy_hosts.playground("kill", "2", ok=False).stderr
+    healthy_hosts.start(2)
+    assert (layout.state_dir / "on-disk").read_text() == "kept"
+    with datagrams(healthy_hosts, 1) as first, datagrams(healthy_hosts, 2) as two:
+        assert arrives(first, two)
 
 
 @pytest.mark.parametrize(("signal_name", "held_open"), [("KILL", False), ("KILL", True), ("TERM", False)])
-def test_only_power_loss_drops_unsynced_data(whole: Playground, signal_name: str, *, held_open: bool) -> None:
+def test_only_power_loss_drops_unsynced_data(healthy_hosts: Playground, signal_name: str, *, held_open: bool) -> None:
     """A power cut drops unsynced data, even while an outside process uses the disk. A shutdown keeps the data."""
-    place = whole.node_layout(2)
+    layout = healthy_hosts.node_layout(2)
     if not Path("/dev/loop-control").exists():
         pytest.skip("this host has no loop devices")
-    path = place.state_dir / f"unsynced-{signal_name}-{held_open}"
+    path = layout.state_dir / f"unsynced-{signal_name}-{held_open}"
     with path.open("wb", buffering=0) as file:
         file.write(b"data")
         if not held_open:
             file.close()
-        subprocess.run(["sync", place.state_dir], check=True)
-        whole.playground("kill", "2", "--signal", signal_name)
-        whole.start(2)
+        subprocess.run(["sync", layout.state_dir], check=True)
+        healthy_hosts.playground("kill", "2", "--signal", signal_name)
+        healthy_hosts.start(2)
     assert path.read_bytes() == (b"data" if signal_name == "TERM" else b"")
 
     def loop_devices() -> int:
-        return subprocess.check_output([tools.find("losetup"), "--list"], text=True).count(str(place.disk_image))
+        return subprocess.check_output([tools.find("losetup"), "--list"], text=True).count(str(layout.disk_image))
 
     wait_for(lambda: loop_devices() == 1, "the release of the old loop device")
 
 
-def test_a_stopped_node_is_shown_and_goes_on_where_it_was(whole: Playground) -> None:
+def test_a_frozen_node_is_reported_and_resumes(healthy_hosts: Playground) -> None:
     """SIGSTOP freezes a node, `status` shows it immediately, and SIGCONT resumes the same processes."""
-    daemon = whole.process("orchd", 3)
-    whole.freeze(3)
+    daemon = healthy_hosts.process("orchd", 3)
+    healthy_hosts.freeze(3)
     assert daemon.is_stopped()
-    assert "stopped" in whole.playground("status").stdout.splitlines()[3]
-    whole.thaw(3)
+    assert "stopped" in healthy_hosts.playground("status").stdout.splitlines()[3]
+    healthy_hosts.thaw(3)
     assert not daemon.is_stopped()
-    assert whole.process("orchd", 3) == daemon
-    wait_for(lambda: "inactive" in whole.playground("status").stdout.splitlines()[3], "the daemon's answer")
+    assert healthy_hosts.process("orchd", 3) == daemon
+    wait_for(lambda: "inactive" in healthy_hosts.playground("status").stdout.splitlines()[3], "the daemon's answer")
 
 
-def test_a_killed_daemon_is_started_again_alone(whole: Playground) -> None:
+def test_start_restarts_only_the_killed_daemon(healthy_hosts: Playground) -> None:
     """`kill --part orchd` kills only the daemon. `start` restarts it and is idempotent."""
-    before = whole.process("orchd", 1)
-    whole.playground("kill", "node-1", "--part", "orchd")
+    before = healthy_hosts.process("orchd", 1)
+    healthy_hosts.playground("kill", "node-1", "--part", "orchd")
     assert not before.is_alive()
-    assert whole.node_layout(1).namespace_path.exists()
-    assert "not running" in whole.playground("status").stdout.splitlines()[1]
-    assert "node-1 started" in whole.playground("start", "1").stdout
-    after = whole.process("orchd", 1)
-    assert "is already running" in whole.playground("start", "1").stdout
-    assert "All nodes are already running" in whole.playground("start").stdout
-    assert whole.process("orchd", 1) == after
+    assert healthy_hosts.node_layout(1).namespace_path.exists()
+    assert "not running" in healthy_hosts.playground("status").stdout.splitlines()[1]
+    assert "node-1 started" in healthy_hosts.playground("start", "1").stdout
+    after = healthy_hosts.process("orchd", 1)
+    assert "is already running" in healthy_hosts.playground("start", "1").stdout
+    assert "All nodes are already running" in healthy_hosts.playground("start").stdout
+    assert healthy_hosts.process("orchd", 1) == after
 
 
 @pytest.mark.parametrize(
@@ -303,22 +304,22 @@ def test_a_killed_daemon_is_started_again_alone(whole: Playground) -> None:
         (("env",), "no manager responds"),
     ],
 )
-def test_words_that_mean_nothing_change_nothing(whole: Playground, words: tuple[str, ...], part: str) -> None:
+def test_invalid_arguments_change_nothing(healthy_hosts: Playground, words: tuple[str, ...], part: str) -> None:
     """An invalid node, signal, duration or partition produces one error and injects no fault."""
-    result = whole.playground(*words, ok=False)
+    result = healthy_hosts.playground(*words, ok=False)
     assert result.status == 1
     assert part in result.stderr
-    assert all(row.endswith("ok") for row in whole.playground("status").stdout.splitlines()[1:])
+    assert all(row.endswith("ok") for row in healthy_hosts.playground("status").stdout.splitlines()[1:])
 
 
-def test_an_up_that_was_killed_halfway_is_removed_whole(tmp_path: Path) -> None:
+def test_down_cleans_up_an_interrupted_up(tmp_path: Path) -> None:
     """`down` removes every link, namespace, process and file, no matter when `up` was killed."""
-    made = Playground(f"half-{os.getpid()}", unique_subnet(1), tmp_path, managers=2)
-    made.down()
-    before = leaks.host(made.layout)
+    playground = Playground(f"half-{os.getpid()}", unique_subnet(1), tmp_path, managers=2)
+    playground.down()
+    before = leaks.host(playground.layout)
     for delay_s in (0.15, 0.2, 0.25, 0.3, 0.4, 0.6, 1.0):
         process = subprocess.Popen(
-            [ORCH, "playground", "up", "--name", made.name, "--subnet", made.subnet, "--managers", "2"],
+            [ORCH, "playground", "up", "--name", playground.name, "--subnet", playground.subnet, "--managers", "2"],
             stdin=subprocess.DEVNULL,
             stdout=subprocess.DEVNULL,
             stderr=subprocess.DEVNULL,
@@ -326,23 +327,23 @@ def test_an_up_that_was_killed_halfway_is_removed_whole(tmp_path: Path) -> None:
         time.sleep(delay_s)
         process.kill()
         process.wait()
-        made.down()
-        left = leaks.settled_difference(before, lambda: leaks.host(made.layout))
-        assert not left, (delay_s, left)
-        assert not made.layout.state_root.exists()
-        assert not made.layout.run_root.exists()
+        playground.down()
+        remaining = leaks.settled_difference(before, lambda: leaks.host(playground.layout))
+        assert not remaining, (delay_s, remaining)
+        assert not playground.layout.state_root.exists()
+        assert not playground.layout.run_root.exists()
 
 
-def test_a_lost_record_is_no_hindrance_to_down(tmp_path: Path) -> None:
+def test_down_works_without_the_record(tmp_path: Path) -> None:
     """`down` finds a playground's resources by name if its record is lost."""
-    made = Playground(f"half-{os.getpid()}", unique_subnet(1), tmp_path, managers=2)
-    before = leaks.host(made.layout)
-    made.up("--no-cluster")
-    made.layout.record.unlink()
-    assert record.load_or_guess(made.name).layout.node_count == 2
-    made.down()
-    assert not leaks.settled_difference(before, lambda: leaks.host(made.layout))
-    assert not made.layout.state_root.exists()
+    playground = Playground(f"half-{os.getpid()}", unique_subnet(1), tmp_path, managers=2)
+    before = leaks.host(playground.layout)
+    playground.up("--no-cluster")
+    playground.layout.record.unlink()
+    assert record.load_or_guess(playground.name).layout.node_count == 2
+    playground.down()
+    assert not leaks.settled_difference(before, lambda: leaks.host(playground.layout))
+    assert not playground.layout.state_root.exists()
 
 
 STACK = """\
@@ -356,7 +357,7 @@ services:
 """
 
 
-def test_up_makes_one_cluster_of_managers_and_workers(healthy_cluster: Playground) -> None:
+def test_up_creates_a_cluster(healthy_cluster: Playground) -> None:
     """`up --managers 3 --workers 2` yields five ready nodes, with three managers and one leader."""
     rows = [row.split() for row in healthy_cluster.playground("status").stdout.splitlines()[1:]]
     assert [row[5] for row in rows] == ["leader", "running", "running", "-", "-"]
@@ -381,13 +382,13 @@ def test_env_names_a_manager_that_has_a_majority(healthy_cluster: Playground) ->
     healthy_cluster.power_off(1)
     named = wait_for(lambda: healthy_cluster.playground("env", ok=False).stdout, "a manager")
     assert host not in named
-    answer = healthy_cluster.orch(
+    response = healthy_cluster.orch(
         "node", "ls", env={"ORCH_HOST": named.splitlines()[0].removeprefix("export ORCH_HOST=")}
     )
-    assert "node-5" in answer.stdout
+    assert "node-5" in response.stdout
 
 
-def test_a_node_that_lost_power_comes_back_as_itself(healthy_cluster: Playground) -> None:
+def test_a_node_keeps_its_identity_after_a_power_loss(healthy_cluster: Playground) -> None:
     """After a power loss, a worker keeps its identity and becomes ready, and its tasks are replaced."""
     healthy_cluster.deploy("back", STACK)
     before = {task.id: task.node_id for task in healthy_cluster.wait_running("back_web", 5)}
@@ -402,11 +403,13 @@ def test_a_node_that_lost_power_comes_back_as_itself(healthy_cluster: Playground
     wait_for(replaced, "the fifth task on the fifth node again", 30)
 
 
-def test_frozen_containers_go_on_after_a_thaw(healthy_cluster: Playground) -> None:
+def test_frozen_containers_resume(healthy_cluster: Playground) -> None:
     """Freezing a node freezes its containers, and SIGCONT resumes the same processes."""
     healthy_cluster.deploy("ice", STACK)
     tasks = healthy_cluster.wait_running("ice_web", 5)
-    nodes = {one.node.id: one.node.description.hostname for one in healthy_cluster.objects(types_pb2.OBJECT_KIND_NODE)}
+    nodes = {
+        first.node.id: first.node.description.hostname for first in healthy_cluster.objects(types_pb2.OBJECT_KIND_NODE)
+    }
     (task,) = [task for task in tasks if nodes[task.node_id] == "node-4"]
     process = task_processes([task])[task.id]
     assert process is not None

@@ -25,11 +25,11 @@ volumes: {data: {}}
 @pytest.fixture(scope="module")
 def pair(tmp_path_factory: pytest.TempPathFactory, busybox: str) -> Iterator[Playground]:
     """A manager, and a worker whose task runs its program from a volume that was populated from the image."""
-    made = Playground(f"power-{os.getpid()}", unique_subnet(7), tmp_path_factory.mktemp("power"), workers=1)
-    with running_playground(made, "--own-images"):
-        build_test_image(made, Path(busybox))
-        made.deploy("pv", STACK)
-        yield made
+    playground = Playground(f"power-{os.getpid()}", unique_subnet(7), tmp_path_factory.mktemp("power"), workers=1)
+    with running_playground(playground, "--own-images"):
+        build_test_image(playground, Path(busybox))
+        playground.deploy("pv", STACK)
+        yield playground
 
 
 def _wait_for_replacement(pair: Playground, old_id: str) -> None:

@@ -50,8 +50,8 @@ class Prometheus:
         self._opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
 
     def get(self, path: str) -> object:
-        with self._opener.open(f"http://{ADDRESS}{path}", timeout=5) as answer:
-            return json.load(answer)["data"]
+        with self._opener.open(f"http://{ADDRESS}{path}", timeout=5) as response:
+            return json.load(response)["data"]
 
     def query(self, expression: str) -> list[tuple[Series, float]]:
         data = self.get(f"/api/v1/query?{urllib.parse.urlencode({'query': expression})}")
@@ -85,9 +85,9 @@ def prometheus(clean: Playground, tmp_path: Path) -> Iterator[Prometheus]:
         stderr=log,
     )
     try:
-        asked = Prometheus()
-        wait_for(asked.is_ready, "Prometheus")
-        yield asked
+        request = Prometheus()
+        wait_for(request.is_ready, "Prometheus")
+        yield request
     finally:
         process.terminate()
         process.wait(20)
@@ -140,13 +140,13 @@ def unknown_series(prometheus: Prometheus) -> set[str]:
     ]
     dashboard = json.loads((DEPLOY / "grafana" / "orch-cluster.json").read_text())
     expressions += [target["expr"] for panel in dashboard["panels"] for target in panel["targets"]]
-    wanted = {name for text in expressions for name in re.findall(r"\b(?:orch|container)_[a-z0-9_]+", text)}
-    wanted -= {name for name in wanted if name.startswith("container_label_")}
+    expected = {name for text in expressions for name in re.findall(r"\b(?:orch|container)_[a-z0-9_]+", text)}
+    expected -= {name for name in expected if name.startswith("container_label_")}
     deadline = time.monotonic() + 15
     while True:
         known = prometheus.get("/api/v1/label/__name__/values")
         assert isinstance(known, list)
-        missing = wanted - set(known)
+        missing = expected - set(known)
         # This series appears only after a repair.
         missing -= {"orch_agent_reconcile_drift_total"}
         if not missing or time.monotonic() > deadline:
@@ -158,20 +158,20 @@ def test_metrics_pass_prometheus_own_linter(clean: Playground) -> None:
     """All metrics are well-formed and follow Prometheus naming conventions, except for the cAdvisor names."""
     opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
     for address in (clean.node.metrics_address, clean.node.manager_metrics_address):
-        with opener.open(f"http://{address}/metrics", timeout=5) as answer:
-            text = answer.read()
+        with opener.open(f"http://{address}/metrics", timeout=5) as response:
+            text = response.read()
         result = subprocess.run(
             ["promtool", "check", "metrics"], input=text, capture_output=True, timeout=20, check=False
         )
-        complaints = [
+        warnings = [
             line
             for line in (result.stdout + result.stderr).decode().splitlines()
             if not line.startswith(("container_", "machine_", "python_", "process_"))
         ]
-        assert not complaints, complaints
+        assert not warnings, warnings
 
 
-def test_the_page_of_metrics_is_complete(clean: Playground) -> None:
+def test_all_metrics_are_documented(clean: Playground) -> None:
     """docs/metrics.md names every series that a node and a manager export, and none that they do not."""
     page = (DEPLOY.parent / "docs" / "metrics.md").read_text()
     documented = set(re.findall(r"`((?:orch|container|machine)_[a-z_]+)`", page))
@@ -179,7 +179,7 @@ def test_the_page_of_metrics_is_complete(clean: Playground) -> None:
     opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
     exported = set()
     for address in (clean.node.metrics_address, clean.node.manager_metrics_address):
-        with opener.open(f"http://{address}/metrics", timeout=5) as answer:
-            exported |= set(re.findall(r"^# HELP (\S+)", answer.read().decode(), re.MULTILINE))
+        with opener.open(f"http://{address}/metrics", timeout=5) as response:
+            exported |= set(re.findall(r"^# HELP (\S+)", response.read().decode(), re.MULTILINE))
     exported = {name for name in exported if not name.endswith("_created")}
     assert documented == exported

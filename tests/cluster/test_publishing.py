@@ -47,19 +47,19 @@ def ask(playground: Playground, node: int, port: int, kind: int = socket.SOCK_ST
     return talk(str(playground.node_layout(node).address), port, kind)
 
 
-def test_a_task_is_told_who_calls_on_whatever_node(published: tuple[Playground, str]) -> None:
+def test_proxy_protocol_preserves_the_client_address(published: tuple[Playground, str]) -> None:
     """The PROXY protocol preserves the client address even if another node accepted the connection."""
-    playground, said = published
+    playground, output = published
     ((task, _),) = tasks_by_node(playground, "open_told", 1).values()
     for node in playground.nodes:
         seen = wait_for(lambda node=node: ask(playground, node.number, 8093), "an answer")  # type: ignore[misc]
         assert seen == (task.id[:12], str(playground.layout.gateway))
-    assert "told: *:8093->8/tcp on every node; tasks receive the client's address (PROXY protocol v2)" in said
+    assert "told: *:8093->8/tcp on every node; tasks receive the client's address (PROXY protocol v2)" in output
 
 
-def test_host_mode_is_the_tasks_own_node(published: tuple[Playground, str]) -> None:
+def test_host_mode_publishes_only_on_the_tasks_node(published: tuple[Playground, str]) -> None:
     """A host-mode port serves TCP and UDP only on the task's node, keeps the client address and shows in `orch ps`."""
-    playground, said = published
+    playground, output = published
     ((here, (task, _)),) = tasks_by_node(playground, "open_near", 1).items()
     for node in playground.nodes:
         if node.number == here:
@@ -68,15 +68,15 @@ def test_host_mode_is_the_tasks_own_node(published: tuple[Playground, str]) -> N
         else:
             with pytest.raises(ConnectionRefusedError):
                 ask(playground, node.number, 8094)
-    assert "near: *:8094->7/tcp, *:8095->7/udp on nodes with a task; tasks see the client's address" in said
+    assert "near: *:8094->7/tcp, *:8095->7/udp on nodes with a task; tasks see the client's address" in output
     assert "*:8094->7/tcp" in playground.orch("ps", "--no-trunc").stdout
 
 
 def test_ports_are_chosen_and_bound(published: tuple[Playground, str]) -> None:
     """The deploy reports automatically assigned ports. Ranges, interfaces and addresses are honoured."""
-    playground, said = published
-    chosen = re.search(r"any: .*\*:(30\d\d\d)->7/tcp", said)
-    assert chosen is not None, said
+    playground, output = published
+    chosen = re.search(r"any: .*\*:(30\d\d\d)->7/tcp", output)
+    assert chosen is not None, output
     for port in (int(chosen[1]), 8096, 8098):
         for node in playground.nodes:
             assert ask(playground, node.number, port)

@@ -18,11 +18,11 @@ pytestmark = pytest.mark.skipif(DOCKER_REGISTRY is None, reason="needs docker-re
 @pytest.fixture
 def registry(clean: Playground) -> Iterator[RealRegistry]:
     """A registry that is reachable only from the node's network namespace."""
-    with registry_on_first_node(clean) as made:
-        yield made
+    with registry_on_first_node(clean) as server:
+        yield server
 
 
-def test_a_deploy_pulls_what_no_node_has_and_pins_it(clean: Playground, registry: RealRegistry, busybox: str) -> None:
+def test_a_deploy_pulls_and_pins_missing_images(clean: Playground, registry: RealRegistry, busybox: str) -> None:
     """The tag is resolved once and three tasks share one pull. Only `pull_policy: always` follows a moved tag."""
     push = lambda note: on_node(clean.node, lambda: registry.push("app", "1", busybox_image(busybox, note)))  # noqa: E731
     push("first")
@@ -31,20 +31,20 @@ def test_a_deploy_pulls_what_no_node_has_and_pins_it(clean: Playground, registry
         "    deploy: {replicas: 3, update_config: {parallelism: 0, monitor: 0s}}\n"
     )
     clean.deploy("pulls", text)
-    says = ("exec", "pulls_web", "cat", "/note")
-    assert clean.orch(*says).stdout == "first"
+    text_template = ("exec", "pulls_web", "cat", "/note")
+    assert clean.orch(*text_template).stdout == "first"
     clean.orch("image", "pull", f"{registry.host}/app:1")
     push("second")
     clean.deploy("pulls", text)
-    assert clean.orch(*says).stdout == "first", "the node's image of that name is used"
+    assert clean.orch(*text_template).stdout == "first", "the node's image of that name is used"
     clean.deploy("pulls", text.replace("    deploy", "    pull_policy: always\n    deploy"))
-    assert clean.orch(*says).stdout == "second"
+    assert clean.orch(*text_template).stdout == "second"
     registry.stop()
     goes_on = clean.deploy(
         "pulls", text.replace("    deploy", "    pull_policy: always\n    hostname: new\n    deploy")
     )
     assert "keeping the image that the stack runs" in goes_on.stderr, goes_on
-    assert clean.orch(*says).stdout == "second"
+    assert clean.orch(*text_template).stdout == "second"
     on_node(clean.node, registry.start)
     never = clean.deploy("never", f"services:\n  a: {{image: {registry.host}/no:1, pull_policy: never}}\n", ok=False)
     assert "pull_policy is never" in never.stderr
@@ -54,7 +54,7 @@ def test_a_deploy_pulls_what_no_node_has_and_pins_it(clean: Playground, registry
     clean.orch("image", "rm", "--force", f"{registry.host}/app:1")
 
 
-def test_the_cluster_keeps_a_login_for_all_nodes(clean: Playground, busybox: str) -> None:
+def test_registry_credentials_are_cluster_wide(clean: Playground, busybox: str) -> None:
     """Credentials are verified, never shown, and used to deploy, pull, push and build. A deploy can supply its own."""
     with registry_on_first_node(clean, requires_login=True) as registry:
         on_node(clean.node, lambda: registry.push("app", "1", busybox_image(busybox, "private")))
@@ -88,13 +88,15 @@ def test_the_cluster_keeps_a_login_for_all_nodes(clean: Playground, busybox: str
         docker.mkdir()
         pair = base64.b64encode(":".join(USER).encode()).decode()
         (docker / "config.json").write_text(json.dumps({"auths": {registry.host: {"auth": pair}}}))
-        brought = clean.orch(
+        supplied = clean.orch(
             "deploy", "--with-registry-auth", "--name", "brings", clean.file(text), env={"DOCKER_CONFIG": str(docker)}
         )
-        assert "converged" in brought.stdout
+        assert "converged" in supplied.stdout
         clean.orch("stack", "rm", "brings")
         assert clean.orch("registry", "ls", "-q").stdout == ""
         # An image pulled for a task has no tag, so the next deploy queries the registry again.
-        (left,) = clean.orch("image", "ls", f"{registry.host}/app", "--format", "{{.ID}} {{.Tag}}").stdout.splitlines()
-        assert left.endswith(" <none>")
-        clean.orch("image", "rm", "--force", left.split()[0])
+        (remaining,) = clean.orch(
+            "image", "ls", f"{registry.host}/app", "--format", "{{.ID}} {{.Tag}}"
+        ).stdout.splitlines()
+        assert remaining.endswith(" <none>")
+        clean.orch("image", "rm", "--force", remaining.split()[0])

@@ -91,7 +91,7 @@ class User:
         socket = self.folder / "run" / "orch" / "orchd.sock"
         wait_for(socket.exists, f"orchd's socket; it said:\n{self.log()}")
 
-    def end(self, number: signal.Signals) -> None:
+    def stop(self, number: signal.Signals) -> None:
         """Signals orchd and waits until all of the user's processes have exited."""
         if self._orchd is not None:
             orchd, self._orchd = self._orchd, None
@@ -125,35 +125,35 @@ def processes() -> list[str]:
 def user(busybox: str) -> Iterator[User]:
     """A user with a running cluster and an image. Teardown checks for leaks."""
     assert processes() == []
-    folder = Path(tempfile.mkdtemp(prefix="orch-rootless-"))
+    directory = Path(tempfile.mkdtemp(prefix="orch-rootless-"))
     try:
-        ordinary_user.make_folder(folder)
-        made = User(folder)
-        context = folder / "context"
+        ordinary_user.make_folder(directory)
+        account = User(directory)
+        context = directory / "context"
         context.mkdir()
         shutil.copy(busybox, context / "busybox")
         (context / "busybox").chmod(0o755)
         (context / "Dockerfile").write_text(DOCKERFILE)
         (context / "stack.yml").write_text(STACK)
-        made.start()
+        account.start()
         try:
-            made.orch("cluster", "init")
-            made.orch("image", "build", "--tag", "test:1", str(context))
-            yield made
+            account.orch("cluster", "init")
+            account.orch("image", "build", "--tag", "test:1", str(context))
+            yield account
         finally:
-            made.end(signal.SIGTERM)
-        mounted = [line for line in Path("/proc/self/mounts").read_text().splitlines() if str(folder) in line]
+            account.stop(signal.SIGTERM)
+        mounted = [line for line in Path("/proc/self/mounts").read_text().splitlines() if str(directory) in line]
         assert mounted == []
-        assert sorted(path.name for path in (folder / "run" / "orch").glob("*.sock")) == []
+        assert sorted(path.name for path in (directory / "run" / "orch").glob("*.sock")) == []
     finally:
-        shutil.rmtree(folder)
+        shutil.rmtree(directory)
 
 
 def page() -> str:
     """Returns the response from the published port, or an empty string on failure."""
     try:
-        with urllib.request.urlopen(f"http://127.0.0.1:{PORT}/", timeout=2) as answer:
-            return str(answer.read().decode())
+        with urllib.request.urlopen(f"http://127.0.0.1:{PORT}/", timeout=2) as response:
+            return str(response.read().decode())
     except (OSError, http.client.HTTPException):
         return ""
 
@@ -176,11 +176,11 @@ def test_an_ordinary_user_runs_a_stack(user: User) -> None:
 
 
 @pytest.mark.long
-def test_the_death_of_orchd_is_the_end_of_all_it_ran_and_the_next_one_goes_on(user: User) -> None:
+def test_killing_orchd_stops_all_tasks_until_it_restarts(user: User) -> None:
     """Killing orchd's outer process leaves no process behind. A restart restores the stacks and their data."""
     user.orch("deploy", "--name", "web", str(user.folder / "context" / "stack.yml"))
     user.orch("exec", "web_web.1", "sh", "-c", "echo there > /kept/file")
-    user.end(signal.SIGKILL)
+    user.stop(signal.SIGKILL)
     assert page() == ""
     user.start()
     assert wait_for(page, "the stack to be back", 30.0) == "hello\n"
@@ -191,7 +191,7 @@ def test_the_death_of_orchd_is_the_end_of_all_it_ran_and_the_next_one_goes_on(us
         assert time.monotonic() < deadline, "the port of a removed stack still answers"
 
 
-def test_what_cannot_be_done_without_root_is_refused_with_its_reason(user: User) -> None:
+def test_unsupported_operations_are_refused(user: User) -> None:
     """Joining a cluster and starting a second orchd each fail with a clear reason."""
     joined = user.run("orch", "cluster", "join", "--token", "none", "192.0.2.1")
     assert joined.status == 1

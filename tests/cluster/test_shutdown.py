@@ -61,7 +61,7 @@ def shut_down(playground: Playground, number: int) -> None:
 
 
 def node_object(playground: Playground, number: int) -> objects_pb2.Node:
-    nodes = (each.node for each in playground.objects(types_pb2.OBJECT_KIND_NODE))
+    nodes = (item.node for item in playground.objects(types_pb2.OBJECT_KIND_NODE))
     return next(node for node in nodes if node.description.hostname == playground.node_layout(number).hostname)
 
 

@@ -53,11 +53,11 @@ def test_a_deployed_stack_answers_on_its_published_port(clean: Playground) -> No
     clean.deploy("shop", WEB.format(port=8090, replicas=3))
     tasks = clean.wait_running("shop_web", 3)
     assert {task.slot for task in tasks} == {1, 2, 3}
-    answers = {clean.get(8090).strip() for _ in range(60)}
-    assert len(answers) == 3, "every replica gets its share of requests"
+    responses = {clean.get(8090).strip() for _ in range(60)}
+    assert len(responses) == 3, "every replica gets its share of requests"
 
 
-def test_the_same_stack_again_changes_nothing(clean: Playground) -> None:
+def test_deploy_is_idempotent(clean: Playground) -> None:
     """A second deploy of the same file replaces no task, and `orch plan` says beforehand that nothing changes."""
     file = clean.file(sleeper(replicas=2))
     clean.orch("deploy", "--name", "same", file)
@@ -75,13 +75,13 @@ def test_scaling_starts_and_stops_only_what_it_must(clean: Playground) -> None:
     five = task_processes(clean.wait_running("s_sleeper", 5))
     assert first.items() <= five.items()
     clean.orch("service", "scale", "s_sleeper=1")
-    one = task_processes(clean.wait_running("s_sleeper", 1))
-    assert one.items() <= five.items()
-    gone = [process for task, process in five.items() if task not in one]
+    single = task_processes(clean.wait_running("s_sleeper", 1))
+    assert single.items() <= five.items()
+    gone = [process for task, process in five.items() if task not in single]
     wait_for(lambda: not any(process and process.is_alive() for process in gone), "the end of four containers")
 
 
-def test_a_service_is_known_by_name_to_another(clean: Playground) -> None:
+def test_services_resolve_each_other(clean: Playground) -> None:
     """A task reaches another service by its name; the name has one address, balanced over its replicas."""
     clean.deploy(
         "names",
@@ -118,7 +118,7 @@ def test_logs_hold_both_streams_of_all_replicas(clean: Playground) -> None:
     wait_for(complete, "six lines")
 
 
-def test_logs_of_much_output_are_complete(clean: Playground) -> None:
+def test_large_logs_are_complete(clean: Playground) -> None:
     """Every line of every replica is shown, each time."""
     clean.deploy("big", sleeper(replicas=4, script=f"seq 1 3000; {QUICK_STOP}"))
     wait_for(lambda: clean.orch("logs", "--raw", "big_sleeper").stdout.count("\n3000\n") == 4, "all has been written")
@@ -127,7 +127,7 @@ def test_logs_of_much_output_are_complete(clean: Playground) -> None:
         assert (result.stderr, len(result.stdout.split())) == ("", 12_000)
 
 
-def test_following_logs_goes_on_with_later_tasks(clean: Playground) -> None:
+def test_following_logs_includes_new_tasks(clean: Playground) -> None:
     """`orch logs -f SERVICE` picks up new tasks, repeats no line, and exits when the service is removed."""
     clean.deploy("on", sleeper(script=f"echo begun; {QUICK_STOP}"))
     with subprocess.Popen(
@@ -155,7 +155,7 @@ def test_a_removed_stack_leaves_nothing(clean: Playground) -> None:
     assert not any(process and process.is_alive() for process in processes.values())
     for kind in (types_pb2.OBJECT_KIND_STACK, types_pb2.OBJECT_KIND_SERVICE, types_pb2.OBJECT_KIND_TASK):
         assert not clean.objects(kind)
-    networks = [one.network.spec.annotations.name for one in clean.objects(types_pb2.OBJECT_KIND_NETWORK)]
+    networks = [single.network.spec.annotations.name for single in clean.objects(types_pb2.OBJECT_KIND_NETWORK)]
     assert not [name for name in networks if name.startswith("gone")]
 
 
@@ -278,12 +278,12 @@ volumes:
     assert "vol_kept" not in clean.orch("volume", "ls", "-q").stdout.split()
 
 
-def test_secrets_and_configs_are_files_of_their_tasks_alone(clean: Playground) -> None:
+def test_secrets_and_configs_are_mounted_privately(clean: Playground) -> None:
     """Secrets and configs are mounted as files. A secret never appears in inspect output, logs or arguments."""
-    folder = clean.folder / "with-secret"
-    folder.mkdir()
-    (folder / "password.txt").write_text("correct horse")
-    (folder / "stack.yml").write_text(
+    directory = clean.folder / "with-secret"
+    directory.mkdir()
+    (directory / "password.txt").write_text("correct horse")
+    (directory / "stack.yml").write_text(
         """\
 services:
   reader:
@@ -298,7 +298,7 @@ configs:
   motto: {content: "staple"}
 """
     )
-    clean.orch("deploy", "--name", "secret", str(folder / "stack.yml"))
+    clean.orch("deploy", "--name", "secret", str(directory / "stack.yml"))
     wait_for(lambda: "staple" in clean.orch("service", "logs", "--raw", "secret_reader").stdout, "the config")
     assert "13" in clean.orch("service", "logs", "--raw", "secret_reader").stdout
     inspected = clean.orch("secret", "inspect", "secret_password").stdout
@@ -308,7 +308,7 @@ configs:
 
 
 @pytest.mark.parametrize("verb", ["status", "env"])
-def test_the_playground_tells_of_itself(playground: Playground, verb: str) -> None:
+def test_playground_status_and_env(playground: Playground, verb: str) -> None:
     """`orch playground status` shows the node as ready, and `env` prints how to connect to it."""
     output = playground.orch("playground", verb, "--name", playground.name).stdout
     expected = {"status": "ready", "env": f"export ORCH_HOST=unix://{playground.node.manager_socket}"}
@@ -347,10 +347,10 @@ services:
     )
     clean.deploy("lim", text % "16m", "--detach")
     successor = wait_for(
-        lambda: next((each for each in clean.tasks("lim_eater") if each.id != task.id), None), "it is replaced"
+        lambda: next((item for item in clean.tasks("lim_eater") if item.id != task.id), None), "it is replaced"
     )
     assert successor.slot == 1
-    old = next(each for each in clean.tasks("lim_eater") if each.id == task.id)
+    old = next(item for item in clean.tasks("lim_eater") if item.id == task.id)
     assert "the new limit is 16 MiB" in old.status.limits.error
     clean.orch("stack", "rm", "lim")
 
@@ -406,7 +406,7 @@ volumes: {{shared: }}
 """
 
 
-def test_services_begin_when_those_they_depend_on_are_ready(clean: Playground) -> None:
+def test_services_wait_for_their_dependencies(clean: Playground) -> None:
     """On both deploy and update, `web` starts after `db` is healthy and `migrate` has completed."""
     for version in ("one", "two"):
         deployed = clean.deploy("order", DEPENDENT.format(version=version, slow=1, stop=QUICK_STOP))
@@ -421,7 +421,7 @@ def test_services_begin_when_those_they_depend_on_are_ready(clean: Playground) -
     wait_for(lambda: clean.orch("volume", "rm", "order_shared", ok=False).status == 0, "the volume's removal")
 
 
-def test_a_deploy_ends_when_what_others_wait_for_fails(clean: Playground) -> None:
+def test_a_failed_dependency_fails_the_deploy(clean: Playground) -> None:
     """The deploy stops waiting when a dependency has permanently failed, and names both services."""
     text = """\
 services:
@@ -468,10 +468,10 @@ services:
 def test_a_stack_is_named_after_its_file(clean: Playground) -> None:
     """The deploy reports the name, and refuses to duplicate a stack that is named after the directory."""
     path = clean.file("services: {web: {image: 'test:1', deploy: {replicas: 0}}}", "shop.yml")
-    folder = Path(path).parent.name
-    clean.orch("deploy", "--detach", "--stack", folder, path)
-    assert f"--stack {folder} to update it" in clean.orch("deploy", path, ok=False).stderr
+    directory = Path(path).parent.name
+    clean.orch("deploy", "--detach", "--stack", directory, path)
+    assert f"--stack {directory} to update it" in clean.orch("deploy", path, ok=False).stderr
     assert "shop_web" not in clean.services()
-    clean.orch("stack", "rm", folder)
+    clean.orch("stack", "rm", directory)
     assert "Deploying stack shop (from the file name)" in clean.orch("deploy", "--detach", path).stdout
     assert "Removing service shop_web" in clean.orch("stack", "rm", "shop").stdout

@@ -41,7 +41,7 @@ def test_limits_hold_and_nothing_is_left(clean: Playground) -> None:
     os.kill(task.status.container.pid, 9)
     wait_for(lambda: not _on_node(clean, *search), "the removal of the secret")
     wait_for(lambda: f"layer-{task.id}" not in _on_node(clean, "cat", "/proc/mounts"), "the removal of the layer")
-    assert [each.id for each in clean.tasks("full_app")] == [task.id]
+    assert [item.id for item in clean.tasks("full_app")] == [task.id]
 
 
 @pytest.mark.long
@@ -51,6 +51,6 @@ def test_a_task_over_the_default_limit_is_killed(clean: Playground) -> None:
         pytest.skip("needs three times the default limit in free disk space")
     script = f"sleep 3; busybox fallocate -l {defaults.STORAGE_SIZE_BYTES} /big && exec sleep 600"
     clean.deploy("big", STACK.format(script=script, more=""), "--detach")
-    (task,) = wait_for(lambda: [each for each in clean.tasks("big_app") if each.status.error], "the failure", 90)
+    (task,) = wait_for(lambda: [item for item in clean.tasks("big_app") if item.status.error], "the failure", 90)
     assert task.status.reason == types_pb2.FAILURE_REASON_DISK_LIMIT, task.status.error
     assert "raise storage_opt.size" in task.status.error

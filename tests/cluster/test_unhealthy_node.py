@@ -31,18 +31,18 @@ def _assert_recovery(cluster: Playground) -> None:
 
 def test_full_disk(clean: Playground) -> None:
     """Tasks wait while the disk for their logs is full, and start when there is room again."""
-    folder = clean.node.state_dir / "logs"
-    folder.mkdir(exist_ok=True)
+    directory = clean.node.state_dir / "logs"
+    directory.mkdir(exist_ok=True)
     on_node = ["nsenter", "--mount", f"--target={clean.process('orchd').pid}"]
-    subprocess.run([*on_node, "mount", "-t", "tmpfs", "-o", "size=1m", "tmpfs", folder], check=True)
+    subprocess.run([*on_node, "mount", "-t", "tmpfs", "-o", "size=1m", "tmpfs", directory], check=True)
     try:
-        subprocess.run([*on_node, "fallocate", "--length=1M", folder / "filler"], check=True)
-        wait_for(lambda: _reports(clean, f"{folder} is full"), "the node is unhealthy", LIMIT_S)
+        subprocess.run([*on_node, "fallocate", "--length=1M", directory / "filler"], check=True)
+        wait_for(lambda: _reports(clean, f"{directory} is full"), "the node is unhealthy", LIMIT_S)
         assert dict(clean.info().nodes_by_state) == {"unhealthy": 1}
-        assert any(f"{folder} is full" in warning for warning in clean.info().warnings)
+        assert any(f"{directory} is full" in warning for warning in clean.info().warnings)
         _assert_task_waits(clean, "is full")
     finally:
-        subprocess.run([*on_node, "umount", "--lazy", folder], check=True)
+        subprocess.run([*on_node, "umount", "--lazy", directory], check=True)
     _assert_recovery(clean)
 
 

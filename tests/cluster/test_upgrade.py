@@ -28,7 +28,7 @@ pytestmark = pytest.mark.skipif(sys.version_info >= (3, 14), reason="the previou
 #: Move this forward with each release.
 PREVIOUS_RELEASE = "15074c6"
 REPOSITORY = Path(__file__).parents[2]
-SOURCE_FOLDERS = ("agent", "cli", "manager", "proto")
+SOURCE_DIRECTORIES = ("agent", "cli", "manager", "proto")
 STACK = """
 services:
   web:
@@ -62,7 +62,7 @@ class Installation:
     """A virtual environment with the previous release of orch, and the dependencies of the test environment."""
 
     def __init__(self, folder: Path) -> None:
-        command = ["git", "-c", "safe.directory=*", "archive", PREVIOUS_RELEASE, *SOURCE_FOLDERS]
+        command = ["git", "-c", "safe.directory=*", "archive", PREVIOUS_RELEASE, *SOURCE_DIRECTORIES]
         if not shutil.which("git") or not (REPOSITORY / ".git").exists():
             pytest.skip("the previous release comes from the git history, and this is not a git checkout")
         archive = subprocess.run(command, cwd=REPOSITORY, capture_output=True, check=False)
@@ -80,8 +80,8 @@ class Installation:
 
     def install(self, tree: Path) -> None:
         """Makes every process that starts from now on run the code of a source tree."""
-        folders = [str(package.parent) for package in tree.glob("*/orch_*") if package.is_dir()]
-        self._paths.write_text("\n".join([*folders, sysconfig.get_path("purelib")]))
+        directories = [str(package.parent) for package in tree.glob("*/orch_*") if package.is_dir()]
+        self._paths.write_text("\n".join([*directories, sysconfig.get_path("purelib")]))
 
 
 @contextmanager

@@ -46,9 +46,9 @@ def test_an_agent_without_its_manager_restarts_what_fails_and_reports_it(clean: 
     wait_for(lambda: first.id not in {task.id for task in clean.running("alone_a")}, "the manager to hear of it", 30)
     after = {task.slot: task for task in clean.wait_running("alone_a", 2)}
     assert after[second.slot].id == second.id
-    made = after[first.slot]
-    assert made.replaces == first.id
-    assert made.networks == first.networks, "it has the address of the one before"
-    assert f"new={made.id}" in clean.log_tail(400), "the one that the node made, not another"
+    replacement = after[first.slot]
+    assert replacement.replaces == first.id
+    assert replacement.networks == first.networks, "it has the address of the one before"
+    assert f"new={replacement.id}" in clean.log_tail(400), "the one that the node made, not another"
     assert not clean.running("alone_once"), "its restart policy is none"
     assert clean.services()["alone_once"].spec.task.restart.condition

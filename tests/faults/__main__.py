@@ -45,12 +45,12 @@ def main() -> int:
     parser.add_argument("--output", type=Path, help="a new or empty folder for logs and evidence")
     parser.add_argument("--sabotage", action="store_true", help="break every promise on purpose")
     options = parser.parse_args()
-    folder = options.output
-    if folder and any(folder.glob("*")):
-        parser.error(f"{folder} is not empty; choose another --output")
+    directory = options.output
+    if directory and any(directory.glob("*")):
+        parser.error(f"{directory} is not empty; choose another --output")
     isolate()
     signal.signal(signal.SIGTERM, signal.default_int_handler)
-    report = Report(Path(folder or tempfile.mkdtemp(prefix="orch-faults-")).resolve())
+    report = Report(Path(directory or tempfile.mkdtemp(prefix="orch-faults-")).resolve())
     report.folder.mkdir(parents=True, exist_ok=True)
     scenario = Scenario(Driver(report, options.patience), options.seed)
     report.event("start", seed=options.seed, output=report.folder, playground=scenario.driver.name, pid=os.getpid())

@@ -66,8 +66,8 @@ class SlotChecker:
         unreachable, current = set(self.unreachable), programs(self._driver)
         # A scan is not atomic. Processes that appear in two scans were all alive between them.
         alive, self._previous = current & self._previous, current
-        for slot in {(each.service, each.slot) for each in alive}:
-            copies = frozenset(each for each in alive if (each.service, each.slot) == slot)
+        for slot in {(item.service, item.slot) for item in alive}:
+            copies = frozenset(item for item in alive if (item.service, item.slot) == slot)
             excused = is_excused(copies, unreachable)
             if len(copies) > 1 and (copies, excused) not in self._reported:
                 self._reported.add((copies, excused))
@@ -81,18 +81,18 @@ class WriteChecker:
     """Creates and removes configs through any manager, and remembers what was acknowledged."""
 
     def __init__(self, driver: Driver, seed: int) -> None:
-        self._driver, self._chance = driver, random.Random(seed)
+        self._driver, self._rng = driver, random.Random(seed)
         #: The digest of each config; None after its removal. Writes with an unknown outcome have no entry.
         self._expected: dict[str, str | None] = {}
         self._lock = threading.Lock()
 
     def write(self) -> None:
         with self._lock:
-            via, name = self._chance.choice(MANAGERS), f"w{self._chance.getrandbits(64):x}"
-            present = [each for each, digest in self._expected.items() if digest]
+            via, name = self._rng.choice(MANAGERS), f"w{self._rng.getrandbits(64):x}"
+            present = [item for item, digest in self._expected.items() if digest]
             try:
-                if present and self._chance.random() < 0.3:
-                    name = self._chance.choice(present)
+                if present and self._rng.random() < 0.3:
+                    name = self._rng.choice(present)
                     del self._expected[name]
                     self._driver.orch("config", "rm", name, via=via, timeout_s=15)
                     self._expected[name] = None

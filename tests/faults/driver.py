@@ -87,12 +87,12 @@ class Driver:
 
     def save_evidence(self, name: str) -> None:
         """Saves the cluster's own view and the ends of the nodes' logs."""
-        folder = self.report.folder / name
-        folder.mkdir(exist_ok=True)
+        directory = self.report.folder / name
+        directory.mkdir(exist_ok=True)
         for node in NODES:
             for log in (*self.state.glob(f"{node}/*.log"), *self.runtime.glob(f"{node}/*/*.log")):
                 with suppress(OSError):
-                    (folder / f"{node}-{log.name}").write_bytes(log.read_bytes()[-2_000_000:])
+                    (directory / f"{node}-{log.name}").write_bytes(log.read_bytes()[-2_000_000:])
         for command in (("node", "ls"), ("service", "ls"), ("ps", "-a", "--no-trunc")):
             with suppress(CommandError):
-                (folder / f"{command[0]}.txt").write_text(self.orch(*command, timeout_s=10))
+                (directory / f"{command[0]}.txt").write_text(self.orch(*command, timeout_s=10))

@@ -30,17 +30,17 @@ class Faults(ExitStack):
 
     Args:
         driver: the playground.
-        chance: chooses the details.
+        rng: chooses the details.
         unreachable: receives the nodes that keep their containers but may lose contact with the leader.
     """
 
-    def __init__(self, driver: Driver, chance: random.Random, unreachable: set[str]) -> None:
+    def __init__(self, driver: Driver, rng: random.Random, unreachable: set[str]) -> None:
         super().__init__()
-        self._driver, self._chance, self._unreachable = driver, chance, unreachable
+        self._driver, self._rng, self._unreachable = driver, rng, unreachable
         self._event, self._playground = driver.report.event, driver.playground
 
     def kill(self, node: str) -> None:
-        part = self._chance.choice(("orchd", "manager", "supervisor", "keeper", "network"))
+        part = self._rng.choice(("orchd", "manager", "supervisor", "keeper", "network"))
         if part == "orchd" or (part == "manager" and node == NODES[-1]):
             part = "orchd"
             self._unreachable.add(node)
@@ -55,7 +55,7 @@ class Faults(ExitStack):
 
     def partition(self, node: str) -> None:
         others = ",".join(other for other in NODES if other != node)
-        cut = self._chance.choice((node, f"{node}>{others}", f"{others}>{node}"))
+        cut = self._rng.choice((node, f"{node}>{others}", f"{others}>{node}"))
         self._unreachable.add(node)
         self.callback(self._playground, "heal")
         self._playground("partition", cut)
@@ -82,7 +82,7 @@ class Faults(ExitStack):
 
     def clock(self, node: str) -> None:
         """Steps a clock, within the hour that certificates allow. It stays wrong in the following rounds."""
-        offset_s = self._chance.choice((-3000, -90, 20, 600, 3000))
+        offset_s = self._rng.choice((-3000, -90, 20, 600, 3000))
         with (self._driver.clocks / node).open("r+b") as file:
             file.write(struct.pack("q", offset_s))
         before_s = time.time()
@@ -93,13 +93,13 @@ class Faults(ExitStack):
 
     def disk(self, node: str) -> None:
         """Allocates all free space of the node's own file system."""
-        folder = self._driver.state / node
-        if not folder.is_mount():
-            raise CommandError(f"{folder} is not a file system of its own, so it is not filled")
+        directory = self._driver.state / node
+        if not directory.is_mount():
+            raise CommandError(f"{directory} is not a file system of its own, so it is not filled")
         self._unreachable.add(node)
-        self.callback((folder / "ballast").unlink, missing_ok=True)
+        self.callback((directory / "ballast").unlink, missing_ok=True)
         size, chunk = 0, 1 << 30
-        with (folder / "ballast").open("wb") as file:
+        with (directory / "ballast").open("wb") as file:
             while chunk >= 1024:
                 try:
                     os.posix_fallocate(file.fileno(), size, chunk)
@@ -108,7 +108,7 @@ class Faults(ExitStack):
                     if error.errno != errno.ENOSPC:
                         raise
                     chunk //= 2
-        self._event("disk", node=node, free_blocks=os.statvfs(folder).f_bavail)
+        self._event("disk", node=node, free_blocks=os.statvfs(directory).f_bavail)
 
     def drain(self, _node: str) -> None:
         """Drains the worker, which holds no volume."""

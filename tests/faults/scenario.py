@@ -82,26 +82,26 @@ class Scenario:
 
     def check(self, label: str) -> None:
         """Waits for the cluster to recover, and verifies the writes."""
-        driver, began_s = self.driver, time.monotonic()
+        driver, started_s = self.driver, time.monotonic()
         driver.eventually("node-not-back", self._start_nodes)
         self.workload.deploy()
         driver.eventually("not-converged", self.workload.differences)
         driver.eventually("unavailable", self.writes.verify)
         driver.eventually("unavailable", lambda: self.workload.check_journal(label))
         self.slots.unreachable.clear()
-        self.report.event("checked", after_s=round(time.monotonic() - began_s))
+        self.report.event("checked", after_s=round(time.monotonic() - started_s))
 
     def run(self, minutes: float, kinds: Sequence[str]) -> None:
         """Runs rounds until the time is up, cycling through all kinds of faults."""
         order = random.Random(self.seed).sample(kinds, len(kinds))
         end_s, number = time.monotonic() + minutes * 60, 0
         while time.monotonic() < end_s:
-            chance, before = random.Random(f"{self.seed}/{number}"), self.report.violations.total()
-            chosen, second = [order[number % len(order)]], chance.choice(kinds)
-            if chance.random() < 0.7 and second not in chosen and not {*chosen, second}.intersection(_EXCLUSIVE):
+            rng, before = random.Random(f"{self.seed}/{number}"), self.report.violations.total()
+            chosen, second = [order[number % len(order)]], rng.choice(kinds)
+            if rng.random() < 0.7 and second not in chosen and not {*chosen, second}.intersection(_EXCLUSIVE):
                 chosen.append(second)
             with self._logging_errors():
-                self._round(number, chosen, chance)
+                self._round(number, chosen, rng)
             with suppress(CommandError):  # `check` retries
                 self.driver.playground("start")
             with self._logging_errors():
@@ -110,21 +110,21 @@ class Scenario:
                 self.driver.save_evidence(f"round-{number}")
             number += 1
 
-    def _round(self, number: int, kinds: list[str], chance: random.Random) -> None:
-        nodes, change, hold_s = chance.sample(NODES, len(NODES)), chance.choice(CHANGES), chance.choice((1, 6, 20, 36))
-        change_first = chance.random() < 0.5 or "blackout" in kinds
-        if chance.random() < 0.4:
+    def _round(self, number: int, kinds: list[str], rng: random.Random) -> None:
+        nodes, change, hold_s = rng.sample(NODES, len(NODES)), rng.choice(CHANGES), rng.choice((1, 6, 20, 36))
+        change_first = rng.random() < 0.5 or "blackout" in kinds
+        if rng.random() < 0.4:
             with suppress(CommandError):
                 roles = {row["Hostname"]: row["ManagerStatus"] for row in self.driver.rows("node", "ls")}
                 nodes.sort(key=lambda node: roles.get(node) != "Leader")
         via = next(node for node in reversed(nodes) if node in MANAGERS)
         self.report.event("round", number=number, change=change, change_first=change_first, hold_s=hold_s)
-        with Faults(self.driver, chance, self.slots.unreachable) as faults:
+        with Faults(self.driver, rng, self.slots.unreachable) as faults:
             if change_first:
-                self.workload.change(change, via, chance)
+                self.workload.change(change, via, rng)
             for kind, node in zip(kinds, nodes, strict=False):
                 getattr(faults, kind)(node)
             end_s = time.monotonic() + hold_s
             if not change_first:
-                self.workload.change(change, via, chance)
+                self.workload.change(change, via, rng)
             time.sleep(max(0, end_s - time.monotonic()))

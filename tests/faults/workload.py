@@ -61,13 +61,13 @@ class Workload:
     def deploy(self) -> None:
         self._driver.retry("deploy", "--detach", self._stack_file())
 
-    def change(self, how: str, via: str, chance: random.Random) -> None:
+    def change(self, how: str, via: str, rng: random.Random) -> None:
         """Changes the stack during a fault. Commands may fail; `deploy` settles the outcome afterwards."""
         commands: list[tuple[str, ...]] = []
         if how == "scale":
             commands = [("service", "scale", "--detach", f"app_one={n}", f"app_web={1 + 3 * n}") for n in (0, 1)]
         elif how == "crash":
-            for program in sorted(programs(self._driver))[chance.randrange(5) :: 5]:
+            for program in sorted(programs(self._driver))[rng.randrange(5) :: 5]:
                 with suppress(ProcessLookupError):
                     os.kill(int(program.pid), signal.SIGKILL)
         else:
@@ -85,15 +85,15 @@ class Workload:
     def differences(self) -> object:
         """Returns how the running processes differ from the stack file, or from the tasks that orch lists."""
         version = str(self._version)
-        wanted = Counter({("web", version): 4, ("each", version): len(NODES), ("one", version): 1, ("db", "0"): 1})
+        expected = Counter({("web", version): 4, ("each", version): len(NODES), ("one", version): 1, ("db", "0"): 1})
         running = programs(self._driver)
-        found = Counter((each.service, each.version) for each in running)
-        if found != wanted:
-            return {"missing": list((wanted - found).items()), "surplus": list((found - wanted).items())}
+        found = Counter((item.service, item.version) for item in running)
+        if found != expected:
+            return {"missing": list((expected - found).items()), "surplus": list((found - expected).items())}
         listed = {
             row["ID"] for row in self._driver.rows("ps", "--no-trunc") if row["CurrentState"].startswith("Running")
         }
-        return sorted(listed ^ {each.task for each in running})
+        return sorted(listed ^ {item.task for item in running})
 
     def check_journal(self, entry: str) -> None:
         """Appends a synced entry to the volume of ``db``, and checks that the earlier ones are there."""

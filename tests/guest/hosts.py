@@ -35,10 +35,10 @@ _CA_BUNDLE = Path("/etc/ssl/certs/ca-certificates.crt")
 def base_image(release: str) -> Path:
     """Returns the output directory of ``make-disk.sh`` for a Debian release, running the script if necessary."""
     script = _HERE / "make-disk.sh"
-    folder = machine.CACHE / f"{release}-{hashlib.sha256(script.read_bytes()).hexdigest()[:12]}"
-    if not folder.exists():
-        subprocess.run([script, release, folder], check=True)
-    return folder
+    directory = machine.CACHE / f"{release}-{hashlib.sha256(script.read_bytes()).hexdigest()[:12]}"
+    if not directory.exists():
+        subprocess.run([script, release, directory], check=True)
+    return directory
 
 
 @dataclass
@@ -92,8 +92,8 @@ class Host:
 
     def wait_for_boot(self, previous_boot_id: str = "") -> None:
         """Waits until the host answers over SSH with a new boot ID."""
-        what = f"{self.name} boots (see {self.folder}/{self.name}.console)"
-        wait_for(lambda: self._boot_id() not in {"", previous_boot_id}, what, _BOOT_TIMEOUT_S)
+        label = f"{self.name} boots (see {self.folder}/{self.name}.console)"
+        wait_for(lambda: self._boot_id() not in {"", previous_boot_id}, label, _BOOT_TIMEOUT_S)
 
     def reboot(self) -> None:
         """Reboots through systemd and waits until the host is back."""

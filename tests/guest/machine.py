@@ -65,7 +65,7 @@ def run(command: str, *, folder: Path, scratch: Path, timeout_s: float) -> Resul
     path = f"{Path(sys.executable).parent}:{os.defpath}:/usr/sbin:/sbin"
     init.write_text(_INIT.format(path=path, folder=folder, command=command))
     init.chmod(0o755)
-    ran = subprocess.run(
+    result = subprocess.run(
         [
             kernel(), "mem=3G", "quiet", "rootfstype=hostfs", "rootflags=/", "ro", f"init={init}",
             "con=null", "con0=null,fd:1",
@@ -76,7 +76,7 @@ def run(command: str, *, folder: Path, scratch: Path, timeout_s: float) -> Resul
         timeout=timeout_s,
         check=False,
     )  # fmt: skip
-    output = ran.stdout.decode(errors="replace").replace("\r", "")
+    output = result.stdout.decode(errors="replace").replace("\r", "")
     ended = _ENDED.search(output)
     assert ended is not None, f"the machine did not come to its end:\n{output[-4000:]}"
     return Result(int(ended[1]), output)

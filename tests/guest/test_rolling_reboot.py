@@ -83,7 +83,7 @@ def orchd_stop_s(host: Host) -> float:
 
 def reboot_under_load(host: Host, hosts: list[Host]) -> tuple[float, load.Tally]:
     """Reboots a host while all hosts get requests, until the cluster has settled."""
-    addresses = [f"{'optional' if each is host else 'new'}:{each.address}:{PORT}" for each in hosts]
+    addresses = [f"{'optional' if item is host else 'new'}:{item.address}:{PORT}" for item in hosts]
     requests = load.Load(REQUESTS_PER_S * len(hosts), addresses, str(host.namespace))
     try:
         seconds = timed_reboot(host)
