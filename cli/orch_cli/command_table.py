@@ -143,6 +143,7 @@ GROUPS: Final[Mapping[str, CommandGroup]] = {
             "ls": Subcommand("network:LS", "List networks", aliases=("list",)),
             "create": Subcommand("network:CREATE", "Create a network"),
             "inspect": Subcommand("network:INSPECT", "Show details of networks"),
+            "prune": Subcommand("network:PRUNE", "Remove unused networks"),
             "rm": Subcommand("network:RM", "Remove networks", aliases=("remove",)),
         },
     ),

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import argparse
+import time
+from contextlib import suppress
 from typing import TYPE_CHECKING, Final
 
 from orch_cli.errors import EXIT_OK, UsageError
@@ -211,6 +213,41 @@ async def _run_rm(arguments: argparse.Namespace) -> int:
     return await remove(arguments, OBJECT_KIND_NETWORK)
 
 
+def _configure_prune(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument("-f", "--force", action="store_true", help="ignored: orch never asks for confirmation")
+    parser.add_argument(
+        "--filter", action="append", default=[], metavar="KEY=VALUE", help="label=NAME[=VALUE], label!=... or until=24h"
+    )
+
+
+async def _run_prune(arguments: argparse.Namespace) -> int:
+    from orch_cli.commands.logs import parse_time_ms
+    from orch_cli.connection import calling, control
+    from orch_cli.queries import CALL_TIMEOUT_S, fetch, note, parse_filters
+    from orch_model.network.pruning import PruneSelection, unused_networks
+    from orch_proto.control_pb2 import RemoveRequest
+    from orch_proto.objects_pb2 import Network, Service
+    from orch_proto.types_pb2 import OBJECT_KIND_NETWORK, OBJECT_KIND_SERVICE
+    from orch_rpc.errors import FailedPrecondition, NotFound
+
+    filters = {each.key: list(each.values) for each in parse_filters(arguments.filter, ("label", "label!", "until"))}
+    limits_ms = [parse_time_ms(text, int(time.time() * 1000)) for text in filters.get("until", ())]
+    selection = PruneSelection(filters.get("label", ()), filters.get("label!", ()), limits_ms)
+    removed = 0
+    async with control(arguments.host) as stub:
+        networks = [each for each in await fetch(stub, OBJECT_KIND_NETWORK) if isinstance(each, Network)]
+        services = [each for each in await fetch(stub, OBJECT_KIND_SERVICE) if isinstance(each, Service)]
+        for network in filter(selection.matches, unused_networks(networks, services)):
+            name = network.spec.annotations.name
+            with suppress(FailedPrecondition, NotFound), calling(f"remove the network {name}"):
+                await stub.Remove(RemoveRequest(kind=OBJECT_KIND_NETWORK, reference=network.id), timeout=CALL_TIMEOUT_S)
+                print(name)
+                removed += 1
+    if not removed:
+        note("No unused networks to remove")
+    return EXIT_OK
+
+
 def _configure_inspect(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("references", metavar="NETWORK", nargs="+", help="name, ID or ID prefix")
     parser.add_argument("--pretty", action="store_true", help="print indented text instead of JSON")
@@ -257,4 +294,5 @@ def _refuse_predefined(verb: str, reference: str) -> None:
 LS: Final = CommandHandler(_configure_ls, _run_ls)
 CREATE: Final = CommandHandler(_configure_create, _run_create)
 INSPECT: Final = CommandHandler(_configure_inspect, _run_inspect)
+PRUNE: Final = CommandHandler(_configure_prune, _run_prune)
 RM: Final = CommandHandler(_configure_rm, _run_rm)

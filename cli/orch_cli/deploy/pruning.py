@@ -1,15 +1,20 @@
-"""Waits until the objects that ``--prune`` removes are gone."""
+"""Waits until removed objects are gone."""
 
 from __future__ import annotations
 
 import asyncio
 import time
 from collections.abc import Iterable
+from contextlib import suppress
 from typing import TYPE_CHECKING, Final
 
-from orch_cli.queries import get
-from orch_proto.control_pb2 import CHANGE_KIND_REMOVE, ObjectChange
-from orch_rpc.errors import NotFound
+from orch_cli.queries import fetch, get, note
+from orch_proto import defaults
+from orch_proto.control_pb2 import CHANGE_KIND_REMOVE, Filter, ObjectChange
+from orch_proto.objects_pb2 import Service
+from orch_proto.specs_pb2 import StackSpec
+from orch_proto.types_pb2 import OBJECT_KIND_SERVICE
+from orch_rpc.errors import NotFound, Unavailable
 
 if TYPE_CHECKING:
     from orch_proto.control_pb2_grpc import ControlAsyncStub
@@ -31,6 +36,23 @@ async def wait_removed(stub: ControlAsyncStub, changes: Iterable[ObjectChange], 
                 break
             await asyncio.sleep(_POLL_S)
     return left
+
+
+async def wait_for_removal(stub: ControlAsyncStub, spec: StackSpec, deadline: float) -> None:
+    """Waits for the stack's removed services to stop if the spec needs one of their names, as after ``stack rm``."""
+    with suppress(Unavailable):  # the deploy itself retries and reports this
+        services = await fetch(stub, OBJECT_KIND_SERVICE, [Filter(key="stack", values=[spec.name])])
+        stopping = [
+            ObjectChange(
+                change=CHANGE_KIND_REMOVE, kind=OBJECT_KIND_SERVICE, id=item.id, name=item.spec.annotations.name
+            )
+            for item in services
+            if isinstance(item, Service) and item.pending_delete
+        ]
+        names = {change.name for change in stopping}
+        if any(service.annotations.name in names for service in spec.services):
+            note(f"Waiting for removed services to stop: {', '.join(sorted(names))}")
+            await wait_removed(stub, stopping, min(deadline, time.monotonic() + defaults.REDEPLOY_WAIT_MS / 1000))
 
 
 async def _exists(stub: ControlAsyncStub, change: ObjectChange) -> bool:

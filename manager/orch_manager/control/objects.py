@@ -3,10 +3,9 @@
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Callable, Collection
+from collections.abc import Callable
 from typing import Any, Final
 
-from orch_manager import task_states
 from orch_manager.authorization.scope import rechecked
 from orch_manager.ca.revocation import revoke_node
 from orch_manager.clock import Clock, IdSource
@@ -16,7 +15,10 @@ from orch_manager.control.network_drivers import check_data_path_port
 from orch_manager.control.nodes import NodeRules, removal_problem
 from orch_manager.control.policies import check_policies
 from orch_manager.control.quotas import check_new_quotas, check_quotas
+from orch_manager.control.references import check_not_removed, removal_obstacle, users_of
+from orch_manager.control.stacks import pruning
 from orch_manager.control.stacks.images import apply_pins, pins_of, resolve_images
+from orch_manager.control.stacks.membership import StackMembership, current_author
 from orch_manager.control.stacks.ports import check_ports
 from orch_manager.control.stacks.specs import check_mode_unchanged, copy_spec
 from orch_manager.control.stacks.versions import rollback_spec, with_new_spec
@@ -27,12 +29,11 @@ from orch_manager.control_loops.orchestrator.dependencies import start_waiting
 from orch_manager.control_loops.orchestrator.rolling_update import ROLLBACK_STATES
 from orch_manager.dispatcher.calls import NodeCallClient
 from orch_manager.errors import translate_errors
-from orch_manager.objects import missing_references, referenced_ids
+from orch_manager.objects import missing_references
 from orch_manager.queries import kind_of, label_of, name_of, resolve
 from orch_manager.registry_credentials import check_mountable, credentials_for
 from orch_manager.store.schema import Kind, StoreObject
 from orch_manager.store.store import Store
-from orch_manager.store.tables import StoreReader
 from orch_manager.store.transaction import Transaction
 from orch_manager.volume_options import inherit_drivers
 from orch_model.image_mounts import all_images
@@ -47,13 +48,11 @@ from orch_proto.objects_pb2 import (
     Node,
     Secret,
     Service,
-    Stack,
-    Task,
     Volume,
 )
 from orch_proto.specs_pb2 import ClusterSpec, ServiceSpec
 from orch_proto.types_pb2 import UpdateState
-from orch_rpc.errors import FailedPrecondition, InvalidArgument, OutOfDate
+from orch_rpc.errors import AlreadyExists, FailedPrecondition, InvalidArgument, OutOfDate
 
 _log = logs.get("control")
 _KINDS: Final[dict[str, Kind]] = {
@@ -94,6 +93,7 @@ class ObjectApi:
         self._nodes = nodes
         self._clock = clock
         self._ids = ids
+        self._membership = StackMembership(clock, ids)
 
     # ---- create --------------------------------------------------------------------------------------
 
@@ -113,30 +113,41 @@ class ObjectApi:
         _check(label, spec, what)
         if label == "service":
             spec = await self._resolved_service(spec, what)
-        object_id = self._ids.new()
-        write = rechecked(request, lambda transaction: self._write_new(transaction, label, spec, object_id, what))
+        object_id, author = self._ids.new(), current_author()
+
+        def write(transaction: Transaction) -> StoreObject:
+            item = self._write_new(transaction, label, spec, object_id, what)
+            self._membership.record(transaction, None, item, author)
+            return item
+
         with translate_errors(what):
-            written = await self._store.update(write, reason=f"create {label}")
+            written = await self._store.update(rechecked(request, write), reason=f"create {label}")
         _log.info("object.created", kind=label, name=spec.annotations.name, id=object_id)
         return self._stored_version(written)
 
     def _write_new(self, transaction: Transaction, label: str, spec: Any, object_id: str, what: str) -> StoreObject:
         kind: Any = _KINDS[label]
         item: StoreObject
+        for removed in filter(pruning.is_marked, transaction.find(kind, name=spec.annotations.name)):
+            transaction.update(pruning.renamed(removed))
         if label == "network":
             _check_allocation(what, lambda: SubnetPlan(transaction).take(spec))
         if label == "service":
+            if any(other.pending_delete for other in transaction.find(Service, name=spec.annotations.name)):
+                raise AlreadyExists(what, "a service with this name is being removed", "wait until its tasks stop")
+            check_not_removed(transaction, spec, ServiceSpec(), what)
             check_ports(transaction, spec, "", what)
             check_policies(transaction, spec, what)
             check_hostname(transaction, spec, what)
             _check_allocation(what, lambda: check_attachments(transaction, spec, {}))
             item = Service(id=object_id, spec=spec, spec_version=1)
-            check_quotas(transaction, [item], what)
             start_waiting(item, self._clock.unix_ms())
         elif label == "config":
             item = kind(id=object_id, spec=spec, content_digest=hashlib.sha256(spec.data).hexdigest())
         else:
             item = kind(id=object_id, spec=spec)
+        self._membership.assign(transaction, item, what)
+        check_quotas(transaction, [item], what)
         transaction.create(item)
         return item
 
@@ -193,11 +204,15 @@ class ObjectApi:
             _check(label_of(kind), spec, what)
             if kind is Service:
                 spec = await self._resolved_service(spec, what)
+        author = current_author()
 
         def write(transaction: Transaction) -> tuple[StoreObject, list[str]]:
+            old = transaction.get(kind, current.id)
             item: Any = transaction.edit(kind, current.id)
             warnings = apply_availability(transaction, item, spec, force=request.force) if kind is Node else []
-            return self._write_update(transaction, request, item, spec=spec, what=what), warnings
+            new = self._write_update(transaction, request, item, spec=spec, what=what)
+            self._membership.record(transaction, old, new, author)
+            return new, warnings
 
         with translate_errors(what):
             written, warnings = await self._store.update(rechecked(request, write), reason=f"update {label_of(kind)}")
@@ -264,6 +279,7 @@ class ObjectApi:
             item.spec.annotations.CopyFrom(spec.annotations)
         else:
             item.spec.CopyFrom(spec)
+        self._membership.assign(transaction, item, what)
         transaction.update(item)
         written: StoreObject = item
         return written
@@ -276,6 +292,7 @@ class ObjectApi:
         if spec.annotations.name != service.spec.annotations.name:
             raise InvalidArgument(what, "a service cannot change its name", "create another service")
         check_mode_unchanged(service, spec, what)
+        check_not_removed(transaction, spec, service.spec, what)
         check_ports(transaction, spec, service.id, what)
         if not rollback:
             check_policies(transaction, spec, what)
@@ -285,6 +302,7 @@ class ObjectApi:
             raise FailedPrecondition(what, reason, "deploy the earlier stack file instead")
         _check_allocation(what, lambda: check_attachments(transaction, spec, {}, service.id))
         edited, _ = with_new_spec(service, spec, self._clock.unix_ms())
+        self._membership.assign(transaction, edited, what)
         check_quotas(transaction, [edited], what)
         if rollback and not is_job(service):
             edited.update_status.state = UpdateState.UPDATE_STATE_ROLLBACK_STARTED
@@ -349,20 +367,24 @@ class ObjectApi:
         """
         kind: Any = kind_of(request.kind)
         what = f"cannot remove {label_of(kind)} {request.reference}"
+        author = current_author()
 
         def write(transaction: Transaction) -> tuple[str, str]:
             item = resolve(transaction, kind, request.reference)
-            reason = _removal_problem(transaction, item, force=request.force)
+            reason = removal_obstacle(transaction, item, force=request.force)
             if reason:
                 raise FailedPrecondition(what, reason, "remove its users first")
             if isinstance(item, Service):
                 edited = transaction.edit(Service, item.id)
                 edited.pending_delete = True
                 transaction.update(edited)
+            elif isinstance(item, Network | Secret | Config) and users_of(transaction, item):
+                transaction.update(pruning.marked(item))
             else:
                 if isinstance(item, Node):
                     revoke_node(transaction, item)
                 transaction.delete(kind, item.id)
+            self._membership.record(transaction, item, None, author)
             return item.id, name_of(item)
 
         node: Node | None = resolve(self._store, kind, request.reference) if kind is Node else None
@@ -416,38 +438,3 @@ def _without_labels(spec: Any) -> Any:
     stripped.CopyFrom(spec)
     stripped.annotations.ClearField("labels")
     return stripped
-
-
-def _used_by(services: Collection[str]) -> str:
-    return f"it is used by service{'s' * (len(services) > 1)} {', '.join(sorted(services))}" if services else ""
-
-
-def _removal_problem(reader: StoreReader, item: StoreObject, *, force: bool) -> str:  # noqa: PLR0911 - one return per kind
-    """Returns why an object cannot be removed, or an empty string."""
-    if isinstance(item, Node):
-        refused = removal_problem(item, force=force)
-        return refused[0] if refused else ""
-    if isinstance(item, Service):
-        return ""
-    if isinstance(item, (Network, Secret, Config)):
-        users = {
-            service.spec.annotations.name
-            for service in reader.all(Service)
-            if item.id in referenced_ids(service.spec.task)
-        }
-        if isinstance(item, Network):
-            users |= {task.service_name for task in reader.all(Task) if item.id in task_states.networks_of(task)}
-        return _used_by(users)
-    if isinstance(item, Volume):
-        name = item.spec.annotations.name
-        users = {
-            service.spec.annotations.name
-            for service in reader.all(Service)
-            if any(mount.source == name for mount in service.spec.task.container.mounts)
-        }
-        return _used_by(users)
-    if isinstance(item, Stack):
-        return "stacks are removed with orch stack rm"
-    if isinstance(item, Task):
-        return "tasks cannot be removed directly: scale or remove the service"
-    return "it cannot be removed this way"

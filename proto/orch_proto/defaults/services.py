@@ -126,6 +126,12 @@ DEPLOY_TIMEOUT_MS: Final = _group.add("--timeout", 600_000, "ms", "default", "th
 DEPLOY_PRUNE_WAIT_MS: Final = _group.add(
     "wait for pruned objects", 30_000, "ms", "default", "then their removal continues in the background"
 )
+REDEPLOY_WAIT_MS: Final = _group.add(
+    "wait for a removed service's name", 120_000, "ms", "limit", "longer than any usual grace period"
+)
+STACK_VERSION_GAP_MS: Final = _group.add(
+    "pause within one docker stack deploy", 30_000, "ms", "limit", "a later request starts a new stack version"
+)
 DEPLOY_ONE_SHOT_WAIT_MS: Final = _group.add(
     "wait for a one-shot task", 30_000, "ms", "default", "for restart condition none, unless a monitor is set"
 )

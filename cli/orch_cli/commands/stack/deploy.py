@@ -136,6 +136,7 @@ async def run_deploy(arguments: argparse.Namespace) -> int:
 
     async with control(arguments.host) as stub:
         from orch_cli.deploy.naming import check_directory_stack
+        from orch_cli.deploy.pruning import wait_for_removal
 
         await check_directory_stack(stub, stack)
         if stack.name_source is not NameSource.COMMAND_LINE and not arguments.quiet:
@@ -144,7 +145,9 @@ async def run_deploy(arguments: argparse.Namespace) -> int:
             from orch_cli.deploy.build import build_images
 
             await build_images(stub, arguments.host, stack.builds, always=arguments.build, quiet=arguments.quiet)
-        response = await _apply(stub, _request(stack, arguments), started + timeout_s)
+        request = _request(stack, arguments)
+        await wait_for_removal(stub, stack.spec, started + timeout_s)
+        response = await _apply(stub, request, started + timeout_s)
         _print_changes(stack.spec.name, response)
         if arguments.detach:
             return EXIT_OK

@@ -13,6 +13,7 @@ from orch_gateway.docker.filters import Filters
 from orch_gateway.docker.routing import ApiRequest, ApiRoute
 from orch_model.docker.documents import Json
 from orch_model.docker.networks import INGRESS, LOCAL_NETWORKS, network_document, read_network_spec
+from orch_model.network.pruning import PruneSelection, unused_networks
 from orch_model.templates.placeholders import slot_name
 from orch_proto.control_pb2 import CreateRequest, RemoveRequest, Spec
 from orch_proto.objects_pb2 import Network, Service, Task
@@ -54,20 +55,18 @@ async def find_network(backend: Backend, reference: str) -> Network:
     return found[0]
 
 
-async def _ids_in_use(backend: Backend) -> set[str]:
-    services = await backend.all(Service) if backend.is_manager else []
-    specs = [service.spec.task for service in services if not service.pending_delete]
-    return {item.target for spec in specs for item in spec.networks} | {network.id for network in _VIRTUAL}
+async def _unused(backend: Backend) -> list[Network]:
+    return unused_networks(await backend.all(Network), await backend.all(Service)) if backend.is_manager else []
 
 
-def _matches(filters: Filters, network: Json, used: set[str]) -> bool:
+def _matches(filters: Filters, network: Json, unused: set[str]) -> bool:
     return (
         filters.matches("id", network["Id"].startswith)
         and filters.matches("name", lambda part: part in f"^{network['Name']}$")
         and filters.equals("driver", network["Driver"])
         and filters.equals("scope", network["Scope"])
         and filters.equals("type", "builtin" if network["Name"] in LOCAL_NETWORKS else "custom")
-        and filters.matches("dangling", lambda value: (value in {"true", "1"}) != (network["Id"] in used))
+        and filters.matches("dangling", lambda value: (value in {"true", "1"}) == (network["Id"] in unused))
         and filters.has_labels(network["Labels"])
     )
 
@@ -75,9 +74,9 @@ def _matches(filters: Filters, network: Json, used: set[str]) -> bool:
 async def list_networks(request: ApiRequest) -> web.Response:
     """Lists the networks."""
     filters = request.filters("dangling", "driver", "id", "label", "name", "scope", "type")
-    used = await _ids_in_use(request.backend) if filters.values("dangling") else set()
+    unused = {network.id for network in await _unused(request.backend)} if filters.values("dangling") else set()
     documents = map(network_document, await _all_networks(request.backend))
-    return web.json_response([document for document in documents if _matches(filters, document, used)])
+    return web.json_response([document for document in documents if _matches(filters, document, unused)])
 
 
 async def inspect_network(request: ApiRequest) -> web.Response:
@@ -157,15 +156,12 @@ async def remove_network(request: ApiRequest) -> web.Response:
 async def prune_networks(request: ApiRequest) -> web.Response:
     """Removes the unused networks."""
     filters = request.filters("label", "label!")
-    used = await _ids_in_use(request.backend)
+    selection = PruneSelection(filters.values("label"), filters.values("label!"), [])
     removed = []
-    for network in await _stored_networks(request.backend):
-        labels = network.spec.annotations.labels
-        is_excluded = filters.values("label!") and filters.has_labels(labels, "label!")
-        if network.id not in used and filters.has_labels(labels) and not is_excluded:
-            with suppress(FailedPrecondition, NotFound), rpc_errors("remove a network"):
-                await request.backend.control.Remove(RemoveRequest(kind=kind_of(Network), reference=network.id))
-                removed.append(network.spec.annotations.name)
+    for network in filter(selection.matches, await _unused(request.backend)):
+        with suppress(FailedPrecondition, NotFound), rpc_errors("remove a network"):
+            await request.backend.control.Remove(RemoveRequest(kind=kind_of(Network), reference=network.id))
+            removed.append(network.spec.annotations.name)
     return web.json_response({"NetworksDeleted": removed})
 
 

@@ -18,6 +18,7 @@ from orch_manager.control.policies import check_policies
 from orch_manager.control.stacks import pruning
 from orch_manager.control.stacks.changes import field_changes
 from orch_manager.control.stacks.dry_run import service_context
+from orch_manager.control.stacks.history import push_version
 from orch_manager.control.stacks.images import Pin, apply_pins
 from orch_manager.control.stacks.ports import PortCheck
 from orch_manager.control.stacks.specs import (
@@ -40,8 +41,6 @@ from orch_manager.store.tables import StoreReader
 from orch_manager.volume_options import inherit_drivers
 from orch_model.labels import SUPERSEDED_LABEL
 from orch_model.modes import is_job
-from orch_model.support.batching import by_size
-from orch_proto import defaults
 from orch_proto.control_pb2 import ApplyStackRequest, ChangeKind, FieldChange, ObjectChange
 from orch_proto.objects_pb2 import Config, Network, Node, Secret, Service, Stack, StackVersion, Task, Volume
 from orch_proto.specs_pb2 import ConfigSpec, NetworkSpec, SecretSpec, ServiceSpec
@@ -171,12 +170,7 @@ class Deployer:
             self._result.creates.append(stack)
             return
         stack = copy_of(self._stack)
-        history = [stack.current, *stack.history][: defaults.STACK_HISTORY - 1]
-        history = next(by_size(history, StackVersion.ByteSize, defaults.STACK_HISTORY_BYTES))
-        retained = [StackVersion.FromString(item.SerializeToString()) for item in history]
-        del stack.history[:]
-        stack.history.extend(retained)
-        stack.current.CopyFrom(version)
+        push_version(stack, version)
         self._result.updates.append(stack)
 
     # ---- name ownership ------------------------------------------------------------------------------
@@ -191,7 +185,7 @@ class Deployer:
             label = SCHEMA[kind].label
             for name in names:
                 found = next(iter(self._reader.find(kind, name=name)), None)
-                if found is None:
+                if found is None or pruning.is_marked(found):
                     advice = f"create it first: orch {label} create {name}"
                     raise NotFound(self._what, f"{label} {name} is declared external and does not exist", advice)
                 if kind is Secret:
@@ -203,6 +197,9 @@ class Deployer:
         found = next(iter(self._reader.find(kind, name=name)), None)
         if found is None or (self._stack is not None and found.stack_id == self._stack.id):
             return found
+        if pruning.is_marked(found):
+            self._result.updates.append(pruning.renamed(found))
+            return None
         owner = self._reader.get(Stack, found.stack_id)
         owner_text = f"stack {owner.annotations.name}" if owner is not None else "no stack"
         label = SCHEMA[kind].label

@@ -1,14 +1,17 @@
-"""Marks the networks, secrets and configs that ``--prune`` removes. `cleanup.removal` deletes them."""
+"""Marks the networks, secrets and configs that are removed while in use. `cleanup.removal` deletes them."""
 
 from __future__ import annotations
 
 from collections.abc import Collection, Iterator
+from typing import TypeVar
 
 from orch_manager.objects import referenced_ids
-from orch_manager.store.schema import copy_of
+from orch_manager.store.schema import StoreObject, copy_of
 from orch_manager.store.tables import StoreReader
 from orch_model.labels import PRUNED_LABEL, SUPERSEDED_LABEL
 from orch_proto.objects_pb2 import Config, Network, Secret, Service
+
+_Resource = TypeVar("_Resource", bound=Network | Secret | Config)
 
 
 def superseded_name(name: str, object_id: str) -> str:
@@ -16,13 +19,35 @@ def superseded_name(name: str, object_id: str) -> str:
     return f"{name[:54]}.{object_id[:8]}"
 
 
+def is_marked(item: StoreObject) -> bool:
+    """Returns whether an object is a removed network, secret or config that waits for its last user."""
+    if isinstance(item, Secret | Config):
+        return PRUNED_LABEL in item.spec.annotations.labels
+    return isinstance(item, Network) and item.pending_delete
+
+
+def marked(item: _Resource) -> _Resource:
+    """Returns a copy that is deleted once nothing uses it."""
+    edited = copy_of(item)
+    if isinstance(edited, Network):
+        edited.pending_delete = True
+    else:
+        edited.spec.annotations.labels[PRUNED_LABEL] = "true"
+    return edited
+
+
+def renamed(item: _Resource) -> _Resource:
+    """Returns a copy that leaves its name to a successor."""
+    edited = copy_of(item)
+    edited.spec.annotations.name = superseded_name(item.spec.annotations.name, item.id)
+    return edited
+
+
 def marked_networks(reader: StoreReader, stack_id: str, declared: Collection[str]) -> Iterator[Network]:
     """Yields marked copies of the stack's networks whose names are not ``declared``."""
     for network in reader.find(Network, stack_id=stack_id):
         if network.spec.annotations.name not in declared and not network.pending_delete:
-            marked = copy_of(network)
-            marked.pending_delete = True
-            yield marked
+            yield marked(network)
 
 
 def marked_contents(owned: Collection[Secret | Config], declared: Collection[str]) -> Iterator[Secret | Config]:
@@ -36,9 +61,7 @@ def marked_contents(owned: Collection[Secret | Config], declared: Collection[str
             continue
         if SUPERSEDED_LABEL in labels and any(superseded_name(each, item.id) == name for each in declared):
             continue
-        marked = type(item).FromString(item.SerializeToString())
-        marked.spec.annotations.labels[PRUNED_LABEL] = "true"
-        yield marked
+        yield marked(item)
 
 
 def outside_users(reader: StoreReader, stack_id: str) -> dict[str, str]:

@@ -1,0 +1,65 @@
+"""Protects the references between objects: what is in use stays, and what was removed gets no new users."""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+
+from orch_manager import task_states
+from orch_manager.control.nodes import removal_problem
+from orch_manager.control.stacks import pruning
+from orch_manager.objects import referenced_ids
+from orch_manager.queries import label_of, name_of
+from orch_manager.store.schema import StoreObject
+from orch_manager.store.tables import StoreReader
+from orch_proto.objects_pb2 import Config, Network, Node, Secret, Service, Stack, Task, Volume
+from orch_proto.specs_pb2 import ServiceSpec
+from orch_rpc.errors import NotFound
+
+
+def check_not_removed(reader: StoreReader, spec: ServiceSpec, old: ServiceSpec, what: str) -> None:
+    """Checks the references that a spec adds to the old one.
+
+    Raises:
+        NotFound: a network, secret or config is marked for deletion.
+    """
+    for object_id in sorted(referenced_ids(spec.task) - referenced_ids(old.task)):
+        item = reader.get(Network, object_id) or reader.get(Secret, object_id) or reader.get(Config, object_id)
+        if item is not None and pruning.is_marked(item):
+            raise NotFound(what, f"{label_of(type(item))} {name_of(item)} has been removed", "create it again")
+
+
+def users_of(reader: StoreReader, item: Network | Secret | Config) -> set[str]:
+    """Returns the names of the services that use an object, including those that are being removed."""
+    users = {name_of(service) for service in reader.all(Service) if item.id in referenced_ids(service.spec.task)}
+    if isinstance(item, Network):
+        users |= {task.service_name for task in reader.all(Task) if item.id in task_states.networks_of(task)}
+    return users
+
+
+def _used_by(services: Collection[str]) -> str:
+    return f"it is used by service{'s' * (len(services) > 1)} {', '.join(sorted(services))}" if services else ""
+
+
+def removal_obstacle(reader: StoreReader, item: StoreObject, *, force: bool) -> str:  # noqa: PLR0911 - one return per kind
+    """Returns why an object cannot be removed, or an empty string."""
+    if isinstance(item, Node):
+        refused = removal_problem(item, force=force)
+        return refused[0] if refused else ""
+    if isinstance(item, Service):
+        return ""
+    if isinstance(item, (Network, Secret, Config)):
+        removed = {name_of(service) for service in reader.all(Service) if service.pending_delete}
+        return _used_by(users_of(reader, item) - removed)
+    if isinstance(item, Volume):
+        name = item.spec.annotations.name
+        users = {
+            service.spec.annotations.name
+            for service in reader.all(Service)
+            if any(mount.source == name for mount in service.spec.task.container.mounts)
+        }
+        return _used_by(users)
+    if isinstance(item, Stack):
+        return "stacks are removed with orch stack rm"
+    if isinstance(item, Task):
+        return "tasks cannot be removed directly: scale or remove the service"
+    return "it cannot be removed this way"

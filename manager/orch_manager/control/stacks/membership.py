@@ -1,0 +1,171 @@
+"""Makes stacks out of individually written objects that carry Docker's stack label. See decision 0040."""
+
+from __future__ import annotations
+
+import re
+from typing import Any, Final
+
+from orch_manager.clock import Clock, IdSource
+from orch_manager.control.stacks.history import DeployStep, SeriesTracker, push_version
+from orch_manager.control.stacks.specs import copy_spec
+from orch_manager.objects import NAMESPACE_LABEL
+from orch_manager.queries import label_of, name_of
+from orch_manager.store.schema import StoreObject, copy_of
+from orch_manager.store.tables import StoreReader
+from orch_manager.store.transaction import Transaction
+from orch_model.labels import is_obsolete
+from orch_model.limits import stack_size_problems
+from orch_proto import defaults
+from orch_proto.objects_pb2 import Config, Network, Secret, Service, Stack, StackVersion
+from orch_proto.specs_pb2 import StackSpec
+from orch_proto.types_pb2 import Annotations
+from orch_rpc.authorization import current_call
+from orch_rpc.errors import FailedPrecondition, InvalidArgument
+
+_Member = Service | Network | Secret | Config
+_STEPS: Final[dict[type[_Member], DeployStep]] = {
+    Network: DeployStep.NETWORKS,
+    Secret: DeployStep.SECRETS,
+    Config: DeployStep.CONFIGS,
+    Service: DeployStep.SERVICES,
+}
+#: Unlike ``orch deploy``, Docker accepts capital letters.
+_STACK_NAME: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9_-]*")
+_MESSAGE: Final = "changed object by object"
+
+
+def current_author() -> str:
+    """Returns the caller's name for the history. Call it in the handler: transactions run in another task."""
+    caller = current_call().caller
+    return caller.id or str(caller.kind)
+
+
+class StackMembership:
+    """Keeps stacks in step with their objects, inside the transaction that writes the object."""
+
+    def __init__(self, clock: Clock, ids: IdSource) -> None:
+        self._clock = clock
+        self._ids = ids
+        self._series = SeriesTracker()
+
+    def assign(self, transaction: Transaction, item: StoreObject, what: str) -> None:
+        """Sets the `stack_id` of an object that is about to be written, and creates the stack if necessary.
+
+        Raises:
+            InvalidArgument: the label is not a stack name, or a service would leave its stack.
+            FailedPrecondition: the stack's services are still being marked for removal.
+        """
+        if not isinstance(item, _Member):
+            return
+        stored: _Member | None = transaction.get(type(item), item.id)
+        name = _label(item)
+        if stored is not None and item.stack_id:
+            if name == _label(stored):
+                return
+            if isinstance(item, Service):
+                advice = f"keep the label {NAMESPACE_LABEL}={_label(stored)}, or create another service"
+                raise InvalidArgument(what, "a service cannot leave its stack", advice)
+        item.stack_id = self._open_stack(transaction, name, what) if name else ""
+
+    def _open_stack(self, transaction: Transaction, name: str, what: str) -> str:
+        stack = next(iter(transaction.find(Stack, name=name)), None)
+        if stack is None:
+            if len(name) > defaults.SERVICE_NAME_LENGTH or not _STACK_NAME.fullmatch(name):
+                reason = f"its label {NAMESPACE_LABEL} is not a valid stack name"
+                raise InvalidArgument(what, reason, "use letters, digits, - and _")
+            stack = Stack(id=self._ids.new(), annotations=Annotations(name=name))
+            transaction.create(stack)
+        elif stack.pending_delete:
+            if any(map(_is_declared, transaction.find(Service, stack_id=stack.id))):
+                raise FailedPrecondition(what, f"stack {name} is being removed", "wait until it is gone: orch stack ls")
+            # The stack starts afresh. It keeps its ID, so that the tasks that are still stopping keep their owner.
+            transaction.update(Stack(id=stack.id, meta=stack.meta, annotations=stack.annotations))
+        return stack.id
+
+    def record(self, transaction: Transaction, old: StoreObject | None, new: StoreObject | None, author: str) -> None:
+        """Adds a write to the history of the stacks that it concerns. A stack ends with its last object.
+
+        Args:
+            transaction: already contains the write.
+            old: the object before the write, or None if it was created.
+            new: the object after the write, or None if it was removed.
+            author: see `current_author`.
+
+        Raises:
+            InvalidArgument: the stack would become too large.
+        """
+        before = {old.stack_id: old} if isinstance(old, _Member) and _is_declared(old) else {}
+        after = {new.stack_id: new} if isinstance(new, _Member) and _is_declared(new) else {}
+        for stack_id in before | after:
+            stack = transaction.get(Stack, stack_id)
+            if stack is not None and not stack.pending_delete:
+                self._record(transaction, stack, before.get(stack_id), after.get(stack_id), author)
+
+    def _record(
+        self, transaction: Transaction, stack: Stack, old: _Member | None, new: _Member | None, author: str
+    ) -> None:
+        item = old or new
+        assert item is not None
+        now_ms = self._clock.unix_ms()
+        series = self._series.add(stack.id, author, _STEPS[type(item)] if new else DeployStep.REMOVE, item.id, now_ms)
+        if old and new and _declaration(transaction, old) == _declaration(transaction, new):
+            return
+        stack = copy_of(stack)
+        if series.version != stack.current.number or stack.current.message != _MESSAGE:
+            series.version = stack.current.number + 1
+            version = StackVersion(number=series.version, spec=stack.current.spec, author=author, message=_MESSAGE)
+            push_version(stack, version)
+        stack.current.deployed_at_unix_ms = now_ms
+        spec = stack.current.spec
+        spec.name = stack.annotations.name
+        _replace(spec, item, _declaration(transaction, new) if new else None)
+        if new is None:
+            members: list[_Member] = [each for kind in _STEPS for each in transaction.find(kind, stack_id=stack.id)]
+            stack.pending_delete = not any(map(_is_declared, members))
+        elif problem := next(stack_size_problems(spec), ""):
+            raise InvalidArgument(f"cannot add {name_of(new)} to stack {spec.name}", problem)
+        transaction.update(stack)
+
+
+def _label(item: _Member) -> str:
+    return item.spec.annotations.labels.get(NAMESPACE_LABEL, "")
+
+
+def _is_declared(item: _Member) -> bool:
+    """Returns whether an object stands for an entry of a stack file, unlike logins and objects on their way out."""
+    if isinstance(item, Service | Network):
+        return not item.pending_delete
+    return not is_obsolete(item) and not (isinstance(item, Secret) and item.spec.registry)
+
+
+def _declaration(reader: StoreReader, item: _Member) -> Any:
+    """Returns an object's spec as a stack version holds it: without data, and with networks by name."""
+    if isinstance(item, Network):
+        return item.spec
+    if not isinstance(item, Service):
+        return type(item.spec)(annotations=item.spec.annotations, templated=item.spec.templated)
+    spec = copy_spec(item.spec)
+    spec.task.force_update = 0  # a restart is not a new version
+    for attachment in spec.task.networks:
+        if network := reader.get(Network, attachment.target):
+            attachment.target = name_of(network)
+    return spec
+
+
+def _replace(spec: StackSpec, item: _Member, declaration: Any) -> None:
+    """Replaces an object's entry in a stack's spec, or removes it if `declaration` is None."""
+    entries = getattr(spec, f"{label_of(type(item))}s")
+    for index in reversed(range(len(entries))):
+        if entries[index].annotations.name == name_of(item):
+            del entries[index]
+    if declaration is not None:
+        entries.append(declaration)
+        entries.sort(key=lambda entry: entry.annotations.name)
+    tasks = [service.task for service in spec.services]
+    used = {
+        "networks": {network.target for task in tasks for network in task.networks},
+        "secrets": {secret.secret_name for task in tasks for secret in task.container.secrets},
+        "configs": {config.config_name for task in tasks for config in task.container.configs},
+    }
+    for kind, names in used.items():
+        getattr(spec, f"external_{kind}")[:] = sorted(names - {entry.annotations.name for entry in getattr(spec, kind)})

@@ -1,0 +1,122 @@
+"""Stacks that are deployed object by object, as Docker's client does it, against a real manager process."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from orch_manager.control.stacks.history import DeployStep, SeriesTracker
+from orch_manager.objects import NAMESPACE_LABEL
+from orch_proto import control_pb2 as control
+from orch_proto import defaults
+from orch_proto import types_pb2 as types
+from orch_proto.objects_pb2 import Stack
+from orch_rpc.callers import UserRole, act_as
+from orch_rpc.errors import InvalidArgument, NotFound, OrchError, PermissionDenied, rpc_errors
+from simulation.wire_agent import ManagerProcess
+from unit.manager.test_manager_process import attached, with_manager
+
+OWNER = act_as("dave", UserRole.DEPLOY, "shop")
+
+
+def labelled(kind: str, name: str, stack: str = "shop") -> control.Spec:
+    spec = control.Spec()
+    getattr(spec, kind).annotations.name = name
+    getattr(spec, kind).annotations.labels[NAMESPACE_LABEL] = stack
+    return spec
+
+
+def web(replicas: int = 1, name: str = "shop_web", stack: str = "shop") -> control.Spec:
+    spec = labelled("service", name, stack)
+    spec.service.task.container.image = "web:1"
+    spec.service.task.networks.add(target="shop_net")
+    spec.service.mode.replicated.replicas = replicas
+    return spec
+
+
+class LimitedClient:
+    """Calls the manager as a user who is limited to the prefix ``shop``."""
+
+    def __init__(self, stub: Any) -> None:
+        self._stub = stub
+
+    async def create(self, spec: control.Spec) -> None:
+        with rpc_errors():
+            await self._stub.Create(control.CreateRequest(spec=spec), metadata=OWNER)
+
+    async def update(self, spec: control.Spec) -> None:
+        request = control.UpdateRequest(kind=types.OBJECT_KIND_SERVICE, id="shop_web", spec=spec)
+        with rpc_errors():
+            await self._stub.Update(request, metadata=OWNER)
+
+    async def remove(self, kind: types.ObjectKind.ValueType, name: str) -> None:
+        with rpc_errors():
+            await self._stub.Remove(control.RemoveRequest(kind=kind, reference=name), metadata=OWNER)
+
+    async def stack(self) -> Stack:
+        (only,) = (await self._stub.List(control.ListRequest(kind=types.OBJECT_KIND_STACK))).objects
+        stack: Stack = only.stack
+        return stack
+
+
+@pytest.mark.slow
+def test_a_limited_user_builds_a_stack_under_a_quota(tmp_path: Path) -> None:
+    """Labelled objects form a stack with history. Refused requests leave no trace, and removal frees names at once."""
+
+    async def scenario(manager: ManagerProcess) -> None:
+        async with attached(manager) as agent:
+            client = LimitedClient(agent.control)
+            cluster = (await agent.control.ClusterInfo(control.ClusterInfoRequest())).cluster
+            cluster.spec.quotas.add(prefix="shop", tasks=2)
+            limiting = control.Spec(cluster=cluster.spec)
+            await agent.control.Update(control.UpdateRequest(kind=types.OBJECT_KIND_CLUSTER, spec=limiting))
+            await client.create(labelled("network", "shop_net"))
+            await client.create(web())
+            await client.update(web())
+            with pytest.raises(PermissionDenied):
+                await client.create(labelled("network", "shop_other", "blog"))
+            with pytest.raises(OrchError, match="quota"):
+                await client.create(web(2, "shop_b_web", "shop_b"))
+            with pytest.raises(OrchError, match="quota"), rpc_errors():
+                await agent.control.Create(control.CreateRequest(spec=web(2, "unrelated")))
+            with pytest.raises(InvalidArgument, match="cannot leave its stack"):
+                await client.update(web(stack="shop_b"))
+            first = (await client.stack()).current
+            assert (first.number, first.author) == (1, "dave")
+            assert first.spec.services[0].task.networks[0].target == "shop_net"
+            await client.update(web(2))
+            assert list((await client.stack()).history) == [first]
+
+            with pytest.raises(OrchError, match="used by service shop_web"):
+                await client.remove(types.OBJECT_KIND_NETWORK, "shop_net")
+            await agent.until(2)
+            await client.remove(types.OBJECT_KIND_SERVICE, "shop_web")
+            await client.remove(types.OBJECT_KIND_NETWORK, "shop_net")
+            with pytest.raises(NotFound):
+                await client.create(web(name="shop_api"))
+            await client.create(labelled("network", "shop_net"))
+            stack = await client.stack()
+            assert (stack.pending_delete, stack.current.number, len(stack.history)) == (False, 1, 0)
+
+    with_manager(tmp_path, scenario)
+
+
+@pytest.mark.parametrize(
+    ("request_fields", "is_same_deploy"),
+    [
+        (("dave", DeployStep.SERVICES, "db", 1), True),
+        (("dave", DeployStep.SERVICES, "web", 1), False),
+        (("dave", DeployStep.NETWORKS, "net", 1), False),
+        (("rita", DeployStep.SERVICES, "db", 1), False),
+        (("dave", DeployStep.SERVICES, "db", defaults.STACK_VERSION_GAP_MS + 1), False),
+    ],
+)
+def test_requests_are_grouped_into_deploys(
+    request_fields: tuple[str, DeployStep, str, int], is_same_deploy: bool
+) -> None:
+    """A repeated object, an earlier step, another author or a pause starts the next deploy."""
+    tracker = SeriesTracker()
+    first = tracker.add("shop", "dave", DeployStep.SERVICES, "web", 0)
+    assert (tracker.add("shop", *request_fields) is first) is is_same_deploy
