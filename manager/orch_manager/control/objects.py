@@ -292,7 +292,6 @@ class ObjectApi:
         if spec.annotations.name != service.spec.annotations.name:
             raise InvalidArgument(what, "a service cannot change its name", "create another service")
         check_mode_unchanged(service, spec, what)
-        check_not_removed(transaction, spec, service.spec, what)
         check_ports(transaction, spec, service.id, what)
         if not rollback:
             check_policies(transaction, spec, what)
@@ -300,6 +299,7 @@ class ObjectApi:
         elif missing := missing_references(transaction, spec.task):
             reason = f"its previous version uses what has since been removed: {', '.join(missing)}"
             raise FailedPrecondition(what, reason, "deploy the earlier stack file instead")
+        check_not_removed(transaction, spec, service.spec, what)
         _check_allocation(what, lambda: check_attachments(transaction, spec, {}, service.id))
         edited, _ = with_new_spec(service, spec, self._clock.unix_ms())
         self._membership.assign(transaction, edited, what)

@@ -7,7 +7,7 @@ from collections.abc import Collection
 from orch_manager import task_states
 from orch_manager.control.nodes import removal_problem
 from orch_manager.control.stacks import pruning
-from orch_manager.objects import referenced_ids
+from orch_manager.objects import missing_references, referenced_ids
 from orch_manager.queries import label_of, name_of
 from orch_manager.store.schema import StoreObject
 from orch_manager.store.tables import StoreReader
@@ -20,11 +20,13 @@ def check_not_removed(reader: StoreReader, spec: ServiceSpec, old: ServiceSpec, 
     """Checks the references that a spec adds to the old one.
 
     Raises:
-        NotFound: a network, secret or config is marked for deletion.
+        NotFound: a network, secret or config has been deleted or is marked for deletion.
     """
     for object_id in sorted(referenced_ids(spec.task) - referenced_ids(old.task)):
         item = reader.get(Network, object_id) or reader.get(Secret, object_id) or reader.get(Config, object_id)
-        if item is not None and pruning.is_marked(item):
+        if item is None:
+            raise NotFound(what, f"{', '.join(missing_references(reader, spec.task))} no longer exists")
+        if pruning.is_marked(item):
             raise NotFound(what, f"{label_of(type(item))} {name_of(item)} has been removed", "create it again")
 
 

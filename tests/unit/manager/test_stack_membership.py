@@ -114,7 +114,7 @@ def test_a_limited_user_builds_a_stack_under_a_quota(tmp_path: Path) -> None:
     ],
 )
 def test_requests_are_grouped_into_deploys(
-    request_fields: tuple[str, DeployStep, str, int], is_same_deploy: bool
+    request_fields: tuple[str, DeployStep, str, int], *, is_same_deploy: bool
 ) -> None:
     """A repeated object, an earlier step, another author or a pause starts the next deploy."""
     tracker = SeriesTracker()
