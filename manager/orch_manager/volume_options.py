@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 from collections.abc import Collection, Iterator, MutableMapping
 
 from google.protobuf.message import Message
@@ -11,6 +12,7 @@ from orch_model.volume_drivers import REDACTED, is_local_driver, redact
 from orch_proto.objects_pb2 import Service, Stack, StackVersion, Task, Volume
 from orch_proto.specs_pb2 import ContainerSpec, ServiceSpec, VolumeSpec
 from orch_proto.types_pb2 import MOUNT_TYPE_VOLUME, Mount
+from orch_rpc.errors import InvalidArgument
 
 
 def inherit_drivers(reader: StoreReader, container: ContainerSpec, *, defined: Collection[str] = ()) -> None:
@@ -37,6 +39,29 @@ def hide_passwords(item: Message) -> None:
     for version in (item.current, *item.history) if isinstance(item, Stack) else ():
         if any(REDACTED in value for options in _driver_options(version) for value in options.values()):
             version.source = "# hidden: the file may contain a volume's password"
+
+
+def restore_passwords(container: ContainerSpec, stored: ContainerSpec) -> None:
+    """Undoes `hide_passwords` in a spec that a client sends back.
+
+    The volume's other options must be unchanged, or a client could have the password sent to its own server.
+
+    Raises:
+        InvalidArgument: a hidden password cannot be restored.
+    """
+    for mount in container.mounts:
+        if not any(REDACTED in value for value in mount.volume.driver.options.values()):
+            continue
+        for original in stored.mounts:
+            shown = copy.deepcopy(original)
+            hide_passwords(shown)
+            if (shown.source, shown.volume.driver) == (mount.source, mount.volume.driver):
+                mount.volume.driver.CopyFrom(original.volume.driver)
+                break
+        else:
+            raise InvalidArgument(
+                f"cannot change volume {mount.source}", "its password is hidden", "give the password again"
+            )
 
 
 def _driver_options(item: Message) -> Iterator[MutableMapping[str, str]]:

@@ -1,7 +1,7 @@
 """Generic resources, such as GPUs or licences, that nodes offer and tasks reserve.
 
-A node offers a kind either as a count (``licence=4``) or as named items (``gpu=a``, ``gpu=b``). A task always reserves
-a count. The rules follow Swarm (SwarmKit: api/genericresource).
+A node offers a kind either as a count (``licence=4``) or as named items (``gpu=a``, ``gpu=b``). A task reserves
+a count, particular items, or both. The rules follow Swarm (SwarmKit: api/genericresource).
 """
 
 from __future__ import annotations
@@ -49,15 +49,29 @@ def reservation_problems(reserved: Iterable[GenericResource]) -> Iterator[str]:
     for each in reserved:
         if not _WORD.fullmatch(each.kind):
             yield f"{each.kind!r} is not a valid kind of generic resource: use a name without spaces, commas or '='"
-        elif each.HasField("named") or each.discrete < 0:
+        elif each.discrete < 0:
             yield f"generic resource {each.kind} needs a count of 0 or more"
-        elif each.kind in seen:
+        elif (each.kind, each.named) in seen:
             yield f"generic resource {each.kind} is reserved twice: add up the values in one entry"
-        seen.add(each.kind)
+        seen.add((each.kind, each.named))
+
+
+def demands(reserved: Sequence[GenericResource]) -> tuple[tuple[str, int, frozenset[str]], ...]:
+    """Returns each reserved kind with its total count and the names that must be among them."""
+    by_kind: dict[str, list[GenericResource]] = {}
+    for each in reserved:
+        by_kind.setdefault(each.kind, []).append(each)
+    return tuple(
+        (kind, _amount(items), frozenset(each.named for each in items if each.named)) for kind, items in by_kind.items()
+    )
 
 
 def claim(
-    kind: str, count: int, offered: Iterable[GenericResource], taken: Iterable[GenericResource]
+    kind: str,
+    count: int,
+    offered: Iterable[GenericResource],
+    taken: Iterable[GenericResource],
+    required: frozenset[str] = frozenset(),
 ) -> list[GenericResource] | None:
     """Picks `count` free resources of one kind on a node.
 
@@ -66,6 +80,7 @@ def claim(
         count: the number that the task reserves.
         offered: the node's resources.
         taken: the resources that the node's tasks hold. The node may no longer offer all of them.
+        required: the names that must be among the picked resources.
 
     Returns:
         The resources to assign to the task, or None if too few are free.
@@ -74,6 +89,9 @@ def claim(
     held = [each for each in taken if each.kind == kind]
     names = {each.named for each in held}
     free = [each for each in offers if each.named and each.named not in names]
+    if not required <= {each.named for each in free}:
+        return None
+    free.sort(key=lambda each: each.named not in required)
     if any(each.named for each in offers):
         return free[:count] if len(free) - sum(each.discrete for each in held) >= count else None
     if _amount(offers) - _amount(held) < count:

@@ -20,6 +20,9 @@ READ_ONLY_CALLS: Final = frozenset(
     {"disk_usage", "image_list", "image_inspect", "image_transfers", "volume_list", "task_stats"}
 )
 
+#: The prefixes of the keys in placement constraints and preferences.
+NODE_ATTRIBUTES = ("node.", "engine.")
+
 
 def node_problems(node: Node) -> str:
     """Returns why a connected node cannot start tasks. A disconnected node's last report is ignored."""

@@ -11,8 +11,9 @@ from aiohttp import web
 from orch_gateway.backend import Backend
 from orch_gateway.docker import system
 from orch_gateway.docker.errors import error_response
+from orch_gateway.docker.polling import MIRRORS, Mirrors
 from orch_gateway.docker.routing import ApiRequest, ApiRoute
-from orch_gateway.docker.swarm import cluster, networks, nodes, secrets_configs
+from orch_gateway.docker.swarm import cluster, networks, nodes, secrets_configs, services, tasks
 from orch_gateway.docker.versions import API_VERSION, negotiate
 from orch_model.docker.documents import InvalidDocumentError
 from orch_rpc.callers import UserRole
@@ -21,6 +22,8 @@ from orch_rpc.errors import InvalidArgument, NotFound, OrchError, PermissionDeni
 ROUTES: Final[tuple[ApiRoute, ...]] = (
     *networks.ROUTES,
     *secrets_configs.ROUTES,
+    *services.ROUTES,
+    *tasks.ROUTES,
     *system.ROUTES,
     *cluster.ROUTES,
     *nodes.ROUTES,
@@ -33,6 +36,7 @@ Authenticate = Callable[[web.Request], Backend]
 
 def add_docker_api(app: web.Application, authenticate: Authenticate) -> None:
     """Adds all endpoints to an application, with and without a version prefix."""
+    app[MIRRORS] = Mirrors()
     for route in ROUTES:
         for prefix in ("", r"/v{version:[0-9]{1,3}\.[0-9]{1,3}}"):
             app.router.add_route(route.method, prefix + route.path, partial(_serve, route, authenticate))
@@ -50,6 +54,9 @@ async def _serve(route: ApiRoute, authenticate: Authenticate, http: web.Request)
         return error_response(InvalidArgument(str(error)))
     except OrchError as error:
         return error_response(error)
+    finally:
+        if route.method not in {"GET", "HEAD"}:
+            http.app[MIRRORS].note_write()
 
 
 def _authorize(route: ApiRoute, request: ApiRequest) -> None:

@@ -32,7 +32,7 @@ class ApiError(errors.OrchError):
 def error_response(error: errors.OrchError) -> web.Response:
     """Returns the response for an error."""
     usual = next((status for cls, status in _STATUS.items() if isinstance(error, cls)), 500)
-    # Ansible retries when it reads these words.
-    prefix = "update out of sequence: " if isinstance(error, errors.OutOfDate) else ""
+    # Clients retry when the message ends with these words.
+    suffix = ": update out of sequence" if isinstance(error, errors.OutOfDate) else ""
     status = error.status if isinstance(error, ApiError) else usual
-    return web.json_response({"message": f"{prefix}{error}"}, status=status)
+    return web.json_response({"message": f"{error}{suffix}"}, status=status)

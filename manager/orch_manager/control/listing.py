@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import secrets
 from typing import Any, Final
 
 from orch_manager.authorization.ownership import visible_matches
@@ -16,6 +17,9 @@ from orch_proto.objects_pb2 import Object
 from orch_rpc.errors import InvalidArgument, ResourceExhausted
 
 _TOKEN: Final = re.compile(r"([0-9]{1,19}):(.+)")
+#: Distinguishes this process's revisions, because Raft indexes repeat after a restore and in another cluster.
+_EPOCH: Final = secrets.token_hex(8)
+_REVISION: Final = re.compile(_EPOCH + r":([0-9]{1,19})")
 
 
 def list_objects(store: Store, request: ListRequest) -> ListResponse:
@@ -25,14 +29,23 @@ def list_objects(store: Store, request: ListRequest) -> ListResponse:
         InvalidArgument: a filter or the page token is not valid.
         ResourceExhausted: the list needs several messages, and the caller did not ask for pages.
     """
+    response = ListResponse(index=store.index)
+    if request.HasField("changed_since"):
+        response.revision = f"{_EPOCH}:{store.index}"
+        if response.revision == request.changed_since:
+            return response
     matches = visible_matches(store, request.filters)
     after = _parse_token(request.page_token)
     items: list[Any] = [item for item in store.all(kind_of(request.kind)) if matches(item) and _position(item) > after]
     items.sort(key=_position)
+    if response.revision and not request.page_token:
+        response.ids.extend(item.id for item in items)
+    if since := _REVISION.fullmatch(request.changed_since):
+        items = [item for item in items if item.meta.version_index > int(since[1])]
     limit_bytes = defaults.LIST_PAGE_BYTES if request.paged else defaults.RESPONSE_BYTES
     view = (view_of(item, brief=request.brief) for item in items)
     page: list[Object] = next(by_size(view, Object.ByteSize, limit_bytes), [])
-    response = ListResponse(objects=page, index=store.index)
+    response.objects.extend(page)
     if len(page) < len(items):
         if not request.paged:
             reason = f"they exceed the limit of {limit_bytes} bytes for one response"

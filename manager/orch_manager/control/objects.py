@@ -35,7 +35,7 @@ from orch_manager.registry_credentials import check_mountable, credentials_for
 from orch_manager.store.schema import Kind, StoreObject
 from orch_manager.store.store import Store
 from orch_manager.store.transaction import Transaction
-from orch_manager.volume_options import inherit_drivers
+from orch_manager.volume_options import inherit_drivers, restore_passwords
 from orch_model.image_mounts import all_images
 from orch_model.limits import spec_size_problems
 from orch_model.modes import is_global, is_job
@@ -204,6 +204,7 @@ class ObjectApi:
             _check(label_of(kind), spec, what)
             if kind is Service:
                 spec = await self._resolved_service(spec, what)
+                restore_passwords(spec.task.container, current.spec.task.container)
         author = current_author()
 
         def write(transaction: Transaction) -> tuple[StoreObject, list[str]]:

@@ -25,6 +25,7 @@ from orch_model.modes import JOB_MODES
 from orch_model.network.addressing import port_problem
 from orch_model.network.published_ports import ClusterPorts, PortIndex, host_port_of, is_interface_name
 from orch_model.network.routes import Subnet
+from orch_model.nodes import NODE_ATTRIBUTES
 from orch_model.registries import login_name, stack_of
 from orch_model.templates.files import template_problem
 from orch_model.templates.placeholders import inserted_label_bytes
@@ -90,6 +91,10 @@ def stack(spec: StackSpec) -> Problems:
             yield from (
                 f"{label} {item.annotations.name}: {problem}" for problem in (*spec_size_problems(item), *check(item))
             )
+    for item in spec.services:
+        for descriptor in (preference.spread_descriptor for preference in item.task.placement.preferences):
+            if not descriptor.startswith(NODE_ATTRIBUTES):
+                yield f"service {item.annotations.name}: placement preference {preference_problem(descriptor)}"
     yield from _port_conflicts(spec.services)
     yield from _dependencies(spec)
 
@@ -201,8 +206,9 @@ def _task(task: TaskSpec) -> Problems:
             parse(text)
         except ConstraintSyntaxError as error:
             yield f"placement constraint {error}"
-    for preference in task.placement.preferences:
-        if reason := preference_problem(preference.spread_descriptor):
+    for descriptor in (preference.spread_descriptor for preference in task.placement.preferences):
+        # Swarm accepts and ignores other descriptors, and its clients rely on that. Only `stack` refuses them.
+        if descriptor.startswith(NODE_ATTRIBUTES) and (reason := preference_problem(descriptor)):
             yield f"placement preference {reason}"
     yield from reservation_problems(task.resources.reservations.generic)
     yield from (f"network {name} is attached twice" for name in _duplicates(item.target for item in task.networks))

@@ -12,6 +12,7 @@ from orch_model.docker.merging import apply_changes
 from orch_model.docker.networks import INGRESS, LOCAL_NETWORKS
 from orch_model.docker.service_fields import SERVICE, TASK
 from orch_model.modes import JOB_MODES, monitor_ms
+from orch_model.nodes import NODE_ATTRIBUTES
 from orch_proto import defaults
 from orch_proto.objects_pb2 import Network
 from orch_proto.specs_pb2 import ServiceSpec, TaskSpec
@@ -135,5 +136,5 @@ def _ignored_fields(task: Document) -> Iterator[str]:
         yield from (f"{name} of the mount at {mount.text('Target')} has no effect" for name in ignored)
     for preference in task.child("Placement").children("Preferences"):
         descriptor = preference.child("Spread").text("SpreadDescriptor")
-        if not descriptor.startswith(("node.", "engine.")):
+        if not descriptor.startswith(NODE_ATTRIBUTES):
             yield f"the placement preference {descriptor!r} has no effect: spread over node.labels.NAME instead"

@@ -132,6 +132,9 @@ REDEPLOY_WAIT_MS: Final = _group.add(
 STACK_VERSION_GAP_MS: Final = _group.add(
     "pause within one docker stack deploy", 30_000, "ms", "limit", "a later request starts a new stack version"
 )
+DOCKER_POLL_AGE_MS: Final = _group.add(
+    "age of a polled Docker API response", 250, "ms", "limit", "docker polls every 200 ms; clients share one read"
+)
 DEPLOY_ONE_SHOT_WAIT_MS: Final = _group.add(
     "wait for a one-shot task", 30_000, "ms", "default", "for restart condition none, unless a monitor is set"
 )

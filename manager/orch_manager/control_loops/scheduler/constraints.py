@@ -133,4 +133,4 @@ def preference_problem(descriptor: str) -> str:
 
 def preference_value(node: Node, descriptor: str) -> str:
     """Returns a node's value for a spread preference. Nodes without the label share the empty value."""
-    return _value_of(node, descriptor)
+    return "" if preference_problem(descriptor) else _value_of(node, descriptor)

@@ -12,6 +12,7 @@ from orch_manager.control_loops.scheduler.constraints import first_violated
 from orch_manager.control_loops.scheduler.nodes import NodeInfo, host_ports
 from orch_model import privileges
 from orch_model.compatibility import is_older_than, required_protocol
+from orch_model.generic_resources import demands
 from orch_model.network import features
 from orch_model.network.published_ports import HostPort
 from orch_model.platforms import can_run, normal_architecture
@@ -33,8 +34,8 @@ class Requirements:
     ports: tuple[HostPort, ...]
     max_replicas_per_node: int
     image_architecture: str = ""
-    #: Kind and count of each generic resource.
-    generic: tuple[tuple[str, int], ...] = ()
+    #: Kind, count and required names of each generic resource.
+    generic: tuple[tuple[str, int, frozenset[str]], ...] = ()
     privileges: tuple[str, ...] = ()
     networks: tuple[str, ...] = ()
     volume_plugin: str = ""
@@ -50,7 +51,7 @@ class Requirements:
             spec_version=task.spec_version,
             nano_cpus=reserved.nano_cpus,
             memory_bytes=reserved.memory_bytes,
-            generic=tuple((item.kind, item.discrete) for item in reserved.generic),
+            generic=demands(reserved.generic),
             constraints=tuple(placement.constraints),
             preferences=tuple(preference.spread_descriptor for preference in placement.preferences),
             platforms=tuple(
@@ -75,10 +76,10 @@ def _resources(requirements: Requirements, info: NodeInfo) -> str:
         return "insufficient memory"
     if requirements.nano_cpus > info.cpu_free:
         return "insufficient CPU"
-    for kind, count in requirements.generic:
+    for kind, count, names in requirements.generic:
         if all(item.kind != kind for item in info.node.description.resources.generic):
             return f"{kind} not offered with `orchd --generic-resource`"
-        if info.free_generic(kind, count) is None:
+        if info.free_generic(kind, count, names) is None:
             return f"insufficient {kind}"
     return ""
 

@@ -91,10 +91,10 @@ class NodeInfo:
         for port in host_ports(task.endpoint.ports):
             self.ports.discard(port, task_id)
 
-    def free_generic(self, kind: str, count: int) -> list[GenericResource] | None:
-        """Returns `count` generic resources of a kind that no task holds, or None if too few are free."""
+    def free_generic(self, kind: str, count: int, names: frozenset[str] = frozenset()) -> list[GenericResource] | None:
+        """Returns `count` generic resources of a kind, including `names`, or None if they are not free."""
         taken = (assigned_resource for task, _ in self._held.values() for assigned_resource in task.assigned_resources)
-        return generic_resources.claim(kind, count, self.node.description.resources.generic, taken)
+        return generic_resources.claim(kind, count, self.node.description.resources.generic, taken, names)
 
     def record_failure(self, service_id: str, spec_version: int, at_ms: int) -> None:
         """Remembers that a task of this service version failed here."""

@@ -138,8 +138,8 @@ def _place_group(
         info = nodes.infos[rank[3]]
         placed = Task(id=task.id, service_id=task.service_id, spec_version=task.spec_version, node_id=rank[3])
         placed.spec.resources.CopyFrom(task.spec.resources)
-        for kind, count in requirements.generic:
-            placed.assigned_resources.extend(info.free_generic(kind, count) or ())
+        for kind, count, names in requirements.generic:
+            placed.assigned_resources.extend(info.free_generic(kind, count, names) or ())
         placed.endpoint.CopyFrom(task.endpoint)
         if task.spec.container.mounts:
             placed.spec.container.mounts.extend(task.spec.container.mounts)

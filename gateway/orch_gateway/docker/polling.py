@@ -1,0 +1,87 @@
+"""Serves the endpoints that clients poll from a `Mirror`, and decides how current it has to be."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Mapping
+from functools import lru_cache
+from typing import Final
+from weakref import WeakKeyDictionary
+
+from aiohttp import web
+
+from orch_gateway.backend import Backend, T
+from orch_gateway.docker.routing import ApiRequest, Handler
+from orch_gateway.mirror import Mirror, MirroredState
+from orch_proto import defaults
+from orch_rpc.errors import InvalidArgument, NotFound
+
+#: How many clients have a mirror, and how many responses of which size each one keeps.
+_MIRRORS: Final = 16
+_RESPONSES: Final = 128
+_RESPONSE_BYTES: Final = 32 * 1024
+
+
+class Mirrors:
+    """The mirrors of the most recent clients."""
+
+    def __init__(self) -> None:
+        self._mirror_of = lru_cache(_MIRRORS)(lambda _principal: Mirror())
+        self._first_read_s: WeakKeyDictionary[object, float] = WeakKeyDictionary()
+        self._written_s = 0.0
+
+    def note_write(self) -> None:
+        """Makes all later reads ask the manager first."""
+        self._written_s = time.monotonic()
+
+    async def state(self, request: ApiRequest) -> MirroredState:
+        """Returns the state for a read.
+
+        It has every write that went through this gateway, that preceded the connection's first read, or that is older
+        than `DOCKER_POLL_AGE_MS`.
+        """
+        now_s, transport = time.monotonic(), request.http.transport
+        first_read_s = self._first_read_s.setdefault(transport, now_s) if transport else now_s
+        since_s = max(first_read_s, self._written_s, now_s - defaults.DOCKER_POLL_AGE_MS / 1000)
+        return await self._mirror_of(request.backend.principal).state(request.backend, since_s)
+
+    async def latest(self, backend: Backend) -> MirroredState:
+        """Returns a state that has every completed write."""
+        return await self._mirror_of(backend.principal).state(backend, time.monotonic())
+
+
+MIRRORS: Final = web.AppKey("mirrors", Mirrors)
+
+
+def polled(render: Callable[[ApiRequest, MirroredState], str]) -> Handler:
+    """Returns the handler for a function whose JSON depends only on the request's URL and the state."""
+
+    async def handle(request: ApiRequest) -> web.Response:
+        state, url = await request.http.app[MIRRORS].state(request), request.http.raw_path
+        if (body := state.responses.get(url)) is None:
+            body = render(request, state).encode()
+            if len(state.responses) >= _RESPONSES:
+                state.responses.clear()
+            if len(body) <= _RESPONSE_BYTES:
+                state.responses[url] = body
+        return web.Response(body=body, content_type="application/json")
+
+    return handle
+
+
+def find(kind: str, items: Mapping[str, T], reference: str, name_of: Callable[[T], str]) -> T:
+    """Returns an object by ID, full name or ID prefix.
+
+    Raises:
+        NotFound: Nothing matches. The message is Docker's, which some clients compare.
+        InvalidArgument: Several objects match.
+    """
+    if reference in items:
+        return items[reference]
+    found = [item for item in items.values() if name_of(item) == reference]
+    found = found or [item for key, item in items.items() if reference and key.startswith(reference)]
+    if not found:
+        raise NotFound(f"{kind} {reference} not found")
+    if len(found) > 1:
+        raise InvalidArgument(f"{kind} {reference} is ambiguous", f"{len(found)} {kind}s match", "use the full ID")
+    return found[0]

@@ -1,0 +1,127 @@
+"""A copy of the objects that clients poll, which is brought up to date on demand.
+
+Each refresh is a linearizable read with the client's rights, and transfers only what has changed
+(docs/decisions/0039-docker-services.md).
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import time
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, field
+from functools import cached_property
+from typing import Any, TypeVar
+
+from orch_gateway.backend import Backend, T, kind_of
+from orch_model.docker.documents import Json
+from orch_proto.control_pb2 import ListRequest
+from orch_proto.objects_pb2 import Cluster, Network, Node, Service, Task
+from orch_rpc.errors import OrchError, rpc_errors
+
+_Rendered = TypeVar("_Rendered", Service, Task)
+
+
+@dataclass(frozen=True)
+class MirroredState:
+    """The objects that one client may see, by ID and oldest first. They are shared, so do not edit them."""
+
+    revision: str = ""
+    services: Mapping[str, Service] = field(default_factory=dict)
+    tasks: Mapping[str, Task] = field(default_factory=dict)
+    networks: Mapping[str, Network] = field(default_factory=dict)
+    nodes: Mapping[str, Node] = field(default_factory=dict)
+    clusters: Mapping[str, Cluster] = field(default_factory=dict)
+    #: The JSON of services and tasks, by ID.
+    rendered: dict[str, str] = field(default_factory=dict)
+    #: Whole responses, by path and query.
+    responses: dict[str, bytes] = field(default_factory=dict)
+
+    @cached_property
+    def tasks_by_service(self) -> dict[str, list[Task]]:
+        """The tasks of each service. Standalone containers are not among them."""
+        grouped: dict[str, list[Task]] = {service_id: [] for service_id in self.services}
+        for task in self.tasks.values():
+            grouped.get(task.service_id, []).append(task)
+        return grouped
+
+    def json_of(self, item: _Rendered, convert: Callable[[_Rendered, Mapping[str, Network]], Json]) -> str:
+        """Returns the JSON of an object. It is converted once for each version."""
+        if item.id not in self.rendered:
+            self.rendered[item.id] = json.dumps(convert(item, self.networks), separators=(",", ":"))
+        return self.rendered[item.id]
+
+
+class Mirror:
+    """Keeps the `MirroredState` of one client. Concurrent requests share a refresh."""
+
+    def __init__(self) -> None:
+        self._state = MirroredState()
+        self._lock = asyncio.Lock()
+        #: When the last successful refresh began.
+        self._confirmed_s = -1.0
+        self._failure: OrchError | None = None
+
+    async def state(self, backend: Backend, since_s: float) -> MirroredState:
+        """Returns a state that contains every write that had completed at the monotonic time `since_s`.
+
+        Raises:
+            OrchError: The manager did not confirm the state, for example because it has no quorum.
+        """
+        if self._confirmed_s >= since_s:
+            return self._state
+        earlier_failure = self._failure
+        async with self._lock:
+            if self._confirmed_s < since_s:
+                if self._failure and self._failure is not earlier_failure:
+                    raise self._failure  # otherwise each waiting request would time out in turn
+                started_s = time.monotonic()
+                try:
+                    self._state = await _refreshed(backend, self._state)
+                except OrchError as error:
+                    self._failure = error
+                    raise
+                self._confirmed_s = started_s
+        return self._state
+
+
+async def _refreshed(backend: Backend, old: MirroredState) -> MirroredState:
+    # The later lists may be newer than this revision. The next refresh then repeats their changes.
+    services, revision = await _updated(backend, Service, old.services, old.revision)
+    if revision == old.revision:
+        return old
+    tasks, _ = await _updated(backend, Task, old.tasks, old.revision)
+    networks, _ = await _updated(backend, Network, old.networks, old.revision)
+    nodes, _ = await _updated(backend, Node, old.nodes, old.revision)
+    clusters, _ = await _updated(backend, Cluster, old.clusters, old.revision)
+    rendered = {
+        key: text
+        for key, text in (old.rendered.items() if networks == old.networks else ())
+        if services.get(key) is old.services.get(key) and tasks.get(key) is old.tasks.get(key)
+    }
+    return MirroredState(revision, services, tasks, networks, nodes, clusters, rendered)
+
+
+async def _updated(backend: Backend, cls: type[T], known: Mapping[str, T], since: str) -> tuple[Mapping[str, T], str]:
+    """Returns the current objects of a kind and their revision, given those of the revision `since`."""
+    name = cls.__name__.lower()
+    request = ListRequest(kind=kind_of(cls), paged=True, changed_since=since)
+    with rpc_errors(f"list the {name}s"):
+        first = page = await backend.control.List(request)
+        if first.revision == since:
+            return known, since
+        items: dict[str, Any] = dict(known)
+        while True:
+            for wrapper in page.objects:
+                # A copy, because a part of a message keeps the whole page in memory.
+                item = cls.FromString(getattr(wrapper, name).SerializeToString())
+                items[item.id] = item
+            if not page.next_page_token:
+                break
+            request.page_token = page.next_page_token
+            page = await backend.control.List(request)
+    current = {key: items[key] for key in first.ids if key in items}
+    if since and len(current) < len(first.ids):  # an old object has come into the client's scope
+        return await _updated(backend, cls, {}, "")
+    return current, first.revision
