@@ -87,6 +87,7 @@ GROUPS: Final[Mapping[str, CommandGroup]] = {
             "stats": Subcommand(
                 "task.stats:STATS", "Show the resource usage of tasks", shortcuts=("stats",), common=True
             ),
+            "kill": Subcommand("task.pause:KILL", "Send a signal to tasks", shortcuts=("kill",)),
             "pause": Subcommand("task.pause:PAUSE", "Pause tasks", shortcuts=("pause",)),
             "unpause": Subcommand("task.pause:UNPAUSE", "Resume paused tasks", shortcuts=("unpause",)),
         },

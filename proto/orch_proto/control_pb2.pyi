@@ -713,19 +713,23 @@ class RemoveRequest(_message.Message):
     KIND_FIELD_NUMBER: _builtins.int
     REFERENCE_FIELD_NUMBER: _builtins.int
     FORCE_FIELD_NUMBER: _builtins.int
+    CONTAINER_ONLY_FIELD_NUMBER: _builtins.int
     kind: _types_pb2.ObjectKind.ValueType
     reference: _builtins.str
     force: _builtins.bool
+    container_only: _builtins.bool
+    """For a finished task: set `container_removed`. The task stays, because restart policies and jobs count it."""
     def __init__(
         self,
         *,
         kind: _types_pb2.ObjectKind.ValueType = ...,
         reference: _builtins.str = ...,
         force: _builtins.bool = ...,
+        container_only: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["force", b"force", "kind", b"kind", "reference", b"reference"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["container_only", b"container_only", "force", b"force", "kind", b"kind", "reference", b"reference"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -627,6 +627,17 @@ class TaskStats(_message.Message):
     BLOCK_READ_BYTES_FIELD_NUMBER: _builtins.int
     BLOCK_WRITE_BYTES_FIELD_NUMBER: _builtins.int
     SAMPLED_AT_UNIX_MS_FIELD_NUMBER: _builtins.int
+    CPU_USER_NS_FIELD_NUMBER: _builtins.int
+    CPU_SYSTEM_NS_FIELD_NUMBER: _builtins.int
+    CPU_PERIODS_FIELD_NUMBER: _builtins.int
+    CPU_THROTTLED_PERIODS_FIELD_NUMBER: _builtins.int
+    CPU_THROTTLED_NS_FIELD_NUMBER: _builtins.int
+    MEMORY_RSS_BYTES_FIELD_NUMBER: _builtins.int
+    MEMORY_CACHE_BYTES_FIELD_NUMBER: _builtins.int
+    MEMORY_INACTIVE_FILE_BYTES_FIELD_NUMBER: _builtins.int
+    NODE_CPUS_FIELD_NUMBER: _builtins.int
+    NODE_MEMORY_BYTES_FIELD_NUMBER: _builtins.int
+    INTERFACES_FIELD_NUMBER: _builtins.int
     task_id: _builtins.str
     cpu_usage_ns: _builtins.int
     memory_usage_bytes: _builtins.int
@@ -637,6 +648,18 @@ class TaskStats(_message.Message):
     block_read_bytes: _builtins.int
     block_write_bytes: _builtins.int
     sampled_at_unix_ms: _builtins.int
+    cpu_user_ns: _builtins.int
+    cpu_system_ns: _builtins.int
+    cpu_periods: _builtins.int
+    cpu_throttled_periods: _builtins.int
+    cpu_throttled_ns: _builtins.int
+    memory_rss_bytes: _builtins.int
+    memory_cache_bytes: _builtins.int
+    memory_inactive_file_bytes: _builtins.int
+    node_cpus: _builtins.int
+    node_memory_bytes: _builtins.int
+    @_builtins.property
+    def interfaces(self) -> _containers.RepeatedCompositeFieldContainer[Global___InterfaceStats]: ...
     def __init__(
         self,
         *,
@@ -650,14 +673,68 @@ class TaskStats(_message.Message):
         block_read_bytes: _builtins.int = ...,
         block_write_bytes: _builtins.int = ...,
         sampled_at_unix_ms: _builtins.int = ...,
+        cpu_user_ns: _builtins.int = ...,
+        cpu_system_ns: _builtins.int = ...,
+        cpu_periods: _builtins.int = ...,
+        cpu_throttled_periods: _builtins.int = ...,
+        cpu_throttled_ns: _builtins.int = ...,
+        memory_rss_bytes: _builtins.int = ...,
+        memory_cache_bytes: _builtins.int = ...,
+        memory_inactive_file_bytes: _builtins.int = ...,
+        node_cpus: _builtins.int = ...,
+        node_memory_bytes: _builtins.int = ...,
+        interfaces: _abc.Iterable[Global___InterfaceStats] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["block_read_bytes", b"block_read_bytes", "block_write_bytes", b"block_write_bytes", "cpu_usage_ns", b"cpu_usage_ns", "memory_limit_bytes", b"memory_limit_bytes", "memory_usage_bytes", b"memory_usage_bytes", "network_receive_bytes", b"network_receive_bytes", "network_transmit_bytes", b"network_transmit_bytes", "pids", b"pids", "sampled_at_unix_ms", b"sampled_at_unix_ms", "task_id", b"task_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["block_read_bytes", b"block_read_bytes", "block_write_bytes", b"block_write_bytes", "cpu_periods", b"cpu_periods", "cpu_system_ns", b"cpu_system_ns", "cpu_throttled_ns", b"cpu_throttled_ns", "cpu_throttled_periods", b"cpu_throttled_periods", "cpu_usage_ns", b"cpu_usage_ns", "cpu_user_ns", b"cpu_user_ns", "interfaces", b"interfaces", "memory_cache_bytes", b"memory_cache_bytes", "memory_inactive_file_bytes", b"memory_inactive_file_bytes", "memory_limit_bytes", b"memory_limit_bytes", "memory_rss_bytes", b"memory_rss_bytes", "memory_usage_bytes", b"memory_usage_bytes", "network_receive_bytes", b"network_receive_bytes", "network_transmit_bytes", b"network_transmit_bytes", "node_cpus", b"node_cpus", "node_memory_bytes", b"node_memory_bytes", "pids", b"pids", "sampled_at_unix_ms", b"sampled_at_unix_ms", "task_id", b"task_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___TaskStats: _TypeAlias = TaskStats  # noqa: Y015
+
+@_typing.final
+class InterfaceStats(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    INTERFACE_FIELD_NUMBER: _builtins.int
+    RECEIVE_BYTES_FIELD_NUMBER: _builtins.int
+    RECEIVE_PACKETS_FIELD_NUMBER: _builtins.int
+    RECEIVE_ERRORS_FIELD_NUMBER: _builtins.int
+    RECEIVE_DROPPED_FIELD_NUMBER: _builtins.int
+    TRANSMIT_BYTES_FIELD_NUMBER: _builtins.int
+    TRANSMIT_PACKETS_FIELD_NUMBER: _builtins.int
+    TRANSMIT_ERRORS_FIELD_NUMBER: _builtins.int
+    TRANSMIT_DROPPED_FIELD_NUMBER: _builtins.int
+    interface: _builtins.str
+    receive_bytes: _builtins.int
+    receive_packets: _builtins.int
+    receive_errors: _builtins.int
+    receive_dropped: _builtins.int
+    transmit_bytes: _builtins.int
+    transmit_packets: _builtins.int
+    transmit_errors: _builtins.int
+    transmit_dropped: _builtins.int
+    def __init__(
+        self,
+        *,
+        interface: _builtins.str = ...,
+        receive_bytes: _builtins.int = ...,
+        receive_packets: _builtins.int = ...,
+        receive_errors: _builtins.int = ...,
+        receive_dropped: _builtins.int = ...,
+        transmit_bytes: _builtins.int = ...,
+        transmit_packets: _builtins.int = ...,
+        transmit_errors: _builtins.int = ...,
+        transmit_dropped: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["interface", b"interface", "receive_bytes", b"receive_bytes", "receive_dropped", b"receive_dropped", "receive_errors", b"receive_errors", "receive_packets", b"receive_packets", "transmit_bytes", b"transmit_bytes", "transmit_dropped", b"transmit_dropped", "transmit_errors", b"transmit_errors", "transmit_packets", b"transmit_packets"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___InterfaceStats: _TypeAlias = InterfaceStats  # noqa: Y015
 
 @_typing.final
 class TaskStatsResult(_message.Message):
@@ -1310,6 +1387,7 @@ class ExecCall(_message.Message):
     INTERACTIVE_FIELD_NUMBER: _builtins.int
     ROWS_FIELD_NUMBER: _builtins.int
     COLUMNS_FIELD_NUMBER: _builtins.int
+    OUTLIVES_CALLER_FIELD_NUMBER: _builtins.int
     task_id: _builtins.str
     user: _builtins.str
     working_dir: _builtins.str
@@ -1317,6 +1395,8 @@ class ExecCall(_message.Message):
     interactive: _builtins.bool
     rows: _builtins.int
     columns: _builtins.int
+    outlives_caller: _builtins.bool
+    """Keep the command running if the caller disconnects, as Docker does."""
     @_builtins.property
     def command(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     @_builtins.property
@@ -1333,10 +1413,11 @@ class ExecCall(_message.Message):
         interactive: _builtins.bool = ...,
         rows: _builtins.int = ...,
         columns: _builtins.int = ...,
+        outlives_caller: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["columns", b"columns", "command", b"command", "env", b"env", "interactive", b"interactive", "rows", b"rows", "task_id", b"task_id", "tty", b"tty", "user", b"user", "working_dir", b"working_dir"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["columns", b"columns", "command", b"command", "env", b"env", "interactive", b"interactive", "outlives_caller", b"outlives_caller", "rows", b"rows", "task_id", b"task_id", "tty", b"tty", "user", b"user", "working_dir", b"working_dir"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1536,20 +1617,24 @@ class CopyOutCall(_message.Message):
     TASK_ID_FIELD_NUMBER: _builtins.int
     PATH_FIELD_NUMBER: _builtins.int
     FOLLOW_LINK_FIELD_NUMBER: _builtins.int
+    CONTENTS_ONLY_FIELD_NUMBER: _builtins.int
     task_id: _builtins.str
     path: _builtins.str
     follow_link: _builtins.bool
     """If the path is a symbolic link, copy its target."""
+    contents_only: _builtins.bool
+    """Start the entry names with "." instead."""
     def __init__(
         self,
         *,
         task_id: _builtins.str = ...,
         path: _builtins.str = ...,
         follow_link: _builtins.bool = ...,
+        contents_only: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["follow_link", b"follow_link", "path", b"path", "task_id", b"task_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["contents_only", b"contents_only", "follow_link", b"follow_link", "path", b"path", "task_id", b"task_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1612,6 +1697,153 @@ class ProcessesCall(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___ProcessesCall: _TypeAlias = ProcessesCall  # noqa: Y015
+
+@_typing.final
+class KillCall(_message.Message):
+    """Signals the main process. With `stop` or SIGKILL, the node waits for the exit, and the result has the exit code."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    TASK_ID_FIELD_NUMBER: _builtins.int
+    SIGNAL_FIELD_NUMBER: _builtins.int
+    STOP_FIELD_NUMBER: _builtins.int
+    GRACE_MS_FIELD_NUMBER: _builtins.int
+    task_id: _builtins.str
+    signal: _builtins.str
+    """A name or number. Empty means SIGKILL, or with `stop` the container's stop signal."""
+    stop: _builtins.bool
+    """Run the pre_stop hooks first, and send SIGKILL after the grace period."""
+    grace_ms: _builtins.int
+    """Absent: the container's grace period."""
+    def __init__(
+        self,
+        *,
+        task_id: _builtins.str = ...,
+        signal: _builtins.str = ...,
+        stop: _builtins.bool = ...,
+        grace_ms: _builtins.int | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_grace_ms", b"_grace_ms", "grace_ms", b"grace_ms"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_grace_ms", b"_grace_ms", "grace_ms", b"grace_ms", "signal", b"signal", "stop", b"stop", "task_id", b"task_id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__grace_ms: _TypeAlias = _typing.Literal["grace_ms"]  # noqa: Y015
+    _WhichOneofArgType__grace_ms: _TypeAlias = _typing.Literal["_grace_ms", b"_grace_ms"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__grace_ms) -> _WhichOneofReturnType__grace_ms | None: ...
+
+Global___KillCall: _TypeAlias = KillCall  # noqa: Y015
+
+@_typing.final
+class PathStatCall(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    TASK_ID_FIELD_NUMBER: _builtins.int
+    PATH_FIELD_NUMBER: _builtins.int
+    task_id: _builtins.str
+    path: _builtins.str
+    def __init__(
+        self,
+        *,
+        task_id: _builtins.str = ...,
+        path: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["path", b"path", "task_id", b"task_id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___PathStatCall: _TypeAlias = PathStatCall  # noqa: Y015
+
+@_typing.final
+class PathStat(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    MODE_FIELD_NUMBER: _builtins.int
+    SIZE_BYTES_FIELD_NUMBER: _builtins.int
+    MODIFIED_AT_UNIX_MS_FIELD_NUMBER: _builtins.int
+    LINK_TARGET_FIELD_NUMBER: _builtins.int
+    mode: _builtins.int
+    """The type and permissions, as in stat(2)."""
+    size_bytes: _builtins.int
+    modified_at_unix_ms: _builtins.int
+    link_target: _builtins.str
+    """The absolute path that a symbolic link resolves to."""
+    def __init__(
+        self,
+        *,
+        mode: _builtins.int = ...,
+        size_bytes: _builtins.int = ...,
+        modified_at_unix_ms: _builtins.int = ...,
+        link_target: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["link_target", b"link_target", "mode", b"mode", "modified_at_unix_ms", b"modified_at_unix_ms", "size_bytes", b"size_bytes"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___PathStat: _TypeAlias = PathStat  # noqa: Y015
+
+@_typing.final
+class ChangesCall(_message.Message):
+    """Lists the paths that differ from the image."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    TASK_ID_FIELD_NUMBER: _builtins.int
+    task_id: _builtins.str
+    def __init__(
+        self,
+        *,
+        task_id: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["task_id", b"task_id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ChangesCall: _TypeAlias = ChangesCall  # noqa: Y015
+
+@_typing.final
+class FileChange(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    class _Kind:
+        ValueType = _typing.NewType("ValueType", _builtins.int)
+        V: _TypeAlias = ValueType  # noqa: Y015
+
+    class _KindEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[FileChange._Kind.ValueType], _builtins.type):
+        DESCRIPTOR: _descriptor.EnumDescriptor
+        KIND_MODIFIED: FileChange._Kind.ValueType  # 0
+        KIND_ADDED: FileChange._Kind.ValueType  # 1
+        KIND_DELETED: FileChange._Kind.ValueType  # 2
+
+    class Kind(_Kind, metaclass=_KindEnumTypeWrapper):
+        """The numbers are those of the Docker Engine API."""
+
+    KIND_MODIFIED: FileChange.Kind.ValueType  # 0
+    KIND_ADDED: FileChange.Kind.ValueType  # 1
+    KIND_DELETED: FileChange.Kind.ValueType  # 2
+
+    PATH_FIELD_NUMBER: _builtins.int
+    KIND_FIELD_NUMBER: _builtins.int
+    path: _builtins.str
+    kind: Global___FileChange.Kind.ValueType
+    def __init__(
+        self,
+        *,
+        path: _builtins.str = ...,
+        kind: Global___FileChange.Kind.ValueType = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["kind", b"kind", "path", b"path"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___FileChange: _TypeAlias = FileChange  # noqa: Y015
 
 @_typing.final
 class PauseCall(_message.Message):
@@ -1703,6 +1935,9 @@ class RelayCall(_message.Message):
     PROCESSES_FIELD_NUMBER: _builtins.int
     PAUSE_FIELD_NUMBER: _builtins.int
     ATTACH_FIELD_NUMBER: _builtins.int
+    KILL_FIELD_NUMBER: _builtins.int
+    PATH_STAT_FIELD_NUMBER: _builtins.int
+    CHANGES_FIELD_NUMBER: _builtins.int
     LOGS_FIELD_NUMBER: _builtins.int
     EXEC_FIELD_NUMBER: _builtins.int
     IMAGE_LOAD_FIELD_NUMBER: _builtins.int
@@ -1728,6 +1963,12 @@ class RelayCall(_message.Message):
     def pause(self) -> Global___PauseCall: ...
     @_builtins.property
     def attach(self) -> Global___AttachCall: ...
+    @_builtins.property
+    def kill(self) -> Global___KillCall: ...
+    @_builtins.property
+    def path_stat(self) -> Global___PathStatCall: ...
+    @_builtins.property
+    def changes(self) -> Global___ChangesCall: ...
     @_builtins.property
     def logs(self) -> Global___LogsCall: ...
     @_builtins.property
@@ -1760,6 +2001,9 @@ class RelayCall(_message.Message):
         processes: Global___ProcessesCall | None = ...,
         pause: Global___PauseCall | None = ...,
         attach: Global___AttachCall | None = ...,
+        kill: Global___KillCall | None = ...,
+        path_stat: Global___PathStatCall | None = ...,
+        changes: Global___ChangesCall | None = ...,
         logs: Global___LogsCall | None = ...,
         exec: Global___ExecCall | None = ...,
         image_load: Global___ImageLoadCall | None = ...,
@@ -1772,11 +2016,11 @@ class RelayCall(_message.Message):
         registry_check: Global___RegistryCheckCall | None = ...,
         image_prune: Global___ImagePruneCall | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["attach", b"attach", "call", b"call", "copy_in", b"copy_in", "copy_out", b"copy_out", "exec", b"exec", "image_build", b"image_build", "image_fetch", b"image_fetch", "image_import", b"image_import", "image_load", b"image_load", "image_prune", b"image_prune", "image_pull", b"image_pull", "image_push", b"image_push", "image_save", b"image_save", "logs", b"logs", "pause", b"pause", "processes", b"processes", "registry_check", b"registry_check"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["attach", b"attach", "call", b"call", "changes", b"changes", "copy_in", b"copy_in", "copy_out", b"copy_out", "exec", b"exec", "image_build", b"image_build", "image_fetch", b"image_fetch", "image_import", b"image_import", "image_load", b"image_load", "image_prune", b"image_prune", "image_pull", b"image_pull", "image_push", b"image_push", "image_save", b"image_save", "kill", b"kill", "logs", b"logs", "path_stat", b"path_stat", "pause", b"pause", "processes", b"processes", "registry_check", b"registry_check"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["attach", b"attach", "call", b"call", "copy_in", b"copy_in", "copy_out", b"copy_out", "exec", b"exec", "image_build", b"image_build", "image_fetch", b"image_fetch", "image_import", b"image_import", "image_load", b"image_load", "image_prune", b"image_prune", "image_pull", b"image_pull", "image_push", b"image_push", "image_save", b"image_save", "logs", b"logs", "pause", b"pause", "processes", b"processes", "registry_check", b"registry_check", "reserved_images", b"reserved_images", "stack_prefix", b"stack_prefix"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["attach", b"attach", "call", b"call", "changes", b"changes", "copy_in", b"copy_in", "copy_out", b"copy_out", "exec", b"exec", "image_build", b"image_build", "image_fetch", b"image_fetch", "image_import", b"image_import", "image_load", b"image_load", "image_prune", b"image_prune", "image_pull", b"image_pull", "image_push", b"image_push", "image_save", b"image_save", "kill", b"kill", "logs", b"logs", "path_stat", b"path_stat", "pause", b"pause", "processes", b"processes", "registry_check", b"registry_check", "reserved_images", b"reserved_images", "stack_prefix", b"stack_prefix"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_call: _TypeAlias = _typing.Literal["copy_out", "copy_in", "processes", "pause", "attach", "logs", "exec", "image_load", "image_import", "image_build", "image_pull", "image_push", "image_save", "image_fetch", "registry_check", "image_prune"]  # noqa: Y015
+    _WhichOneofReturnType_call: _TypeAlias = _typing.Literal["copy_out", "copy_in", "processes", "pause", "attach", "kill", "path_stat", "changes", "logs", "exec", "image_load", "image_import", "image_build", "image_pull", "image_push", "image_save", "image_fetch", "registry_check", "image_prune"]  # noqa: Y015
     _WhichOneofArgType_call: _TypeAlias = _typing.Literal["call", b"call"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_call) -> _WhichOneofReturnType_call | None: ...
 
@@ -2020,6 +2264,8 @@ class RelayResult(_message.Message):
 
     IMAGE_PRUNE_FIELD_NUMBER: _builtins.int
     PROCESSES_FIELD_NUMBER: _builtins.int
+    PATH_STAT_FIELD_NUMBER: _builtins.int
+    CHANGES_FIELD_NUMBER: _builtins.int
     IMAGES_FIELD_NUMBER: _builtins.int
     EXIT_CODE_FIELD_NUMBER: _builtins.int
     exit_code: _builtins.int
@@ -2028,18 +2274,24 @@ class RelayResult(_message.Message):
     @_builtins.property
     def processes(self) -> _containers.RepeatedCompositeFieldContainer[Global___ContainerProcess]: ...
     @_builtins.property
+    def path_stat(self) -> Global___PathStat: ...
+    @_builtins.property
+    def changes(self) -> _containers.RepeatedCompositeFieldContainer[Global___FileChange]: ...
+    @_builtins.property
     def images(self) -> _containers.RepeatedCompositeFieldContainer[Global___ImageSummary]: ...
     def __init__(
         self,
         *,
         image_prune: Global___ImagePruneResult | None = ...,
         processes: _abc.Iterable[Global___ContainerProcess] | None = ...,
+        path_stat: Global___PathStat | None = ...,
+        changes: _abc.Iterable[Global___FileChange] | None = ...,
         images: _abc.Iterable[Global___ImageSummary] | None = ...,
         exit_code: _builtins.int | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_exit_code", b"_exit_code", "exit_code", b"exit_code", "image_prune", b"image_prune"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_exit_code", b"_exit_code", "exit_code", b"exit_code", "image_prune", b"image_prune", "path_stat", b"path_stat"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_exit_code", b"_exit_code", "exit_code", b"exit_code", "image_prune", b"image_prune", "images", b"images", "processes", b"processes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_exit_code", b"_exit_code", "changes", b"changes", "exit_code", b"exit_code", "image_prune", b"image_prune", "images", b"images", "path_stat", b"path_stat", "processes", b"processes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__exit_code: _TypeAlias = _typing.Literal["exit_code"]  # noqa: Y015
     _WhichOneofArgType__exit_code: _TypeAlias = _typing.Literal["_exit_code", b"_exit_code"]  # noqa: Y015

@@ -114,7 +114,8 @@ _NODE_CALLS: Final = {
 _INPUT: Final = "input"
 #: Calls about a task go through Exec only, where the manager resolves the task and fills in its ID.
 _TASK_RELAYS: Final = dict.fromkeys(
-    ("exec", "attach", "copy_in", "copy_out", "pause", "processes", _INPUT), Callers.DEPLOYERS
+    ("exec", "attach", "copy_in", "copy_out", "path_stat", "changes", "kill", "pause", "processes", _INPUT),
+    Callers.DEPLOYERS,
 )
 _NODE_RELAYS: Final = {
     "image_build": Callers.DEPLOYERS,
@@ -135,6 +136,11 @@ def _kind_name(kind: ObjectKind.ValueType) -> str:
         return ObjectKind.Name(kind).removeprefix("OBJECT_KIND_").lower()
     except ValueError:
         return f"kind {kind}"
+
+
+def _removed_kind(request: control.RemoveRequest) -> str:
+    kind = _kind_name(request.kind)
+    return "container" if kind == "task" and request.container_only else kind
 
 
 def _task_relay(request: control.ExecRequest) -> str:
@@ -183,7 +189,7 @@ _CONTROL: Final[Mapping[str, AccessRule]] = {
     "Remove": _write(
         Callers.DEPLOYERS,
         lambda request: f"{_kind_name(request.kind)} {request.reference}",
-        variants=Variants(lambda request: _kind_name(request.kind), _OBJECT_KINDS),
+        variants=Variants(_removed_kind, {**_OBJECT_KINDS, "container": Callers.DEPLOYERS}),
     ),
     "ScaleServices": _write(
         Callers.DEPLOYERS,

@@ -49,7 +49,8 @@ class Command(StreamForwarder):
             if response.done():
                 await self._finish(response)
                 await self._client.finish(listening)
-            elif self.detached:
+            elif self.detached or self._call.outlives_caller:
+                listening.exception()  # A lost connection is not an error here.
                 await self._detach()
             else:
                 listening.result()

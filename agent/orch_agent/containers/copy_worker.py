@@ -147,7 +147,7 @@ def copy_out(root: int, request: dict[str, Any], output: BinaryIO) -> None:
     with tarfile.open(
         fileobj=output, mode="w|", format=tarfile.PAX_FORMAT, bufsize=COPY_BYTES, encoding="utf-8"
     ) as tar:
-        Packer(tar, _id_shift(root)).add(descriptor, base_name(path))
+        Packer(tar, _id_shift(root)).add(descriptor, "." if request.get("contents_only") else base_name(path))
 
 
 # ---- in --------------------------------------------------------------------------------------------------------------

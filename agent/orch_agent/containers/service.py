@@ -3,27 +3,34 @@
 from __future__ import annotations
 
 import asyncio
+import signal
 from collections.abc import Mapping
+from dataclasses import replace
 from pathlib import Path
 
 from orch_agent.client_stream import ClientStream, Stream
 from orch_agent.containers.attachment import Attachment
 from orch_agent.containers.command import Command
 from orch_agent.containers.copying import Copy, open_root
+from orch_agent.containers.file_info import list_changes, mount_targets, stat_path
 from orch_agent.containers.processes import read_processes
 from orch_agent.containers.supervisor_connection import SupervisorConnection
 from orch_agent.errors import LinkRefused, RelayFailed
 from orch_agent.task.controller import TaskController
+from orch_agent.task.stopping import KILL_WAIT_S
 from orch_proto import node_pb2 as calls
 from orch_runtime import names
+from orch_runtime.errors import InvalidConfig
+from orch_runtime.signals import signal_number
 
 #: The kinds of RelayCall that are served here.
-KINDS = frozenset({"exec", "copy_out", "copy_in", "processes", "pause", "attach"})
+KINDS = frozenset({"exec", "copy_out", "copy_in", "path_stat", "changes", "processes", "pause", "kill", "attach"})
 MAX_CALLS = 128
+_NOT_RUNNING = "the container is not running; check it with orch ps -a"
 
 
 class ContainerCalls:
-    """Dispatches exec, copy, top, pause and attach calls, and limits how many run concurrently.
+    """Dispatches exec, copy, top, pause, kill and attach calls, and limits how many run concurrently.
 
     Args:
         runtime_socket: the supervisor's socket.
@@ -77,12 +84,26 @@ class ContainerCalls:
                 case "exec":
                     await Command(call.exec, client, supervisor).run()
                 case "copy_out":
-                    request = {"work": "out", "path": call.copy_out.path, "follow_link": call.copy_out.follow_link}
+                    request = {
+                        "work": "out",
+                        "path": call.copy_out.path,
+                        "follow_link": call.copy_out.follow_link,
+                        "contents_only": call.copy_out.contents_only,
+                    }
                     async with Copy(await open_root(task_id, supervisor), request) as copy:
                         await copy.send_archive(client)
                     await client.send(calls.RelayOutput(result=calls.RelayResult()))
                 case "copy_in":
                     await self._copy_in(call.copy_in, client, supervisor)
+                case "path_stat":
+                    status = await asyncio.to_thread(
+                        stat_path, await open_root(task_id, supervisor), call.path_stat.path
+                    )
+                    await client.send(calls.RelayOutput(result=calls.RelayResult(path_stat=status)))
+                case "changes":
+                    await client.send(calls.RelayOutput(result=await asyncio.to_thread(_changes, controller)))
+                case "kill":
+                    await client.send(calls.RelayOutput(result=await _kill(call.kill, controller, supervisor)))
                 case "processes":
                     response = await supervisor.call(names.OP_PROCESSES, {"id": task_id})
                     pid = controller.status.container.pid
@@ -108,3 +129,35 @@ class ContainerCalls:
             await client.send(calls.RelayOutput(ready=True))
             await copy.receive_archive(client)
         await client.send(calls.RelayOutput(result=calls.RelayResult()))
+
+
+def _changes(controller: TaskController) -> calls.RelayResult:
+    try:
+        mounted = mount_targets(controller.status.container.pid)
+    except OSError as error:
+        raise RelayFailed("FAILED_PRECONDITION", _NOT_RUNNING) from error
+    return calls.RelayResult(changes=list_changes(*controller.layers(), mounted))
+
+
+async def _kill(
+    call: calls.KillCall, controller: TaskController, supervisor: SupervisorConnection
+) -> calls.RelayResult:
+    prepared = controller.prepared
+    if prepared is None or not controller.status.container.pid:
+        raise RelayFailed("FAILED_PRECONDITION", _NOT_RUNNING)
+    try:
+        number = signal_number(call.signal or str(int(prepared.stop_signal if call.stop else signal.SIGKILL)))
+    except InvalidConfig as error:
+        raise RelayFailed("INVALID_ARGUMENT", str(error)) from error
+    if call.stop:
+        grace_s = call.grace_ms / 1000 if call.HasField("grace_ms") else prepared.stop_grace_s
+        await controller.terminate(replace(prepared, stop_signal=number, stop_grace_s=grace_s))
+    else:
+        await supervisor.call(names.OP_KILL, {"id": controller.task.id, "signal": number})
+        if number != signal.SIGKILL:
+            return calls.RelayResult()
+    try:
+        await asyncio.wait_for(controller.output_closed.wait(), KILL_WAIT_S)
+    except TimeoutError as error:
+        raise RelayFailed("UNAVAILABLE", "the container has not exited yet; check it for blocked I/O") from error
+    return calls.RelayResult(exit_code=controller.status.container.exit_code)

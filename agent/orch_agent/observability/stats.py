@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import asyncio
+import os
 import time
 from collections.abc import Collection
+from dataclasses import asdict
 
 from orch_agent.runtime import Runtime
 from orch_proto import node_pb2 as calls
@@ -55,4 +57,15 @@ def _task_stats(fields: ContainerStats, read_at_unix_ms: int) -> calls.TaskStats
         block_read_bytes=fields.block_read_bytes,
         block_write_bytes=fields.block_write_bytes,
         sampled_at_unix_ms=read_at_unix_ms,
+        cpu_user_ns=fields.cpu_user_ns,
+        cpu_system_ns=fields.cpu_system_ns,
+        cpu_periods=fields.cpu_periods,
+        cpu_throttled_periods=fields.cpu_throttled_periods,
+        cpu_throttled_ns=fields.cpu_throttled_ns,
+        memory_rss_bytes=fields.memory_rss_bytes,
+        memory_cache_bytes=fields.memory_cache_bytes,
+        memory_inactive_file_bytes=max(fields.memory_usage_bytes - fields.memory_working_set_bytes, 0),
+        node_cpus=os.cpu_count() or 1,
+        node_memory_bytes=os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE"),
+        interfaces=[calls.InterfaceStats(**asdict(network)) for network in outside],
     )

@@ -12,6 +12,7 @@ import signal
 import time
 from collections.abc import Callable, Coroutine
 from dataclasses import dataclass
+from pathlib import Path
 from typing import Any, TypeVar
 
 from orch_agent.errors import LinkLost, LinkRefused, TaskFailure
@@ -111,6 +112,10 @@ class TaskController:
     def image_id(self) -> str:
         """The ID of the task's image. Empty until the task is prepared."""
         return self.prepared.image_id if self.prepared is not None else ""
+
+    def layers(self) -> tuple[Path, tuple[str, ...]]:
+        """Returns the container's writable layer and its image's layers, topmost first. Reads from disk."""
+        return self._context.preparer.layers(self.task)
 
     def update(self, task: objects.Task) -> None:
         """Applies a new desired state or new limits."""
@@ -377,11 +382,13 @@ class TaskController:
             self._context.records.write_task(self.task, self._dependencies)
         if await self._exited_while_draining(self.prepared.stop_delay_s):
             return
+        self.tracker.record_exit(await self.terminate(self.prepared))
+
+    async def terminate(self, settings: PreparedTask) -> ContainerExit:
+        """Stops the container with the signal and grace period of `settings`. The desired state does not change."""
         if self.tracker.paused:
             await thaw(self._context.runtime, self.task.id)
-        self.tracker.record_exit(
-            await terminate(self._context.runtime, self.task, self.prepared, self._exit, pid=self.status.container.pid)
-        )
+        return await terminate(self._context.runtime, self.task, settings, self._exit, pid=self.status.container.pid)
 
     async def _exited_while_draining(self, timeout_s: float) -> bool:
         """Drains a task that receives traffic, and returns whether its container exited in the meantime."""

@@ -269,6 +269,13 @@ class TaskPreparer:
 
     # ---- in a thread -------------------------------------------------------------------------------
 
+    def layers(self, task: objects.Task) -> tuple[Path, tuple[str, ...]]:
+        """Returns a running task's writable layer and its image's layers, topmost first."""
+        upper = self._snapshots.upper(task.id)
+        if not upper.exists():
+            upper = self._mount_points.layer_point(task.id) / upper.name
+        return upper, self._images.lower_dirs(self._resolve(task))
+
     def _check_policy(self, task: objects.Task) -> dict[int, BindSource]:
         rules = self._records.policy
         return check_policy(task, Policy.of(self._policies, rules.cluster, rules.node), self._node, self._daemon_dirs)

@@ -65,6 +65,10 @@ class MountPoints:
         """
         return await self._acquire(task_id, f"layer-{task_id}", "mount_layer", (str(backing_file), size_bytes))
 
+    def layer_point(self, task_id: str) -> Path:
+        """Returns the mount point that `mount_layer` uses."""
+        return self._root / f"layer-{task_id}" / "data"
+
     async def populate(self, point: Path, layers: Sequence[str], path: str) -> None:
         """Copies the directory `path` of an image into a mounted volume that is empty and writable.
 

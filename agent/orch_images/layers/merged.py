@@ -157,7 +157,7 @@ class MergedTree:
                 break
             top = top or status
             merged.append(candidate)
-            if _is_opaque(candidate):
+            if is_opaque(candidate):
                 break
         return Node(path, top, merged[0], tuple(merged)) if top else None
 
@@ -337,7 +337,8 @@ def copy_attributes(target: str, node: Node, attributes: Attributes, *, follow: 
     os.utime(target, ns=(status.st_atime_ns, status.st_mtime_ns), follow_symlinks=follow)
 
 
-def _is_opaque(directory: str) -> bool:
+def is_opaque(directory: str) -> bool:
+    """Returns whether a directory hides the content of the layers below it."""
     try:
         return os.getxattr(directory, OPAQUE_XATTR, follow_symlinks=False) == b"y"
     except OSError as error:

@@ -3,34 +3,8 @@
 from __future__ import annotations
 
 import time
-from typing import Final
 
-_MINUTE: Final = 60
-_HOUR: Final = 3600
-_DAY: Final = 86_400
-
-
-def format_duration(seconds: float) -> str:
-    """Formats a duration in a single unit: ``5 seconds``, ``About a minute``, ``3 hours``.
-
-    A negative duration, caused by clock skew, is treated as zero.
-    """
-    whole = int(seconds)
-    if whole < 1:
-        return "Less than a second"
-    if whole < _MINUTE:
-        return "1 second" if whole == 1 else f"{whole} seconds"
-    minutes = whole // _MINUTE
-    if minutes < 60:
-        return "About a minute" if minutes == 1 else f"{minutes} minutes"
-    hours = int(seconds / _HOUR + 0.5)
-    if hours < 48:
-        return "About an hour" if hours == 1 else f"{hours} hours"
-    days = whole // _DAY
-    for limit, size, name in ((14, 1, "days"), (60, 7, "weeks"), (730, 30, "months")):
-        if days < limit:
-            return f"{days // size} {name}"
-    return f"{days // 365} years"
+from orch_model.support.text import format_duration
 
 
 def format_ago(unix_ms: int, now_ms: int | None = None) -> str:

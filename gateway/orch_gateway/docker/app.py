@@ -10,6 +10,7 @@ from aiohttp import web
 
 from orch_gateway.backend import Backend
 from orch_gateway.docker import system
+from orch_gateway.docker.engine.containers.routes import CONTAINER_ROUTES
 from orch_gateway.docker.errors import error_response
 from orch_gateway.docker.polling import MIRRORS, Mirrors
 from orch_gateway.docker.routing import ApiRequest, ApiRoute
@@ -27,6 +28,7 @@ ROUTES: Final[tuple[ApiRoute, ...]] = (
     *system.ROUTES,
     *cluster.ROUTES,
     *nodes.ROUTES,
+    *CONTAINER_ROUTES,
     # The first route that matches wins.
 )
 _RANK: Final = {role: rank for rank, role in enumerate(UserRole)}

@@ -6,6 +6,7 @@ import hashlib
 from collections.abc import Callable
 from typing import Any, Final
 
+from orch_manager import task_states
 from orch_manager.authorization.scope import rechecked
 from orch_manager.ca.revocation import revoke_node
 from orch_manager.clock import Clock, IdSource
@@ -48,6 +49,7 @@ from orch_proto.objects_pb2 import (
     Node,
     Secret,
     Service,
+    Task,
     Volume,
 )
 from orch_proto.specs_pb2 import ClusterSpec, ServiceSpec
@@ -372,6 +374,9 @@ class ObjectApi:
 
         def write(transaction: Transaction) -> tuple[str, str]:
             item = resolve(transaction, kind, request.reference)
+            if isinstance(item, Task) and request.container_only:
+                _remove_container(transaction, item)
+                return item.id, name_of(item)
             reason = removal_obstacle(transaction, item, force=request.force)
             if reason:
                 raise FailedPrecondition(what, reason, "remove its users first")
@@ -439,3 +444,11 @@ def _without_labels(spec: Any) -> Any:
     stripped.CopyFrom(spec)
     stripped.annotations.ClearField("labels")
     return stripped
+
+
+def _remove_container(transaction: Transaction, task: Task) -> None:
+    if task.status.state <= task_states.RUNNING:
+        raise FailedPrecondition(f"cannot remove the container of {name_of(task)}", "it is running", "stop it first")
+    edited = transaction.edit(Task, task.id)
+    edited.container_removed = True
+    transaction.update(edited)

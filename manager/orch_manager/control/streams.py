@@ -156,7 +156,7 @@ class StreamApi:
         if first is END_OF_STREAM or first.WhichOneof("message") != "start":
             raise InvalidArgument("cannot run a command", "the first message must be `start`")
         kind = first.start.task_call.WhichOneof("call")
-        task = self._running_task(first.start.target, exactly_one=kind in ("pause", "copy_in"))
+        task = self._running_task(first.start.target, exactly_one=kind in ("pause", "kill", "copy_in"))
         current_call().about(f"{kind or 'exec'} in task {name_of(task)} {task.id} on node {task.node_id}")
         call = RelayCall(exec=first.start.call)
         if kind is not None:

@@ -1,6 +1,9 @@
-"""Helpers for numbers and paths in untrusted text."""
+"""Helpers for numbers, paths and durations in text."""
 
 _MAX_DIGITS = 20  # enough for 64 bits
+_MINUTE = 60
+_HOUR = 3600
+_DAY = 86_400
 
 
 def is_decimal(text: str) -> bool:
@@ -12,3 +15,26 @@ def base_name(path: str) -> str:
     """Returns the name of the first entry in the `orch cp` archive of a path: its last component, or a dot."""
     parts = [part for part in path.split("/") if part not in ("", ".")]
     return parts[-1] if parts and parts[-1] != ".." else "."
+
+
+def format_duration(seconds: float) -> str:
+    """Formats a duration in a single unit: ``5 seconds``, ``About a minute``, ``3 hours``.
+
+    A negative duration, caused by clock skew, is treated as zero.
+    """
+    whole = int(seconds)
+    if whole < 1:
+        return "Less than a second"
+    if whole < _MINUTE:
+        return "1 second" if whole == 1 else f"{whole} seconds"
+    minutes = whole // _MINUTE
+    if minutes < 60:
+        return "About a minute" if minutes == 1 else f"{minutes} minutes"
+    hours = int(seconds / _HOUR + 0.5)
+    if hours < 48:
+        return "About an hour" if hours == 1 else f"{hours} hours"
+    days = whole // _DAY
+    for limit, size, name in ((14, 1, "days"), (60, 7, "weeks"), (730, 30, "months")):
+        if days < limit:
+            return f"{days // size} {name}"
+    return f"{days // 365} years"

@@ -119,6 +119,12 @@ def task_name(task: objects.Task) -> str:
     return f"{slot_name(task)}.{task.id}"
 
 
+def task_hostname(task: objects.Task, node: NodeFacts) -> str:
+    """Returns the service's hostname. Docker's default is the node's name with host networking, else the short ID."""
+    configured = expand(task.spec.container.hostname, task, node)
+    return configured or (node.hostname if task.spec.container.namespaces.network == "host" else short_id(task.id))
+
+
 def facts_of(task: objects.Task, node: NodeFacts) -> dict[str, str]:
     """Returns the value of each placeholder field."""
     return {

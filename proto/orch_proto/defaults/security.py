@@ -95,6 +95,9 @@ GATEWAY_HANDSHAKES: Final = _group.add("TLS handshakes", 256, "count", "limit", 
 GATEWAY_READ_TIMEOUT_MS: Final = _group.add(
     "time to send a handshake, a first request or a JSON body", 10_000, "ms", "limit", "against slow clients"
 )
+GATEWAY_EXECS: Final = _group.add("exec instances", 512, "count", "limit", "then idle ones are forgotten")
+GATEWAY_EXEC_BYTES: Final = _group.add("size of an exec instance", 64 * KIB, "bytes", "limit", "32 MiB for all")
+GATEWAY_DETACHED_EXECS: Final = _group.add("detached commands awaited", 32, "count", "limit", "others keep running")
 GATEWAY_KEEPALIVE_MS: Final = _group.add("time between requests", 120_000, "ms", "limit", "Go clients wait 90 s")
 GATEWAY_BODY_BYTES: Final = _group.add("size of a JSON body", 2 * MIB, "bytes", "limit", "a config in Base64")
 GATEWAY_CLIENT_BODIES: Final = _group.add("JSON bodies in transit per client", 8, "count", "limit", "others wait")

@@ -12,7 +12,8 @@ from orch_cli.deploy.progress import JsonProgress, PlainProgress, TerminalProgre
 from orch_cli.errors import UsageError
 from orch_cli.output.listing import Listing, natural_key, print_listing
 from orch_cli.output.tasks import format_ports, task_rows
-from orch_cli.output.units import format_ago, format_duration, format_size
+from orch_cli.output.units import format_ago, format_size
+from orch_model.support.text import format_duration
 from orch_proto.objects_pb2 import Node, NodeState, Task
 from orch_proto.types_pb2 import PORT_PROTOCOL_TCP, PUBLISH_MODE_INGRESS, PortConfig, TaskState
 

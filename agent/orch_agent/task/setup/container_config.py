@@ -16,7 +16,7 @@ from typing import Any, Final
 from orch_agent.errors import TaskFailure
 from orch_agent.task.setup import process
 from orch_images.model import ImageConfig
-from orch_model.templates.placeholders import NodeFacts
+from orch_model.templates.placeholders import NodeFacts, task_hostname
 from orch_proto import defaults
 from orch_proto import objects_pb2 as objects
 from orch_proto import specs_pb2 as specs
@@ -58,7 +58,7 @@ def container_config(
         args=list(arguments),
         env=process.environment(task, image, node),
         cwd=posixpath.join("/", spec.working_dir or image.working_dir or ""),
-        hostname=process.hostname(task, node),
+        hostname=task_hostname(task, node),
         readonly_rootfs=spec.read_only_root,
         capabilities=capabilities(["ALL"] if spec.privileges.privileged else spec.cap_add, spec.cap_drop),
         sysctls=_sysctls(spec, host_network=host_network),

@@ -13,10 +13,9 @@ from dataclasses import dataclass
 from pathlib import Path, PurePosixPath
 
 from orch_agent.errors import TaskFailure
-from orch_agent.task.setup import process
 from orch_agent.task.setup.templates import FileRenderer
 from orch_images.layers.merged import Attributes, LayerWriter, PathProblem
-from orch_model.templates.placeholders import NodeFacts
+from orch_model.templates.placeholders import NodeFacts, task_hostname
 from orch_network.dns.upstream import parse_resolv_conf
 from orch_proto import objects_pb2 as objects
 from orch_proto import types_pb2 as types
@@ -106,7 +105,7 @@ def write_task_files(
         TaskFailure: a secret or config that the task uses has not been delivered to this node.
     """
     directory.mkdir(mode=0o700, parents=True, exist_ok=True)
-    own_name = process.hostname(task, node)
+    own_name = task_hostname(task, node)
     plain = {
         "hosts": hosts_file(task, own_name, gateway, _read_host_file("/etc/hosts")),
         "hostname": f"{own_name}\n",

@@ -1,4 +1,4 @@
-"""Computes the arguments, hostname and environment of a task's main process. Performs no I/O.
+"""Computes the arguments and environment of a task's main process. Performs no I/O.
 
 As in Docker, a service's entrypoint discards the image's CMD, and the service's variables override the image's.
 """
@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from orch_images.model import ImageConfig
 from orch_model.generic_resources import values_by_kind
-from orch_model.templates.placeholders import NodeFacts, expand, short_id
+from orch_model.templates.placeholders import NodeFacts, expand, task_hostname
 from orch_proto import objects_pb2 as objects
 from orch_proto import specs_pb2 as specs
 
@@ -21,16 +21,10 @@ def arguments(spec: specs.ContainerSpec, image: ImageConfig) -> tuple[str, ...]:
     return (*entrypoint, *(spec.args if spec.args_set else inherited))
 
 
-def hostname(task: objects.Task, node: NodeFacts) -> str:
-    """Returns the service's hostname. Docker's default is the node's name with host networking, else the short ID."""
-    configured = expand(task.spec.container.hostname, task, node)
-    return configured or (node.hostname if task.spec.container.namespaces.network == "host" else short_id(task.id))
-
-
 def environment(task: objects.Task, image: ImageConfig, node: NodeFacts) -> list[str]:
     """Returns the environment as ``NAME=value`` entries. The runtime sets HOME, because it resolves the user."""
     spec = task.spec.container
-    variables = {"PATH": DEFAULT_PATH, "HOSTNAME": hostname(task, node)}
+    variables = {"PATH": DEFAULT_PATH, "HOSTNAME": task_hostname(task, node)}
     if spec.tty:
         variables["TERM"] = "xterm"
     for entry in (*image.env, *(expand(entry, task, node) for entry in spec.env)):

@@ -1,4 +1,4 @@
-"""``orch pause``, ``orch unpause`` and ``orch top``: freezes, resumes and lists the processes of a task."""
+"""``orch pause``, ``unpause``, ``kill`` and ``top``: freezes, resumes, signals and lists the processes of a task."""
 
 from __future__ import annotations
 
@@ -47,19 +47,23 @@ async def _call(stub: ControlAsyncStub, target: str, call: RelayCall, action: st
     raise CliError(f"cannot {action}", "the node returned no result", "check the orchd log on the node")
 
 
-async def _set_paused(arguments: argparse.Namespace, *, paused: bool) -> int:
+async def _call_each(arguments: argparse.Namespace, call: RelayCall, verb: str) -> int:
     from orch_cli.connection import control
     from orch_cli.queries import for_each
-    from orch_proto.node_pb2 import PauseCall, RelayCall
 
     async with control(arguments.host) as stub:
 
         async def work(target: str) -> None:
-            call = RelayCall(pause=PauseCall(paused=paused))
-            await _call(stub, target, call, f"{'pause' if paused else 'unpause'} {target}")
+            await _call(stub, target, call, f"{verb} {target}")
             print(target)
 
         return await for_each(arguments.targets, work)
+
+
+async def _set_paused(arguments: argparse.Namespace, *, paused: bool) -> int:
+    from orch_proto.node_pb2 import PauseCall, RelayCall
+
+    return await _call_each(arguments, RelayCall(pause=PauseCall(paused=paused)), "pause" if paused else "unpause")
 
 
 async def _run_pause(arguments: argparse.Namespace) -> int:
@@ -68,6 +72,17 @@ async def _run_pause(arguments: argparse.Namespace) -> int:
 
 async def _run_unpause(arguments: argparse.Namespace) -> int:
     return await _set_paused(arguments, paused=False)
+
+
+def _configure_kill(parser: argparse.ArgumentParser) -> None:
+    _configure(parser)
+    parser.add_argument("-s", "--signal", default="KILL", help="signal name or number (default: KILL)")
+
+
+async def _run_kill(arguments: argparse.Namespace) -> int:
+    from orch_proto.node_pb2 import KillCall, RelayCall
+
+    return await _call_each(arguments, RelayCall(kill=KillCall(signal=arguments.signal)), "kill")
 
 
 def _configure_top(parser: argparse.ArgumentParser) -> None:
@@ -110,4 +125,5 @@ def process_row(process: ContainerProcess, *, no_trunc: bool = False) -> dict[st
 
 PAUSE: Final = CommandHandler(_configure, _run_pause)
 UNPAUSE: Final = CommandHandler(_configure, _run_unpause)
+KILL: Final = CommandHandler(_configure_kill, _run_kill)
 TOP: Final = CommandHandler(_configure_top, _run_top)

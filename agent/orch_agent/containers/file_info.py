@@ -1,0 +1,125 @@
+"""Describes the files of a running container, which may change them at any time."""
+
+from __future__ import annotations
+
+import errno
+import os
+import posixpath
+import stat
+from collections.abc import Collection, Iterator, Sequence
+from pathlib import Path
+from typing import Final
+
+from orch_agent.errors import RelayFailed
+from orch_images.layers.merged import MergedTree, Node, is_opaque
+from orch_images.layers.safe_path import is_whiteout
+from orch_kernel import KernelError
+from orch_kernel.mounts import open_in_root
+from orch_proto.node_pb2 import FileChange, PathStat
+
+_MAX_DEPTH: Final = 200
+#: Keeps the list within one message.
+_MAX_CHANGES_BYTES: Final = 3 << 20
+_INIT_FILES: Final = ("/.dockerenv", "/etc/mtab")
+_DIRECTORY_FLAGS: Final = os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW | os.O_CLOEXEC
+
+
+def stat_path(root: int, path: str) -> PathStat:
+    """Describes a path inside the directory `root`, and closes that descriptor.
+
+    Raises:
+        RelayFailed: the path cannot be resolved.
+    """
+    try:
+        descriptor = open_in_root(root, path, os.O_PATH | os.O_NOFOLLOW)
+        try:
+            status = os.fstat(descriptor)
+            target = _link_target(root, path, descriptor) if stat.S_ISLNK(status.st_mode) else ""
+        finally:
+            os.close(descriptor)
+    except KernelError as error:
+        code = "NOT_FOUND" if error.number == errno.ENOENT else "FAILED_PRECONDITION"
+        raise RelayFailed(code, f"{path} in the container: {os.strerror(error.number)}") from error
+    finally:
+        os.close(root)
+    modified_ms = status.st_mtime_ns // 10**6
+    return PathStat(
+        mode=status.st_mode, size_bytes=status.st_size, modified_at_unix_ms=modified_ms, link_target=_printable(target)
+    )
+
+
+def _link_target(root: int, path: str, link: int) -> str:
+    try:
+        target = open_in_root(root, path, os.O_PATH)
+    except KernelError:  # The link dangles.
+        return posixpath.normpath(posixpath.join(posixpath.dirname(path), os.readlink("", dir_fd=link)))
+    try:
+        outer, inner = (Path(f"/proc/self/fd/{descriptor}").readlink() for descriptor in (root, target))
+        return str("/" / inner.relative_to(outer))
+    finally:
+        os.close(target)
+
+
+def mount_targets(pid: int) -> set[str]:
+    """Returns the mount points that a process sees."""
+    return {os.fsdecode(line.split()[4]) for line in Path(f"/proc/{pid}/mountinfo").read_bytes().splitlines()}
+
+
+def list_changes(upper: Path, lower: Sequence[str], mounted: Collection[str]) -> list[FileChange]:
+    """Compares a writable layer with its image. Omits what the node created: mount points and the init files.
+
+    Raises:
+        RelayFailed: the list is too long.
+    """
+    changes, size_bytes = [], 0
+    original = MergedTree(lower).root() if lower else None
+    for change in _compare(str(upper), "", original, {*mounted, *_INIT_FILES}, is_replaced=False):
+        size_bytes += change.ByteSize() + 5
+        if size_bytes > _MAX_CHANGES_BYTES:
+            raise RelayFailed("RESOURCE_EXHAUSTED", "too many files have changed; run find in the container instead")
+        changes.append(change)
+    return sorted(changes, key=lambda change: change.path)
+
+
+def _compare(
+    location: str, path: str, original: Node | None, omitted: set[str], *, is_replaced: bool
+) -> Iterator[FileChange]:
+    """Yields the changes below one directory. Descends through descriptors, so it never follows a link."""
+    try:
+        descriptor = os.open(location, _DIRECTORY_FLAGS)
+    except (FileNotFoundError, NotADirectoryError):
+        return
+    try:
+        here = f"/proc/self/fd/{descriptor}"
+        is_replaced = is_replaced or is_opaque(f"{here}/.")
+        if is_replaced and original is not None:
+            for old in MergedTree(original.sources).children(original):
+                if not os.path.lexists(f"{here}/{posixpath.basename(old.path)}"):
+                    yield FileChange(path=_printable(old.path), kind=FileChange.KIND_DELETED)
+        for entry in Path(here).iterdir():
+            if (child := f"{path}/{entry.name}") not in omitted:
+                before = MergedTree.child(original, entry.name) if original else None
+                yield from _compare_entry(entry, child, before, omitted, is_replaced=is_replaced)
+    finally:
+        os.close(descriptor)
+
+
+def _compare_entry(
+    entry: Path, path: str, original: Node | None, omitted: set[str], *, is_replaced: bool
+) -> Iterator[FileChange]:
+    try:
+        status = entry.lstat()
+    except FileNotFoundError:
+        return
+    is_listed = not any(each.startswith(f"{path}/") for each in omitted)
+    if stat.S_ISDIR(status.st_mode) and path.count("/") < _MAX_DEPTH:
+        for change in _compare(str(entry), path, original, omitted, is_replaced=is_replaced):
+            is_listed = True
+            yield change
+    if is_listed:
+        kind = FileChange.KIND_MODIFIED if original else FileChange.KIND_ADDED
+        yield FileChange(path=_printable(path), kind=FileChange.KIND_DELETED if is_whiteout(status) else kind)
+
+
+def _printable(path: str) -> str:
+    return os.fsencode(path).decode(errors="replace")

@@ -1,0 +1,75 @@
+"""Remembers exec instances between the requests that create, start and inspect them."""
+
+from __future__ import annotations
+
+import asyncio
+import secrets
+from collections import Counter
+from dataclasses import dataclass
+
+from orch_gateway.backend import Principal
+from orch_gateway.docker.engine.containers.calls import ContainerCall
+from orch_proto import defaults
+from orch_proto.node_pb2 import ExecCall
+from orch_rpc.errors import InvalidArgument, NotFound, ResourceExhausted
+
+
+@dataclass(slots=True)
+class ExecInstance:
+    """A command that a client has prepared. It runs at most once."""
+
+    owner: Principal
+    container_id: str
+    command: ExecCall
+    stdout: bool = True
+    stderr: bool = True
+    is_started: bool = False
+    #: The stream to the command while it runs.
+    call: ContainerCall | None = None
+    #: Waits for the exit of a detached command.
+    follower: asyncio.Task[None] | None = None
+    exit_code: int | None = None
+
+
+def _identity(principal: Principal) -> tuple[str, ...]:
+    return principal.name, principal.role, principal.stack_prefix
+
+
+class ExecTable:
+    """A bounded set of exec instances. Only the client that created an instance can find it."""
+
+    def __init__(self) -> None:
+        self._instances: dict[str, ExecInstance] = {}
+
+    def add(self, instance: ExecInstance) -> str:
+        """Stores an instance and returns its ID. A full table forgets an idle instance of the client with the most.
+
+        Raises:
+            InvalidArgument: the command is too large.
+            ResourceExhausted: all instances are running.
+        """
+        if instance.command.ByteSize() > defaults.GATEWAY_EXEC_BYTES:
+            why = f"its arguments and environment exceed {defaults.GATEWAY_EXEC_BYTES} bytes"
+            raise InvalidArgument("cannot create the command", why, "pass the data on standard input")
+        if len(self._instances) >= defaults.GATEWAY_EXECS:
+            idle = {key: each for key, each in self._instances.items() if each.call is None}
+            if not idle:
+                raise ResourceExhausted("cannot create the command", "too many are running", "wait for one to exit")
+            counts = Counter(each.owner.name for each in idle.values())
+            del self._instances[max(idle, key=lambda key: counts[idle[key].owner.name])]
+        key = secrets.token_hex(32)
+        self._instances[key] = instance
+        return key
+
+    def get(self, principal: Principal, key: str) -> ExecInstance:
+        """Returns one of a client's instances, or raises `NotFound`."""
+        instance = self._instances.get(key)
+        if instance is None or _identity(instance.owner) != _identity(principal):
+            raise NotFound(f"No such exec instance: {key}")
+        return instance
+
+    def limit_followers(self) -> None:
+        """Stops following the oldest detached commands, because each occupies one of its node's calls."""
+        followers = [each.follower for each in self._instances.values() if each.follower and each.call]
+        for follower in followers[: -defaults.GATEWAY_DETACHED_EXECS]:
+            follower.cancel()

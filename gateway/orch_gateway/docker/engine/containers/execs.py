@@ -1,0 +1,159 @@
+"""Runs commands in containers. As in Docker, a command outlives the connection that started it."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
+from typing import Final
+
+from aiohttp import web
+
+from orch_gateway.backend import Backend
+from orch_gateway.docker.engine.containers.calls import MAX_TERMINAL_SIZE, ContainerCall, requested_size
+from orch_gateway.docker.engine.containers.exec_table import ExecInstance, ExecTable
+from orch_gateway.docker.engine.containers.lookup import container_id, running_container
+from orch_gateway.docker.errors import ApiError
+from orch_gateway.docker.routing import ApiRequest, ApiRoute
+from orch_gateway.docker.streams import HijackedConnection, hijack
+from orch_model.docker.documents import Document
+from orch_proto.node_pb2 import ExecCall, RelayCall, RelayInput
+from orch_rpc.callers import UserRole
+from orch_rpc.errors import OrchError
+
+#: The status of a command that could not be run, as in a shell.
+_CANNOT_RUN: Final = 126
+_table: Final = ExecTable()
+
+
+async def create_exec(request: ApiRequest) -> web.Response:
+    """Prepares a command."""
+    body = await request.document()
+    task = await running_container(request, allow_paused=False)
+    if not body.texts("Cmd"):
+        raise body.error("Cmd", "no command is specified")
+    if body.flag("Privileged") and not task.spec.container.privileges.privileged:
+        raise body.error("Privileged", "a command cannot have more privileges than its container; use cap_add")
+    command = ExecCall(
+        task_id=task.id,
+        command=body.texts("Cmd"),
+        env=[entry for entry in body.texts("Env") if "=" in entry],
+        user=body.text("User"),
+        working_dir=body.text("WorkingDir"),
+        tty=body.flag("Tty"),
+        interactive=body.flag("AttachStdin"),
+        outlives_caller=True,
+    )
+    _read_console_size(body, command)
+    instance = ExecInstance(
+        request.backend.principal, container_id(task), command, body.flag("AttachStdout"), body.flag("AttachStderr")
+    )
+    return web.json_response({"Id": _table.add(instance)}, status=201)
+
+
+def _read_console_size(body: Document, command: ExecCall) -> None:
+    match body.raw.get("ConsoleSize"):
+        case None:
+            pass
+        case [int(rows), int(columns)] if 0 <= rows <= MAX_TERMINAL_SIZE and 0 <= columns <= MAX_TERMINAL_SIZE:
+            command.rows, command.columns = int(rows), int(columns)
+        case _:
+            raise body.error("ConsoleSize", "expected [height, width]")
+
+
+async def start_exec(request: ApiRequest) -> web.StreamResponse:
+    """Runs a prepared command, connected to the client or detached."""
+    body = await request.document()
+    instance = _table.get(request.backend.principal, request.reference)
+    is_detached, tty = body.flag("Detach"), body.flag("Tty")
+    _read_console_size(body, instance.command)
+    if instance.is_started:
+        raise ApiError(409, f"exec instance {request.reference} has already been started; create another one")
+    instance.is_started = True
+    if is_detached:
+        await _start_detached(request.backend, instance)
+        return web.Response()
+
+    async def serve(connection: HijackedConnection) -> None:
+        async with _running(request.backend, instance) as call:
+            stdin = instance.command.interactive
+            result = await call.connect(connection, stdin=stdin, stdout=instance.stdout, stderr=instance.stderr)
+            instance.exit_code = result.exit_code
+
+    return await hijack(request, serve, tty=tty)
+
+
+@asynccontextmanager
+async def _running(backend: Backend, instance: ExecInstance) -> AsyncIterator[ContainerCall]:
+    try:
+        async with ContainerCall(backend, instance.command.task_id, RelayCall(exec=instance.command)) as call:
+            instance.call = call
+            yield call
+    except OrchError:
+        instance.exit_code = _CANNOT_RUN
+        raise
+    finally:
+        instance.call = None
+
+
+async def _start_detached(backend: Backend, instance: ExecInstance) -> None:
+    """Returns once the command has started, and records its exit status in the background."""
+    instance.command.interactive = False
+    async with AsyncExitStack() as starting:
+        call = await starting.enter_async_context(_running(backend, instance))
+        first = await call.receive()
+        running = starting.pop_all()
+
+    async def follow() -> None:
+        with suppress(OrchError):
+            async with running:
+                instance.exit_code = (first.result if first.HasField("result") else await call.result()).exit_code
+
+    instance.follower = asyncio.create_task(follow())
+    _table.limit_followers()
+
+
+async def resize_exec(request: ApiRequest) -> web.Response:
+    """Resizes a command's terminal. The request may overtake the one that starts the command."""
+    instance, size = _table.get(request.backend.principal, request.reference), requested_size(request)
+    instance.command.rows, instance.command.columns = size.rows, size.columns
+    if instance.call is not None:
+        instance.call.send_now(RelayInput(resize=size))
+    return web.Response()
+
+
+async def inspect_exec(request: ApiRequest) -> web.Response:
+    """Describes a command. Its exit status is known by the time its stream ends."""
+    instance = _table.get(request.backend.principal, request.reference)
+    command = instance.command
+    program, *arguments = command.command
+    process = {
+        "tty": command.tty,
+        "entrypoint": program,
+        "arguments": arguments,
+        "privileged": False,
+        "user": command.user,
+    }
+    return web.json_response(
+        {
+            "ID": request.reference,
+            "Running": instance.call is not None,
+            "ExitCode": instance.exit_code,
+            "ProcessConfig": process,
+            "OpenStdin": command.interactive,
+            "OpenStdout": instance.stdout,
+            "OpenStderr": instance.stderr,
+            "CanRemove": False,
+            "ContainerID": instance.container_id,
+            "DetachKeys": "",
+            "Pid": 0,
+        }
+    )
+
+
+ROUTES: Final = (
+    ApiRoute("POST", "/containers/{id}/exec", create_exec, UserRole.DEPLOY),
+    ApiRoute("POST", "/exec/{id}/start", start_exec, UserRole.DEPLOY),
+    ApiRoute("POST", "/exec/{id}/resize", resize_exec, UserRole.DEPLOY),
+    ApiRoute("GET", "/exec/{id}/json", inspect_exec, UserRole.DEPLOY),
+)

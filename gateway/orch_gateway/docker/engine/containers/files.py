@@ -1,0 +1,112 @@
+"""Copies files into and out of running containers, and lists their changes. Readers are denied: files hold secrets."""
+
+from __future__ import annotations
+
+import asyncio
+import base64
+import json
+import stat
+from collections.abc import AsyncGenerator
+from typing import Final
+
+from aiohttp import web
+
+from orch_gateway.docker.engine.containers.calls import ContainerCall, call_container
+from orch_gateway.docker.engine.containers.lookup import running_container
+from orch_gateway.docker.routing import ApiRequest, ApiRoute
+from orch_gateway.docker.streams import stream_bytes
+from orch_model.docker.documents import timestamp_ms
+from orch_model.support.text import base_name
+from orch_proto import defaults
+from orch_proto.node_pb2 import ChangesCall, CopyInCall, CopyOutCall, PathStatCall, RelayCall, RelayInput
+from orch_proto.objects_pb2 import Task
+from orch_rpc.callers import UserRole
+from orch_rpc.errors import InvalidArgument
+
+_CHUNK_BYTES: Final = 128 * 1024
+#: The bits of Go's ``fs.FileMode``.
+_GO_TYPES: Final = {
+    stat.S_IFDIR: 1 << 31,
+    stat.S_IFLNK: 1 << 27,
+    stat.S_IFBLK: 1 << 26,
+    stat.S_IFCHR: 1 << 26 | 1 << 21,
+    stat.S_IFIFO: 1 << 25,
+    stat.S_IFSOCK: 1 << 24,
+}
+_GO_FLAGS: Final = {stat.S_ISUID: 1 << 23, stat.S_ISGID: 1 << 22, stat.S_ISVTX: 1 << 20}
+
+
+async def stat_path(request: ApiRequest) -> web.Response:
+    """Describes a path in a header."""
+    return web.Response(headers=await _stat_header(request, await running_container(request)))
+
+
+async def get_archive(request: ApiRequest) -> web.StreamResponse:
+    """Sends a file or directory as a tar archive."""
+    task, path = await running_container(request), _path(request)
+
+    async def chunks() -> AsyncGenerator[bytes]:
+        copy = RelayCall(copy_out=CopyOutCall(path=path, contents_only=path.endswith("/.")))
+        async with ContainerCall(request.backend, task.id, copy) as call:
+            while not (output := await call.receive()).HasField("result"):
+                yield output.data
+
+    return await stream_bytes(request, chunks(), "application/x-tar", headers=await _stat_header(request, task))
+
+
+async def put_archive(request: ApiRequest) -> web.Response:
+    """Extracts a tar archive into a directory. As in Docker, the files keep the archive's owners."""
+    task = await running_container(request)
+    copy = RelayCall(copy_in=CopyInCall(path=_path(request), keep_owners=True))
+    async with ContainerCall(request.backend, task.id, copy) as call:
+        await call.receive()
+        call.feed(_upload(request, call))
+        await call.result()
+    return web.Response()
+
+
+async def _upload(request: ApiRequest, call: ContainerCall) -> None:
+    timeout_s = defaults.GATEWAY_READ_TIMEOUT_MS / 1000
+    try:
+        while data := await asyncio.wait_for(request.http.content.read(_CHUNK_BYTES), timeout_s):
+            await call.send(RelayInput(data=data))
+    except (OSError, web.RequestPayloadError):
+        await call.send(RelayInput(cancel=True))
+    else:
+        await call.send(RelayInput(end_of_data=True))
+
+
+async def list_changes(request: ApiRequest) -> web.Response:
+    """Lists the paths that differ from the image."""
+    task = await running_container(request)
+    result = await call_container(request.backend, task.id, RelayCall(changes=ChangesCall()))
+    return web.json_response([{"Path": change.path, "Kind": change.kind} for change in result.changes])
+
+
+def _path(request: ApiRequest) -> str:
+    path = request.text("path")
+    if not path or "\0" in path:
+        raise InvalidArgument("invalid path", "it is empty or contains a null character")
+    return "/" + path.lstrip("/")
+
+
+async def _stat_header(request: ApiRequest, task: Task) -> dict[str, str]:
+    path = _path(request)
+    found = (await call_container(request.backend, task.id, RelayCall(path_stat=PathStatCall(path=path)))).path_stat
+    flags = sum(bit for flag, bit in _GO_FLAGS.items() if found.mode & flag)
+    document = {
+        "name": base_name(path),
+        "size": found.size_bytes,
+        "mode": _GO_TYPES.get(stat.S_IFMT(found.mode), 0) | flags | found.mode & 0o777,
+        "mtime": timestamp_ms(found.modified_at_unix_ms),
+        "linkTarget": found.link_target,
+    }
+    return {"X-Docker-Container-Path-Stat": base64.b64encode(json.dumps(document).encode()).decode()}
+
+
+ROUTES: Final = (
+    ApiRoute("HEAD", "/containers/{id}/archive", stat_path, UserRole.DEPLOY),
+    ApiRoute("GET", "/containers/{id}/archive", get_archive, UserRole.DEPLOY),
+    ApiRoute("PUT", "/containers/{id}/archive", put_archive, UserRole.DEPLOY),
+    ApiRoute("GET", "/containers/{id}/changes", list_changes, UserRole.DEPLOY),
+)

@@ -1,0 +1,165 @@
+"""Pauses, signals, stops, awaits and removes containers. A service replaces a container that has exited."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncGenerator, Callable
+from contextlib import suppress
+from functools import partial
+from typing import Final
+
+from aiohttp import web
+
+from orch_gateway.backend import Backend
+from orch_gateway.docker.engine.containers.calls import call_container
+from orch_gateway.docker.engine.containers.lookup import (
+    container_name,
+    exit_code,
+    find_container,
+    has_container,
+    has_exited,
+    is_running,
+    running_container,
+    wait_until,
+)
+from orch_gateway.docker.errors import ApiError
+from orch_gateway.docker.routing import ApiRequest, ApiRoute
+from orch_gateway.docker.streams import json_line, stream_bytes
+from orch_proto.control_pb2 import RemoveRequest
+from orch_proto.node_pb2 import KillCall, PauseCall, RelayCall
+from orch_proto.objects_pb2 import Task
+from orch_proto.types_pb2 import OBJECT_KIND_TASK, RESTART_CONDITION_NONE, RESTART_CONDITION_ON_FAILURE
+from orch_rpc.callers import UserRole
+from orch_rpc.errors import FailedPrecondition, InvalidArgument, NotFound, rpc_errors
+
+#: How long to wait until a change on the node is visible to the client's next request.
+_REPORT_TIMEOUT_S: Final = 5.0
+#: Stands for the unlimited grace period of ``t=-1``.
+_LONGEST_GRACE_S: Final = 86_400
+_WAIT_CONDITIONS: Final[dict[str, Callable[[Task], bool]]] = {
+    "not-running": has_exited,
+    "next-exit": has_exited,
+    "removed": lambda task: not has_container(task),
+}
+
+
+async def set_paused(request: ApiRequest, *, paused: bool) -> web.Response:
+    """Pauses or resumes a container."""
+    task = await running_container(request)
+    if task.status.paused == paused:
+        raise ApiError(409, f"container {container_name(task)} is {'already' if paused else 'not'} paused")
+    await call_container(request.backend, task.id, RelayCall(pause=PauseCall(paused=paused)))
+    await _await_report(request.backend, task, lambda current: current.status.paused == paused)
+    return web.Response(status=204)
+
+
+async def kill_container(request: ApiRequest) -> web.Response:
+    """Sends a signal to the main process. After SIGKILL, waits for the exit."""
+    await _kill(request.backend, await running_container(request), KillCall(signal=request.text("signal")))
+    return web.Response(status=204)
+
+
+async def stop_container(request: ApiRequest) -> web.Response:
+    """Sends the stop signal, and SIGKILL after the grace period."""
+    task = await find_container(request.backend, request.reference)
+    if not is_running(task):
+        return web.Response(status=304)
+    await stop(request.backend, task, stop_call(request))
+    return web.Response(status=204)
+
+
+async def restart_container(request: ApiRequest) -> web.Response:
+    """Stops a container so that its service replaces it, because a task never runs twice."""
+    task = await find_container(request.backend, request.reference)
+    is_replaced = task.spec.restart.condition not in {RESTART_CONDITION_NONE, RESTART_CONDITION_ON_FAILURE}
+    if not (is_running(task) and is_replaced) or task.HasField("job_iteration"):
+        raise ApiError(
+            409,
+            f"cannot restart {container_name(task)}: a task runs only once, and stopping this one would not start "
+            f"another; run docker service update --force {task.service_name}",
+        )
+    await stop(request.backend, task, stop_call(request))
+    return web.Response(status=204)
+
+
+async def wait_container(request: ApiRequest) -> web.StreamResponse:
+    """Sends the headers at once, and the exit status when the condition is met."""
+    condition = _WAIT_CONDITIONS.get(request.text("condition") or "not-running")
+    if condition is None:
+        raise InvalidArgument("invalid condition", "", f"use one of {', '.join(_WAIT_CONDITIONS)}")
+    task = await find_container(request.backend, request.reference)
+
+    def failure(error: object) -> bytes:
+        return json_line({"StatusCode": 255, "Error": {"Message": str(error)}})
+
+    async def status() -> AsyncGenerator[bytes]:
+        yield b""
+        last = await wait_until(request.backend, task, condition)
+        if has_exited(last):
+            yield json_line({"StatusCode": exit_code(last)})
+        else:
+            yield failure("the task was removed, so its exit status is unknown")
+
+    return await stream_bytes(request, status(), "application/json", encode_error=failure)
+
+
+async def remove_container(request: ApiRequest) -> web.Response:
+    """Removes a container from the lists. Its task stays in the service's history."""
+    backend = request.backend
+    task = await find_container(backend, request.reference)
+    if request.flag("link"):
+        raise InvalidArgument("cannot remove a link", "orch has no container links")
+    if is_running(task):
+        if not request.flag("force"):
+            raise ApiError(409, f"cannot remove {container_name(task)}: it is running; stop it first or use --force")
+        await stop(backend, task, KillCall())
+    # The node deletes the files by itself. Only a manager can record that the entry is unwanted too.
+    if backend.is_manager:
+        with suppress(NotFound), rpc_errors("remove the container"):
+            await backend.control.Remove(RemoveRequest(kind=OBJECT_KIND_TASK, reference=task.id, container_only=True))
+    elif not request.flag("force"):
+        backend.require_manager()
+    return web.Response(status=204)
+
+
+def stop_call(request: ApiRequest) -> KillCall:
+    """Reads the parameters of a stop or restart request."""
+    call = KillCall(signal=request.text("signal"), stop=True)
+    if request.text("t"):
+        seconds = request.integer("t")
+        call.grace_ms = 1000 * (seconds if 0 <= seconds < _LONGEST_GRACE_S else _LONGEST_GRACE_S)
+    return call
+
+
+async def stop(backend: Backend, task: Task, call: KillCall) -> None:
+    """Ends a container. It is not an error if the container exits by itself first."""
+    try:
+        await _kill(backend, task, call)
+    except (FailedPrecondition, NotFound):
+        if not await _await_report(backend, task, has_exited):
+            raise
+
+
+async def _kill(backend: Backend, task: Task, call: KillCall) -> None:
+    if (await call_container(backend, task.id, RelayCall(kill=call))).HasField("exit_code"):
+        await _await_report(backend, task, has_exited)
+
+
+async def _await_report(backend: Backend, task: Task, condition: Callable[[Task], bool]) -> bool:
+    try:
+        async with asyncio.timeout(_REPORT_TIMEOUT_S):
+            await wait_until(backend, task, condition)
+    except TimeoutError:
+        return False
+    return True
+
+
+ROUTES: Final = (
+    ApiRoute("POST", "/containers/{id}/pause", partial(set_paused, paused=True), UserRole.DEPLOY),
+    ApiRoute("POST", "/containers/{id}/unpause", partial(set_paused, paused=False), UserRole.DEPLOY),
+    ApiRoute("POST", "/containers/{id}/kill", kill_container, UserRole.DEPLOY),
+    ApiRoute("POST", "/containers/{id}/stop", stop_container, UserRole.DEPLOY),
+    ApiRoute("POST", "/containers/{id}/restart", restart_container, UserRole.DEPLOY),
+    ApiRoute("POST", "/containers/{id}/wait", wait_container, UserRole.READ),
+    ApiRoute("DELETE", "/containers/{id}", remove_container, UserRole.DEPLOY),
+)

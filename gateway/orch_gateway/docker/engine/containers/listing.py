@@ -1,0 +1,181 @@
+"""Lists and inspects containers."""
+
+from __future__ import annotations
+
+import json
+import re
+import time
+from collections.abc import Sequence
+from contextlib import suppress
+from typing import Final
+
+from aiohttp import web
+
+from orch_gateway.backend import Backend
+from orch_gateway.docker.engine.containers.calls import ask_node
+from orch_gateway.docker.engine.containers.documents import DescribedContainer
+from orch_gateway.docker.engine.containers.lookup import (
+    container_name,
+    exit_code,
+    find_container,
+    has_exited,
+    is_running,
+    local_containers,
+)
+from orch_gateway.docker.filters import Filters
+from orch_gateway.docker.routing import ApiRequest, ApiRoute
+from orch_model.docker.documents import Document, Json
+from orch_model.support.text import is_decimal
+from orch_model.templates.placeholders import NodeFacts
+from orch_proto.node_pb2 import ImageInspectCall, NodeCall
+from orch_proto.objects_pb2 import Network, Node, Task
+from orch_rpc.callers import UserRole
+from orch_rpc.errors import InvalidArgument, OrchError
+
+_FILTERS: Final = (
+    "ancestor",
+    "before",
+    "exited",
+    "expose",
+    "health",
+    "id",
+    "is-task",
+    "label",
+    "name",
+    "network",
+    "publish",
+    "since",
+    "status",
+    "volume",
+)
+_FILTER_VALUES: Final = {
+    "status": ("created", "restarting", "running", "removing", "paused", "exited", "dead"),
+    "health": ("starting", "healthy", "unhealthy", "none"),
+    "is-task": ("true", "false"),
+}
+_MAX_PATTERN_LENGTH: Final = 256
+_CACHED_IMAGES: Final = 128
+#: Image IDs and configurations by node and digest. They never change.
+_images: Final[dict[tuple[str, str], tuple[str, Document]]] = {}
+
+
+async def list_containers(request: ApiRequest) -> web.Response:
+    """Lists the containers of this node, newest first."""
+    filters, limit = request.filters(*_FILTERS), request.integer("limit", 0)
+    for key, valid in _FILTER_VALUES.items():
+        if not set(filters.values(key)) <= set(valid):
+            raise InvalidArgument(f"invalid filter '{key}'", "", f"use one of {', '.join(valid)}")
+    tasks = await local_containers(request.backend)
+    if not (request.flag("all") or limit > 0 or filters.values("status")):
+        tasks = list(filter(is_running, tasks))
+    if patterns := [name_pattern(value) for value in filters.values("name")]:
+        tasks = [task for task in tasks if _has_name(container_name(task), patterns)]
+    for key, sign in (("since", 1), ("before", -1)):
+        for reference in filters.values(key)[-1:]:
+            bound_ms = (await find_container(request.backend, reference)).meta.created_at_unix_ms
+            tasks = [task for task in tasks if sign * (task.meta.created_at_unix_ms - bound_ms) > 0]
+    now_ms = time.time_ns() // 10**6
+    described = ((each, each.summary(now_ms)) for each in await describe(request.backend, tasks))
+    found = [summary for container, summary in described if _matches(filters, container, summary)]
+    return web.json_response(found[:limit] if limit > 0 else found)
+
+
+async def inspect_container(request: ApiRequest) -> web.Response:
+    """Describes one container."""
+    [container] = await describe(request.backend, [await find_container(request.backend, request.reference)])
+    return web.json_response(container.details())
+
+
+async def describe(backend: Backend, tasks: Sequence[Task]) -> list[DescribedContainer]:
+    """Collects the images and network names of tasks that are on the same node."""
+    if not tasks:
+        return []
+    node = NodeFacts(tasks[0].node_id, "")
+    with suppress(OrchError):  # The node may have been removed.
+        node = NodeFacts.of(await backend.get(Node, node.id))
+    networks = {network.id: network.spec.annotations.name for network in await backend.all(Network)}
+    references = [task.spec.container.image_digest or task.spec.container.image for task in tasks]
+    images = {reference: await _image(backend, node.id, reference) for reference in set(references)}
+    return [
+        DescribedContainer(task, node, networks, *images[name]) for task, name in zip(tasks, references, strict=True)
+    ]
+
+
+async def _image(backend: Backend, node_id: str, reference: str) -> tuple[str, Document]:
+    if cached := _images.get((node_id, reference)):
+        return cached
+    digest = reference.rpartition("@")[2]
+    is_pinned = digest.startswith("sha256:")
+    try:
+        result = await ask_node(backend, node_id, NodeCall(image_inspect=ImageInspectCall(reference=reference)))
+    except OrchError:
+        return digest if is_pinned else "", Document(None)  # The image was removed, or the node is down.
+    image = result.image_inspect.image.id, Document(json.loads(result.image_inspect.config_json)).child("config")
+    if is_pinned:
+        if len(_images) >= _CACHED_IMAGES:
+            del _images[next(iter(_images))]
+        _images[node_id, reference] = image
+    return image
+
+
+def name_pattern(text: str) -> re.Pattern[str]:
+    """Compiles a name filter. Python's engine backtracks, so a complex pattern could block the gateway.
+
+    Raises:
+        InvalidArgument: the pattern is malformed or too complex.
+    """
+    pattern = text.removeprefix(".*").removesuffix(".*")
+    repeats, choices = sum(map(pattern.count, "*+{")), sum(map(pattern.count, "?("))
+    if len(pattern) > _MAX_PATTERN_LENGTH or repeats > 1 or choices > 2 or re.search(r"\)[*+{]|\(\?(?!i\)|:)", pattern):
+        advice = "use at most one repetition, and do not repeat a group"
+        raise InvalidArgument("invalid filter 'name'", "the regular expression is too complex", advice)
+    try:
+        return re.compile(pattern)
+    except (re.error, OverflowError) as error:
+        raise InvalidArgument("invalid filter 'name'", str(error)) from error
+
+
+def _has_name(name: str, patterns: Sequence[re.Pattern[str]]) -> bool:
+    return any(pattern.search(name) or pattern.match(f"/{name}") for pattern in patterns)
+
+
+def _matches(filters: Filters, container: DescribedContainer, summary: Json) -> bool:
+    task, endpoints = container.task, summary["NetworkSettings"]["Networks"]
+    volumes = {mount.get(key) for mount in summary["Mounts"] for key in ("Name", "Source", "Destination")}
+
+    def is_network(value: str) -> bool:
+        return value in endpoints or any(each.network_id.startswith(value) for each in task.networks)
+
+    def is_image(value: str) -> bool:
+        is_name = summary["Image"].partition("@")[0].removesuffix(":latest") == value.removesuffix(":latest")
+        return is_name or container.image_id.startswith((value, f"sha256:{value}"))
+
+    return (
+        filters.has_labels(summary["Labels"])
+        and filters.matches("id", summary["Id"].startswith)
+        and filters.equals("status", summary["State"])
+        and filters.equals("health", container.health)
+        and filters.equals("exited", str(exit_code(task)) if has_exited(task) else "")
+        and filters.equals("is-task", str("com.docker.swarm.task" in summary["Labels"]).lower())
+        and filters.matches("ancestor", is_image)
+        and filters.matches("network", is_network)
+        and filters.matches("volume", lambda value: value in volumes)
+        and filters.matches("expose", lambda value: _has_port(summary["Ports"], "PrivatePort", value))
+        and filters.matches("publish", lambda value: _has_port(summary["Ports"], "PublicPort", value))
+    )
+
+
+def _has_port(ports: list[Json], key: str, value: str) -> bool:
+    numbers, _, protocol = value.partition("/")
+    low, _, high = numbers.partition("-")
+    if not (is_decimal(low) and is_decimal(high or low)):
+        raise InvalidArgument(f"invalid port filter {value!r}", "", "use PORT[-PORT][/PROTOCOL]")
+    return any(
+        port["Type"] == (protocol or "tcp") and int(low) <= port.get(key, -1) <= int(high or low) for port in ports
+    )
+
+
+ROUTES: Final = (
+    ApiRoute("GET", "/containers/json", list_containers, UserRole.READ),
+    ApiRoute("GET", "/containers/{id}/json", inspect_container, UserRole.READ),
+)

@@ -1,0 +1,115 @@
+"""Finds the task behind a container's name or ID, and waits for it to change."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from contextlib import suppress
+from typing import Final
+
+from orch_gateway.backend import Backend
+from orch_gateway.docker.errors import ApiError
+from orch_gateway.docker.routing import ApiRequest
+from orch_model.templates.placeholders import short_id, task_name
+from orch_proto.objects_pb2 import Task
+from orch_proto.types_pb2 import TASK_STATE_COMPLETE
+from orch_rpc.errors import InvalidArgument, NotFound, PermissionDenied
+
+_FIRST_POLL_S: Final = 0.02
+_LONGEST_POLL_S: Final = 0.5
+
+
+def container_id(task: Task) -> str:
+    """Returns the ID of a task's container. Its first 12 characters are the default hostname, as in Docker."""
+    return task.id
+
+
+def container_name(task: Task) -> str:
+    """Returns the name of a task's container, without the leading slash."""
+    return task_name(task)
+
+
+def has_container(task: Task) -> bool:
+    """Returns whether a task appears as a container."""
+    return bool(task.status.container.container_id) and not task.container_removed
+
+
+def has_exited(task: Task) -> bool:
+    """Returns whether a task has reached a final state."""
+    return task.status.state >= TASK_STATE_COMPLETE
+
+
+def container_state(task: Task) -> str:
+    """Returns ``created``, ``running``, ``paused`` or ``exited``."""
+    if has_exited(task):
+        return "exited"
+    if not task.status.container.container_id:
+        return "created"
+    return "paused" if task.status.paused else "running"
+
+
+def is_running(task: Task) -> bool:
+    """Returns whether the container has processes, which may be paused."""
+    return container_state(task) in {"running", "paused"}
+
+
+def exit_code(task: Task) -> int:
+    """Returns the exit status. As in Docker, it is 0 before the exit and 255 if it was lost."""
+    status = task.status.container
+    return status.exit_code if status.HasField("exit_code") or not has_exited(task) else 255
+
+
+async def local_containers(backend: Backend) -> list[Task]:
+    """Returns the containers of this node, newest first."""
+    node_id = (await backend.node_info()).node_id
+    tasks = await backend.all(Task, node=node_id) if node_id else []
+    return sorted(filter(has_container, tasks), key=lambda task: -task.meta.created_at_unix_ms)
+
+
+async def find_container(backend: Backend, reference: str) -> Task:
+    """Returns a container by name, ID or ID prefix.
+
+    A manager also finds the containers of other nodes, by name or by at least a short ID.
+
+    Raises:
+        NotFound: the client can see no such container.
+        InvalidArgument: the prefix is ambiguous.
+    """
+    reference = reference.removeprefix("/")
+    tasks = await local_containers(backend)
+    found = [task for task in tasks if container_name(task) == reference]
+    found = found or [task for task in tasks if reference and container_id(task).startswith(reference)]
+    if len(found) > 1:
+        raise InvalidArgument(f"several containers have the ID prefix {reference}", "", "use a longer prefix")
+    if found:
+        return found[0]
+    if backend.is_manager:
+        with suppress(NotFound, InvalidArgument, PermissionDenied):
+            task = await backend.get(Task, reference.rpartition(".")[2])
+            is_id = task.id.startswith(reference) and reference.startswith(short_id(task.id))
+            if has_container(task) and (is_id or reference == container_name(task)):
+                return task
+    raise NotFound(f"No such container: {reference}")
+
+
+async def running_container(request: ApiRequest, *, allow_paused: bool = True) -> Task:
+    """Returns the container in the request's path like `find_container`. Responds with 409 unless it is running."""
+    task = await find_container(request.backend, request.reference)
+    if not is_running(task):
+        raise ApiError(409, f"container {container_name(task)} is not running")
+    if task.status.paused and not allow_paused:
+        raise ApiError(409, f"container {container_name(task)} is paused; resume it with docker unpause")
+    return task
+
+
+async def wait_until(backend: Backend, task: Task, condition: Callable[[Task], bool]) -> Task:
+    """Waits until a task meets a condition or is deleted, and returns its last known version."""
+    delay_s = _FIRST_POLL_S
+    while not condition(task):
+        await asyncio.sleep(delay_s)
+        delay_s = min(delay_s * 1.5, _LONGEST_POLL_S)
+        try:
+            task = await backend.get(Task, task.id)
+        except NotFound:
+            break
+    return task
