@@ -169,6 +169,9 @@ GROUPS: Final[Mapping[str, CommandGroup]] = {
     "volume": CommandGroup(
         "Manage volumes",
         {
+            "create": Subcommand("volume:CREATE", "Create a volume"),
+            "inspect": Subcommand("volume:INSPECT", "Show details of volumes"),
+            "prune": Subcommand("volume:PRUNE", "Remove unused volumes and their data"),
             "ls": Subcommand("volume:LS", "List volumes", aliases=("list",)),
             "rm": Subcommand("volume:RM", "Remove volumes and their data", aliases=("remove",)),
         },

@@ -26,6 +26,7 @@ from orch_manager.control.objects import ObjectApi
 from orch_manager.control.service import ControlService
 from orch_manager.control.stacks.service import StackApi
 from orch_manager.control.streams import StreamApi
+from orch_manager.control.volume_calls import VolumeCalls
 from orch_manager.dispatcher.calls import NodeCallClient
 from orch_manager.dispatcher.registry import SessionRegistry
 from orch_manager.dispatcher.service import DispatcherService
@@ -156,6 +157,7 @@ class Manager:
         self.control = ControlService(
             self.store,
             stacks=StackApi(self.store, calls, clock=self._clock, ids=self._ids),
+            volumes=VolumeCalls(self.store, calls, self._ids),
             objects=ObjectApi(
                 self.store, calls, NodeRules(self._roles, self._changes), clock=self._clock, ids=self._ids
             ),

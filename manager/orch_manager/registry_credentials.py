@@ -5,10 +5,11 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from orch_manager.store.tables import StoreReader
-from orch_model.registries import login_name, registry_of
-from orch_proto.node_pb2 import RegistryLogin
-from orch_proto.objects_pb2 import Secret, Stack
-from orch_proto.specs_pb2 import SecretSpec
+from orch_model.labels import NAMESPACE_LABEL
+from orch_model.registries import login_name, registry_of, stack_of
+from orch_proto.node_pb2 import ImagePullCall, ImagePushCall, ImageResolveCall, RegistryLogin
+from orch_proto.objects_pb2 import Secret, Service, Stack
+from orch_proto.specs_pb2 import SecretSpec, ServiceSpec
 from orch_rpc.errors import InvalidArgument
 
 
@@ -32,6 +33,25 @@ def credentials_for(
             return RegistryLogin.FromString(spec.data)
     secret = credentials_secret(reader, image, stack)
     return RegistryLogin.FromString(secret.spec.data) if secret is not None else None
+
+
+def add_credentials(reader: StoreReader, call: ImagePullCall | ImagePushCall | ImageResolveCall) -> None:
+    """Adds the cluster's credentials to a call, unless the caller has sent its own for that registry."""
+    if call.login.registry != registry_of(call.reference):
+        call.ClearField("login")
+        if login := credentials_for(reader, call.reference):
+            call.login.CopyFrom(login)
+
+
+def credentials_owner(spec: ServiceSpec) -> str:
+    """Returns the name that a service's credentials are stored under: its stack's, or else its own."""
+    return spec.annotations.labels.get(NAMESPACE_LABEL) or spec.annotations.name
+
+
+def own_credentials(reader: StoreReader, service: Service) -> list[Secret]:
+    """Returns the credentials that belong to a service without a stack, and are removed with it."""
+    secrets = (item for item in reader.all(Secret) if item.spec.registry and not (item.stack_id or service.stack_id))
+    return [item for item in secrets if stack_of(item.spec.annotations.name) == service.spec.annotations.name]
 
 
 def stack_name(reader: StoreReader, stack_id: str) -> str:

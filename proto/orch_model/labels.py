@@ -8,6 +8,8 @@ from orch_proto.objects_pb2 import Config, Secret
 SUPERSEDED_LABEL: Final = "orch.superseded-by"
 #: Marks a secret or config that was pruned or removed while tasks still used it.
 PRUNED_LABEL: Final = "orch.pruned"
+#: Names the stack of an object, as in Docker.
+NAMESPACE_LABEL: Final = "com.docker.stack.namespace"
 
 
 def is_obsolete(item: Secret | Config) -> bool:

@@ -13,7 +13,7 @@ _STATE_NAMES: Final = {value: name.removeprefix("NODE_STATE_").lower() for name,
 NODE_STATUSES: Final = (*_STATE_NAMES.values(), _UNHEALTHY)
 
 
-_DISK_CALLS: Final = ("disk_usage", "image_remove", "volume_remove")
+_DISK_CALLS: Final = ("disk_usage", "image_remove", "volume_prune", "volume_remove")
 
 #: The calls that change nothing on a node.
 READ_ONLY_CALLS: Final = frozenset(

@@ -24,6 +24,8 @@ DISK_TYPES: Final = frozenset(
 REDACTED: Final = "(hidden)"
 #: Anonymous volume names start with this prefix, followed by the task ID.
 ANONYMOUS_PREFIX: Final = "anon-"
+#: The label of a volume that a user created without a name, as in Docker.
+ANONYMOUS_LABEL: Final = "com.docker.volume.anonymous"
 _SECRET_NAME: Final = re.compile(r"pass|secret|token|key", re.IGNORECASE)
 #: One mount option. CIFS writes a comma inside a password as two commas.
 _OPTION: Final = re.compile(r"[^,](?:,,|[^,])*")

@@ -169,13 +169,15 @@ class ImageGarbageCollector:
         )  # fmt: skip
         return collected
 
-    async def prune(self, *, named: bool) -> CollectionResult:
+    async def prune(self, *, named: bool, only: Callable[[ImageInfo], bool] | None = None) -> CollectionResult:
         """Removes unused images regardless of disk usage. Tagged images are included only if `named` is set.
+
+        With `only`, the images that it rejects and the build cache are kept.
 
         Raises:
             ImageError: collection failed.
         """
-        return await self._collect(named=named, min_age_s=0.0, has_enough_space=lambda: False)
+        return await self._collect(named=named, min_age_s=0.0, has_enough_space=lambda: False, only=only)
 
     async def prune_build_cache(self) -> CollectionResult:
         """Clears the build cache without removing any image."""
@@ -186,15 +188,21 @@ class ImageGarbageCollector:
         return CollectionResult((), (), freed_bytes)
 
     async def _collect(
-        self, *, named: bool, min_age_s: float, has_enough_space: Callable[[], bool]
+        self,
+        *,
+        named: bool,
+        min_age_s: float,
+        has_enough_space: Callable[[], bool],
+        only: Callable[[ImageInfo], bool] | None = None,
     ) -> CollectionResult:
         async with self._lock:
             self.progress_text = "looking for unused images"
             candidates = await asyncio.to_thread(self._candidates, named=named, min_age_s=min_age_s)
             needed = await self._needed_ids(candidates)
-            unused = [image for image in candidates if image.id not in needed]
+            unused = [image for image in filter(only, candidates) if image.id not in needed]
             self.progress_text = f"removing {len(unused)} images"
-            collected = await asyncio.to_thread(self._remove, unused, min_age_s, has_enough_space, cache=named)
+            cache = named and only is None
+            collected = await asyncio.to_thread(self._remove, unused, min_age_s, has_enough_space, cache=cache)
         self.freed_bytes += collected.freed_bytes
         return collected
 

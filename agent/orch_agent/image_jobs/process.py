@@ -5,7 +5,7 @@ a new interpreter takes hundreds. Standard input is a socket over which `ImageWo
 
 - For a build, it leads to the client or a relay and uses the protocol in `orch_model.build.session`.
 - For other jobs, it leads to the daemon, which sends one line of JSON. The worker responds with JSON lines: any number
-  of ``{"progress": …}`` and ``{"transfer": …}``, then ``{"images": [ids]}`` or ``{"error": …, "code": …}``.
+  of ``progress``, ``transfer`` and ``pushed`` events, then ``{"images": [ids]}`` or ``{"error": …, "code": …}``.
 
 If the peer closes the connection, the worker cleans up its partial results and exits.
 """
@@ -21,6 +21,7 @@ import socket
 import sys
 import threading
 import time
+from collections.abc import Callable
 from dataclasses import asdict
 from pathlib import Path
 from types import FrameType
@@ -32,9 +33,10 @@ from orch_agent.image_jobs.registry_logins import decode_login
 from orch_images.build_errors import BuildError
 from orch_images.errors import ImageError, ImageNotFound, InvalidReference, NotPermitted
 from orch_images.export import ArchiveWriter
+from orch_images.manifests import Descriptor
 from orch_images.model import ImageInfo
 from orch_images.registry.errors import NotInRegistry
-from orch_images.registry.meter import OnTransfer
+from orch_images.registry.meter import Transfer
 from orch_images.registry.pull import name_to_pull, pull
 from orch_images.registry.push import push
 from orch_images.store import ImageStore
@@ -103,9 +105,7 @@ def serve_job(connection: socket.socket) -> None:
             return
         threading.Thread(target=_terminate_on_disconnect, args=(connection,), name="caller", daemon=True).start()
         try:
-            images = _execute(
-                json.loads(line), lambda text: emit(progress=text), lambda transfer: emit(transfer=asdict(transfer))
-            )
+            images = _execute(json.loads(line), emit)
             emit(images=[image.id for image in images])
         except (ImageError, BuildError, OSError) as error:
             emit(error=str(error), code=_status_code(error))
@@ -117,7 +117,16 @@ def _terminate_on_disconnect(connection: socket.socket) -> None:
     terminate()
 
 
-def _execute(request: dict[str, Any], progress: Any, on_transfer: OnTransfer) -> list[ImageInfo]:
+def _execute(request: dict[str, Any], emit: Callable[..., None]) -> list[ImageInfo]:
+    def progress(text: str) -> None:
+        emit(progress=text)
+
+    def on_transfer(transfer: Transfer) -> None:
+        emit(transfer=asdict(transfer))
+
+    def on_pushed(manifest: Descriptor) -> None:
+        emit(pushed={"digest": manifest.digest, "size_bytes": manifest.size_bytes, "media_type": manifest.media_type})
+
     store = ImageStore(Path(request["root"]), scope=_parse_scope(request))
     match request["work"]:
         case "pull":
@@ -134,7 +143,12 @@ def _execute(request: dict[str, Any], progress: Any, on_transfer: OnTransfer) ->
         case "push":
             return [
                 push(
-                    store, request["reference"], progress, on_transfer=on_transfer, login=decode_login(request["login"])
+                    store,
+                    request["reference"],
+                    progress,
+                    on_transfer=on_transfer,
+                    on_pushed=on_pushed,
+                    login=decode_login(request["login"]),
                 )
             ]
         case "save":

@@ -68,6 +68,7 @@ def disk_usage(
 def _summarise(kind: str, sizes: dict[str, int], active: Collection[str]) -> calls.DiskUsage:
     return calls.DiskUsage(
         kind=kind,
+        item_bytes=sizes,
         total=len(sizes),
         active=len(sizes.keys() & set(active)),
         size_bytes=sum(sizes.values()),

@@ -3,8 +3,12 @@
 from __future__ import annotations
 
 import asyncio
+import re
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from datetime import datetime
+from fnmatch import fnmatchcase
+from pathlib import Path
 
 from orch_agent.doctor.examination import NetworkDoctor
 from orch_agent.errors import AgentError
@@ -13,19 +17,25 @@ from orch_agent.network.port_conflicts import try_ports
 from orch_agent.observability.disk_usage import disk_usage
 from orch_agent.observability.stats import StatsReader
 from orch_agent.packet_client import PacketLink
-from orch_agent.volumes.store import InvalidVolumeName, VolumeError, VolumeNotFound, VolumeStore
+from orch_agent.volumes.store import InvalidVolumeName, Volume, VolumeError, VolumeInUse, VolumeNotFound, VolumeStore
+from orch_images import reference
 from orch_images.errors import ImageError, ImageInUse, ImageNotFound, InvalidReference
+from orch_images.files import tree_bytes
 from orch_images.layers.snapshots import Snapshots
 from orch_images.model import ImageInfo, write_config
 from orch_images.registry.errors import NotInRegistry
-from orch_images.registry.pull import resolve
+from orch_images.registry.pull import describe, resolve
 from orch_images.store import ImageStore
+from orch_model.prune_filters import is_selected
 from orch_model.support import logs
 from orch_model.templates.placeholders import NodeFacts
+from orch_model.volume_drivers import ANONYMOUS_LABEL, ANONYMOUS_PREFIX
 from orch_proto import node_pb2 as calls
 from orch_proto import types_pb2 as types
 
 log = logs.get("calls")
+#: The name of a task's anonymous volume. A named volume may start with the same prefix.
+_TASK_VOLUME = re.compile(ANONYMOUS_PREFIX + "[0-9a-z]{25}-[0-9a-f]{8}")
 
 
 def unix_ms(rfc3339: str) -> int:
@@ -152,8 +162,7 @@ class NodeCallHandler:
                 layers = [self._images.layers.get(chain_id) for chain_id in image.chain_ids]
                 result.image_inspect.layer_bytes.extend(layer.size_bytes if layer else 0 for layer in layers)
             case "image_resolve":
-                credentials = decode_login(encode_login(call.image_resolve.login))
-                result.image_resolve.pinned_reference = resolve(call.image_resolve.reference, login=credentials)
+                result.image_resolve.CopyFrom(_resolve(call.image_resolve))
             case "image_remove":
                 removal = self._images.remove(
                     call.image_remove.reference, in_use=self._images_in_use(), force=call.image_remove.force
@@ -165,24 +174,69 @@ class NodeCallHandler:
                 self._images.tag(call.image_tag.source, call.image_tag.target)
                 result.image_tag.SetInParent()
             case "volume_list":
-                result.volume_list.volumes.extend(
-                    calls.LocalVolume(
-                        name=volume.name,
-                        driver="local",
-                        labels=dict(volume.labels),
-                        created_at_unix_ms=unix_ms(volume.created),
-                        mountpoint=volume.path,
-                        damage=volume.damage,
-                        node_id=self._node.id,
-                        node_hostname=self._node.hostname,
-                        used_by=self._volume_users(volume.name),
-                    )
-                    for volume in self._volumes.list()
-                )
+                result.volume_list.volumes.extend(map(self._local_volume, self._volumes.list()))
                 result.volume_list.SetInParent()
+            case "volume_create":
+                result.volume_create.CopyFrom(self._create_volume(call.volume_create))
+            case "volume_prune":
+                result.volume_prune.CopyFrom(self._prune_volumes(call.volume_prune))
             case "volume_remove":
                 self._volumes.remove(call.volume_remove.name, users=self._volume_users)
                 result.volume_remove.SetInParent()
             case kind:
                 raise AgentError(f"this node does not support the call {kind}; upgrade it")
         return result
+
+    def _local_volume(self, volume: Volume) -> calls.LocalVolume:
+        return calls.LocalVolume(
+            name=volume.name,
+            driver="local",
+            labels=dict(volume.labels),
+            created_at_unix_ms=unix_ms(volume.created),
+            mountpoint=volume.path,
+            damage=volume.damage,
+            node_id=self._node.id,
+            node_hostname=self._node.hostname,
+            used_by=self._volume_users(volume.name),
+        )
+
+    def _create_volume(self, call: calls.VolumeCreateCall) -> calls.LocalVolume:
+        if call.options:
+            raise VolumeError(f"cannot create volume {call.name}: the cluster stores driver options; use a manager")
+        return self._local_volume(self._volumes.ensure(call.name, labels=call.labels))
+
+    def _prune_volumes(self, call: calls.VolumePruneCall) -> calls.VolumePruneResult:
+        pruned = calls.VolumePruneResult()
+        for volume in self._volumes.list():
+            if _is_prunable(volume, call) and not self._volume_users(volume.name):
+                size_bytes = tree_bytes(Path(volume.path))
+                with suppress(VolumeInUse, VolumeNotFound):
+                    self._volumes.remove(volume.name, users=self._volume_users)
+                    pruned.deleted.append(volume.name)
+                    pruned.freed_bytes += size_bytes
+        return pruned
+
+
+def _is_prunable(volume: Volume, call: calls.VolumePruneCall) -> bool:
+    return (
+        (call.all or ANONYMOUS_LABEL in volume.labels or bool(_TASK_VOLUME.fullmatch(volume.name)))
+        and not volume.damage  # its lost labels may have excluded it
+        and is_selected(call.filter, volume.labels, unix_ms(volume.created))
+        and not any(fnmatchcase(volume.name, pattern) for pattern in call.keep)
+    )
+
+
+def _resolve(call: calls.ImageResolveCall) -> calls.ImageResolveResult:
+    login = decode_login(encode_login(call.login))
+    if not call.describe:
+        return calls.ImageResolveResult(pinned_reference=resolve(call.reference, login=login))
+    found, platforms = describe(call.reference, login)
+    return calls.ImageResolveResult(
+        pinned_reference=f"{reference.parse(call.reference).name}@{found.digest}",
+        manifest=calls.ManifestDescriptor(
+            digest=found.digest, size_bytes=found.size_bytes, media_type=found.media_type
+        ),
+        platforms=[
+            types.Platform(os=each.os, architecture=each.architecture, variant=each.variant) for each in platforms
+        ],
+    )

@@ -23,11 +23,14 @@ from orch_agent.image_jobs.pool import ImageWorkers, parse_transfer, run_job
 from orch_agent.image_jobs.registry_logins import decode_login, encode_login
 from orch_agent.observability import logs as container_logs
 from orch_agent.observability.log_order import merge_by_time
-from orch_agent.session.calls import call_error, image_summary
+from orch_agent.session.calls import call_error, image_summary, unix_ms
 from orch_agent.task.controller import TaskController
 from orch_agent.task.preparation import TaskPreparer
+from orch_images.model import ImageInfo
+from orch_images.registry.errors import RegistryDenied
 from orch_images.registry.pull import check_login
 from orch_images.store import ImageStore
+from orch_model.prune_filters import is_selected
 from orch_model.support import logs
 from orch_model.templates.placeholders import NodeFacts
 from orch_proto import defaults, dispatcher_pb2_grpc
@@ -138,10 +141,7 @@ class RelayServer:
             case "image_prune":
                 await self._serve_prune(call.image_prune, stream)
             case "registry_check":
-                credentials = decode_login(encode_login(call.registry_check.login))
-                if credentials is None:
-                    raise RelayFailed("INVALID_ARGUMENT", "cannot check credentials without a registry; specify one")
-                await asyncio.to_thread(check_login, credentials)
+                await _check_login(call.registry_check.login)
                 await _send(stream, calls.RelayOutput(result=calls.RelayResult()))
             case "image_import":
                 changes = list(call.image_import.changes)
@@ -283,7 +283,14 @@ class RelayServer:
 
     async def _serve_prune(self, call: calls.ImagePruneCall, stream: _Stream) -> None:
         """Removes unused images or build cache entries, and reports progress because that can be slow."""
-        work = self._collection.prune_build_cache() if call.only_build_cache else self._collection.prune(named=call.all)
+
+        def matches(image: ImageInfo) -> bool:
+            return is_selected(call.filter, dict(image.config.labels), unix_ms(image.created))
+
+        if call.only_build_cache:
+            work = self._collection.prune_build_cache()
+        else:
+            work = self._collection.prune(named=call.all, only=matches if call.HasField("filter") else None)
         pruning = asyncio.create_task(work, name="image-prune")
         try:
             while not (await asyncio.wait({pruning}, timeout=PRUNE_PROGRESS_S))[0]:
@@ -303,6 +310,8 @@ class RelayServer:
             await _send(stream, calls.RelayOutput(build_progress=progress))
         elif "transfer" in event:
             await _send(stream, calls.RelayOutput(image_transfer=parse_transfer(event)))
+        elif isinstance(pushed := event.get("pushed"), dict):
+            await _send(stream, calls.RelayOutput(pushed=calls.ManifestDescriptor(**pushed)))
         elif "error" in event:
             raise RelayFailed(str(event.get("code", "FAILED_PRECONDITION")), str(event["error"]))
         elif "images" in event:
@@ -310,6 +319,16 @@ class RelayServer:
             assert isinstance(ids, list)
             images = [image_summary(self._images.resolve(str(image_id)), self._node) for image_id in ids]
             await _send(stream, calls.RelayOutput(result=calls.RelayResult(images=images)))
+
+
+async def _check_login(login: calls.RegistryLogin) -> None:
+    credentials = decode_login(encode_login(login))
+    if credentials is None:
+        raise RelayFailed("INVALID_ARGUMENT", "cannot check credentials without a registry; specify one")
+    try:
+        await asyncio.to_thread(check_login, credentials)
+    except RegistryDenied as error:
+        raise RelayFailed("UNAUTHENTICATED", str(error)) from error
 
 
 async def _receive_upload(stream: _Stream, descriptor: int) -> None:

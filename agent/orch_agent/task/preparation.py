@@ -219,7 +219,9 @@ class TaskPreparer:
         name = task.spec.container.image
         try:
             await self._pull(
-                desired, find_login(name, task.stack_id, self._assigned_objects().secrets.values()), task_platform(task)
+                desired,
+                find_login(name, task.stack_id, self._assigned_objects().secrets.values(), task.service_name),
+                task_platform(task),
             )
         except ImageError as error:
             with contextlib.suppress(ImageNotFound):  # an older variant that is already here will do

@@ -7,7 +7,7 @@ digests, and each layer against both its blob digest and its diff ID.
 import threading
 from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
-from contextlib import AbstractContextManager, ExitStack, suppress
+from contextlib import AbstractContextManager, ExitStack, closing, suppress
 from dataclasses import dataclass, replace
 from typing import BinaryIO
 
@@ -26,6 +26,7 @@ from orch_images.registry.meter import Meter, OnTransfer, Phase, Transfer
 from orch_images.registry.pace import BUSY_WAIT_S, BusyBackoff
 from orch_images.registry.settings import Settings, read_settings
 from orch_images.store import ImageStore
+from orch_model.platforms import ImagePlatform
 
 #: The number of concurrent blob downloads, as in Docker.
 PARALLEL = 3
@@ -48,6 +49,23 @@ def resolve(name: str, settings: Settings | None = None, login: Login | None = N
     finally:
         client.close()
     return replace(requested, tag=None, digest=found.digest).canonical
+
+
+def describe(name: str, login: Login | None = None) -> tuple[Descriptor, list[ImagePlatform]]:
+    """Returns the manifest or index that a name refers to in its registry, and the platforms that it offers.
+
+    Raises:
+        ImageError: the name or the manifest is malformed, or a request failed.
+    """
+    requested = reference.parse(name)
+    with closing(RegistryClient(requested, read_settings(), credentials.preferring(login))) as client:
+        found = client.manifest(requested.digest or requested.tag or DEFAULT_TAG)
+        top = manifests.read(found.raw, found.media_type)
+        if isinstance(top, Manifest):
+            platforms = [read_config(client.document(top.config)).config.platform]
+        else:
+            platforms = [entry.platform for entry in top.entries if entry.platform and entry.platform.os != "unknown"]
+    return Descriptor(found.digest, len(found.raw), found.media_type), platforms
 
 
 def check_login(login: Login, settings: Settings | None = None) -> None:

@@ -9,6 +9,7 @@ import json
 import tempfile
 import threading
 import zlib
+from collections.abc import Callable
 from dataclasses import dataclass
 from typing import BinaryIO
 
@@ -43,6 +44,7 @@ def push(
     login: Login | None = None,
     *,
     on_transfer: OnTransfer | None = None,
+    on_pushed: Callable[[Descriptor], None] = lambda _manifest: None,
 ) -> ImageInfo:
     """Pushes an image, skipping blobs that the registry has. `login` overrides the node's own credentials.
 
@@ -67,6 +69,7 @@ def push(
             ).transfer(image)
         client.push_manifest(target.tag, raw, kind)
         progress(f"{target.tag}: digest: {digests.of_bytes(raw)} size: {len(raw)}")
+        on_pushed(Descriptor(digests.of_bytes(raw), len(raw), kind))
     finally:
         client.close()
     return image

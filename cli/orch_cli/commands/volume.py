@@ -1,4 +1,4 @@
-"""``orch volume``: lists and removes the volumes on nodes."""
+"""``orch volume``: manages the volumes on nodes."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from contextlib import suppress
 from typing import TYPE_CHECKING, Final
 
-from orch_cli.errors import EXIT_ERROR, EXIT_OK, format_error
+from orch_cli.errors import EXIT_ERROR, EXIT_OK, UsageError, format_error
 from orch_cli.handler import CommandHandler
 from orch_cli.output.listing import Listing, add_list_options, natural_key, print_listing
 
@@ -60,6 +60,107 @@ async def _run_ls(arguments: argparse.Namespace) -> int:
     return EXIT_OK
 
 
+# ---- create, inspect, prune --------------------------------------------------------------------------
+
+
+def _configure_create(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument("name", metavar="NAME", nargs="?", default="", help="default: a random name")
+    parser.add_argument("-d", "--driver", default="local", help="volume driver (only local exists)")
+    parser.add_argument("--label", action="append", default=[], metavar="NAME=VALUE", help="add a label")
+    parser.add_argument(
+        "-o", "--opt", action="append", default=[], metavar="NAME=VALUE", help="driver option: type, device or o"
+    )
+    parser.add_argument("--node", default="", metavar="NODE", help="target node (default: the manager's node)")
+
+
+async def _run_create(arguments: argparse.Namespace) -> int:
+    from orch_cli.commands.image.manage import call_nodes
+    from orch_cli.connection import calling, control
+    from orch_cli.queries import CALL_TIMEOUT_S, parse_pairs
+    from orch_model.docker.documents import InvalidDocumentError
+    from orch_model.docker.volumes import volume_create_call
+    from orch_proto.control_pb2 import ClusterInfoRequest
+
+    labels, options = parse_pairs(arguments.label, "label"), parse_pairs(arguments.opt, "option")
+    try:
+        call = volume_create_call(arguments.name, arguments.driver, labels, options)
+    except InvalidDocumentError as error:
+        raise UsageError("cannot create the volume", str(error)) from error
+    action = f"create the volume {call.volume_create.name}"
+    async with control(arguments.host) as stub:
+        with calling(action):
+            node = arguments.node or (await stub.ClusterInfo(ClusterInfoRequest(), timeout=CALL_TIMEOUT_S)).node_id
+        await call_nodes(stub, call, node, action)
+    print(call.volume_create.name)
+    return EXIT_OK
+
+
+def _configure_inspect(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument("names", metavar="NAME", nargs="+")
+    parser.add_argument("--node", default="", metavar="NODE", help="only this node (default: all nodes)")
+
+
+async def _run_inspect(arguments: argparse.Namespace) -> int:
+    import json
+
+    from orch_cli.commands.image.manage import call_nodes
+    from orch_cli.connection import control
+    from orch_cli.queries import for_each
+    from orch_model.docker.volumes import volume_json
+    from orch_proto.node_pb2 import NodeCall, VolumeListCall
+    from orch_rpc.errors import NotFound
+
+    async with control(arguments.host) as stub:
+        responses = await call_nodes(stub, NodeCall(volume_list=VolumeListCall()), arguments.node, "find the volumes")
+    documents: list[dict[str, object]] = []
+
+    async def handle(name: str) -> None:
+        if not (found := _copies(responses, name)):
+            raise NotFound(
+                f"cannot inspect the volume {name}", "it was not found", "`orch volume ls` lists the volumes"
+            )
+        documents.extend({**volume_json(each), "Node": each.node_hostname, "UsedBy": [*each.used_by]} for each in found)
+
+    status = await for_each(arguments.names, handle)
+    print(json.dumps(documents, indent=4, ensure_ascii=False))
+    return status
+
+
+def _copies(responses: Sequence[NodeResponse], name: str) -> list[LocalVolume]:
+    return [each for response in responses for each in response.result.volume_list.volumes if each.name == name]
+
+
+def _configure_prune(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument("-a", "--all", action="store_true", help="also remove named volumes that no service mounts")
+    parser.add_argument("--filter", action="append", default=[], help="label=NAME[=VALUE] or label!=NAME[=VALUE]")
+    parser.add_argument("-f", "--force", action="store_true", help="confirm that --all may delete data")
+    parser.add_argument("--node", default="", metavar="NODE", help="only this node (default: all nodes)")
+
+
+async def _run_prune(arguments: argparse.Namespace) -> int:
+    from orch_cli.commands.image.manage import call_nodes
+    from orch_cli.connection import control
+    from orch_cli.output.units import format_size
+    from orch_proto.node_pb2 import NodeCall, VolumePruneCall
+
+    if arguments.all and not arguments.force:
+        why = f"--all deletes the data of all unused volumes on {arguments.node or 'every node'}"
+        raise UsageError("nothing was removed", why, "add --force to confirm")
+    call = VolumePruneCall(all=arguments.all)
+    for text in arguments.filter:
+        key, _, label = text.partition("=")
+        if key not in ("label", "label!") or not label:
+            raise UsageError(f"invalid filter {text!r}", "only labels are supported", "use label=NAME or label!=NAME")
+        (call.filter.labels if key == "label" else call.filter.excluded_labels).append(label)
+    async with control(arguments.host) as stub:
+        responses = await call_nodes(stub, NodeCall(volume_prune=call), arguments.node, "remove unused volumes")
+    for response in responses:
+        for name in response.result.volume_prune.deleted:
+            print(f"Deleted: {name} ({response.node_hostname})")
+    print(f"Freed: {format_size(sum(response.result.volume_prune.freed_bytes for response in responses))}")
+    return EXIT_OK
+
+
 # ---- rm ----------------------------------------------------------------------------------------------
 
 
@@ -81,9 +182,7 @@ async def _run_rm(arguments: argparse.Namespace) -> int:
         silent = [] if arguments.node else await _unreachable_nodes(stub, responses)
 
         async def handle(name: str) -> None:
-            found = [
-                each for response in responses for each in response.result.volume_list.volumes if each.name == name
-            ]
+            found = _copies(responses, name)
             if not found and not arguments.force:
                 nowhere = "no reachable node has it" if silent else "no node has it"
                 why = f"node {arguments.node} does not have it" if arguments.node else nowhere
@@ -155,5 +254,8 @@ async def _remove_record(stub: ControlAsyncStub, name: str) -> None:
                 await stub.Remove(RemoveRequest(kind=OBJECT_KIND_VOLUME, reference=volume.id), timeout=CALL_TIMEOUT_S)
 
 
+CREATE: Final = CommandHandler(_configure_create, _run_create)
+INSPECT: Final = CommandHandler(_configure_inspect, _run_inspect)
+PRUNE: Final = CommandHandler(_configure_prune, _run_prune)
 LS: Final = CommandHandler(_configure_ls, _run_ls)
 RM: Final = CommandHandler(_configure_rm, _run_rm)

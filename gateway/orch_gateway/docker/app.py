@@ -10,6 +10,10 @@ from aiohttp import web
 
 from orch_gateway.backend import Backend
 from orch_gateway.docker import system
+from orch_gateway.docker import unsupported
+from orch_gateway.docker.engine import image_transfers
+from orch_gateway.docker.engine import images
+from orch_gateway.docker.engine import volumes
 from orch_gateway.docker.engine.containers.routes import CONTAINER_ROUTES
 from orch_gateway.docker.errors import error_response
 from orch_gateway.docker.polling import MIRRORS, Mirrors
@@ -29,6 +33,10 @@ ROUTES: Final[tuple[ApiRoute, ...]] = (
     *cluster.ROUTES,
     *nodes.ROUTES,
     *CONTAINER_ROUTES,
+    *images.ROUTES,
+    *image_transfers.ROUTES,
+    *volumes.ROUTES,
+    *unsupported.ROUTES,
     # The first route that matches wins.
 )
 _RANK: Final = {role: rank for rank, role in enumerate(UserRole)}

@@ -3,9 +3,31 @@
 from __future__ import annotations
 
 import json
+import re
+import time
 from collections.abc import Callable, Collection, Mapping
+from datetime import datetime
+from typing import Final
 
+from orch_proto.node_pb2 import PruneFilter
 from orch_rpc.errors import InvalidArgument
+
+_UNIT_MS: Final = {"h": 3_600_000, "ms": 1, "m": 60_000, "s": 1000}
+_NUMBER: Final = r"[0-9]{1,11}(?:\.[0-9]{1,9})?"
+_DURATION_PART: Final = f"({_NUMBER})({'|'.join(_UNIT_MS)})"
+
+
+def _unix_ms(text: str) -> int:
+    """Parses Unix seconds, an RFC 3339 time, or a duration before now."""
+    if re.fullmatch(_NUMBER, text):
+        return int(float(text) * 1000)
+    if re.fullmatch(f"(?:{_DURATION_PART}){{1,4}}", text):
+        ago_ms = sum(float(number) * _UNIT_MS[unit] for number, unit in re.findall(_DURATION_PART, text))
+        return int(time.time() * 1000 - ago_ms)
+    try:
+        return int(datetime.fromisoformat(text).timestamp() * 1000)
+    except (ValueError, OverflowError):
+        raise InvalidArgument(f"invalid time {text!r}", "", "use a timestamp, or a duration such as 24h") from None
 
 
 class Filters:
@@ -42,6 +64,18 @@ class Filters:
     def equals(self, key: str, actual: str) -> bool:
         """Returns whether the key is unused or has the value `actual`."""
         return self.matches(key, lambda value: value == actual)
+
+    def flag(self, key: str) -> bool | None:
+        """Returns a Boolean filter, or None if the key is unused. Raises `InvalidArgument` for other values."""
+        values = {value.lower() for value in self.values(key)}
+        if not (values <= {"true", "1"} or values <= {"false", "0"}):
+            raise InvalidArgument(f"invalid filter '{key}'", "", "use true or false")
+        return values <= {"true", "1"} if values else None
+
+    def prune_filter(self) -> PruneFilter:
+        """Returns the keys ``label``, ``label!`` and ``until``. Raises `InvalidArgument` for a malformed time."""
+        until_ms = min(map(_unix_ms, self.values("until")), default=None)
+        return PruneFilter(labels=self.values("label"), excluded_labels=self.values("label!"), until_unix_ms=until_ms)
 
     def has_labels(self, labels: Mapping[str, str], key: str = "label") -> bool:
         """Returns whether the labels satisfy every ``NAME`` and ``NAME=VALUE`` of the key."""

@@ -86,6 +86,8 @@ def hide_other_stacks(reader: StoreReader, result: NodeCallResult) -> None:
     """Removes the volumes and tasks that the current caller may not read from a node's answer."""
     if not (prefix := current_call().caller.stack_prefix):
         return
+    for usage in result.disk_usage.usages:
+        usage.ClearField("item_bytes")
     volumes, stats = result.volume_list.volumes, result.task_stats.stats
     for index in reversed(range(len(volumes))):
         if not owns_name(reader, prefix, Volume, volumes[index].name):

@@ -39,7 +39,7 @@ from orch_proto.specs_pb2 import (
     TaskSpec,
     VolumeSpec,
 )
-from orch_proto.types_pb2 import MountType
+from orch_proto.types_pb2 import Annotations, MountType
 from orch_rpc.authorization import current_call
 from orch_rpc.callers import Caller
 from orch_rpc.errors import NotFound, PermissionDenied
@@ -54,7 +54,7 @@ _KINDS: Final[Mapping[type, Kind]] = {
 }
 _CONFINED_MOUNTS: Final = (MountType.MOUNT_TYPE_VOLUME, MountType.MOUNT_TYPE_TMPFS, MountType.MOUNT_TYPE_IMAGE)
 #: The handlers of these methods return only visible objects (see `ownership`).
-_FILTERED: Final = ("Control/Get", "Control/List", "Control/Watch", "Control/Events", "Control/CallNodes")
+_FILTERED: Final = ("Control/Get", "Control/List", "Control/Watch", "Control/Events")
 #: These methods concern no stack's objects.
 _UNSCOPED: Final = (
     "Control/ClusterInfo",
@@ -97,6 +97,7 @@ class StackScope:
             "Control/Update": self._update,
             "Control/Remove": self._remove,
             "Control/ScaleServices": self._scale,
+            "Control/CallNodes": self._call_nodes,
             "Control/Logs": self._logs,
             "Control/Exec": self._exec,
         }
@@ -157,6 +158,14 @@ class StackScope:
     def _scale(self, prefix: str, request: control.ScaleServicesRequest) -> None:
         for scale in request.scales:
             self._require_object(prefix, resolve(self._reader, Service, scale.service))
+
+    def _call_nodes(self, prefix: str, request: control.CallNodesRequest) -> None:
+        """Checks a new volume. The handler filters the responses to the other calls."""
+        if request.call.HasField("volume_create"):
+            call = request.call.volume_create
+            spec = VolumeSpec(annotations=Annotations(name=call.name, labels=call.labels), driver_options=call.options)
+            self._definition(prefix, spec)
+            _check_volume(prefix, spec)
 
     def _logs(self, prefix: str, request: control.LogsRequest) -> None:
         if request.stack:

@@ -32,7 +32,7 @@ from orch_manager.dispatcher.calls import NodeCallClient
 from orch_manager.errors import translate_errors
 from orch_manager.objects import missing_references
 from orch_manager.queries import kind_of, label_of, name_of, resolve
-from orch_manager.registry_credentials import check_mountable, credentials_for
+from orch_manager.registry_credentials import check_mountable, credentials_for, credentials_owner, own_credentials
 from orch_manager.store.schema import Kind, StoreObject
 from orch_manager.store.store import Store
 from orch_manager.store.transaction import Transaction
@@ -180,7 +180,7 @@ class ObjectApi:
             {source.image: source.pull_policy for source in all_images(container)},
             what=what,
             existing=pins_of(resolved.task),
-            credentials_for=lambda image: credentials_for(self._store, image),
+            credentials_for=lambda image: credentials_for(self._store, image, stack=credentials_owner(spec)),
         )
         apply_pins(facts.pins, resolved.task)
         return resolved
@@ -384,6 +384,8 @@ class ObjectApi:
                 edited = transaction.edit(Service, item.id)
                 edited.pending_delete = True
                 transaction.update(edited)
+                for secret in own_credentials(transaction, item):
+                    transaction.delete(Secret, secret.id)
             elif isinstance(item, Network | Secret | Config) and users_of(transaction, item):
                 transaction.update(pruning.marked(item))
             else:

@@ -5,7 +5,6 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator
-from functools import partial
 from typing import Any, Final
 
 from orch_manager.audit.reader import AuditReader
@@ -16,13 +15,13 @@ from orch_manager.control.listing import list_objects
 from orch_manager.control.objects import ObjectApi
 from orch_manager.control.stacks.service import StackApi
 from orch_manager.control.streams import StreamApi
-from orch_manager.control.volume_claims import drop_claims
+from orch_manager.control.volume_calls import VolumeCalls
 from orch_manager.control.watching import watch
 from orch_manager.dispatcher.calls import NodeCallClient
 from orch_manager.errors import translate_errors
 from orch_manager.queries import kind_of, redacted, resolve
+from orch_manager.registry_credentials import add_credentials
 from orch_manager.store.store import Store
-from orch_model.support.batching import by_size
 from orch_proto import control_pb2 as control
 from orch_proto import defaults
 from orch_proto.control_pb2_grpc import ControlServicer
@@ -49,6 +48,7 @@ class ControlService(ControlServicer):
         objects: handles individual objects.
         streams: handles logs, exec and image data.
         calls: sends requests to nodes.
+        volumes: completes the calls about volumes.
         cluster: handles cluster-level requests.
         audit: reads the audit log.
     """
@@ -61,6 +61,7 @@ class ControlService(ControlServicer):
         objects: ObjectApi,
         streams: StreamApi,
         calls: NodeCallClient,
+        volumes: VolumeCalls,
         cluster: ClusterApi,
         audit: AuditReader,
     ) -> None:
@@ -69,6 +70,7 @@ class ControlService(ControlServicer):
         self._objects = objects
         self._streams = streams
         self._calls = calls
+        self._volumes = volumes
         self._cluster = cluster
         self._audit = audit
 
@@ -198,14 +200,11 @@ class ControlService(ControlServicer):
         """Sends a short request to one node or to all ready nodes."""
         del context
         nodes = [resolve(self._store, Node, request.node)] if request.node else self._calls.ready_nodes()
+        if request.call.HasField("image_resolve"):
+            add_credentials(self._store, request.call.image_resolve)
+        await self._volumes.prepare(request.call, nodes)
         responses = await self._calls.call_all(nodes, request.call)
-        if removed_from := [response.node_id for response in responses if response.result.HasField("volume_remove")]:
-            volume = request.call.volume_remove.name
-            with translate_errors(f"cannot record the removal of volume {volume}"):
-                for batch in by_size(removed_from, partial(self._store.size_of, Node)):
-                    await self._store.update(
-                        partial(drop_claims, volume=volume, node_ids=batch), reason="remove volume"
-                    )
+        await self._volumes.complete(request.call, responses)
         for response in responses:
             hide_other_stacks(self._store, response.result)
         return control.CallNodesResponse(answers=responses)

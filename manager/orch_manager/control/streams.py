@@ -14,7 +14,7 @@ from orch_manager.control.log_targets import LogTargets
 from orch_manager.dispatcher.session import END_OF_STREAM
 from orch_manager.image_sources import record_source
 from orch_manager.queries import find_target, name_of, resolve
-from orch_manager.registry_credentials import credentials_for
+from orch_manager.registry_credentials import add_credentials
 from orch_manager.relay.broker import Relay, RelayBroker
 from orch_manager.relay.grants import NodeGrants
 from orch_manager.relay.merge import LineMerger
@@ -190,19 +190,11 @@ class StreamApi:
         call.about(f"{first.start.call.WhichOneof('call')} on node {node_id}")
         confine_image_call(self._store, call.caller.stack_prefix, first.start.call)
         await record_source(self._store, node_id, first.start.call)
-        self._add_credentials(first.start.call)
+        if (kind := first.start.call.WhichOneof("call") or "") in ("image_pull", "image_push"):
+            add_credentials(self._store, getattr(first.start.call, kind))
         with self._grants.granted(node_id, first.start.call):
             async for output in self._pipe(context, node_id, first.start.call):
                 yield output
-
-    def _add_credentials(self, call: RelayCall) -> None:
-        """Adds the cluster's registry credentials to a pull or push."""
-        kind = call.WhichOneof("call")
-        if kind in ("image_pull", "image_push"):
-            requested = getattr(call, kind)
-            requested.ClearField("login")
-            if login := credentials_for(self._store, requested.reference):
-                requested.login.CopyFrom(login)
 
     async def _pipe(self, context: _Context, node_id: str, call: RelayCall) -> AsyncIterator[RelayOutput]:
         async with self._broker.open(node_id, call) as relay:

@@ -338,7 +338,8 @@ def _object_name(name: str, label: str, limit: int) -> Problems:
 
 def secret(spec: SecretSpec) -> Problems:
     """Yields the problems with a secret."""
-    yield from _object_name(spec.annotations.name, "secret", defaults.SECRET_NAME_LENGTH)
+    # Credentials add their registry to the name of a stack or service.
+    yield from _object_name(spec.annotations.name, "secret", defaults.SECRET_NAME_LENGTH * (2 if spec.registry else 1))
     if not spec.data:
         yield NO_CONTENT
     if len(spec.data) >= defaults.SECRET_BYTES:

@@ -46,7 +46,7 @@ def _needs(reader: StoreReader, task: Task) -> frozenset[Key]:
     keys |= {(Secret, secret.secret_id) for secret in container.secrets}
     keys |= {(Config, config.config_id) for config in container.configs}
     for source in all_images(container):
-        if login := credentials_secret(reader, source.image, stack_name(reader, task.stack_id)):
+        if login := credentials_secret(reader, source.image, stack_name(reader, task.stack_id) or task.service_name):
             keys.add((Secret, login.id))
     return frozenset(keys)
 

@@ -24,11 +24,12 @@ pytestmark = pytest.mark.slow
 CONTROL = "/orch.v1.Control/"
 #: Written out independently of the table, so that a new kind of call needs a decision here too.
 FOR_LIMITED = {
-    "image_build", "image_fetch", "image_import", "image_load", "image_pull", "registry_check",
+    "image_build", "image_fetch", "image_import", "image_load", "image_pull", "image_resolve", "registry_check",
+    "volume_create",
 }  # fmt: skip
 FOR_UNLIMITED = {
-    "image_prune", "image_remove", "image_resolve", "image_push", "image_save", "image_tag", "network_examine",
-    "ports_try", "volume_remove",
+    "image_prune", "image_remove", "image_push", "image_save", "image_tag", "network_examine",
+    "ports_try", "volume_prune", "volume_remove",
 }  # fmt: skip
 EXPECTED = {
     **dict.fromkeys(READ_ONLY_CALLS, Callers.READERS),

@@ -5,7 +5,6 @@ from __future__ import annotations
 import argparse
 import json
 from collections.abc import Iterable, Mapping
-from datetime import datetime
 from typing import Any, Final
 
 from orch_cli.errors import EXIT_OK
@@ -43,12 +42,12 @@ async def _run_history(arguments: argparse.Namespace) -> int:
 def history_rows(config: Mapping[str, Any], layer_bytes: Iterable[int], *, no_trunc: bool) -> list[dict[str, str]]:
     """Returns a row per history entry, newest first. Layers without an entry are shown as ``<missing>``."""
     from orch_cli.output.units import format_ago, format_size, format_time
+    from orch_model.docker.images import history_json
 
-    sizes = iter(layer_bytes)
     rows = []
-    for step in config.get("history") or []:
-        created_ms = _unix_ms(step.get("created", ""))
-        created_by = " ".join(step.get("created_by", "").split())
+    for step in history_json(config, layer_bytes):
+        created_ms = step["Created"] * 1000
+        created_by = " ".join(step["CreatedBy"].split())
         if not no_trunc and len(created_by) > _CREATED_BY_CHARACTERS:
             created_by = f"{created_by[: _CREATED_BY_CHARACTERS - 1]}…"
         rows.append(
@@ -56,20 +55,11 @@ def history_rows(config: Mapping[str, Any], layer_bytes: Iterable[int], *, no_tr
                 "CreatedSince": format_ago(created_ms) if created_ms else "",
                 "CreatedAt": format_time(created_ms) if created_ms else "",
                 "CreatedBy": created_by,
-                "Size": format_size(0 if step.get("empty_layer") else next(sizes, 0)),
-                "Comment": step.get("comment", ""),
+                "Size": format_size(step["Size"]),
+                "Comment": step["Comment"],
             }
         )
-    unknown = {"CreatedSince": "", "CreatedAt": "", "CreatedBy": "<missing>", "Comment": ""}
-    rows += [{**unknown, "Size": format_size(size)} for size in sizes]
-    return rows[::-1]
-
-
-def _unix_ms(rfc3339: str) -> int:
-    try:
-        return int(datetime.fromisoformat(rfc3339).timestamp() * 1000)
-    except ValueError:
-        return 0
+    return rows
 
 
 HISTORY: Final = CommandHandler(_configure_history, _run_history)

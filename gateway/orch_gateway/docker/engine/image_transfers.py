@@ -1,0 +1,190 @@
+"""Talks to registries, and moves images to and from this node."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import AsyncGenerator, Sequence
+from contextlib import aclosing, suppress
+from typing import Final
+
+from aiohttp import web
+
+from orch_gateway.docker.engine.images import find_image, node_images, with_tag
+from orch_gateway.docker.engine.node_calls import call_node, relay_outputs, relay_result
+from orch_gateway.docker.registry_auth import header_login, parse_login
+from orch_gateway.docker.routing import ApiRequest, ApiRoute
+from orch_gateway.docker.streams import json_line, stream_bytes, stream_json
+from orch_model.docker.documents import Json, omit_empty
+from orch_model.docker.images import tags_of
+from orch_model.image_scope import repository_of
+from orch_model.registries import DEFAULT_REGISTRY, registry_of
+from orch_proto import defaults
+from orch_proto import node_pb2 as calls
+from orch_rpc.callers import UserRole
+from orch_rpc.errors import InvalidArgument, NotFound, Unauthenticated, Unimplemented
+
+_PHASES: Final = {
+    calls.ImageTransfer.PHASE_PULLING: "Downloading",
+    calls.ImageTransfer.PHASE_UNPACKING: "Extracting",
+    calls.ImageTransfer.PHASE_COMPRESSING: "Preparing",
+    calls.ImageTransfer.PHASE_PUSHING: "Pushing",
+}
+#: For display only: clients redraw the lines with the same ID in place.
+_LAYER_LINE: Final = re.compile(r"(?P<id>[0-9a-f]{12}): (?P<status>[A-Z].*)")
+
+
+async def check_login(request: ApiRequest) -> web.Response:
+    """Checks credentials with their registry. The client stores them, and the cluster does not."""
+    auth = await request.document()
+    host = auth.text("serveraddress").rpartition("://")[2].partition("/")[0] or DEFAULT_REGISTRY
+    # `registry_of` takes a bare word for a user of Docker Hub, which must not get this password.
+    login = parse_login(auth, registry_of(f"{host}/") if "." in host else host)
+    if login is None:
+        raise Unauthenticated(f"cannot log in to {host}", "the user name or password is empty")
+    await relay_result(request.backend, calls.RelayCall(registry_check=calls.RegistryCheckCall(login=login)))
+    return web.json_response({"IdentityToken": "", "Status": "Login Succeeded"})
+
+
+async def inspect_distribution(request: ApiRequest) -> web.Response:
+    """Returns an image's digest and platforms in its registry, with which clients pin a service's image."""
+    name = request.reference
+    if await _is_local_only(request, name):
+        raise NotFound(f"image {name} is not from a registry", "it was built or loaded on this node")
+    call = calls.ImageResolveCall(reference=name, login=header_login(request, name), describe=True)
+    found = (await call_node(request.backend, calls.NodeCall(image_resolve=call))).image_resolve
+    manifest = found.manifest
+    descriptor = {"mediaType": manifest.media_type, "digest": manifest.digest, "size": manifest.size_bytes}
+    platforms = [
+        {"architecture": each.architecture, "os": each.os, "variant": each.variant} for each in found.platforms
+    ]
+    return web.json_response({"Descriptor": descriptor, "Platforms": list(map(omit_empty, platforms))})
+
+
+async def _is_local_only(request: ApiRequest, name: str) -> bool:
+    """Returns whether a name such as ``web:1`` is the user's own, so that no official image may replace it."""
+    repository = repository_of(name)
+    if "/" not in repository:
+        with suppress(NotFound):
+            image = (await find_image(request.backend, name)).image
+            return not any(reference.startswith(f"{repository}@") for reference in image.references)
+    return False
+
+
+async def create_image(request: ApiRequest) -> web.StreamResponse:
+    """Pulls an image, or imports a root file system from the body."""
+    if name := request.text("fromImage"):
+        return await stream_json(request, _pull(request, with_tag(name, request.text("tag"))))
+    if not request.text("fromSrc"):
+        raise InvalidArgument("cannot create an image", "fromImage and fromSrc are both missing")
+    if request.text("fromSrc") != "-":
+        raise Unimplemented("cannot import from a URL", "", "use curl URL | docker import - NAME")
+    if request.text("message"):
+        raise Unimplemented("cannot import with a message", "", "use --change 'LABEL comment=TEXT'")
+    call = calls.ImageImportCall(
+        reference=with_tag(request.text("repo"), request.text("tag")),
+        changes=request.http.query.getall("changes", []),
+        platform=request.text("platform"),
+    )
+    (image,) = await _upload(request, calls.RelayCall(image_import=call))
+    return web.Response(body=json_line({"status": image.id}), content_type="application/json")
+
+
+async def _pull(request: ApiRequest, name: str) -> AsyncGenerator[Json]:
+    call = calls.ImagePullCall(reference=name, login=header_login(request, name), platform=request.text("platform"))
+    async with aclosing(_progress(request, calls.RelayCall(image_pull=call))) as messages:
+        # The first message precedes the registry's response. Holding it back lets a missing image be a 404.
+        for message in (await anext(messages), await anext(messages)):
+            yield message
+        async for message in messages:
+            yield message
+    if _is_repository(name):
+        yield {"status": "Warning: only the tag latest was pulled; pull other tags by name"}
+
+
+async def push_image(request: ApiRequest) -> web.StreamResponse:
+    """Pushes one tag, or all tags of a repository."""
+    names = await _local_names(request, with_tag(request.reference, request.text("tag")))
+
+    async def push() -> AsyncGenerator[Json]:
+        for name in names:
+            call = calls.ImagePushCall(reference=name, login=header_login(request, name))
+            async with aclosing(_progress(request, calls.RelayCall(image_push=call))) as messages:
+                async for message in messages:
+                    yield message
+
+    return await stream_json(request, push())
+
+
+async def _progress(request: ApiRequest, call: calls.RelayCall) -> AsyncGenerator[Json]:
+    async with aclosing(relay_outputs(request.backend, call)) as outputs:
+        async for output in outputs:
+            match output.WhichOneof("output"):
+                case "build_progress":
+                    layer = _LAYER_LINE.fullmatch(text := output.build_progress.text)
+                    yield {**layer.groupdict(), "progressDetail": {}} if layer else {"status": text}
+                case "image_transfer":
+                    transfer = output.image_transfer
+                    yield {
+                        "id": transfer.layer or "total",
+                        "status": _PHASES.get(transfer.phase, "Waiting"),
+                        "progressDetail": {"current": transfer.done_bytes, "total": transfer.total_bytes},
+                    }
+                case "pushed":
+                    tag = call.image_push.reference.rpartition(":")[2]
+                    pushed = {"Tag": tag, "Digest": output.pushed.digest, "Size": output.pushed.size_bytes}
+                    yield {"progressDetail": {}, "aux": pushed}
+
+
+async def load_images(request: ApiRequest) -> web.Response:
+    """Loads the images in an archive."""
+    lines: list[str] = []
+    for image in await _upload(request, calls.RelayCall(image_load=calls.ImageLoadCall())):
+        lines += [f"Loaded image: {tag}\n" for tag in tags_of(image)] or [f"Loaded image ID: {image.id}\n"]
+    body = b"".join(json_line({"stream": line}) for line in dict.fromkeys(lines))
+    return web.Response(body=body, content_type="application/json")
+
+
+async def _upload(request: ApiRequest, call: calls.RelayCall) -> Sequence[calls.ImageSummary]:
+    chunks = request.http.content.iter_chunked(defaults.RELAY_CHUNK_BYTES)
+    return (await relay_result(request.backend, call, chunks)).images
+
+
+async def save_images(request: ApiRequest) -> web.StreamResponse:
+    """Sends an archive of images."""
+    requested = [request.reference] if "id" in request.http.match_info else request.http.query.getall("names", [])
+    if not requested:
+        raise InvalidArgument("cannot save images", "the parameter names is missing")
+    call = calls.ImageSaveCall(references=[name for each in requested for name in await _local_names(request, each)])
+
+    async def archive() -> AsyncGenerator[bytes]:
+        async with aclosing(relay_outputs(request.backend, calls.RelayCall(image_save=call))) as outputs:
+            async for output in outputs:
+                if output.data:
+                    yield output.data
+
+    return await stream_bytes(request, archive(), "application/x-tar")
+
+
+async def _local_names(request: ApiRequest, name: str) -> list[str]:
+    """Returns all local tags of a repository, or else the name itself. Raises `NotFound` if there is no image."""
+    if _is_repository(name):
+        tags = (tag for image in await node_images(request.backend) for tag in tags_of(image))
+        if found := sorted(tag for tag in tags if repository_of(tag) == repository_of(name)):
+            return found
+    await find_image(request.backend, name)
+    return [name]
+
+
+def _is_repository(name: str) -> bool:
+    return ":" not in name.rpartition("/")[2]
+
+
+ROUTES: Final = (
+    ApiRoute("POST", "/auth", check_login, UserRole.DEPLOY),
+    ApiRoute("GET", "/distribution/{id:.+}/json", inspect_distribution, UserRole.DEPLOY),
+    ApiRoute("POST", "/images/create", create_image, UserRole.DEPLOY),
+    ApiRoute("POST", "/images/load", load_images, UserRole.DEPLOY),
+    ApiRoute("POST", "/images/{id:.+}/push", push_image, UserRole.DEPLOY),
+    ApiRoute("GET", "/images/get", save_images, UserRole.DEPLOY),
+    ApiRoute("GET", "/images/{id:.+}/get", save_images, UserRole.DEPLOY),
+)

@@ -1,0 +1,139 @@
+"""Lists, inspects, tags and removes this node's images."""
+
+from __future__ import annotations
+
+import json
+from fnmatch import fnmatchcase
+from typing import Final
+
+from aiohttp import web
+
+from orch_gateway.backend import Backend
+from orch_gateway.docker.engine.node_calls import call_node, relay_result
+from orch_gateway.docker.errors import ApiError
+from orch_gateway.docker.routing import ApiRequest, ApiRoute
+from orch_model.docker.documents import Json
+from orch_model.docker.images import history_json, image_json, image_summary_json, tags_of
+from orch_model.image_scope import repository_of
+from orch_model.prune_filters import is_selected
+from orch_proto import node_pb2 as calls
+from orch_rpc.callers import UserRole
+from orch_rpc.errors import FailedPrecondition, NotFound
+
+
+async def node_images(backend: Backend) -> list[calls.ImageSummary]:
+    """Returns this node's images, newest first."""
+    result = await call_node(backend, calls.NodeCall(image_list=calls.ImageListCall()))
+    return sorted(result.image_list.images, key=lambda image: -image.created_at_unix_ms)
+
+
+async def find_image(backend: Backend, reference: str) -> calls.ImageInspectResult:
+    """Returns one of this node's images.
+
+    Raises:
+        NotFound: There is none. docker-py recognises the message.
+    """
+    call = calls.NodeCall(image_inspect=calls.ImageInspectCall(reference=reference))
+    try:
+        return (await call_node(backend, call)).image_inspect
+    except NotFound as error:
+        raise NotFound(f"No such image: {reference}") from error
+
+
+def with_tag(name: str, tag: str) -> str:
+    """Applies a ``tag`` parameter, which may be empty or a digest, to an image name."""
+    return f"{repository_of(name)}{'@' if ':' in tag else ':'}{tag}" if tag else name
+
+
+async def list_images(request: ApiRequest) -> web.Response:
+    """Lists the images. A reference filter also hides their other names."""
+    filters = request.filters("before", "dangling", "label", "label!", "reference", "since", "until")
+    conditions, dangling = filters.prune_filter(), filters.flag("dangling")
+    images = [
+        image
+        for image in await node_images(request.backend)
+        if is_selected(conditions, image.labels, image.created_at_unix_ms) and dangling in (None, not tags_of(image))
+    ]
+    for key, sign in (("before", -1), ("since", 1)):
+        for reference in filters.values(key):
+            limit_ms = (await find_image(request.backend, reference)).image.created_at_unix_ms
+            images = [image for image in images if sign * (image.created_at_unix_ms - limit_ms) > 0]
+    if patterns := filters.values("reference") or request.text("filter").split():
+        for image in images:
+            image.references[:] = [name for name in image.references if any(_matches(name, each) for each in patterns)]
+        images = [image for image in images if image.references]
+    shared_size = request.flag("shared-size")
+    return web.json_response([image_summary_json(image, request.version, shared_size=shared_size) for image in images])
+
+
+def _matches(name: str, pattern: str) -> bool:
+    """Matches a reference or its repository. As in Go's path.Match, wildcards do not match a slash."""
+    is_match = fnmatchcase(name, pattern) or fnmatchcase(repository_of(name), pattern)
+    return is_match and name.count("/") == pattern.count("/")
+
+
+async def inspect_image(request: ApiRequest) -> web.Response:
+    """Describes an image."""
+    return web.json_response(image_json(await find_image(request.backend, request.reference), request.version))
+
+
+async def image_history(request: ApiRequest) -> web.Response:
+    """Lists the steps that made an image."""
+    found = await find_image(request.backend, request.reference)
+    steps = history_json(json.loads(found.config_json), found.layer_bytes)
+    if steps:
+        steps[0] |= {"Id": found.image.id, "Tags": tags_of(found.image)}
+    return web.json_response(steps)
+
+
+async def tag_image(request: ApiRequest) -> web.Response:
+    """Gives an image another name."""
+    found = await find_image(request.backend, request.reference)
+    call = calls.ImageTagCall(source=found.image.id, target=with_tag(request.text("repo"), request.text("tag")))
+    await call_node(request.backend, calls.NodeCall(image_tag=call))
+    return web.Response(status=201)
+
+
+async def remove_image(request: ApiRequest) -> web.Response:
+    """Removes a name, and the image with its last name."""
+    await find_image(request.backend, request.reference)
+    call = calls.ImageRemoveCall(reference=request.reference, force=request.flag("force"))
+    try:
+        result = await call_node(request.backend, calls.NodeCall(image_remove=call))
+    except FailedPrecondition as error:
+        raise ApiError(409, f"conflict: {error}") from error
+    return web.json_response(_removals(result.image_remove))
+
+
+async def prune_images(request: ApiRequest) -> web.Response:
+    """Removes the images that no task or service needs."""
+    filters = request.filters("dangling", "label", "label!", "until")
+    call = calls.ImagePruneCall(all=filters.flag("dangling") is False, filter=filters.prune_filter())
+    pruned = (await relay_result(request.backend, calls.RelayCall(image_prune=call))).image_prune
+    return web.json_response({"ImagesDeleted": _removals(pruned) or None, "SpaceReclaimed": pruned.freed_bytes})
+
+
+def _removals(result: calls.ImageRemoveResult | calls.ImagePruneResult) -> list[Json]:
+    return [*({"Untagged": name} for name in result.untagged), *({"Deleted": each} for each in result.deleted)]
+
+
+async def prune_build_cache(request: ApiRequest) -> web.Response:
+    """Clears the build cache. It cannot be pruned in part, so a request for that removes nothing."""
+    keys = ("label", "label!", "until", "unused-for")
+    freed_bytes = 0
+    # An error would fail `docker system prune --filter`, after it has removed everything else.
+    if not any(map(request.filters(*keys).values, keys)) and not request.integer("keep-storage", 0):
+        call = calls.RelayCall(image_prune=calls.ImagePruneCall(only_build_cache=True))
+        freed_bytes = (await relay_result(request.backend, call)).image_prune.freed_bytes
+    return web.json_response({"CachesDeleted": None, "SpaceReclaimed": freed_bytes})
+
+
+ROUTES: Final = (
+    ApiRoute("GET", "/images/json", list_images, UserRole.READ),
+    ApiRoute("GET", "/images/{id:.+}/json", inspect_image, UserRole.READ),
+    ApiRoute("GET", "/images/{id:.+}/history", image_history, UserRole.READ),
+    ApiRoute("POST", "/images/{id:.+}/tag", tag_image, UserRole.DEPLOY),
+    ApiRoute("DELETE", "/images/{id:.+}", remove_image, UserRole.DEPLOY),
+    ApiRoute("POST", "/images/prune", prune_images, UserRole.DEPLOY),
+    ApiRoute("POST", "/build/prune", prune_build_cache, UserRole.DEPLOY),
+)

@@ -1,0 +1,97 @@
+"""This node's volumes."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from aiohttp import web
+
+from orch_gateway.backend import Backend
+from orch_gateway.docker.engine.node_calls import call_node
+from orch_gateway.docker.errors import ApiError
+from orch_gateway.docker.routing import ApiRequest, ApiRoute
+from orch_model.docker.volumes import volume_create_call, volume_json
+from orch_proto.node_pb2 import LocalVolume, NodeCall, VolumeListCall, VolumePruneCall, VolumeRemoveCall
+from orch_rpc.callers import UserRole
+from orch_rpc.errors import FailedPrecondition, InvalidArgument, NotFound, Unavailable
+
+
+async def node_volumes(backend: Backend) -> list[LocalVolume]:
+    """Returns the volumes of this node that the client may see."""
+    return list((await call_node(backend, NodeCall(volume_list=VolumeListCall()))).volume_list.volumes)
+
+
+async def list_volumes(request: ApiRequest) -> web.Response:
+    """Lists the volumes, with a warning for each damaged one."""
+    filters = request.filters("dangling", "driver", "label", "name")
+    dangling = filters.flag("dangling")
+
+    def matches(volume: LocalVolume) -> bool:
+        return (
+            dangling in (None, not volume.used_by)
+            and filters.equals("driver", volume.driver)
+            and filters.has_labels(volume.labels)
+            and filters.matches("name", lambda part: part in f"^{volume.name}$")  # scripts anchor the name
+        )
+
+    volumes = list(filter(matches, await node_volumes(request.backend)))
+    warnings = [f"volume {volume.name}: {volume.damage}" for volume in volumes if volume.damage]
+    return web.json_response({"Volumes": list(map(volume_json, volumes)), "Warnings": warnings or None})
+
+
+async def inspect_volume(request: ApiRequest) -> web.Response:
+    """Describes a volume."""
+    for volume in await node_volumes(request.backend):
+        if volume.name == request.reference:
+            return web.json_response(volume_json(volume))
+    raise _no_such_volume(request)
+
+
+async def create_volume(request: ApiRequest) -> web.Response:
+    """Creates a volume, or returns the existing one of that name."""
+    body = await request.document()
+    if "ClusterVolumeSpec" in body:
+        raise body.error("ClusterVolumeSpec", "orch has no CSI plugins; use the local driver, which can mount NFS")
+    call = volume_create_call(
+        body.text("Name"), body.text("Driver"), body.mapping("Labels"), body.mapping("DriverOpts")
+    )
+    return web.json_response(volume_json((await call_node(request.backend, call)).volume_create), status=201)
+
+
+async def remove_volume(request: ApiRequest) -> web.Response:
+    """Removes this node's copy of a volume."""
+    try:
+        await call_node(request.backend, NodeCall(volume_remove=VolumeRemoveCall(name=request.reference)))
+    except (NotFound, InvalidArgument) as error:
+        if not request.flag("force"):
+            raise _no_such_volume(request) from error
+    except FailedPrecondition as error:
+        raise ApiError(409, f"volume is in use: {error}") from error
+    return web.Response(status=204)
+
+
+async def prune_volumes(request: ApiRequest) -> web.Response:
+    """Removes unused volumes. From API 1.42 on, named volumes need the filter ``all``."""
+    filters = request.filters("all", "label", "label!")
+    call = VolumePruneCall(all=filters.flag("all") or request.version < (1, 42), filter=filters.prune_filter())
+    if call.all and not request.backend.is_manager:
+        raise Unavailable(
+            "cannot prune named volumes on a worker",
+            "only managers know which of them services need",
+            "run orch volume prune --all --node NODE on a manager",
+        )
+    pruned = (await call_node(request.backend, NodeCall(volume_prune=call))).volume_prune
+    return web.json_response({"VolumesDeleted": list(pruned.deleted), "SpaceReclaimed": pruned.freed_bytes})
+
+
+def _no_such_volume(request: ApiRequest) -> NotFound:
+    return NotFound(f"get {request.reference}", "no such volume")
+
+
+ROUTES: Final = (
+    ApiRoute("GET", "/volumes", list_volumes, UserRole.READ),
+    ApiRoute("GET", "/volumes/{id}", inspect_volume, UserRole.READ),
+    ApiRoute("POST", "/volumes/create", create_volume, UserRole.DEPLOY),
+    ApiRoute("POST", "/volumes/prune", prune_volumes, UserRole.DEPLOY),
+    ApiRoute("DELETE", "/volumes/{id}", remove_volume, UserRole.DEPLOY),
+)

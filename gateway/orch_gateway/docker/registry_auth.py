@@ -1,0 +1,69 @@
+"""The ``X-Registry-Auth`` header, which carries a client's registry credentials."""
+
+from __future__ import annotations
+
+import base64
+import json
+
+from orch_gateway.docker.routing import ApiRequest
+from orch_model.docker.documents import Document
+from orch_model.labels import NAMESPACE_LABEL
+from orch_model.registries import login_name, registry_of
+from orch_proto.control_pb2 import CreateRequest, Spec, UpdateRequest
+from orch_proto.node_pb2 import RegistryLogin
+from orch_proto.specs_pb2 import SecretSpec, ServiceSpec
+from orch_proto.types_pb2 import OBJECT_KIND_SECRET, Annotations
+from orch_rpc.errors import AlreadyExists, InvalidArgument, rpc_errors
+
+
+def parse_login(auth: Document, registry: str) -> RegistryLogin | None:
+    """Returns the credentials in Docker's ``AuthConfig``, or None if it has none.
+
+    Raises:
+        InvalidDocumentError: It has only a bearer token, which orch cannot use.
+    """
+    username, password, token = auth.text("username"), auth.text("password"), auth.text("identitytoken")
+    if token or (username and password):
+        return RegistryLogin(registry=registry, username=username, password=password, identity_token=token)
+    if auth.text("registrytoken"):
+        raise auth.error("registrytoken", "it is not supported; send a user name and password, or an identity token")
+    return None
+
+
+def header_login(request: ApiRequest, image: str) -> RegistryLogin | None:
+    """Returns the request's credentials, if any. As in Docker, they apply to the image's registry.
+
+    Raises:
+        InvalidArgument: The header is malformed.
+    """
+    header = request.http.headers.get("X-Registry-Auth", "")
+    try:
+        auth = json.loads(base64.urlsafe_b64decode(f"{header}==") or "{}")  # some clients omit the padding
+    except (ValueError, RecursionError):
+        raise InvalidArgument("invalid X-Registry-Auth header", "it is not base64-encoded JSON") from None
+    return parse_login(Document(auth, "X-Registry-Auth"), registry_of(image))
+
+
+async def store_credentials(request: ApiRequest, service: ServiceSpec) -> None:
+    """Stores the request's credentials, if any, for a service that is about to be created or updated.
+
+    They belong to the service's stack, or to the service itself if it has none. The cluster's never change.
+
+    Raises:
+        OrchError: The header is malformed, or the service is outside the client's stack prefix.
+    """
+    login = header_login(request, service.task.container.image)
+    if login is None:
+        return
+    stack = service.annotations.labels.get(NAMESPACE_LABEL, "")
+    if not (owner := stack or service.annotations.name):
+        raise InvalidArgument("cannot store the registry credentials", "the service has no name")
+    name = login_name(login.registry, owner)
+    annotations = Annotations(name=name, labels={NAMESPACE_LABEL: stack} if stack else {})
+    data = login.SerializeToString(deterministic=True)
+    spec = Spec(secret=SecretSpec(annotations=annotations, data=data, registry=login.registry))
+    try:
+        with rpc_errors("store the registry credentials"):
+            await request.backend.control.Create(CreateRequest(spec=spec))
+    except AlreadyExists:
+        await request.backend.control.Update(UpdateRequest(kind=OBJECT_KIND_SECRET, id=name, spec=spec))

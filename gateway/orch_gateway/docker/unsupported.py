@@ -1,0 +1,41 @@
+"""Endpoints for features that orch lacks. Each names its substitute."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from aiohttp import web
+
+from orch_gateway.docker.routing import ApiRequest, ApiRoute
+from orch_rpc.callers import UserRole
+from orch_rpc.errors import NotFound, Unimplemented
+
+_NO_BUILDS: Final = "orch does not build through the Docker API; use orch build, or build elsewhere and docker load"
+_NO_PLUGINS: Final = "orch has no plugins; the local volume driver can mount NFS, CIFS and block devices"
+
+
+async def list_plugins(_request: ApiRequest) -> web.Response:
+    """Returns an empty list."""
+    return web.json_response([])
+
+
+async def inspect_plugin(request: ApiRequest) -> web.Response:
+    """Responds with 404, which lets ``docker inspect`` try the next kind of object."""
+    raise NotFound(f'plugin "{request.reference}" not found')
+
+
+def _refusal(method: str, path: str, message: str) -> ApiRoute:
+    async def refuse(_request: ApiRequest) -> web.Response:
+        raise Unimplemented(message)
+
+    return ApiRoute(method, path, refuse, UserRole.READ)
+
+
+ROUTES: Final = (
+    *(_refusal("POST", path, _NO_BUILDS) for path in ("/build", "/build/cancel", "/session", "/grpc", "/commit")),
+    _refusal("GET", "/images/search", "orch does not search registries; use the registry's web site"),
+    ApiRoute("GET", "/plugins", list_plugins, UserRole.READ),
+    ApiRoute("GET", "/plugins/{id:.+}/json", inspect_plugin, UserRole.READ),
+    *(_refusal(method, "/plugins/{id:.+}", _NO_PLUGINS) for method in ("GET", "POST", "DELETE")),
+    _refusal("PUT", "/volumes/{id}", _NO_PLUGINS),
+)

@@ -1,0 +1,127 @@
+"""Images, registries and volumes through the Docker Engine API, with real clients and a real registry."""
+
+from __future__ import annotations
+
+import base64
+import json
+import os
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from cluster.node_registry import busybox_image, registry_on_first_node
+from cluster.playground_driver import Playground, on_node, wait_for
+from gateway.clients import ApiClient, DockerCli
+from unit.images.archives import entry, tar
+from unit.images.registries import DOCKER_REGISTRY, USER
+
+
+def auth_header(password: str = USER[1]) -> dict[str, str]:
+    auth = json.dumps({"username": USER[0], "password": password})
+    return {"X-Registry-Auth": base64.urlsafe_b64encode(auth.encode()).decode().rstrip("=")}
+
+
+@pytest.fixture(scope="module")
+def registry(playground: Playground, busybox: str) -> Iterator[str]:
+    """The host of a registry that requires a login and has ``app:1``."""
+    if DOCKER_REGISTRY is None:
+        pytest.skip("docker-registry is not installed")
+    with registry_on_first_node(playground, requires_login=True) as real:
+        on_node(playground.node, lambda: real.push("app", "1", busybox_image(busybox, "gateway")))
+        yield real.host
+
+
+def test_pull_and_push_use_the_clients_login(each_docker: DockerCli, api: ApiClient, registry: str) -> None:
+    """The digests of /distribution, pull, inspect and push agree, and failures have Docker's status codes."""
+    docker, name, copy = each_docker, f"{registry}/app:1", f"{registry}/copy"
+    assert api.request("POST", "/auth", {"username": "a", "password": "b", "serveraddress": registry}).status == 401
+    assert api.request("POST", "/images/create", None, auth_header(), fromImage=name, tag="absent").status == 404
+    assert api.request("GET", f"/distribution/{name}/json", None, {"X-Registry-Auth": "AAAA"}).status == 400
+    described = api.request("GET", f"/distribution/{name}/json", None, auth_header()).json()
+    digest = described["Descriptor"]["digest"]
+    assert [platform["os"] for platform in described["Platforms"]] == ["linux"]
+    docker("login", registry, "-u", USER[0], "--password-stdin", stdin=USER[1])
+    assert f"Pull complete\nDigest: {digest}\nStatus: Downloaded newer image" in docker("pull", name).stdout
+    assert api.get(f"/images/{name}/json")["RepoDigests"] == [f"{registry}/app@{digest}"]
+    docker("tag", name, f"{copy}:2")
+    assert f"2: digest: {digest}" in docker("push", "--all-tags", copy).stdout
+    pushed = api.request("POST", f"/images/{copy}/push", None, auth_header(), tag="2").body.splitlines()
+    assert json.loads(pushed[-1])["aux"] == {"Tag": "2", "Digest": digest, "Size": described["Descriptor"]["size"]}
+    docker("logout", registry)
+    assert docker("push", f"{copy}:2", ok=False).status == 1
+    assert "Deleted: sha256:" in docker("rmi", name, f"{copy}:2").stdout
+
+
+def test_import_save_prune_and_load(each_docker: DockerCli, api: ApiClient, tmp_path: Path) -> None:
+    """An image survives a round trip through an archive, and a prune removes only what its filters select."""
+    docker, rootfs, archive = each_docker, tmp_path / "rootfs.tar", str(tmp_path / "saved.tar")
+    rootfs.write_bytes(tar(entry("data", os.urandom(9_000_000))))
+    image_id = docker("import", "-c", "LABEL trip=1", str(rootfs), "trip:1").stdout
+    assert docker("images", "-q", "--no-trunc", "tri*").stdout == image_id
+    assert docker("images", "-q", "--filter", "label=trip", "--filter", "dangling=true").stdout == ""
+    assert docker("history", "--format", "{{.Size}}", "trip:1").stdout.split()[-1] == "9MB"
+    assert "built or loaded" in api.request("GET", "/distribution/trip:1/json").json()["message"]
+    docker("save", "-o", archive, "trip")
+    prune = ("image", "prune", "-af", "--filter", "label=trip")
+    assert "trip" not in docker(*prune, "--filter", "until=1h").stdout
+    assert docker(*prune).stdout.count("untagged: ") == 1
+    assert "No such image" in docker("image", "inspect", "trip:1", ok=False).stderr
+    assert docker("load", "-i", archive).stdout == "Loaded image: trip:1\n"
+    assert docker("image", "inspect", "-f", "{{.Id}}", "trip:1").stdout == image_id
+    assert api.request("POST", "/images/load", b"not an archive").status == 400
+    docker("rmi", "trip:1")
+
+
+def test_volume_prune_spares_named_volumes(each_docker: DockerCli, api: ApiClient) -> None:
+    """Named volumes need --all, and a volume with an excluded label stays even then."""
+    docker, only = each_docker, ("--filter", "label=prune")
+    anonymous = docker("volume", "create", "--label", "prune").stdout
+    docker("volume", "create", "--label", "prune", "anon-named")
+    docker("volume", "create", "--label", "prune", "--label", "keep", "kept")
+    assert anonymous in docker("volume", "prune", "-f", *only).stdout
+    assert docker("volume", "ls", "-q", *only).stdout.split() == ["anon-named", "kept"]
+    docker("volume", "prune", "-af", *only, "--filter", "label!=keep")
+    assert docker("volume", "ls", "-q", *only).stdout.split() == ["kept"]
+    docker("volume", "rm", "kept")
+    assert api.request("DELETE", "/volumes/kept").status == 404
+
+
+def test_driver_options_are_checked(docker: DockerCli, api: ApiClient) -> None:
+    """Options obey the node's policy, never show a password, go with their volume and cannot hide existing data."""
+    create = ("volume", "create", "opts", "-o", "device=/x", "-o")
+    for options, reason in (("type=nfs", "network-volumes"), ("type=proc", "privileged"), ("size=1", "not an option")):
+        assert reason in docker(*create, options, ok=False).stderr
+    assert "bind mount" in docker(*create, "type=tmpfs", "-o", "o=bind", ok=False).stderr
+    docker(*create, "type=tmpfs", "-o", "o=password=x")
+    assert api.get("/volumes/opts")["Options"] == {"type": "tmpfs", "device": "/x", "o": "password=(hidden)"}
+    docker("volume", "rm", "opts")
+    assert api.request("POST", "/volumes/create", {"Name": "opts"}).json()["Options"] is None
+    assert "other options" in docker(*create, "type=tmpfs", ok=False).stderr
+    docker("volume", "rm", "opts")
+
+
+@pytest.mark.long
+def test_a_service_mounts_a_created_volume(clean: Playground, api: ApiClient) -> None:
+    """The task gets the volume's file system, and the volume is safe from a prune even without tasks."""
+    clean.orch("volume", "create", "made", "--label", "made", "-o", "type=tmpfs", "-o", "device=made-fs")
+    service = "{image: 'test:1', init: true, command: sleep 1000, volumes: ['made:/made']}"
+    clean.deploy("mounts", f"services: {{a: {service}}}\nvolumes: {{made: {{external: true}}}}\n")
+    assert "made-fs /made tmpfs" in clean.orch("exec", "mounts_a", "cat", "/proc/mounts").stdout
+    assert json.loads(clean.orch("volume", "inspect", "made").stdout)[0]["UsedBy"] == ["mounts_a.1"]
+    assert api.request("DELETE", "/volumes/made").status == 409
+    clean.orch("service", "scale", "mounts_a=0")
+    wait_for(lambda: api.get("/volumes", filters={"dangling": ["1"], "label": ["made"]})["Volumes"], "the task's end")
+    prune = ("volume", "prune", "--all", "--filter", "label=made")
+    assert "Deleted" not in clean.orch(*prune, "-f").stdout
+    clean.orch("stack", "rm", "mounts")
+    assert "--force" in clean.orch(*prune, ok=False).stderr
+    assert "Deleted: made" in clean.orch(*prune, "-f").stdout
+
+
+def test_missing_features_name_their_substitute(each_docker: DockerCli, tmp_path: Path) -> None:
+    """A build points to orch build, also if its context is still being sent. There are no plugins."""
+    (tmp_path / "Dockerfile").write_text("FROM scratch\nCOPY . /\n")
+    (tmp_path / "data").write_bytes(bytes(5_000_000))
+    assert "orch build" in each_docker("build", str(tmp_path), ok=False).stderr
+    assert each_docker("plugin", "ls", "-q").stdout == ""
