@@ -314,6 +314,42 @@ class ImageRemoveResult(_message.Message):
 Global___ImageRemoveResult: _TypeAlias = ImageRemoveResult  # noqa: Y015
 
 @_typing.final
+class PruneFilter(_message.Message):
+    """Limits what a prune removes. A label is "NAME" or "NAME=VALUE"."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    LABELS_FIELD_NUMBER: _builtins.int
+    EXCLUDED_LABELS_FIELD_NUMBER: _builtins.int
+    UNTIL_UNIX_MS_FIELD_NUMBER: _builtins.int
+    until_unix_ms: _builtins.int
+    """Only objects that were created before this time."""
+    @_builtins.property
+    def labels(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Only objects with all of these labels."""
+
+    @_builtins.property
+    def excluded_labels(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Only objects with none of these labels."""
+
+    def __init__(
+        self,
+        *,
+        labels: _abc.Iterable[_builtins.str] | None = ...,
+        excluded_labels: _abc.Iterable[_builtins.str] | None = ...,
+        until_unix_ms: _builtins.int | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_until_unix_ms", b"_until_unix_ms", "until_unix_ms", b"until_unix_ms"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_until_unix_ms", b"_until_unix_ms", "excluded_labels", b"excluded_labels", "labels", b"labels", "until_unix_ms", b"until_unix_ms"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__until_unix_ms: _TypeAlias = _typing.Literal["until_unix_ms"]  # noqa: Y015
+    _WhichOneofArgType__until_unix_ms: _TypeAlias = _typing.Literal["_until_unix_ms", b"_until_unix_ms"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__until_unix_ms) -> _WhichOneofReturnType__until_unix_ms | None: ...
+
+Global___PruneFilter: _TypeAlias = PruneFilter  # noqa: Y015
+
+@_typing.final
 class ImagePruneCall(_message.Message):
     """Removes images that no task or service needs."""
 
@@ -321,19 +357,25 @@ class ImagePruneCall(_message.Message):
 
     ALL_FIELD_NUMBER: _builtins.int
     ONLY_BUILD_CACHE_FIELD_NUMBER: _builtins.int
+    FILTER_FIELD_NUMBER: _builtins.int
     all: _builtins.bool
     """Also remove tagged images and the build cache."""
     only_build_cache: _builtins.bool
     """Remove only the build cache."""
+    @_builtins.property
+    def filter(self) -> Global___PruneFilter:
+        """If set, remove only matching images, and keep the build cache."""
+
     def __init__(
         self,
         *,
         all: _builtins.bool = ...,
         only_build_cache: _builtins.bool = ...,
+        filter: Global___PruneFilter | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["filter", b"filter"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["all", b"all", "only_build_cache", b"only_build_cache"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["all", b"all", "filter", b"filter", "only_build_cache", b"only_build_cache"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -411,7 +453,10 @@ class ImageResolveCall(_message.Message):
 
     REFERENCE_FIELD_NUMBER: _builtins.int
     LOGIN_FIELD_NUMBER: _builtins.int
+    DESCRIBE_FIELD_NUMBER: _builtins.int
     reference: _builtins.str
+    describe: _builtins.bool
+    """Also return the manifest's descriptor and the platforms, which can take another request."""
     @_builtins.property
     def login(self) -> Global___RegistryLogin:
         """The cluster's credentials. If unset, the node uses its own."""
@@ -421,30 +466,66 @@ class ImageResolveCall(_message.Message):
         *,
         reference: _builtins.str = ...,
         login: Global___RegistryLogin | None = ...,
+        describe: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["login", b"login"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["login", b"login", "reference", b"reference"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["describe", b"describe", "login", b"login", "reference", b"reference"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___ImageResolveCall: _TypeAlias = ImageResolveCall  # noqa: Y015
 
 @_typing.final
+class ManifestDescriptor(_message.Message):
+    """Identifies a manifest or an index in a registry."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    DIGEST_FIELD_NUMBER: _builtins.int
+    SIZE_BYTES_FIELD_NUMBER: _builtins.int
+    MEDIA_TYPE_FIELD_NUMBER: _builtins.int
+    digest: _builtins.str
+    size_bytes: _builtins.int
+    media_type: _builtins.str
+    def __init__(
+        self,
+        *,
+        digest: _builtins.str = ...,
+        size_bytes: _builtins.int = ...,
+        media_type: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["digest", b"digest", "media_type", b"media_type", "size_bytes", b"size_bytes"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ManifestDescriptor: _TypeAlias = ManifestDescriptor  # noqa: Y015
+
+@_typing.final
 class ImageResolveResult(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     PINNED_REFERENCE_FIELD_NUMBER: _builtins.int
+    MANIFEST_FIELD_NUMBER: _builtins.int
+    PLATFORMS_FIELD_NUMBER: _builtins.int
     pinned_reference: _builtins.str
     """"docker.io/library/web@sha256:…" """
+    @_builtins.property
+    def manifest(self) -> Global___ManifestDescriptor: ...
+    @_builtins.property
+    def platforms(self) -> _containers.RepeatedCompositeFieldContainer[_types_pb2.Platform]: ...
     def __init__(
         self,
         *,
         pinned_reference: _builtins.str = ...,
+        manifest: Global___ManifestDescriptor | None = ...,
+        platforms: _abc.Iterable[_types_pb2.Platform] | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["manifest", b"manifest"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["pinned_reference", b"pinned_reference"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["manifest", b"manifest", "pinned_reference", b"pinned_reference", "platforms", b"platforms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -476,6 +557,26 @@ class LocalVolume(_message.Message):
         def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
         def WhichOneof(self, oneof_group: _Never) -> None: ...
 
+    @_typing.final
+    class OptionsEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.str
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _builtins.str = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
     NAME_FIELD_NUMBER: _builtins.int
     DRIVER_FIELD_NUMBER: _builtins.int
     LABELS_FIELD_NUMBER: _builtins.int
@@ -485,6 +586,7 @@ class LocalVolume(_message.Message):
     NODE_HOSTNAME_FIELD_NUMBER: _builtins.int
     USED_BY_FIELD_NUMBER: _builtins.int
     DAMAGE_FIELD_NUMBER: _builtins.int
+    OPTIONS_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     driver: _builtins.str
     created_at_unix_ms: _builtins.int
@@ -499,6 +601,10 @@ class LocalVolume(_message.Message):
     def used_by(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """Tasks that mount it: "shop_db.1"."""
 
+    @_builtins.property
+    def options(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
+        """Set by the manager: the driver options, without passwords."""
+
     def __init__(
         self,
         *,
@@ -511,14 +617,141 @@ class LocalVolume(_message.Message):
         node_hostname: _builtins.str = ...,
         used_by: _abc.Iterable[_builtins.str] | None = ...,
         damage: _builtins.str = ...,
+        options: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["created_at_unix_ms", b"created_at_unix_ms", "damage", b"damage", "driver", b"driver", "labels", b"labels", "mountpoint", b"mountpoint", "name", b"name", "node_hostname", b"node_hostname", "node_id", b"node_id", "used_by", b"used_by"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["created_at_unix_ms", b"created_at_unix_ms", "damage", b"damage", "driver", b"driver", "labels", b"labels", "mountpoint", b"mountpoint", "name", b"name", "node_hostname", b"node_hostname", "node_id", b"node_id", "options", b"options", "used_by", b"used_by"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___LocalVolume: _TypeAlias = LocalVolume  # noqa: Y015
+
+@_typing.final
+class VolumeCreateCall(_message.Message):
+    """Creates a volume unless it exists."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    @_typing.final
+    class LabelsEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.str
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _builtins.str = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+    @_typing.final
+    class OptionsEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.str
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _builtins.str = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+    NAME_FIELD_NUMBER: _builtins.int
+    LABELS_FIELD_NUMBER: _builtins.int
+    OPTIONS_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
+    @_builtins.property
+    def labels(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]: ...
+    @_builtins.property
+    def options(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
+        """Options of the local driver. The manager moves them to the store, where mounts inherit them."""
+
+    def __init__(
+        self,
+        *,
+        name: _builtins.str = ...,
+        labels: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
+        options: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["labels", b"labels", "name", b"name", "options", b"options"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___VolumeCreateCall: _TypeAlias = VolumeCreateCall  # noqa: Y015
+
+@_typing.final
+class VolumePruneCall(_message.Message):
+    """Removes the anonymous volumes that no task uses."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ALL_FIELD_NUMBER: _builtins.int
+    FILTER_FIELD_NUMBER: _builtins.int
+    KEEP_FIELD_NUMBER: _builtins.int
+    all: _builtins.bool
+    """Also remove named volumes."""
+    @_builtins.property
+    def filter(self) -> Global___PruneFilter: ...
+    @_builtins.property
+    def keep(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Set by the manager: glob patterns for the volumes that services mount."""
+
+    def __init__(
+        self,
+        *,
+        all: _builtins.bool = ...,
+        filter: Global___PruneFilter | None = ...,
+        keep: _abc.Iterable[_builtins.str] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["filter", b"filter"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["all", b"all", "filter", b"filter", "keep", b"keep"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___VolumePruneCall: _TypeAlias = VolumePruneCall  # noqa: Y015
+
+@_typing.final
+class VolumePruneResult(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    DELETED_FIELD_NUMBER: _builtins.int
+    FREED_BYTES_FIELD_NUMBER: _builtins.int
+    freed_bytes: _builtins.int
+    @_builtins.property
+    def deleted(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
+    def __init__(
+        self,
+        *,
+        deleted: _abc.Iterable[_builtins.str] | None = ...,
+        freed_bytes: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["deleted", b"deleted", "freed_bytes", b"freed_bytes"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___VolumePruneResult: _TypeAlias = VolumePruneResult  # noqa: Y015
 
 @_typing.final
 class VolumeListCall(_message.Message):
@@ -777,11 +1010,32 @@ Global___DiskUsageCall: _TypeAlias = DiskUsageCall  # noqa: Y015
 class DiskUsage(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
+    @_typing.final
+    class ItemBytesEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.int
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _builtins.int = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
     KIND_FIELD_NUMBER: _builtins.int
     TOTAL_FIELD_NUMBER: _builtins.int
     ACTIVE_FIELD_NUMBER: _builtins.int
     SIZE_BYTES_FIELD_NUMBER: _builtins.int
     RECLAIMABLE_BYTES_FIELD_NUMBER: _builtins.int
+    ITEM_BYTES_FIELD_NUMBER: _builtins.int
     kind: _builtins.str
     """"Images", "Containers", "Local Volumes", "Build Cache", "Downloads" """
     total: _builtins.int
@@ -791,6 +1045,10 @@ class DiskUsage(_message.Message):
     """Shared data is counted once."""
     reclaimable_bytes: _builtins.int
     """The space that removing all inactive items would free."""
+    @_builtins.property
+    def item_bytes(self) -> _containers.ScalarMap[_builtins.str, _builtins.int]:
+        """The size of each container by task ID, or of each volume by name. Empty for users with a stack prefix."""
+
     def __init__(
         self,
         *,
@@ -799,10 +1057,11 @@ class DiskUsage(_message.Message):
         active: _builtins.int = ...,
         size_bytes: _builtins.int = ...,
         reclaimable_bytes: _builtins.int = ...,
+        item_bytes: _abc.Mapping[_builtins.str, _builtins.int] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["active", b"active", "kind", b"kind", "reclaimable_bytes", b"reclaimable_bytes", "size_bytes", b"size_bytes", "total", b"total"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["active", b"active", "item_bytes", b"item_bytes", "kind", b"kind", "reclaimable_bytes", b"reclaimable_bytes", "size_bytes", b"size_bytes", "total", b"total"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1113,6 +1372,8 @@ class NodeCall(_message.Message):
     IMAGE_TAG_FIELD_NUMBER: _builtins.int
     VOLUME_LIST_FIELD_NUMBER: _builtins.int
     VOLUME_REMOVE_FIELD_NUMBER: _builtins.int
+    VOLUME_CREATE_FIELD_NUMBER: _builtins.int
+    VOLUME_PRUNE_FIELD_NUMBER: _builtins.int
     TASK_STATS_FIELD_NUMBER: _builtins.int
     IMAGE_RESOLVE_FIELD_NUMBER: _builtins.int
     DISK_USAGE_FIELD_NUMBER: _builtins.int
@@ -1132,6 +1393,10 @@ class NodeCall(_message.Message):
     def volume_list(self) -> Global___VolumeListCall: ...
     @_builtins.property
     def volume_remove(self) -> Global___VolumeRemoveCall: ...
+    @_builtins.property
+    def volume_create(self) -> Global___VolumeCreateCall: ...
+    @_builtins.property
+    def volume_prune(self) -> Global___VolumePruneCall: ...
     @_builtins.property
     def task_stats(self) -> Global___TaskStatsCall: ...
     @_builtins.property
@@ -1154,6 +1419,8 @@ class NodeCall(_message.Message):
         image_tag: Global___ImageTagCall | None = ...,
         volume_list: Global___VolumeListCall | None = ...,
         volume_remove: Global___VolumeRemoveCall | None = ...,
+        volume_create: Global___VolumeCreateCall | None = ...,
+        volume_prune: Global___VolumePruneCall | None = ...,
         task_stats: Global___TaskStatsCall | None = ...,
         image_resolve: Global___ImageResolveCall | None = ...,
         disk_usage: Global___DiskUsageCall | None = ...,
@@ -1161,11 +1428,11 @@ class NodeCall(_message.Message):
         ports_try: Global___PortsTryCall | None = ...,
         image_transfers: Global___ImageTransfersCall | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["call", b"call", "disk_usage", b"disk_usage", "image_inspect", b"image_inspect", "image_list", b"image_list", "image_remove", b"image_remove", "image_resolve", b"image_resolve", "image_tag", b"image_tag", "image_transfers", b"image_transfers", "network_examine", b"network_examine", "ports_try", b"ports_try", "task_stats", b"task_stats", "volume_list", b"volume_list", "volume_remove", b"volume_remove"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["call", b"call", "disk_usage", b"disk_usage", "image_inspect", b"image_inspect", "image_list", b"image_list", "image_remove", b"image_remove", "image_resolve", b"image_resolve", "image_tag", b"image_tag", "image_transfers", b"image_transfers", "network_examine", b"network_examine", "ports_try", b"ports_try", "task_stats", b"task_stats", "volume_create", b"volume_create", "volume_list", b"volume_list", "volume_prune", b"volume_prune", "volume_remove", b"volume_remove"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["call", b"call", "call_id", b"call_id", "disk_usage", b"disk_usage", "image_inspect", b"image_inspect", "image_list", b"image_list", "image_remove", b"image_remove", "image_resolve", b"image_resolve", "image_tag", b"image_tag", "image_transfers", b"image_transfers", "network_examine", b"network_examine", "ports_try", b"ports_try", "task_stats", b"task_stats", "volume_list", b"volume_list", "volume_remove", b"volume_remove"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["call", b"call", "call_id", b"call_id", "disk_usage", b"disk_usage", "image_inspect", b"image_inspect", "image_list", b"image_list", "image_remove", b"image_remove", "image_resolve", b"image_resolve", "image_tag", b"image_tag", "image_transfers", b"image_transfers", "network_examine", b"network_examine", "ports_try", b"ports_try", "task_stats", b"task_stats", "volume_create", b"volume_create", "volume_list", b"volume_list", "volume_prune", b"volume_prune", "volume_remove", b"volume_remove"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_call: _TypeAlias = _typing.Literal["image_list", "image_inspect", "image_remove", "image_tag", "volume_list", "volume_remove", "task_stats", "image_resolve", "disk_usage", "network_examine", "ports_try", "image_transfers"]  # noqa: Y015
+    _WhichOneofReturnType_call: _TypeAlias = _typing.Literal["image_list", "image_inspect", "image_remove", "image_tag", "volume_list", "volume_remove", "volume_create", "volume_prune", "task_stats", "image_resolve", "disk_usage", "network_examine", "ports_try", "image_transfers"]  # noqa: Y015
     _WhichOneofArgType_call: _TypeAlias = _typing.Literal["call", b"call"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_call) -> _WhichOneofReturnType_call | None: ...
 
@@ -1183,6 +1450,8 @@ class NodeCallResult(_message.Message):
     IMAGE_TAG_FIELD_NUMBER: _builtins.int
     VOLUME_LIST_FIELD_NUMBER: _builtins.int
     VOLUME_REMOVE_FIELD_NUMBER: _builtins.int
+    VOLUME_CREATE_FIELD_NUMBER: _builtins.int
+    VOLUME_PRUNE_FIELD_NUMBER: _builtins.int
     TASK_STATS_FIELD_NUMBER: _builtins.int
     IMAGE_RESOLVE_FIELD_NUMBER: _builtins.int
     DISK_USAGE_FIELD_NUMBER: _builtins.int
@@ -1207,6 +1476,10 @@ class NodeCallResult(_message.Message):
     @_builtins.property
     def volume_remove(self) -> Global___VolumeRemoveResult: ...
     @_builtins.property
+    def volume_create(self) -> Global___LocalVolume: ...
+    @_builtins.property
+    def volume_prune(self) -> Global___VolumePruneResult: ...
+    @_builtins.property
     def task_stats(self) -> Global___TaskStatsResult: ...
     @_builtins.property
     def image_resolve(self) -> Global___ImageResolveResult: ...
@@ -1229,6 +1502,8 @@ class NodeCallResult(_message.Message):
         image_tag: Global___ImageTagResult | None = ...,
         volume_list: Global___VolumeListResult | None = ...,
         volume_remove: Global___VolumeRemoveResult | None = ...,
+        volume_create: Global___LocalVolume | None = ...,
+        volume_prune: Global___VolumePruneResult | None = ...,
         task_stats: Global___TaskStatsResult | None = ...,
         image_resolve: Global___ImageResolveResult | None = ...,
         disk_usage: Global___DiskUsageResult | None = ...,
@@ -1236,11 +1511,11 @@ class NodeCallResult(_message.Message):
         ports_try: Global___PortsTryResult | None = ...,
         image_transfers: Global___ImageTransfersResult | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["disk_usage", b"disk_usage", "error", b"error", "image_inspect", b"image_inspect", "image_list", b"image_list", "image_remove", b"image_remove", "image_resolve", b"image_resolve", "image_tag", b"image_tag", "image_transfers", b"image_transfers", "network_examine", b"network_examine", "ports_try", b"ports_try", "result", b"result", "task_stats", b"task_stats", "volume_list", b"volume_list", "volume_remove", b"volume_remove"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["disk_usage", b"disk_usage", "error", b"error", "image_inspect", b"image_inspect", "image_list", b"image_list", "image_remove", b"image_remove", "image_resolve", b"image_resolve", "image_tag", b"image_tag", "image_transfers", b"image_transfers", "network_examine", b"network_examine", "ports_try", b"ports_try", "result", b"result", "task_stats", b"task_stats", "volume_create", b"volume_create", "volume_list", b"volume_list", "volume_prune", b"volume_prune", "volume_remove", b"volume_remove"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["call_id", b"call_id", "disk_usage", b"disk_usage", "error", b"error", "image_inspect", b"image_inspect", "image_list", b"image_list", "image_remove", b"image_remove", "image_resolve", b"image_resolve", "image_tag", b"image_tag", "image_transfers", b"image_transfers", "network_examine", b"network_examine", "ports_try", b"ports_try", "result", b"result", "task_stats", b"task_stats", "volume_list", b"volume_list", "volume_remove", b"volume_remove"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["call_id", b"call_id", "disk_usage", b"disk_usage", "error", b"error", "image_inspect", b"image_inspect", "image_list", b"image_list", "image_remove", b"image_remove", "image_resolve", b"image_resolve", "image_tag", b"image_tag", "image_transfers", b"image_transfers", "network_examine", b"network_examine", "ports_try", b"ports_try", "result", b"result", "task_stats", b"task_stats", "volume_create", b"volume_create", "volume_list", b"volume_list", "volume_prune", b"volume_prune", "volume_remove", b"volume_remove"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_result: _TypeAlias = _typing.Literal["image_list", "image_inspect", "image_remove", "image_tag", "volume_list", "volume_remove", "task_stats", "image_resolve", "disk_usage", "network_examine", "ports_try", "image_transfers"]  # noqa: Y015
+    _WhichOneofReturnType_result: _TypeAlias = _typing.Literal["image_list", "image_inspect", "image_remove", "image_tag", "volume_list", "volume_remove", "volume_create", "volume_prune", "task_stats", "image_resolve", "disk_usage", "network_examine", "ports_try", "image_transfers"]  # noqa: Y015
     _WhichOneofArgType_result: _TypeAlias = _typing.Literal["result", b"result"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_result) -> _WhichOneofReturnType_result | None: ...
 
@@ -1454,7 +1729,7 @@ class ImagePullCall(_message.Message):
     """"linux/386"; empty: the best platform that the node runs."""
     @_builtins.property
     def login(self) -> Global___RegistryLogin:
-        """Filled in by the manager, if the cluster has one."""
+        """If unset, the manager fills in the cluster's credentials."""
 
     def __init__(
         self,
@@ -1482,7 +1757,7 @@ class ImagePushCall(_message.Message):
     reference: _builtins.str
     @_builtins.property
     def login(self) -> Global___RegistryLogin:
-        """Filled in by the manager, if the cluster has one."""
+        """If unset, the manager fills in the cluster's credentials."""
 
     def __init__(
         self,
@@ -2147,6 +2422,7 @@ class RelayOutput(_message.Message):
     DATA_FIELD_NUMBER: _builtins.int
     ATTACHED_FIELD_NUMBER: _builtins.int
     IMAGE_TRANSFER_FIELD_NUMBER: _builtins.int
+    PUSHED_FIELD_NUMBER: _builtins.int
     ready: _builtins.bool
     """the node accepted the call and is waiting for data"""
     data: _builtins.bytes
@@ -2169,6 +2445,8 @@ class RelayOutput(_message.Message):
 
     @_builtins.property
     def image_transfer(self) -> Global___ImageTransfer: ...
+    @_builtins.property
+    def pushed(self) -> Global___ManifestDescriptor: ...
     def __init__(
         self,
         *,
@@ -2182,12 +2460,13 @@ class RelayOutput(_message.Message):
         data: _builtins.bytes = ...,
         attached: Global___AttachedStreams | None = ...,
         image_transfer: Global___ImageTransfer | None = ...,
+        pushed: Global___ManifestDescriptor | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["attached", b"attached", "build_progress", b"build_progress", "data", b"data", "error", b"error", "exec_output", b"exec_output", "image_transfer", b"image_transfer", "log_line", b"log_line", "log_lines", b"log_lines", "output", b"output", "ready", b"ready", "result", b"result"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["attached", b"attached", "build_progress", b"build_progress", "data", b"data", "error", b"error", "exec_output", b"exec_output", "image_transfer", b"image_transfer", "log_line", b"log_line", "log_lines", b"log_lines", "output", b"output", "pushed", b"pushed", "ready", b"ready", "result", b"result"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["attached", b"attached", "build_progress", b"build_progress", "data", b"data", "error", b"error", "exec_output", b"exec_output", "image_transfer", b"image_transfer", "log_line", b"log_line", "log_lines", b"log_lines", "output", b"output", "ready", b"ready", "result", b"result"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["attached", b"attached", "build_progress", b"build_progress", "data", b"data", "error", b"error", "exec_output", b"exec_output", "image_transfer", b"image_transfer", "log_line", b"log_line", "log_lines", b"log_lines", "output", b"output", "pushed", b"pushed", "ready", b"ready", "result", b"result"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_output: _TypeAlias = _typing.Literal["log_line", "exec_output", "build_progress", "result", "error", "ready", "log_lines", "data", "attached", "image_transfer"]  # noqa: Y015
+    _WhichOneofReturnType_output: _TypeAlias = _typing.Literal["log_line", "exec_output", "build_progress", "result", "error", "ready", "log_lines", "data", "attached", "image_transfer", "pushed"]  # noqa: Y015
     _WhichOneofArgType_output: _TypeAlias = _typing.Literal["output", b"output"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_output) -> _WhichOneofReturnType_output | None: ...
 
