@@ -81,7 +81,7 @@ def _stop(playground: Playground, node: int) -> None:
             item.kill()
         return not remaining
 
-    wait_for(gone, f"the end of the manager of node {node}")
+    wait_for(gone, f"the manager of node {node} to exit")
 
 
 def write_large_objects(playground: Playground, node: int) -> None:

@@ -111,7 +111,7 @@ def test_a_leader_with_a_full_disk_steps_down(trio: Playground, tmp_path: Path) 
         def disturb() -> None:
             disk.fill()
             write_large_objects(trio, other)
-            wait_for(lambda: not processes_of_part(trio.node_layout(leader), "manager"), "the end of the manager")
+            wait_for(lambda: not processes_of_part(trio.node_layout(leader), "manager"), "the manager to exit")
             disk.make_room()
             wait_for(lambda: processes_of_part(trio.node_layout(leader), "manager"), "the manager's return", 40)
 
@@ -193,7 +193,7 @@ def test_every_manager_is_replaced_under_load(trio: Playground, tmp_path: Path) 
     result = run(trio, replace_all, "replaced", tmp_path)
     after = raft_members(trio)
     assert len(after) == 3
-    assert not before & after, "each manager is another member now"
+    assert not before & after, "every manager must have a new Raft ID"
     assert acknowledged(result.history) > 50
     # Only a manager that is being removed may refuse requests, and it must give that reason.
     refused = [reason for reason in result.history.refused if "nothing is listening" not in reason]
@@ -241,7 +241,7 @@ def voters(playground: Playground, node: int) -> set[str]:
 
 def raft_members(playground: Playground) -> set[int]:
     """Returns the Raft IDs of the managers."""
-    info = wait_for(lambda: cluster_info(playground, 1), "an answer")
+    info = wait_for(lambda: cluster_info(playground, 1), "a response")
     return {item.raft_id for item in info.members}
 
 

@@ -47,7 +47,7 @@ class Terminal:
         deadline = time.monotonic() + limit_s
         while expected not in self._seen:
             ready, _, _ = select.select([self.fd], [], [], max(deadline - time.monotonic(), 0))
-            assert ready, f"{expected!r} did not come, but {self._seen!r}"
+            assert ready, f"expected {expected!r}, got {self._seen!r}"
             self._seen += os.read(self.fd, 65536)
 
     def send(self, text: bytes) -> None:

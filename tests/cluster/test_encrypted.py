@@ -70,4 +70,4 @@ def test_nodes_learn_each_others_keys_and_encrypt(pair: Playground) -> None:
     pair.power_off(2)
     pair.start(2)
     pair.wait_running("safe_vault", 1)
-    wait_for(lambda: pair.get(8090, "/word").strip() == WORD, "an answer under the new key")
+    wait_for(lambda: pair.get(8090, "/word").strip() == WORD, "a response under the new key")

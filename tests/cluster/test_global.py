@@ -50,7 +50,7 @@ def test_a_global_service_runs_on_every_eligible_node(trio: Playground) -> None:
 
         nowhere = trio.deploy("all", stack("two", "node.hostname == nobody"))
         assert "no active node meets its constraints" in nowhere.stdout + nowhere.stderr
-        wait_for(lambda: not trio.running("all_watcher"), "the end of all tasks")
+        wait_for(lambda: not trio.running("all_watcher"), "all tasks to exit")
     finally:
         trio.orch("node", "update", "--availability", "active", second)
         trio.orch("stack", "rm", "all")

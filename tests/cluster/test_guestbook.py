@@ -33,7 +33,7 @@ def sign(playground: Playground, entry: str) -> None:
         except OSError:
             return False
 
-    wait_for(post, f"an answer to the entry {entry}")
+    wait_for(post, f"a response to the entry {entry}")
 
 
 def assert_shown(playground: Playground, *entries: str) -> None:

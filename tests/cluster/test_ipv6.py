@@ -67,7 +67,7 @@ def test_service_discovery_over_ipv6(dual: DualStack) -> None:
             responses = [talk(vip, 7, path=path) for _ in range(24)]
             assert {server for server, _ in responses} == {other.id[:12] for other, _ in here.values()}
             seen_elsewhere = {seen for server, seen in responses if server != task.id[:12]}
-            assert seen_elsewhere == {ipv6(task)}, "a virtual address hides no client"
+            assert seen_elsewhere == {ipv6(task)}, "the virtual IP must preserve the client address"
             assert set(own).isdisjoint(ipv6(other) for other, _ in others.values())
 
 
@@ -79,7 +79,7 @@ def test_every_node_answers_at_its_ipv6_address(dual: DualStack) -> None:
         if node.number == client.number:
             continue
         address = dual.address(node.number)
-        server, seen = wait_for(lambda address=address: talk(address, 8111, path=client.namespace_path), "an answer")  # type: ignore[misc]
+        server, seen = wait_for(lambda address=address: talk(address, 8111, path=client.namespace_path), "a response")  # type: ignore[misc]
         assert server in {task.id[:12] for task, _ in here.values()}
         if node.number in here:
             assert seen == dual.address(client.number)

@@ -67,7 +67,7 @@ def assert_each_slot_runs_once(playground: Playground, generation: int) -> None:
     tasks = playground.wait_running("kills_a", REPLICAS, limit_s=40)
     assert {task.slot for task in tasks} == set(range(1, REPLICAS + 1))
     known = {process.pid for process in task_processes(tasks).values() if process is not None}
-    assert len(known) == REPLICAS, "each task has a living process"
+    assert len(known) == REPLICAS, "each task has a live process"
     wait_for(lambda: containers().keys() == known, f"no other containers than {known}: {containers()}", 15)
     assert set(containers().values()) == {str(generation)}
 
@@ -101,7 +101,7 @@ def test_deploys_survive_a_component_kill(clean: Playground, part: str, rounds: 
             assert deploy.returncode == 0, (generation, stdout, stderr, clean.log_tail())
         assert_each_slot_runs_once(clean, generation)
     clean.orch("stack", "rm", "kills")
-    wait_for(lambda: not containers(), "the end of all containers")
+    wait_for(lambda: not containers(), "all containers to exit")
 
 
 @pytest.mark.timeout(120)
@@ -135,7 +135,7 @@ def test_no_exit_code_is_lost_with_the_supervisor(clean: Playground) -> None:
     for _ in range(3):
         clean.kill("supervisor")
         time.sleep(0.3)
-    wait_for(lambda: len(ended()) == len(codes), "the end of all tasks", 40)
+    wait_for(lambda: len(ended()) == len(codes), "all tasks to exit", 40)
     assert ended() == codes
 
 

@@ -120,9 +120,11 @@ def test_no_request_is_lost(web: Playground, change: Callable[[Playground], None
         assert len(datagrams) == len(tally.failures), str(tally)
         # A response that is in flight when the kernel deletes its flow cannot be delivered.
         assert len(datagrams) <= max(2, tally.answered // 500), str(tally)
-        assert tally.answered > 0.8 * requests, "the load itself was held up"
+        assert tally.answered > 0.8 * requests, "the load generator stalled"
         assert len(tally.by_server) >= 3, "the load was spread"
-        assert tally.ended.keys().isdisjoint(task_id[:12] for task_id in survivors), "a kept connection was broken"
+        assert tally.ended.keys().isdisjoint(task_id[:12] for task_id in survivors), (
+            "a persistent connection was broken"
+        )
 
 
 @pytest.mark.long

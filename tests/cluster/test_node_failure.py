@@ -58,5 +58,5 @@ def _cut_off_and_back(healthy_cluster: Playground) -> None:
             if task.id in stale
         )
 
-    wait_for(stopped, "the end of the stale task")
+    wait_for(stopped, "the stale task to exit")
     assert task_processes(healthy_cluster.wait_running("cut_kept", 2)) == before

@@ -191,7 +191,7 @@ def test_every_node_answers_on_a_published_port(three: Playground) -> None:
     web = by_node(three, "one_web")
     client = str(three.layout.gateway)
     for node in three.nodes:
-        seen = wait_for(lambda node=node: fetch_from_node(three, node.number, 8081, "/cgi-bin/who"), "an answer")  # type: ignore[misc]
+        seen = wait_for(lambda node=node: fetch_from_node(three, node.number, 8081, "/cgi-bin/who"), "a response")  # type: ignore[misc]
         assert seen == (client if node.number in web else str(node.address))
 
 
@@ -233,7 +233,7 @@ def test_macvlan_tasks_join_the_node_subnet(three: Playground) -> None:
     for number, task in tasks.items():
         assert resolve(three, number, task, "lan") == found
         for each in found:
-            wait_for(lambda each=each: "curl:" not in fetch(three, number, task, each), f"an answer of {each}")  # type: ignore[misc]  # noqa: B023 -- called at once
+            wait_for(lambda each=each: "curl:" not in fetch(three, number, task, each), f"a response of {each}")  # type: ignore[misc]  # noqa: B023 -- called at once
     opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
     for each in found:
         with opener.open(f"http://{each}/name", timeout=5) as response:
@@ -326,13 +326,13 @@ def test_overlay_port_and_mtu_change_with_running_tasks(three: Playground) -> No
         assert (narrow["nodes"], narrow["note"]) == ([three.node_layout(number).hostname], True)
         assert "more than 1400 bytes" in narrow["what"]
         for other in others:
-            wait_for(lambda other=other: "curl:" not in fetch(three, number, task, address(other)), "an answer")  # type: ignore[misc]
+            wait_for(lambda other=other: "curl:" not in fetch(three, number, task, address(other)), "a response")  # type: ignore[misc]
     finally:
         three.run_on(number, "ip", "link", "set", "eth0", "mtu", "1500")
         three.orch("cluster", "update", "--data-path-port", "4789")
     wait_for(lambda: "mtu 1450" in device(namespace, "eth0"), "the old MTU")
     for other in others:
-        wait_for(lambda other=other: "curl:" not in fetch(three, number, task, address(other)), "an answer")  # type: ignore[misc]
+        wait_for(lambda other=other: "curl:" not in fetch(three, number, task, address(other)), "a response")  # type: ignore[misc]
 
 
 def test_deleted_entries_are_repaired(three: Playground) -> None:

@@ -105,7 +105,7 @@ def test_a_partition_stalls_connections_until_healed(healthy_hosts: Playground) 
             with pytest.raises(TimeoutError):
                 end.recv(100)
         third[0].sendall(b"x")
-        assert third[1].recv(1) == b"x", "nodes on the same side hear each other"
+        assert third[1].recv(1) == b"x", "nodes on the same side must reach each other"
         healthy_hosts.heal()
         for end, text in ((far, b"there"), (near, b"back")):
             end.settimeout(10)

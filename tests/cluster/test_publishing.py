@@ -52,7 +52,7 @@ def test_proxy_protocol_preserves_the_client_address(published: tuple[Playground
     playground, output = published
     ((task, _),) = tasks_by_node(playground, "open_told", 1).values()
     for node in playground.nodes:
-        seen = wait_for(lambda node=node: ask(playground, node.number, 8093), "an answer")  # type: ignore[misc]
+        seen = wait_for(lambda node=node: ask(playground, node.number, 8093), "a response")  # type: ignore[misc]
         assert seen == (task.id[:12], str(playground.layout.gateway))
     assert "told: *:8093->8/tcp on every node; tasks receive the client's address (PROXY protocol v2)" in output
 

@@ -78,7 +78,7 @@ def test_scaling_starts_and_stops_only_what_it_must(clean: Playground) -> None:
     single = task_processes(clean.wait_running("s_sleeper", 1))
     assert single.items() <= five.items()
     gone = [process for task, process in five.items() if task not in single]
-    wait_for(lambda: not any(process and process.is_alive() for process in gone), "the end of four containers")
+    wait_for(lambda: not any(process and process.is_alive() for process in gone), "four containers to exit")
 
 
 def test_services_resolve_each_other(clean: Playground) -> None:
@@ -205,7 +205,7 @@ def test_a_task_that_finishes_is_not_restarted_on_failure_policy(clean: Playgrou
     def complete() -> bool:
         return any(task.status.state == types_pb2.TASK_STATE_COMPLETE for task in clean.tasks("once_sleeper"))
 
-    wait_for(complete, "the end of the task")
+    wait_for(complete, "the task to exit")
     time.sleep(0.5)
     assert len(clean.tasks("once_sleeper")) == 1
 
@@ -241,7 +241,7 @@ services:
     def killed() -> bool:
         return any(task.status.reason == types_pb2.FAILURE_REASON_OOM for task in clean.tasks("oom_eater"))
 
-    wait_for(killed, "the end for lack of memory")
+    wait_for(killed, "the out-of-memory kill")
     (task,) = clean.tasks("oom_eater")
     assert task.status.container.oom_killed
 

@@ -126,7 +126,7 @@ def restart(playground: Playground, node: int) -> None:
     old, keeper = wait_for(helpers, "three helper processes"), playground.process("keeper", node)
     daemon = playground.process("orchd", node)
     os.kill(daemon.pid, signal.SIGTERM)
-    wait_for(lambda: not daemon.is_alive(), "the end of orchd")
+    wait_for(lambda: not daemon.is_alive(), "orchd to exit")
     playground.restart_daemon(node)
     wait_for(lambda: len(helpers() - old) == 3, "a new supervisor, network process and proxy")
     assert keeper.is_alive()

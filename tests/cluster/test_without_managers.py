@@ -48,7 +48,7 @@ def test_an_agent_without_its_manager_restarts_what_fails_and_reports_it(clean: 
     assert after[second.slot].id == second.id
     replacement = after[first.slot]
     assert replacement.replaces == first.id
-    assert replacement.networks == first.networks, "it has the address of the one before"
-    assert f"new={replacement.id}" in clean.log_tail(400), "the one that the node made, not another"
+    assert replacement.networks == first.networks, "the replacement must keep the address"
+    assert f"new={replacement.id}" in clean.log_tail(400), "the manager must adopt the replacement"
     assert not clean.running("alone_once"), "its restart policy is none"
     assert clean.services()["alone_once"].spec.task.restart.condition
