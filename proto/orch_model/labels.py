@@ -1,9 +1,11 @@
-"""The labels that mark secrets and configs for deletion."""
+"""Labels that have a meaning for both the manager and its clients."""
 
 from typing import Final
 
 from orch_proto.objects_pb2 import Config, Secret
 
+#: The image as the stack file names it, as in Docker.
+IMAGE_LABEL: Final = "com.docker.stack.image"
 #: Marks a secret or config that was replaced by new content. It is kept while it is in use.
 SUPERSEDED_LABEL: Final = "orch.superseded-by"
 #: Marks a secret or config that was pruned or removed while tasks still used it.

@@ -1042,6 +1042,7 @@ class Placement(_message.Message):
     STRATEGY_FIELD_NUMBER: _builtins.int
     IMAGE_ARCHITECTURE_FIELD_NUMBER: _builtins.int
     IGNORE_VOLUME_LOCATION_FIELD_NUMBER: _builtins.int
+    PLATFORMS_FROM_IMAGE_FIELD_NUMBER: _builtins.int
     max_replicas_per_node: _builtins.int
     """0: no limit."""
     strategy: Global___PlacementStrategy.ValueType
@@ -1049,6 +1050,8 @@ class Placement(_message.Message):
     """The architecture of the pinned image. Set together with the digest, unless that covers several architectures."""
     ignore_volume_location: _builtins.bool
     """`x-orch.volume: any`: tasks need not stay on the node that holds their named local volumes."""
+    platforms_from_image: _builtins.bool
+    """`platforms` only lists what the image offers, as `docker stack deploy` sends it. The user did not choose them."""
     @_builtins.property
     def constraints(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """Expressions such as "node.role == manager". A node must satisfy all of them."""
@@ -1069,10 +1072,11 @@ class Placement(_message.Message):
         strategy: Global___PlacementStrategy.ValueType = ...,
         image_architecture: _builtins.str = ...,
         ignore_volume_location: _builtins.bool = ...,
+        platforms_from_image: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["constraints", b"constraints", "ignore_volume_location", b"ignore_volume_location", "image_architecture", b"image_architecture", "max_replicas_per_node", b"max_replicas_per_node", "platforms", b"platforms", "preferences", b"preferences", "strategy", b"strategy"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["constraints", b"constraints", "ignore_volume_location", b"ignore_volume_location", "image_architecture", b"image_architecture", "max_replicas_per_node", b"max_replicas_per_node", "platforms", b"platforms", "platforms_from_image", b"platforms_from_image", "preferences", b"preferences", "strategy", b"strategy"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -18,6 +18,7 @@ from orch_manager.control.policies import check_policies
 from orch_manager.control.quotas import check_new_quotas, check_quotas
 from orch_manager.control.references import check_not_removed, removal_obstacle, users_of
 from orch_manager.control.stacks import pruning
+from orch_manager.control.stacks.equivalence import with_current_spelling
 from orch_manager.control.stacks.images import apply_pins, pins_of, resolve_images
 from orch_manager.control.stacks.membership import StackMembership, current_author
 from orch_manager.control.stacks.ports import check_ports
@@ -304,6 +305,8 @@ class ObjectApi:
             raise FailedPrecondition(what, reason, "deploy the earlier stack file instead")
         check_not_removed(transaction, spec, service.spec, what)
         _check_allocation(what, lambda: check_attachments(transaction, spec, {}, service.id))
+        if service.stack_id and not rollback:
+            spec = with_current_spelling(spec, service.spec)
         edited, _ = with_new_spec(service, spec, self._clock.unix_ms())
         self._membership.assign(transaction, edited, what)
         check_quotas(transaction, [edited], what)

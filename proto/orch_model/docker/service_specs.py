@@ -11,6 +11,7 @@ from orch_model.docker.fields import read_fields, write_fields
 from orch_model.docker.merging import apply_changes
 from orch_model.docker.networks import INGRESS, LOCAL_NETWORKS
 from orch_model.docker.service_fields import SERVICE, TASK
+from orch_model.labels import IMAGE_LABEL
 from orch_model.modes import JOB_MODES, monitor_ms
 from orch_model.nodes import NODE_ATTRIBUTES
 from orch_proto import defaults
@@ -54,6 +55,7 @@ def read_service_spec(
     sent = _parse(body, network_ids)
     warnings = [*_drop_log_settings(sent.task), *_ignored_fields(body.child("TaskTemplate"))]
     if stored is None:
+        _mark_image_platforms(sent, ServiceSpec())
         return sent, warnings
     # A client that has read the spec with defaults sends them back. That is not a change.
     document = service_spec_document(stored, insert_defaults=sent == _with_defaults(sent))
@@ -64,7 +66,15 @@ def read_service_spec(
     if sent.mode.WhichOneof("mode") != seen.mode.WhichOneof("mode"):
         spec.mode.CopyFrom(sent.mode)
     _update_pin(spec.task, seen.task, sent.task)
+    _mark_image_platforms(spec, stored)
     return spec, warnings
+
+
+def _mark_image_platforms(spec: ServiceSpec, stored: ServiceSpec) -> None:
+    """Docker's stack files cannot choose a platform, so its client has taken new ones from the image."""
+    placement = spec.task.placement
+    if IMAGE_LABEL in spec.annotations.labels and placement.platforms != stored.task.placement.platforms:
+        placement.platforms_from_image = True
 
 
 def _update_pin(task: TaskSpec, seen: TaskSpec, sent: TaskSpec) -> None:

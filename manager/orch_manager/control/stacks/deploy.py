@@ -19,6 +19,7 @@ from orch_manager.control.stacks import pruning
 from orch_manager.control.stacks.changes import field_changes
 from orch_manager.control.stacks.dry_run import service_context
 from orch_manager.control.stacks.history import push_version
+from orch_manager.control.stacks.equivalence import with_current_spelling
 from orch_manager.control.stacks.images import Pin, apply_pins
 from orch_manager.control.stacks.ports import PortCheck
 from orch_manager.control.stacks.specs import (
@@ -302,6 +303,7 @@ class Deployer:
         check_hostname(self._reader, spec, self._what)
         if current is not None:
             spec.task.force_update = current.spec.task.force_update + restarts_with(spec.depends_on, self._replaced)
+            spec = with_current_spelling(spec, current.spec)
         if current is None:
             new = Service(id=self._ids.new(), spec=spec, spec_version=1, stack_id=self._result.stack_id)
             start_waiting(new, self._now_ms)

@@ -1,0 +1,109 @@
+"""Recognises specs that differ only in spelling, as when ``docker stack deploy`` and ``orch deploy`` read one file."""
+
+from __future__ import annotations
+
+from operator import attrgetter
+from typing import Any, Final
+
+from google.protobuf.message import Message
+
+from orch_manager.control.stacks.specs import copy_spec
+from orch_manager.objects import NAMESPACE_LABEL
+from orch_model.volume_drivers import is_local_driver
+from orch_proto import defaults
+from orch_proto import types_pb2 as types
+from orch_proto.specs_pb2 import ContainerSpec, ServiceSpec
+
+_TASK_PARTS: Final = ("container", "resources", "restart", "placement", "log_driver", "networks")
+_SERVICE_PARTS: Final = ("endpoint", "update", "rollback")
+
+
+def with_current_spelling(spec: ServiceSpec, current: ServiceSpec) -> ServiceSpec:
+    """Returns the spec with the current version of each part that means the same, so that it counts as unchanged."""
+    if spec == current:
+        return spec
+    new, old, result = _canonical(spec), _canonical(current), copy_spec(spec)
+    if new.task.container.image_digest == old.task.container.image_digest:
+        for placement in (new.task.placement, old.task.placement):
+            if placement.platforms_from_image:
+                placement.platforms_from_image = False
+                placement.ClearField("platforms")
+    for name in _TASK_PARTS:
+        if getattr(new.task, name) == getattr(old.task, name):
+            _copy_field(current.task, result.task, name)
+    for name in _SERVICE_PARTS:
+        if getattr(new, name) == getattr(old, name):
+            _copy_field(current, result, name)
+    return result
+
+
+def _copy_field(source: Any, target: Any, name: str) -> None:
+    target.ClearField(name)
+    value = getattr(source, name)
+    if not isinstance(value, Message):
+        getattr(target, name).extend(value)
+    elif source.HasField(name):
+        getattr(target, name).CopyFrom(value)
+
+
+def _canonical(original: ServiceSpec) -> ServiceSpec:
+    """Returns a copy for comparisons only, with unordered lists sorted and without explicit defaults."""
+    spec = copy_spec(original)
+    _normalise_container(spec.task.container)
+    _drop_defaults(spec.task.restart, condition=types.RESTART_CONDITION_ANY)
+    _drop_defaults(spec.task.log_driver, name=defaults.LOG_DRIVER)
+    for network in spec.task.networks:
+        network.aliases[:] = sorted(set(network.aliases))
+    _drop_defaults(spec.endpoint, mode=types.ENDPOINT_MODE_VIP)
+    for port in spec.endpoint.ports:
+        _drop_defaults(port, protocol=types.PORT_PROTOCOL_TCP, mode=types.PUBLISH_MODE_INGRESS)
+    spec.endpoint.ports.sort(key=types.PortConfig.SerializeToString)
+    for config in (spec.update, spec.rollback):
+        _drop_defaults(
+            config,
+            parallelism=defaults.UPDATE_PARALLELISM,
+            failure_action=types.FAILURE_ACTION_PAUSE,
+            order=types.UPDATE_ORDER_STOP_FIRST,
+        )
+    _drop_empty_messages(spec)
+    return spec
+
+
+def _normalise_container(container: ContainerSpec) -> None:
+    if container.image_digest:
+        name = container.image.partition("@")[0].removesuffix(":latest")
+        container.image = name.removeprefix("docker.io/").removeprefix("library/")
+        container.image_digest = container.image_digest.rpartition("@")[2]
+    container.stop_signal = container.stop_signal.upper().removeprefix("SIG")
+    container.cap_add.sort()
+    container.cap_drop.sort()
+    container.ulimits.sort(key=attrgetter("name"))
+    container.hosts.sort(key=attrgetter("hostname"))
+    for mount in container.mounts:
+        mount.target = mount.target.rstrip("/")
+        if not mount.source:
+            mount.volume.labels.pop(NAMESPACE_LABEL, None)
+        if is_local_driver(mount.volume.driver.name):
+            mount.volume.driver.ClearField("name")
+    container.mounts.sort(key=attrgetter("target"))
+    for references in (container.secrets, container.configs):
+        references.sort(key=attrgetter("file.path"))
+        for reference in references:
+            _drop_defaults(reference.file, uid="0", gid="0", mode=0o444)
+
+
+def _drop_defaults(message: Message, **values: object) -> None:
+    for name, value in values.items():
+        if getattr(message, name) == value:
+            message.ClearField(name)
+
+
+def _drop_empty_messages(message: Any) -> None:
+    for field, value in message.ListFields():
+        if isinstance(value, Message):
+            _drop_empty_messages(value)
+            if not value.ByteSize():
+                message.ClearField(field.name)
+        elif field.message_type is not None and not field.message_type.GetOptions().map_entry:
+            for item in value:
+                _drop_empty_messages(item)

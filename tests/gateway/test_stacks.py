@@ -1,0 +1,121 @@
+"""``docker stack`` and ``orch deploy`` manage the same stacks, networks, secrets and configs."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from cluster.playground_driver import Playground, wait_for
+from gateway.clients import ApiClient, DockerCli
+
+pytestmark = [pytest.mark.root, pytest.mark.slow]
+
+STACK = """
+services:
+  web:
+    image: test:1
+    command: sleep 1000
+    stop_signal: cont
+    stop_grace_period: 1s
+    environment: {B: "2", A1: "1", A: "0"}
+    labels: {tier: front}
+    ports: ["18492:81/udp", "18491:80"]
+    networks: {front: {aliases: [www, site]}, back: {}}
+    volumes: ["data:/data/", /cache, {type: tmpfs, target: /scratch}]
+    secrets: [key, {source: key, target: again, uid: "0", mode: 0444}]
+    configs: [{source: page, target: /page}]
+    cap_drop: [NET_RAW, CHOWN]
+    ulimits: {nproc: 500, nofile: {soft: 100, hard: 200}}
+    extra_hosts: ["b:127.0.0.2", "a:127.0.0.3"]
+    healthcheck: {test: "true", interval: 200ms}
+    logging: {options: {max-size: 1m, max-file: "2"}}
+    deploy:
+      endpoint_mode: vip
+      resources: {limits: {memory: 64M, cpus: "0.5"}}
+      restart_policy: {delay: 1s}
+      placement: {constraints: [node.role==manager]}
+      update_config: {monitor: 200ms, parallelism: 1, order: stop-first}
+      rollback_config: {monitor: 200ms}
+  idle: {image: "test:1", deploy: {replicas: 0, update_config: {monitor: 1s}, rollback_config: {monitor: 1s}}}
+networks: {front: {}, back: {internal: true}}
+volumes: {data: {driver: local}}
+secrets: {key: {file: ./content}}
+configs: {page: {file: ./content}}
+"""
+
+
+@pytest.fixture
+def file(playground: Playground) -> Iterator[Path]:
+    path = Path(playground.file(STACK))
+    path.with_name("content").write_text("one")
+    yield path
+    playground.orch("stack", "rm", "both")
+    playground.orch("volume", "rm", "both_data", ok=False)
+
+
+def versions(playground: Playground) -> list[str]:
+    return playground.orch("stack", "history", "-q", "both").out.split()
+
+
+def test_orch_takes_over_from_docker(playground: Playground, docker: DockerCli, file: Path) -> None:
+    """Redeploying with either tool changes nothing, and a deploy can directly follow ``docker stack rm``."""
+    deploy = ("stack", "deploy", "--prune", "-c", str(file), "both")
+    docker(*deploy)
+    (task,) = playground.wait_running("both_web", 1)
+    before = playground.services()["both_web"].spec
+    docker(*deploy)
+    assert versions(playground) == ["1"]
+    output = playground.orch("deploy", "--name", "both", str(file)).out
+    assert str(playground.services()["both_web"].spec) == str(before)
+    assert "Updating" not in output
+    assert [each.id for each in playground.tasks("both_web")] == [task.id]
+    (network,) = json.loads(docker("network", "inspect", "-v", "both_front").out)
+    assert len(network["Containers"]) == len(network["Services"]["both_web"]["Tasks"]) == 1
+
+    docker("stack", "rm", "both")
+    assert "both" not in docker("stack", "ls").out + docker("network", "ls").out + docker("secret", "ls").out
+    file.with_name("content").write_text("two")
+    docker(*deploy)
+    playground.wait_running("both_web", 1)
+    assert playground.orch("exec", "both_web", "cat", "/run/secrets/key", "/page").out == "twotwo"
+    assert versions(playground) == ["1"]
+
+
+@pytest.mark.long
+def test_docker_takes_over_from_orch(playground: Playground, each_docker: DockerCli, file: Path) -> None:
+    """Docker's client redeploys, prunes and removes a stack whose secrets orch has rotated."""
+    docker, deploy = each_docker, ("stack", "deploy", "--prune", "-c", str(file), "both")
+    playground.orch("deploy", "--name", "both", str(file))
+    file.with_name("content").write_text("two")
+    assert "cannot change" in docker(*deploy, ok=False).err
+    playground.orch("deploy", "--name", "both", str(file))
+    before = playground.services()["both_web"].spec
+    docker(*deploy)
+    assert str(playground.services()["both_web"].spec) == str(before)
+    assert versions(playground) == ["2", "1"]
+    file.write_text(STACK.replace("idle:", "spare:"))
+    docker(*deploy)
+    assert versions(playground) == ["3", "2", "1"]
+    wait_for(lambda: "both_idle" not in playground.services(), "the pruned service to go")
+
+    docker("stack", "rm", "both")
+    playground.orch("deploy", "--name", "both", str(file))
+    docker("stack", "rm", "--detach=false", "both")
+    kinds = ("stack", "network", "secret", "config")
+    wait_for(lambda: all("both" not in playground.orch(kind, "ls").out for kind in kinds), "the stack to go")
+
+
+def test_networks_are_pruned_by_filter(playground: Playground, docker: DockerCli, api: ApiClient) -> None:
+    """Both tools prune only the selected networks, and the predefined ones stay."""
+    for name in ("pruned1", "pruned2"):
+        docker("network", "create", "-d", "overlay", "--label", f"pruned={name}", name)
+    assert api.request("POST", "/networks/create", {"Name": "pruned1"}).status == 409
+    assert api.request("DELETE", "/networks/ingress").status == 403
+    prune = ("network", "prune", "-f", "--filter", "label=pruned")
+    assert not docker(*prune, "--filter", "until=1h").out + playground.orch(*prune, "--filter", "until=1h").out
+    assert docker(*prune, "--filter", "label!=pruned=pruned2").out.split()[2:] == ["pruned1"]
+    assert playground.orch(*prune).out == "pruned2\n"
+    assert {item["Name"] for item in api.get("/networks", filters={"type": ["builtin"]})} == {"bridge", "host", "none"}
