@@ -23,7 +23,6 @@ from orch_proto.specs_pb2 import ConfigSpec, NetworkSpec, SecretSpec, VolumeSpec
 from orch_proto.types_pb2 import Annotations, Ipam, IpamPool, VolumeDriverConfig
 
 NAMESPACE_LABEL: Final = "com.docker.stack.namespace"
-IMAGE_LABEL: Final = "com.docker.stack.image"
 DEFAULT_NETWORK: Final = "default"
 
 _OBJECT_NAME = re.compile(r"[A-Za-z0-9](?:[A-Za-z0-9_.-]*[A-Za-z0-9])?")

@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from typing import Final
 
-from orch_compose.project import IMAGE_LABEL, Project
+from orch_compose.project import Project
 from orch_compose.service.build import read_build
 from orch_compose.service.container import read_container, read_log_options
 from orch_compose.service.deploy import read_mode, read_placement, read_restart, read_update
@@ -17,6 +17,7 @@ from orch_compose.syntax.nodes import MapNode
 from orch_compose.syntax.short_forms import image_reference_problem
 from orch_compose.syntax.view import MappingView
 from orch_model.build.spec import Build
+from orch_model.labels import IMAGE_LABEL
 from orch_proto import defaults
 from orch_proto.specs_pb2 import ServiceSpec, TaskSpec
 from orch_proto.types_pb2 import (

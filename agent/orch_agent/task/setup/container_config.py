@@ -16,7 +16,9 @@ from typing import Any, Final
 from orch_agent.errors import TaskFailure
 from orch_agent.task.setup import process
 from orch_images.model import ImageConfig
-from orch_model.templates.placeholders import NodeFacts, task_hostname
+from orch_model.support.text import parse_size
+from orch_model.templates.placeholders import NodeFacts
+from orch_model.templates.placeholders import task_hostname
 from orch_proto import defaults
 from orch_proto import objects_pb2 as objects
 from orch_proto import specs_pb2 as specs
@@ -271,16 +273,3 @@ def log_options(task: objects.Task, path: Path) -> LogOptions | None:
     max_files = min(max(max_files, 1), defaults.LOG_FILES_LIMIT)
     max_size_bytes = min(max_size_bytes, defaults.LOG_TOTAL_BYTES // max_files)
     return LogOptions(path=str(path), max_bytes=max_size_bytes, max_files=max_files)
-
-
-def parse_size(text: str) -> int:
-    """Converts a size such as ``10m`` to bytes.
-
-    Raises:
-        ValueError: the text is not a valid size.
-    """
-    units = {"b": 1, "k": 1 << 10, "m": 1 << 20, "g": 1 << 30}
-    digits, unit = (text[:-1], text[-1].lower()) if text[-1:].isalpha() else (text, "b")
-    if unit not in units or not digits.replace(".", "", 1).isdecimal():
-        raise ValueError(f"{text!r} is not a valid size; use a number followed by k, m or g")
-    return int(float(digits) * units[unit])

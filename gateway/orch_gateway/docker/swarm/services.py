@@ -106,7 +106,7 @@ async def _latest(request: ApiRequest) -> MirroredState:
 
 async def _prepare(request: ApiRequest, spec: ServiceSpec) -> None:
     """Waits for removed services to release the name and ports, which Swarm frees at once, and stores credentials."""
-    deadline_s = time.monotonic() + defaults.DEPLOY_PRUNE_WAIT_MS / 1000
+    deadline_s = time.monotonic() + defaults.REDEPLOY_WAIT_MS / 1000
     while time.monotonic() < deadline_s:
         services = (await _latest(request)).services.values()
         if not any(other.pending_delete and _conflicts(other, spec) for other in services):

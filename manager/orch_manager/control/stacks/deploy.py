@@ -18,8 +18,8 @@ from orch_manager.control.policies import check_policies
 from orch_manager.control.stacks import pruning
 from orch_manager.control.stacks.changes import field_changes
 from orch_manager.control.stacks.dry_run import service_context
-from orch_manager.control.stacks.history import push_version
 from orch_manager.control.stacks.equivalence import with_current_spelling
+from orch_manager.control.stacks.history import push_version
 from orch_manager.control.stacks.images import Pin, apply_pins
 from orch_manager.control.stacks.ports import PortCheck
 from orch_manager.control.stacks.specs import (

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from operator import attrgetter
 from typing import Any, Final
 
@@ -9,6 +10,7 @@ from google.protobuf.message import Message
 
 from orch_manager.control.stacks.specs import copy_spec
 from orch_manager.objects import NAMESPACE_LABEL
+from orch_model.support.text import parse_size
 from orch_model.volume_drivers import is_local_driver
 from orch_proto import defaults
 from orch_proto import types_pb2 as types
@@ -52,6 +54,9 @@ def _canonical(original: ServiceSpec) -> ServiceSpec:
     _normalise_container(spec.task.container)
     _drop_defaults(spec.task.restart, condition=types.RESTART_CONDITION_ANY)
     _drop_defaults(spec.task.log_driver, name=defaults.LOG_DRIVER)
+    if size := spec.task.log_driver.options.get("max-size"):
+        with suppress(ValueError, OverflowError):
+            spec.task.log_driver.options["max-size"] = str(parse_size(size))
     for network in spec.task.networks:
         network.aliases[:] = sorted(set(network.aliases))
     _drop_defaults(spec.endpoint, mode=types.ENDPOINT_MODE_VIP)
