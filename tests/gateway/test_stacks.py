@@ -11,7 +11,7 @@ import pytest
 from cluster.playground_driver import Playground, wait_for
 from gateway.clients import ApiClient, DockerCli
 
-pytestmark = [pytest.mark.root, pytest.mark.slow]
+pytestmark = pytest.mark.slow
 
 STACK = """
 services:
@@ -57,7 +57,7 @@ def file(playground: Playground) -> Iterator[Path]:
 
 
 def versions(playground: Playground) -> list[str]:
-    return playground.orch("stack", "history", "-q", "both").out.split()
+    return playground.orch("stack", "history", "-q", "both").stdout.split()
 
 
 def test_orch_takes_over_from_docker(playground: Playground, docker: DockerCli, file: Path) -> None:
@@ -68,19 +68,19 @@ def test_orch_takes_over_from_docker(playground: Playground, docker: DockerCli, 
     before = playground.services()["both_web"].spec
     docker(*deploy)
     assert versions(playground) == ["1"]
-    output = playground.orch("deploy", "--name", "both", str(file)).out
+    output = playground.orch("deploy", "--name", "both", str(file)).stdout
     assert str(playground.services()["both_web"].spec) == str(before)
     assert "Updating" not in output
     assert [each.id for each in playground.tasks("both_web")] == [task.id]
-    (network,) = json.loads(docker("network", "inspect", "-v", "both_front").out)
+    (network,) = json.loads(docker("network", "inspect", "-v", "both_front").stdout)
     assert len(network["Containers"]) == len(network["Services"]["both_web"]["Tasks"]) == 1
 
     docker("stack", "rm", "both")
-    assert "both" not in docker("stack", "ls").out + docker("network", "ls").out + docker("secret", "ls").out
+    assert "both" not in docker("stack", "ls").stdout + docker("network", "ls").stdout + docker("secret", "ls").stdout
     file.with_name("content").write_text("two")
     docker(*deploy)
     playground.wait_running("both_web", 1)
-    assert playground.orch("exec", "both_web", "cat", "/run/secrets/key", "/page").out == "twotwo"
+    assert playground.orch("exec", "both_web", "cat", "/run/secrets/key", "/page").stdout == "twotwo"
     assert versions(playground) == ["1"]
 
 
@@ -90,7 +90,7 @@ def test_docker_takes_over_from_orch(playground: Playground, each_docker: Docker
     docker, deploy = each_docker, ("stack", "deploy", "--prune", "-c", str(file), "both")
     playground.orch("deploy", "--name", "both", str(file))
     file.with_name("content").write_text("two")
-    assert "cannot change" in docker(*deploy, ok=False).err
+    assert "cannot change" in docker(*deploy, ok=False).stderr
     playground.orch("deploy", "--name", "both", str(file))
     before = playground.services()["both_web"].spec
     docker(*deploy)
@@ -105,7 +105,7 @@ def test_docker_takes_over_from_orch(playground: Playground, each_docker: Docker
     playground.orch("deploy", "--name", "both", str(file))
     docker("stack", "rm", "--detach=false", "both")
     kinds = ("stack", "network", "secret", "config")
-    wait_for(lambda: all("both" not in playground.orch(kind, "ls").out for kind in kinds), "the stack to go")
+    wait_for(lambda: all("both" not in playground.orch(kind, "ls").stdout for kind in kinds), "the stack to go")
 
 
 def test_networks_are_pruned_by_filter(playground: Playground, docker: DockerCli, api: ApiClient) -> None:
@@ -115,7 +115,7 @@ def test_networks_are_pruned_by_filter(playground: Playground, docker: DockerCli
     assert api.request("POST", "/networks/create", {"Name": "pruned1"}).status == 409
     assert api.request("DELETE", "/networks/ingress").status == 403
     prune = ("network", "prune", "-f", "--filter", "label=pruned")
-    assert not docker(*prune, "--filter", "until=1h").out + playground.orch(*prune, "--filter", "until=1h").out
-    assert docker(*prune, "--filter", "label!=pruned=pruned2").out.split()[2:] == ["pruned1"]
-    assert playground.orch(*prune).out == "pruned2\n"
+    assert not docker(*prune, "--filter", "until=1h").stdout + playground.orch(*prune, "--filter", "until=1h").stdout
+    assert docker(*prune, "--filter", "label!=pruned=pruned2").stdout.split()[2:] == ["pruned1"]
+    assert playground.orch(*prune).stdout == "pruned2\n"
     assert {item["Name"] for item in api.get("/networks", filters={"type": ["builtin"]})} == {"bridge", "host", "none"}
