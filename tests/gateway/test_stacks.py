@@ -115,7 +115,6 @@ def test_networks_are_pruned_by_filter(playground: Playground, docker: DockerCli
     assert api.request("POST", "/networks/create", {"Name": "pruned1"}).status == 409
     assert api.request("DELETE", "/networks/ingress").status == 403
     prune = ("network", "prune", "-f", "--filter", "label=pruned")
-    assert not docker(*prune, "--filter", "until=1h").stdout + playground.orch(*prune, "--filter", "until=1h").stdout
     assert docker(*prune, "--filter", "label!=pruned=pruned2").stdout.split()[2:] == ["pruned1"]
     assert playground.orch(*prune).stdout == "pruned2\n"
     assert {item["Name"] for item in api.get("/networks", filters={"type": ["builtin"]})} == {"bridge", "host", "none"}

@@ -1,0 +1,31 @@
+"""Which differences between two service specs are only a matter of spelling."""
+
+import pytest
+from google.protobuf import text_format
+
+from orch_manager.control.stacks.equivalence import with_current_spelling
+from orch_proto.specs_pb2 import ServiceSpec
+
+BY_ORCH = 'container {image: "web" image_digest: "docker.io/library/web@sha256:1"}'
+BY_DOCKER = 'container {image: "web:latest" image_digest: "web@sha256:1"}'
+OFFERED = 'placement {platforms {os: "linux"} platforms_from_image: true}'
+
+
+@pytest.mark.parametrize(
+    ("first", "second", "is_same"),
+    [
+        (BY_ORCH, BY_DOCKER + OFFERED, True),
+        (BY_ORCH, BY_DOCKER.replace("sha256:1", "sha256:2") + OFFERED, False),
+        (BY_ORCH, BY_ORCH + 'placement {platforms {os: "linux"}}', False),
+        ("", "resources {limits {}} restart {condition: RESTART_CONDITION_ANY}", True),
+        ("", "restart {delay_ms: 0}", False),
+        ('container {args: ["a", "b"]}', 'container {args: ["b", "a"]}', False),
+        ('networks [{target: "a"}, {target: "b"}]', 'networks [{target: "b"}, {target: "a"}]', False),
+        ("container {secrets {}}", "container {secrets {file {mode: 0}}}", False),
+    ],
+)
+def test_only_real_changes_remain(first: str, second: str, *, is_same: bool) -> None:
+    """An equivalent spec gives way to the current one, and any other stays as it was written."""
+    one, other = (text_format.Parse(f"task {{force_update: 1 {text}}}", ServiceSpec()) for text in (first, second))
+    for new, current in ((one, other), (other, one)):
+        assert with_current_spelling(new, current) == (current if is_same else new)
