@@ -17,8 +17,7 @@ from orch_agent.errors import TaskFailure
 from orch_agent.task.setup import process
 from orch_images.model import ImageConfig
 from orch_model.support.text import parse_size
-from orch_model.templates.placeholders import NodeFacts
-from orch_model.templates.placeholders import task_hostname
+from orch_model.templates.placeholders import NodeFacts, task_hostname
 from orch_proto import defaults
 from orch_proto import objects_pb2 as objects
 from orch_proto import specs_pb2 as specs
