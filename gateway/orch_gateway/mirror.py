@@ -12,7 +12,7 @@ import time
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from functools import cached_property
-from typing import Any, TypeVar
+from typing import Any, Final, TypeVar
 
 from orch_gateway.backend import Backend, T, kind_of
 from orch_model.docker.documents import Json
@@ -21,6 +21,7 @@ from orch_proto.objects_pb2 import Cluster, Network, Node, Service, Task
 from orch_rpc.errors import OrchError, rpc_errors
 
 _Rendered = TypeVar("_Rendered", Service, Task)
+_EQUAL_VERSIONS: Final = 8
 
 
 @dataclass(frozen=True)
@@ -35,6 +36,8 @@ class MirroredState:
     clusters: Mapping[str, Cluster] = field(default_factory=dict)
     #: The JSON of services and tasks, by ID.
     rendered: dict[str, str] = field(default_factory=dict)
+    #: The recent versions at which each service was seen with its current spec.
+    equal_versions: Mapping[str, tuple[int, ...]] = field(default_factory=dict)
     #: Whole responses, by path and query.
     responses: dict[str, bytes] = field(default_factory=dict)
 
@@ -100,7 +103,17 @@ async def _refreshed(backend: Backend, old: MirroredState) -> MirroredState:
         for key, text in (old.rendered.items() if networks == old.networks else ())
         if services.get(key) is old.services.get(key) and tasks.get(key) is old.tasks.get(key)
     }
-    return MirroredState(revision, services, tasks, networks, nodes, clusters, rendered)
+    versions = {key: _equal_versions(service, old) for key, service in services.items()}
+    return MirroredState(revision, services, tasks, networks, nodes, clusters, rendered, versions)
+
+
+def _equal_versions(service: Service, old: MirroredState) -> tuple[int, ...]:
+    before = old.services.get(service.id)
+    if before is service:
+        return old.equal_versions[service.id]
+    if before is None or (before.spec, before.spec_version) != (service.spec, service.spec_version):
+        return (service.meta.version_index,)
+    return (service.meta.version_index, *old.equal_versions[service.id])[:_EQUAL_VERSIONS]
 
 
 async def _updated(backend: Backend, cls: type[T], known: Mapping[str, T], since: str) -> tuple[Mapping[str, T], str]:

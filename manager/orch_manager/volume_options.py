@@ -60,7 +60,7 @@ def restore_passwords(container: ContainerSpec, stored: ContainerSpec) -> None:
                 break
         else:
             raise InvalidArgument(
-                f"cannot change volume {mount.source}", "its password is hidden", "give the password again"
+                f"cannot mount volume {mount.source}", "its password is hidden", "give the password again"
             )
 
 

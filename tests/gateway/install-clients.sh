@@ -13,3 +13,16 @@ for client in docker-28:docker-cli=28 docker-29:docker-cli=29 traefik-3:traefik=
     echo "install-clients: SKIPPED $name: put micromamba on PATH to test with it" >&2
   fi
 done
+
+# The integration tests of docker-py 7.2 are only in its repository. They import paramiko.
+prefix=/var/cache/orch-tests/docker-py
+if [ ! -d "$prefix/paramiko" ]; then
+  git init --quiet "$prefix"
+  if timeout 30 git -C "$prefix" fetch --quiet --depth 1 \
+    "${DOCKER_PY_REPOSITORY:-https://github.com/docker/docker-py}" afc6d1ee308e78b908b96a94298c37fa8c465588; then
+    git -C "$prefix" checkout --quiet FETCH_HEAD -- tests
+    "$(dirname "$0")/../../.venv/bin/python" -m pip install --quiet --target "$prefix" paramiko
+  else
+    echo "install-clients: SKIPPED docker-py's tests: set DOCKER_PY_REPOSITORY to a clone that is reachable" >&2
+  fi
+fi

@@ -115,7 +115,7 @@ class ObjectApi:
         what = f"cannot create {label} {spec.annotations.name}"
         _check(label, spec, what)
         if label == "service":
-            spec = await self._resolved_service(spec, what)
+            spec, _ = await self._resolved_service(spec, ServiceSpec(), what)
         object_id, author = self._ids.new(), current_author()
 
         def write(transaction: Transaction) -> StoreObject:
@@ -163,8 +163,10 @@ class ObjectApi:
         written.meta.version_index = 0
         return written
 
-    async def _resolved_service(self, spec: ServiceSpec, what: str) -> ServiceSpec:
-        """Returns a copy of the spec with references resolved to IDs and images pinned."""
+    async def _resolved_service(
+        self, spec: ServiceSpec, stored: ServiceSpec, what: str
+    ) -> tuple[ServiceSpec, list[str]]:
+        """Returns a copy of the spec with references resolved to IDs and images pinned, and any warnings."""
         resolved = copy_spec(spec)
         container = resolved.task.container
         for attachment in resolved.task.networks:
@@ -176,15 +178,22 @@ class ObjectApi:
         for config in container.configs:
             config.config_id = resolve(self._store, Config, config.config_id or config.config_name).id
         inherit_drivers(self._store, container)
+        restore_passwords(container, stored.task.container)
+        # A tag that the service already runs from a registry is only sent without its pin to get the newest image.
+        pulled = {image: pin for image, pin in pins_of(stored.task).items() if "@" in pin.digest}
         facts = await resolve_images(
             self._calls,
-            {source.image: source.pull_policy for source in all_images(container)},
+            {
+                source.image: source.pull_policy or ("always" if source.image in pulled else "")
+                for source in all_images(container)
+            },
             what=what,
             existing=pins_of(resolved.task),
+            running=pulled,
             credentials_for=lambda image: credentials_for(self._store, image, stack=credentials_owner(spec)),
         )
         apply_pins(facts.pins, resolved.task)
-        return resolved
+        return resolved, facts.warnings
 
     # ---- update --------------------------------------------------------------------------------------
 
@@ -199,6 +208,7 @@ class ObjectApi:
         current = resolve(self._store, kind, request.id)
         what = f"cannot update {label_of(kind)} {name_of(current)}"
         spec: Any = None
+        image_warnings: list[str] = []
         if request.rollback or request.restart:
             # Only a check. The spec is computed again in the transaction, in case the service is scaled first.
             self._restart_or_rollback_spec(current, request, what)
@@ -206,8 +216,7 @@ class ObjectApi:
             spec = self._new_spec(request.spec, kind, what)
             _check(label_of(kind), spec, what)
             if kind is Service:
-                spec = await self._resolved_service(spec, what)
-                restore_passwords(spec.task.container, current.spec.task.container)
+                spec, image_warnings = await self._resolved_service(spec, current.spec, what)
         author = current_author()
 
         def write(transaction: Transaction) -> tuple[StoreObject, list[str]]:
@@ -224,7 +233,7 @@ class ObjectApi:
         updated = self._stored_version(written)
         if isinstance(current, Node) and isinstance(updated, Node):
             return updated, warnings + self._nodes.warnings(self._store, current, updated)
-        return updated, []
+        return updated, image_warnings
 
     @staticmethod
     def _new_spec(spec: Spec, kind: Kind, what: str) -> Any:

@@ -95,6 +95,8 @@ def _parse(body: Document, network_ids: Mapping[str, str]) -> ServiceSpec:
     attachments = spec.task.networks
     if not attachments:  # before API 1.44, they could also be next to the task template
         read_fields(tuple(field for field in TASK if field.key == "Networks"), body, spec.task)
+    for attachment in [item for item in attachments if _PREDEFINED.get(item.target) == "bridge"]:
+        attachments.remove(attachment)
     for attachment in list(attachments):
         attachment.target = network_ids.get(attachment.target, attachment.target)
         if name := _PREDEFINED.get(attachment.target):
@@ -139,6 +141,8 @@ def _ignored_fields(task: Document) -> Iterator[str]:
     container = task.child("ContainerSpec")
     if any(map(container.child("Privileges").child("SELinuxContext").text, ("User", "Role", "Type", "Level"))):
         yield "SELinuxContext has no effect: orch sets no SELinux labels"
+    if any(_PREDEFINED.get(item.text("Target")) == "bridge" for item in task.children("Networks")):
+        yield "the network bridge has no effect: create a network for services that need to reach each other"
     for mount in container.children("Mounts"):
         ignored = list(filter(mount.child("BindOptions").flag, ("ReadOnlyNonRecursive", "ReadOnlyForceRecursive")))
         if "Options" in mount.child("TmpfsOptions"):

@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
+import json
 from typing import Final
 
 from aiohttp import web
 
 from orch_gateway.docker.filters import Filters
+from orch_gateway.docker.polling import polled
 from orch_gateway.docker.routing import ApiRequest, ApiRoute
 from orch_gateway.docker.swarm.settings import tls_info
+from orch_gateway.mirror import MirroredState
 from orch_model.docker.documents import Json
 from orch_model.docker.nodes import node_spec_from_docker, node_to_docker
 from orch_proto.control_pb2 import RemoveRequest, Spec, UpdateRequest
@@ -21,14 +24,14 @@ from orch_rpc.errors import InvalidArgument, OutOfDate
 _FILTER_VALUES: Final = {"role": ("manager", "worker"), "membership": ("accepted", "pending")}
 
 
-async def list_nodes(request: ApiRequest) -> web.Response:
+def list_nodes(request: ApiRequest, state: MirroredState) -> str:
     """Lists the nodes that match the filters."""
     filters = request.filters("id", "name", "label", "node.label", *_FILTER_VALUES)
     for key, allowed in _FILTER_VALUES.items():
         if not set(filters.values(key)) <= set(allowed):
             raise InvalidArgument(f"invalid {key} filter", "", f"use {' or '.join(allowed)}")
-    nodes, cluster = await request.backend.all(Node), await request.backend.cluster()
-    return web.json_response([_document(node, cluster) for node in nodes if _matches(node, filters)])
+    nodes, (cluster,) = state.nodes.values(), state.clusters.values()
+    return json.dumps([_document(node, cluster) for node in nodes if _matches(node, filters)])
 
 
 async def inspect_node(request: ApiRequest) -> web.Response:
@@ -76,7 +79,7 @@ def _matches(node: Node, filters: Filters) -> bool:
 
 
 ROUTES: Final = (
-    ApiRoute("GET", "/nodes", list_nodes, UserRole.READ, managers_only=True),
+    ApiRoute("GET", "/nodes", polled(list_nodes), UserRole.READ, managers_only=True),
     ApiRoute("GET", "/nodes/{id}", inspect_node, UserRole.READ, managers_only=True),
     ApiRoute("POST", "/nodes/{id}/update", update_node, UserRole.ADMIN, managers_only=True),
     ApiRoute("DELETE", "/nodes/{id}", remove_node, UserRole.ADMIN, managers_only=True),

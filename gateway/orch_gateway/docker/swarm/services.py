@@ -6,6 +6,7 @@ import asyncio
 import json
 import secrets
 import time
+from contextlib import suppress
 from typing import Final
 
 from aiohttp import web
@@ -26,6 +27,7 @@ from orch_rpc.callers import UserRole
 from orch_rpc.errors import InvalidArgument, NotFound, OutOfDate
 
 _POLL_S: Final = 0.1
+_UPDATE_RETRIES: Final = 2
 
 
 def find_service(state: MirroredState, reference: str) -> Service:
@@ -73,16 +75,31 @@ async def create_service(request: ApiRequest) -> web.Response:
 
 
 async def update_service(request: ApiRequest) -> web.Response:
-    """Replaces a service's spec, or rolls it back."""
+    """Replaces a service's spec, or rolls it back.
+
+    The manager also writes to services, for example to allocate their ports. Such writes do not fail an update.
+    """
+    for _ in range(_UPDATE_RETRIES):
+        with suppress(OutOfDate):
+            return await _try_update(request)
+    return await _try_update(request)
+
+
+async def _try_update(request: ApiRequest) -> web.Response:
     version, body, rollback = request.integer("version"), await request.document(), request.text("rollback")
     if rollback not in {"", "none", "previous"}:
         raise InvalidArgument(f"invalid rollback {rollback!r}", "", "use previous or none")
     state = await _latest(request)
     service = find_service(state, request.reference)
-    if not 0 < version <= service.meta.version_index:
-        raise OutOfDate(f"cannot update service {request.reference}", f"it has no version {version}", "read it again")
+    if version not in state.equal_versions[service.id]:
+        raise OutOfDate(
+            f"cannot update service {request.reference}", "it has changed since it was read", "read it again"
+        )
     update = UpdateRequest(
-        kind=OBJECT_KIND_SERVICE, id=service.id, version_index=version, rollback=rollback == "previous"
+        kind=OBJECT_KIND_SERVICE,
+        id=service.id,
+        version_index=service.meta.version_index,
+        rollback=rollback == "previous",
     )
     warnings: list[str] = []
     if not update.rollback:
