@@ -4,12 +4,15 @@ from __future__ import annotations
 
 import json
 from collections.abc import Iterator
+from functools import partial
 from pathlib import Path
 
 import pytest
 
-from cluster.playground_driver import Playground, wait_for
+from cluster.node_registry import busybox_image, registry_on_first_node
+from cluster.playground_driver import Playground, on_node, wait_for
 from gateway.clients import ApiClient, DockerCli
+from unit.images.registries import DOCKER_REGISTRY
 
 pytestmark = pytest.mark.slow
 
@@ -30,7 +33,7 @@ services:
     cap_drop: [NET_RAW, CHOWN]
     ulimits: {nproc: 500, nofile: {soft: 100, hard: 200}}
     extra_hosts: ["b:127.0.0.2", "a:127.0.0.3"]
-    healthcheck: {test: "true", interval: 200ms}
+    healthcheck: {test: [CMD, sleep, "0"], interval: 200ms}
     logging: {options: {max-size: 1m, max-file: "2"}}
     deploy:
       endpoint_mode: vip
@@ -108,6 +111,29 @@ def test_docker_takes_over_from_orch(playground: Playground, each_docker: Docker
     wait_for(lambda: all("both" not in playground.orch(kind, "ls").stdout for kind in kinds), "the stack to go")
 
 
+@pytest.mark.long
+@pytest.mark.skipif(DOCKER_REGISTRY is None, reason="docker-registry is not installed")
+def test_both_tools_pin_a_registry_image_alike(
+    playground: Playground, docker: DockerCli, file: Path, busybox: str
+) -> None:
+    """The tag, digest and platforms that Docker's client adds to an image are not a change."""
+    with registry_on_first_node(playground, requires_login=False) as registry:
+        on_node(playground.node, lambda: registry.push("both", "latest", busybox_image(busybox, "both")))
+        file.write_text(STACK.replace("test:1", f"{registry.host}/both"))
+        tools = (
+            partial(docker, "stack", "deploy", "-c", str(file), "both"),
+            partial(playground.orch, "deploy", "--detach", "--name", "both", str(file)),
+        )
+        for first, second in (tools, tools[::-1]):
+            first()
+            playground.wait_running("both_web", 1)
+            before = playground.services()["both_web"].spec
+            for deploy in (second, first):
+                deploy()
+                assert str(playground.services()["both_web"].spec) == str(before)
+            docker("stack", "rm", "both")
+
+
 def test_networks_are_pruned_by_filter(playground: Playground, docker: DockerCli, api: ApiClient) -> None:
     """Both tools prune only the selected networks, and the predefined ones stay."""
     for name in ("pruned1", "pruned2"):
@@ -115,6 +141,7 @@ def test_networks_are_pruned_by_filter(playground: Playground, docker: DockerCli
     assert api.request("POST", "/networks/create", {"Name": "pruned1"}).status == 409
     assert api.request("DELETE", "/networks/ingress").status == 403
     prune = ("network", "prune", "-f", "--filter", "label=pruned")
+    assert not docker(*prune, "--filter", "until=1h").stdout + playground.orch(*prune, "--filter", "until=1h").stdout
     assert docker(*prune, "--filter", "label!=pruned=pruned2").stdout.split()[2:] == ["pruned1"]
     assert playground.orch(*prune).stdout == "pruned2\n"
     assert {item["Name"] for item in api.get("/networks", filters={"type": ["builtin"]})} == {"bridge", "host", "none"}

@@ -224,20 +224,23 @@ async def _run_prune(arguments: argparse.Namespace) -> int:
     from orch_cli.commands.logs import parse_time_ms
     from orch_cli.connection import calling, control
     from orch_cli.queries import CALL_TIMEOUT_S, fetch, note, parse_filters
-    from orch_model.network.pruning import PruneSelection, unused_networks
+    from orch_model.network.pruning import unused_networks
     from orch_proto.control_pb2 import RemoveRequest
+    from orch_proto.node_pb2 import PruneFilter
     from orch_proto.objects_pb2 import Network, Service
     from orch_proto.types_pb2 import OBJECT_KIND_NETWORK, OBJECT_KIND_SERVICE
     from orch_rpc.errors import FailedPrecondition, NotFound
 
     filters = {each.key: list(each.values) for each in parse_filters(arguments.filter, ("label", "label!", "until"))}
     limits_ms = [parse_time_ms(text, int(time.time() * 1000)) for text in filters.get("until", ())]
-    selection = PruneSelection(filters.get("label", ()), filters.get("label!", ()), limits_ms)
+    conditions = PruneFilter(
+        labels=filters.get("label"), excluded_labels=filters.get("label!"), until_unix_ms=min(limits_ms, default=None)
+    )
     removed = 0
     async with control(arguments.host) as stub:
         networks = [each for each in await fetch(stub, OBJECT_KIND_NETWORK) if isinstance(each, Network)]
         services = [each for each in await fetch(stub, OBJECT_KIND_SERVICE) if isinstance(each, Service)]
-        for network in filter(selection.matches, unused_networks(networks, services)):
+        for network in unused_networks(networks, services, conditions):
             name = network.spec.annotations.name
             with suppress(FailedPrecondition, NotFound), calling(f"remove the network {name}"):
                 await stub.Remove(RemoveRequest(kind=OBJECT_KIND_NETWORK, reference=network.id), timeout=CALL_TIMEOUT_S)

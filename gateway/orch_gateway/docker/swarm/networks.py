@@ -13,9 +13,10 @@ from orch_gateway.docker.filters import Filters
 from orch_gateway.docker.routing import ApiRequest, ApiRoute
 from orch_model.docker.documents import Json
 from orch_model.docker.networks import INGRESS, LOCAL_NETWORKS, network_document, read_network_spec
-from orch_model.network.pruning import PruneSelection, unused_networks
+from orch_model.network.pruning import unused_networks
 from orch_model.templates.placeholders import slot_name
 from orch_proto.control_pb2 import CreateRequest, RemoveRequest, Spec
+from orch_proto.node_pb2 import PruneFilter
 from orch_proto.objects_pb2 import Network, Service, Task
 from orch_proto.types_pb2 import TASK_STATE_RUNNING
 from orch_rpc.callers import UserRole
@@ -55,8 +56,10 @@ async def find_network(backend: Backend, reference: str) -> Network:
     return found[0]
 
 
-async def _unused(backend: Backend) -> list[Network]:
-    return unused_networks(await backend.all(Network), await backend.all(Service)) if backend.is_manager else []
+async def _unused(backend: Backend, conditions: PruneFilter) -> list[Network]:
+    if not backend.is_manager:
+        return []
+    return unused_networks(await backend.all(Network), await backend.all(Service), conditions)
 
 
 def _matches(filters: Filters, network: Json, unused: set[str]) -> bool:
@@ -74,7 +77,11 @@ def _matches(filters: Filters, network: Json, unused: set[str]) -> bool:
 async def list_networks(request: ApiRequest) -> web.Response:
     """Lists the networks."""
     filters = request.filters("dangling", "driver", "id", "label", "name", "scope", "type")
-    unused = {network.id for network in await _unused(request.backend)} if filters.values("dangling") else set()
+    unused = (
+        {network.id for network in await _unused(request.backend, PruneFilter())}
+        if filters.values("dangling")
+        else set()
+    )
     documents = map(network_document, await _all_networks(request.backend))
     return web.json_response([document for document in documents if _matches(filters, document, unused)])
 
@@ -155,10 +162,9 @@ async def remove_network(request: ApiRequest) -> web.Response:
 
 async def prune_networks(request: ApiRequest) -> web.Response:
     """Removes the unused networks."""
-    filters = request.filters("label", "label!")
-    selection = PruneSelection(filters.values("label"), filters.values("label!"), [])
+    conditions = request.filters("label", "label!", "until").prune_filter()
     removed = []
-    for network in filter(selection.matches, await _unused(request.backend)):
+    for network in await _unused(request.backend, conditions):
         with suppress(FailedPrecondition, NotFound), rpc_errors("remove a network"):
             await request.backend.control.Remove(RemoveRequest(kind=kind_of(Network), reference=network.id))
             removed.append(network.spec.annotations.name)
