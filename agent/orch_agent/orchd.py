@@ -30,12 +30,12 @@ from orch_agent.daemon.options import DaemonOptions, read_options
 from orch_agent.daemon.restore import restore_state
 from orch_agent.daemon.shutdown import is_host_shutting_down
 from orch_agent.gateway.activation import GatewayActivator, gateway_command
+from orch_agent.gateway.node_sockets import open_node_sockets
 from orch_agent.host import systemd_notify
 from orch_agent.host.membership import NodeMembership, NodeStateFile, new_id
 from orch_agent.network.data_path import check_data_path_port, resolve_data_path_address
 from orch_agent.rootless import RootlessError, outside
 from orch_kernel.mounts import MS_NODEV, MS_NOSUID, filesystem_magic, mount, unmount
-from orch_model.docker.listeners import GatewayListener
 from orch_model.support import logs
 from orch_model.support.state_files import remove_file, write_file
 from orch_proto import daemon_pb2 as daemon
@@ -64,7 +64,8 @@ class Orchd:
         self._state = NodeStateFile(options.state_dir)
         self._address_tracker = AddressTracker(options.state_dir)
         self._identities = IdentityStore(options.state_dir)
-        self._gateway = GatewayActivator(gateway_command(options.run_dir, options.state_dir, options.log_level))
+        tls_names = ("localhost", options.hostname, *options.docker_tls_names)
+        self._gateway = GatewayActivator(gateway_command(options.run_dir, tls_names, options.log_level))
         self._paths = NodePaths(
             state_dir=options.state_dir,
             run_dir=options.run_dir,
@@ -106,8 +107,7 @@ class Orchd:
         server = servers.new_server(interceptors=[Authorization()])
         daemon_pb2_grpc.add_DaemonServicer_to_server(DaemonService(self), server)
         await servers.start_on_unix_socket(server, self._options.run_dir / "orchd.sock", group=SOCKET_GROUP)
-        docker_socket = servers.unix_listener(self._options.run_dir / "docker.sock", group=SOCKET_GROUP)
-        self._gateway.add(GatewayListener("local"), docker_socket)
+        open_node_sockets(self._gateway, self._options.run_dir, SOCKET_GROUP, self._options.docker_tls)
         log.info("orchd.started", hostname=self.hostname, state_dir=self._options.state_dir)
         try:
             async with self._gateway.running(), asyncio.TaskGroup() as self._group:
@@ -362,6 +362,7 @@ class Orchd:
                 metrics_address=self._address_tracker.translate(options.metrics_address),
                 manager_metrics_address=self._address_tracker.translate(options.manager_metrics_address),
                 log_level=options.log_level,
+                gateway=self._gateway,
                 scope=options.scope,
             ),
             state=self._state,

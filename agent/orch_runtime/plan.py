@@ -70,6 +70,8 @@ class MountPlan(TypedDict):
     propagation: int
     recursive: bool
     copy: bool
+    #: Mount the source, a symbolic link, instead of its target.
+    link: bool
     subpath: str
     no_symlinks: bool
     hidden: list[str]

@@ -211,6 +211,7 @@ GROUPS: Final[Mapping[str, CommandGroup]] = {
             "use": Subcommand("context:USE", "Set the current context"),
             "import": Subcommand("context:IMPORT", "Import a context from a file"),
             "export": Subcommand("context:EXPORT", "Export a context to a file"),
+            "docker-env": Subcommand("context:DOCKER_ENV", "Write certificates for docker and print its variables"),
             "create": Subcommand("context:CREATE", "Create a context from certificate files"),
             "inspect": Subcommand("context:INSPECT", "Show details of contexts"),
             "rm": Subcommand("context:RM", "Remove contexts", aliases=("remove",)),

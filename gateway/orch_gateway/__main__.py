@@ -16,14 +16,14 @@ from orch_proto import defaults
 
 async def _serve(options: argparse.Namespace) -> None:
     with socket.socket(fileno=sys.stdin.fileno()) as channel:
-        await GatewayServer(options.run_dir).run(channel, options.idle_ms / 1000)
+        await GatewayServer(options.run_dir, options.tls_names).run(channel, options.idle_ms / 1000)
 
 
 def main() -> None:
     """Runs the gateway."""
     parser = argparse.ArgumentParser(prog="orch_gateway", description=__doc__)
     parser.add_argument("--run-dir", type=Path, required=True)
-    parser.add_argument("--identity-dir", type=Path, required=True)
+    parser.add_argument("--tls-names", nargs="*", default=[])
     parser.add_argument("--log-level", default="info")
     parser.add_argument("--idle-ms", type=int, default=defaults.GATEWAY_IDLE_MS)
     options = parser.parse_args()

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
+import time
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
@@ -10,9 +11,10 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar, cast
 
 import grpc.aio
 
+from orch_model.support import logs
 from orch_proto import defaults
 from orch_proto.ca_pb2_grpc import CAStub
-from orch_proto.control_pb2 import Filter, GetRequest, ListRequest
+from orch_proto.control_pb2 import Filter, GetRequest, ListRequest, ReportRefusalRequest
 from orch_proto.control_pb2_grpc import ControlStub
 from orch_proto.daemon_pb2 import NodeInfoRequest, NodeInfoResponse
 from orch_proto.daemon_pb2_grpc import DaemonStub
@@ -20,13 +22,15 @@ from orch_proto.objects_pb2 import Cluster, Config, Network, Node, Secret, Servi
 from orch_proto.types_pb2 import ObjectKind
 from orch_rpc.callers import UserRole, act_as
 from orch_rpc.channels import is_listening, unix_channel
-from orch_rpc.errors import Unavailable, rpc_errors
+from orch_rpc.errors import OrchError, Unavailable, rpc_errors
+from orch_rpc.rate_limit import RateLimit
 
 if TYPE_CHECKING:
     from orch_proto.ca_pb2_grpc import CAAsyncStub
     from orch_proto.control_pb2_grpc import ControlAsyncStub
     from orch_proto.daemon_pb2_grpc import DaemonAsyncStub
 
+log = logs.get("gateway")
 T = TypeVar("T", bound=Cluster | Config | Network | Node | Secret | Service | Stack | Task | Volume)
 
 #: Longer than the manager's own limits, so that its explanation arrives first.
@@ -50,6 +54,9 @@ class Upstreams:
     """The channels to this node's daemon and manager. All requests share them."""
 
     def __init__(self, run_dir: Path) -> None:
+        self.logged_denials = RateLimit(
+            defaults.AUDIT_DENIALS * 1000 / defaults.AUDIT_WINDOW_MS, defaults.AUDIT_DENIALS
+        )
         self.manager_socket = run_dir / "manager.sock"
         daemon = unix_channel(run_dir / "orchd.sock")
         self._manager_channel = unix_channel(self.manager_socket)
@@ -123,6 +130,19 @@ class Backend:
         """Returns the cluster as this manager knows it, without asking the leader."""
         with rpc_errors("read the cluster"):
             return (await self.control.Get(GetRequest(kind=kind_of(Cluster), stale=True))).object.cluster
+
+    async def report_denial(self, subject: str, error: OrchError) -> None:
+        """Records a request that the gateway denied: in the audit log, or without a manager in the node's log."""
+        name, reason = self.principal.name, error.why or error.what
+        subject = subject[: defaults.AUDIT_TEXT_CHARACTERS].encode(errors="replace").decode()
+        try:
+            self.require_manager()
+            with rpc_errors("record a denial"):
+                await self.control.ReportRefusal(ReportRefusalRequest(object=subject, reason=reason))
+        except OrchError:
+            if not self._upstreams.logged_denials.delay_s(name, now := time.monotonic()):
+                self._upstreams.logged_denials.charge(name, now)
+                log.warning("request.denied", caller=name, object=subject, reason=reason)
 
     async def node_info(self) -> NodeInfoResponse:
         """Returns this node's ID, role and membership state."""

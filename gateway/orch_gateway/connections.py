@@ -6,23 +6,25 @@ import asyncio
 import contextlib
 import json
 import math
-import pwd
 import socket
-import struct
 import time
 from collections import Counter
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Final
 
+from orch_gateway.authentication import TlsContexts, certificate_principal, unix_principal
 from orch_gateway.backend import Principal
+from orch_gateway.tls_stream import TlsStream
 from orch_model.docker.listeners import GatewayListener
 from orch_model.support import logs
 from orch_proto import defaults
-from orch_rpc.callers import UserRole
+from orch_rpc.addresses import Address
+from orch_rpc.errors import OrchError
+from orch_rpc.rate_limit import RateLimit
 
 log = logs.get("gateway")
-_PEER_CREDENTIALS: Final = struct.Struct("iII")  # struct ucred
+_READ_TIMEOUT_S: Final = defaults.GATEWAY_READ_TIMEOUT_MS / 1000
 _ACCEPT_RETRY_S: Final = 0.1
 
 
@@ -32,10 +34,22 @@ class ClientConnection:
 
     listener: GatewayListener
     principal: Principal
+    #: The connection counts against the limits until this socket is closed. For TLS, it is the encrypted one.
     socket: socket.socket
+    #: Why all requests are refused, or an empty string.
+    refusal: str = ""
+    #: Returns whether the client's certificate is still valid.
+    is_trusted: Callable[[], bool] = lambda: True
     #: The monotonic time at which the connection is closed unless a request has arrived.
-    deadline: float
+    deadline: float = field(default_factory=lambda: time.monotonic() + _READ_TIMEOUT_S)
     transport: asyncio.Transport | None = None
+
+    def abort(self) -> None:
+        """Disconnects the client and discards unsent data."""
+        with contextlib.suppress(OSError):
+            self.socket.shutdown(socket.SHUT_RDWR)
+        if self.transport and self.transport.get_extra_info("socket").fileno() >= 0:
+            self.transport.abort()
 
     def begin_request(self) -> None:
         """Suspends the timeout, because a response may be an endless stream."""
@@ -49,12 +63,16 @@ class ClientConnection:
 class ConnectionTable:
     """The gateway's listeners and connections."""
 
-    def __init__(self, new_protocol: Callable[[], asyncio.Protocol]) -> None:
+    def __init__(self, new_protocol: Callable[[], asyncio.Protocol], tls: TlsContexts) -> None:
+        self._tls = tls
+        #: The addresses of the clients whose handshake is in progress.
+        self._handshakes: list[str] = []
+        self._warnings = RateLimit(1000 / defaults.LIMIT_REPORT_INTERVAL_MS, burst=5)
         self._new_protocol = new_protocol
         self._listeners: dict[GatewayListener, socket.socket] = {}
         self._connections: dict[asyncio.BaseProtocol, ClientConnection] = {}
         self._counts: Counter[str] = Counter()
-        self._opening: set[asyncio.Task[None]] = set()
+        self._tasks: set[asyncio.Task[None]] = set()
         self._last_used = time.monotonic()
 
     def __getitem__(self, protocol: asyncio.BaseProtocol) -> ClientConnection:
@@ -79,13 +97,13 @@ class ConnectionTable:
     def sweep(self) -> float:
         """Closes overdue connections and forgets closed ones. Returns for how many seconds there has been none."""
         now = time.monotonic()
-        if self._connections or self._opening:
+        if self._connections or self._tasks:
             self._last_used = now
         for protocol, connection in list(self._connections.items()):
             if connection.socket.fileno() < 0:
                 del self._connections[protocol]
-            elif connection.transport and (now > connection.deadline or connection.listener not in self._listeners):
-                connection.transport.abort()
+            elif now > connection.deadline or connection.listener not in self._listeners or not connection.is_trusted():
+                connection.abort()
         self._counts = Counter(each.principal.name for each in self._connections.values())
         return now - self._last_used
 
@@ -100,52 +118,82 @@ class ConnectionTable:
         except (BlockingIOError, ConnectionError):
             return
         except OSError as error:
-            log.warning("accept.failed", why=str(error))
+            self._warn("accept.failed", why=str(error))
             loop.remove_reader(self._listeners[listener])
             loop.call_later(_ACCEPT_RETRY_S, self._resume, listener)
             return
-        task = loop.create_task(self._open(listener, client))
-        self._opening.add(task)
-        task.add_done_callback(self._opening.discard)
+        task = loop.create_task(self._serve(listener, client))
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.discard)
 
-    async def _open(self, listener: GatewayListener, client: socket.socket) -> None:
-        protocol = self._admit(listener, _unix_principal(listener, client), client)
-        if protocol is None:
-            with client, contextlib.suppress(OSError):
-                client.send(_too_many_connections(), socket.MSG_DONTWAIT)
+    async def _serve(self, listener: GatewayListener, client: socket.socket) -> None:
+        if listener.kind != "tls":
+            await self._start_http(ClientConnection(listener, unix_principal(listener, client), client), client)
             return
-        connection = self._connections[protocol]
-        transport, _ = await asyncio.get_running_loop().connect_accepted_socket(lambda: protocol, client)
-        connection.transport = transport
+        with client, contextlib.suppress(OSError):
+            if accepted := await self._handshake(listener, client):
+                connection, stream = accepted
+                plain, http_end = socket.socketpair(type=socket.SOCK_STREAM | socket.SOCK_NONBLOCK)
+                with plain:
+                    await self._start_http(connection, http_end)
+                    limit_s = None if connection.transport else _READ_TIMEOUT_S
+                    await asyncio.wait_for(stream.relay(plain), limit_s)
 
-    def _admit(self, listener: GatewayListener, principal: Principal, client: socket.socket) -> asyncio.Protocol | None:
-        """Registers a connection and returns its HTTP protocol, or None if it exceeds a limit."""
-        if not self._has_room(listener, principal):
-            self.sweep()
-            if not self._has_room(listener, principal):
-                return None
+    async def _handshake(
+        self, listener: GatewayListener, client: socket.socket
+    ) -> tuple[ClientConnection, TlsStream] | None:
+        host, port = client.getpeername()[:2]
+        limit = defaults.GATEWAY_HANDSHAKES
+        if len(self._handshakes) >= limit or self._handshakes.count(host) >= limit // 8:
+            return None
+        client.settimeout(0)
+        client.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        client.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+        self._handshakes.append(host)
+        try:
+            async with asyncio.timeout(_READ_TIMEOUT_S):
+                context = await self._tls.for_address(client.getsockname()[0].removeprefix("::ffff:"))
+                stream = TlsStream(client, context)
+                certificate = await stream.handshake()
+        except (OSError, OrchError) as error:
+            self._warn("handshake.failed", address=host, why=str(error) or type(error).__name__)
+            return None
+        finally:
+            self._handshakes.remove(host)
+        principal, refusal = certificate_principal(certificate, str(Address(host, port)))
+        return ClientConnection(listener, principal, client, refusal, self._tls.validity(context, certificate)), stream
+
+    async def _start_http(self, connection: ClientConnection, plain: socket.socket) -> None:
+        """Hands a socket to the HTTP server, or answers 429 and closes it."""
+        if not self._has_room(connection.listener, connection.principal):
+            self.sweep()  # Closed connections count until they are swept.
+        if not self._has_room(connection.listener, connection.principal):
+            self._warn("connections.limited", client=connection.principal.name)
+            with plain, contextlib.suppress(OSError):
+                plain.send(_too_many_connections(), socket.MSG_DONTWAIT)
+            return
         protocol = self._new_protocol()
-        deadline = time.monotonic() + defaults.GATEWAY_READ_TIMEOUT_MS / 1000
-        self._connections[protocol] = ClientConnection(listener, principal, client, deadline)
-        self._counts[principal.name] += 1
-        return protocol
+        self._connections[protocol] = connection
+        self._counts[connection.principal.name] += 1
+        connection.transport, _ = await asyncio.get_running_loop().connect_accepted_socket(lambda: protocol, plain)
+
+    async def follow_roots(self) -> None:
+        """Reloads the trusted roots while there are TLS clients, so that root CA rotation disconnects them."""
+        while True:
+            await asyncio.sleep(defaults.GATEWAY_TRUST_CACHE_MS / 1000)
+            if any(each.listener.kind == "tls" for each in self._connections.values()):
+                with contextlib.suppress(OrchError, OSError):
+                    await self._tls.for_address("127.0.0.1")
+
+    def _warn(self, event: str, **fields: str) -> None:
+        if not self._warnings.delay_s(event, now := time.monotonic()):
+            self._warnings.charge(event, now)
+            log.warning(event, **fields)
 
     def _has_room(self, listener: GatewayListener, principal: Principal) -> bool:
         # Tasks and remote users must not be able to lock out the node's administrators.
         is_full = listener.kind != "local" and len(self._connections) >= defaults.GATEWAY_CONNECTIONS
         return not is_full and self._counts[principal.name] < defaults.GATEWAY_CLIENT_CONNECTIONS
-
-
-def _unix_principal(listener: GatewayListener, client: socket.socket) -> Principal:
-    if listener.kind == "task":
-        return Principal(f"task:{listener.name}", UserRole(listener.role), listener.stack_prefix)
-    credentials = client.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _PEER_CREDENTIALS.size)
-    pid, uid, _ = _PEER_CREDENTIALS.unpack(credentials)
-    try:
-        name = pwd.getpwuid(uid).pw_name
-    except KeyError:
-        name = str(uid)
-    return Principal(f"local:{name}", UserRole.ADMIN, address=f"unix:uid={uid},pid={pid}")
 
 
 def _too_many_connections() -> bytes:

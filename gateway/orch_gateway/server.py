@@ -4,19 +4,24 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import logging
 import signal
 import socket
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Final
 
 from aiohttp import web
 from aiohttp.typedefs import Handler
 
+from orch_gateway.authentication import TlsContexts
 from orch_gateway.backend import Backend, Upstreams
 from orch_gateway.connections import ConnectionTable
 from orch_gateway.docker.app import add_docker_api
+from orch_gateway.docker.errors import error_response
 from orch_model.docker.listeners import receive_listener
 from orch_proto import defaults
+from orch_rpc.errors import PermissionDenied
 
 _SWEEP_INTERVAL_S: Final = 1.0
 _SHUTDOWN_GRACE_S: Final = 0.5
@@ -25,8 +30,9 @@ _SHUTDOWN_GRACE_S: Final = 0.5
 class GatewayServer:
     """Connects the listeners, the HTTP application and the node's gRPC services."""
 
-    def __init__(self, run_dir: Path) -> None:
+    def __init__(self, run_dir: Path, tls_names: Sequence[str]) -> None:
         self._upstreams = Upstreams(run_dir)
+        self._tls = TlsContexts(self._upstreams.manager_socket, tls_names)
         self._stopping = asyncio.Event()
         self._connections: ConnectionTable
 
@@ -34,12 +40,15 @@ class GatewayServer:
         """Serves until there has been no connection for `idle_s` seconds, `channel` closes, or a signal arrives."""
         app = web.Application(middlewares=[self._track_request], client_max_size=defaults.GATEWAY_BODY_BYTES)
         add_docker_api(app, self._authenticate)
+        # aiohttp would log a traceback for every malformed request. The API logs the failures of its handlers.
+        logging.getLogger("aiohttp.server").disabled = True  # noqa: TID251
         runner = web.AppRunner(
             app, access_log=None, shutdown_timeout=_SHUTDOWN_GRACE_S, handler_cancellation=True, auto_decompress=False
         )
         await runner.setup()
         assert runner.server is not None
-        self._connections = ConnectionTable(runner.server)
+        self._connections = ConnectionTable(runner.server, self._tls)
+        following = asyncio.create_task(self._connections.follow_roots())
         loop = asyncio.get_running_loop()
         for number in (signal.SIGTERM, signal.SIGINT):
             loop.add_signal_handler(number, self._stopping.set)
@@ -50,6 +59,7 @@ class GatewayServer:
         # Nothing is awaited between the last sweep and here, so an idle exit cannot drop an accepted connection.
         loop.remove_reader(channel)
         self._connections.stop_accepting()
+        following.cancel()
         await runner.cleanup()
 
     def _receive(self, channel: socket.socket) -> None:
@@ -69,6 +79,10 @@ class GatewayServer:
     @web.middleware
     async def _track_request(self, request: web.Request, handler: Handler) -> web.StreamResponse:
         connection = self._connections[request.protocol]
+        if connection.refusal:
+            error = PermissionDenied("access is denied", connection.refusal, "create a user: orch cluster user add")
+            await self._authenticate(request).report_denial(f"{request.method} {request.path}", error)
+            return error_response(error)
         connection.begin_request()
         try:
             return await handler(request)

@@ -6,6 +6,7 @@ import asyncio
 from collections.abc import Callable
 from contextlib import closing
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from typing import Final
 
@@ -14,6 +15,7 @@ import grpc.aio
 from orch_manager.audit.files import AuditFiles
 from orch_manager.audit.log import AuditLog
 from orch_manager.audit.reader import AuditReader
+from orch_manager.authorization.api_grants import check_api_grants
 from orch_manager.authorization.scope import StackScope
 from orch_manager.bootstrap import write_initial_objects
 from orch_manager.ca.revocation import DemotedManagers, RemovedNodes
@@ -213,6 +215,7 @@ class Manager:
             is_removed=RemovedNodes(self.store),
             is_demoted=DemotedManagers(self.store),
             check_scope=self._scope,
+            check_grants=partial(check_api_grants, self.store),
         )
         interceptors: list[object] = [Authorization(policy)]
         if self._channels is not None:

@@ -10,6 +10,7 @@ import posixpath
 from collections.abc import Iterable
 from typing import Final
 
+from orch_model.docker.task_access import API_ROLES, api_grant, is_api_socket
 from orch_model.network.features import CLOUD_METADATA, DIRECT_DRIVERS
 from orch_model.volume_drivers import DISK_TYPES, NETWORK_TYPES, FileSystem, file_system_of
 from orch_proto.objects_pb2 import Task
@@ -30,6 +31,7 @@ CAPABILITY: Final = "cap:"
 DEVICE: Final = "device:"
 BIND: Final = "bind:"
 BIND_READ_ONLY: Final = "bind-ro:"
+DOCKER_API: Final = "docker-api:"
 NETWORK_VOLUMES: Final = "network-volumes"
 #: The privilege for each host namespace, by its field in NamespaceModes.
 _HOST_NAMESPACES: Final = {
@@ -56,6 +58,7 @@ _PLAIN: Final = frozenset(
         APPARMOR,
         DEVICE_RULES,
         NETWORK_VOLUMES,
+        *(DOCKER_API + role for role in API_ROLES),
         *_NETWORK_PRIVILEGES,
         *_HOST_NAMESPACES.values(),
     ]
@@ -106,8 +109,10 @@ def required_by_container(container: ContainerSpec, network_needs: Iterable[str]
     required += [
         bind_privilege(mount.source, read_only=mount.read_only)
         for mount in container.mounts
-        if mount.type == MountType.MOUNT_TYPE_BIND
+        if mount.type == MountType.MOUNT_TYPE_BIND and not is_api_socket(mount)
     ]
+    if grant := api_grant(container):
+        required.append(DOCKER_API + grant.role)
     for file_system in filter(None, map(file_system_of, container.mounts)):
         required += required_to_mount(file_system)
     return tuple(dict.fromkeys(required))

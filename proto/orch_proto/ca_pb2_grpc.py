@@ -54,6 +54,11 @@ class CAStub:
                 request_serializer=orch__proto_dot_ca__pb2.IssueUserCertificateRequest.SerializeToString,
                 response_deserializer=orch__proto_dot_ca__pb2.IssueUserCertificateResponse.FromString,
                 _registered_method=True)
+        self.IssueServerCertificate = channel.unary_unary(
+                '/orch.v1.CA/IssueServerCertificate',
+                request_serializer=orch__proto_dot_ca__pb2.IssueServerCertificateRequest.SerializeToString,
+                response_deserializer=orch__proto_dot_ca__pb2.IssueServerCertificateResponse.FromString,
+                _registered_method=True)
         self.JoinTokens = channel.unary_unary(
                 '/orch.v1.CA/JoinTokens',
                 request_serializer=orch__proto_dot_ca__pb2.JoinTokensRequest.SerializeToString,
@@ -101,6 +106,13 @@ class CAServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def IssueServerCertificate(self, request, context):
+        """Issues a short-lived HTTPS certificate to the gateway on the same host. Needs no quorum.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def JoinTokens(self, request, context):
         """Returns the join tokens, optionally rotating them first. Rotation invalidates the old token.
         """
@@ -143,6 +155,11 @@ def add_CAServicer_to_server(servicer, server):
                     servicer.IssueUserCertificate,
                     request_deserializer=orch__proto_dot_ca__pb2.IssueUserCertificateRequest.FromString,
                     response_serializer=orch__proto_dot_ca__pb2.IssueUserCertificateResponse.SerializeToString,
+            ),
+            'IssueServerCertificate': grpc.unary_unary_rpc_method_handler(
+                    servicer.IssueServerCertificate,
+                    request_deserializer=orch__proto_dot_ca__pb2.IssueServerCertificateRequest.FromString,
+                    response_serializer=orch__proto_dot_ca__pb2.IssueServerCertificateResponse.SerializeToString,
             ),
             'JoinTokens': grpc.unary_unary_rpc_method_handler(
                     servicer.JoinTokens,
@@ -268,6 +285,33 @@ class CA:
             '/orch.v1.CA/IssueUserCertificate',
             orch__proto_dot_ca__pb2.IssueUserCertificateRequest.SerializeToString,
             orch__proto_dot_ca__pb2.IssueUserCertificateResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def IssueServerCertificate(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/orch.v1.CA/IssueServerCertificate',
+            orch__proto_dot_ca__pb2.IssueServerCertificateRequest.SerializeToString,
+            orch__proto_dot_ca__pb2.IssueServerCertificateResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -38,6 +38,8 @@ class CAStub:
     NodeCertificateStatus: _grpc.UnaryUnaryMultiCallable[_ca_pb2.NodeCertificateStatusRequest, _ca_pb2.NodeCertificateStatusResponse]
     IssueUserCertificate: _grpc.UnaryUnaryMultiCallable[_ca_pb2.IssueUserCertificateRequest, _ca_pb2.IssueUserCertificateResponse]
     """Issues a user certificate with a role, for remote access."""
+    IssueServerCertificate: _grpc.UnaryUnaryMultiCallable[_ca_pb2.IssueServerCertificateRequest, _ca_pb2.IssueServerCertificateResponse]
+    """Issues a short-lived HTTPS certificate to the gateway on the same host. Needs no quorum."""
     JoinTokens: _grpc.UnaryUnaryMultiCallable[_ca_pb2.JoinTokensRequest, _ca_pb2.JoinTokensResponse]
     """Returns the join tokens, optionally rotating them first. Rotation invalidates the old token."""
     RotateRoot: _grpc.UnaryUnaryMultiCallable[_ca_pb2.RotateRootRequest, _ca_pb2.RootStatusResponse]
@@ -54,6 +56,8 @@ class CAAsyncStub(CAStub):
     NodeCertificateStatus: _aio.UnaryUnaryMultiCallable[_ca_pb2.NodeCertificateStatusRequest, _ca_pb2.NodeCertificateStatusResponse]  # type: ignore[assignment]
     IssueUserCertificate: _aio.UnaryUnaryMultiCallable[_ca_pb2.IssueUserCertificateRequest, _ca_pb2.IssueUserCertificateResponse]  # type: ignore[assignment]
     """Issues a user certificate with a role, for remote access."""
+    IssueServerCertificate: _aio.UnaryUnaryMultiCallable[_ca_pb2.IssueServerCertificateRequest, _ca_pb2.IssueServerCertificateResponse]  # type: ignore[assignment]
+    """Issues a short-lived HTTPS certificate to the gateway on the same host. Needs no quorum."""
     JoinTokens: _aio.UnaryUnaryMultiCallable[_ca_pb2.JoinTokensRequest, _ca_pb2.JoinTokensResponse]  # type: ignore[assignment]
     """Returns the join tokens, optionally rotating them first. Rotation invalidates the old token."""
     RotateRoot: _aio.UnaryUnaryMultiCallable[_ca_pb2.RotateRootRequest, _ca_pb2.RootStatusResponse]  # type: ignore[assignment]
@@ -91,6 +95,14 @@ class CAServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_ca_pb2.IssueUserCertificateResponse, _abc.Awaitable[_ca_pb2.IssueUserCertificateResponse]]:
         """Issues a user certificate with a role, for remote access."""
+
+    @_abc_1.abstractmethod
+    def IssueServerCertificate(
+        self,
+        request: _ca_pb2.IssueServerCertificateRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_ca_pb2.IssueServerCertificateResponse, _abc.Awaitable[_ca_pb2.IssueServerCertificateResponse]]:
+        """Issues a short-lived HTTPS certificate to the gateway on the same host. Needs no quorum."""
 
     @_abc_1.abstractmethod
     def JoinTokens(

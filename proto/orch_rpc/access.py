@@ -17,10 +17,14 @@ from dataclasses import dataclass
 from enum import Flag, auto
 from typing import Any, Final
 
+from orch_model.docker.task_access import PREFIX_LABEL, api_grant
 from orch_model.nodes import READ_ONLY_CALLS
+from orch_model.stack_prefix import prefix_covers
 from orch_proto import control_pb2 as control
+from orch_proto.specs_pb2 import ContainerSpec
 from orch_proto.types_pb2 import ObjectKind
 from orch_rpc.callers import Caller, CallerKind, UserRole
+from orch_rpc.errors import PermissionDenied
 
 
 class Callers(Flag):
@@ -200,7 +204,7 @@ _CONTROL: Final[Mapping[str, AccessRule]] = {
     "Watch": _read(),
     "Events": _read(),
     "AuditLog": _read(Callers.ADMINS),
-    "ReportRefusal": _read(Callers.DEPLOYERS),  # the handler writes the audit record
+    "ReportRefusal": _read(Callers.DEPLOYERS | Callers.READ),  # the handler writes the audit record
     "ClusterInfo": _read(),
     "Backup": _write(Callers.ADMINS, lambda _request: "the whole state, keys and secrets included"),
     "UnlockKey": _write(Callers.ADMINS, lambda _request: "the unlock key"),
@@ -230,6 +234,7 @@ _CA: Final[Mapping[str, AccessRule]] = {
     ),
     "NodeCertificateStatus": _read(Callers.READERS | Callers.WORKER),
     "IssueUserCertificate": _write(Callers.ADMINS, lambda request: f"user {request.user}"),
+    "IssueServerCertificate": _read(Callers.LOCAL),
     "JoinTokens": _write(
         Callers.ADMINS,
         lambda request: "rotated" if request.rotate_worker or request.rotate_manager else "shown",
@@ -297,3 +302,22 @@ def describe_allowed_callers(callers: Callers) -> str:
         Callers.ANONYMOUS: "joining nodes",
     }
     return ", ".join(word for each, word in names.items() if each in callers) or "nobody"
+
+
+def require_grantable(caller: Caller, container: ContainerSpec, failure: str) -> None:
+    """Checks that controlling a container gives a deployer no further rights through its Docker API socket.
+
+    Raises:
+        PermissionDenied: the socket has a higher role or a wider prefix. `failure` says what was tried.
+    """
+    grant = api_grant(container)
+    if grant is None or caller.user_role is not UserRole.DEPLOY:
+        return
+    if grant.role == UserRole.ADMIN:
+        raise PermissionDenied(failure, f"its Docker socket has the role admin, and you are {caller}", "ask an admin")
+    if not prefix_covers(caller.stack_prefix, grant.stack_prefix):
+        raise PermissionDenied(
+            failure,
+            "its Docker socket reaches stacks other than yours",
+            f"set x-orch.docker_api_prefix, or the container label {PREFIX_LABEL}, to {caller.stack_prefix}",
+        )

@@ -21,7 +21,7 @@ import grpc.aio
 from orch_proto.node_pb2 import RelayOutput
 from orch_rpc.access import RULES, AccessRule, Callers, category_of, describe_allowed_callers
 from orch_rpc.audit import AuditEntry, entry_for, record
-from orch_rpc.callers import ANONYMOUS, Caller, CallerKind, caller_of, peer_of
+from orch_rpc.callers import ANONYMOUS, Caller, CallerKind, UserRole, caller_of, peer_of
 from orch_rpc.errors import OrchError, PermissionDenied, Unauthenticated, Unavailable, from_call_error
 from orch_rpc.identity import REJOIN
 from orch_rpc.servers import with_behaviour
@@ -106,6 +106,8 @@ class ServerPolicy:
     #: Raises PermissionDenied if a request is outside a limited user's stacks. Takes the caller, the method
     #: ("Control/ApplyStack") and the request. Also called for reads and for every message of a stream.
     check_scope: Callable[[Caller, str, Any], None] = _no_scope
+    #: Raises PermissionDenied if a deployer's request concerns a task whose Docker API socket has more rights.
+    check_grants: Callable[[Caller, Any], None] = lambda _caller, _request: None
     #: Receives the audit entries.
     audit: Callable[[AuditEntry], None] = record
     #: Returns the current time.
@@ -334,6 +336,8 @@ class _Guard:
             _require_member(caller, variants(request), f"{self._method} ({variants.kind_of(request) or 'empty'})")
         if caller.stack_prefix:
             self._policy.check_scope(caller, self._method, request)
+        if caller.user_role is UserRole.DEPLOY:
+            self._policy.check_grants(caller, request)
 
     def _observe(self, call: Call, output: RelayOutput) -> None:
         """Records a relayed call when it starts, since it may last for hours, and when the node reports its outcome."""

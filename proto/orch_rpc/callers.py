@@ -10,7 +10,7 @@ from functools import lru_cache
 from typing import Any, Final
 from urllib.parse import unquote
 
-from orch_rpc.certificates import CertificateRole, facts
+from orch_model.certificate_roles import CertificateRole
 from orch_rpc.errors import OrchError, PermissionDenied, Unauthenticated
 
 #: The metadata key under which a forwarding manager names the original caller.
@@ -44,7 +44,7 @@ class UserRole(StrEnum):
     ADMIN = "admin"
 
 
-_USER_ROLES: Final = {
+USER_ROLES: Final = {
     CertificateRole.USER_READ: UserRole.READ,
     CertificateRole.USER_DEPLOY: UserRole.DEPLOY,
     CertificateRole.USER_ADMIN: UserRole.ADMIN,
@@ -173,6 +173,8 @@ def certificate_caller(certificate_pem: bytes) -> Caller:
     Raises:
         Unauthenticated: the certificate belongs to neither a node nor a user.
     """
+    from orch_rpc.certificates import facts  # noqa: PLC0415 -- it would add 10 MiB to the gateway
+
     try:
         found = facts(certificate_pem)
     except OrchError as error:
@@ -182,7 +184,7 @@ def certificate_caller(certificate_pem: bytes) -> Caller:
         kind=_NODE_KINDS.get(subject.role, CallerKind.USER),
         id=subject.name,
         cluster_id=subject.cluster_id,
-        user_role=_USER_ROLES.get(subject.role),
+        user_role=USER_ROLES.get(subject.role),
         stack_prefix=subject.stack_prefix,
         not_after_unix_ms=found.not_after_unix_ms,
     )

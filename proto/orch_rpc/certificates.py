@@ -7,9 +7,10 @@ node ID or user name, OU the role and O the cluster ID (SwarmKit: ca/certificate
 from __future__ import annotations
 
 import datetime as dt
+import ipaddress
+import re
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
-from enum import StrEnum
 from typing import Final
 
 from cryptography import x509
@@ -18,13 +19,14 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
+from orch_model.certificate_roles import STACK_PREFIX_URI
+from orch_model.certificate_roles import CertificateRole as CertificateRole  # noqa: PLC0414 -- re-exported
 from orch_proto import defaults
 from orch_rpc.errors import InvalidArgument
 
 #: The server name that clients verify, regardless of the address. Only manager certificates contain it.
 MANAGER_SERVER_NAME: Final = "manager.orch"
 _NODE_DOMAIN: Final = "orch"
-_STACK_PREFIX_URI: Final = "orch://stack-prefix/"
 _MAX_PEM_BYTES: Final = 64 * 1024  # enough for a bundle of dozens of certificates
 _CURVE: Final = ec.SECP256R1
 #: What the library raises for malformed certificates and requests.
@@ -37,21 +39,6 @@ _MALFORMED: Final = (
     x509.DuplicateExtension,
     x509.UnsupportedGeneralNameType,
 )
-
-
-class CertificateRole(StrEnum):
-    """The role that a certificate grants, stored in the subject's OU."""
-
-    MANAGER = "orch-manager"
-    WORKER = "orch-worker"
-    USER_ADMIN = "orch-user-admin"
-    USER_DEPLOY = "orch-user-deploy"
-    USER_READ = "orch-user-read"
-
-    @property
-    def is_node(self) -> bool:
-        """Whether this is a node role rather than a user role."""
-        return self in (CertificateRole.MANAGER, CertificateRole.WORKER)
 
 
 @dataclass(frozen=True, slots=True)
@@ -188,16 +175,41 @@ class Authority:
         Raises:
             InvalidArgument: the request is invalid, or the subject does not fit into a certificate.
         """
+        usages = [ExtendedKeyUsageOID.CLIENT_AUTH]
+        if subject.role.is_node:
+            usages.append(ExtendedKeyUsageOID.SERVER_AUTH)
+        names = _alternative_names(subject)
+        return self._sign(
+            request_pem, _subject_name(subject), names, usages, lifetime_ms=lifetime_ms, now_unix_ms=now_unix_ms
+        )
+
+    def issue_server(self, request_pem: bytes, hosts: Iterable[str], *, lifetime_ms: int, now_unix_ms: int) -> bytes:
+        """Issues a certificate for an HTTPS server. It has no role, and is not valid for a client. See `issue`.
+
+        Raises:
+            InvalidArgument: a host is neither an IP address nor a DNS name, or could pass for a manager's API.
+        """
+        subject, names = _name((NameOID.COMMON_NAME, "orch gateway")), [_host_name(host) for host in hosts]
+        usages = [ExtendedKeyUsageOID.SERVER_AUTH]
+        return self._sign(request_pem, subject, names, usages, lifetime_ms=lifetime_ms, now_unix_ms=now_unix_ms)
+
+    def _sign(
+        self,
+        request_pem: bytes,
+        subject: x509.Name,
+        names: list[x509.GeneralName],
+        usages: list[x509.ObjectIdentifier],
+        *,
+        lifetime_ms: int,
+        now_unix_ms: int,
+    ) -> bytes:
         request = _load_request(request_pem)
         root = parse(self.certificate_pem)
         key = _load_key(self.key_pem)
         not_after = min(_time(now_unix_ms + lifetime_ms), root.not_valid_after_utc)
-        usages = [ExtendedKeyUsageOID.CLIENT_AUTH]
-        if subject.role.is_node:
-            usages.append(ExtendedKeyUsageOID.SERVER_AUTH)
         builder = (
             x509.CertificateBuilder()
-            .subject_name(_subject_name(subject))
+            .subject_name(subject)
             .issuer_name(root.subject)
             .public_key(request.public_key())
             .serial_number(x509.random_serial_number())
@@ -208,7 +220,6 @@ class Authority:
             .add_extension(x509.ExtendedKeyUsage(usages), critical=False)
             .add_extension(x509.AuthorityKeyIdentifier.from_issuer_public_key(key.public_key()), critical=False)
         )
-        names = _alternative_names(subject)
         if names:
             builder = builder.add_extension(x509.SubjectAlternativeName(names), critical=False)
         return _to_pem(builder.sign(key, hashes.SHA256())) + self.cross_signed_pem
@@ -305,6 +316,17 @@ def _subject_name(subject: Subject) -> x509.Name:
     )
 
 
+def _host_name(host: str) -> x509.GeneralName:
+    try:
+        return x509.IPAddress(ipaddress.ip_address(host))
+    except ValueError:
+        if not re.fullmatch(r"[\w-]+(\.[\w-]+)*", host, re.ASCII) or host.lower().endswith(f".{_NODE_DOMAIN}"):
+            raise InvalidArgument(
+                f"cannot issue a certificate for {host!r}", "the name is invalid or reserved"
+            ) from None
+        return x509.DNSName(host)
+
+
 def _alternative_names(subject: Subject) -> list[x509.GeneralName]:
     names: list[x509.GeneralName] = []
     if subject.role.is_node:
@@ -312,7 +334,7 @@ def _alternative_names(subject: Subject) -> list[x509.GeneralName]:
     if subject.role is CertificateRole.MANAGER:
         names.append(x509.DNSName(MANAGER_SERVER_NAME))
     if subject.stack_prefix:
-        names.append(x509.UniformResourceIdentifier(f"{_STACK_PREFIX_URI}{subject.stack_prefix}"))
+        names.append(x509.UniformResourceIdentifier(f"{STACK_PREFIX_URI}{subject.stack_prefix}"))
     return names
 
 
@@ -386,9 +408,9 @@ def _stack_prefix(certificate: x509.Certificate) -> str:
     except x509.ExtensionNotFound:
         return ""
     found = [
-        uri.removeprefix(_STACK_PREFIX_URI)
+        uri.removeprefix(STACK_PREFIX_URI)
         for uri in names.get_values_for_type(x509.UniformResourceIdentifier)
-        if uri.startswith(_STACK_PREFIX_URI)
+        if uri.startswith(STACK_PREFIX_URI)
     ]
     if len(found) > 1:
         raise ValueError("several stack prefixes")

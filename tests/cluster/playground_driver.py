@@ -134,6 +134,7 @@ class Playground:
     def playground(self, verb: str, *args: str, ok: bool = True) -> Result:
         """Runs `orch playground VERB` for this playground."""
         env = {"ORCHD_ALLOW": self.allow, "ORCHD_GENERIC_RESOURCES": "gpu=a gpu=b licence=4"}
+        env["ORCHD_DOCKER_TLS"] = "0.0.0.0"
         return self.orch("playground", verb, "--name", self.name, *args, ok=ok, env=env)
 
     def up(self, *options: str) -> None:

@@ -2,10 +2,17 @@
 
 from __future__ import annotations
 
+import asyncio
 import stat
+import time
+from pathlib import Path
 
-from cluster.playground_driver import Playground
+import pytest
+
+from cluster.playground_driver import Playground, wait_for
 from gateway.clients import ApiClient
+from orch_agent.gateway.activation import GatewayActivator, gateway_command
+from orch_agent.gateway.node_sockets import open_node_sockets
 
 
 def test_gateway_starts_on_demand_and_after_a_crash(playground: Playground, api: ApiClient) -> None:
@@ -15,3 +22,26 @@ def test_gateway_starts_on_demand_and_after_a_crash(playground: Playground, api:
     assert api.request("GET", "/_ping").body == b"OK"
     playground.kill("gateway")
     assert api.request("GET", "/_ping").body == b"OK"
+    assert "cryptography" not in Path(f"/proc/{playground.process('gateway').pid}/maps").read_text()
+
+
+@pytest.mark.long
+def test_idle_exit_loses_no_connection(tmp_path: Path) -> None:
+    """Requests that arrive before, during and after the exit of an idle gateway are all answered."""
+    starts = tmp_path / "starts"
+    command = ["sh", "-c", 'echo $$ >>"$0"; exec "$@"', str(starts), *gateway_command(tmp_path, (), "info")]
+
+    def send_requests() -> None:
+        for pause_ms in range(0, 100, 8):
+            time.sleep(pause_ms / 1000)
+            assert ApiClient(tmp_path / "docker.sock").request("GET", "/unknown").status == 404
+        wait_for(lambda: not Path("/proc", starts.read_text().split()[-1]).exists(), "the gateway's exit")
+        assert len(starts.read_text().split()) > 1
+
+    async def scenario() -> None:
+        gateway = GatewayActivator([*command, "--idle-ms", "25"])
+        open_node_sockets(gateway, tmp_path, "", None)
+        async with gateway.running():
+            await asyncio.to_thread(send_requests)
+
+    asyncio.run(scenario())

@@ -19,6 +19,8 @@ from orch_agent.assignments import AssignedObjects
 from orch_agent.daemon.shutdown import NodeShutdown
 from orch_agent.doctor.examination import NetworkDoctor
 from orch_agent.errors import LinkLost, LinkRefused
+from orch_agent.gateway.activation import GatewayActivator
+from orch_agent.gateway.task_sockets import TaskSockets
 from orch_agent.host.description import describe_node
 from orch_agent.host.health import NodeHealth
 from orch_agent.host.membership import NodeMembership
@@ -120,6 +122,7 @@ class Agent:
         metrics_address: the ``host:port`` for /metrics. Empty disables the endpoint.
         dial: returns a channel to the manager at an address.
         node: receives updates about the node itself.
+        gateway: serves the Docker API.
     """
 
     def __init__(
@@ -131,6 +134,7 @@ class Agent:
         *,
         dial: Callable[[str], grpc.aio.Channel],
         node: NodeEvents,
+        gateway: GatewayActivator,
     ) -> None:
         self._membership = membership
         self._events = node
@@ -187,6 +191,7 @@ class Agent:
             mount_points=self._mount_points,
             network=self._network_link,
             records=self._records,
+            sockets=TaskSockets(gateway, self._records.directory),
             log_dir=paths.state_dir / "logs",
             host_gateway=membership.host,
             pull=pulls.pull,

@@ -18,6 +18,7 @@ from orch_agent.daemon.agent import Agent, NodePaths
 from orch_agent.daemon.certificate_renewal import CertificateRenewer
 from orch_agent.daemon.manager_process import ManagerRunner, ManagerSettings, ManagerStartup
 from orch_agent.daemon.upgrade import replace_outdated_network_processes
+from orch_agent.gateway.activation import GatewayActivator
 from orch_agent.host.membership import NodeMembership, NodeStateFile
 from orch_agent.host.processes import network_command, proxy_command
 from orch_agent.host.systemd_scope import ContainerScope
@@ -57,6 +58,7 @@ class NodeOptions:
     metrics_address: str
     manager_metrics_address: str
     log_level: str
+    gateway: GatewayActivator
     #: Where the keeper and the containers run under systemd.
     scope: ContainerScope | None = None
 
@@ -92,7 +94,13 @@ class ClusterNode:
         self._channels = ManagerChannels(self._certificates.source)
         self.manager: ManagerRunner | None = None
         self.agent = Agent(
-            membership, options.hostname, paths, options.metrics_address, dial=self._channels.only, node=self
+            membership,
+            options.hostname,
+            paths,
+            options.metrics_address,
+            dial=self._channels.only,
+            node=self,
+            gateway=options.gateway,
         )
         self._tasks: list[asyncio.Task[None]] = []
         self._role_change = asyncio.Lock()

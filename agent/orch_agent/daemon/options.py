@@ -17,9 +17,13 @@ from orch_model import privileges
 from orch_model.generic_resources import parse_offers
 from orch_proto import defaults
 from orch_proto.types_pb2 import GenericResource
+from orch_rpc.addresses import Address, parse_address
+from orch_rpc.errors import InvalidArgument
 
 GENERIC_RESOURCES_VARIABLE = "ORCHD_GENERIC_RESOURCES"
 ALLOW_VARIABLE = "ORCHD_ALLOW"
+DOCKER_TLS_VARIABLE = "ORCHD_DOCKER_TLS"
+DOCKER_TLS_NAMES_VARIABLE = "ORCHD_DOCKER_TLS_NAMES"
 USERNS_VARIABLE = "ORCHD_USERNS"
 
 
@@ -41,6 +45,8 @@ class DaemonOptions:
     generic_resources: tuple[GenericResource, ...] = ()
     image_gc: Watermarks | None = None
     scope: ContainerScope | None = None
+    docker_tls: Address | None = None
+    docker_tls_names: tuple[str, ...] = ()
 
 
 def _policy(rule: str) -> str:
@@ -55,6 +61,36 @@ def _water_marks(text: str) -> Watermarks | None:
         return Watermarks.read(text)
     except ValueError as error:
         raise argparse.ArgumentTypeError(str(error)) from error
+
+
+def _tls_address(text: str) -> Address:
+    try:
+        address = parse_address(text, "the address")
+    except InvalidArgument as error:
+        raise argparse.ArgumentTypeError(error.why) from error
+    if os.geteuid() != 0:
+        raise argparse.ArgumentTypeError("it needs root, because a rootless node has its own network")
+    return address if text.endswith(f":{address.port}") else Address(address.host, defaults.DOCKER_TLS_PORT)
+
+
+def _add_docker_options(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument(
+        "--docker-tls",
+        type=_tls_address,
+        default=os.environ.get(DOCKER_TLS_VARIABLE) or None,
+        metavar="HOST[:PORT]",
+        help=f"on a manager, serve the Docker API to users with a certificate (port {defaults.DOCKER_TLS_PORT}); "
+        f"also set by {DOCKER_TLS_VARIABLE}",
+    )
+    parser.add_argument(
+        "--docker-tls-name",
+        dest="docker_tls_names",
+        action="append",
+        default=os.environ.get(DOCKER_TLS_NAMES_VARIABLE, "").split(),
+        metavar="NAME",
+        help="a DNS name or address that Docker clients use, besides the node's own; may be repeated; adds to the "
+        f"space-separated list in {DOCKER_TLS_NAMES_VARIABLE}",
+    )
 
 
 def allowed_by_environment(environment: Mapping[str, str]) -> list[str]:
@@ -135,6 +171,7 @@ def read_options(arguments: list[str]) -> DaemonOptions:
             f"(default {defaults.IMAGE_GC_HIGH_PERCENT},{defaults.IMAGE_GC_LOW_PERCENT})"
         ),
     )
+    _add_docker_options(parser)
     parser.add_argument("--log-level", default="info", choices=("debug", "info", "warning", "error"))
     # Internal: the rootless parent process passes this to the orchd inside the namespaces.
     parser.add_argument("--slirp-socket", type=Path, default=None, help=argparse.SUPPRESS)

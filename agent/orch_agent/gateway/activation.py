@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import os
 import socket
 import time
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Iterable
 from pathlib import Path
 
 from orch_agent.host.processes import RESTART_FIRST_S, RESTART_LAST_S, STEADY_S, python_module, stop_process
@@ -14,14 +15,14 @@ from orch_model.docker.listeners import GatewayListener, send_listener
 from orch_model.support import logs
 
 log = logs.get("gateway")
+#: Saves memory: aiohttp would load the public root certificates, and each gRPC thread would get its own heap.
+_ENVIRONMENT = {"SSL_CERT_FILE": os.devnull, "MALLOC_ARENA_MAX": "1"}
 _SEND_RETRY_S = 0.05
 
 
-def gateway_command(run_dir: Path, state_dir: Path, log_level: str) -> list[str]:
+def gateway_command(run_dir: Path, tls_names: Iterable[str], log_level: str) -> list[str]:
     """Returns the command line of the gateway process."""
-    return python_module(
-        "orch_gateway", "--run-dir", str(run_dir), "--identity-dir", str(state_dir), "--log-level", log_level
-    )
+    return python_module("orch_gateway", "--run-dir", str(run_dir), "--tls-names", *tls_names, "--log-level", log_level)
 
 
 class GatewayActivator:
@@ -90,7 +91,9 @@ class GatewayActivator:
         try:
             channel, child_end = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET | socket.SOCK_NONBLOCK)
             with channel, child_end:
-                process = await asyncio.create_subprocess_exec(*self._command, stdin=child_end.fileno())
+                process = await asyncio.create_subprocess_exec(
+                    *self._command, stdin=child_end.fileno(), env=os.environ | _ENVIRONMENT
+                )
                 log.info("process.started", name="gateway", pid=process.pid)
                 sender = asyncio.create_task(self._send_listeners(channel))
                 try:

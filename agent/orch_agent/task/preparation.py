@@ -14,6 +14,7 @@ from pathlib import Path
 
 from orch_agent.assignments import AssignedObjects
 from orch_agent.errors import LinkLost, LinkRefused, TaskFailure
+from orch_agent.gateway.task_sockets import TaskSockets
 from orch_agent.id_ranges import IdShift
 from orch_agent.image_jobs.registry_logins import find_login
 from orch_agent.network.port_conflicts import describe, try_ports
@@ -88,6 +89,7 @@ class TaskPreparer:
         mount_points: mounts images, and volumes with driver options.
         network: the link to the network process.
         records: provides each task's directory.
+        sockets: provides the Docker API to tasks.
         log_dir: the directory for container logs.
         host_gateway: the address that replaces ``host-gateway``.
         pull: pulls an image from its registry, with the cluster's credentials if there are any.
@@ -107,6 +109,7 @@ class TaskPreparer:
         mount_points: MountPoints,
         network: PacketLink,
         records: TaskRecords,
+        sockets: TaskSockets,
         log_dir: Path,
         host_gateway: str,
         pull: Callable[[str, calls.RegistryLogin | None, str], Awaitable[None]],
@@ -122,6 +125,7 @@ class TaskPreparer:
         self._mount_points = mount_points
         self._network = network
         self._records = records
+        self._sockets = sockets
         self._log_dir = log_dir
         self._host_gateway = host_gateway
         self._pull = pull
@@ -149,6 +153,7 @@ class TaskPreparer:
             await self._ensure_image(task)
             mounted = await self._mount_images(task) | await self._mount_volumes(task) | await self._mount_layer(task)
             prepared_files = await asyncio.to_thread(self._prepare_files, task, dependencies, mounted)
+            self._sockets.open(task)
             netns_path = await attaching
         except BaseException:
             attaching.cancel()
@@ -157,6 +162,10 @@ class TaskPreparer:
 
     async def adopt(self, task: objects.Task) -> PreparedTask:
         """Rebuilds the settings needed to monitor and stop a container that is already running."""
+        try:
+            self._sockets.open(task)
+        except TaskFailure as error:  # no reason to stop the container
+            log.warning("task.no_docker_api", task=task.id, why=str(error))
         image = await asyncio.to_thread(self._resolve, task)
         return self._assemble(
             task, _Files(image, OverlayRootfs(lower=(), upper="", work=""), (), is_adopted=True), None
@@ -172,6 +181,7 @@ class TaskPreparer:
 
     async def release(self, task: objects.Task) -> None:
         """Removes the task's secret files, root file system and anonymous volumes; its log and record stay."""
+        self._sockets.close(task.id)
         await asyncio.to_thread(self._release_files, task)
         if task.spec.container.mounts or task.spec.container.storage_size_bytes:
             await self._mount_points.release(lambda task_id: task_id == task.id)
@@ -317,7 +327,7 @@ class TaskPreparer:
         return _Files(
             image,
             OverlayRootfs(lower=tuple(lower), upper=str(upper), work=str(work)),
-            mounts.with_files(oci_mounts, binds),
+            mounts.with_files([*oci_mounts, *self._sockets.mounts(task, self._node)], binds),
             id_shift=shift,
             apparmor_profile=self._apparmor.profile_for(task.spec.container.privileges),
         )

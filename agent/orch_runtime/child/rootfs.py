@@ -69,7 +69,8 @@ def _open_source(mount: MountPlan, flags: int) -> int:
         top = os.open(mount["source"], os.O_PATH | os.O_DIRECTORY)
         part = mounts.open_in_root(top, subpath, os.O_PATH)
     else:
-        return mounts.open_tree(mounts.AT_FDCWD, mount["source"], flags)
+        no_follow = mounts.AT_SYMLINK_NOFOLLOW if mount.get("link") else 0
+        return mounts.open_tree(mounts.AT_FDCWD, mount["source"], flags | no_follow)
     os.close(top)
     tree = mounts.open_tree(part, "", flags | mounts.AT_EMPTY_PATH)
     os.close(part)

@@ -38,6 +38,8 @@ COPY_OPTION = "x-orch.copy"
 NO_SYMLINKS_OPTION = "x-orch.nosymlinks"
 #: An orch extension: `x-orch.hide=a/b` masks that path inside a bind mount.
 HIDE_OPTION = "x-orch.hide="
+#: An orch extension: the source is a symbolic link, and the link itself is mounted.
+LINK_OPTION = "x-orch.link"
 FILESYSTEMS = {"proc", "sysfs", "tmpfs", "devpts", "mqueue", "cgroup", "cgroup2"}
 # Kernel file systems that do not depend on the rootfs. /sys is excluded because sysfs is tied to the network namespace
 # at mount time, which is unknown until the request arrives.
@@ -60,7 +62,7 @@ def read_mount(reader: ConfigReader) -> MountPlan:
     bind = kind == "bind"
     recursive = False
     for position, option in enumerate(options):
-        if option in ("bind", "rbind", COPY_OPTION):
+        if option in ("bind", "rbind", COPY_OPTION, LINK_OPTION):
             bind = True
             recursive = option == "rbind"
         elif option in _FLAGS:
@@ -97,6 +99,7 @@ def read_mount(reader: ConfigReader) -> MountPlan:
         "propagation": propagation,
         "recursive": recursive,
         "subpath": subpath,
+        "link": LINK_OPTION in options,
         "copy": COPY_OPTION in options,
         "no_symlinks": NO_SYMLINKS_OPTION in options,
         "hidden": [option.removeprefix(HIDE_OPTION) for option in options if option.startswith(HIDE_OPTION)],

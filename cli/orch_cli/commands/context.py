@@ -213,6 +213,41 @@ def _run_export(arguments: argparse.Namespace) -> int:
     return EXIT_OK
 
 
+def _configure_docker_env(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument("name", metavar="NAME")
+    parser.add_argument("directory", metavar="DIRECTORY", type=Path, help="where to write ca.pem, cert.pem and key.pem")
+    parser.add_argument("--port", type=int, help="the port of orchd --docker-tls, if it is not the default")
+    parser.add_argument("--replace", action="store_true", help="overwrite other certificates in the directory")
+
+
+def _run_docker_env(arguments: argparse.Namespace) -> int:
+    import shlex
+
+    from orch_proto import defaults
+    from orch_rpc.addresses import Address, parse_address
+
+    context, directory = ContextStore().load(arguments.name), arguments.directory.absolute()
+    files = {
+        directory / "ca.pem": context.roots,
+        directory / "cert.pem": context.certificate,
+        directory / "key.pem": context.key,
+    }
+    try:
+        for path, text in files.items():
+            if not arguments.replace and path.exists() and path.read_bytes() != text.encode():
+                raise UsageError(f"cannot write {path}", "it already exists", "use --replace or another directory")
+        directory.mkdir(mode=0o700, parents=True, exist_ok=True)
+        for path, text in files.items():
+            write_file(path, text.encode())
+    except OSError as error:
+        raise CliError(f"cannot write to {directory}", str(error), "choose another directory") from error
+    address = Address(parse_address(context.endpoints[0]).host, arguments.port or defaults.DOCKER_TLS_PORT)
+    print(f"export DOCKER_HOST={shlex.quote(f'tcp://{address}')}")
+    print("export DOCKER_TLS_VERIFY=1")
+    print(f"export DOCKER_CERT_PATH={shlex.quote(str(directory))}")
+    return EXIT_OK
+
+
 def write_context(context: Context, path: str) -> None:
     """Writes a context to a new file, or to standard output for ``-``.
 
@@ -241,4 +276,5 @@ USE: Final = CommandHandler(_configure_name, _run_use)
 RM: Final = CommandHandler(_configure_names, _run_rm)
 INSPECT: Final = CommandHandler(_configure_inspect, _run_inspect)
 EXPORT: Final = CommandHandler(_configure_export, _run_export)
+DOCKER_ENV: Final = CommandHandler(_configure_docker_env, _run_docker_env)
 IMPORT: Final = CommandHandler(_configure_import, _run_import)

@@ -15,7 +15,7 @@ from orch_compose.service.healthcheck import read_healthcheck
 from orch_compose.service.mounts import read_config_references, read_mounts, read_secret_references
 from orch_compose.service.namespaces import read_namespaces
 from orch_compose.service.networks import predefined_network
-from orch_compose.service.security import read_capabilities, read_privileges, read_sysctls
+from orch_compose.service.security import read_capabilities, read_docker_api, read_privileges, read_sysctls
 from orch_compose.syntax.budget import text_size
 from orch_compose.syntax.dotenv import MAX_BYTES, EnvFileError, parse_env_file
 from orch_compose.syntax.encoding import decode, valid_text
@@ -87,6 +87,7 @@ def read_container(service: MappingView, image: str, project: Project) -> Contai
         spec.healthcheck.CopyFrom(health)
     spec.namespaces.network = predefined_network(service, project)
     read_namespaces(service, spec)
+    read_docker_api(service, spec)
     _commands(service, spec)
     _dns(service, spec)
     _check_placeholders(service, spec)

@@ -9,6 +9,8 @@ from typing import Final
 from orch_compose.project import Project
 from orch_compose.syntax.report import did_you_mean
 from orch_compose.syntax.view import MappingView
+from orch_model.docker.task_access import API_ROLES, api_grant
+from orch_proto.specs_pb2 import ContainerSpec
 from orch_proto.types_pb2 import Privileges
 
 #: Matches the node's limit in orch_runtime.config.seccomp_profile.
@@ -89,6 +91,17 @@ def read_sysctls(service: MappingView) -> dict[str, str]:
             continue
         result[name] = value
     return result
+
+
+def read_docker_api(service: MappingView, container: ContainerSpec) -> None:
+    """Adds ``x-orch.docker_api`` and its prefix to a container that already has its mounts."""
+    extension = service.view("x-orch")
+    container.docker_api = extension.choice("docker_api", API_ROLES) or ""
+    container.docker_api_prefix = extension.text("docker_api_prefix") or ""
+    for key in filter(extension.has, ("docker_api", "docker_api_prefix")):
+        if api_grant(container) is None:
+            hint = "add /var/run/docker.sock:/var/run/docker.sock to its volumes"
+            extension.warn(key, "has no effect", "the service does not mount the Docker socket", hint)
 
 
 def read_privileges(service: MappingView, project: Project) -> Privileges | None:

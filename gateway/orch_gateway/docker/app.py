@@ -6,6 +6,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import Final
 
+import grpc
 from aiohttp import web
 
 from orch_gateway.backend import Backend
@@ -18,8 +19,9 @@ from orch_gateway.docker.routing import ApiRequest, ApiRoute
 from orch_gateway.docker.swarm import cluster, networks, nodes, secrets_configs, services, tasks
 from orch_gateway.docker.versions import API_VERSION, negotiate
 from orch_model.docker.documents import InvalidDocumentError
+from orch_model.support import logs
 from orch_rpc.callers import UserRole
-from orch_rpc.errors import InvalidArgument, NotFound, OrchError, PermissionDenied, rpc_errors
+from orch_rpc.errors import Internal, InvalidArgument, NotFound, OrchError, PermissionDenied, rpc_errors
 
 ROUTES: Final[tuple[ApiRoute, ...]] = (
     *networks.ROUTES,
@@ -36,6 +38,7 @@ ROUTES: Final[tuple[ApiRoute, ...]] = (
     *unsupported.ROUTES,
     # The first route that matches wins.
 )
+_log = logs.get("gateway")
 _RANK: Final = {role: rank for rank, role in enumerate(UserRole)}
 
 Authenticate = Callable[[web.Request], Backend]
@@ -52,18 +55,37 @@ def add_docker_api(app: web.Application, authenticate: Authenticate) -> None:
 
 
 async def _serve(route: ApiRoute, authenticate: Authenticate, http: web.Request) -> web.StreamResponse:
+    backend = authenticate(http)
     try:
-        request = ApiRequest(http, authenticate(http), negotiate(http.match_info.get("version", API_VERSION)))
+        request = ApiRequest(http, backend, negotiate(http.match_info.get("version", API_VERSION)))
         _authorize(route, request)
         with rpc_errors("serve the request"):
             return await route.handler(request)
-    except InvalidDocumentError as error:
-        return error_response(InvalidArgument(str(error)))
-    except OrchError as error:
-        return error_response(error)
+    except (web.HTTPException, ConnectionError):
+        raise
+    except Exception as error:
+        failure = _as_orch_error(error, route)
     finally:
         if route.method not in {"GET", "HEAD"}:
             http.app[MIRRORS].note_write()
+    # The manager has already recorded its own denials.
+    if isinstance(failure, PermissionDenied) and not isinstance(failure.__cause__, grpc.RpcError):
+        await backend.report_denial(f"{http.method} {http.path}", failure)
+    if http.writer.output_size:
+        raise failure  # The response has begun, so aiohttp closes the connection.
+    return error_response(failure)
+
+
+def _as_orch_error(error: Exception, route: ApiRoute) -> OrchError:
+    if isinstance(error, OrchError):
+        return error
+    if isinstance(error, InvalidDocumentError):
+        return InvalidArgument(str(error))
+    if isinstance(error, UnicodeEncodeError):
+        return InvalidArgument("invalid request", "it contains text that is not valid Unicode")
+    _log.exception("request.failed", error, method=route.method, path=route.path)
+    advice = "this is a bug in orch; see the node's log for details"
+    return Internal(f"cannot serve {route.method} {route.path}", type(error).__name__, advice)
 
 
 def _authorize(route: ApiRoute, request: ApiRequest) -> None:

@@ -9,6 +9,7 @@ from dataclasses import dataclass
 from aiohttp import web
 
 from orch_gateway.backend import Backend
+from orch_gateway.docker.bodies import read_body
 from orch_gateway.docker.filters import Filters
 from orch_model.docker.documents import Document
 from orch_rpc.callers import UserRole
@@ -61,7 +62,7 @@ class ApiRequest:
             InvalidArgument: The body is not valid JSON.
         """
         try:
-            value = json.loads(await self.http.read() or "{}")
+            value = json.loads(await read_body(self.http, self.backend.principal.name) or "{}")
         except (ValueError, RecursionError) as error:
             raise InvalidArgument("invalid JSON in the request", str(error)) from error
         return Document(value)

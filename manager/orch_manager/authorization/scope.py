@@ -14,6 +14,7 @@ from collections.abc import Callable, Collection, Iterable, Mapping
 from typing import Any, Final, TypeVar
 
 from orch_manager import task_states
+from orch_manager.authorization.api_grants import check_api_grants
 from orch_manager.authorization.ownership import out_of_scope, owns, owns_name
 from orch_manager.control_loops.allocator.planning import cluster_range_check
 from orch_manager.objects import NAMESPACE_LABEL
@@ -21,6 +22,7 @@ from orch_manager.queries import find_target, kind_of, label_of, name_of, resolv
 from orch_manager.store.schema import Kind, StoreObject
 from orch_manager.store.tables import StoreReader
 from orch_manager.store.transaction import Transaction
+from orch_model.docker.task_access import is_api_socket
 from orch_model.network.features import CLOUD_METADATA, DIRECT_DRIVERS, allows_cloud_metadata
 from orch_model.network.published_ports import PortIndex, host_port_of
 from orch_model.privileges import APPARMOR_PROFILE
@@ -41,7 +43,7 @@ from orch_proto.specs_pb2 import (
 )
 from orch_proto.types_pb2 import Annotations, MountType
 from orch_rpc.authorization import current_call
-from orch_rpc.callers import Caller
+from orch_rpc.callers import Caller, UserRole
 from orch_rpc.errors import NotFound, PermissionDenied
 
 _Result = TypeVar("_Result")
@@ -77,10 +79,12 @@ def rechecked(request: Any, write: Callable[[Transaction], _Result]) -> Callable
     call = current_call()
 
     def checked(transaction: Transaction) -> _Result:
-        StackScope(transaction)(call.caller, call.method, request)
+        if call.caller.stack_prefix:
+            StackScope(transaction)(call.caller, call.method, request)
+        check_api_grants(transaction, call.caller, request)
         return write(transaction)
 
-    return checked if call.caller.stack_prefix else write
+    return checked if call.caller.user_role is UserRole.DEPLOY else write
 
 
 class StackScope:
@@ -343,7 +347,7 @@ def _check_volume(prefix: str, spec: VolumeSpec) -> None:
 
 def _unconfined_mounts(container: ContainerSpec) -> Iterable[str]:
     """Yields the mounts that can reach data outside the stack."""
-    if any(mount.type not in _CONFINED_MOUNTS for mount in container.mounts):
+    if any(mount.type not in _CONFINED_MOUNTS and not is_api_socket(mount) for mount in container.mounts):
         yield "a bind mount of the node's files"
     for file_system in filter(None, map(file_system_of, container.mounts)):
         if file_system.type != "tmpfs":  # a file server trusts the node's address, whichever stack asks

@@ -1,4 +1,4 @@
-"""The gRPC servicer of the CA, which ca.proto defines. Only the leader signs certificates."""
+"""The gRPC servicer of the CA, which ca.proto defines. Only the leader signs certificates for nodes and users."""
 # ruff: noqa: N802 - gRPC defines the method names
 
 from __future__ import annotations
@@ -28,6 +28,8 @@ from orch_rpc.certificates import (
     facts,
     first,
     is_issued_by,
+    new_key,
+    new_request,
     parse_all,
     request_matches_certificate,
 )
@@ -266,6 +268,22 @@ class CAService(CAServicer):
         )
         response.certificate.ClearField("csr_pem")
         return response
+
+    async def IssueServerCertificate(
+        self, request: ca.IssueServerCertificateRequest, context: _Context
+    ) -> ca.IssueServerCertificateResponse:
+        """Issues a key and an HTTPS certificate for this node's gateway."""
+        del context
+        root_ca, key = self._cluster(self._store).root_ca, new_key()
+        issued = roots.signing_authority(root_ca).issue_server(
+            new_request(key),
+            request.names,
+            lifetime_ms=defaults.GATEWAY_CERTIFICATE_MS,
+            now_unix_ms=self._clock.unix_ms(),
+        )
+        return ca.IssueServerCertificateResponse(
+            certificate_pem=issued, key_pem=key, roots_pem=roots.trusted_roots(root_ca)
+        )
 
     # ---- users ---------------------------------------------------------------------------------------
 

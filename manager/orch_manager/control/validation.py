@@ -19,6 +19,7 @@ from orch_manager.control import network_drivers
 from orch_manager.control_loops.allocator.addresses import AllocationError, check_subnet
 from orch_manager.control_loops.scheduler.constraints import ConstraintSyntaxError, parse, preference_problem
 from orch_model import privileges
+from orch_model.docker.task_access import API_ROLES, api_grant
 from orch_model.generic_resources import reservation_problems
 from orch_model.limits import spec_size_problems, stack_size_problems
 from orch_model.modes import JOB_MODES
@@ -57,6 +58,7 @@ from orch_proto.types_pb2 import (
     UpdateConfig,
     UpdateOrder,
 )
+from orch_rpc.callers import STACK_PREFIX
 
 _Value = TypeVar("_Value")
 #: Problems as sentences without a full stop.
@@ -220,10 +222,22 @@ def _task(task: TaskSpec) -> Problems:
         yield "x-orch.disconnect_grace cannot be negative"
 
 
+def _docker_api(container: ContainerSpec) -> Problems:
+    if (grant := api_grant(container)) is None:
+        return
+    if grant.role not in API_ROLES:
+        yield f"docker_api must be read, deploy or admin, not '{grant.role}'"
+    if grant.stack_prefix and not STACK_PREFIX.fullmatch(grant.stack_prefix):
+        yield "docker_api_prefix must have at most 63 characters from a-z, 0-9, _ and -"
+    if grant.stack_prefix and grant.role == "admin":
+        yield "docker_api_prefix can limit only the roles read and deploy"
+
+
 def _container(container: ContainerSpec) -> Problems:
     if not container.image:
         yield "an image is required"
     yield from _health(container.healthcheck)
+    yield from _docker_api(container)
     for entry in container.env:
         if not entry or entry.startswith("=") or "\0" in entry:
             yield f"environment: '{entry.partition('=')[0]}' is not a valid variable name"

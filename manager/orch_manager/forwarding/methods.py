@@ -61,6 +61,8 @@ _HERE: Final = (
     "Raft/ResolveAddress",
     # Every manager has the root certificate, which a joining node verifies against its token.
     "CA/GetRootCertificate",
+    # The response contains a private key, which must not leave the host.
+    "CA/IssueServerCertificate",
 )
 #: Read-only methods that the leader serves.
 _LEADER_READS: Final = ("Control/PlanStack", "Control/Logs", "CA/NodeCertificateStatus", "CA/RootStatus")

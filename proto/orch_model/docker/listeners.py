@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import json
 import socket
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, field
 from typing import Final, Literal
 
 _PACKET_BYTES: Final = 4096
@@ -20,9 +20,10 @@ class GatewayListener:
 
     #: By their user ID, by their certificate, or as the task that the other fields describe.
     kind: Literal["local", "tls", "task"]
-    name: str = ""
-    role: str = ""
-    stack_prefix: str = ""
+    task_id: str = ""
+    task_name: str = field(default="", compare=False)
+    role: str = field(default="", compare=False)
+    stack_prefix: str = field(default="", compare=False)
 
 
 def send_listener(channel: socket.socket, listener: GatewayListener, listening: socket.socket | None) -> None:

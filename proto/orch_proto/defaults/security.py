@@ -87,6 +87,9 @@ AUDIT_WINDOW_MS: Final = _group.add("window for denials", 60_000, "ms", "default
 
 _group = SettingGroup("Gateway")
 GATEWAY_IDLE_MS: Final = _group.add("gateway exits after", 60_000, "ms", "default", "without any connection")
+DOCKER_TLS_PORT: Final = _group.add("TLS port of the Docker API", 2376, "count", "default", "only with --docker-tls")
+GATEWAY_TRUST_CACHE_MS: Final = _group.add("gateway reloads the roots after", 2_000, "ms", "default", "during TLS use")
+GATEWAY_CERTIFICATE_MS: Final = _group.add("gateway certificate", 3_600_000, "ms", "default", "tolerates clock skew")
 GATEWAY_CONNECTIONS: Final = _group.add("gateway connections", 2048, "count", "limit", "of tasks and remote users")
 GATEWAY_CLIENT_CONNECTIONS: Final = _group.add(
     "gateway connections per client", 512, "count", "limit", "`docker stats` opens one per container"

@@ -26,7 +26,7 @@ def binding(source: str, *, read_only: bool = False) -> ContainerSpec:
     return ContainerSpec(mounts=[Mount(type=MOUNT_TYPE_BIND, source=source, target="/x", read_only=read_only)])
 
 
-@pytest.mark.parametrize("source", ["/", "/etc", "/etc/passwd", "/var", "/var/run/docker.sock", "/srv/../proc"])
+@pytest.mark.parametrize("source", ["/", "/etc", "/etc/passwd", "/var", "/run/orch/orchd.sock", "/srv/../proc"])
 def test_sensitive_binds_need_a_policy(source: str) -> None:
     """Directories with the node's settings, programs or sockets need a policy, as do their parents and children."""
     assert Policy.of().first_refused(privileges.required_by_container(binding(source))).startswith("bind:")

@@ -16,6 +16,7 @@ from orch_agent.volumes.store import VolumeError, VolumeStore
 from orch_images.model import ImageInfo
 from orch_kernel import KernelError
 from orch_kernel.mounts import open_in_root
+from orch_model.docker.task_access import is_api_socket
 from orch_model.templates.placeholders import NodeFacts, expand
 from orch_model.volume_drivers import ANONYMOUS_PREFIX, FileSystem, file_system_of
 from orch_proto import objects_pb2 as objects
@@ -120,6 +121,8 @@ def build_mounts(
         target = os.path.normpath(expand(mount.target, task, node))
         source = expand(mount.source, task, node)
         match mount.type:
+            case types.MOUNT_TYPE_BIND if is_api_socket(mount):
+                pass  # `TaskSockets` provides it.
             case types.MOUNT_TYPE_BIND:
                 mounts[target] = bind_mount(mount, binds[position], target)
             case types.MOUNT_TYPE_TMPFS:
@@ -135,9 +138,10 @@ def build_mounts(
                     f"mount at {target}: this node cannot mount type {types.MountType.Name(mount.type)}",
                     types.FAILURE_REASON_MOUNT,
                 )
+    sockets = {os.path.normpath(mount.target) for mount in task.spec.container.mounts if is_api_socket(mount)}
     for declared in image.config.volumes:
         target = os.path.normpath("/" + declared.lstrip("/"))  # Docker accepts `VOLUME data`
-        if target not in mounts:
+        if target not in mounts and target not in sockets:
             source = anonymous_name(task.id, target)
             mounts[target] = _volume(types.Mount(), source, target, lower_dirs, volumes)
     return tuple(mounts[target] for target in sorted(mounts))

@@ -12,6 +12,7 @@ from orch_agent.task.setup.mounts import expanded_file_system
 from orch_agent.unconfined import MAX_DEVICES, device_at, unconfine
 from orch_model import privileges
 from orch_model.compatibility import has_unknown_fields
+from orch_model.docker.task_access import is_api_socket
 from orch_model.node_policy import Policy, how_to_allow
 from orch_model.templates.placeholders import NodeFacts, expand
 from orch_proto import objects_pb2 as objects
@@ -55,7 +56,7 @@ def check_policy(
         return {
             position: check_source(expand(mount.source, task, node), policy, daemon_dirs, read_only=mount.read_only)
             for position, mount in enumerate(spec.mounts)
-            if mount.type == types.MOUNT_TYPE_BIND
+            if mount.type == types.MOUNT_TYPE_BIND and not is_api_socket(mount)
         }
     except BindRefused as error:
         raise _refusal(str(error)) from error

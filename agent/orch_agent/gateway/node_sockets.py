@@ -1,0 +1,28 @@
+"""The node's own sockets for the Docker Engine API: ``docker.sock`` and the optional TLS port."""
+
+from __future__ import annotations
+
+import socket
+from pathlib import Path
+
+from orch_agent.gateway.activation import GatewayActivator
+from orch_model.docker.listeners import GatewayListener
+from orch_model.support import logs
+from orch_rpc.addresses import Address
+from orch_rpc.servers import unix_listener
+
+log = logs.get("gateway")
+
+
+def open_node_sockets(gateway: GatewayActivator, run_dir: Path, group: str, tls: Address | None) -> None:
+    """Opens the sockets. An unusable TLS address is only logged, because the node's tasks do not depend on it."""
+    gateway.add(GatewayListener("local"), unix_listener(run_dir / "docker.sock", group=group))
+    if tls is None:
+        return
+    family = socket.AF_INET6 if ":" in tls.host else socket.AF_INET
+    try:
+        listening = socket.create_server((tls.host, tls.port), family=family, dualstack_ipv6=tls.host == "::")
+    except (OSError, ValueError) as error:
+        log.warning("docker_tls.not_listening", why=str(error), advice="change --docker-tls and restart orchd")
+    else:
+        gateway.add(GatewayListener("tls"), listening)

@@ -1,0 +1,72 @@
+"""A Docker API socket for each task that asks for one. See docs/decisions/0038-gateway-sockets.md."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any, Final
+
+from orch_agent.errors import TaskFailure
+from orch_agent.gateway.activation import GatewayActivator
+from orch_model.docker.listeners import GatewayListener
+from orch_model.docker.task_access import api_grant, is_api_socket
+from orch_model.templates.placeholders import NodeFacts, expand, task_name
+from orch_proto.objects_pb2 import Task
+from orch_proto.types_pb2 import FAILURE_REASON_MOUNT
+from orch_rpc.errors import OrchError
+from orch_rpc.servers import unix_listener
+from orch_runtime.config.mounts import LINK_OPTION
+
+_DIRECTORY: Final = "docker-api"
+_LINK: Final = "docker-api.link"
+_SOCKET: Final = "docker.sock"
+_CONTAINER_DIRECTORY: Final = "/dev/orch"
+
+
+class TaskSockets:
+    """Opens and closes the sockets. `directory_of` returns the private directory for a task ID."""
+
+    def __init__(self, gateway: GatewayActivator, directory_of: Callable[[str], Path]) -> None:
+        self._gateway = gateway
+        self._directory_of = directory_of
+
+    def open(self, task: Task) -> None:
+        """Creates the task's socket, if it needs one, and replaces that of an earlier daemon.
+
+        Raises:
+            TaskFailure: the socket cannot be created.
+        """
+        if (grant := api_grant(task.spec.container)) is None:
+            return
+        directory = self._directory_of(task.id) / _DIRECTORY
+        listener = GatewayListener("task", task.id, task_name(task), grant.role, grant.stack_prefix)
+        try:
+            directory.mkdir(exist_ok=True)
+            directory.chmod(0o755)
+            if not (link := directory.with_name(_LINK)).is_symlink():
+                link.symlink_to(f"{_CONTAINER_DIRECTORY}/{_SOCKET}")
+            (directory / _SOCKET).unlink(missing_ok=True)
+            descriptor = os.open(directory, os.O_PATH)  # The full path may be too long for a socket.
+            try:
+                # Any user of the container may connect. On the node, only root can enter the parent directory.
+                self._gateway.add(listener, unix_listener(Path(f"/proc/self/fd/{descriptor}/{_SOCKET}"), mode=0o666))
+            finally:
+                os.close(descriptor)
+        except (OSError, OrchError) as error:
+            raise TaskFailure(f"cannot create the Docker API socket: {error}", FAILURE_REASON_MOUNT) from error
+
+    def close(self, task_id: str) -> None:
+        """Closes the task's socket and connections, if it has any."""
+        self._gateway.remove(GatewayListener("task", task_id))
+
+    def mounts(self, task: Task, node: NodeFacts) -> list[dict[str, Any]]:
+        """Returns the OCI mounts: a symbolic link at each target, then the directory that the links point into."""
+
+        def bind(name: str, target: str, *extra: str) -> dict[str, Any]:
+            source = str(self._directory_of(task.id) / name)
+            return {"destination": target, "type": "bind", "source": source, "options": ["bind", "ro", *extra]}
+
+        targets = [expand(mount.target, task, node) for mount in task.spec.container.mounts if is_api_socket(mount)]
+        links = [bind(_LINK, os.path.normpath(target), LINK_OPTION) for target in targets]
+        return [*links, bind(_DIRECTORY, _CONTAINER_DIRECTORY)] if links else []

@@ -1,0 +1,101 @@
+"""Identifies clients by peer credentials, by their task's socket, or by a user certificate."""
+
+from __future__ import annotations
+
+import asyncio
+import pwd
+import socket
+import ssl
+import struct
+import tempfile
+import time
+from collections.abc import Callable, Sequence
+from pathlib import Path
+from typing import Any, Final
+
+from orch_gateway.backend import Principal
+from orch_model.certificate_roles import STACK_PREFIX_URI
+from orch_model.docker.listeners import GatewayListener
+from orch_proto import defaults
+from orch_proto.ca_pb2 import IssueServerCertificateRequest, IssueServerCertificateResponse
+from orch_proto.ca_pb2_grpc import CAStub
+from orch_rpc.callers import USER_ROLES, UserRole
+from orch_rpc.channels import unix_channel
+from orch_rpc.errors import rpc_errors
+
+_PEER_CREDENTIALS: Final = struct.Struct("iII")  # struct ucred
+
+
+def unix_principal(listener: GatewayListener, client: socket.socket) -> Principal:
+    """Returns the client of a Unix socket. The colon in its name cannot occur in the name of a certificate."""
+    if listener.kind == "task":
+        return Principal(f"task:{listener.task_name}", UserRole(listener.role), listener.stack_prefix)
+    credentials = client.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _PEER_CREDENTIALS.size)
+    pid, uid, _ = _PEER_CREDENTIALS.unpack(credentials)
+    try:
+        name = pwd.getpwuid(uid).pw_name
+    except KeyError:
+        name = str(uid)
+    return Principal(f"local:{name}", UserRole.ADMIN, address=f"unix:uid={uid},pid={pid}")
+
+
+def certificate_principal(certificate: dict[str, Any], address: str) -> tuple[Principal, str]:
+    """Returns the holder of a verified certificate, and why its requests must be refused, if they must."""
+    subject = dict(attribute for attributes in certificate["subject"] for attribute in attributes)
+    name, role = subject["commonName"], USER_ROLES.get(subject.get("organizationalUnitName", ""))
+    if role is None:
+        return Principal(f"node:{name}", UserRole.READ, address=address), "the certificate belongs to a node"
+    uris = (value for kind, value in certificate.get("subjectAltName", ()) if kind == "URI")
+    return Principal(name, role, next(uris, "").removeprefix(STACK_PREFIX_URI), address), ""
+
+
+class TlsContexts:
+    """Server certificates and trusted roots from this node's manager. They are cached for a few seconds only."""
+
+    def __init__(self, manager_socket: Path, names: Sequence[str]) -> None:
+        self._manager_socket = manager_socket
+        self._names = names
+        self._contexts: dict[str, ssl.SSLContext] = {}
+        self._roots: set[bytes] = set()
+        self._expires_at = 0.0
+        self._fetching = asyncio.Lock()
+
+    async def for_address(self, local_address: str) -> ssl.SSLContext:
+        """Returns a context whose certificate is valid for the configured names and an IP address of this node.
+
+        Raises:
+            OrchError: no manager runs on this node, or a name is not valid.
+        """
+        async with self._fetching:
+            if time.monotonic() > self._expires_at:
+                self._contexts.clear()
+                self._expires_at = time.monotonic() + defaults.GATEWAY_TRUST_CACHE_MS / 1000
+            if local_address not in self._contexts:
+                request = IssueServerCertificateRequest(names=[*self._names, local_address])
+                async with unix_channel(self._manager_socket) as channel:
+                    with rpc_errors("get a server certificate from this node's manager"):
+                        issued = await CAStub(channel).IssueServerCertificate(
+                            request, timeout=defaults.NODE_CALL_TIMEOUT_MS / 1000
+                        )
+                context = self._contexts[local_address] = _server_context(issued, self._manager_socket.parent)
+                self._roots = set(context.get_ca_certs(binary_form=True))
+            return self._contexts[local_address]
+
+    def validity(self, context: ssl.SSLContext, certificate: dict[str, Any]) -> Callable[[], bool]:
+        """Returns a check that fails once the certificate has expired or a root of its handshake has been dropped."""
+        roots, expiry = set(context.get_ca_certs(binary_form=True)), ssl.cert_time_to_seconds(certificate["notAfter"])
+        return lambda: time.time() < expiry and roots <= self._roots
+
+
+def _server_context(issued: IssueServerCertificateResponse, run_dir: Path) -> ssl.SSLContext:
+    """Returns a TLS 1.3 context that requires a client certificate from the cluster."""
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    context.minimum_version = ssl.TLSVersion.TLSv1_3
+    context.verify_mode = ssl.CERT_REQUIRED
+    context.num_tickets = 0
+    # The ssl module reads keys only from files. This one has no name and is on a tmpfs.
+    with tempfile.TemporaryFile(dir=run_dir, buffering=0) as file:
+        file.write(issued.key_pem + issued.certificate_pem)
+        context.load_cert_chain(f"/proc/self/fd/{file.fileno()}")
+    context.load_verify_locations(cadata=issued.roots_pem.decode())
+    return context

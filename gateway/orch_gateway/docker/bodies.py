@@ -1,0 +1,36 @@
+"""Reads request bodies into memory, within limits on their size, duration and number."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Final
+from weakref import WeakValueDictionary
+
+from aiohttp import web
+from aiohttp.http import HttpProcessingError
+
+from orch_gateway.docker.errors import ApiError
+from orch_proto import defaults
+
+_readers: Final[WeakValueDictionary[str, asyncio.Semaphore]] = WeakValueDictionary()
+
+
+async def read_body(http: web.Request, client: str) -> bytes:
+    """Returns the body of a request from the named client.
+
+    Raises:
+        ApiError: The body is too large, too slow or badly framed.
+    """
+    too_large = ApiError(413, f"the request body exceeds the limit of {defaults.GATEWAY_BODY_BYTES} bytes")
+    if (http.content_length or 0) > defaults.GATEWAY_BODY_BYTES:
+        raise too_large
+    slots = _readers.setdefault(client, asyncio.Semaphore(defaults.GATEWAY_CLIENT_BODIES))
+    try:
+        async with asyncio.timeout(defaults.GATEWAY_READ_TIMEOUT_MS / 1000), slots:
+            return await http.read()
+    except web.HTTPRequestEntityTooLarge as error:
+        raise too_large from error
+    except TimeoutError as error:
+        raise ApiError(408, "the request body did not arrive in time") from error
+    except (web.RequestPayloadError, HttpProcessingError) as error:
+        raise ApiError(400, "the request body is malformed") from error

@@ -1,0 +1,40 @@
+"""Stops a user with the role `deploy` from gaining rights through a task's Docker API socket."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Any
+
+from orch_manager import task_states
+from orch_manager.queries import find_target, kind_of, name_of, resolve
+from orch_manager.store.tables import StoreReader
+from orch_proto import control_pb2 as control
+from orch_proto.objects_pb2 import Service
+from orch_proto.specs_pb2 import ServiceSpec
+from orch_rpc.access import require_grantable
+from orch_rpc.callers import Caller
+
+
+def check_api_grants(reader: StoreReader, caller: Caller, request: Any) -> None:
+    """Checks the containers that a request defines, restores or enters.
+
+    Raises:
+        PermissionDenied: one of them has a higher role or a wider prefix than the caller.
+    """
+    for spec in _deployed_services(reader, request):
+        require_grantable(caller, spec.task.container, f"cannot deploy service {spec.annotations.name}")
+    if isinstance(request, control.ExecRequest) and request.HasField("start"):
+        for task in find_target(reader, request.start.target)[1]:
+            if task.status.state <= task_states.RUNNING or task_states.should_run(task):
+                require_grantable(caller, task.spec.container, f"cannot access task {name_of(task)}")
+
+
+def _deployed_services(reader: StoreReader, request: Any) -> Iterator[ServiceSpec]:
+    if isinstance(request, control.ApplyStackRequest):
+        yield from request.spec.services
+    if isinstance(request, control.CreateRequest | control.UpdateRequest):
+        yield request.spec.service
+    if isinstance(request, control.UpdateRequest) and request.rollback:
+        current = resolve(reader, kind_of(request.kind), request.id)
+        if isinstance(current, Service):
+            yield current.previous_spec

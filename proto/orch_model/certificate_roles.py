@@ -1,0 +1,24 @@
+"""How certificates state rights. The gateway reads them without loading the cryptography library."""
+
+from __future__ import annotations
+
+from enum import StrEnum
+from typing import Final
+
+#: The start of the alternative name that holds a user's stack prefix.
+STACK_PREFIX_URI: Final = "orch://stack-prefix/"
+
+
+class CertificateRole(StrEnum):
+    """The role that a certificate grants, stored in the subject's OU."""
+
+    MANAGER = "orch-manager"
+    WORKER = "orch-worker"
+    USER_ADMIN = "orch-user-admin"
+    USER_DEPLOY = "orch-user-deploy"
+    USER_READ = "orch-user-read"
+
+    @property
+    def is_node(self) -> bool:
+        """Whether this is a node role rather than a user role."""
+        return self in (CertificateRole.MANAGER, CertificateRole.WORKER)

@@ -1,0 +1,40 @@
+"""The rights of a task that mounts Docker's socket. The task gets a socket of its own instead of the node's."""
+
+from __future__ import annotations
+
+import posixpath
+from dataclasses import dataclass
+from typing import Final
+
+from orch_proto.specs_pb2 import ContainerSpec
+from orch_proto.types_pb2 import Mount, MountType
+
+API_ROLES: Final = ("read", "deploy", "admin")
+#: Container labels with the same meaning as the fields, for Docker's clients, which do not send ``x-orch``.
+ROLE_LABEL: Final = "orch.docker_api"
+PREFIX_LABEL: Final = "orch.docker_api_prefix"
+_SOCKET_PATHS: Final = ("var/run/docker.sock", "run/docker.sock", "run/orch/docker.sock")
+
+
+@dataclass(frozen=True, slots=True)
+class ApiGrant:
+    """What a task may do through its socket."""
+
+    role: str
+    #: Limits the task to the stacks with this prefix, unless it is empty.
+    stack_prefix: str
+
+
+def is_api_socket(mount: Mount) -> bool:
+    """Returns whether a mount asks for Docker's socket."""
+    return mount.type == MountType.MOUNT_TYPE_BIND and posixpath.normpath(mount.source).lstrip("/") in _SOCKET_PATHS
+
+
+def api_grant(container: ContainerSpec) -> ApiGrant | None:
+    """Returns the rights that a container asks for, or None if it does not mount the socket."""
+    if not any(map(is_api_socket, container.mounts)):
+        return None
+    return ApiGrant(
+        container.docker_api or container.labels.get(ROLE_LABEL, "read"),
+        container.docker_api_prefix or container.labels.get(PREFIX_LABEL, ""),
+    )
