@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from cluster.playground_driver import COMMAND_LIMIT_S, Playground, wait_for
+from cluster.playground_driver import COMMAND_TIMEOUT_S, Playground, wait_for
 from gateway.clients import ApiClient, DockerCli
 
 STACK = """
@@ -109,7 +109,7 @@ def test_exec_with_terminal(docker: DockerCli, web: str) -> None:
     try:
         termios.tcsetwinsize(theirs, (31, 101))
         command = [str(docker.program), "exec", "-it", web, "stty", "size"]
-        subprocess.run(command, stdin=theirs, stdout=theirs, env=docker.env, check=True, timeout=COMMAND_LIMIT_S)
+        subprocess.run(command, stdin=theirs, stdout=theirs, env=docker.env, check=True, timeout=COMMAND_TIMEOUT_S)
         assert b"31 101" in os.read(ours, 100)
     finally:
         os.close(ours)
