@@ -181,3 +181,16 @@ def test_ending_a_paused_container(playground: Playground, docker: DockerCli, we
     docker(*command.split(), web)
     assert docker("ps", "-q", "-f", f"id={web}").stdout == ""
     assert playground.wait_running("ctr_web", 1)[0].id != web
+
+
+@pytest.mark.long
+def test_killing_a_task_in_its_grace_period(playground: Playground, docker: DockerCli) -> None:
+    """A task that ignores its stop signal can be killed while its service is being removed."""
+    playground.deploy(
+        "slow", "services: {app: {image: 'test:1', command: sleep 999, stop_signal: CONT, stop_grace_period: 9m}}"
+    )
+    [task] = playground.wait_running("slow_app", 1)
+    docker("service", "rm", "slow_app")
+    wait_for(lambda: playground.tasks("slow_app")[0].desired_state > task.desired_state, "the shutdown to begin")
+    docker("kill", task.id)
+    playground.orch("stack", "rm", "slow")

@@ -17,6 +17,7 @@ from orch_gateway.docker.errors import error_response
 from orch_gateway.docker.polling import MIRRORS, Mirrors
 from orch_gateway.docker.routing import ApiRequest, ApiRoute
 from orch_gateway.docker.swarm import cluster, networks, nodes, secrets_configs, services, tasks
+from orch_gateway.docker.streams import allow_tcp_upgrades
 from orch_gateway.docker.versions import API_VERSION, negotiate
 from orch_model.docker.documents import InvalidDocumentError
 from orch_model.support import logs
@@ -47,6 +48,7 @@ Authenticate = Callable[[web.Request], Backend]
 def add_docker_api(app: web.Application, authenticate: Authenticate) -> None:
     """Adds all endpoints to an application, with and without a version prefix."""
     app[MIRRORS] = Mirrors()
+    allow_tcp_upgrades()
     for route in ROUTES:
         for prefix in ("", r"/v{version:[0-9]{1,3}\.[0-9]{1,3}}"):
             app.router.add_route(route.method, prefix + route.path, partial(_serve, route, authenticate))

@@ -14,7 +14,7 @@ from contextlib import aclosing, contextmanager, suppress
 from enum import IntEnum
 from typing import Any, Final
 
-from aiohttp import web
+from aiohttp import http_parser, web, web_protocol
 
 from orch_gateway.docker.routing import ApiRequest
 from orch_gateway.docker.versions import API_VERSION
@@ -136,6 +136,11 @@ class _HijackedResponse(web.StreamResponse):
 
     async def write_eof(self, _data: bytes = b"") -> None:
         """Sends nothing."""
+
+
+def allow_tcp_upgrades() -> None:
+    """Selects aiohttp's Python parser. Its C parser discards input that arrives together with ``Upgrade: tcp``."""
+    web_protocol.HttpRequestParser = http_parser.HttpRequestParserPy  # type: ignore[attr-defined]  # there is no option
 
 
 async def hijack(

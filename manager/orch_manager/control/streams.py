@@ -166,9 +166,14 @@ class StreamApi:
             yield output
 
     def _running_task(self, target: str, *, exactly_one: bool) -> Task:
-        """Returns the target's running task with the lowest slot. With `exactly_one`, several matches are an error."""
+        """Returns the target's running task with the lowest slot. With `exactly_one`, several matches are an error.
+
+        A task that is shutting down is found only by its full ID.
+        """
         what = f"cannot reach '{target}'"
-        tasks = [task for task in find_target(self._store, target)[1] if task_states.should_run(task)]
+        tasks = [
+            task for task in find_target(self._store, target)[1] if task_states.should_run(task) or task.id == target
+        ]
         running = [task for task in tasks if task.status.state in (task_states.RUNNING, task_states.STARTING)]
         if not running:
             raise FailedPrecondition(what, "none of its tasks is running", "check them with orch ps")

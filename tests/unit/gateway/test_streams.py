@@ -29,30 +29,36 @@ async def response_of(handler: Handler) -> AsyncIterator[ClientResponse]:
         yield response
 
 
-async def test_late_error_is_the_last_object() -> None:
+def test_late_error_is_the_last_object() -> None:
     """An error after the first byte reaches the client in Docker's form."""
 
     async def items() -> AsyncGenerator[Json]:
         yield {"a": 1}
         raise Unavailable("gone")
 
-    async with response_of(lambda request: stream_json(request, items())) as response:
-        assert await response.read() == b'{"a":1}\n{"errorDetail":{"message":"gone"},"error":"gone"}\n'
+    async def check() -> None:
+        async with response_of(lambda request: stream_json(request, items())) as response:
+            assert await response.read() == b'{"a":1}\n{"errorDetail":{"message":"gone"},"error":"gone"}\n'
+
+    asyncio.run(check())
 
 
-async def test_truncated_body_is_not_complete() -> None:
+def test_truncated_body_is_not_complete() -> None:
     """A client cannot mistake half of an archive for the whole."""
 
     async def chunks() -> AsyncGenerator[bytes]:
         yield b"half"
         raise Unavailable("gone")
 
-    async with response_of(lambda request: stream_bytes(request, chunks(), "application/x-tar")) as response:
-        with pytest.raises(ClientPayloadError):
-            await response.read()
+    async def check() -> None:
+        async with response_of(lambda request: stream_bytes(request, chunks(), "application/x-tar")) as response:
+            with pytest.raises(ClientPayloadError):
+                await response.read()
+
+    asyncio.run(check())
 
 
-async def test_silent_stream_ends_with_its_client() -> None:
+def test_silent_stream_ends_with_its_client() -> None:
     """The headers arrive before the first item, and a disconnect stops the producer."""
     stopped = asyncio.Event()
 
@@ -63,6 +69,9 @@ async def test_silent_stream_ends_with_its_client() -> None:
         finally:
             stopped.set()
 
-    async with response_of(lambda request: stream_json(request, items())) as response:
-        response.close()
-        await asyncio.wait_for(stopped.wait(), 30)
+    async def check() -> None:
+        async with response_of(lambda request: stream_json(request, items())) as response:
+            response.close()
+            await asyncio.wait_for(stopped.wait(), 30)
+
+    asyncio.run(check())
