@@ -16,8 +16,8 @@ from orch_gateway.docker.engine.containers.routes import CONTAINER_ROUTES
 from orch_gateway.docker.errors import error_response
 from orch_gateway.docker.polling import MIRRORS, Mirrors
 from orch_gateway.docker.routing import ApiRequest, ApiRoute
-from orch_gateway.docker.swarm import cluster, networks, nodes, secrets_configs, services, tasks
 from orch_gateway.docker.streams import allow_tcp_upgrades
+from orch_gateway.docker.swarm import cluster, networks, nodes, secrets_configs, services, tasks
 from orch_gateway.docker.versions import API_VERSION, negotiate
 from orch_model.docker.documents import InvalidDocumentError
 from orch_model.support import logs

@@ -9,8 +9,8 @@ from typing import Any, Final, Self
 from orch_gateway.backend import Backend
 from orch_gateway.docker.routing import ApiRequest
 from orch_gateway.docker.streams import FrameKind, HijackedConnection
-from orch_proto.control_pb2 import CallNodesRequest, ExecRequest, ExecStart
-from orch_proto.node_pb2 import NodeCall, NodeCallResult, RelayCall, RelayInput, RelayOutput, RelayResult, TerminalSize
+from orch_proto.control_pb2 import ExecRequest, ExecStart
+from orch_proto.node_pb2 import RelayCall, RelayInput, RelayOutput, RelayResult, TerminalSize
 from orch_rpc.errors import InvalidArgument, Unavailable, from_call_error, rpc_errors
 
 _QUEUE_FRAMES: Final = 4
@@ -98,15 +98,6 @@ async def call_container(backend: Backend, task_id: str, call: RelayCall) -> Rel
     """Makes a call that has no input, and returns its result."""
     async with ContainerCall(backend, task_id, call) as stream:
         return await stream.result()
-
-
-async def ask_node(backend: Backend, node_id: str, call: NodeCall) -> NodeCallResult:
-    """Makes a short call to one node. Raises `OrchError` if it fails."""
-    with rpc_errors("reach the node"):
-        result = (await backend.control.CallNodes(CallNodesRequest(node=node_id, call=call))).answers[0].result
-    if result.HasField("error"):
-        raise from_call_error(result.error.code, result.error.message)
-    return result
 
 
 def requested_size(request: ApiRequest) -> TerminalSize:

@@ -12,7 +12,6 @@ from typing import Final
 from aiohttp import web
 
 from orch_gateway.backend import Backend
-from orch_gateway.docker.engine.containers.calls import ask_node
 from orch_gateway.docker.engine.containers.documents import DescribedContainer
 from orch_gateway.docker.engine.containers.lookup import (
     container_name,
@@ -22,6 +21,7 @@ from orch_gateway.docker.engine.containers.lookup import (
     is_running,
     local_containers,
 )
+from orch_gateway.docker.engine.node_calls import call_node
 from orch_gateway.docker.filters import Filters
 from orch_gateway.docker.routing import ApiRequest, ApiRoute
 from orch_model.docker.documents import Document, Json
@@ -107,7 +107,7 @@ async def _image(backend: Backend, node_id: str, reference: str) -> tuple[str, D
     digest = reference.rpartition("@")[2]
     is_pinned = digest.startswith("sha256:")
     try:
-        result = await ask_node(backend, node_id, NodeCall(image_inspect=ImageInspectCall(reference=reference)))
+        result = await call_node(backend, NodeCall(image_inspect=ImageInspectCall(reference=reference)), node_id)
     except OrchError:
         return digest if is_pinned else "", Document(None)  # The image was removed, or the node is down.
     image = result.image_inspect.image.id, Document(json.loads(result.image_inspect.config_json)).child("config")

@@ -10,7 +10,7 @@ from typing import Final
 from aiohttp import web
 
 from orch_gateway.backend import Backend
-from orch_gateway.docker.engine.containers.calls import ask_node, call_container
+from orch_gateway.docker.engine.containers.calls import call_container
 from orch_gateway.docker.engine.containers.lookup import (
     container_id,
     container_name,
@@ -18,6 +18,7 @@ from orch_gateway.docker.engine.containers.lookup import (
     is_running,
     running_container,
 )
+from orch_gateway.docker.engine.node_calls import call_node
 from orch_gateway.docker.routing import ApiRequest, ApiRoute
 from orch_gateway.docker.streams import stream_json
 from orch_model.docker.documents import Json, timestamp_ms
@@ -84,10 +85,10 @@ async def _samples(backend: Backend, task: Task) -> AsyncGenerator[Json]:
 async def _sample(backend: Backend, task: Task) -> TaskStats:
     """Returns the counters, which are empty if the container is not running."""
     call = NodeCall(task_stats=TaskStatsCall(task_ids=[task.id]))
-    found = (await ask_node(backend, task.node_id, call)).task_stats.stats
+    found = (await call_node(backend, call, task.node_id)).task_stats.stats
     if not found and is_running(task):
         await asyncio.sleep(_SAMPLE_INTERVAL_S)  # The node's cached sample may be older than the container.
-        found = (await ask_node(backend, task.node_id, call)).task_stats.stats
+        found = (await call_node(backend, call, task.node_id)).task_stats.stats
     return found[0] if found else TaskStats()
 
 
