@@ -3,15 +3,25 @@
 from __future__ import annotations
 
 import asyncio
-
-import grpc
+from typing import Protocol
 
 from orch_proto import dispatcher_pb2 as dispatcher
 from orch_proto import node_pb2 as calls
 
-Stream = grpc.aio.StreamStreamCall[dispatcher.RelayUp, dispatcher.RelayDown]
-
 FLUSH_TIMEOUT_S = 60.0
+
+
+class Stream(Protocol):
+    """The transport of a call: a gRPC stream to a manager, or a loopback for a client on this node."""
+
+    async def read(self) -> object:
+        """Returns the next `RelayDown`, or something else at the end of the stream."""
+
+    async def write(self, message: dispatcher.RelayUp, /) -> None:
+        """Sends a message."""
+
+    async def done_writing(self) -> None:
+        """Closes the sending side."""
 
 
 class ClientStream:

@@ -33,6 +33,8 @@ from orch_agent.gateway.activation import GatewayActivator, gateway_command
 from orch_agent.gateway.node_sockets import open_node_sockets
 from orch_agent.host import systemd_notify
 from orch_agent.host.membership import NodeMembership, NodeStateFile, new_id
+from orch_agent.local_control.scope import check_local_scope
+from orch_agent.local_control.service import LocalControlService
 from orch_agent.network.data_path import check_data_path_port, resolve_data_path_address
 from orch_agent.rootless import RootlessError, outside
 from orch_kernel.mounts import MS_NODEV, MS_NOSUID, filesystem_magic, mount, unmount
@@ -43,7 +45,7 @@ from orch_proto import daemon_pb2_grpc, defaults
 from orch_proto import specs_pb2 as specs
 from orch_rpc import servers
 from orch_rpc.addresses import parse_address
-from orch_rpc.authorization import Authorization
+from orch_rpc.authorization import Authorization, ServerPolicy
 from orch_rpc.errors import FailedPrecondition, InvalidArgument, Unavailable
 from orch_rpc.identity import IdentityStore
 
@@ -104,7 +106,8 @@ class Orchd:
             loop.add_signal_handler(number, self._stopping.set)
         loop.add_signal_handler(signal.SIGPWR, self._power_down)
         systemd_notify.feed_watchdog()
-        server = servers.new_server(interceptors=[Authorization()])
+        server = servers.new_server(interceptors=[Authorization(ServerPolicy(check_scope=check_local_scope))])
+        LocalControlService(lambda: self._member.agent.local_view if self._member else None).add_to(server)
         daemon_pb2_grpc.add_DaemonServicer_to_server(DaemonService(self), server)
         await servers.start_on_unix_socket(server, self._options.run_dir / "orchd.sock", group=SOCKET_GROUP)
         open_node_sockets(self._gateway, self._options.run_dir, SOCKET_GROUP, self._options.docker_tls)

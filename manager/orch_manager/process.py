@@ -48,6 +48,7 @@ from orch_manager.members.view import is_leader
 from orch_manager.observability.health import Health
 from orch_manager.observability.metrics import ManagerMetrics, RaftObserver, StateCollector
 from orch_manager.observability.metrics_http import MetricsServer
+from orch_manager.observability.object_events import record_object_events
 from orch_manager.relay.broker import RelayBroker
 from orch_manager.relay.delivery import ImageDelivery
 from orch_manager.relay.grants import NodeGrants
@@ -261,6 +262,7 @@ class Manager:
             asyncio.create_task(self._keep_sealed(), name="autolock"),
             asyncio.create_task(self._health.follow(), name="health"),
             asyncio.create_task(self._audit.run(), name="audit"),
+            asyncio.create_task(record_object_events(self.store, self.control.event_history), name="events"),
         ]
         try:
             await self._wait_for_leader_services()

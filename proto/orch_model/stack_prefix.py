@@ -20,3 +20,15 @@ def prefix_covers(prefix: str, name: str) -> bool:
 def covered_stacks(prefix: str) -> str:
     """Returns the patterns of the stack names that a prefix covers, for messages."""
     return f"{prefix}*" if prefix.endswith(_SEPARATORS) else f"{prefix}, {prefix}-* or {prefix}_*"
+
+
+def is_surely_owned(prefix: str, name: str, stack: str) -> bool:
+    """Returns whether an object is within a prefix, for callers that cannot look up the cluster's stacks.
+
+    Args:
+        prefix: the user's prefix. The empty prefix owns everything.
+        name: the object's name.
+        stack: the name of its stack, if it has one.
+    """
+    # Without a stack, "team_a_data" may belong to the stack "team" rather than to the prefix "team_a".
+    return prefix_covers(prefix, name) and (prefix_covers(prefix, stack) if stack else "_" not in prefix)

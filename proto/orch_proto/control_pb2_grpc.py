@@ -90,6 +90,11 @@ class ControlStub:
                 request_serializer=orch__proto_dot_control__pb2.EventsRequest.SerializeToString,
                 response_deserializer=orch__proto_dot_control__pb2.ClusterEvent.FromString,
                 _registered_method=True)
+        self.ObjectEvents = channel.unary_stream(
+                '/orch.v1.Control/ObjectEvents',
+                request_serializer=orch__proto_dot_control__pb2.ObjectEventsRequest.SerializeToString,
+                response_deserializer=orch__proto_dot_control__pb2.ObjectEvent.FromString,
+                _registered_method=True)
         self.AuditLog = channel.unary_unary(
                 '/orch.v1.Control/AuditLog',
                 request_serializer=orch__proto_dot_control__pb2.AuditLogRequest.SerializeToString,
@@ -205,6 +210,13 @@ class ControlServicer:
 
     def Events(self, request, context):
         """Missing associated documentation comment in .proto file."""
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def ObjectEvents(self, request, context):
+        """Streams this manager's recent events of services, nodes, networks, secrets and configs. Needs no quorum.
+        """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
@@ -327,6 +339,11 @@ def add_ControlServicer_to_server(servicer, server):
                     servicer.Events,
                     request_deserializer=orch__proto_dot_control__pb2.EventsRequest.FromString,
                     response_serializer=orch__proto_dot_control__pb2.ClusterEvent.SerializeToString,
+            ),
+            'ObjectEvents': grpc.unary_stream_rpc_method_handler(
+                    servicer.ObjectEvents,
+                    request_deserializer=orch__proto_dot_control__pb2.ObjectEventsRequest.FromString,
+                    response_serializer=orch__proto_dot_control__pb2.ObjectEvent.SerializeToString,
             ),
             'AuditLog': grpc.unary_unary_rpc_method_handler(
                     servicer.AuditLog,
@@ -671,6 +688,33 @@ class Control:
             '/orch.v1.Control/Events',
             orch__proto_dot_control__pb2.EventsRequest.SerializeToString,
             orch__proto_dot_control__pb2.ClusterEvent.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ObjectEvents(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_stream(
+            request,
+            target,
+            '/orch.v1.Control/ObjectEvents',
+            orch__proto_dot_control__pb2.ObjectEventsRequest.SerializeToString,
+            orch__proto_dot_control__pb2.ObjectEvent.FromString,
             options,
             channel_credentials,
             insecure,

@@ -50,6 +50,8 @@ class ControlStub:
     Watch: _grpc.UnaryStreamMultiCallable[_control_pb2.WatchRequest, _control_pb2.WatchEvent]
     """Streams the current objects, an end-of-snapshot marker, and then every change."""
     Events: _grpc.UnaryStreamMultiCallable[_control_pb2.EventsRequest, _control_pb2.ClusterEvent]
+    ObjectEvents: _grpc.UnaryStreamMultiCallable[_control_pb2.ObjectEventsRequest, _control_pb2.ObjectEvent]
+    """Streams this manager's recent events of services, nodes, networks, secrets and configs. Needs no quorum."""
     AuditLog: _grpc.UnaryUnaryMultiCallable[_control_pb2.AuditLogRequest, _control_pb2.AuditLogResponse]
     """Returns one page of the audit records of all managers, oldest first. Needs no quorum."""
     ReportRefusal: _grpc.UnaryUnaryMultiCallable[_control_pb2.ReportRefusalRequest, _control_pb2.ReportRefusalResponse]
@@ -84,6 +86,8 @@ class ControlAsyncStub(ControlStub):
     Watch: _aio.UnaryStreamMultiCallable[_control_pb2.WatchRequest, _control_pb2.WatchEvent]  # type: ignore[assignment]
     """Streams the current objects, an end-of-snapshot marker, and then every change."""
     Events: _aio.UnaryStreamMultiCallable[_control_pb2.EventsRequest, _control_pb2.ClusterEvent]  # type: ignore[assignment]
+    ObjectEvents: _aio.UnaryStreamMultiCallable[_control_pb2.ObjectEventsRequest, _control_pb2.ObjectEvent]  # type: ignore[assignment]
+    """Streams this manager's recent events of services, nodes, networks, secrets and configs. Needs no quorum."""
     AuditLog: _aio.UnaryUnaryMultiCallable[_control_pb2.AuditLogRequest, _control_pb2.AuditLogResponse]  # type: ignore[assignment]
     """Returns one page of the audit records of all managers, oldest first. Needs no quorum."""
     ReportRefusal: _aio.UnaryUnaryMultiCallable[_control_pb2.ReportRefusalRequest, _control_pb2.ReportRefusalResponse]  # type: ignore[assignment]
@@ -181,6 +185,14 @@ class ControlServicer(metaclass=_abc_1.ABCMeta):
         request: _control_pb2.EventsRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_abc.Iterator[_control_pb2.ClusterEvent], _abc.AsyncIterator[_control_pb2.ClusterEvent]]: ...
+
+    @_abc_1.abstractmethod
+    def ObjectEvents(
+        self,
+        request: _control_pb2.ObjectEventsRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_abc.Iterator[_control_pb2.ObjectEvent], _abc.AsyncIterator[_control_pb2.ObjectEvent]]:
+        """Streams this manager's recent events of services, nodes, networks, secrets and configs. Needs no quorum."""
 
     @_abc_1.abstractmethod
     def AuditLog(

@@ -3,6 +3,7 @@
 import grpc
 import warnings
 
+from orch_proto import control_pb2 as orch__proto_dot_control__pb2
 from orch_proto import daemon_pb2 as orch__proto_dot_daemon__pb2
 
 GRPC_GENERATED_VERSION = '1.85.1'
@@ -38,6 +39,11 @@ class DaemonStub:
                 '/orch.v1.Daemon/NodeInfo',
                 request_serializer=orch__proto_dot_daemon__pb2.NodeInfoRequest.SerializeToString,
                 response_deserializer=orch__proto_dot_daemon__pb2.NodeInfoResponse.FromString,
+                _registered_method=True)
+        self.ContainerEvents = channel.unary_stream(
+                '/orch.v1.Daemon/ContainerEvents',
+                request_serializer=orch__proto_dot_control__pb2.ObjectEventsRequest.SerializeToString,
+                response_deserializer=orch__proto_dot_control__pb2.ObjectEvent.FromString,
                 _registered_method=True)
         self.InitCluster = channel.unary_unary(
                 '/orch.v1.Daemon/InitCluster',
@@ -81,6 +87,13 @@ class DaemonServicer:
 
     def NodeInfo(self, request, context):
         """Missing associated documentation comment in .proto file."""
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def ContainerEvents(self, request, context):
+        """Streams the recent events of this node's containers. Ends when the node's agent stops.
+        """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
@@ -139,6 +152,11 @@ def add_DaemonServicer_to_server(servicer, server):
                     servicer.NodeInfo,
                     request_deserializer=orch__proto_dot_daemon__pb2.NodeInfoRequest.FromString,
                     response_serializer=orch__proto_dot_daemon__pb2.NodeInfoResponse.SerializeToString,
+            ),
+            'ContainerEvents': grpc.unary_stream_rpc_method_handler(
+                    servicer.ContainerEvents,
+                    request_deserializer=orch__proto_dot_control__pb2.ObjectEventsRequest.FromString,
+                    response_serializer=orch__proto_dot_control__pb2.ObjectEvent.SerializeToString,
             ),
             'InitCluster': grpc.unary_unary_rpc_method_handler(
                     servicer.InitCluster,
@@ -203,6 +221,33 @@ class Daemon:
             '/orch.v1.Daemon/NodeInfo',
             orch__proto_dot_daemon__pb2.NodeInfoRequest.SerializeToString,
             orch__proto_dot_daemon__pb2.NodeInfoResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ContainerEvents(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_stream(
+            request,
+            target,
+            '/orch.v1.Daemon/ContainerEvents',
+            orch__proto_dot_control__pb2.ObjectEventsRequest.SerializeToString,
+            orch__proto_dot_control__pb2.ObjectEvent.FromString,
             options,
             channel_credentials,
             insecure,

@@ -5,6 +5,7 @@ The node daemon's API, which the command line uses over a Unix socket to manage 
 
 from collections import abc as _abc
 from grpc import aio as _aio
+from orch_proto import control_pb2 as _control_pb2
 from orch_proto import daemon_pb2 as _daemon_pb2
 import abc as _abc_1
 import grpc as _grpc
@@ -32,6 +33,8 @@ class DaemonStub:
     @_typing.overload
     def __new__(cls, channel: _aio.Channel) -> DaemonAsyncStub: ...
     NodeInfo: _grpc.UnaryUnaryMultiCallable[_daemon_pb2.NodeInfoRequest, _daemon_pb2.NodeInfoResponse]
+    ContainerEvents: _grpc.UnaryStreamMultiCallable[_control_pb2.ObjectEventsRequest, _control_pb2.ObjectEvent]
+    """Streams the recent events of this node's containers. Ends when the node's agent stops."""
     InitCluster: _grpc.UnaryUnaryMultiCallable[_daemon_pb2.InitClusterRequest, _daemon_pb2.InitClusterResponse]
     """Creates a single-manager cluster. Fails if the node is already in a cluster."""
     JoinCluster: _grpc.UnaryUnaryMultiCallable[_daemon_pb2.JoinClusterRequest, _daemon_pb2.JoinClusterResponse]
@@ -49,6 +52,8 @@ class DaemonStub:
 class DaemonAsyncStub(DaemonStub):
     def __init__(self, channel: _aio.Channel) -> None: ...
     NodeInfo: _aio.UnaryUnaryMultiCallable[_daemon_pb2.NodeInfoRequest, _daemon_pb2.NodeInfoResponse]  # type: ignore[assignment]
+    ContainerEvents: _aio.UnaryStreamMultiCallable[_control_pb2.ObjectEventsRequest, _control_pb2.ObjectEvent]  # type: ignore[assignment]
+    """Streams the recent events of this node's containers. Ends when the node's agent stops."""
     InitCluster: _aio.UnaryUnaryMultiCallable[_daemon_pb2.InitClusterRequest, _daemon_pb2.InitClusterResponse]  # type: ignore[assignment]
     """Creates a single-manager cluster. Fails if the node is already in a cluster."""
     JoinCluster: _aio.UnaryUnaryMultiCallable[_daemon_pb2.JoinClusterRequest, _daemon_pb2.JoinClusterResponse]  # type: ignore[assignment]
@@ -69,6 +74,14 @@ class DaemonServicer(metaclass=_abc_1.ABCMeta):
         request: _daemon_pb2.NodeInfoRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_daemon_pb2.NodeInfoResponse, _abc.Awaitable[_daemon_pb2.NodeInfoResponse]]: ...
+
+    @_abc_1.abstractmethod
+    def ContainerEvents(
+        self,
+        request: _control_pb2.ObjectEventsRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_abc.Iterator[_control_pb2.ObjectEvent], _abc.AsyncIterator[_control_pb2.ObjectEvent]]:
+        """Streams the recent events of this node's containers. Ends when the node's agent stops."""
 
     @_abc_1.abstractmethod
     def InitCluster(

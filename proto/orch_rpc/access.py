@@ -203,6 +203,7 @@ _CONTROL: Final[Mapping[str, AccessRule]] = {
     ),
     "Watch": _read(),
     "Events": _read(),
+    "ObjectEvents": _read(),
     "AuditLog": _read(Callers.ADMINS),
     "ReportRefusal": _read(Callers.DEPLOYERS | Callers.READ),  # the handler writes the audit record
     "ClusterInfo": _read(),
@@ -261,6 +262,7 @@ _RAFT: Final[Mapping[str, AccessRule]] = {
 #: The daemon listens on a Unix socket only. Users reach it through the gateway (`act_as`).
 _DAEMON: Final[Mapping[str, AccessRule]] = {
     "NodeInfo": _read(Callers.READERS & ~Callers.MANAGER),
+    "ContainerEvents": _read(Callers.READERS & ~Callers.MANAGER),
     "InitCluster": _write(Callers.ADMINS),
     "JoinCluster": _write(Callers.ADMINS, lambda request: f"through {request.remote_address}"),
     "LeaveCluster": _write(Callers.ADMINS),

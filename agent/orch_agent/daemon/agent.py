@@ -32,6 +32,8 @@ from orch_agent.image_jobs.gc import ImageGarbageCollector, Watermarks
 from orch_agent.image_jobs.peers import ImagePeers
 from orch_agent.image_jobs.pool import ImageWorkers
 from orch_agent.image_jobs.pulls import ImagePulls
+from orch_agent.local_control.events import ContainerEventRecorder
+from orch_agent.local_control.view import LocalView
 from orch_agent.network.data_path import DataPath
 from orch_agent.network.desired_state import LocalNode
 from orch_agent.network.peer_health import PeerMonitor
@@ -68,7 +70,7 @@ from orch_network.host.features import can_encrypt
 from orch_proto import dispatcher_pb2 as dispatcher
 from orch_proto import objects_pb2 as objects
 from orch_proto.daemon_pb2 import HostSummary
-from orch_proto.types_pb2 import GenericResource
+from orch_proto.types_pb2 import GenericResource, TaskStatus
 from orch_proto.version import VERSION
 from orch_runtime import names as runtime_names
 
@@ -207,7 +209,7 @@ class Agent:
                 preparer=self._preparer,
                 records=self._records,
                 completions=Completions(paths.state_dir / "completions"),
-                report=self._reporter.report,
+                report=self._report,
             ),
             preparer=self._preparer,
             records=self._records,
@@ -264,6 +266,16 @@ class Agent:
             snapshots=self._snapshots,
             tasks=self._live_tasks,
         )
+        own_node = objects.Node(id=membership.node_id, description=description)
+        self.local_view: LocalView = LocalView(
+            own_node,
+            self._worker.controllers,
+            self._calls,
+            self._relay,
+            ContainerEventRecorder(),
+            self._group.create_task,
+        )
+        self._worker.on_removed = self.local_view.events.task_removed
         self._managers = ManagerQueue(membership.managers)
         self._session: SessionClient = SessionClient(
             node_id=membership.node_id,
@@ -325,6 +337,7 @@ class Agent:
                 group.create_task(enforce_disk_limits(self._worker.controllers, self._snapshots))
                 group.create_task(self._worker.restart_while_offline())
         finally:
+            self.local_view.events.history.close()
             if stop_metrics is not None:
                 await asyncio.to_thread(stop_metrics)
             await self._image_workers.close()  # Otherwise systemd reports a leftover process.
@@ -365,7 +378,7 @@ class Agent:
     def session_opened(self, opened: dispatcher.SessionOpened) -> None:
         """Applies the manager list and the Node object that arrive with a new session."""
         self.managers_changed(opened.managers)
-        self._events.node_changed(opened.node)
+        self.node_changed(opened.node)
 
     def managers_changed(self, addresses: Iterable[str]) -> None:
         """Updates the list of known managers."""
@@ -379,7 +392,13 @@ class Agent:
     def node_changed(self, node: objects.Node) -> None:
         """Handles an update of this node's Node object. Any effect on tasks arrives as assignments."""
         log.debug("node.changed", availability=node.spec.availability)
+        self.local_view.node.CopyFrom(node)
         self._events.node_changed(node)
+
+    def _report(self, task_id: str, status: TaskStatus) -> None:
+        self._reporter.report(task_id, status)
+        if (controller := self._worker.controllers.get(task_id)) is not None:
+            self.local_view.events.task_changed(controller.task, status)
 
     async def _run_session(self) -> None:
         # A node that connected without its key would be cut off from encrypted networks until it reported the key.

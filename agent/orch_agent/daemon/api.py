@@ -15,7 +15,9 @@ from orch_agent.host.membership import NodeMembership
 from orch_proto import daemon_pb2 as daemon
 from orch_proto import daemon_pb2_grpc, defaults
 from orch_proto import specs_pb2 as specs
+from orch_proto.control_pb2 import ObjectEvent, ObjectEventsRequest
 from orch_proto.version import VERSION
+from orch_rpc.authorization import current_call
 from orch_rpc.errors import FailedPrecondition, InvalidArgument
 
 _Context = grpc.aio.ServicerContext[Any, Any]
@@ -80,6 +82,12 @@ class DaemonService(daemon_pb2_grpc.DaemonServicer):
         info.hostname = self._node.hostname
         info.version = VERSION
         return info
+
+    async def ContainerEvents(self, request: ObjectEventsRequest, context: _Context) -> AsyncIterator[ObjectEvent]:  # noqa: N802, ARG002
+        """Streams the events of this node's containers."""
+        if (member := self._node.member) is not None:
+            async for event in member.agent.local_view.events.history.read(request, current_call().caller.stack_prefix):
+                yield event
 
     async def InitCluster(self, request: daemon.InitClusterRequest, context: _Context) -> daemon.InitClusterResponse:  # noqa: N802, ARG002
         """Creates a single-manager cluster."""

@@ -14,9 +14,7 @@ from pathlib import Path
 from socket import SO_PEERCRED, SOL_SOCKET
 from typing import TYPE_CHECKING
 
-import grpc
-
-from orch_agent.client_stream import ClientStream
+from orch_agent.client_stream import ClientStream, Stream
 from orch_agent.image_jobs.pool import ImageWorkers
 from orch_model import privileges
 from orch_model.build.session import FailureFinder
@@ -33,7 +31,6 @@ if TYPE_CHECKING:
 log = logs.get("build")
 SOCKET_GROUP = "orch"
 _PEER = struct.Struct("3i")
-_Stream = grpc.aio.StreamStreamCall[dispatcher.RelayUp, dispatcher.RelayDown]
 
 
 class BuildServer:
@@ -106,7 +103,7 @@ class BuildServer:
         except OSError as error:
             log.warning("build.refused", reason=str(error))  # the client sees its connection close
 
-    async def serve(self, stream: _Stream, scope: Mapping[str, str]) -> None:
+    async def serve(self, stream: Stream, scope: Mapping[str, str]) -> None:
         """Forwards a build session between a relay and a build process."""
         async with self._workers.worker({**self._build_settings, **scope}) as worker:
 

@@ -21,6 +21,7 @@ from orch_agent.host.description import memory_total_bytes
 from orch_agent.observability.stats import StatsReader
 from orch_agent.packet_client import JsonObject, PacketLink
 from orch_agent.task.controller import TaskController
+from orch_model.labels import NAMESPACE_LABEL
 from orch_model.support import logs
 from orch_model.templates.placeholders import task_name
 from orch_proto import types_pb2 as types
@@ -38,7 +39,6 @@ _LABELS = (
     "container_label_com_docker_swarm_task_name",
     "container_label_com_docker_stack_namespace",
 )
-_STACK_LABEL = "com.docker.stack.namespace"
 
 
 @dataclass(frozen=True, slots=True)
@@ -200,7 +200,7 @@ class NodeCollector(Collector):
             task.spec.container.image,
             task.service_name,
             name,
-            task.service_labels.get(_STACK_LABEL, ""),
+            task.service_labels.get(NAMESPACE_LABEL, ""),
         )
 
 

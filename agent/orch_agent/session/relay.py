@@ -13,7 +13,7 @@ from pathlib import Path
 
 import grpc
 
-from orch_agent.client_stream import FLUSH_TIMEOUT_S, ClientStream
+from orch_agent.client_stream import FLUSH_TIMEOUT_S, ClientStream, Stream
 from orch_agent.containers.service import KINDS, ContainerCalls
 from orch_agent.errors import RelayFailed
 from orch_agent.image_jobs.build_server import BuildServer
@@ -44,7 +44,6 @@ MAX_UPLOAD_BYTES = 64 << 30
 LOG_QUEUE_CHUNKS = 16
 #: The interval between progress reports while pruning images.
 PRUNE_PROGRESS_S = 2.0
-_Stream = grpc.aio.StreamStreamCall[dispatcher.RelayUp, dispatcher.RelayDown]
 
 
 class RelayServer:
@@ -98,17 +97,7 @@ class RelayServer:
                 first = await stream.read()
             if not isinstance(first, dispatcher.RelayDown) or first.WhichOneof("message") != "call":
                 return
-            try:
-                await self._serve_call(first.call, stream)
-            except (grpc.aio.AioRpcError, asyncio.CancelledError):
-                raise
-            except Exception as error:
-                failure = call_error(error)
-                if isinstance(error, RelayFailed):
-                    failure.code = error.code
-                if failure.code == "INTERNAL":
-                    log.exception("relay.failed", error, call=str(first.call.WhichOneof("call")))  # noqa: PLE1205, TRY401 -- not a standard logger
-                await _send(stream, calls.RelayOutput(error=failure))
+            await self.respond(first.call, stream)
             await stream.done_writing()
             # Cancelling the call would discard output that is still in flight.
             async with asyncio.timeout(FLUSH_TIMEOUT_S):
@@ -119,7 +108,21 @@ class RelayServer:
         finally:
             stream.cancel()
 
-    async def _serve_call(self, call: calls.RelayCall, stream: _Stream) -> None:
+    async def respond(self, call: calls.RelayCall, stream: Stream) -> None:
+        """Serves a call on an open stream. Errors other than the loss of the stream are sent to the client."""
+        try:
+            await self._serve_call(call, stream)
+        except (grpc.aio.AioRpcError, asyncio.InvalidStateError):
+            raise
+        except Exception as error:
+            failure = call_error(error)
+            if isinstance(error, RelayFailed):
+                failure.code = error.code
+            if failure.code == "INTERNAL":
+                log.exception("relay.failed", error, call=str(call.WhichOneof("call")))  # noqa: PLE1205, TRY401 -- not a standard logger
+            await _send(stream, calls.RelayOutput(error=failure))
+
+    async def _serve_call(self, call: calls.RelayCall, stream: Stream) -> None:
         scope = {"stack_prefix": call.stack_prefix, "reserved_images": " ".join(call.reserved_images)}
         match call.WhichOneof("call"):
             case "logs":
@@ -161,7 +164,7 @@ class RelayServer:
 
     # ---- logs --------------------------------------------------------------------------------------
 
-    async def _serve_logs(self, call: calls.LogsCall, stream: _Stream) -> None:
+    async def _serve_logs(self, call: calls.LogsCall, stream: Stream) -> None:
         client = ClientStream(stream)
         listening = asyncio.create_task(_until_cancelled(stream), name="logs-caller")
         forwarding = asyncio.create_task(self._forward_logs(call, client), name="logs-lines")
@@ -226,7 +229,7 @@ class RelayServer:
 
     # ---- images ------------------------------------------------------------------------------------
 
-    async def _serve_image_job(self, stream: _Stream, job: dict[str, object]) -> None:
+    async def _serve_image_job(self, stream: Stream, job: dict[str, object]) -> None:
         """Saves the upload to a file, runs the job in a worker process and streams its progress and result."""
         self._scratch.mkdir(mode=0o700, parents=True, exist_ok=True)
         # The worker starts up while the upload is being received.
@@ -238,7 +241,7 @@ class RelayServer:
                 async for event in run_job(worker, job):
                     await self._forward_image_event(stream, event)
 
-    async def _serve_image_save(self, call: calls.ImageSaveCall, stream: _Stream) -> None:
+    async def _serve_image_save(self, call: calls.ImageSaveCall, stream: Stream) -> None:
         """Streams an image archive to the client while a worker process writes it."""
         self._scratch.mkdir(mode=0o700, parents=True, exist_ok=True)
         async with self._workers.worker() as worker, archive_pipe(self._scratch) as (path, reader):
@@ -265,7 +268,7 @@ class RelayServer:
                 forwarding.cancel()
                 await asyncio.gather(forwarding, return_exceptions=True)
 
-    async def _serve_fetch(self, call: calls.ImageFetchCall, stream: _Stream) -> None:
+    async def _serve_fetch(self, call: calls.ImageFetchCall, stream: Stream) -> None:
         """Fetches an image from another node and reports the progress."""
         fetching = asyncio.create_task(self._peers.fetch(call.reference, call.image_id), name="image-fetch")
         try:
@@ -281,7 +284,7 @@ class RelayServer:
         fetched = image_summary(self._images.resolve(call.image_id), self._node)
         await _send(stream, calls.RelayOutput(result=calls.RelayResult(images=[fetched])))
 
-    async def _serve_prune(self, call: calls.ImagePruneCall, stream: _Stream) -> None:
+    async def _serve_prune(self, call: calls.ImagePruneCall, stream: Stream) -> None:
         """Removes unused images or build cache entries, and reports progress because that can be slow."""
 
         def matches(image: ImageInfo) -> bool:
@@ -304,7 +307,7 @@ class RelayServer:
         )
         await _send(stream, calls.RelayOutput(result=calls.RelayResult(image_prune=pruned)))
 
-    async def _forward_image_event(self, stream: _Stream, event: dict[str, object]) -> None:
+    async def _forward_image_event(self, stream: Stream, event: dict[str, object]) -> None:
         if "progress" in event:
             progress = calls.BuildProgress(text=str(event["progress"]))
             await _send(stream, calls.RelayOutput(build_progress=progress))
@@ -331,7 +334,7 @@ async def _check_login(login: calls.RegistryLogin) -> None:
         raise RelayFailed("UNAUTHENTICATED", str(error)) from error
 
 
-async def _receive_upload(stream: _Stream, descriptor: int) -> None:
+async def _receive_upload(stream: Stream, descriptor: int) -> None:
     received = 0
     while isinstance(message := await stream.read(), dispatcher.RelayDown):
         match message.input.WhichOneof("input"):
@@ -347,11 +350,11 @@ async def _receive_upload(stream: _Stream, descriptor: int) -> None:
     raise RelayFailed("CANCELLED", "the upload was interrupted; try again")
 
 
-async def _until_cancelled(stream: _Stream) -> None:
+async def _until_cancelled(stream: Stream) -> None:
     while isinstance(message := await stream.read(), dispatcher.RelayDown):
         if message.input.WhichOneof("input") == "cancel":
             return
 
 
-async def _send(stream: _Stream, output: calls.RelayOutput) -> None:
+async def _send(stream: Stream, output: calls.RelayOutput) -> None:
     await stream.write(dispatcher.RelayUp(output=output))

@@ -57,6 +57,8 @@ class Worker:
         clock_ms: Callable[[], int] = now_ms,
     ) -> None:
         self.controllers: dict[str, TaskController] = {}
+        #: Called with each task that the node forgets.
+        self.on_removed: Callable[[objects.Task], None] = lambda _task: None
         #: Tasks that are no longer assigned and have not stopped yet.
         self._abandoned: dict[str, objects.Task] = {}
         self._assignments = Assignments()
@@ -191,7 +193,8 @@ class Worker:
         self._abandoned.pop(task_id, None)
         if task_id in self.assigned.tasks:
             return  # The task was assigned again in the meantime.
-        self.controllers.pop(task_id, None)
+        if (controller := self.controllers.pop(task_id, None)) is not None:
+            self.on_removed(controller.task)
         self._runs.pop(task_id, None)
         self._acknowledged.discard(task_id)
         self._reporter.forget(task_id)

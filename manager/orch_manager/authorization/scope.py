@@ -22,18 +22,16 @@ from orch_manager.queries import find_target, kind_of, label_of, name_of, resolv
 from orch_manager.store.schema import Kind, StoreObject
 from orch_manager.store.tables import StoreReader
 from orch_manager.store.transaction import Transaction
-from orch_model.docker.task_access import is_api_socket
+from orch_model.confinement import escalations
 from orch_model.network.features import CLOUD_METADATA, DIRECT_DRIVERS, allows_cloud_metadata
 from orch_model.network.published_ports import PortIndex, host_port_of
-from orch_model.privileges import APPARMOR_PROFILE
 from orch_model.stack_prefix import prefix_covers
-from orch_model.volume_drivers import ANONYMOUS_PREFIX, file_system_of, is_local_driver
+from orch_model.volume_drivers import ANONYMOUS_PREFIX, is_local_driver
 from orch_proto import control_pb2 as control
 from orch_proto import defaults
 from orch_proto.objects_pb2 import Config, Network, Secret, Service, Stack, Task, Volume
 from orch_proto.specs_pb2 import (
     ConfigSpec,
-    ContainerSpec,
     NetworkSpec,
     SecretSpec,
     ServiceSpec,
@@ -54,9 +52,8 @@ _KINDS: Final[Mapping[type, Kind]] = {
     ConfigSpec: Config,
     VolumeSpec: Volume,
 }
-_CONFINED_MOUNTS: Final = (MountType.MOUNT_TYPE_VOLUME, MountType.MOUNT_TYPE_TMPFS, MountType.MOUNT_TYPE_IMAGE)
 #: The handlers of these methods return only visible objects (see `ownership`).
-_FILTERED: Final = ("Control/Get", "Control/List", "Control/Watch", "Control/Events")
+_FILTERED: Final = ("Control/Get", "Control/List", "Control/Watch", "Control/Events", "Control/ObjectEvents")
 #: These methods concern no stack's objects.
 _UNSCOPED: Final = (
     "Control/ClusterInfo",
@@ -315,7 +312,7 @@ class StackScope:
             _check_labels(prefix, mount.volume.labels)
             if mount.type == MountType.MOUNT_TYPE_VOLUME and mount.source:
                 self._volume_source(prefix, mount.source)
-        for what in _escalations(container):
+        for what in escalations(container):
             raise PermissionDenied(
                 failure,
                 f"it requests {what}, and you are limited to stacks that begin with {prefix!r}",
@@ -343,38 +340,6 @@ def _check_volume(prefix: str, spec: VolumeSpec) -> None:
             f"it has driver options, and you are limited to stacks that begin with {prefix!r}",
             "ask an admin to deploy it, or leave out driver_opts",
         )
-
-
-def _unconfined_mounts(container: ContainerSpec) -> Iterable[str]:
-    """Yields the mounts that can reach data outside the stack."""
-    if any(mount.type not in _CONFINED_MOUNTS and not is_api_socket(mount) for mount in container.mounts):
-        yield "a bind mount of the node's files"
-    for file_system in filter(None, map(file_system_of, container.mounts)):
-        if file_system.type != "tmpfs":  # a file server trusts the node's address, whichever stack asks
-            yield f"a volume of type {file_system.type}"
-    for driver in (mount.volume.driver for mount in container.mounts):
-        if driver.options and not is_local_driver(driver.name):
-            yield f"options for the volume plugin {driver.name}"
-
-
-def _escalations(container: ContainerSpec) -> Iterable[str]:
-    """Yields the privileges that would give a service access beyond its own stack."""
-    yield from _unconfined_mounts(container)
-    if container.cap_add:
-        yield "additional capabilities"
-    if any(hook.privileged for hook in (*container.post_start, *container.pre_stop)):
-        yield "a privileged hook"
-    if container.oom_score_adj < 0:
-        yield "a negative oom_score_adj"
-    if container.devices or container.device_cgroup_rules:
-        yield "devices of the node"
-    for field, value in container.privileges.ListFields():
-        # A setuid program gains nothing that `user: root` would not give.
-        if value and field.name != "allow_new_privileges" and (field.name, value) != ("apparmor", APPARMOR_PROFILE):
-            yield f"the privilege {field.name}"
-    for field, value in container.namespaces.ListFields():
-        if value not in ("private", "none"):
-            yield f"the {field.name} namespace of the node or of another task"
 
 
 def _require(prefix: str, what: str, name: str) -> None:

@@ -22,6 +22,7 @@ from orch_manager.errors import translate_errors
 from orch_manager.queries import kind_of, redacted, resolve
 from orch_manager.registry_credentials import add_credentials
 from orch_manager.store.store import Store
+from orch_model.event_history import EventHistory
 from orch_proto import control_pb2 as control
 from orch_proto import defaults
 from orch_proto.control_pb2_grpc import ControlServicer
@@ -73,6 +74,7 @@ class ControlService(ControlServicer):
         self._volumes = volumes
         self._cluster = cluster
         self._audit = audit
+        self.event_history = EventHistory()
 
     async def _barrier(self, *, stale: bool) -> None:
         """Makes subsequent reads linearizable, unless the client accepts stale data."""
@@ -159,6 +161,14 @@ class ControlService(ControlServicer):
         """Streams human-readable events."""
         await self._barrier(stale=is_stale(context))
         async for event in cluster_events(self._store, request):
+            yield event
+
+    async def ObjectEvents(
+        self, request: control.ObjectEventsRequest, context: _Context
+    ) -> AsyncIterator[control.ObjectEvent]:
+        """Streams recent and new events in Docker's terms."""
+        del context
+        async for event in self.event_history.read(request, current_call().caller.stack_prefix):
             yield event
 
     # ---- cluster -------------------------------------------------------------------------------------

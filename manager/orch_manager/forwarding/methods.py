@@ -45,6 +45,7 @@ _HERE: Final = (
     "Control/List",
     "Control/Watch",
     "Control/Events",
+    "Control/ObjectEvents",
     "Control/AuditLog",
     "Control/ReportRefusal",
     # Fetches the leader's view itself, and falls back to the local view.

@@ -1,0 +1,80 @@
+"""Turns the status changes of this node's tasks into Docker's container events."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterator
+from typing import Final
+
+from orch_agent.local_control.scope import stack_of
+from orch_agent.task.status import now_ms
+from orch_model.event_history import EventHistory
+from orch_proto import types_pb2 as types
+from orch_proto.control_pb2 import ObjectEvent
+from orch_proto.objects_pb2 import Task
+
+_HEALTH: Final = {types.HEALTH_STATE_HEALTHY: "healthy", types.HEALTH_STATE_UNHEALTHY: "unhealthy"}
+
+
+class ContainerEventRecorder:
+    """Records the events of this node's containers."""
+
+    def __init__(self) -> None:
+        self.history = EventHistory()
+        #: Is set and replaced when a task changes.
+        self.next_change = asyncio.Event()
+        self._statuses: dict[str, types.TaskStatus] = {}
+        self._started_at_unix_ms = now_ms()
+
+    def task_changed(self, task: Task, status: types.TaskStatus) -> None:
+        """Records what has happened since the task's previous status."""
+        old = self._statuses.get(task.id)
+        if old is None:
+            # An adopted container is not new, but it may have exited just now.
+            exited_now = status.container.finished_at_unix_ms >= self._started_at_unix_ms
+            old = types.TaskStatus(container=status.container, health=status.health) if exited_now else status
+        self._statuses[task.id] = status
+        for action in _actions(old, status):
+            self._record(task, status, action)
+        self._notify()
+
+    def task_removed(self, task: Task) -> None:
+        """Records that the node has forgotten a task."""
+        status = self._statuses.pop(task.id, task.status)
+        if status.HasField("container"):
+            self._record(task, status, "destroy")
+        self._notify()
+
+    def _record(self, task: Task, status: types.TaskStatus, action: str) -> None:
+        event = ObjectEvent(
+            kind=types.OBJECT_KIND_TASK, action=action, id=task.id, name=task.service_name, stack=stack_of(task)
+        )
+        # The history outlives the task, so it keeps only what names and labels the container.
+        brief = event.task
+        brief.id, brief.slot, brief.node_id, brief.status.state = task.id, task.slot, task.node_id, status.state
+        brief.service_id, brief.service_name = task.service_id, task.service_name
+        brief.service_labels.update(task.service_labels)
+        brief.spec.container.image = task.spec.container.image
+        brief.spec.container.labels.update(task.spec.container.labels)
+        if action == "die":
+            event.attributes["exitCode"] = str(status.container.exit_code)
+        self.history.add(event)
+
+    def _notify(self) -> None:
+        self.next_change.set()
+        self.next_change = asyncio.Event()
+
+
+def _actions(old: types.TaskStatus, new: types.TaskStatus) -> Iterator[str]:
+    if not new.HasField("container"):
+        return
+    if not old.HasField("container"):
+        yield from ("create", "start")
+    if new.health.state != old.health.state and new.health.state in _HEALTH:
+        yield f"health_status: {_HEALTH[new.health.state]}"
+    if new.oom_kills > old.oom_kills or (new.container.oom_killed > old.container.oom_killed and not old.oom_kills):
+        yield "oom"
+    if old.state < types.TASK_STATE_COMPLETE <= new.state:
+        yield from ("die", "stop") if new.state == types.TASK_STATE_SHUTDOWN else ("die",)
+    elif new.paused != old.paused:
+        yield "pause" if new.paused else "unpause"

@@ -1,0 +1,92 @@
+"""Runs a relay call in this process, in place of the stream that a manager would relay."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncGenerator, AsyncIterator
+from contextlib import suppress
+from typing import Any
+
+from orch_agent.local_control.view import LocalView
+from orch_proto.dispatcher_pb2 import RelayDown, RelayUp
+from orch_proto.node_pb2 import RelayCall, RelayOutput
+from orch_rpc.errors import OrchError, Unavailable
+
+
+class _LoopbackStream:
+    """A `Stream` in memory. Each sender waits until its message was taken, which bounds the queues."""
+
+    def __init__(self) -> None:
+        self._inputs: asyncio.Queue[RelayDown | None] = asyncio.Queue()
+        self._outputs: asyncio.Queue[RelayOutput | None] = asyncio.Queue()
+        self._taken = asyncio.Event()
+        self._is_closed = False
+
+    async def read(self) -> RelayDown | None:
+        if self._is_closed:
+            return None
+        message = await self._inputs.get()
+        self._inputs.task_done()
+        return message
+
+    async def write(self, message: RelayUp) -> None:
+        if self._is_closed:
+            raise asyncio.InvalidStateError("the call has finished")  # as in gRPC
+        self._taken.clear()
+        self._outputs.put_nowait(message.output)
+        await self._taken.wait()
+
+    async def done_writing(self) -> None:
+        self.close()
+
+    async def feed(self, requests: AsyncIterator[Any]) -> None:
+        try:
+            async for request in requests:
+                if request.HasField("input"):
+                    self._inputs.put_nowait(RelayDown(input=request.input))
+                    await self._inputs.join()
+        except OrchError:
+            self.close()
+
+    async def next_output(self) -> RelayOutput | None:
+        output = await self._outputs.get()
+        self._taken.set()
+        return output
+
+    def close(self) -> None:
+        self._is_closed = True
+        self._taken.set()
+        self._inputs.put_nowait(None)
+        self._outputs.put_nowait(None)
+
+
+async def relay_locally(
+    view: LocalView, call: RelayCall, requests: AsyncIterator[Any] | None = None
+) -> AsyncGenerator[RelayOutput]:
+    """Yields the output of a call up to its result or error, and passes it the input in `requests`.
+
+    Raises:
+        Unavailable: the agent stopped during the call.
+    """
+    stream = _LoopbackStream()
+
+    async def serve() -> None:
+        try:
+            with suppress(asyncio.InvalidStateError):
+                await view.relay.respond(call, stream)
+        finally:
+            stream.close()
+
+    # The agent owns the call, which has to clean up after a client that disconnects.
+    view.spawn(serve())
+    feeding = asyncio.create_task(stream.feed(requests)) if requests is not None else None
+    try:
+        while (output := await stream.next_output()) is not None:
+            yield output
+            if output.WhichOneof("output") in {"result", "error"}:
+                return
+        raise Unavailable("the call was interrupted", "the node ended it without a result", "try again")
+    finally:
+        stream.close()
+        if feeding is not None:
+            feeding.cancel()

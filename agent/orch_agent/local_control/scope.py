@@ -1,0 +1,106 @@
+"""What a user with a stack prefix may do on this node.
+
+A node does not know the cluster's stacks, so it denies whatever it cannot prove to be the user's.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from typing import Any, Final
+
+from orch_agent.task.controller import TaskController
+from orch_model.confinement import escalations
+from orch_model.labels import NAMESPACE_LABEL
+from orch_model.nodes import READ_ONLY_CALLS
+from orch_model.stack_prefix import covered_stacks, is_surely_owned
+from orch_model.volume_drivers import ANONYMOUS_PREFIX
+from orch_proto.node_pb2 import NodeCallResult
+from orch_proto.objects_pb2 import Config, Network, Node, Secret, Task
+from orch_proto.types_pb2 import MOUNT_TYPE_VOLUME
+from orch_rpc.authorization import current_call
+from orch_rpc.callers import Caller
+from orch_rpc.errors import PermissionDenied
+
+#: The handlers of these methods apply the prefix themselves.
+_SCOPED_METHODS: Final = frozenset(
+    {
+        "Daemon/NodeInfo",
+        "Daemon/ContainerEvents",
+        "Control/Get",
+        "Control/List",
+        "Control/Watch",
+        "Control/Logs",
+        "Control/Exec",
+    }
+)
+
+
+def check_local_scope(caller: Caller, method: str, request: Any) -> None:
+    """Implements `ServerPolicy.check_scope` for the daemon.
+
+    Raises:
+        PermissionDenied: only a manager could check the request.
+    """
+    reads_node = method == "Control/CallNodes" and request.call.WhichOneof("call") in READ_ONLY_CALLS
+    if method not in _SCOPED_METHODS and not reads_node:
+        raise PermissionDenied(f"cannot serve {method} on a worker", f"{caller} is limited to stacks", "use a manager")
+
+
+def stack_of(item: Task | Network | Secret | Config) -> str:
+    """Returns the name of an object's stack, or an empty string."""
+    labels = item.service_labels if isinstance(item, Task) else item.spec.annotations.labels
+    return labels.get(NAMESPACE_LABEL, "") if item.stack_id else ""
+
+
+def is_visible(item: Node | Task | Network | Secret | Config) -> bool:
+    """Returns whether the current caller may read an object."""
+    if isinstance(item, Node):
+        return True
+    name = item.service_name if isinstance(item, Task) else item.spec.annotations.name
+    return is_surely_owned(current_call().caller.stack_prefix, name, stack_of(item))
+
+
+def denial(name: str, reason: str) -> PermissionDenied:
+    """Returns the error for an object that is beyond the current caller's prefix."""
+    stacks = covered_stacks(current_call().caller.stack_prefix)
+    return PermissionDenied(
+        f"cannot access {name}", f"{reason}, and you are limited to stacks named {stacks}", "ask an admin"
+    )
+
+
+def require_confined(controller: TaskController) -> None:
+    """Checks that entering a container gives the current caller nothing beyond their prefix.
+
+    Raises:
+        PermissionDenied: the container has privileges, or uses objects of other stacks.
+    """
+    if not current_call().caller.stack_prefix:
+        return
+    name, container, uses = controller.task.service_name, controller.task.spec.container, controller.dependencies
+    for privilege in escalations(container):
+        raise denial(name, f"it requests {privilege}")
+    objects: list[Network | Secret | Config] = [*uses.networks.values(), *uses.secrets.values(), *uses.configs.values()]
+    volumes = [mount for mount in container.mounts if mount.type == MOUNT_TYPE_VOLUME and mount.source]
+    if not all(map(is_visible, objects)) or not all(_owns_volume(each.source, each.volume.labels) for each in volumes):
+        raise denial(name, "it uses networks, secrets, configs or volumes of other stacks")
+
+
+def hide_other_stacks(result: NodeCallResult, tasks: Iterable[Task]) -> None:
+    """Removes the volumes and tasks that the current caller may not read from a result."""
+    if not current_call().caller.stack_prefix:
+        return
+    task_ids = {task.id for task in tasks if is_visible(task)}
+    for volume in list(result.volume_list.volumes):
+        if not _owns_volume(volume.name, volume.labels):
+            result.volume_list.volumes.remove(volume)
+    for stats in list(result.task_stats.stats):
+        if stats.task_id not in task_ids:
+            result.task_stats.stats.remove(stats)
+    for usage in result.disk_usage.usages:
+        usage.ClearField("item_bytes")
+
+
+def _owns_volume(name: str, labels: Mapping[str, str]) -> bool:
+    # Only the label shows that no other stack has defined a volume of this name.
+    prefix, stack = current_call().caller.stack_prefix, labels.get(NAMESPACE_LABEL, "")
+    return bool(stack) and not name.startswith(ANONYMOUS_PREFIX) and is_surely_owned(prefix, name, stack)

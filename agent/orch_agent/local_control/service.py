@@ -1,0 +1,154 @@
+"""The daemon's Control service. The access table applies as on a manager, and other methods name a manager."""
+# ruff: noqa: N802 - gRPC defines the method names
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Callable
+from contextlib import aclosing, suppress
+from types import SimpleNamespace
+from typing import Any, Final, NoReturn, cast
+
+import grpc.aio
+
+from orch_agent.local_control.relay import relay_locally
+from orch_agent.local_control.scope import hide_other_stacks, require_confined
+from orch_agent.local_control.view import LOCAL_KINDS, LocalView, needs_manager, public_object
+from orch_model.nodes import READ_ONLY_CALLS
+from orch_model.templates.placeholders import slot_name
+from orch_proto import control_pb2 as control
+from orch_proto.control_pb2_grpc import ControlServicer, add_ControlServicer_to_server
+from orch_proto.node_pb2 import LogLines, LogsCall, RelayCall, RelayOutput
+from orch_proto.types_pb2 import OBJECT_KIND_NODE, OBJECT_KIND_TASK
+from orch_rpc.authorization import current_call
+from orch_rpc.errors import InvalidArgument, Unavailable, from_call_error
+
+#: The other calls need the cluster's state. For example, only a manager knows which volumes services still need.
+_NODE_CALLS: Final = READ_ONLY_CALLS | {"image_tag", "image_remove", "image_resolve", "volume_create", "volume_remove"}
+_NODE_RELAYS: Final = frozenset(
+    {"image_import", "image_load", "image_prune", "image_pull", "image_push", "image_save", "registry_check"}
+)
+#: How often a watch looks for changes that come from the leader, such as a new desired state.
+_WATCH_POLL_S: Final = 1.0
+
+
+class LocalControlService:
+    """Serves requests about this node. `current_view` returns None while the node is not in a cluster."""
+
+    def __init__(self, current_view: Callable[[], LocalView | None]) -> None:
+        self._current_view = current_view
+
+    def add_to(self, server: grpc.aio.Server) -> None:
+        """Registers the service."""
+        methods = control.DESCRIPTOR.services_by_name["Control"].methods_by_name
+        handlers = SimpleNamespace(**{name: getattr(self, name, _refuse) for name in methods})
+        add_ControlServicer_to_server(cast("ControlServicer", handlers), server)
+
+    async def Get(self, request: control.GetRequest, _context: Any) -> control.GetResponse:
+        """Returns one object."""
+        return control.GetResponse(object=public_object(self._view().resolve(request.kind, request.reference)))
+
+    async def List(self, request: control.ListRequest, _context: Any) -> control.ListResponse:
+        """Lists the objects of one kind, in full and on one page."""
+        view = self._current_view()
+        return control.ListResponse(
+            objects=map(public_object, view.select(request.kind, request.filters) if view else ())
+        )
+
+    async def Watch(self, request: control.WatchRequest, _context: Any) -> AsyncIterator[control.WatchEvent]:
+        """Streams a snapshot and then changes. Changes in quick succession may appear as one."""
+        view, kinds = self._view(), list(request.kinds or LOCAL_KINDS)
+
+        def snapshot() -> dict[str, Any]:
+            return {item.id: public_object(item) for kind in kinds for item in view.select(kind, request.filters)}
+
+        changed, current = view.events.next_change, snapshot()
+        for item in current.values():
+            yield control.WatchEvent(action=control.WATCH_ACTION_SNAPSHOT, object=item)
+        yield control.WatchEvent(action=control.WATCH_ACTION_SNAPSHOT_END)
+        while self._current_view() is view:
+            with suppress(TimeoutError):
+                await asyncio.wait_for(changed.wait(), _WATCH_POLL_S)
+            changed, previous, current = view.events.next_change, current, snapshot()
+            for key, item in current.items():
+                if item != previous.get(key):
+                    action = control.WATCH_ACTION_UPDATED if key in previous else control.WATCH_ACTION_CREATED
+                    yield control.WatchEvent(action=action, object=item)
+            for key in previous.keys() - current.keys():
+                yield control.WatchEvent(action=control.WATCH_ACTION_REMOVED, object=previous[key])
+        raise Unavailable("the watch was interrupted", "the node's agent has stopped", "start a new watch")
+
+    async def CallNodes(self, request: control.CallNodesRequest, _context: Any) -> control.CallNodesResponse:
+        """Handles a short request to this node."""
+        view, kind = self._view(request.node), request.call.WhichOneof("call") or ""
+        if kind not in _NODE_CALLS:
+            raise needs_manager(f"run {kind.replace('_', ' ')}")
+        if request.call.volume_create.options:
+            raise needs_manager("create a volume with driver options")
+        result = await view.calls.handle(request.call)
+        hide_other_stacks(result, (controller.task for controller in view.controllers.values()))
+        answer = control.NodeResponse(node_id=view.node.id, node_hostname=view.node.description.hostname, result=result)
+        return control.CallNodesResponse(answers=[answer])
+
+    async def Logs(self, request: control.LogsRequest, _context: Any) -> AsyncIterator[LogLines]:
+        """Streams the logs of tasks."""
+        if request.stack:
+            raise needs_manager("show the logs of a stack")
+        view = self._view()
+        task_ids = [view.resolve(OBJECT_KIND_TASK, target).id for target in request.targets]
+        call = RelayCall(logs=LogsCall(task_ids=task_ids, options=request.options))
+        async with aclosing(relay_locally(view, call)) as outputs:
+            async for output in outputs:
+                if output.HasField("error"):
+                    raise from_call_error(output.error.code, output.error.message)
+                if output.HasField("log_lines"):
+                    yield output.log_lines
+
+    async def Exec(self, requests: AsyncIterator[control.ExecRequest], _context: Any) -> AsyncIterator[RelayOutput]:
+        """Runs a command or another call in a task."""
+        start: control.ExecStart = await _start_of(requests)
+        view = self._view()
+        controller = view.controllers[view.resolve(OBJECT_KIND_TASK, start.target).id]
+        call = start.task_call if start.task_call.WhichOneof("call") else RelayCall(exec=start.call)
+        kind, task = call.WhichOneof("call") or "exec", controller.task
+        current_call().about(f"{kind} in task {slot_name(task)} {task.id} on node {task.node_id}")
+        require_confined(controller)
+        getattr(call, kind).task_id = task.id
+        async with aclosing(relay_locally(view, call, requests)) as outputs:
+            async for output in outputs:
+                yield output
+
+    async def SendToNode(
+        self, requests: AsyncIterator[control.SendToNodeRequest], _context: Any
+    ) -> AsyncIterator[RelayOutput]:
+        """Runs an image operation on this node."""
+        start: control.SendToNodeStart = await _start_of(requests)
+        if (kind := start.call.WhichOneof("call") or "") not in _NODE_RELAYS:
+            raise needs_manager(f"run {kind.replace('_', ' ')}")
+        async with aclosing(relay_locally(self._view(start.node), start.call, requests)) as outputs:
+            async for output in outputs:
+                yield output
+
+    def _view(self, node: str = "") -> LocalView:
+        """Returns the running agent, after checking that `node` is empty or means this node."""
+        view = self._current_view()
+        if view is None:
+            raise Unavailable(
+                "cannot serve the request",
+                "this node is not in a cluster",
+                "run docker swarm init or docker swarm join",
+            )
+        if node:
+            view.resolve(OBJECT_KIND_NODE, node)
+        return view
+
+
+async def _start_of(requests: AsyncIterator[Any]) -> Any:
+    first = await anext(requests, None)
+    if first is None or not first.HasField("start"):
+        raise InvalidArgument("cannot serve the call", "the first message must be `start`")
+    return first.start
+
+
+async def _refuse(_request: Any, _context: Any) -> NoReturn:
+    raise needs_manager("serve the request")

@@ -1,0 +1,117 @@
+"""Finds this node's tasks, their networks and the node itself for the current caller."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any, Final
+
+from orch_agent.local_control.events import ContainerEventRecorder
+from orch_agent.local_control.scope import denial, is_visible
+from orch_agent.session.calls import NodeCallHandler
+from orch_agent.session.relay import RelayServer
+from orch_agent.task.controller import TaskController
+from orch_model.templates.placeholders import slot_name
+from orch_model.volume_drivers import redact
+from orch_proto import types_pb2 as types
+from orch_proto.control_pb2 import Filter
+from orch_proto.objects_pb2 import Network, Node, Object, Task
+from orch_rpc.errors import InvalidArgument, NotFound, Unavailable
+
+LocalObject = Node | Network | Task
+LOCAL_KINDS: Final = {
+    types.OBJECT_KIND_NODE: "node",
+    types.OBJECT_KIND_NETWORK: "network",
+    types.OBJECT_KIND_TASK: "task",
+}
+
+
+def needs_manager(what: str) -> Unavailable:
+    """Returns the error for a request that only a manager can serve."""
+    return Unavailable(f"cannot {what}", "this node is not a swarm manager", "run the command on a manager")
+
+
+@dataclass(frozen=True, slots=True)
+class LocalView:
+    """The parts of a running agent that the local control API uses."""
+
+    #: The latest version that a leader has sent. Until then, it has only an ID and a description.
+    node: Node
+    controllers: Mapping[str, TaskController]
+    calls: NodeCallHandler
+    relay: RelayServer
+    events: ContainerEventRecorder
+    #: Runs a coroutine until it ends or the agent stops.
+    spawn: Callable[[Any], object]
+
+    def select(self, kind: types.ObjectKind.ValueType, filters: Sequence[Filter]) -> list[LocalObject]:
+        """Returns the visible objects that match the filters, oldest first.
+
+        Raises:
+            Unavailable: only managers know this kind or one of the filters.
+        """
+        items = [item for item in self._all(kind) if is_visible(item)]
+        for key in {each.key for each in filters}:
+            values = [value for each in filters if each.key == key for value in each.values]
+            items = [item for item in items if any(self._matches(item, key, value) for value in values)]
+        return sorted(items, key=lambda item: (item.meta.created_at_unix_ms, item.id))
+
+    def resolve(self, kind: types.ObjectKind.ValueType, reference: str) -> LocalObject:
+        """Returns an object by ID, name or unique ID prefix. The name of a slot means its newest task.
+
+        Raises:
+            NotFound: the object is not on this node.
+            InvalidArgument: the reference is ambiguous.
+            PermissionDenied: the object belongs to a stack outside the caller's prefix.
+        """
+        what = f"cannot find '{reference}'"
+        items = self._all(kind) if reference and kind in LOCAL_KINDS else ()
+        newest_first = sorted(items, key=lambda item: -item.meta.created_at_unix_ms)
+        found = (
+            [item for item in newest_first if item.id == reference]
+            or [item for item in newest_first if _name_of(item) == reference][:1]
+            or [item for item in newest_first if item.id.startswith(reference)]
+        )
+        if not found:
+            raise NotFound(what, "it is not on this node", "run the command on a manager")
+        if len(found) > 1:
+            raise InvalidArgument(what, f"{len(found)} {LOCAL_KINDS[kind]}s match", "use a longer ID prefix")
+        if not is_visible(found[0]):
+            raise denial(reference, "it is not part of your stacks")
+        return found[0]
+
+    def _all(self, kind: types.ObjectKind.ValueType) -> Iterable[LocalObject]:
+        controllers = self.controllers.values()
+        if kind == types.OBJECT_KIND_TASK:
+            return [controller.snapshot() for controller in controllers]
+        if kind == types.OBJECT_KIND_NETWORK:
+            return {key: item for each in controllers for key, item in each.dependencies.networks.items()}.values()
+        if kind == types.OBJECT_KIND_NODE:
+            return [self.node]
+        raise needs_manager("list the cluster's objects")
+
+    def _matches(self, item: LocalObject, key: str, value: str) -> bool:
+        if key == "id":
+            return item.id.startswith(value)
+        if key == "name":
+            return value in _name_of(item)
+        if key == "node":
+            return self.node.id.startswith(value) or value == _name_of(self.node)
+        if key == "service":
+            return isinstance(item, Task) and (item.service_id.startswith(value) or item.service_name == value)
+        raise needs_manager(f"filter by '{key}'")
+
+
+def public_object(item: LocalObject) -> Object:
+    """Returns a copy of an object without the passwords of volumes."""
+    wrapper = Object()
+    getattr(wrapper, type(item).__name__.lower()).CopyFrom(item)
+    for mount in wrapper.task.spec.container.mounts:
+        redact(mount.volume.driver.options)
+    return wrapper
+
+
+def _name_of(item: LocalObject) -> str:
+    if isinstance(item, Task):
+        return slot_name(item)
+    return item.description.hostname if isinstance(item, Node) else item.spec.annotations.name

@@ -1,0 +1,167 @@
+"""``GET /events``: this node's container events, merged with the cluster's events if it is a manager."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import AsyncGenerator, Callable
+from contextlib import aclosing, suppress
+from typing import Final
+
+from aiohttp import web
+
+from orch_gateway.backend import Backend
+from orch_gateway.docker.filters import Filters
+from orch_gateway.docker.routing import ApiRequest, ApiRoute
+from orch_gateway.docker.streams import stream_json
+from orch_model.docker.documents import Json
+from orch_model.image_scope import repository_of
+from orch_proto.control_pb2 import ObjectEvent, ObjectEventsRequest
+from orch_proto.objects_pb2 import Task
+from orch_proto.types_pb2 import OBJECT_KIND_TASK, ObjectKind
+from orch_rpc.callers import UserRole
+from orch_rpc.errors import Cancelled, InvalidArgument, OrchError, OutcomeUnknown, Unavailable, rpc_errors
+
+#: Filters that select an object by the start of its name or ID.
+_OBJECT_FILTERS: Final = ("config", "container", "daemon", "network", "node", "plugin", "secret", "service", "volume")
+_RECONNECT_S: Final = 1.0
+_REPORT_WAIT_S: Final = 1.0
+_REPORT_POLL_S: Final = 0.02
+
+_Source = Callable[[Backend, ObjectEventsRequest], AsyncGenerator[ObjectEvent]]
+
+
+async def events(request: ApiRequest) -> web.StreamResponse:
+    """Streams the events from ``since`` to ``until``. Without either, the stream starts now."""
+    filters = request.filters("type", "event", "scope", "label", "image", *_OBJECT_FILTERS)
+    since_ns, until_ns = request.time_ns("since"), request.time_ns("until")
+    if until_ns and since_ns > until_ns:
+        raise InvalidArgument("invalid time range", "`since` is after `until`")
+    if not request.text("since") and not until_ns:
+        since_ns = time.time_ns()
+
+    async def documents() -> AsyncGenerator[Json | None]:
+        yield None
+        async with aclosing(_merged(request.backend, since_ns, until_ns)) as merged:
+            async for event in merged:
+                document = _document(event)
+                if event.time_unix_ns <= (until_ns or event.time_unix_ns) and _matches(document, filters):
+                    yield document
+
+    return await stream_json(request, documents())
+
+
+async def _merged(backend: Backend, since_ns: int, until_ns: int) -> AsyncGenerator[ObjectEvent]:
+    """Yields the past events of both sources in order, and then new ones until `until_ns`, unless that is 0."""
+    now_ns, sources = time.time_ns(), (_container_events, _cluster_events)
+    past = [event for source in sources async for event in source(backend, ObjectEventsRequest(since_unix_ns=since_ns))]
+    for event in sorted(past, key=lambda event: event.time_unix_ns):
+        if event.time_unix_ns < now_ns:
+            yield event
+    queue: asyncio.Queue[ObjectEvent | OrchError] = asyncio.Queue(1)
+    followers = [asyncio.create_task(_follow(source, backend, max(since_ns, now_ns), queue)) for source in sources]
+    try:
+        with suppress(TimeoutError):
+            while True:
+                item = await asyncio.wait_for(queue.get(), (until_ns - time.time_ns()) / 1e9 if until_ns else None)
+                if isinstance(item, OrchError):
+                    raise item
+                if since_ns <= max(now_ns, item.time_unix_ns):
+                    yield item
+    finally:
+        for follower in followers:
+            follower.cancel()
+        await asyncio.wait(followers)
+
+
+async def _follow(
+    source: _Source, backend: Backend, since_ns: int, queue: asyncio.Queue[ObjectEvent | OrchError]
+) -> None:
+    """Follows a source across restarts of the manager and changes of the node's role."""
+    try:
+        while True:
+            async with aclosing(source(backend, ObjectEventsRequest(since_unix_ns=since_ns, follow=True))) as stream:
+                async for event in stream:
+                    since_ns = event.time_unix_ns + 1
+                    await _wait_until_reported(backend, event)
+                    await queue.put(event)
+            await asyncio.sleep(_RECONNECT_S)
+    except OrchError as error:
+        await queue.put(error)
+
+
+async def _container_events(backend: Backend, request: ObjectEventsRequest) -> AsyncGenerator[ObjectEvent]:
+    call = backend.daemon.ContainerEvents(request)
+    try:
+        with rpc_errors("read the node's events"):
+            async for event in call:
+                yield event
+    finally:
+        call.cancel()
+
+
+async def _cluster_events(backend: Backend, request: ObjectEventsRequest) -> AsyncGenerator[ObjectEvent]:
+    if not backend.is_manager:
+        return
+    call = backend.control.ObjectEvents(request)
+    try:
+        with suppress(Unavailable, Cancelled, OutcomeUnknown), rpc_errors("read the cluster's events"):
+            async for event in call:
+                yield event
+    finally:
+        call.cancel()
+
+
+async def _wait_until_reported(backend: Backend, event: ObjectEvent) -> None:
+    """Gives the manager a moment to learn of a container's event, because clients inspect the container next."""
+    remaining_s = min(_REPORT_WAIT_S, _REPORT_WAIT_S - (time.time_ns() - event.time_unix_ns) / 1e9)
+    if event.action not in {"start", "die"} or remaining_s <= 0:
+        return
+    with suppress(TimeoutError, OrchError):
+        async with asyncio.timeout(remaining_s):
+            while True:
+                status = (await backend.get(Task, event.id)).status
+                if status.HasField("container") and status.state >= event.task.status.state:
+                    return
+                await asyncio.sleep(_REPORT_POLL_S)
+
+
+def _document(event: ObjectEvent) -> Json:
+    attributes = {**event.attributes, "name": event.name}
+    document = {
+        "Type": ObjectKind.Name(event.kind).removeprefix("OBJECT_KIND_").lower(),
+        "Action": event.action,
+        "Actor": {"ID": event.id, "Attributes": attributes},
+        "scope": "swarm",
+        "time": event.time_unix_ns // 10**9,
+        "timeNano": event.time_unix_ns,
+    }
+    if event.kind != OBJECT_KIND_TASK:
+        return document
+    task, image = event.task, event.task.spec.container.image
+    attributes = container_labels(task) | attributes | {"name": container_name(task), "image": image}
+    actor = {"ID": container_id(task), "Attributes": attributes}
+    return document | {
+        "Type": "container",
+        "scope": "local",
+        "Actor": actor,
+        "status": event.action,
+        "id": actor["ID"],
+        "from": image,
+    }
+
+
+def _matches(document: Json, filters: Filters) -> bool:
+    action, attributes = document["Action"], document["Actor"]["Attributes"]
+    names, image = (document["Actor"]["ID"], attributes["name"]), attributes.get("image", "")
+    return (
+        filters.equals("type", document["Type"])
+        and filters.equals("scope", document["scope"])
+        and filters.matches("event", lambda value: value in {action, action.partition(":")[0]})
+        and filters.matches("image", lambda value: value in {image, image.partition("@")[0], repository_of(image)})
+        and filters.has_labels(attributes)
+        and all(any(filters.matches(key, name.startswith) for name in names) for key in _OBJECT_FILTERS)
+    )
+
+
+ROUTES: Final = (ApiRoute("GET", "/events", events, UserRole.READ),)

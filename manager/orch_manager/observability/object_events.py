@@ -1,0 +1,85 @@
+"""Records changes to services, nodes, networks, secrets and configs as Swarm's events."""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import closing
+from typing import Final
+
+from orch_manager.errors import translate_errors
+from orch_manager.objects import NAMESPACE_LABEL
+from orch_manager.queries import labels_of, name_of
+from orch_manager.store.changes import Event
+from orch_manager.store.schema import SCHEMA, StoreObject
+from orch_manager.store.store import Store
+from orch_manager.store.watch import Resync
+from orch_model.docker.nodes import node_to_docker
+from orch_model.event_history import EventHistory
+from orch_proto.control_pb2 import ObjectEvent
+from orch_proto.objects_pb2 import Config, Network, Node, Secret, Service
+from orch_proto.types_pb2 import UpdateState
+from orch_rpc.errors import OrchError
+
+_RETRY_S: Final = 0.1
+
+
+async def record_object_events(store: Store, history: EventHistory) -> None:
+    """Records events until cancelled."""
+    with closing(history):
+        await _catch_up(store)
+        with store.watch(Service, Node, Network, Secret, Config) as watch:
+            async for change in watch:
+                if not isinstance(change, Resync) and (event := _event_of(change)):
+                    history.add(event)
+
+
+async def _catch_up(store: Store) -> None:
+    """Waits until the store has replayed the Raft log, whose changes would otherwise appear to happen now."""
+    while True:
+        try:
+            with translate_errors("cannot record events"):
+                await store.read_barrier()
+        except OrchError:
+            await asyncio.sleep(_RETRY_S)
+        else:
+            return
+
+
+def _event_of(change: Event) -> ObjectEvent | None:
+    old, new = (item if item is not None and _is_listed(item) else None for item in (change.old, change.new))
+    item = new or old
+    if item is None:
+        return None
+    stack = labels_of(item).get(NAMESPACE_LABEL, "") if getattr(item, "stack_id", "") else ""
+    event = ObjectEvent(kind=SCHEMA[change.kind].number, id=item.id, name=name_of(item), stack=stack)
+    if old is None or new is None:
+        event.action = "create" if old is None else "remove"
+        return event
+    event.action = "update"
+    before, after = _tracked_values(old), _tracked_values(new)
+    for suffix, values, others in (("old", before, after), ("new", after, before)):
+        event.attributes.update({f"{key}.{suffix}": value for key, value in values.items() if value != others.get(key)})
+    return event
+
+
+def _is_listed(item: StoreObject) -> bool:
+    """Returns whether Docker's clients see an object. For them it is gone once its removal has begun."""
+    if isinstance(item, Secret):
+        return not item.spec.registry
+    return not (isinstance(item, Service | Network) and item.pending_delete)
+
+
+def _tracked_values(item: StoreObject) -> dict[str, str]:
+    values = {}
+    if isinstance(item, Node):
+        node = node_to_docker(item)
+        values = {
+            "availability": node["Spec"]["Availability"],
+            "role": node["Spec"]["Role"],
+            "state": node["Status"]["State"],
+        }
+    elif isinstance(item, Service):
+        values = {"image": item.spec.task.container.image, "replicas": str(item.spec.mode.replicated.replicas)}
+        if item.update_status.state:
+            values["updatestate"] = UpdateState.Name(item.update_status.state).removeprefix("UPDATE_STATE_").lower()
+    return values

@@ -1,0 +1,49 @@
+"""The docker command's views of the daemon, its nodes and their events."""
+
+from __future__ import annotations
+
+import json
+import time
+
+from cluster.playground_driver import Playground
+from gateway.clients import ApiClient, DockerCli
+
+
+def test_docker_describes_the_node(each_docker: DockerCli) -> None:
+    """The version, the host and the node are shown, and the node's root CA equals the cluster's."""
+    assert "1.45 (minimum version 1.24)" in each_docker("version").stdout
+    assert "Is Manager: true" in each_docker("info").stdout
+    columns = "{{.Self}} {{.Hostname}} {{.Status}} {{.ManagerStatus}} {{.TLSStatus}}"
+    assert each_docker("node", "ls", "--format", columns).stdout == "true node-1 Ready Leader Ready\n"
+
+
+def test_invalid_changes_are_refused(api: ApiClient) -> None:
+    """Stale versions, unsupported settings and the loss of the last manager get Docker's status codes."""
+    node, swarm = api.get("/nodes/node-1"), api.get("/swarm")
+    stale = api.request("POST", "/nodes/node-1/update", node["Spec"], version=0)
+    assert (stale.status, b"update out of sequence" in stale.body) == (500, True)
+    for spec in ({"Raft": {"ElectionTick": 3}}, {"CAConfig": {"ExternalCAs": [{}]}}, {"Dispatcher": {"HeartbeatPeriod": 1}}):
+        assert api.request("POST", "/swarm/update", spec, version=swarm["Version"]["Index"]).status == 400
+    assert api.request("DELETE", "/nodes/node-1").status == 400
+    assert [api.request("POST", f"/swarm/{verb}").status for verb in ("init", "join", "leave")] == [503] * 3
+    assert api.get("/swarm") == swarm
+
+
+def test_past_events_outlive_the_gateway(playground: Playground, docker: DockerCli) -> None:
+    """Events of services and containers are replayed in order and can be filtered."""
+    since = str(time.time())
+    playground.deploy("history", "services: {web: {image: 'test:1', command: sleep 99, stop_grace_period: 0s}}")
+    playground.orch("scale", "history_web=0")
+    playground.orch("stack", "rm", "history")
+    docker("version")
+    playground.kill("gateway")
+
+    def past(condition: str, template: str = "{{.Action}}") -> list[str]:
+        window = ("--since", since, "--until", str(time.time()))
+        return docker("events", *window, "--filter", condition, "--format", template).stdout.splitlines()
+
+    events = [json.loads(line) for line in past("type=service", "json")]
+    assert (events[0]["Action"], events[-1]["Action"]) == ("create", "remove")
+    scaled = {"name": "history_web", "replicas.old": "1", "replicas.new": "0"}
+    assert scaled in [event["Actor"]["Attributes"] for event in events]
+    assert past("label=com.docker.swarm.service.name=history_web")[:4] == ["create", "start", "die", "stop"]

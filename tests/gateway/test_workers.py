@@ -1,0 +1,147 @@
+"""The Docker API on a worker, and across changes of a node's role and membership."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+from collections.abc import Iterator
+from pathlib import Path
+
+import grpc
+import pytest
+
+from cluster.shared_playgrounds import running_playground
+from cluster.shared_playgrounds import build_test_image
+from cluster.playground_driver import Playground, unique_subnet, wait_for
+from gateway.clients import ApiClient, DockerCli
+from orch_proto import control_pb2 as control
+from orch_proto import node_pb2 as calls
+from orch_proto.control_pb2_grpc import ControlStub
+from orch_proto.daemon_pb2 import LeaveClusterRequest
+from orch_proto.daemon_pb2_grpc import DaemonStub
+from orch_proto.types_pb2 import OBJECT_KIND_TASK
+from orch_rpc.callers import UserRole, act_as
+
+pytestmark = pytest.mark.long
+
+STACK = """
+services:
+  web: &web
+    image: test:1
+    command: sh -c 'echo hello; exec sleep 999'
+    stop_grace_period: 0s
+    deploy: {placement: {constraints: [node.hostname == node-2]}}
+"""
+
+
+@pytest.fixture(scope="module")
+def pair(tmp_path_factory: pytest.TempPathFactory, busybox: str) -> Iterator[Playground]:
+    """A manager, and a worker that runs the stacks shop and blog."""
+    playground = Playground(f"pair-{os.getpid()}", unique_subnet(3), tmp_path_factory.mktemp("pair"), workers=1)
+    with running_playground(playground):
+        build_test_image(playground, Path(busybox))
+        playground.deploy("shop", STACK + "  tool: {<<: *web, cap_add: [CHOWN]}\n")
+        playground.deploy("blog", STACK)
+        yield playground
+
+
+def test_worker_enforces_roles_and_prefixes(pair: Playground) -> None:
+    """A limited user sees and enters only confined tasks of their stacks, readers enter none, and denials are logged."""
+    ids = {task.service_name: task.id for task in pair.running()}
+    owner, reader = act_as("dave", UserRole.DEPLOY, "shop"), act_as("rita", UserRole.READ)
+    with grpc.insecure_channel(f"unix:{pair.node_layout(2).daemon_socket}") as channel:
+        stub, daemon = ControlStub(channel), DaemonStub(channel)
+
+        def enter(service: str, user: tuple[tuple[str, bytes], ...]) -> calls.RelayOutput:
+            start = control.ExecStart(target=ids[service], call=calls.ExecCall(command=["sh", "-c", "exit 3"]))
+            return list(stub.Exec(iter([control.ExecRequest(start=start)]), metadata=user))[-1]
+
+        own = {ids["shop_web"], ids["shop_tool"]}
+        assert {item.task.id for item in stub.List(control.ListRequest(kind=OBJECT_KIND_TASK), metadata=owner).objects} == own
+        assert {event.id for event in daemon.ContainerEvents(control.ObjectEventsRequest(), metadata=owner)} == own
+        stats = stub.CallNodes(control.CallNodesRequest(call=calls.NodeCall(task_stats=calls.TaskStatsCall())), metadata=owner)
+        assert {item.task_id for item in stats.answers[0].result.task_stats.stats} == own
+        watch = stub.Watch(control.WatchRequest(kinds=[OBJECT_KIND_TASK]), metadata=owner, timeout=60)
+        assert {next(watch).object.task.id for _ in range(3)} == {*own, ""}
+        DockerCli(pair, node=2)("pause", ids["shop_tool"])
+        assert any(event.object.task.status.paused for event in watch)
+        DockerCli(pair, node=2)("unpause", ids["shop_tool"])
+        assert enter("shop_web", owner).result.exit_code == 3
+        load = control.SendToNodeStart(call=calls.RelayCall(image_load=calls.ImageLoadCall()))
+        for attempt in (
+            lambda: enter("blog_web", owner),
+            lambda: enter("shop_tool", owner),
+            lambda: enter("shop_web", reader),
+            lambda: list(stub.Logs(control.LogsRequest(targets=[ids["blog_web"]]), metadata=owner)),
+            lambda: list(stub.SendToNode(iter([control.SendToNodeRequest(start=load)]), metadata=owner)),
+            lambda: daemon.LeaveCluster(LeaveClusterRequest(), metadata=act_as("dora", UserRole.DEPLOY)),
+        ):
+            with pytest.raises(grpc.RpcError, match="PERMISSION_DENIED"):
+                attempt()
+    assert "user rita (read)" in pair.playground("logs", "node-2").stdout
+
+
+def test_worker_serves_its_containers_without_a_manager(pair: Playground) -> None:
+    """Lists, logs, exec, stats, images and live events need no manager, even after orchd has restarted."""
+    docker, task = DockerCli(pair, node=2), pair.running("shop_web")[0].id
+    pair.freeze(1, "manager")
+    try:
+        pair.kill("orchd", 2)
+        pair.playground("start", "node-2", ok=False)
+        wait_for(lambda: task in docker("ps", ok=False).stdout, "the adopted container")
+        assert "not a swarm manager" in docker("node", "ls", ok=False).stderr
+        assert docker("logs", task).stdout == "hello\n"
+        assert docker("exec", "-i", task, "cat", stdin="x" * 10**6).stdout == "x" * 10**6
+        assert "shop_web" in docker("stats", "--no-stream").stdout
+        assert "test:1" in docker("images").stdout
+        docker("save", "-o", str(pair.folder / "test.tar"), "test:1")
+        docker("load", "-i", str(pair.folder / "test.tar"))
+        command = [str(docker.program), "events", "--since", "1", "--until", "-1m", "--format", "{{.Action}}"]
+        with subprocess.Popen(command, env=docker.env, stdout=subprocess.PIPE, text=True) as events:
+            assert events.stdout is not None
+            docker("kill", task)
+            actions = [events.stdout.readline().strip() for _ in range(3)]
+            events.kill()
+        assert actions == ["die", "create", "start"]
+    finally:
+        pair.thaw(1, "manager")
+        pair.recover()
+
+
+def test_docker_administers_the_cluster(pair: Playground) -> None:
+    """Settings, rotations, roles, leaving, locking and joining work, and the API follows the node's role."""
+    first, second = DockerCli(pair, 28), DockerCli(pair, node=2)
+    api = ApiClient(pair.node_layout(2).docker_socket)
+
+    def wait_for_state(state: str) -> None:
+        wait_for(lambda: api.request("GET", "/_ping").headers["Swarm"] == state, state, 60)
+
+    first("swarm", "update", "--task-history-limit", "3", "--cert-expiry", "48h")
+    assert pair.info().cluster.spec.orchestration.task_history_limit == 3
+    root = first("swarm", "ca").stdout
+    assert first("swarm", "ca", "--rotate", "-q").stdout == first("swarm", "ca").stdout != root
+    first("node", "update", "--label-add", "zone=a", "--role", "manager", "node-2")
+    wait_for_state("active/manager")
+    wait_for(lambda: "Reachable" in second("node", "ls", "-f", "node.label=zone=a", ok=False).stdout, "the new manager")
+    first("node", "demote", "node-2")
+    wait_for_state("active/worker")
+    second("swarm", "leave")
+    wait_for_state("inactive")
+    assert second("ps", "-q").stdout == ""
+    first("node", "rm", "--force", "node-2")
+
+    assert "ORCHKEY" in second("swarm", "init", "--autolock").stdout
+    key = second("swarm", "unlock-key", "-q").stdout
+    pair.kill("manager", 2)
+    wait_for_state("locked")
+    assert second("info", "-f", "{{.Swarm.ControlAvailable}}").stdout == "false\n"
+    second("swarm", "unlock", stdin=key)
+    assert second("swarm", "unlock-key", "--rotate", "-q").stdout != key
+    second("swarm", "update", "--autolock=false")
+    second("swarm", "init", "--force-new-cluster")
+    second("swarm", "leave", "--force")
+
+    old, new = (first("swarm", "join-token", "-q", *flags, "worker").stdout.strip() for flags in ([], ["--rotate"]))
+    address = pair.info().members[0].address
+    assert second("swarm", "join", "--token", old, address, ok=False).status == 1
+    assert "as a worker" in second("swarm", "join", "--token", new, address).stdout
