@@ -15,6 +15,7 @@ def test_docker_describes_the_node(each_docker: DockerCli) -> None:
     assert "Is Manager: true" in each_docker("info").stdout
     columns = "{{.Self}} {{.Hostname}} {{.Status}} {{.ManagerStatus}} {{.TLSStatus}}"
     assert each_docker("node", "ls", "--format", columns).stdout == "true node-1 Ready Leader Ready\n"
+    assert "from daemon: cannot leave" in each_docker("swarm", "leave", ok=False).stderr
 
 
 def test_invalid_changes_are_refused(api: ApiClient) -> None:
@@ -22,7 +23,11 @@ def test_invalid_changes_are_refused(api: ApiClient) -> None:
     node, swarm = api.get("/nodes/node-1"), api.get("/swarm")
     stale = api.request("POST", "/nodes/node-1/update", node["Spec"], version=0)
     assert (stale.status, b"update out of sequence" in stale.body) == (500, True)
-    for spec in ({"Raft": {"ElectionTick": 3}}, {"CAConfig": {"ExternalCAs": [{}]}}, {"Dispatcher": {"HeartbeatPeriod": 1}}):
+    for spec in (
+        {"Raft": {"ElectionTick": 3}},
+        {"CAConfig": {"ExternalCAs": [{}]}},
+        {"Dispatcher": {"HeartbeatPeriod": 1}},
+    ):
         assert api.request("POST", "/swarm/update", spec, version=swarm["Version"]["Index"]).status == 400
     assert api.request("DELETE", "/nodes/node-1").status == 400
     assert [api.request("POST", f"/swarm/{verb}").status for verb in ("init", "join", "leave")] == [503] * 3

@@ -10,9 +10,8 @@ from pathlib import Path
 import grpc
 import pytest
 
-from cluster.shared_playgrounds import running_playground
-from cluster.shared_playgrounds import build_test_image
 from cluster.playground_driver import Playground, unique_subnet, wait_for
+from cluster.shared_playgrounds import build_test_image, running_playground
 from gateway.clients import ApiClient, DockerCli
 from orch_proto import control_pb2 as control
 from orch_proto import node_pb2 as calls
@@ -57,9 +56,13 @@ def test_worker_enforces_roles_and_prefixes(pair: Playground) -> None:
             return list(stub.Exec(iter([control.ExecRequest(start=start)]), metadata=user))[-1]
 
         own = {ids["shop_web"], ids["shop_tool"]}
-        assert {item.task.id for item in stub.List(control.ListRequest(kind=OBJECT_KIND_TASK), metadata=owner).objects} == own
+        assert {
+            item.task.id for item in stub.List(control.ListRequest(kind=OBJECT_KIND_TASK), metadata=owner).objects
+        } == own
         assert {event.id for event in daemon.ContainerEvents(control.ObjectEventsRequest(), metadata=owner)} == own
-        stats = stub.CallNodes(control.CallNodesRequest(call=calls.NodeCall(task_stats=calls.TaskStatsCall())), metadata=owner)
+        stats = stub.CallNodes(
+            control.CallNodesRequest(call=calls.NodeCall(task_stats=calls.TaskStatsCall())), metadata=owner
+        )
         assert {item.task_id for item in stats.answers[0].result.task_stats.stats} == own
         watch = stub.Watch(control.WatchRequest(kinds=[OBJECT_KIND_TASK]), metadata=owner, timeout=60)
         assert {next(watch).object.task.id for _ in range(3)} == {*own, ""}

@@ -111,4 +111,7 @@ async def _not_found(_http: web.Request) -> web.Response:
 
 
 async def _add_headers(_http: web.Request, response: web.StreamResponse) -> None:
+    if response.content_type == "application/json":
+        # With a charset, docker 28 prints errors as raw JSON.
+        response.headers["Content-Type"] = "application/json"
     response.headers.update({"Api-Version": API_VERSION, "Docker-Experimental": "false", "Ostype": "linux"})

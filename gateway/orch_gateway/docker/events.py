@@ -11,6 +11,8 @@ from typing import Final
 from aiohttp import web
 
 from orch_gateway.backend import Backend
+from orch_gateway.docker.engine.containers.documents import swarm_labels
+from orch_gateway.docker.engine.containers.lookup import container_id, container_name
 from orch_gateway.docker.filters import Filters
 from orch_gateway.docker.routing import ApiRequest, ApiRoute
 from orch_gateway.docker.streams import stream_json
@@ -139,7 +141,12 @@ def _document(event: ObjectEvent) -> Json:
     if event.kind != OBJECT_KIND_TASK:
         return document
     task, image = event.task, event.task.spec.container.image
-    attributes = container_labels(task) | attributes | {"name": container_name(task), "image": image}
+    attributes = (
+        dict(task.spec.container.labels)
+        | swarm_labels(task)
+        | attributes
+        | {"name": container_name(task), "image": image}
+    )
     actor = {"ID": container_id(task), "Attributes": attributes}
     return document | {
         "Type": "container",

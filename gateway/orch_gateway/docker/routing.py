@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import json
+import re
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
+from typing import Final
 
 from aiohttp import web
 
@@ -14,6 +16,8 @@ from orch_gateway.docker.filters import Filters
 from orch_model.docker.documents import Document
 from orch_rpc.callers import UserRole
 from orch_rpc.errors import InvalidArgument
+
+_UNIX_TIME: Final = re.compile(r"(-?)([0-9]{1,12})(?:\.([0-9]{1,20}))?")
 
 
 @dataclass(frozen=True, slots=True)
@@ -50,6 +54,13 @@ class ApiRequest:
         if not (text.isascii() and text.removeprefix("-").isdigit() and len(text) <= 18):
             raise InvalidArgument(f"invalid {name} {text!r}", "it is not an integer")
         return int(text)
+
+    def time_ns(self, name: str) -> int:
+        """Reads a parameter ``SECONDS[.FRACTION]``. Returns 0 if it is absent or negative, as Go's zero time is."""
+        match = _UNIX_TIME.fullmatch(self.text(name) or "0")
+        if match is None:
+            raise InvalidArgument(f"invalid {name} {self.text(name)!r}", "it is not a Unix time in seconds")
+        return 0 if match[1] else int(match[2] + (match[3] or "").ljust(9, "0")[:9])
 
     def filters(self, *known: str) -> Filters:
         """Returns the request's filters, which may only have the known keys."""

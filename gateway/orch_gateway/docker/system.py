@@ -32,7 +32,13 @@ _NOT_APPLICABLE: Final[Json] = {
     **{key: {"ID": "", "Expected": ""} for key in ("ContainerdCommit", "RuncCommit", "InitCommit")},
     "DriverStatus": [],
     "CDISpecDirs": [],
-    "RegistryConfig": {"InsecureRegistryCIDRs": [], "IndexConfigs": {}, "Mirrors": []},
+    "RegistryConfig": {
+        "InsecureRegistryCIDRs": [],
+        "IndexConfigs": {},
+        "Mirrors": [],
+        "AllowNondistributableArtifactsCIDRs": None,
+        "AllowNondistributableArtifactsHostnames": None,
+    },
 }
 
 

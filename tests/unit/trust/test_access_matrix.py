@@ -8,6 +8,7 @@ from typing import Any
 
 import pytest
 
+from orch_agent.local_control.scope import _SCOPED_METHODS
 from orch_manager.authorization.scope import StackScope
 from orch_manager.store.tables import State
 from orch_model.nodes import READ_ONLY_CALLS
@@ -78,7 +79,7 @@ def test_every_node_call_for_every_caller(tmp_path: Path) -> None:
 def test_every_method_for_limited_users_has_a_scope_check() -> None:
     """The published table and the scope checks agree on what a limited user can call."""
     paths = (path for path, rule in RULES.items() if rule.callers & Callers.LIMITED)
-    assert {path[1:].removeprefix("orch.v1.") for path in paths} == set(StackScope(State())._checks)
+    assert {path[1:].removeprefix("orch.v1.") for path in paths} == {*StackScope(State())._checks, *_SCOPED_METHODS}
 
 
 def test_a_later_message_is_checked_too(tmp_path: Path) -> None:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import re
 import time
 from collections.abc import AsyncGenerator
 from dataclasses import dataclass
@@ -22,7 +21,6 @@ from orch_proto.objects_pb2 import Service, Task
 from orch_rpc.callers import UserRole
 from orch_rpc.errors import InvalidArgument, OrchError, Unavailable
 
-_UNIX_TIME: Final = re.compile(r"(-?)([0-9]{1,12})(?:\.([0-9]{1,20}))?")
 #: How long after ``until`` a line may still be on its way.
 _LATE_LINES_S: Final = 1.0
 
@@ -77,7 +75,7 @@ async def _respond(request: ApiRequest, target: str, service_id: str, *, tty: bo
 
 
 async def _chunks(request: ApiRequest, target: str, form: LogFormat) -> AsyncGenerator[bytes]:
-    since_ns, until_ns = _unix_ns(request, "since"), _unix_ns(request, "until")
+    since_ns, until_ns = request.time_ns("since"), request.time_ns("until")
     options = _options(request, since_ns, until_ns)
     yield b""
     call = request.backend.control.Logs(LogsRequest(targets=[target], options=options))
@@ -115,14 +113,6 @@ def _options(request: ApiRequest, since_ns: int, until_ns: int) -> LogsOptions:
         stdout=request.flag("stdout"),
         stderr=request.flag("stderr"),
     )
-
-
-def _unix_ns(request: ApiRequest, name: str) -> int:
-    """Reads ``SECONDS[.FRACTION]``. Returns 0 if it is absent or negative, as Go's zero time is."""
-    match = _UNIX_TIME.fullmatch(request.text(name) or "0")
-    if match is None:
-        raise InvalidArgument(f"invalid {name} {request.text(name)!r}", "it is not a Unix time in seconds")
-    return 0 if match[1] else int(match[2] + (match[3] or "").ljust(9, "0")[:9])
 
 
 ROUTES: Final = (
