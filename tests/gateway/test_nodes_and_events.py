@@ -38,7 +38,7 @@ def test_past_events_outlive_the_gateway(playground: Playground, docker: DockerC
     """Events of services and containers are replayed in order and can be filtered."""
     since = str(time.time())
     playground.deploy("history", "services: {web: {image: 'test:1', command: sleep 99, stop_grace_period: 0s}}")
-    playground.orch("scale", "history_web=0")
+    playground.orch("service", "scale", "history_web=0")
     playground.orch("stack", "rm", "history")
     docker("version")
     playground.kill("gateway")

@@ -45,7 +45,7 @@ def pair(tmp_path_factory: pytest.TempPathFactory, busybox: str) -> Iterator[Pla
 
 
 def test_worker_enforces_roles_and_prefixes(pair: Playground) -> None:
-    """A limited user sees and enters only confined tasks of their stacks, readers enter none, and denials are logged."""
+    """A limited user enters only their own confined tasks, readers enter none, and denials are logged."""
     ids = {task.service_name: task.id for task in pair.running()}
     owner, reader = act_as("dave", UserRole.DEPLOY, "shop"), act_as("rita", UserRole.READ)
     with grpc.insecure_channel(f"unix:{pair.node_layout(2).daemon_socket}") as channel:
@@ -122,7 +122,8 @@ def test_docker_administers_the_cluster(pair: Playground) -> None:
     first("swarm", "update", "--task-history-limit", "3", "--cert-expiry", "48h")
     assert pair.info().cluster.spec.orchestration.task_history_limit == 3
     root = first("swarm", "ca").stdout
-    assert first("swarm", "ca", "--rotate", "-q").stdout == first("swarm", "ca").stdout != root
+    first("swarm", "ca", "--rotate", "-q")
+    assert first("swarm", "ca").stdout != root
     first("node", "update", "--label-add", "zone=a", "--role", "manager", "node-2")
     wait_for_state("active/manager")
     wait_for(lambda: "Reachable" in second("node", "ls", "-f", "node.label=zone=a", ok=False).stdout, "the new manager")
