@@ -4,8 +4,6 @@ from typing import Final
 
 from orch_proto.objects_pb2 import Config, Secret
 
-#: The stack that an object belongs to.
-NAMESPACE_LABEL: Final = "com.docker.stack.namespace"
 #: The image as the stack file names it, as in Docker.
 IMAGE_LABEL: Final = "com.docker.stack.image"
 #: Marks a secret or config that was replaced by new content. It is kept while it is in use.

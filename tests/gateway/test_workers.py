@@ -81,7 +81,7 @@ def test_worker_enforces_roles_and_prefixes(pair: Playground) -> None:
         ):
             with pytest.raises(grpc.RpcError, match="PERMISSION_DENIED"):
                 attempt()
-    assert "user rita (read)" in pair.playground("logs", "node-2").stdout
+    assert "user rita (read)" in pair.node_layout(2).log_file.read_text()
 
 
 def test_worker_serves_its_containers_without_a_manager(pair: Playground) -> None:
