@@ -31,6 +31,10 @@ services:
     stop_grace_period: 0s
     deploy: {placement: {constraints: [node.hostname == node-2]}}
 """
+UNCONFINED = """
+  tool: {<<: *web, cap_add: [CHOWN]}
+  proxy: {<<: *web, volumes: ["/var/run/docker.sock:/docker.sock"]}
+"""
 
 
 @pytest.fixture(scope="module")
@@ -39,7 +43,7 @@ def pair(tmp_path_factory: pytest.TempPathFactory, busybox: str) -> Iterator[Pla
     playground = Playground(f"pair-{os.getpid()}", unique_subnet(3), tmp_path_factory.mktemp("pair"), workers=1)
     with running_playground(playground):
         build_test_image(playground, Path(busybox))
-        playground.deploy("shop", STACK + "  tool: {<<: *web, cap_add: [CHOWN]}\n")
+        playground.deploy("shop", STACK + UNCONFINED)
         playground.deploy("blog", STACK)
         yield playground
 
@@ -55,7 +59,7 @@ def test_worker_enforces_roles_and_prefixes(pair: Playground) -> None:
             start = control.ExecStart(target=ids[service], call=calls.ExecCall(command=["sh", "-c", "exit 3"]))
             return list(stub.Exec(iter([control.ExecRequest(start=start)]), metadata=user))[-1]
 
-        own = {ids["shop_web"], ids["shop_tool"]}
+        own = {ids["shop_web"], ids["shop_tool"], ids["shop_proxy"]}
         assert {
             item.task.id for item in stub.List(control.ListRequest(kind=OBJECT_KIND_TASK), metadata=owner).objects
         } == own
@@ -65,7 +69,7 @@ def test_worker_enforces_roles_and_prefixes(pair: Playground) -> None:
         )
         assert {item.task_id for item in stats.answers[0].result.task_stats.stats} == own
         watch = stub.Watch(control.WatchRequest(kinds=[OBJECT_KIND_TASK]), metadata=owner, timeout=60)
-        assert {next(watch).object.task.id for _ in range(3)} == {*own, ""}
+        assert {next(watch).object.task.id for _ in range(4)} == {*own, ""}
         DockerCli(pair, node=2)("pause", ids["shop_tool"])
         assert any(event.object.task.status.paused for event in watch)
         DockerCli(pair, node=2)("unpause", ids["shop_tool"])
@@ -73,6 +77,7 @@ def test_worker_enforces_roles_and_prefixes(pair: Playground) -> None:
         load = control.SendToNodeStart(call=calls.RelayCall(image_load=calls.ImageLoadCall()))
         for attempt in (
             lambda: enter("blog_web", owner),
+            lambda: enter("shop_proxy", owner),
             lambda: enter("shop_tool", owner),
             lambda: enter("shop_web", reader),
             lambda: list(stub.Logs(control.LogsRequest(targets=[ids["blog_web"]]), metadata=owner)),

@@ -17,6 +17,7 @@ from orch_model.volume_drivers import ANONYMOUS_PREFIX
 from orch_proto.node_pb2 import NodeCallResult
 from orch_proto.objects_pb2 import Config, Network, Node, Secret, Task
 from orch_proto.types_pb2 import MOUNT_TYPE_VOLUME
+from orch_rpc.access import require_grantable
 from orch_rpc.authorization import current_call
 from orch_rpc.callers import Caller
 from orch_rpc.errors import PermissionDenied
@@ -69,14 +70,15 @@ def denial(name: str, reason: str) -> PermissionDenied:
 
 
 def require_confined(controller: TaskController) -> None:
-    """Checks that entering a container gives the current caller nothing beyond their prefix.
+    """Checks that entering a container gives the current caller nothing beyond their role and prefix.
 
     Raises:
-        PermissionDenied: the container has privileges, or uses objects of other stacks.
+        PermissionDenied: the container has privileges or wider API rights, or uses objects of other stacks.
     """
+    name, container, uses = controller.task.service_name, controller.task.spec.container, controller.dependencies
+    require_grantable(current_call().caller, container, f"cannot access {name}")
     if not current_call().caller.stack_prefix:
         return
-    name, container, uses = controller.task.service_name, controller.task.spec.container, controller.dependencies
     for privilege in escalations(container):
         raise denial(name, f"it requests {privilege}")
     objects: list[Network | Secret | Config] = [*uses.networks.values(), *uses.secrets.values(), *uses.configs.values()]
