@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from orch_manager.authorization.scope import _escalations
+from orch_model.confinement import escalations
 from orch_manager.control import validation
 from orch_manager.control.stacks.changes import field_changes
 from orch_manager.control_loops.scheduler.nodes import NodeSet
@@ -41,7 +41,7 @@ def test_file_systems_need_policies(kind: str, device: str, options: str, needed
     """A volume gives no access that the node's policy, or a user's limit to some stacks, denies."""
     container = mounting(type=kind, device=device, o=options).task.container
     assert ",".join(privileges.required_by_container(container)) == needed
-    assert bool(list(_escalations(container))) == (kind != "tmpfs")
+    assert bool(list(escalations(container))) == (kind != "tmpfs")
 
 
 @pytest.mark.parametrize(("options", "message"), [("bind", "needs a bind mount"), ("pass=(hidden)", "the password")])
