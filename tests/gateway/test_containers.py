@@ -92,6 +92,7 @@ def test_exec(docker: DockerCli, api: ApiClient, web: str) -> None:
     result = docker("exec", "-i", "-e", "A=b", web, "sh", "-c", "cat; echo $A >&2; exit 7", stdin="x" * 10**6, ok=False)
     assert (result.status, len(result.stdout), result.stderr) == (7, 10**6, "b\n")
     assert docker("exec", web, "no-such-program", ok=False).status == 127
+    assert "no-such-program" in docker("exec", "-d", web, "no-such-program", ok=False).stderr
     path = create_exec(api, web, "wc -c")
     with upgrade(api, f"{path}/start", b"early") as client:
         read_until(client, b"101 UPGRADED")
@@ -117,7 +118,7 @@ def test_exec_with_terminal(docker: DockerCli, web: str) -> None:
 
 
 @pytest.mark.long
-def test_command_outlives_its_client(docker: DockerCli, api: ApiClient, web: str) -> None:
+def test_command_outlives_its_client(playground: Playground, docker: DockerCli, api: ApiClient, web: str) -> None:
     """The gateway notices a client that has left a silent command, and the command keeps running."""
     path = create_exec(api, web, "echo started; exec sleep 777")
     with upgrade(api, f"{path}/start") as client:
@@ -125,6 +126,7 @@ def test_command_outlives_its_client(docker: DockerCli, api: ApiClient, web: str
     wait_for(lambda: not api.get(f"{path}/json")["Running"], "the stream to close")
     docker("stats", "--no-stream", web)
     assert "sleep 777" in docker("top", web).stdout
+    assert "relay.failed" not in playground.log_tail()
 
 
 def test_attach_and_signal(playground: Playground, api: ApiClient, web: str) -> None:

@@ -66,7 +66,8 @@ class Command(StreamForwarder):
         _, detached = self._supervisor.send(names.OP_EXEC_LEAVE, fields, [fd for fd, _ in self.outputs])
         with suppress(LinkRefused):  # The command has already exited.
             await detached
-        await self._client.send(calls.RelayOutput(result=calls.RelayResult()))
+        if self.detached:  # Otherwise the client is gone.
+            await self._client.send(calls.RelayOutput(result=calls.RelayResult()))
 
     def _fields(self) -> dict[str, Any]:
         call = self._call

@@ -148,7 +148,7 @@ async def _kill(
     try:
         number = signal_number(call.signal or str(int(prepared.stop_signal if call.stop else signal.SIGKILL)))
     except InvalidConfig as error:
-        raise RelayFailed("INVALID_ARGUMENT", str(error)) from error
+        raise RelayFailed("INVALID_ARGUMENT", f"invalid {error}") from error
     if call.stop:
         grace_s = call.grace_ms / 1000 if call.HasField("grace_ms") else prepared.stop_grace_s
         await controller.terminate(replace(prepared, stop_signal=number, stop_grace_s=grace_s))

@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 from orch_agent.task.setup.files import hosts_file
-from orch_agent.task.setup.process import hostname
-from orch_model.templates.placeholders import NodeFacts
+from orch_model.templates.placeholders import NodeFacts, task_hostname
 from orch_proto import objects_pb2 as objects
 
 NODE = NodeFacts("id", "machine", "linux", "x86_64")
@@ -22,17 +21,17 @@ def task(network: str = "", own_name: str = "") -> objects.Task:
 def test_host_networking_uses_the_hosts_names() -> None:
     """A task with host networking, such as a metrics exporter, gets the node's hostname and hosts entries."""
     on_host = task("host")
-    assert hostname(on_host, NODE) == "machine"
+    assert task_hostname(on_host, NODE) == "machine"
     assert hosts_file(on_host, "machine", "10.1.2.3", HOST) == f"{HOST}10.1.2.3\textra\n"
     assert "127.0.1.1\tother\n" in hosts_file(on_host, "other", "10.1.2.3", HOST)
-    assert hostname(task("host", "chosen"), NODE) == "chosen"
+    assert task_hostname(task("host", "chosen"), NODE) == "chosen"
 
 
 def test_other_tasks_get_their_own_entries() -> None:
     """A task on a network resolves its own name to its addresses and gets none of the node's entries."""
     own = task()
     own.networks.add(addresses=["10.0.1.5/24", "fd00::5/64"])
-    assert hostname(own, NODE) == "0123456789ab"
+    assert task_hostname(own, NODE) == "0123456789ab"
     text = hosts_file(own, "0123456789ab", "10.1.2.3", HOST)
     assert "10.0.1.5\t0123456789ab\nfd00::5\t0123456789ab\n" in text
     assert "printer" not in text

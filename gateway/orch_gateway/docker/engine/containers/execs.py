@@ -19,10 +19,11 @@ from orch_gateway.docker.streams import HijackedConnection, hijack
 from orch_model.docker.documents import Document
 from orch_proto.node_pb2 import ExecCall, RelayCall, RelayInput
 from orch_rpc.callers import UserRole
-from orch_rpc.errors import OrchError
+from orch_rpc.errors import FailedPrecondition, OrchError
 
 #: The status of a command that could not be run, as in a shell.
 _CANNOT_RUN: Final = 126
+_NOT_FOUND: Final = 127
 _table: Final = ExecTable()
 
 
@@ -101,7 +102,11 @@ async def _start_detached(backend: Backend, instance: ExecInstance) -> None:
     instance.command.interactive = False
     async with AsyncExitStack() as starting:
         call = await starting.enter_async_context(_running(backend, instance))
-        first = await call.receive()
+        reason = b""
+        while (first := await call.receive()).HasField("exec_output"):
+            reason = first.exec_output.stderr
+        if first.result.exit_code in {_CANNOT_RUN, _NOT_FOUND} and reason:
+            raise FailedPrecondition(reason.decode(errors="replace").strip())
         running = starting.pop_all()
 
     async def follow() -> None:
