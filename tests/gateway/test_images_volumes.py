@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import base64
 import json
 import os
@@ -9,10 +10,16 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
+from aiohttp import test_utils, web
 
 from cluster.node_registry import busybox_image, registry_on_first_node
 from cluster.playground_driver import Playground, on_node, wait_for
 from gateway.clients import ApiClient, DockerCli
+from orch_gateway.backend import Backend, Principal, Upstreams
+from orch_gateway.docker.app import add_docker_api
+from orch_model.labels import NAMESPACE_LABEL
+from orch_model.registries import stack_of
+from orch_rpc.callers import UserRole
 from unit.images.archives import entry, tar
 from unit.images.registries import DOCKER_REGISTRY, USER
 
@@ -53,9 +60,9 @@ def test_pull_and_push_use_the_clients_login(each_docker: DockerCli, api: ApiCli
     assert "Deleted: sha256:" in docker("rmi", name, f"{copy}:2").stdout
 
 
-def test_import_save_prune_and_load(each_docker: DockerCli, api: ApiClient, tmp_path: Path) -> None:
+def test_import_save_prune_and_load(docker: DockerCli, api: ApiClient, tmp_path: Path) -> None:
     """An image survives a round trip through an archive, and a prune removes only what its filters select."""
-    docker, rootfs, archive = each_docker, tmp_path / "rootfs.tar", str(tmp_path / "saved.tar")
+    rootfs, archive = tmp_path / "rootfs.tar", str(tmp_path / "saved.tar")
     rootfs.write_bytes(tar(entry("data", os.urandom(9_000_000))))
     image_id = docker("import", "-c", "LABEL trip=1", str(rootfs), "trip:1").stdout
     assert docker("images", "-q", "--no-trunc", "tri*").stdout == image_id
@@ -73,9 +80,9 @@ def test_import_save_prune_and_load(each_docker: DockerCli, api: ApiClient, tmp_
     docker("rmi", "trip:1")
 
 
-def test_volume_prune_spares_named_volumes(each_docker: DockerCli, api: ApiClient) -> None:
+def test_volume_prune_spares_named_volumes(docker: DockerCli, api: ApiClient) -> None:
     """Named volumes need --all, and a volume with an excluded label stays even then."""
-    docker, only = each_docker, ("--filter", "label=prune")
+    only = ("--filter", "label=prune")
     anonymous = docker("volume", "create", "--label", "prune").stdout
     docker("volume", "create", "--label", "prune", "anon-named")
     docker("volume", "create", "--label", "prune", "--label", "keep", "kept")
@@ -119,9 +126,72 @@ def test_a_service_mounts_a_created_volume(clean: Playground, api: ApiClient) ->
     assert "Deleted: made" in clean.orch(*prune, "-f").stdout
 
 
-def test_missing_features_name_their_substitute(each_docker: DockerCli, tmp_path: Path) -> None:
+def test_missing_features_name_their_substitute(docker: DockerCli, tmp_path: Path) -> None:
     """A build points to orch build, also if its context is still being sent. There are no plugins."""
     (tmp_path / "Dockerfile").write_text("FROM scratch\nCOPY . /\n")
     (tmp_path / "data").write_bytes(bytes(5_000_000))
-    assert "orch build" in each_docker("build", str(tmp_path), ok=False).stderr
-    assert each_docker("plugin", "ls", "-q").stdout == ""
+    assert "orch build" in docker("build", str(tmp_path), ok=False).stderr
+    assert docker("plugin", "ls", "-q").stdout == ""
+
+
+def test_disk_usage_measures_volumes(docker: DockerCli, api: ApiClient) -> None:
+    """Each volume has its own size."""
+    path = api.request("POST", "/volumes/create", {"Name": "sized"}).json()["Mountpoint"]
+    Path(path, "data").write_bytes(os.urandom(1 << 20))
+    (size,) = [each["UsageData"]["Size"] for each in api.get("/system/df")["Volumes"] if each["Name"] == "sized"]
+    assert 1 << 20 <= size < 2 << 20
+    assert "sized" in docker("system", "df", "-v").stdout
+    docker("volume", "rm", "sized")
+
+
+def credential_names(playground: Playground) -> list[str]:
+    return playground.orch("registry", "ls", "--format", "{{.Name}}").stdout.split()
+
+
+@pytest.mark.long
+def test_credentials_belong_to_a_service_or_stack(clean: Playground, docker: DockerCli, registry: str) -> None:
+    """Nodes pull with the credentials of --with-registry-auth, which are removed with their owner."""
+    name, service = f"{registry}/app:1", "s" * 63
+    stack = clean.file(f"services: {{web: {{image: '{name}', init: true}}}}")
+    docker("login", registry, "-u", USER[0], "--password-stdin", stdin=USER[1])
+    docker("service", "create", "-d", "--with-registry-auth", "--init", "--name", service, name)
+    clean.wait_running(service, 1)
+    assert list(map(stack_of, credential_names(clean))) == [service]
+    image_id = docker("images", "-q", f"{registry}/app").stdout.strip()
+    docker("service", "rm", service)
+    wait_for(lambda: docker("rmi", image_id, ok=False).status == 0, "the image's removal")
+    for _ in range(2):
+        docker("stack", "deploy", "--with-registry-auth", "-c", stack, "private")
+        clean.wait_running("private_web", 1)
+    assert list(map(stack_of, credential_names(clean))) == ["private"]
+    docker("stack", "rm", "private")
+    wait_for(lambda: not credential_names(clean), "the removal of the credentials")
+    docker("logout", registry)
+    wait_for(lambda: docker("rmi", image_id, ok=False).status == 0, "the image's removal")
+
+
+def test_a_limited_user_stays_within_the_prefix(playground: Playground, api: ApiClient, registry: str) -> None:
+    """Neither a credentials header nor a volume or image name reaches beyond the user's stacks."""
+    template = {"TaskTemplate": {"ContainerSpec": {"Image": f"{registry}/app:1"}}}
+    denied: list[tuple[str, object]] = [
+        ("/services/create", {"Name": "bank", **template}),
+        ("/services/create", {"Name": "shop_a", "Labels": {NAMESPACE_LABEL: "bank"}, **template}),
+        ("/volumes/create", {"Name": "bank_data"}),
+        ("/volumes/create", {"Name": "shop_nfs", "DriverOpts": {"type": "nfs", "device": ":/"}}),
+        ("/volumes/prune", None),
+        ("/images/test:1/tag?repo=bank", None),
+        ("/images/create?fromSrc=-&repo=bank", None),
+    ]
+
+    async def scenario() -> None:
+        app, backend = web.Application(), Backend(Upstreams(api.path.parent), Principal("lim", UserRole.DEPLOY, "shop"))
+        add_docker_api(app, lambda _http: backend)
+        async with test_utils.TestClient(test_utils.TestServer(app), headers=auth_header()) as client:
+            for path, body in denied:
+                response = await client.post(path, json=body)
+                assert response.status == 403, (path, await response.text())
+            assert (await client.post("/volumes/create", json={"Name": "shop_own"})).status == 201
+
+    asyncio.run(scenario())
+    assert credential_names(playground) == []
+    assert api.request("DELETE", "/volumes/shop_own").status == 204

@@ -13,6 +13,7 @@ from aiohttp import web
 
 from orch_gateway.docker.filters import Filters
 from orch_gateway.docker.polling import MIRRORS, find, polled
+from orch_gateway.docker.registry_auth import store_credentials
 from orch_gateway.docker.routing import ApiRequest, ApiRoute
 from orch_gateway.mirror import MirroredState
 from orch_model.docker.service_specs import read_service_spec
@@ -129,6 +130,7 @@ async def _prepare(request: ApiRequest, spec: ServiceSpec) -> None:
         if not any(other.pending_delete and _conflicts(other, spec) for other in services):
             break
         await asyncio.sleep(_POLL_S)
+    await store_credentials(request, spec)
 
 
 def _conflicts(other: Service, spec: ServiceSpec) -> bool:

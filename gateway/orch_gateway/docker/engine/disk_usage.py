@@ -1,0 +1,78 @@
+"""``/system/df``: the disk space that this node's objects use."""
+
+from __future__ import annotations
+
+import time
+from collections import Counter
+from typing import Final
+
+from aiohttp import web
+
+from orch_gateway.docker.engine.containers.listing import describe
+from orch_gateway.docker.engine.containers.lookup import local_containers
+from orch_gateway.docker.engine.images import node_images
+from orch_gateway.docker.engine.node_calls import call_node
+from orch_gateway.docker.engine.volumes import node_volumes
+from orch_gateway.docker.routing import ApiRequest, ApiRoute
+from orch_model.docker.documents import Json, timestamp
+from orch_model.docker.images import image_summary_json
+from orch_model.docker.volumes import volume_json
+from orch_proto.node_pb2 import DiskUsage, DiskUsageCall, NodeCall
+from orch_rpc.callers import UserRole
+from orch_rpc.errors import InvalidArgument
+
+_FIELDS: Final = {"image": "Images", "container": "Containers", "volume": "Volumes", "build-cache": "BuildCache"}
+
+
+async def system_df(request: ApiRequest) -> web.Response:
+    """Lists images, containers, volumes and the build cache with their sizes."""
+    backend, kinds = request.backend, set(request.http.query.getall("type", _FIELDS))
+    if unknown := kinds - _FIELDS.keys():
+        raise InvalidArgument(f"invalid type {min(unknown)!r}", "", f"use one of {', '.join(_FIELDS)}")
+    result = await call_node(backend, NodeCall(disk_usage=DiskUsageCall()))
+    usages = {usage.kind: usage for usage in result.disk_usage.usages}
+    images = await node_images(backend)
+    containers = await _containers(request, usages["Containers"], {image.id: image.size_bytes for image in images})
+    users = Counter(container["ImageID"] for container in containers)
+    sizes = usages["Local Volumes"].item_bytes
+    lists = {
+        "image": [
+            image_summary_json(image, request.version, shared_size=True) | {"Containers": users[image.id]}
+            for image in images
+        ],
+        "container": containers,
+        "volume": [
+            volume_json(volume) | {"UsageData": {"RefCount": len(volume.used_by), "Size": sizes.get(volume.name, -1)}}
+            for volume in await node_volumes(backend)
+        ],
+        "build-cache": _build_cache(usages["Build Cache"]),
+    }
+    selected = {field: lists[kind] if kind in kinds else None for kind, field in _FIELDS.items()}
+    return web.json_response({"LayersSize": usages["Images"].size_bytes, **selected})
+
+
+async def _containers(request: ApiRequest, usage: DiskUsage, image_bytes: dict[str, int]) -> list[Json]:
+    found = []
+    for container in await describe(request.backend, await local_containers(request.backend)):
+        summary, own_bytes = container.summary(time.time_ns() // 10**6), usage.item_bytes.get(container.task.id, 0)
+        found.append(summary | {"SizeRw": own_bytes, "SizeRootFs": own_bytes + image_bytes.get(summary["ImageID"], 0)})
+    return found
+
+
+def _build_cache(usage: DiskUsage) -> list[Json]:
+    """Returns the whole cache as one record."""
+    record = {
+        "ID": "orch-build",
+        "Type": "regular",
+        "Description": f"{usage.total} entries",
+        "InUse": usage.active > 0,
+        "Shared": False,
+        "Size": usage.size_bytes,
+        "CreatedAt": timestamp(0),
+        "LastUsedAt": None,
+        "UsageCount": 0,
+    }
+    return [record] if usage.total else []
+
+
+ROUTES: Final = (ApiRoute("GET", "/system/df", system_df, UserRole.READ),)
