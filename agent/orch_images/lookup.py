@@ -72,6 +72,11 @@ def names_removed_with(name: str, names: Collection[str]) -> tuple[str, ...]:
     return (name,) if any("@" not in other for other in alike) else (name, *alike)
 
 
+def has_several_names(names: Collection[str]) -> bool:
+    """Returns whether references span several tags or repositories. As in Docker, digests do not count."""
+    return sum("@" not in name for name in names) > 1 or len({reference.parse(name).name for name in names}) > 1
+
+
 def familiar_names(names: Collection[str]) -> tuple[str, ...]:
     """Returns the sorted short forms of canonical references."""
     return tuple(sorted(reference.parse(name).familiar for name in names))

@@ -375,7 +375,7 @@ class ImageStore:
             by_name = lookup.stored_name(table, name_or_id)
             removed = lookup.names_removed_with(by_name, names) if by_name else names
             last = len(removed) == len(names)
-            if not by_name and len(names) > 1 and not force:
+            if not by_name and lookup.has_several_names(names) and not force:
                 raise ImageInUse(
                     f"image {name_or_id} has {len(names)} names ({', '.join(lookup.familiar_names(names))}); "
                     "remove them by name, or use --force"

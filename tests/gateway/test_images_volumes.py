@@ -57,7 +57,9 @@ def test_pull_and_push_use_the_clients_login(each_docker: DockerCli, api: ApiCli
     assert json.loads(pushed[-1])["aux"] == {"Tag": "2", "Digest": digest, "Size": described["Descriptor"]["size"]}
     docker("logout", registry)
     assert docker("push", f"{copy}:2", ok=False).status == 1
-    assert "Deleted: sha256:" in docker("rmi", name, f"{copy}:2").stdout
+    image_id = api.get(f"/images/{name}/json")["Id"]
+    assert api.request("DELETE", f"/images/{image_id}").status == 409
+    assert "Deleted: sha256:" in docker("rmi", f"{copy}:2", image_id).stdout
 
 
 def test_import_save_prune_and_load(docker: DockerCli, api: ApiClient, tmp_path: Path) -> None:
@@ -157,7 +159,7 @@ def test_credentials_belong_to_a_service_or_stack(clean: Playground, docker: Doc
     docker("service", "create", "-d", "--with-registry-auth", "--init", "--name", service, name)
     clean.wait_running(service, 1)
     assert list(map(stack_of, credential_names(clean))) == [service]
-    image_id = docker("images", "-q", f"{registry}/app").stdout.strip()
+    image_id = docker("images", "-aq", f"{registry}/app").stdout.strip()
     docker("service", "rm", service)
     wait_for(lambda: docker("rmi", image_id, ok=False).status == 0, "the image's removal")
     for _ in range(2):

@@ -74,11 +74,11 @@ async def prune_volumes(request: ApiRequest) -> web.Response:
     """Removes unused volumes. From API 1.42 on, named volumes need the filter ``all``."""
     filters = request.filters("all", "label", "label!")
     call = VolumePruneCall(all=filters.flag("all") or request.version < (1, 42), filter=filters.prune_filter())
-    if call.all and not request.backend.is_manager:
+    if not request.backend.is_manager:
         raise Unavailable(
-            "cannot prune named volumes on a worker",
+            "cannot prune volumes on a worker",
             "only managers know which of them services need",
-            "run orch volume prune --all --node NODE on a manager",
+            "run orch volume prune --node NODE on a manager",
         )
     pruned = (await call_node(request.backend, NodeCall(volume_prune=call))).volume_prune
     return web.json_response({"VolumesDeleted": list(pruned.deleted), "SpaceReclaimed": pruned.freed_bytes})
