@@ -10,13 +10,8 @@ import grpc
 from aiohttp import web
 
 from orch_gateway.backend import Backend
-from orch_gateway.docker import events
-from orch_gateway.docker import system
-from orch_gateway.docker import unsupported
-from orch_gateway.docker.engine import disk_usage
-from orch_gateway.docker.engine import image_transfers
-from orch_gateway.docker.engine import images
-from orch_gateway.docker.engine import volumes
+from orch_gateway.docker import events, system, unsupported
+from orch_gateway.docker.engine import disk_usage, image_transfers, images, volumes
 from orch_gateway.docker.engine.containers.routes import CONTAINER_ROUTES
 from orch_gateway.docker.errors import error_response
 from orch_gateway.docker.polling import MIRRORS, Mirrors
