@@ -145,3 +145,31 @@ def test_networks_are_pruned_by_filter(playground: Playground, docker: DockerCli
     assert docker(*prune, "--filter", "label!=pruned=pruned2").stdout.split()[2:] == ["pruned1"]
     assert playground.orch(*prune).stdout == "pruned2\n"
     assert {item["Name"] for item in api.get("/networks", filters={"type": ["builtin"]})} == {"bridge", "host", "none"}
+
+
+@pytest.mark.long
+def test_a_limited_client_manages_only_its_own_stack(playground: Playground, docker: DockerCli, file: Path) -> None:
+    """Docker's client works through a socket that is limited to a stack prefix."""
+    service = {
+        "image": "test:1",
+        "stop_grace_period": "0s",
+        "volumes": ["/var/run/docker.sock:/docker.sock"],
+        "x-orch": {"docker_api": "deploy", "docker_api_prefix": "both"},
+    }
+    playground.orch("cluster", "update", "--allow=docker-api:deploy")
+    try:
+        playground.deploy("pipeline", json.dumps({"services": {"runner": service}}))
+        (task,) = playground.wait_running("pipeline_runner", 1)
+        root = Path(f"/proc/{task.status.container.pid}/root")
+        stack = partial(docker, "-H", f"unix://{root}{(root / 'docker.sock').readlink()}", "stack")
+        assert "not part of your stacks" in stack("deploy", "-c", str(file), "other", ok=False).stderr
+        for _ in range(2):
+            stack("deploy", "-c", str(file), "both")
+            playground.wait_running("both_web", 1)
+            stack("deploy", "--prune", "-c", str(file), "both")
+            assert versions(playground) == ["1"]
+            assert stack("ls", "--format", "{{.Name}}").stdout == "both\n"
+            stack("rm", "both")
+    finally:
+        playground.orch("stack", "rm", "pipeline")
+        playground.orch("cluster", "update", "--policy-rm=docker-api:deploy")
