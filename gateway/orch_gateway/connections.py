@@ -29,7 +29,7 @@ _ACCEPT_RETRY_S: Final = 0.1
 
 
 @dataclass(slots=True)
-class ClientConnection:
+class HttpConnection:
     """An open connection of an identified client."""
 
     listener: GatewayListener
@@ -70,12 +70,12 @@ class ConnectionTable:
         self._warnings = RateLimit(1000 / defaults.LIMIT_REPORT_INTERVAL_MS, burst=5)
         self._new_protocol = new_protocol
         self._listeners: dict[GatewayListener, socket.socket] = {}
-        self._connections: dict[asyncio.BaseProtocol, ClientConnection] = {}
+        self._connections: dict[asyncio.BaseProtocol, HttpConnection] = {}
         self._counts: Counter[str] = Counter()
         self._tasks: set[asyncio.Task[None]] = set()
         self._last_used = time.monotonic()
 
-    def __getitem__(self, protocol: asyncio.BaseProtocol) -> ClientConnection:
+    def __getitem__(self, protocol: asyncio.BaseProtocol) -> HttpConnection:
         return self._connections[protocol]
 
     def listen(self, listener: GatewayListener, listening: socket.socket) -> None:
@@ -128,7 +128,7 @@ class ConnectionTable:
 
     async def _serve(self, listener: GatewayListener, client: socket.socket) -> None:
         if listener.kind != "tls":
-            await self._start_http(ClientConnection(listener, unix_principal(listener, client), client), client)
+            await self._start_http(HttpConnection(listener, unix_principal(listener, client), client), client)
             return
         with client, contextlib.suppress(OSError):
             if accepted := await self._handshake(listener, client):
@@ -141,7 +141,7 @@ class ConnectionTable:
 
     async def _handshake(
         self, listener: GatewayListener, client: socket.socket
-    ) -> tuple[ClientConnection, TlsStream] | None:
+    ) -> tuple[HttpConnection, TlsStream] | None:
         host, port = client.getpeername()[:2]
         limit = defaults.GATEWAY_HANDSHAKES
         if len(self._handshakes) >= limit or self._handshakes.count(host) >= limit // 8:
@@ -161,9 +161,9 @@ class ConnectionTable:
         finally:
             self._handshakes.remove(host)
         principal, refusal = certificate_principal(certificate, str(Address(host, port)))
-        return ClientConnection(listener, principal, client, refusal, self._tls.validity(context, certificate)), stream
+        return HttpConnection(listener, principal, client, refusal, self._tls.validity(context, certificate)), stream
 
-    async def _start_http(self, connection: ClientConnection, plain: socket.socket) -> None:
+    async def _start_http(self, connection: HttpConnection, plain: socket.socket) -> None:
         """Hands a socket to the HTTP server, or answers 429 and closes it."""
         if not self._has_room(connection.listener, connection.principal):
             self.sweep()  # Closed connections count until they are swept.

@@ -16,6 +16,7 @@ from typing import Any, Final
 
 from aiohttp import http_parser, web, web_protocol
 
+from orch_gateway.docker.bodies import read_body
 from orch_gateway.docker.routing import ApiRequest
 from orch_gateway.docker.versions import API_VERSION
 from orch_model.docker.documents import Json
@@ -147,7 +148,8 @@ async def hijack(
     request: ApiRequest, serve: Callable[[HijackedConnection], Coroutine[Any, Any, None]], *, tty: bool
 ) -> web.StreamResponse:
     """Takes over the connection, runs `serve` and closes it. An `OrchError` is written to standard error."""
-    await request.http.read()
+    if request.http.can_read_body:
+        await read_body(request.http, request.backend.principal.name)
     transport, http_protocol = _transport(request), request.http.protocol
     previous = transport.get_protocol()
     reader = asyncio.StreamReader()
