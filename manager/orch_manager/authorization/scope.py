@@ -178,8 +178,9 @@ class StackScope:
         if not request.HasField("start"):
             return
         # A command has all the rights of its task, which an admin may have deployed.
-        for task in filter(task_states.should_run, self._target(prefix, request.start.target)):
-            self._task(prefix, task.spec, f"cannot access task {name_of(task)}")
+        for task in self._target(prefix, request.start.target):
+            if task_states.should_run(task) or task.id == request.start.target:
+                self._task(prefix, task.spec, f"cannot access task {name_of(task)}")
 
     # ---- objects -------------------------------------------------------------------------------------
 

@@ -14,8 +14,8 @@ from orch_model.image_scope import ImageScope
 from orch_proto import control_pb2 as control
 from orch_proto import defaults
 from orch_proto.node_pb2 import RegistryLogin
-from orch_proto.objects_pb2 import Cluster, Network, Secret, Service
-from orch_proto.types_pb2 import MOUNT_TYPE_VOLUME, PUBLISH_MODE_HOST
+from orch_proto.objects_pb2 import Cluster, Network, Secret, Service, Task
+from orch_proto.types_pb2 import MOUNT_TYPE_VOLUME, PUBLISH_MODE_HOST, TASK_STATE_SHUTDOWN
 from orch_rpc.errors import PermissionDenied
 from unit.trust.test_scope import LIMITED, apply_request, service, state_with
 
@@ -94,3 +94,12 @@ def test_a_limited_user_cannot_use_up_the_published_ports() -> None:
     extra.endpoint.ports.add(target_port=80)
     with pytest.raises(PermissionDenied, match="publish fewer"):
         StackScope(state)(LIMITED, "Control/ApplyStack", apply_request("shop", extra))
+
+
+def test_stopping_task_keeps_its_protection() -> None:
+    """Scaling a privileged service down does not open its task to a limited user during the grace period."""
+    state, task = state_with(), Task(id="task", service_name="shop_web", desired_state=TASK_STATE_SHUTDOWN)
+    task.spec.container.privileges.privileged = True
+    state.put(task)
+    with pytest.raises(PermissionDenied, match="privileged"):
+        StackScope(state)(LIMITED, "Control/Exec", control.ExecRequest(start={"target": "task"}))
