@@ -52,7 +52,8 @@ def add_docker_api(app: web.Application, authenticate: Authenticate) -> None:
     app[MIRRORS] = Mirrors()
     allow_tcp_upgrades()
     for route in ROUTES:
-        for prefix in ("", r"/v{version:[0-9]{1,3}\.[0-9]{1,3}}"):
+        # aiohttp looks up literal prefixes in an index, but tries patterns one by one.
+        for prefix in ("", f"/v{API_VERSION}", r"/v{version:[0-9]{1,3}\.[0-9]{1,3}}"):
             app.router.add_route(route.method, prefix + route.path, partial(_serve, route, authenticate))
     app.router.add_route("*", "/{path:.*}", _not_found)
     app.on_response_prepare.append(_add_headers)
