@@ -66,14 +66,19 @@ class Mirror:
         self._confirmed_s = -1.0
         self._failure: OrchError | None = None
 
+    def response(self, url: str, since_s: float) -> bytes | None:
+        """Returns an earlier response, if the state needs no refresh for `since_s`."""
+        return self._state.responses.get(url) if self._confirmed_s >= since_s else None
+
     async def state(self, backend: Backend, since_s: float) -> MirroredState:
         """Returns a state that contains every write that had completed at the monotonic time `since_s`.
 
         Raises:
-            OrchError: The manager did not confirm the state, for example because it has no quorum.
+            OrchError: This node is not a manager, or could not confirm the state with a quorum.
         """
         if self._confirmed_s >= since_s:
             return self._state
+        backend.require_manager()
         earlier_failure = self._failure
         async with self._lock:
             if self._confirmed_s < since_s:
@@ -94,10 +99,12 @@ async def _refreshed(backend: Backend, old: MirroredState) -> MirroredState:
     services, revision = await _updated(backend, Service, old.services, old.revision)
     if revision == old.revision:
         return old
-    tasks, _ = await _updated(backend, Task, old.tasks, old.revision)
-    networks, _ = await _updated(backend, Network, old.networks, old.revision)
-    nodes, _ = await _updated(backend, Node, old.nodes, old.revision)
-    clusters, _ = await _updated(backend, Cluster, old.clusters, old.revision)
+    (tasks, _), (networks, _), (nodes, _), (clusters, _) = await asyncio.gather(
+        _updated(backend, Task, old.tasks, old.revision),
+        _updated(backend, Network, old.networks, old.revision),
+        _updated(backend, Node, old.nodes, old.revision),
+        _updated(backend, Cluster, old.clusters, old.revision),
+    )
     rendered = {
         key: text
         for key, text in (old.rendered.items() if networks == old.networks else ())

@@ -7,9 +7,10 @@ import contextlib
 import logging
 import signal
 import socket
-from collections.abc import Sequence
+from collections.abc import Awaitable, Callable, Sequence
+from functools import partial
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 
 from aiohttp import web
 from aiohttp.typedefs import Handler
@@ -19,6 +20,7 @@ from orch_gateway.backend import Backend, Upstreams
 from orch_gateway.connections import ConnectionTable
 from orch_gateway.docker.app import add_docker_api
 from orch_gateway.docker.errors import error_response
+from orch_gateway.docker.polling import MIRRORS, Mirrors
 from orch_model.docker.listeners import receive_listener
 from orch_proto import defaults
 from orch_rpc.errors import PermissionDenied
@@ -47,6 +49,7 @@ class GatewayServer:
         )
         await runner.setup()
         assert runner.server is not None
+        runner.server.request_handler = partial(self._handle, app[MIRRORS], runner.server.request_handler)
         self._connections = ConnectionTable(runner.server, self._tls)
         following = asyncio.create_task(self._connections.follow_roots())
         loop = asyncio.get_running_loop()
@@ -75,6 +78,16 @@ class GatewayServer:
 
     def _authenticate(self, http: web.Request) -> Backend:
         return Backend(self._upstreams, self._connections[http.protocol].principal)
+
+    async def _handle(
+        self, mirrors: Mirrors, route: Callable[[Any], Awaitable[web.StreamResponse]], request: web.BaseRequest
+    ) -> web.StreamResponse:
+        """Answers repeated polls before routing, which is a large part of their cost."""
+        connection = self._connections[request.protocol]
+        if connection.refusal or (response := mirrors.repeat(request, connection.principal)) is None:
+            return await route(request)
+        connection.end_request()
+        return response
 
     @web.middleware
     async def _track_request(self, request: web.Request, handler: Handler) -> web.StreamResponse:

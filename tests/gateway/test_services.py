@@ -12,10 +12,12 @@ from typing import Any
 
 import pytest
 
-from cluster.playground_driver import Playground, unique_subnet, wait_for
+from cluster.node_registry import busybox_image, registry_on_first_node
+from cluster.playground_driver import Playground, on_node, unique_subnet, wait_for
 from cluster.shared_playgrounds import running_playground
 from gateway.clients import ApiClient, DockerCli
 from orch_proto import defaults
+from unit.images.registries import DOCKER_REGISTRY
 
 QUICK = ("--stop-grace-period=0s", "--update-monitor=200ms", "--rollback-monitor=200ms", "--no-resolve-image")
 
@@ -61,7 +63,7 @@ def test_commands_wait_for_convergence(each_docker: DockerCli, playground: Playg
 def test_jobs_are_awaited(each_docker: DockerCli, web: str, mode: tuple[str, ...], count: int) -> None:
     """The docker command waits for every run of a job, whose tasks get the generic resources that they reserve."""
     options = ("--mode", *mode, "--generic-resource=gpu=1", "--no-resolve-image")
-    each_docker("service", "create", "--name", web, *options, "test:1", "printenv", "DOCKER_RESOURCE_GPU")
+    each_docker("service", "create", "--name", web, *options, "test:1", "sh", "-uc", ": $DOCKER_RESOURCE_GPU")
     assert f"({count}/{count} completed)" in each_docker("service", "ls").stdout
     each_docker("service", "update", "--force", web)
     assert each_docker("service", "ps", web, "--format", "{{.CurrentState}}").stdout.count("Complete") == 2 * count
@@ -138,3 +140,27 @@ def test_polling_fails_without_a_quorum(tmp_path: Path) -> None:
         cluster.power_off(2)
         time.sleep(defaults.DOCKER_POLL_AGE_MS / 1000)
         assert poll(connection, "/services")[0] == 503
+
+
+@pytest.mark.long
+@pytest.mark.skipif(DOCKER_REGISTRY is None, reason="docker-registry is not installed")
+def test_server_follows_a_moved_tag(
+    docker: DockerCli, api: ApiClient, playground: Playground, web: str, busybox: str
+) -> None:
+    """The server pins a tag. Scaling keeps the pin, and sending the tag again gets the registry's newest image."""
+
+    def image() -> str:
+        return str(api.get(f"/services/{web}")["Spec"]["TaskTemplate"]["ContainerSpec"]["Image"])
+
+    with registry_on_first_node(playground, requires_login=False) as registry:
+        name = f"{registry.host}/moving:1"
+        on_node(playground.node, lambda: registry.push("moving", "1", busybox_image(busybox, "old")))
+        docker("pull", name)
+        create(api, web, Image=name)
+        first = image()
+        assert first.startswith(f"{name}@sha256:")
+        on_node(playground.node, lambda: registry.push("moving", "1", busybox_image(busybox, "new")))
+        docker("service", "scale", "--detach", f"{web}=0")
+        assert image() == first
+        docker("service", "update", "--detach", "--no-resolve-image", "--image", name, web)
+        assert image() not in {first, name}

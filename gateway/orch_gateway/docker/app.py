@@ -18,7 +18,7 @@ from orch_gateway.docker.polling import MIRRORS, Mirrors
 from orch_gateway.docker.routing import ApiRequest, ApiRoute
 from orch_gateway.docker.streams import allow_tcp_upgrades
 from orch_gateway.docker.swarm import cluster, networks, nodes, secrets_configs, services, tasks
-from orch_gateway.docker.versions import API_VERSION, negotiate
+from orch_gateway.docker.versions import API_HEADERS, API_VERSION, negotiate
 from orch_model.docker.documents import InvalidDocumentError
 from orch_model.support import logs
 from orch_rpc.callers import UserRole
@@ -112,4 +112,4 @@ async def _add_headers(_http: web.Request, response: web.StreamResponse) -> None
     if response.content_type == "application/json":
         # With a charset, docker 28 prints errors as raw JSON.
         response.headers["Content-Type"] = "application/json"
-    response.headers.update({"Api-Version": API_VERSION, "Docker-Experimental": "false", "Ostype": "linux"})
+    response.headers.update(API_HEADERS)

@@ -10,8 +10,9 @@ from weakref import WeakKeyDictionary
 
 from aiohttp import web
 
-from orch_gateway.backend import Backend, T
+from orch_gateway.backend import Backend, Principal, T
 from orch_gateway.docker.routing import ApiRequest, Handler
+from orch_gateway.docker.versions import API_HEADERS
 from orch_gateway.mirror import Mirror, MirroredState
 from orch_proto import defaults
 from orch_rpc.errors import InvalidArgument, NotFound
@@ -34,16 +35,25 @@ class Mirrors:
         """Makes all later reads ask the manager first."""
         self._written_s = time.monotonic()
 
-    async def state(self, request: ApiRequest) -> MirroredState:
-        """Returns the state for a read.
+    def _since_s(self, http: web.BaseRequest) -> float:
+        """Returns the time before which a read must see every write.
 
-        It has every write that went through this gateway, that preceded the connection's first read, or that is older
-        than `DOCKER_POLL_AGE_MS`.
+        That covers writes through this gateway, before the connection's first read, or older than `DOCKER_POLL_AGE_MS`.
         """
-        now_s, transport = time.monotonic(), request.http.transport
+        now_s, transport = time.monotonic(), http.transport
         first_read_s = self._first_read_s.setdefault(transport, now_s) if transport else now_s
-        since_s = max(first_read_s, self._written_s, now_s - defaults.DOCKER_POLL_AGE_MS / 1000)
-        return await self._mirror_of(request.backend.principal).state(request.backend, since_s)
+        return max(first_read_s, self._written_s, now_s - defaults.DOCKER_POLL_AGE_MS / 1000)
+
+    async def state(self, request: ApiRequest) -> MirroredState:
+        """Returns the state for a read."""
+        return await self._mirror_of(request.backend.principal).state(request.backend, self._since_s(request.http))
+
+    def repeat(self, http: web.BaseRequest, principal: Principal) -> web.Response | None:
+        """Returns the response that the same client has already been given for a URL, if it is still current."""
+        if http.method != "GET" or http.body_exists or http.transport not in self._first_read_s:
+            return None
+        body = self._mirror_of(principal).response(http.raw_path, self._since_s(http))
+        return None if body is None else web.Response(body=body, headers=API_HEADERS, content_type="application/json")
 
     async def latest(self, backend: Backend) -> MirroredState:
         """Returns a state that has every completed write."""
@@ -54,7 +64,10 @@ MIRRORS: Final = web.AppKey("mirrors", Mirrors)
 
 
 def polled(render: Callable[[ApiRequest, MirroredState], str]) -> Handler:
-    """Returns the handler for a function whose JSON depends only on the request's URL and the state."""
+    """Returns the handler for a function whose JSON depends only on the request's URL and the state.
+
+    Its route does not need `managers_only`, because every refresh checks that.
+    """
 
     async def handle(request: ApiRequest) -> web.Response:
         state, url = await request.http.app[MIRRORS].state(request), request.http.raw_path

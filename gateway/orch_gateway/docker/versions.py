@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+from functools import cache
 from typing import Final
 
 from orch_rpc.errors import InvalidArgument
 
 API_VERSION: Final = "1.45"
 MIN_API_VERSION: Final = "1.24"
+#: The headers of every response.
+API_HEADERS: Final = {"Api-Version": API_VERSION, "Docker-Experimental": "false", "Ostype": "linux"}
 
 
 def _parse(text: str) -> tuple[int, int]:
@@ -15,6 +18,7 @@ def _parse(text: str) -> tuple[int, int]:
     return int(major), int(minor)
 
 
+@cache
 def negotiate(text: str) -> tuple[int, int]:
     """Returns the version ``MAJOR.MINOR`` that a client asks for.
 

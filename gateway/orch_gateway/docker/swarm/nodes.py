@@ -79,7 +79,7 @@ def _matches(node: Node, filters: Filters) -> bool:
 
 
 ROUTES: Final = (
-    ApiRoute("GET", "/nodes", polled(list_nodes), UserRole.READ, managers_only=True),
+    ApiRoute("GET", "/nodes", polled(list_nodes), UserRole.READ),
     ApiRoute("GET", "/nodes/{id}", inspect_node, UserRole.READ, managers_only=True),
     ApiRoute("POST", "/nodes/{id}/update", update_node, UserRole.ADMIN, managers_only=True),
     ApiRoute("DELETE", "/nodes/{id}", remove_node, UserRole.ADMIN, managers_only=True),

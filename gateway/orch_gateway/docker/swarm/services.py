@@ -150,8 +150,8 @@ def _matches(service: Service, filters: Filters) -> bool:
 
 
 ROUTES: Final = (
-    ApiRoute("GET", "/services", polled(list_services), UserRole.READ, managers_only=True),
-    ApiRoute("GET", "/services/{id}", polled(inspect_service), UserRole.READ, managers_only=True),
+    ApiRoute("GET", "/services", polled(list_services), UserRole.READ),
+    ApiRoute("GET", "/services/{id}", polled(inspect_service), UserRole.READ),
     ApiRoute("POST", "/services/create", create_service, UserRole.DEPLOY, managers_only=True),
     ApiRoute("POST", "/services/{id}/update", update_service, UserRole.DEPLOY, managers_only=True),
     ApiRoute("DELETE", "/services/{id}", remove_service, UserRole.DEPLOY, managers_only=True),

@@ -63,6 +63,6 @@ def _is_up_to_date(task: Task, service: Service) -> bool:
 
 
 ROUTES: Final = (
-    ApiRoute("GET", "/tasks", polled(list_tasks), UserRole.READ, managers_only=True),
-    ApiRoute("GET", "/tasks/{id}", polled(inspect_task), UserRole.READ, managers_only=True),
+    ApiRoute("GET", "/tasks", polled(list_tasks), UserRole.READ),
+    ApiRoute("GET", "/tasks/{id}", polled(inspect_task), UserRole.READ),
 )
