@@ -23,9 +23,11 @@ class LinkLost(AgentError):
 class LinkRefused(AgentError):
     """Raised when a local process returns an error. ``kind`` is the process's error code."""
 
-    def __init__(self, kind: str, message: str) -> None:
+    def __init__(self, kind: str, message: str, exit_code: int | None = None) -> None:
         super().__init__(message)
         self.kind = kind
+        #: Set if a program could not be started: 127 if it was not found, otherwise 126.
+        self.exit_code = exit_code
 
 
 class TaskFailure(AgentError):

@@ -258,6 +258,7 @@ class PacketLink:
             return  # The caller has stopped waiting.
         if "error" in message:
             error = message["error"]
-            future.set_exception(LinkRefused(str(error.get("kind", "error")), str(error.get("message", "no message"))))
+            kind, text = str(error.get("kind", "error")), str(error.get("message", "no message"))
+            future.set_exception(LinkRefused(kind, text, error.get("exit_code")))
         else:
             future.set_result(message.get("ok") or {})

@@ -67,8 +67,8 @@ class Runtime:
     def __init__(self, link: PacketLink) -> None:
         self.link = link
 
-    async def run(self, container_id: str, request: ContainerRequest) -> ContainerView:
-        """Creates and starts a container. Idempotent for a given ID.
+    async def run(self, container_id: str, request: ContainerRequest, *, start: bool = True) -> ContainerView:
+        """Creates a container and, by default, starts it. Idempotent for a given ID.
 
         Raises:
             InvalidConfig: the configuration is not valid.
@@ -84,7 +84,13 @@ class Runtime:
             stdin=request.stdin,
             groups=request.groups,
         )
-        return view_from_state(protocol.parse_state(await self.link.call(protocol.OP_RUN, {"plan": plan}, retry=True)))
+        operation = protocol.OP_RUN if start else protocol.OP_CREATE
+        return view_from_state(protocol.parse_state(await self.link.call(operation, {"plan": plan}, retry=True)))
+
+    async def start(self, container_id: str) -> ContainerView:
+        """Starts a created container. Does nothing if it is running."""
+        state = await self.link.call(protocol.OP_START, {"id": container_id}, retry=True)
+        return view_from_state(protocol.parse_state(state))
 
     async def kill(self, container_id: str, number: int) -> None:
         """Sends a signal to the container's main process."""

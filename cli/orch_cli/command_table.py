@@ -80,6 +80,10 @@ GROUPS: Final[Mapping[str, CommandGroup]] = {
         {
             "ls": Subcommand("task.listing:LS", "List tasks", aliases=("list",), shortcuts=("ps",), common=True),
             "inspect": Subcommand("task.listing:INSPECT", "Show details of tasks"),
+            "run": Subcommand("task.run:RUN", "Run a container outside any service", shortcuts=("run",), common=True),
+            "start": Subcommand("task.run:START", "Start stopped containers from orch run", shortcuts=("start",)),
+            "stop": Subcommand("task.run:STOP", "Stop containers from orch run", shortcuts=("stop",)),
+            "rm": Subcommand("task.run:RM", "Remove containers from orch run", shortcuts=("rm",)),
             "exec": Subcommand("task.exec:EXEC", "Run a command in a running task", shortcuts=("exec",), common=True),
             "attach": Subcommand("task.attach:ATTACH", "Attach to a task's input and output", shortcuts=("attach",)),
             "cp": Subcommand("task.copy:CP", "Copy files to or from a running task", shortcuts=("cp",), common=True),
@@ -143,6 +147,8 @@ GROUPS: Final[Mapping[str, CommandGroup]] = {
         {
             "ls": Subcommand("network:LS", "List networks", aliases=("list",)),
             "create": Subcommand("network:CREATE", "Create a network"),
+            "connect": Subcommand("task.connect:CONNECT", "Connect a container or service to a network"),
+            "disconnect": Subcommand("task.connect:DISCONNECT", "Disconnect a container or service from a network"),
             "inspect": Subcommand("network:INSPECT", "Show details of networks"),
             "prune": Subcommand("network:PRUNE", "Remove unused networks"),
             "rm": Subcommand("network:RM", "Remove networks", aliases=("remove",)),

@@ -10,7 +10,7 @@ from orch_manager.objects import NAMESPACE_LABEL
 from orch_manager.store.schema import SCHEMA, Kind, StoreObject, copy_of, kind_of_number
 from orch_manager.store.tables import StoreReader
 from orch_manager.volume_options import hide_passwords
-from orch_model.modes import slot_of
+from orch_model.modes import is_standalone, slot_of
 from orch_model.templates.placeholders import slot_name
 from orch_proto.control_pb2 import Filter
 from orch_proto.objects_pb2 import Cluster, Network, Node, Object, RootCa, Secret, Service, Stack, Task
@@ -275,6 +275,8 @@ _KEYS: Final = (
 def predicate(reader: StoreReader, filters: Iterable[Filter]) -> Predicate:
     """Builds a predicate from filters. Values of one key are ORed, and keys are ANDed.
 
+    The service that stores a standalone container matches only if the filter ``service`` names it.
+
     Raises:
         InvalidArgument: a key is unknown.
     """
@@ -287,6 +289,8 @@ def predicate(reader: StoreReader, filters: Iterable[Filter]) -> Predicate:
         desired.setdefault(each.key, []).extend(each.values)
 
     def matches(item: StoreObject) -> bool:
+        if isinstance(item, Service) and is_standalone(item) and "service" not in desired:
+            return False
         return all(any(_matches(reader, key, value, item) for value in values) for key, values in desired.items())
 
     return matches

@@ -49,3 +49,13 @@ def concurrent_tasks(spec: ServiceSpec) -> int:
 def monitor_ms(config: UpdateConfig) -> int:
     """Returns how long a new task is monitored for failure (Compose: ``update_config.monitor``), in milliseconds."""
     return config.monitor_ms if config.HasField("monitor_ms") else defaults.UPDATE_MONITOR_MS
+
+
+def is_standalone(item: Service | Task) -> bool:
+    """Returns whether a service or task represents a container outside any service."""
+    return (item.spec if isinstance(item, Task) else item.spec.task).HasField("standalone")
+
+
+def is_current_run(task: Task, container: Service) -> bool:
+    """Returns whether a task belongs to the latest start of a standalone container."""
+    return task.spec.force_update == container.spec.task.force_update

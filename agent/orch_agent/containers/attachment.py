@@ -18,8 +18,10 @@ from orch_agent.containers.streams import StreamForwarder
 from orch_agent.containers.supervisor_connection import SupervisorConnection
 from orch_agent.errors import LinkLost, LinkRefused
 from orch_agent.task.controller import TaskController
+from orch_model.modes import is_standalone
 from orch_model.support import logs
 from orch_proto import node_pb2 as calls
+from orch_proto.types_pb2 import TASK_STATE_STARTING
 from orch_runtime import names
 
 log = logs.get("containers")
@@ -41,6 +43,7 @@ class Attachment(StreamForwarder):
         self, call: calls.AttachCall, client: ClientStream, controller: TaskController, runtime_socket: Path
     ) -> None:
         super().__init__(client)
+        self.accepts_input.clear()
         self._call = call
         self._controller = controller
         self._runtime_socket = runtime_socket
@@ -51,10 +54,15 @@ class Attachment(StreamForwarder):
         Raises:
             LinkLost, LinkRefused: the client cannot be attached.
         """
-        await self._attach()
-        self.start_pumps()
         listening = asyncio.get_running_loop().create_task(self.listen())
         try:
+            if is_standalone(self._controller.task) and self._controller.status.state < TASK_STATE_STARTING:
+                await self._attach_at_start(listening)
+            else:
+                await self._attach()
+                await self._confirm(terminal=self.terminal >= 0, stdin=self.stdin >= 0)
+            self.accepts_input.set()
+            self.start_pumps()
             waiting: set[asyncio.Future[None]] = {listening, *self._pumps}
             while listening in waiting and len(waiting) > 1:
                 _, waiting = await asyncio.wait(waiting, return_when=asyncio.FIRST_COMPLETED)
@@ -79,9 +87,28 @@ class Attachment(StreamForwarder):
             log.info("attach.signal_failed", task=task_id, why=str(error))
 
     def end_input(self) -> None:
-        """Leaves the task's input open, because other clients may still use it."""
+        """Leaves the task's input open for other clients, unless it belongs to the first one."""
+        if self._controller.task.spec.standalone.stdin_once:
+            super().end_input()
+
+    async def _attach_at_start(self, listening: asyncio.Task[None]) -> None:
+        """Confirms the attachment at once, and completes it just before the program starts."""
+        spec = self._controller.task.spec.container
+        async with self._controller.start_gate.hold() as opened:
+            await self._confirm(terminal=spec.tty, stdin=spec.open_stdin and not self._call.no_stdin)
+            opening = asyncio.create_task(opened.wait())
+            try:
+                await asyncio.wait({opening, listening}, return_when=asyncio.FIRST_COMPLETED)
+            finally:
+                opening.cancel()
+            if not listening.done() and not self._controller.is_finished:
+                await self._attach()
+
+    async def _confirm(self, *, terminal: bool, stdin: bool) -> None:
+        await self._client.send(calls.RelayOutput(attached=calls.AttachedStreams(terminal=terminal, stdin=stdin)))
 
     async def _attach(self) -> None:
+        task = self._controller.task
         ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         descriptors = [theirs.fileno()]
         with ours, theirs:
@@ -94,8 +121,13 @@ class Attachment(StreamForwarder):
                     os.set_blocking(reader, False)
                     _enlarge_pipe(writer)
                 async with SupervisorConnection(self._runtime_socket) as supervisor:
-                    _, response = supervisor.send(names.OP_ATTACH, {"id": self._controller.task.id}, descriptors)
+                    _, response = supervisor.send(
+                        names.OP_ATTACH, {"id": task.id, "lossless": is_standalone(task)}, descriptors
+                    )
                     kind = await response
+                    if task.spec.standalone.stdin_once and not self._call.no_stdin:
+                        # This client now holds the only writing end, so the input also ends if the client dies.
+                        await supervisor.call(names.OP_CLOSE_INPUT, {"id": task.id})
             except BaseException:
                 self.close()
                 raise
@@ -114,8 +146,6 @@ class Attachment(StreamForwarder):
             # A size change makes the program redraw, so a client that attaches later sees the whole screen.
             self.resize(self._call.rows + 1, self._call.columns)
             self.resize(self._call.rows, self._call.columns)
-        kinds = calls.AttachedStreams(terminal=self.terminal >= 0, stdin=self.stdin >= 0)
-        await self._client.send(calls.RelayOutput(attached=kinds))
 
     async def _report_exit(self) -> None:
         """Reports why the streams closed: either the task exited or the runtime was restarted."""

@@ -29,6 +29,9 @@ class StreamForwarder(ABC):
         self.outputs: list[tuple[int, str]] = []
         #: Whether the client has detached and left the process running.
         self.detached = False
+        #: Input frames wait while this is cleared.
+        self.accepts_input = asyncio.Event()
+        self.accepts_input.set()
 
     @abstractmethod
     async def signal(self, number: int) -> None:
@@ -47,6 +50,7 @@ class StreamForwarder(ABC):
     async def listen(self) -> None:
         """Handles input frames until the client detaches or disconnects."""
         while (frame := await self._client.next_input()) is not None:
+            await self.accepts_input.wait()
             match frame.WhichOneof("input"):
                 case "data":
                     if self.stdin >= 0 and not await write_all(self.stdin, frame.data, self._closed):

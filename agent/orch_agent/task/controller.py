@@ -26,8 +26,10 @@ from orch_agent.task.hooks import run_hooks
 from orch_agent.task.limits import set_limits
 from orch_agent.task.preparation import PreparedTask, TaskPreparer
 from orch_agent.task.record import TaskRecord, TaskRecords
+from orch_agent.task.start_gate import StartGate
 from orch_agent.task.status import OOM_NOTICE, StatusTracker, exit_failure, now_ms
 from orch_agent.task.stopping import send_signal, terminate, thaw
+from orch_model.modes import is_standalone
 from orch_model.support import logs
 from orch_proto import defaults
 from orch_proto import objects_pb2 as objects
@@ -80,6 +82,7 @@ class TaskController:
         self.prepared: PreparedTask | None = None
         self.is_cleaned_up = False
         self.drain = ConnectionDrain()
+        self.start_gate = StartGate()
         self._kill_reason: TaskFailure | None = None
         self._is_written = True
         self._context = context
@@ -176,6 +179,7 @@ class TaskController:
             self._fail(TaskFailure(f"the agent failed: {error!r}", types.FAILURE_REASON_START))
         finally:
             self.output_closed.set()
+            self.start_gate.open()
         await self._clean_up()
 
     async def _run_life_cycle(self) -> None:
@@ -205,6 +209,11 @@ class TaskController:
                 self._finish(types.TASK_STATE_SHUTDOWN, "stopped")
                 return
             self.container_exited(self._existing.exit)
+        elif is_standalone(self.task) and not self._existing.started_at_unix_ms:
+            # The previous agent died while clients were attaching.
+            started = await self._context.runtime.start(self.task.id)
+            self.status.container.started_at_unix_ms = started.started_at_unix_ms
+        self.start_gate.open()
         await self._watch()
 
     async def _prepare_and_wait(self) -> bool:
@@ -254,8 +263,15 @@ class TaskController:
     async def _start_container(self) -> None:
         assert self.prepared is not None
         try:
-            started = await self._context.runtime.run(self.task.id, self.prepared.request)
+            if self.start_gate.has_clients:
+                await self._context.runtime.run(self.task.id, self.prepared.request, start=False)
+                await self.start_gate.admit_clients()
+                started = await self._context.runtime.start(self.task.id)
+            else:
+                started = await self._context.runtime.run(self.task.id, self.prepared.request)
         except (InvalidConfig, LinkRefused) as error:
+            if is_standalone(self.task) and isinstance(error, LinkRefused) and error.exit_code:
+                self.status.container.exit_code = error.exit_code
             raise TaskFailure(f"cannot start: {error}", types.FAILURE_REASON_START) from error
         self._started = True
         self.tracker.warnings = started.warnings
@@ -312,16 +328,30 @@ class TaskController:
                 raise
 
     async def _sync_limits(self) -> None:
-        """Applies changes of the task's resource limits to the running container."""
+        """Applies changes of the task's resource limits, or of a standalone container's networks, while it runs."""
         while True:
             while self.task.limits_version == self.status.limits.version:
                 self._desired_changed.clear()
                 await self._desired_changed.wait()
-            self.status.limits.CopyFrom(await set_limits(self._context.runtime, self.task))
-            if not self.status.limits.error:
+            change = (
+                self._change_networks() if is_standalone(self.task) else set_limits(self._context.runtime, self.task)
+            )
+            self.status.limits.CopyFrom(await change)
+            if not self.status.limits.error and not is_standalone(self.task):
                 self.tracker.set_message("limits changed", self.tracker.notice())
             self._context.records.try_write_status(self.task.id, self.status)
             self.tracker.report()
+
+    async def _change_networks(self) -> types.LimitsStatus:
+        task, result = self.task, types.LimitsStatus(version=self.task.limits_version)
+        try:
+            if task.spec.container.namespaces.network != "host":
+                self._dependencies = self._context.preparer.dependencies(task)
+                await self._context.preparer.reattach(task, self._dependencies)
+                self._context.records.write_task(task, self._dependencies)
+        except (TaskFailure, OSError) as error:
+            result.error = str(error)
+        return result
 
     # ---- health ------------------------------------------------------------------------------------
 

@@ -348,6 +348,17 @@ class TaskPreparer:
         if mode == "host":
             return None
         await self._check_host_ports(task)
+        return await self._send_networks(network_protocol.OP_ATTACH, task, dependencies)
+
+    async def reattach(self, task: objects.Task, dependencies: TaskDependencies) -> None:
+        """Applies changed networks to a running task.
+
+        Raises:
+            TaskFailure: the network process refused them.
+        """
+        await self._send_networks(network_protocol.OP_REATTACH, task, dependencies)
+
+    async def _send_networks(self, operation: str, task: objects.Task, dependencies: TaskDependencies) -> str:
         addresses = [
             network_protocol.TaskAddress(attachment.network_id, *by_family(attachment.addresses))
             for attachment in task.networks
@@ -368,7 +379,7 @@ class TaskPreparer:
         )
         try:
             response = await self._network.call(
-                network_protocol.OP_ATTACH, {"task": network_protocol.to_json(desired)}, timeout_s=15.0, retry=True
+                operation, {"task": network_protocol.to_json(desired)}, timeout_s=15.0, retry=True
             )
         except (LinkRefused, LinkLost) as error:
             raise TaskFailure(f"network: {error}", types.FAILURE_REASON_NETWORK) from error

@@ -30,10 +30,12 @@ async def terminate(
         exited: completes when the container exits.
         pid: the container's main process, for the log.
     """
-    deadline = time.monotonic() + prepared.stop_grace_s
-    await _run_pre_stop_hooks(runtime, task, prepared.stop_grace_s)
-    await send_signal(runtime, task.id, prepared.stop_signal)
-    await asyncio.wait({exited}, timeout=max(deadline - time.monotonic(), min(prepared.stop_grace_s, LAST_GRACE_S)))
+    requested = task.spec.standalone
+    grace_s = requested.stop_grace_ms / 1000 if requested.HasField("stop_grace_ms") else prepared.stop_grace_s
+    deadline = time.monotonic() + grace_s
+    await _run_pre_stop_hooks(runtime, task, grace_s)
+    await send_signal(runtime, task.id, requested.stop_signal or prepared.stop_signal)
+    await asyncio.wait({exited}, timeout=max(deadline - time.monotonic(), min(grace_s, LAST_GRACE_S)))
     while not exited.done():
         await send_signal(runtime, task.id, signal.SIGKILL)
         await asyncio.wait({exited}, timeout=KILL_WAIT_S)

@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 
 from orch_model import restart
+from orch_model.modes import is_standalone
 from orch_proto import defaults
 from orch_proto import dispatcher_pb2 as dispatcher
 from orch_proto import objects_pb2 as objects
@@ -89,6 +90,8 @@ def due_to_start(tasks: Sequence[objects.Task], *, offline_since_ms: int, now_ms
         for task in history:
             if task.desired_state >= types.TASK_STATE_RUNNING or _has_ended(task):
                 continue
+            if is_standalone(task) and not task.not_before_unix_ms:
+                continue  # it has only been created, and waits for its user
             others = [other for other in history if other.id != task.id]
             all_ended = bool(others) and all(_has_ended(other) for other in others)
             waits_ms = 0 if all_ended else max(map(restart.stop_wait_ms, history))

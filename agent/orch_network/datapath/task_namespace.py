@@ -298,6 +298,11 @@ def configure_requests(plan: Sequence[InterfacePlan], *, prelinked: bool = False
     return requests + [rt.add_rule(family, rule) for family in families(plan) for rule in _desired_rules(plan, family)]
 
 
+def rule_removal_requests(plan: Sequence[InterfacePlan]) -> list[Request]:
+    """Returns the requests that delete a task's routing rules."""
+    return [rt.delete_rule(family, rule.priority) for family in families(plan) for rule in _desired_rules(plan, family)]
+
+
 def families(plan: Sequence[InterfacePlan]) -> list[Family]:
     """Returns the address families that a task uses."""
     return [

@@ -29,7 +29,7 @@ RTM_NEWLINK, RTM_DELLINK, RTM_GETLINK = 16, 17, 18
 RTM_NEWADDR, RTM_DELADDR, RTM_GETADDR = 20, 21, 22
 RTM_NEWROUTE, RTM_DELROUTE, RTM_GETROUTE = 24, 25, 26
 RTM_NEWNEIGH, RTM_DELNEIGH, RTM_GETNEIGH = 28, 29, 30
-RTM_NEWRULE, RTM_GETRULE = 32, 34
+RTM_NEWRULE, RTM_DELRULE, RTM_GETRULE = 32, 33, 34
 
 IFF_UP = 1
 IFLA_ADDRESS, IFLA_IFNAME, IFLA_MTU, IFLA_LINKINFO, IFLA_IFALIAS, IFLA_NET_NS_FD = 1, 3, 4, 18, 20, 28
@@ -236,6 +236,12 @@ class RoutingRule:
     source: bytes = b""
     mark: int = 0
     only_specific: bool = False
+
+
+def delete_rule(family: Family, priority: int) -> Request:
+    """Builds a request that deletes the routing rule with a priority, if it exists."""
+    body = _ROUTE.pack(family.number, 0, 0, 0, 0, 0, 0, 0, 0) + attribute(FRA_PRIORITY, _U32.pack(priority))
+    return Request(f"delete routing rule {priority}", RTM_DELRULE, 0, body, GONE)
 
 
 def add_rule(family: Family, rule: RoutingRule) -> Request:

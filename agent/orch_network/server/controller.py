@@ -263,7 +263,7 @@ class NetworkController:
             if replace(current, stack_id=task.stack_id) != task:
                 raise Conflict(f"task {task.task_id} is attached with different addresses: detach it first")
             return self.paths.task(task.task_id)
-        self._check_task(task)
+        self.check_task(task)
         plan = self.plan(task)
         self.store.save(KIND_TASK, task.task_id, task)
         fresh = self.pool.take(task.networks[0].network_id if task.networks else "")
@@ -313,7 +313,8 @@ class NetworkController:
         self._refill = None
         self.loop.when_idle(self.pool.refill_one)
 
-    def _check_task(self, task: Task) -> None:
+    def check_task(self, task: Task) -> None:
+        """Raises a `NetworkError` unless the task's addresses can be attached."""
         if len(self.tasks) >= limits.MAX_TASKS:
             raise NetworkLimitExceeded(
                 f"this node has reached its limit of {limits.MAX_TASKS} attached tasks; detach some first"

@@ -20,6 +20,7 @@ from orch_network.protocol import (
 )
 from orch_network.server.control import Operation, OperationResult
 from orch_network.server.controller import NetworkController
+from orch_network.server.reattach import reattach
 from orch_network.server.reconcile import reconcile
 from orch_network.server.status import stats, status
 from orch_network.version import installed_version
@@ -59,6 +60,13 @@ def _network_operations(controller: NetworkController) -> dict[str, Operation]:
         fields.done()
         return OperationResult({"netns": controller.attach(task)}, after_send=controller.finish_attaches)
 
+    def change_networks(message: dict[str, Any]) -> OperationResult:
+        fields = Fields(message, "reattach")
+        task = fields.value("task", read_task)
+        fields.done()
+        reattach(controller, task)
+        return OperationResult({"netns": controller.paths.task(task.task_id)})
+
     def detach(message: dict[str, Any]) -> OperationResult:
         fields = Fields(message, "detach")
         task_id = fields.identifier("task_id")
@@ -71,6 +79,7 @@ def _network_operations(controller: NetworkController) -> dict[str, Operation]:
         protocol.OP_NETWORK_REMOVE: network_remove,
         protocol.OP_SUBNETS_SET: subnets_set,
         protocol.OP_ATTACH: attach,
+        protocol.OP_REATTACH: change_networks,
         protocol.OP_DETACH: detach,
     }
 

@@ -21,6 +21,7 @@ if TYPE_CHECKING:
 
 MAX_ATTACHED_CLIENTS = 64
 _PREFIX = "attach:"
+_LOSSLESS_SUFFIX = "-lossless"
 
 
 def _add_client(supervisor: Supervisor, container: Container, name: str, descriptors: list[int]) -> None:
@@ -31,10 +32,12 @@ def _add_client(supervisor: Supervisor, container: Container, name: str, descrip
         log.clients.remove(client)
         supervisor.store.drop(name)
 
-    log.clients.append(AttachedClient(supervisor.loop, descriptors, on_close))
+    log.clients.append(AttachedClient(supervisor.loop, descriptors, on_close, lossless=name.endswith(_LOSSLESS_SUFFIX)))
 
 
-def attach(supervisor: Supervisor, container: Container, descriptors: list[int]) -> dict[str, object]:
+def attach(
+    supervisor: Supervisor, container: Container, descriptors: list[int], *, lossless: bool
+) -> dict[str, object]:
     """Attaches a client that sent [socket, stdout, stderr]. The container's input, if any, is sent over the socket.
 
     Raises:
@@ -52,7 +55,7 @@ def attach(supervisor: Supervisor, container: Container, descriptors: list[int])
         raise SupervisorRefused(
             f"container {container.id} already has {MAX_ATTACHED_CLIENTS} attached clients; detach one"
         )
-    name = f"{_PREFIX}{container.id}:{os.urandom(6).hex()}"
+    name = f"{_PREFIX}{container.id}:{os.urandom(6).hex()}{_LOSSLESS_SUFFIX if lossless else ''}"
     supervisor.store.put(name, descriptors[1:])
     _add_client(supervisor, container, name, [os.dup(fd) for fd in descriptors[1:]])
     if container.input_fd >= 0:
@@ -60,6 +63,16 @@ def attach(supervisor: Supervisor, container: Container, descriptors: list[int])
         with connection:
             socket.send_fds(connection, [b"input"], [container.input_fd])
     return {"stdin": container.has_stdin, "terminal": container.has_terminal}
+
+
+def close_input(supervisor: Supervisor, container: Container) -> None:
+    """Lets the program read end-of-file once no client holds its input pipe. A terminal stays open."""
+    if container.input_fd < 0 or container.has_terminal:
+        return
+    supervisor.store.drop(names.INPUT_PREFIX + container.id)
+    os.close(container.input_fd)
+    container.input_fd, container.input_pipe = -1, 0
+    container.save()
 
 
 def restore(supervisor: Supervisor) -> None:

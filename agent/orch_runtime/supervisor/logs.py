@@ -9,8 +9,11 @@ Bytes that are not valid UTF-8 are stored as the escapes U+DC80 to U+DCFF (PEP 3
 
 from __future__ import annotations
 
+import fcntl
 import json
 import os
+import sys
+import termios
 import time
 
 from orch_kernel import KernelError, process
@@ -27,6 +30,7 @@ _ROUNDS = 16
 _EDGE_READ = 1 | (1 << 31)
 _TERMINAL_BYTES = 4096  # PIPE_BUF: writes up to this size are atomic
 _LAST_ROUNDS = 1024
+_CONGESTION_RETRY_S = 0.01
 
 
 class LogFile:
@@ -121,9 +125,12 @@ def split_lines(data: bytes, *, at_end: bool) -> tuple[list[bytes], int]:
 
 
 class AttachedClient:
-    """An attached client. If it reads too slowly, output is dropped with a notice, so the container never blocks."""
+    """An attached client. If it reads too slowly, it loses output, or slows the container down if it is `lossless`."""
 
-    def __init__(self, loop: Loop, descriptors: list[int], on_close: Callable[[AttachedClient], None]) -> None:
+    def __init__(
+        self, loop: Loop, descriptors: list[int], on_close: Callable[[AttachedClient], None], *, lossless: bool = False
+    ) -> None:
+        self._lossless = lossless
         self._loop = loop
         self._descriptors = dict(zip(("stdout", "stderr"), descriptors, strict=False))
         self._on_close = on_close
@@ -132,6 +139,14 @@ class AttachedClient:
             os.set_blocking(fd, False)
             # With an empty mask, epoll still reports that the read end was closed.
             loop.watch(fd, lambda _events: self.close(), 0)
+
+    def is_congested(self) -> bool:
+        """Returns whether output must wait. The rest of the pipe is reserved for the final flush, which cannot."""
+        return self._lossless and any(
+            int.from_bytes(fcntl.ioctl(fd, termios.FIONREAD, bytes(4)), sys.byteorder)
+            > fcntl.fcntl(fd, fcntl.F_GETPIPE_SZ) // 4
+            for fd in self._descriptors.values()
+        )
 
     def forward(self, stream: str, data: bytes) -> None:
         """Forwards container output to the client."""
@@ -182,6 +197,7 @@ class LogPump:
         self.clients: list[AttachedClient] = []
         # For each pipe, the number of unconsumed bytes that attached clients have already received.
         self._forwarded = dict.fromkeys(descriptors, 0)
+        self._postponed: set[int] = set()
         self._terminal = self._terminal_pipe = -1
         if has_terminal:
             self._terminal_pipe = os.open(f"/proc/self/fd/{descriptors[0]}", os.O_WRONLY | os.O_NONBLOCK | os.O_CLOEXEC)
@@ -209,6 +225,20 @@ class LogPump:
     def _on_ready(self, fd: int) -> Callable[[int], None]:
         return lambda _events: self._pump(fd, at_end=False)
 
+    def _postpone(self, fd: int, read: Callable[[], None]) -> bool:
+        """Schedules `read` for later if a client is congested, and returns whether one is."""
+        if not any(client.is_congested() for client in self.clients):
+            return False
+
+        def retry() -> None:
+            self._postponed.discard(fd)
+            read()
+
+        if fd not in self._postponed:
+            self._postponed.add(fd)
+            self._loop.after(_CONGESTION_RETRY_S, retry)
+        return True
+
     def _pump(self, fd: int, *, at_end: bool) -> None:
         stream = self._open.get(fd)
         rounds = 0
@@ -217,6 +247,8 @@ class LogPump:
                 # Yield so that a noisy container cannot starve others. The watch is edge-triggered, so resume from a
                 # timer.
                 self._loop.after(0, lambda: self._pump(fd, at_end=False))
+                return
+            if not at_end and self._terminal < 0 and self._postpone(fd, lambda: self._pump(fd, at_end=False)):
                 return
             rounds += 1
             try:
@@ -262,6 +294,8 @@ class LogPump:
     def _read_terminal(self, rounds: int) -> None:
         for _ in range(rounds):
             if self._terminal < 0:
+                return
+            if rounds != _LAST_ROUNDS and self._postpone(self._terminal, lambda: self._read_terminal(_ROUNDS)):
                 return
             try:
                 data = os.read(self._terminal, _TERMINAL_BYTES)

@@ -8,7 +8,7 @@ from orch_kernel import KernelError, fdstore
 from orch_runtime import names
 from orch_runtime.code_version import code_version
 from orch_runtime.errors import ContainerNotFound, InvalidConfig, RuntimeFailure, SupervisorRefused
-from orch_runtime.supervisor.attach import attach
+from orch_runtime.supervisor.attach import attach, close_input
 from orch_runtime.supervisor.files import close_all
 from orch_runtime.supervisor.usage import container_usage
 
@@ -55,6 +55,7 @@ class Operations:
             names.OP_STATE: self._state,
             names.OP_LIST: self._list,
             names.OP_ATTACH: self._attach,
+            names.OP_CLOSE_INPUT: self._close_input,
             names.OP_EXEC: self._exec,
             names.OP_EXEC_SIGNAL: self._exec_signal,
             names.OP_EXEC_LEAVE: self._exec_leave,
@@ -127,9 +128,16 @@ class Operations:
         self, connection: ClientConnection, seq: int, message: dict[str, object], _raw: bytes, fds: list[int]
     ) -> None:
         try:
-            self._respond(connection, seq, attach(self.supervisor, self.supervisor.get(message.get("id")), fds))
+            container, lossless = self.supervisor.get(message.get("id")), bool(message.get("lossless"))
+            self._respond(connection, seq, attach(self.supervisor, container, fds, lossless=lossless))
         finally:
             close_all(fds)
+
+    def _close_input(
+        self, connection: ClientConnection, seq: int, message: dict[str, object], _raw: bytes, _fds: list[int]
+    ) -> None:
+        close_input(self.supervisor, self.supervisor.get(message.get("id")))
+        self._respond(connection, seq, {})
 
     def _exec(
         self, connection: ClientConnection, seq: int, message: dict[str, object], _raw: bytes, fds: list[int]

@@ -105,7 +105,7 @@ def _configure_create(parser: argparse.ArgumentParser) -> None:
         "--aux-address", action="append", default=[], metavar="NAME=ADDRESS", help="exclude an address from allocation"
     )
     parser.add_argument("--internal", action="store_true", help="block traffic to external networks")
-    parser.add_argument("--attachable", action="store_true", help="stored for compatibility with Docker")
+    parser.add_argument("--attachable", action="store_true", help="let containers from orch run join it")
     parser.add_argument("--label", action="append", default=[], metavar="NAME=VALUE", help="set a label (repeatable)")
     parser.add_argument(
         "-o",

@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import asyncio
+import os
 from collections.abc import Callable
+from contextlib import ExitStack
 
 from orch_cli.containers.keys import DetachKeys
 from orch_cli.containers.stream import TaskStream
-from orch_cli.containers.terminal import standard_input, terminal_size, write_output
+from orch_cli.containers.terminal import on_resize, raw_terminal, standard_input, terminal_size, write_output
 from orch_cli.errors import EXIT_OK
 from orch_proto.node_pb2 import AttachedStreams, RelayInput, TerminalSize
 
@@ -30,10 +33,13 @@ async def forward_input(stream: TaskStream, keys: DetachKeys | None, at_end: Rel
 
 
 async def forward_output(
-    stream: TaskStream, on_attached: Callable[[AttachedStreams], None] = lambda _streams: None
+    stream: TaskStream,
+    on_attached: Callable[[AttachedStreams], None] = lambda _streams: None,
+    *,
+    detached_status: int = EXIT_OK,
 ) -> int:
-    """Prints the output of the process. Returns its exit code, or 0 after detaching."""
-    status = EXIT_OK
+    """Prints the output of the process. Returns its exit code, or `detached_status` after detaching."""
+    status = detached_status
     async for output in stream.outputs():
         which = output.WhichOneof("output")
         if which == "exec_output":
@@ -49,3 +55,24 @@ def send_size(stream: TaskStream) -> None:
     """Sends the size of the local terminal to the task."""
     rows, columns = terminal_size()
     stream.send_now(RelayInput(resize=TerminalSize(rows=rows, columns=columns)))
+
+
+class AttachSession:
+    """The local end of an attachment, set up once the node reports which streams the task has."""
+
+    def __init__(self, stream: TaskStream, keys: DetachKeys, stack: ExitStack, *, at_end: RelayInput) -> None:
+        self._at_end = at_end
+        self._stream = stream
+        self._keys = keys
+        self._stack = stack
+        self.input_task: asyncio.Task[None] | None = None
+
+    def start(self, streams: AttachedStreams) -> None:
+        """Starts forwarding input if the task accepts it, in raw mode if the task has a terminal."""
+        if streams.terminal and os.isatty(0):
+            self._stack.enter_context(on_resize(lambda: send_size(self._stream)))
+            if streams.stdin:
+                self._stack.enter_context(raw_terminal(0))
+        if streams.stdin:
+            keys = self._keys if streams.terminal else None
+            self.input_task = asyncio.create_task(forward_input(self._stream, keys, self._at_end))

@@ -1,4 +1,4 @@
-"""Parses the short syntax of ports, volumes and host entries.
+"""Parses the short syntax of ports and host entries.
 
 The parsers take plain strings and raise ``ValueError`` with a user-facing message.
 """
@@ -11,7 +11,6 @@ from typing import Final, NamedTuple
 
 MAX_PORTS: Final = 1024  # per range; each port becomes a rule on every node
 PROTOCOLS: Final = ("tcp", "udp", "sctp")
-PROPAGATIONS: Final = ("private", "rprivate", "shared", "rshared", "slave", "rslave")
 _RANGE = re.compile(r"(\d{1,5})(?:-(\d{1,5}))?")
 #: Where a secret with a relative target is mounted.
 SECRETS_DIRECTORY = "/run/secrets"
@@ -24,17 +23,6 @@ class Port(NamedTuple):
     published: int
     protocol: str
     host_ip: str
-
-
-class ShortVolume(NamedTuple):
-    """A parsed short-syntax volume. ``source`` is empty for an anonymous volume."""
-
-    source: str
-    target: str
-    read_only: bool
-    no_copy: bool
-    propagation: str
-    unknown: tuple[str, ...]
 
 
 _REFERENCE = re.compile(
@@ -115,34 +103,6 @@ def parse_ip_address(text: str) -> str:
         return str(ipaddress.ip_address(text))
     except ValueError as error:
         raise ValueError(f"{text!r} is not a valid IP address") from error
-
-
-def parse_volume(text: str) -> ShortVolume:
-    """Parses ``[source:]target[:options]``."""
-    parts = text.split(":")
-    if any(not part for part in parts):
-        raise ValueError("a part between colons is empty")
-    if len(parts) > 3:
-        raise ValueError("too many colons; expected source:target:options")
-    if len(parts) == 1:
-        source, target, options = "", parts[0], ""
-    elif len(parts) == 2:
-        source, target, options = parts[0], parts[1], ""
-    else:
-        source, target, options = parts
-    read_only = no_copy = False
-    propagation = ""
-    unknown = []
-    for word in options.split(",") if options else ():
-        if word in ("ro", "rw"):
-            read_only = word == "ro"
-        elif word == "nocopy":
-            no_copy = True
-        elif word in PROPAGATIONS:
-            propagation = word
-        elif word not in ("z", "Z", "cached", "delegated", "consistent"):
-            unknown.append(word)
-    return ShortVolume(source, target, read_only, no_copy, propagation, tuple(unknown))
 
 
 def parse_extra_host(text: str) -> tuple[str, str]:

@@ -20,6 +20,7 @@ from orch_manager.members.peers import Peers
 from orch_manager.members.view import MemberView, members_of
 from orch_manager.queries import redacted
 from orch_manager.store.store import Store
+from orch_model.modes import is_standalone
 from orch_model.nodes import node_problems, node_status
 from orch_model.support import logs
 from orch_proto import control_pb2 as control
@@ -104,7 +105,7 @@ class ClusterApi:
             tolerates=quorum.failure_tolerance(member.quorum_status for member in members),
             quota_usage=quota_usage(self._store, current_call().caller.stack_prefix),
             stacks=len(self._store.all(Stack)),
-            services=len(self._store.all(Service)),
+            services=sum(not is_standalone(service) for service in self._store.all(Service)),
             node_id=self._node_id,
         )
         for cluster in self._store.all(Cluster)[:1]:

@@ -24,6 +24,7 @@ from orch_manager.control.stacks.membership import StackMembership, current_auth
 from orch_manager.control.stacks.ports import check_ports
 from orch_manager.control.stacks.specs import check_mode_unchanged, copy_spec
 from orch_manager.control.stacks.versions import rollback_spec, with_new_spec
+from orch_manager.control.standalone import check_standalone
 from orch_manager.control.volume_claims import apply_availability, check_node_removal
 from orch_manager.control_loops.allocator.addresses import AllocationError
 from orch_manager.control_loops.allocator.planning import SubnetPlan, check_attachments
@@ -112,7 +113,8 @@ class ObjectApi:
                 "cannot create the object", f"a {label} cannot be created this way" if label else "the spec is empty"
             )
         spec = getattr(request.spec, label)
-        what = f"cannot create {label} {spec.annotations.name}"
+        noun = "container" if request.spec.service.task.HasField("standalone") else label
+        what = f"cannot create {noun} {spec.annotations.name}"
         _check(label, spec, what)
         if label == "service":
             spec, _ = await self._resolved_service(spec, ServiceSpec(), what)
@@ -177,6 +179,7 @@ class ObjectApi:
             secret.secret_id = found.id
         for config in container.configs:
             config.config_id = resolve(self._store, Config, config.config_id or config.config_name).id
+        check_standalone(self._store, resolved, what)
         inherit_drivers(self._store, container)
         restore_passwords(container, stored.task.container)
         # A tag that the service already runs from a registry is only sent without its pin to get the newest image.

@@ -19,6 +19,7 @@ from orch_manager.relay.broker import Relay, RelayBroker
 from orch_manager.relay.grants import NodeGrants
 from orch_manager.relay.merge import LineMerger
 from orch_manager.store.store import Store
+from orch_model.modes import is_standalone
 from orch_proto.control_pb2 import LogsRequest
 from orch_proto.node_pb2 import CallError, LogLine, LogLines, LogsCall, LogsOptions, RelayCall, RelayOutput
 from orch_proto.objects_pb2 import Node, Task
@@ -175,6 +176,8 @@ class StreamApi:
             task for task in find_target(self._store, target)[1] if task_states.should_run(task) or task.id == target
         ]
         running = [task for task in tasks if task.status.state in (task_states.RUNNING, task_states.STARTING)]
+        # A client attaches to a standalone container before it starts.
+        running = running or [task for task in tasks if is_standalone(task) and task.status.state == task_states.READY]
         if not running:
             raise FailedPrecondition(what, "none of its tasks is running", "check them with orch ps")
         if exactly_one and len(running) > 1:

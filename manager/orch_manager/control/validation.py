@@ -97,6 +97,8 @@ def stack(spec: StackSpec) -> Problems:
         for descriptor in (preference.spread_descriptor for preference in item.task.placement.preferences):
             if not descriptor.startswith(NODE_ATTRIBUTES):
                 yield f"service {item.annotations.name}: placement preference {preference_problem(descriptor)}"
+    if any(item.task.HasField("standalone") for item in spec.services):
+        yield "a stack cannot contain standalone containers"
     yield from _port_conflicts(spec.services)
     yield from _dependencies(spec)
 
@@ -129,6 +131,8 @@ def service(spec: ServiceSpec) -> Problems:
         yield f"{replicas} replicas: at most {defaults.MAX_REPLICAS} are allowed"
     for label, update in (("update_config", spec.update), ("rollback_config", spec.rollback)):
         yield from (f"{label}.{problem}" for problem in _update_config(update))
+    if spec.task.HasField("standalone") and spec.mode.replicated.replicas != 1:
+        yield "a standalone container has exactly one replica: create a service instead"
     yield from _endpoint(spec.endpoint)
     yield from _task(spec.task)
     if len(spec.task.container.hostname) > defaults.HOSTNAME_TEMPLATE_LENGTH:

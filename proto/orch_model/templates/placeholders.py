@@ -10,7 +10,7 @@ import re
 from dataclasses import dataclass
 from typing import Final
 
-from orch_model.modes import slot_of
+from orch_model.modes import is_standalone, slot_of
 from orch_model.templates.go_template import Lookup, TemplateError, Templates
 from orch_proto import defaults
 from orch_proto import objects_pb2 as objects
@@ -111,7 +111,7 @@ def short_id(task_id: str) -> str:
 
 def slot_name(task: objects.Task) -> str:
     """Returns the task's display name, such as ``shop_web.1``. Global services use the node ID as the slot."""
-    return f"{task.service_name}.{slot_of(task)}"
+    return task.service_name if is_standalone(task) else f"{task.service_name}.{slot_of(task)}"
 
 
 def task_name(task: objects.Task) -> str:

@@ -39,6 +39,15 @@ VOLUME_COPY_TIMEOUT_MS: Final = _group.add(
 CLOCK_TOLERANCE_MS: Final = _group.add(
     "clock tolerance", 2_000, "ms", "default", "the leader corrects timestamps for larger clock steps and offsets"
 )
+UNSTARTED_CONTAINER_MS: Final = _group.add(
+    "lifetime of an unstarted `--rm` container", 3_600_000, "ms", "limit", "its client has probably died"
+)
+STANDALONE_RESTART_DELAY_MS: Final = _group.add(
+    "restart delay of a standalone container", 100, "ms", "default", "as in Docker; the restart backoff applies"
+)
+STANDALONE_NETWORK: Final = _group.add_text(
+    "network of standalone containers", "standalone", "a bridge network that is created on first use"
+)
 OLD_TASK_WAIT_MS: Final = _group.add(
     "wait for the old task",
     60_000,

@@ -41,7 +41,12 @@ def check_mode_unchanged(service: Service, spec: ServiceSpec, what: str) -> None
     Raises:
         FailedPrecondition: the new spec has a different mode.
     """
-    modes = [(item.mode.WhichOneof("mode") or "replicated").replace("_", "-") for item in (service.spec, spec)]
+    modes = [
+        "a standalone container"
+        if item.task.HasField("standalone")
+        else (item.mode.WhichOneof("mode") or "replicated").replace("_", "-")
+        for item in (service.spec, spec)
+    ]
     if modes[0] != modes[1]:
         name = spec.annotations.name
         raise FailedPrecondition(

@@ -9,7 +9,7 @@ from orch_manager.control_loops.orchestrator import jobs
 from orch_manager.control_loops.orchestrator.dependencies import start_waiting
 from orch_manager.control_loops.orchestrator.rolling_update import PAUSED, UNFINISHED
 from orch_manager.store.schema import copy_of
-from orch_model.modes import is_job
+from orch_model.modes import is_job, is_standalone
 from orch_proto.control_pb2 import FieldChange
 from orch_proto.objects_pb2 import Service
 from orch_proto.specs_pb2 import ServiceSpec
@@ -26,6 +26,10 @@ def with_new_spec(service: Service, spec: ServiceSpec, now_ms: int) -> tuple[Ser
     if is_job(service):
         return jobs.with_new_run(service, spec, now_ms), True
     edited = copy_of(service)
+    if is_standalone(service):
+        edited.spec.CopyFrom(spec)
+        edited.spec_version += spec.task.force_update != service.spec.task.force_update
+        return edited, False
     state = service.update_status.state
     has_previous = service.HasField("previous_spec")
     new_tasks = task_states.needs_new_tasks(service.spec, spec)

@@ -24,6 +24,7 @@ from orch_manager.control_loops.allocator.ports import PortAllocations
 from orch_manager.store.schema import Kind, StoreObject, copy_of
 from orch_manager.store.tables import StoreReader
 from orch_manager.store.transaction import Transaction
+from orch_model.modes import is_current_run, is_standalone
 from orch_model.network import features
 from orch_model.network.routes import Subnet
 from orch_proto import defaults
@@ -265,6 +266,28 @@ class Allocator:
             transaction.stage(edited)
             self._services.discard(service_id)
         self._retry_starved()
+        if is_standalone(service):
+            self._reconnect(transaction, edited)
+
+    def _reconnect(self, transaction: Transaction, container: Service) -> None:
+        """Applies a change of a standalone container's networks to its task, which keeps running."""
+        desired = container.spec.task.networks
+        for task in transaction.find(Task, service_id=container.id):
+            if task_states.is_terminal(task) or not is_current_run(task, container) or task.spec.networks == desired:
+                continue
+            if not transaction.can_stage(Task, task.id):
+                self._services.add(container.id)
+                return
+            edited = copy_of(task)
+            del edited.spec.networks[:]
+            edited.spec.networks.extend(desired)
+            edited.limits_version += 1
+            if self._attach(transaction, edited, container):
+                self._starved_services.add(container.id)
+                continue
+            for network_id in self._allocations.keys() - task_states.networks_of(edited):
+                self._allocations[network_id].release(f"task {task.id}")
+            transaction.stage(edited)
 
     def _allocate_virtual_ips(self, transaction: Transaction, service: Service) -> str:
         """Fills in the addresses on each network of a service in VIP mode. Returns why that failed, or ""."""

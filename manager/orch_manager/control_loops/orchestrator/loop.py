@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterator, Mapping
 
 from orch_manager import task_states
 from orch_manager.clock import IdSource
-from orch_manager.control_loops.orchestrator import dependencies, jobs, rolling_update, slots
+from orch_manager.control_loops.orchestrator import dependencies, jobs, rolling_update, slots, standalone
 from orch_manager.control_loops.orchestrator.slots import (
     Create,
     Decisions,
@@ -19,7 +19,7 @@ from orch_manager.quotas import has_memory_quota
 from orch_manager.store.schema import Kind, StoreObject, copy_of
 from orch_manager.store.tables import StoreReader
 from orch_manager.store.transaction import Transaction
-from orch_model.modes import is_global, is_job, slot_of
+from orch_model.modes import is_global, is_job, is_standalone, slot_of
 from orch_proto.objects_pb2 import Node, Service, Task
 from orch_proto.types_pb2 import UpdateState
 
@@ -143,6 +143,9 @@ class Orchestrator:
         context = self._context(transaction, service.id)
         assert context is not None
         service = context.service  # its dependencies may have become ready
+        if is_standalone(service):
+            self._reconcile_standalone(transaction, context)
+            return
         if is_global(service):
             _record_node_count(transaction, service, len(_global_nodes(context)))
         if is_job(service):
@@ -162,6 +165,17 @@ class Orchestrator:
             self._dirty[service.id] = None
             return
         self._apply_decisions(transaction, service, decisions)
+
+    def _reconcile_standalone(self, transaction: Transaction, context: ServiceContext) -> None:
+        decisions, removal_ms = standalone.decide(context), standalone.removal_time_ms(context)
+        if removal_ms is not None and removal_ms <= context.now_ms:
+            edited = copy_of(context.service)
+            edited.pending_delete = True
+            transaction.stage(edited)
+            return
+        if removal_ms is not None:
+            decisions.wake_at(removal_ms)
+        self._apply_decisions(transaction, context.service, decisions)
 
     def _apply_decisions(self, transaction: Transaction, service: Service, decisions: Decisions) -> bool:
         """Applies decisions. Returns False if the transaction is full and the rest must wait for the next step."""
@@ -304,6 +318,8 @@ def _set_desired(transaction: Transaction, action: SetDesired) -> None:
         return
     task = copy_of(current)
     task.desired_state = action.desired_state
+    if is_standalone(task) and (container := transaction.get(Service, task.service_id)):
+        task.spec.standalone.CopyFrom(container.spec.task.standalone)  # says how to stop it
     # A finished task keeps the agent's last message. Otherwise, record why it is being stopped.
     if not task_states.is_terminal(task) and action.desired_state > task_states.RUNNING:
         task_states.set_message(task, action.reason)

@@ -1,0 +1,55 @@
+"""Changes the networks of a running task, for ``network connect`` and ``disconnect``."""
+
+from __future__ import annotations
+
+import contextlib
+from dataclasses import replace
+
+from orch_network.datapath.task_link import TaskLinkEnd
+from orch_network.datapath.task_namespace import (
+    ResolverSockets,
+    TaskNamespaceHandle,
+    configure_requests,
+    rule_removal_requests,
+)
+from orch_network.errors import InvalidRequest
+from orch_network.kernel import netns
+from orch_network.protocol import Task
+from orch_network.server.controller import NetworkController
+from orch_network.store import KIND_TASK
+
+
+def reattach(controller: NetworkController, task: Task) -> None:
+    """Gives an attached task other networks. A link that moves to another position is recreated with its address.
+
+    After an interruption, reconciliation restores the links of whichever state was saved.
+    """
+    old = controller.tasks.get(task.task_id)
+    if old is None:
+        raise InvalidRequest(f"task {task.task_id} is not attached")
+    controller.check_task(replace(task, networks=tuple(item for item in task.networks if item not in old.networks)))
+    kept = [before for before, after in zip(old.networks, task.networks, strict=False) if before == after]
+    plan = controller.plan(task)
+    fd = netns.open_namespace(controller.paths.task(task.task_id))
+    with contextlib.closing(TaskNamespaceHandle(controller.namespaces, fd)) as namespace:
+        namespace.link.execute(rule_removal_requests(controller.plan(old)))
+        for attachment in old.networks:
+            if attachment not in kept:
+                controller.routers[attachment.network_id].delete_link(task.task_id)
+        controller.store.save(KIND_TASK, task.task_id, task)
+        controller.tasks[task.task_id] = task
+        for interface, attachment in zip(plan, task.networks, strict=True):
+            if attachment not in kept:
+                end = TaskLinkEnd(interface.name, interface.index, fd)
+                controller.routers[attachment.network_id].attach(task.task_id, interface.addresses, end)
+        controller.enable_ipv6(plan, fd)
+        namespace.link.execute(configure_requests(plan))
+    for attachment in task.networks:
+        router = controller.routers[attachment.network_id]
+        if attachment not in kept and router.supports_prelinking:
+            router.activate_link(router.tasks[task.task_id].index)
+    if sockets := controller.resolver.sockets_of(task.task_id):
+        copies = ResolverSockets(sockets.udp.dup(), sockets.tcp.dup())
+        controller.resolver.stop(task.task_id)
+        controller.serve_dns(task, copies)
+    controller.flows.schedule()

@@ -1,0 +1,124 @@
+"""The options of ``orch run``. They become Docker's request to create a container, so that both behave alike."""
+
+from __future__ import annotations
+
+import argparse
+import os
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any, Final, NamedTuple
+
+from orch_cli.errors import UsageError
+from orch_compose.syntax.short_forms import parse_ports
+from orch_compose.syntax.units import parse_nano_cpus, parse_size_bytes
+
+
+class _RunOption(NamedTuple):
+    flags: str
+    #: The field of the request, with ``HostConfig.`` abbreviated to a dot.
+    field: str
+    #: Empty for a switch. Ends with ``...`` if the option can be repeated.
+    metavar: str
+    help: str
+    convert: Callable[[Any], object] = lambda value: value
+
+
+def _environment(entries: list[str]) -> list[str]:
+    return [
+        text if "=" in text else f"{text}={os.environ[text]}" for text in entries if "=" in text or text in os.environ
+    ]
+
+
+def _pairs(separator: str) -> Callable[[list[str]], dict[str, str]]:
+    return lambda entries: dict(entry.partition(separator)[::2] for entry in entries)
+
+
+def _binds(entries: list[str]) -> list[str]:
+    parts = (entry.partition(":") for entry in entries)
+    return [f"{Path(source).resolve() if source[:1] == '.' else source}{colon}{rest}" for source, colon, rest in parts]
+
+
+def _port_bindings(entries: list[str]) -> dict[str, list[dict[str, str]]]:
+    bindings: dict[str, list[dict[str, str]]] = {}
+    for port in (port for entry in entries for port in parse_ports(entry)):
+        binding = {"HostIp": port.host_ip, "HostPort": str(port.published)}
+        bindings.setdefault(f"{port.target}/{port.protocol}", []).append(binding)
+    return bindings
+
+
+def _restart_policy(text: str) -> dict[str, object]:
+    name, _, count = text.partition(":")
+    return {"Name": name, "MaximumRetryCount": int(count or 0)}
+
+
+_OPTIONS: Final = (
+    _RunOption("-i --interactive", "OpenStdin", "", "send standard input to the container"),
+    _RunOption("-t --tty", "Tty", "", "allocate a pseudo-terminal"),
+    _RunOption("--rm", ".AutoRemove", "", "remove the container when it exits"),
+    _RunOption("-e --env", "Env", "NAME[=VALUE]...", "set an environment variable", _environment),
+    _RunOption("-l --label", "Labels", "NAME=VALUE...", "set a label", _pairs("=")),
+    _RunOption("-v --volume", ".Binds", "[SOURCE:]TARGET[:ro]...", "mount a volume or a path of the node", _binds),
+    _RunOption("--tmpfs", ".Tmpfs", "TARGET[:OPTIONS]...", "mount a tmpfs", _pairs(":")),
+    _RunOption("-p --publish", ".PortBindings", "[PUBLISHED:]TARGET...", "publish a port on the node", _port_bindings),
+    _RunOption("-u --user", "User", "USER[:GROUP]", "run as this user"),
+    _RunOption("-w --workdir", "WorkingDir", "DIR", "working directory in the container"),
+    _RunOption("--entrypoint", "Entrypoint", "PROGRAM", "replace the image's entrypoint"),
+    _RunOption("--hostname", "Hostname", "NAME", "the container's host name"),
+    _RunOption("--add-host", ".ExtraHosts", "NAME:ADDRESS...", "add an entry to /etc/hosts"),
+    _RunOption("--dns", ".Dns", "ADDRESS...", "use this DNS server"),
+    _RunOption("-m --memory", ".Memory", "SIZE", "memory limit, such as 256m", parse_size_bytes),
+    _RunOption("--cpus", ".NanoCpus", "NUMBER", "CPU limit, such as 0.5", parse_nano_cpus),
+    _RunOption("--pids-limit", ".PidsLimit", "NUMBER", "process limit", int),
+    _RunOption("--shm-size", ".ShmSize", "SIZE", "size of /dev/shm", parse_size_bytes),
+    _RunOption(
+        "--restart", ".RestartPolicy", "POLICY", "no, on-failure[:N], always or unless-stopped", _restart_policy
+    ),
+    _RunOption("--stop-signal", "StopSignal", "SIGNAL", "the signal that stops the container"),
+    _RunOption("--stop-timeout", "StopTimeout", "SECONDS", "time between the stop signal and SIGKILL", int),
+    _RunOption("--init", ".Init", "", "run an init process that forwards signals"),
+    _RunOption("--read-only", ".ReadonlyRootfs", "", "make the root file system read-only"),
+    _RunOption("--cap-add", ".CapAdd", "CAPABILITY...", "add a capability"),
+    _RunOption("--cap-drop", ".CapDrop", "CAPABILITY...", "drop a capability"),
+    _RunOption("--pid", ".PidMode", "host", "see the node's processes, if the node policy allows it"),
+    _RunOption("--privileged", ".Privileged", "", "grant all privileges, if the node policy allows it"),
+)
+
+
+def add_run_options(parser: argparse.ArgumentParser) -> None:
+    """Adds the arguments that `create_request` reads."""
+    parser.add_argument("-d", "--detach", action="store_true", help="run in the background and print the ID")
+    parser.add_argument("--network", "--net", action="append", default=[], help="an attachable network, host or none")
+    parser.add_argument("--network-alias", action="append", metavar="NAME", help="add a DNS name")
+    for option in _OPTIONS:
+        if option.metavar:
+            action, metavar = "append" if option.metavar.endswith("...") else "store", option.metavar.rstrip(".")
+            parser.add_argument(*option.flags.split(), action=action, metavar=metavar, help=option.help)
+        else:
+            parser.add_argument(*option.flags.split(), action="store_true", help=option.help)
+    parser.add_argument("image", metavar="IMAGE", help="the image, which is pulled if no node has it")
+    parser.add_argument("command", metavar="COMMAND", nargs=argparse.REMAINDER, help="the program and its arguments")
+
+
+def create_request(arguments: argparse.Namespace) -> dict[str, object]:
+    """Returns the body of Docker's ``POST /containers/create``.
+
+    Raises:
+        UsageError: an option has an invalid value.
+    """
+    networks = arguments.network or ["default"]
+    host: dict[str, object] = {"NetworkMode": networks[0]}
+    body = {
+        "Image": arguments.image,
+        "Cmd": arguments.command[1:] if arguments.command[:1] == ["--"] else arguments.command,
+        "StdinOnce": arguments.interactive and not arguments.detach,
+        "HostConfig": host,
+        "NetworkingConfig": {"EndpointsConfig": {name: {"Aliases": arguments.network_alias} for name in networks}},
+    }
+    for option in _OPTIONS:
+        flag = option.flags.split()[-1]
+        if (value := getattr(arguments, flag[2:].replace("-", "_"))) is not None:
+            try:
+                (host if option.field.startswith(".") else body)[option.field.lstrip(".")] = option.convert(value)
+            except ValueError as error:
+                raise UsageError(f"invalid {flag}", str(error), "see `orch run --help`") from error
+    return body

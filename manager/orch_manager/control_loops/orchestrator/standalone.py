@@ -1,0 +1,71 @@
+"""Decides about the tasks of a standalone container. Each run of the container is one task in slot 1."""
+
+from __future__ import annotations
+
+from orch_manager import task_states
+from orch_manager.control_loops.orchestrator.slots import (
+    Create,
+    Decisions,
+    ServiceContext,
+    SetDesired,
+    Slots,
+    eviction_reason,
+    start_ready_tasks,
+)
+from orch_model import restart
+from orch_model.modes import is_current_run
+from orch_proto import defaults
+from orch_proto.objects_pb2 import Task
+
+
+def decide(context: ServiceContext) -> Decisions:
+    """Returns the next actions for a container."""
+    spec, decisions = context.service.spec, Decisions()
+    last = _last_task(context)
+    is_stopped = spec.standalone_state == task_states.SHUTDOWN
+    for task in filter(task_states.should_run, context.tasks):
+        if task is not last or is_stopped:
+            decisions.actions.append(SetDesired(task, task_states.SHUTDOWN, "the container was stopped"))
+    if last is None and not is_stopped:
+        # The previous run must first release its ports and addresses.
+        if not decisions.actions and not Slots(context).stopping(1, set()):
+            decisions.actions.append(Create(1, "created", task_states.READY))
+    elif last is not None and not decisions.actions and spec.standalone_state == task_states.RUNNING:
+        _keep_running(context, last, decisions)
+    return decisions
+
+
+def removal_time_ms(context: ServiceContext) -> int | None:
+    """Returns when to remove a container that was created with ``--rm``, or None while it is in use."""
+    spec, last = context.service.spec, _last_task(context)
+    if not spec.task.standalone.auto_remove:
+        return None
+    if spec.standalone_state == task_states.READY:
+        return context.service.meta.updated_at_unix_ms + defaults.UNSTARTED_CONTAINER_MS
+    if last is None:
+        return context.now_ms if spec.standalone_state == task_states.SHUTDOWN else None
+    return None if task_states.should_run(last) else context.now_ms
+
+
+def _last_task(context: ServiceContext) -> Task | None:
+    return task_states.newest(task for task in context.tasks if is_current_run(task, context.service))
+
+
+def _keep_running(context: ServiceContext, task: Task, decisions: Decisions) -> None:
+    """Starts a waiting task, and applies the restart policy to one that has exited or must leave its node."""
+    if not task_states.should_run(task):
+        return
+    eviction, recheck_ms = eviction_reason(task, context)
+    if recheck_ms:
+        decisions.wake_at(recheck_ms)
+    is_delayed = task.desired_state < task_states.RUNNING and task.not_before_unix_ms > context.now_ms
+    if is_delayed or not (eviction or task_states.is_terminal(task)):
+        start_ready_tasks(Slots(context), decisions, set())
+        return
+    decision = restart.decide_restart(task, context.tasks, context.service.spec.task.restart, context.now_ms)
+    decisions.actions.append(SetDesired(task, task_states.SHUTDOWN, eviction or decision.reason))
+    if decision.restart:
+        not_before_ms = context.now_ms + decision.delay_ms
+        decisions.actions.append(
+            Create(1, f"replaces: {decision.reason}", task_states.READY, not_before_ms, decision.count)
+        )
