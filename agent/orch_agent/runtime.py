@@ -54,6 +54,7 @@ class ContainerRequest:
     user: str | None
     init: bool
     stdin: bool = False
+    stdin_closable: bool = False
     groups: tuple[str, ...] = ()
 
 
@@ -84,6 +85,7 @@ class Runtime:
             stdin=request.stdin,
             groups=request.groups,
         )
+        plan["stdin_closable"] = request.stdin_closable
         operation = protocol.OP_RUN if start else protocol.OP_CREATE
         return view_from_state(protocol.parse_state(await self.link.call(operation, {"plan": plan}, retry=True)))
 

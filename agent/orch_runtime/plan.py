@@ -201,5 +201,7 @@ class Plan(TypedDict):
     shared: list[str]
     terminal: list[int] | None
     stdin: bool
+    #: Whether the program reads end-of-file after `close_input`.
+    stdin_closable: bool
     limits: LimitsPlan
     log: LogPlan | None

@@ -888,7 +888,9 @@ class Task(_message.Message):
     replaces: _builtins.str
     """The ID of the replaced task, if the agent created this task while it could not reach a leader."""
     limits_version: _builtins.int
-    """The service version whose resource limits the running container should have, or 0 for its initial limits."""
+    """The service version whose resource limits the running container should have, or 0 for its initial limits.
+    For a standalone container, it counts the changes of its networks instead, which are applied in the same way.
+    """
     running_since_unix_ms: _builtins.int
     """When the task first reached RUNNING, or 0 if it never did. With a health check, RUNNING implies healthy."""
     container_removed: _builtins.bool

@@ -103,6 +103,9 @@ class Attachment(StreamForwarder):
                 opening.cancel()
             if not listening.done() and not self._controller.is_finished:
                 await self._attach()
+                if not self._call.rows:
+                    initial = self._controller.task.spec.standalone
+                    self.resize(initial.rows, initial.columns)
 
     async def _confirm(self, *, terminal: bool, stdin: bool) -> None:
         await self._client.send(calls.RelayOutput(attached=calls.AttachedStreams(terminal=terminal, stdin=stdin)))

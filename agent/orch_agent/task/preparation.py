@@ -425,6 +425,7 @@ class TaskPreparer:
                 user=user_of(spec, image),
                 init=spec.init,
                 stdin=spec.open_stdin,
+                stdin_closable=task.spec.standalone.stdin_once,
                 groups=tuple(group for group in spec.groups if not group.isdecimal()),
             ),
             health=plan_health(spec.healthcheck, image.healthcheck, image.shell),

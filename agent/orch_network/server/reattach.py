@@ -15,8 +15,7 @@ from orch_network.datapath.task_namespace import (
 from orch_network.errors import InvalidRequest
 from orch_network.kernel import netns
 from orch_network.protocol import Task
-from orch_network.server.controller import NetworkController
-from orch_network.store import KIND_TASK
+from orch_network.server.controller import KIND_TASK, NetworkController
 
 
 def reattach(controller: NetworkController, task: Task) -> None:

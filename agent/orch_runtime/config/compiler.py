@@ -258,6 +258,7 @@ def compile_config(
         "shared": shared,
         "terminal": terminal,
         "stdin": stdin,
+        "stdin_closable": False,
         "limits": cached("resources", resources.raw, lambda: read_limits(resources)),
         "log": None
         if log is None

@@ -147,6 +147,10 @@ def _fill_streams(plan: Plan, streams: list[int], readers: list[int]) -> int:
             os.fchmod(reader, 0o622)
     if not plan.get("stdin"):
         return -1
+    if plan.get("stdin_closable"):
+        streams[0], writer = os.pipe2(os.O_CLOEXEC)
+        os.set_blocking(writer, False)
+        return writer
     reader, streams[0] = _create_pipe()
     try:
         return os.open(f"/proc/self/fd/{reader}", os.O_WRONLY | os.O_NONBLOCK | os.O_CLOEXEC)

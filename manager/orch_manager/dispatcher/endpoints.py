@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from orch_manager import task_states
 from orch_manager.store.tables import StoreReader
-from orch_model.modes import slot_of
+from orch_model.modes import is_standalone, slot_of
 from orch_model.network.addressing import by_family
 from orch_model.network.features import DIRECT_DRIVERS
-from orch_model.templates.placeholders import NodeFacts, expand, hostname_problem
+from orch_model.templates.placeholders import NodeFacts, expand, hostname_problem, short_id
 from orch_proto.dispatcher_pb2 import ClusterSubnets, DataPathKey, ServiceEndpoints, ServiceOnNetwork, TaskEndpoint
 from orch_proto.objects_pb2 import Network, Node, Service, Stack, Task
 from orch_proto.types_pb2 import EndpointMode, HealthState, PublishMode
@@ -113,6 +113,8 @@ def routing_mesh_network(description: ServiceEndpoints) -> str:
 
 def _add_task(task: Task, node: Node, on: dict[str, ServiceOnNetwork]) -> None:
     hostname = expand(task.spec.container.hostname, task, NodeFacts.of(node))
+    if is_standalone(task):
+        hostname = hostname or short_id(task.service_id)
     if hostname_problem(hostname):
         hostname = ""  # The node rejects the task and reports why. The name could be huge, so it is not sent around.
     for attachment in task.networks:

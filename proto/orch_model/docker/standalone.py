@@ -14,7 +14,7 @@ from orch_model.docker.service_specs import read_service_spec
 from orch_model.short_volumes import parse_volume
 from orch_proto import defaults
 from orch_proto import types_pb2 as types
-from orch_proto.specs_pb2 import ContainerSpec, ServiceSpec
+from orch_proto.specs_pb2 import ContainerSpec, ServiceSpec, TaskSpec
 
 #: The references that select the default network.
 DEFAULT_NETWORK_NAMES: Final = ("", "default", "bridge", LOCAL_NETWORKS["bridge"].id)
@@ -84,6 +84,9 @@ def read_standalone_spec(body: Document, name: str, node_id: str) -> tuple[Servi
     task, container = spec.task, spec.task.container
     spec.standalone_state = types.TASK_STATE_READY
     task.standalone.auto_remove, task.standalone.stdin_once = host.flag("AutoRemove"), body.flag("StdinOnce")
+    match host.raw.get("ConsoleSize"):
+        case [int(rows), int(columns)]:
+            task.standalone.rows, task.standalone.columns = rows % 2**16, columns % 2**16
     task.placement.constraints.extend([f"node.id=={node_id}"] if node_id else [])
     fields.read_fields(_LIMITS, host, task.resources.limits)
     if pids := host.integer("PidsLimit", -1):
@@ -113,6 +116,13 @@ def read_attachment(target: str, endpoint: Document) -> types.NetworkAttachmentC
         ipv4_address=addresses.text("IPv4Address"),
         ipv6_address=addresses.text("IPv6Address"),
     )
+
+
+def restart_policy_document(spec: TaskSpec) -> Json:
+    """Returns ``HostConfig.RestartPolicy``. The container of a service's task has none, because it is replaced."""
+    policy = spec.restart if spec.HasField("standalone") else types.RestartPolicy()
+    names = {types.RESTART_CONDITION_ANY: "unless-stopped", types.RESTART_CONDITION_ON_FAILURE: "on-failure"}
+    return {"Name": names.get(policy.condition, "no"), "MaximumRetryCount": policy.max_attempts}
 
 
 def _task_template(body: Document, host: Document) -> Json:

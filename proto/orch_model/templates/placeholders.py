@@ -109,6 +109,11 @@ def short_id(task_id: str) -> str:
     return task_id[:12]
 
 
+def container_id(task: objects.Task) -> str:
+    """Returns the ID that clients see for a task's container. A standalone container keeps it across its runs."""
+    return task.service_id if is_standalone(task) else task.id
+
+
 def slot_name(task: objects.Task) -> str:
     """Returns the task's display name, such as ``shop_web.1``. Global services use the node ID as the slot."""
     return task.service_name if is_standalone(task) else f"{task.service_name}.{slot_of(task)}"
@@ -116,13 +121,15 @@ def slot_name(task: objects.Task) -> str:
 
 def task_name(task: objects.Task) -> str:
     """Returns the task's full name in Swarm's format: ``shop_web.1.<id>``."""
-    return f"{slot_name(task)}.{task.id}"
+    return task.service_name if is_standalone(task) else f"{slot_name(task)}.{task.id}"
 
 
 def task_hostname(task: objects.Task, node: NodeFacts) -> str:
     """Returns the service's hostname. Docker's default is the node's name with host networking, else the short ID."""
     configured = expand(task.spec.container.hostname, task, node)
-    return configured or (node.hostname if task.spec.container.namespaces.network == "host" else short_id(task.id))
+    return configured or (
+        node.hostname if task.spec.container.namespaces.network == "host" else short_id(container_id(task))
+    )
 
 
 def facts_of(task: objects.Task, node: NodeFacts) -> dict[str, str]:

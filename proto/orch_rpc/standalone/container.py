@@ -5,6 +5,7 @@ See docs/decisions/0041-standalone-containers.md.
 
 from __future__ import annotations
 
+import asyncio
 import signal
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager, suppress
@@ -94,6 +95,7 @@ class StandaloneContainer:
     def __init__(self, stub: ControlAsyncStub, events: AsyncIterator[control.WatchEvent]) -> None:
         self._stub = stub
         self._events = events
+        self._next_event: asyncio.Future[control.WatchEvent | None] | None = None
         self.service = Service()
         #: By ID. Tasks that have ended stay here after their deletion, so that no exit code is missed.
         self.tasks: dict[str, Task] = {}
@@ -126,10 +128,22 @@ class StandaloneContainer:
         """
         while not (self.is_removed or condition()):
             with rpc_errors("watch the container"):
-                event = await anext(self._events, None)
+                # Shielded, because a timeout would otherwise cancel the whole watch.
+                self._next_event = self._next_event or asyncio.ensure_future(anext(self._events, None))
+                event = await asyncio.shield(self._next_event)
+                self._next_event = None
             if event is None:
                 raise Unavailable("cannot watch the container", "the manager ended the watch", "try again")
             self._apply(event)
+
+    async def close(self) -> None:
+        """Ends the watch. Cancelling a read cancels its call, also through a stub that wraps the call."""
+        while not (self._next_event and self._next_event.cancel()):
+            if self._next_event and (self._next_event.exception() or self._next_event.result() is None):
+                return
+            self._next_event = asyncio.ensure_future(anext(self._events, None))
+            await asyncio.sleep(0)
+        await asyncio.gather(self._next_event, return_exceptions=True)
 
     def _apply(self, event: control.WatchEvent) -> None:
         item, is_deleted = event.object, event.action == control.WATCH_ACTION_REMOVED
@@ -229,8 +243,12 @@ class StandaloneContainer:
             status = self.task.status
             return status.unschedulable or (status.state == types.TASK_STATE_NEW and bool(status.notice))
 
-        await self.wait(lambda: is_stuck() or self.task.status.state >= types.TASK_STATE_READY)
-        if is_stuck() or has_ended(self.task) or self.is_removed:
+        await self.wait(lambda: self.task.id or self.service.spec.standalone_state == types.TASK_STATE_SHUTDOWN)
+        with suppress(TimeoutError):
+            async with asyncio.timeout(defaults.RPC_TIMEOUT_MS / 1000):
+                await self.wait(lambda: self.task.node_id or is_stuck())
+        await self.wait(lambda: not self.task.node_id or self.task.status.state >= types.TASK_STATE_READY)
+        if not self.task.node_id or has_ended(self.task) or self.is_removed:
             raise self._failure(self.task)
 
     async def _wait_until_started(self, task_id: str) -> None:
@@ -270,14 +288,14 @@ async def watch_container(stub: ControlAsyncStub, container_id: str) -> AsyncIte
             if (event.object.service.id or event.object.task.service_id) in ("", container_id):
                 yield event
 
+    container = StandaloneContainer(stub, own_events())
     try:
-        container = StandaloneContainer(stub, own_events())
         await container.wait(lambda: container.is_loaded)
         if not container.service.id:
             raise NotFound(f"No such container: {container_id}")
         yield container
     finally:
-        call.cancel()
+        await container.close()
 
 
 @asynccontextmanager
@@ -291,8 +309,12 @@ async def create_container(
     """
     for attachment in spec.task.networks:
         attachment.target = await resolve_network(stub, attachment.target, stack_prefix)
-    with rpc_errors("create the container"):
-        created = await stub.Create(control.CreateRequest(spec=control.Spec(service=spec)))
+    try:
+        with rpc_errors("create the container"):
+            created = await stub.Create(control.CreateRequest(spec=control.Spec(service=spec)))
+    except AlreadyExists as error:
+        reason = "the name is already in use by a container or service"
+        raise AlreadyExists(error.what, reason, "remove it, or choose another name") from error
     async with watch_container(stub, created.object.service.id) as container:
         try:
             await container.prepare()

@@ -14,7 +14,8 @@ from orch_gateway.docker.routing import ApiRequest, ApiRoute
 from orch_model.docker.documents import Json
 from orch_model.docker.networks import INGRESS, LOCAL_NETWORKS, network_document, read_network_spec
 from orch_model.network.pruning import unused_networks
-from orch_model.templates.placeholders import slot_name
+from orch_model.templates.placeholders import container_id
+from orch_model.templates.placeholders import task_name
 from orch_proto.control_pb2 import CreateRequest, RemoveRequest, Spec
 from orch_proto.node_pb2 import PruneFilter
 from orch_proto.objects_pb2 import Network, Service, Task
@@ -98,7 +99,7 @@ async def inspect_network(request: ApiRequest) -> web.Response:
     node_id = (await backend.node_info()).node_id
     tasks = await (backend.all(Task) if request.flag("verbose") else backend.all(Task, node=node_id))
     members = [(task, endpoint) for task in tasks if (endpoint := _endpoint(task, network))]
-    document["Containers"] = {task.id: endpoint for task, endpoint in members if task.node_id == node_id}
+    document["Containers"] = {container_id(task): endpoint for task, endpoint in members if task.node_id == node_id}
     if request.flag("verbose"):
         document["Services"] = {
             service.spec.annotations.name: _service(service, network, members)
@@ -113,7 +114,7 @@ def _endpoint(task: Task, network: Network) -> Json | None:
     if not addresses or task.status.state != TASK_STATE_RUNNING:
         return None
     return {
-        "Name": f"{slot_name(task)}.{task.id}",
+        "Name": task_name(task),
         "EndpointID": task.id,
         "MacAddress": task.spec.container.mac_address,
         "IPv4Address": next((address for address in addresses if ":" not in address), ""),

@@ -15,21 +15,23 @@ from orch_gateway.docker.engine.containers.host_config import (
     published_ports,
 )
 from orch_gateway.docker.engine.containers.lookup import (
-    container_id,
     container_name,
     container_state,
     exit_code,
     is_running,
 )
 from orch_model.docker.documents import Document, Json, omit_empty, timestamp_ms
+from orch_model.modes import is_standalone
 from orch_model.support.text import format_duration, is_decimal
-from orch_model.templates.placeholders import NodeFacts, expand, task_hostname, task_name
+from orch_model.templates.placeholders import NodeFacts, container_id, expand, task_hostname, task_name
 from orch_proto.objects_pb2 import Task
 from orch_proto.types_pb2 import TASK_STATE_STARTING, HealthState
 
 
 def swarm_labels(task: Task) -> dict[str, str]:
     """Returns the labels that Swarm adds to the container of a task."""
+    if is_standalone(task):
+        return {}
     return {
         "com.docker.swarm.node.id": task.node_id,
         "com.docker.swarm.service.id": task.service_id,
@@ -101,7 +103,7 @@ class DescribedContainer:
             **dict.fromkeys(("ResolvConfPath", "HostnamePath", "HostsPath", "LogPath", "MountLabel"), ""),
             "ProcessLabel": task.spec.container.privileges.selinux_label,
             "AppArmorProfile": task.spec.container.privileges.apparmor,
-            "RestartCount": 0,
+            "RestartCount": task.restart_count if is_standalone(task) else 0,
             "Driver": "overlay",
             "GraphDriver": {"Name": "overlay", "Data": {}},
             "Platform": "linux",
@@ -196,7 +198,8 @@ class DescribedContainer:
             "Hostname": task_hostname(self.task, self.node),
             "Domainname": spec.domainname,
             "User": spec.user or self.image.text("User"),
-            **dict.fromkeys(("AttachStdin", "AttachStdout", "AttachStderr", "StdinOnce"), False),
+            **dict.fromkeys(("AttachStdin", "StdinOnce"), self.task.spec.standalone.stdin_once),
+            **dict.fromkeys(("AttachStdout", "AttachStderr"), is_standalone(self.task)),
             "Tty": spec.tty,
             "OpenStdin": spec.open_stdin,
             "Env": list({entry.partition("=")[0]: entry for entry in variables}.values()),

@@ -5,9 +5,10 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Final
 
-from orch_gateway.docker.engine.containers.lookup import container_id, is_running
+from orch_gateway.docker.engine.containers.lookup import is_running
 from orch_model.docker.documents import Json
-from orch_model.templates.placeholders import NodeFacts, expand
+from orch_model.docker.standalone import restart_policy_document
+from orch_model.templates.placeholders import NodeFacts, container_id, expand
 from orch_proto import defaults
 from orch_proto.objects_pb2 import Task
 from orch_proto.types_pb2 import MountType, PortProtocol
@@ -20,7 +21,7 @@ _UNSET: Final[Json] = {
     **dict.fromkeys(("ContainerIDFile", "VolumeDriver", "Cgroup", "CgroupParent", "CpusetMems"), ""),
     **dict.fromkeys(("CpuRealtimePeriod", "CpuRealtimeRuntime", "CpuCount", "CpuPercent"), 0),
     **dict.fromkeys(("IOMaximumIOps", "IOMaximumBandwidth"), 0),
-    **dict.fromkeys(("AutoRemove", "PublishAllPorts", "OomKillDisable"), False),
+    **dict.fromkeys(("PublishAllPorts", "OomKillDisable"), False),
     "ConsoleSize": (0, 0),
 }
 #: Fields about Docker's default bridge and sandbox.
@@ -48,7 +49,8 @@ def host_config(task: Task) -> Json:
         "LogConfig": {"Type": task.spec.log_driver.name or "json-file", "Config": dict(task.spec.log_driver.options)},
         "NetworkMode": network_mode(task),
         "PortBindings": port_bindings(task),
-        "RestartPolicy": {"Name": "no", "MaximumRetryCount": 0},
+        "RestartPolicy": restart_policy_document(task.spec),
+        "AutoRemove": task.spec.standalone.auto_remove,
         "CapAdd": list(spec.cap_add) or None,
         "CapDrop": list(spec.cap_drop) or None,
         "Dns": list(spec.dns.nameservers) or None,

@@ -11,6 +11,7 @@ from typing import Final
 from aiohttp import web
 
 from orch_gateway.backend import Backend
+from orch_gateway.docker.engine.containers import standalone
 from orch_gateway.docker.engine.containers.calls import call_container
 from orch_gateway.docker.engine.containers.lookup import (
     container_name,
@@ -22,6 +23,7 @@ from orch_gateway.docker.engine.containers.lookup import (
     running_container,
     wait_until,
 )
+from orch_gateway.docker.engine.containers.standalone import either
 from orch_gateway.docker.errors import ApiError
 from orch_gateway.docker.routing import ApiRequest, ApiRoute
 from orch_gateway.docker.streams import json_line, stream_bytes
@@ -157,9 +159,9 @@ async def _await_report(backend: Backend, task: Task, condition: Callable[[Task]
 ROUTES: Final = (
     ApiRoute("POST", "/containers/{id}/pause", partial(set_paused, paused=True), UserRole.DEPLOY),
     ApiRoute("POST", "/containers/{id}/unpause", partial(set_paused, paused=False), UserRole.DEPLOY),
-    ApiRoute("POST", "/containers/{id}/kill", kill_container, UserRole.DEPLOY),
-    ApiRoute("POST", "/containers/{id}/stop", stop_container, UserRole.DEPLOY),
-    ApiRoute("POST", "/containers/{id}/restart", restart_container, UserRole.DEPLOY),
-    ApiRoute("POST", "/containers/{id}/wait", wait_container, UserRole.READ),
-    ApiRoute("DELETE", "/containers/{id}", remove_container, UserRole.DEPLOY),
+    ApiRoute("POST", "/containers/{id}/kill", either(standalone.kill, kill_container), UserRole.DEPLOY),
+    ApiRoute("POST", "/containers/{id}/stop", either(standalone.stop, stop_container), UserRole.DEPLOY),
+    ApiRoute("POST", "/containers/{id}/restart", either(standalone.restart, restart_container), UserRole.DEPLOY),
+    ApiRoute("POST", "/containers/{id}/wait", either(standalone.wait, wait_container), UserRole.READ),
+    ApiRoute("DELETE", "/containers/{id}", either(standalone.remove, remove_container), UserRole.DEPLOY),
 )

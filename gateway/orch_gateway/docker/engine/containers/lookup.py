@@ -10,18 +10,14 @@ from typing import Final
 from orch_gateway.backend import Backend
 from orch_gateway.docker.errors import ApiError
 from orch_gateway.docker.routing import ApiRequest
-from orch_model.templates.placeholders import short_id, task_name
+from orch_model.modes import is_standalone
+from orch_model.templates.placeholders import container_id, short_id, task_name
 from orch_proto.objects_pb2 import Task
 from orch_proto.types_pb2 import TASK_STATE_COMPLETE
 from orch_rpc.errors import InvalidArgument, NotFound, PermissionDenied
 
 _FIRST_POLL_S: Final = 0.02
 _LONGEST_POLL_S: Final = 0.5
-
-
-def container_id(task: Task) -> str:
-    """Returns the ID of a task's container. Its first 12 characters are the default hostname, as in Docker."""
-    return task.id
 
 
 def container_name(task: Task) -> str:
@@ -31,7 +27,7 @@ def container_name(task: Task) -> str:
 
 def has_container(task: Task) -> bool:
     """Returns whether a task appears as a container."""
-    return bool(task.status.container.container_id) and not task.container_removed
+    return is_standalone(task) or (bool(task.status.container.container_id) and not task.container_removed)
 
 
 def has_exited(task: Task) -> bool:
@@ -63,7 +59,9 @@ async def local_containers(backend: Backend) -> list[Task]:
     """Returns the containers of this node, newest first."""
     node_id = (await backend.node_info()).node_id
     tasks = await backend.all(Task, node=node_id) if node_id else []
-    return sorted(filter(has_container, tasks), key=lambda task: -task.meta.created_at_unix_ms)
+    tasks.sort(key=lambda task: task.meta.created_at_unix_ms)
+    latest_runs = {container_id(task): task for task in tasks if has_container(task)}
+    return list(reversed(latest_runs.values()))
 
 
 async def find_container(backend: Backend, reference: str) -> Task:

@@ -2,7 +2,7 @@
 
 from typing import Final
 
-from orch_gateway.docker.engine.containers import attach, execs, files, lifecycle, listing, logs, usage
+from orch_gateway.docker.engine.containers import attach, execs, files, lifecycle, listing, logs, standalone, usage
 
 CONTAINER_ROUTES: Final = (
     *listing.ROUTES,
@@ -10,6 +10,7 @@ CONTAINER_ROUTES: Final = (
     *attach.ROUTES,
     *execs.ROUTES,
     *lifecycle.ROUTES,
+    *standalone.ROUTES,
     *files.ROUTES,
     *usage.ROUTES,
 )

@@ -12,7 +12,6 @@ from aiohttp import web
 from orch_gateway.backend import Backend
 from orch_gateway.docker.engine.containers.calls import call_container
 from orch_gateway.docker.engine.containers.lookup import (
-    container_id,
     container_name,
     find_container,
     is_running,
@@ -22,6 +21,7 @@ from orch_gateway.docker.engine.node_calls import call_node
 from orch_gateway.docker.routing import ApiRequest, ApiRoute
 from orch_gateway.docker.streams import stream_json
 from orch_model.docker.documents import Json, timestamp_ms
+from orch_model.templates.placeholders import container_id
 from orch_proto.node_pb2 import ContainerProcess, NodeCall, ProcessesCall, RelayCall, TaskStats, TaskStatsCall
 from orch_proto.objects_pb2 import Task
 from orch_rpc.callers import UserRole

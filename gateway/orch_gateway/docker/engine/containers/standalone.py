@@ -1,0 +1,211 @@
+"""Creates and controls containers outside any service, and connects them to networks."""
+
+from __future__ import annotations
+
+import signal
+from collections.abc import AsyncGenerator, Awaitable, Callable
+from typing import Final
+
+from aiohttp import web
+
+from orch_gateway.backend import Backend
+from orch_gateway.docker.engine.containers.calls import ask_node
+from orch_gateway.docker.engine.containers.lookup import container_name, find_container, is_running
+from orch_gateway.docker.errors import ApiError
+from orch_gateway.docker.routing import ApiRequest, ApiRoute, Handler
+from orch_gateway.docker.streams import json_line, stream_bytes
+from orch_model.docker.standalone import random_name, read_attachment, read_standalone_spec
+from orch_model.modes import is_standalone
+from orch_proto.control_pb2 import CallNodesRequest
+from orch_proto.node_pb2 import ImageInspectCall, NodeCall
+from orch_proto.objects_pb2 import Network, Service, Task
+from orch_rpc.callers import UserRole
+from orch_rpc.errors import InvalidArgument, NotFound
+from orch_rpc.standalone.container import (
+    ContainerNotStarted,
+    StandaloneContainer,
+    create_container,
+    exit_code_of,
+    has_ended,
+    resolve_network,
+    watch_container,
+)
+from orch_rpc.standalone.networks import set_attachment
+
+#: The docker command derives its exit status from these words.
+_START_FAILURES: Final = {126: " (permission denied)", 127: " (executable file not found)"}
+_SIGNALS: Final = {text: int(number) for number in signal.Signals for text in (number.name[3:], str(number.value))}
+
+#: Returns None to leave the request to the handler for the tasks of services.
+_Operation = Callable[[ApiRequest, StandaloneContainer], Awaitable[web.StreamResponse | None]]
+
+
+def either(for_standalone: _Operation, for_task: Handler) -> Handler:
+    """Returns a handler that depends on the kind of the container in the request's path."""
+
+    async def handle(request: ApiRequest) -> web.StreamResponse:
+        task = await find_container(request.backend, request.reference)
+        response = None
+        if is_standalone(task):
+            request.backend.require_manager()
+            async with watch_container(request.backend.control, task.service_id) as container:
+                response = await for_standalone(request, container)
+        return await for_task(request) if response is None else response
+
+    return handle
+
+
+async def create(request: ApiRequest) -> web.Response:
+    """Creates a container on this node, and responds once it is ready to start."""
+    backend, body = request.backend, await request.document()
+    prefix, node_id = backend.principal.stack_prefix, (await backend.node_info()).node_id
+    name = request.text("name").removeprefix("/") or random_name(prefix)
+    spec, warnings = read_standalone_spec(body, name, node_id)
+    if request.text("platform"):
+        warnings.append("the platform has no effect: the container uses the image for its node")
+    await _require_image(backend, node_id, body.text("Image"))
+    try:
+        async with create_container(backend.control, spec, prefix) as container:
+            return web.json_response({"Id": container.service.id, "Warnings": warnings}, status=201)
+    except NotFound as error:  # After a 404, the client would pull the image.
+        raise ApiError(400, str(error)) from error
+
+
+async def _require_image(backend: Backend, node_id: str, image: str) -> None:
+    """Raises `NotFound` unless some node has the image. The client then pulls it with its own credentials."""
+    if not image:
+        raise InvalidArgument("cannot create the container", "no image was given")
+    call = NodeCall(image_inspect=ImageInspectCall(reference=image))
+    try:
+        await ask_node(backend, node_id, call)
+    except NotFound:
+        answers = (await backend.control.CallNodes(CallNodesRequest(call=call))).answers
+        if all(answer.result.HasField("error") for answer in answers):
+            raise NotFound(f"No such image: {image}") from None
+
+
+async def next_run(backend: Backend, task: Task) -> Task:
+    """Returns the task that the next start of a stopped container will run, so that a client can attach to it."""
+    backend.require_manager()
+    async with watch_container(backend.control, task.service_id) as container:
+        await container.prepare()
+        return container.task
+
+
+async def _start(_request: ApiRequest, container: StandaloneContainer) -> web.Response:
+    if container.is_running:
+        return web.Response(status=304)
+    try:
+        await container.start()
+    except ContainerNotStarted as error:
+        raise ApiError(400, f"{error}{_START_FAILURES.get(error.exit_code, '')}") from error
+    return web.Response(status=204)
+
+
+async def _start_task(request: ApiRequest) -> web.Response:
+    task = await find_container(request.backend, request.reference)
+    if is_running(task):
+        return web.Response(status=304)
+    advice = f"run docker service update --force {task.service_name}"
+    raise ApiError(409, f"cannot start {container_name(task)}: a task runs only once; {advice}")
+
+
+async def stop(request: ApiRequest, container: StandaloneContainer) -> web.Response:
+    """Stops a container, which then stays stopped whatever its restart policy is."""
+    if not container.is_running:
+        return web.Response(status=304)
+    await container.stop(*_stop_options(request))
+    return web.Response(status=204)
+
+
+async def restart(request: ApiRequest, container: StandaloneContainer) -> web.Response:
+    """Stops a container if it is running, and starts it."""
+    await container.restart(*_stop_options(request))
+    return web.Response(status=204)
+
+
+async def kill(request: ApiRequest, container: StandaloneContainer) -> web.Response | None:
+    """Treats SIGKILL as a stop, because Docker does not restart a container that its user killed."""
+    if not container.is_running or _signal_name(request) not in ("", "KILL", "9"):
+        return None
+    await container.stop(0, signal.SIGKILL)
+    return web.Response(status=204)
+
+
+async def remove(request: ApiRequest, container: StandaloneContainer) -> web.Response | None:
+    """Removes a container with its logs."""
+    if request.flag("link"):
+        return None
+    if container.is_running and not request.flag("force"):
+        raise ApiError(409, f"cannot remove {container.name}: it is running; stop it first or use --force")
+    await container.remove(force=True)
+    return web.Response(status=204)
+
+
+async def wait(request: ApiRequest, container: StandaloneContainer) -> web.StreamResponse | None:
+    """Sends the headers at once, and the exit code when the condition is met."""
+
+    def ended() -> list[Task]:
+        tasks = (task for task in container.tasks.values() if task.status.HasField("container") or task.status.error)
+        return sorted(filter(has_ended, tasks), key=lambda task: task.meta.created_at_unix_ms)
+
+    earlier_exits = len(ended())
+    condition = {
+        "not-running": lambda: not container.is_running or len(ended()) > earlier_exits,
+        "next-exit": lambda: len(ended()) > earlier_exits,
+        "removed": lambda: container.is_removed,
+    }.get(request.text("condition") or "not-running")
+    if condition is None:
+        return None
+
+    async def status() -> AsyncGenerator[bytes]:
+        yield b""
+        await container.wait(condition)
+        yield json_line({"StatusCode": exit_code_of(ended()[-1]) if ended() else 0})
+
+    return await stream_bytes(request, status(), "application/json")
+
+
+def _signal_name(request: ApiRequest) -> str:
+    return request.text("signal").upper().removeprefix("SIG")
+
+
+def _stop_options(request: ApiRequest) -> tuple[int | None, int]:
+    name = _signal_name(request)
+    if name and name not in _SIGNALS:
+        raise InvalidArgument(f"invalid signal {name!r}", "", "use a name such as SIGTERM")
+    return request.integer("t") if request.text("t") else None, _SIGNALS.get(name, 0)
+
+
+async def change_networks(request: ApiRequest) -> web.Response:
+    """Connects or disconnects a standalone container. The name of a service is accepted too, and updates it."""
+    backend, body = request.backend, await request.document()
+    service = await _network_member(backend, body.text("Container"))
+    attachment = read_attachment(request.reference, body.child("EndpointConfig"))
+    attachment.target = await resolve_network(backend.control, attachment.target, backend.principal.stack_prefix)
+    network = await backend.get(Network, attachment.target)
+    is_connect = request.http.path.endswith("/connect")
+    await set_attachment(backend.control, service, network, attachment if is_connect else None)
+    return web.Response()
+
+
+async def _network_member(backend: Backend, reference: str) -> Service:
+    try:
+        task = await find_container(backend, reference)
+    except NotFound as no_container:
+        try:
+            return await backend.get(Service, reference)
+        except NotFound:
+            raise no_container from None
+    if not is_standalone(task):
+        advice = f"name the service {task.service_name} to update all its tasks"
+        raise ApiError(403, f"cannot change the networks of {container_name(task)}: it is a task; {advice}")
+    return await backend.get(Service, task.service_id)
+
+
+ROUTES: Final = (
+    ApiRoute("POST", "/containers/create", create, UserRole.DEPLOY, managers_only=True),
+    ApiRoute("POST", "/containers/{id}/start", either(_start, _start_task), UserRole.DEPLOY),
+    ApiRoute("POST", "/networks/{id}/connect", change_networks, UserRole.DEPLOY, managers_only=True),
+    ApiRoute("POST", "/networks/{id}/disconnect", change_networks, UserRole.DEPLOY, managers_only=True),
+)
