@@ -6,7 +6,7 @@ import os
 import pty
 import subprocess
 import termios
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 
 import pytest
 
@@ -15,6 +15,12 @@ from gateway.clients import DockerCli
 
 Client = Callable[..., Result]
 SLEEPER = ("--init", "test:1", "sleep", "600")
+
+
+@pytest.fixture(scope="module", autouse=True)
+def remove_default_network(playground: Playground) -> Iterator[None]:
+    yield
+    playground.orch("network", "rm", "standalone", ok=False)
 
 
 @pytest.fixture(params=["docker", "orch"])

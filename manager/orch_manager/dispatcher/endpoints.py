@@ -168,6 +168,8 @@ class EndpointCache:
 
 def changes_endpoints(old: Task | None, new: Task | None) -> bool:
     """Returns whether a task change affects its service's endpoints."""
+    if old and new and _is_on_network(new) and old.networks != new.networks:
+        return True
     return _endpoint_state(old) != _endpoint_state(new)
 
 
