@@ -148,3 +148,13 @@ def test_missing_image_makes_the_client_pull(docker: DockerCli) -> None:
     """A 404 from create is the client's cue to pull."""
     result = docker("run", "127.0.0.1:1/missing", ok=False)
     assert (result.status, "Unable to find image" in result.stderr) == (125, True), result
+
+
+@pytest.mark.long
+def test_quota_counts_containers(docker: DockerCli, playground: Playground) -> None:
+    """A container uses a task of the quota that covers its name."""
+    playground.orch("quota", "set", "capped", "--tasks", "1")
+    docker("create", "--name=capped-1", "test:1")
+    assert "quota" in docker("create", "--name=capped-2", "test:1", ok=False).stderr
+    docker("rm", "capped-1")
+    playground.orch("quota", "rm", "capped")

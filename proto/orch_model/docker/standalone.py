@@ -226,7 +226,7 @@ def _ports(bindings: Document) -> Iterator[types.PortConfig]:
             if target is None or published is None:
                 raise bindings.error(key, "expected one container port and at most one host port")
             yield types.PortConfig(
-                protocol=f"PORT_PROTOCOL_{(target[2] or 'tcp').upper()}",
+                protocol=types.PortProtocol.Value(f"PORT_PROTOCOL_{(target[2] or 'tcp').upper()}"),
                 target_port=int(target[1]),
                 published_port=int(published[1]),
                 mode=types.PUBLISH_MODE_HOST,
