@@ -613,6 +613,7 @@ class TaskSpec(_message.Message):
     NETWORKS_FIELD_NUMBER: _builtins.int
     FORCE_UPDATE_FIELD_NUMBER: _builtins.int
     DISCONNECT_GRACE_MS_FIELD_NUMBER: _builtins.int
+    STANDALONE_FIELD_NUMBER: _builtins.int
     force_update: _builtins.int
     """Increment to replace all tasks."""
     disconnect_grace_ms: _builtins.int
@@ -629,6 +630,12 @@ class TaskSpec(_message.Message):
     def log_driver(self) -> _types_pb2.LogDriver: ...
     @_builtins.property
     def networks(self) -> _containers.RepeatedCompositeFieldContainer[_types_pb2.NetworkAttachmentConfig]: ...
+    @_builtins.property
+    def standalone(self) -> Global___StandaloneConfig:
+        """Set for a container outside any service. It is stored as a one-replica service that service lists omit.
+        Raising force_update begins a new run.
+        """
+
     def __init__(
         self,
         *,
@@ -640,14 +647,55 @@ class TaskSpec(_message.Message):
         networks: _abc.Iterable[_types_pb2.NetworkAttachmentConfig] | None = ...,
         force_update: _builtins.int = ...,
         disconnect_grace_ms: _builtins.int = ...,
+        standalone: Global___StandaloneConfig | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["container", b"container", "log_driver", b"log_driver", "placement", b"placement", "resources", b"resources", "restart", b"restart"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["container", b"container", "log_driver", b"log_driver", "placement", b"placement", "resources", b"resources", "restart", b"restart", "standalone", b"standalone"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["container", b"container", "disconnect_grace_ms", b"disconnect_grace_ms", "force_update", b"force_update", "log_driver", b"log_driver", "networks", b"networks", "placement", b"placement", "resources", b"resources", "restart", b"restart"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["container", b"container", "disconnect_grace_ms", b"disconnect_grace_ms", "force_update", b"force_update", "log_driver", b"log_driver", "networks", b"networks", "placement", b"placement", "resources", b"resources", "restart", b"restart", "standalone", b"standalone"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___TaskSpec: _TypeAlias = TaskSpec  # noqa: Y015
+
+@_typing.final
+class StandaloneConfig(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    AUTO_REMOVE_FIELD_NUMBER: _builtins.int
+    STDIN_ONCE_FIELD_NUMBER: _builtins.int
+    STOP_GRACE_MS_FIELD_NUMBER: _builtins.int
+    STOP_SIGNAL_FIELD_NUMBER: _builtins.int
+    ROWS_FIELD_NUMBER: _builtins.int
+    COLUMNS_FIELD_NUMBER: _builtins.int
+    auto_remove: _builtins.bool
+    """Remove the container when it exits."""
+    stdin_once: _builtins.bool
+    """Close the container's input when the input of an attached client ends."""
+    stop_grace_ms: _builtins.int
+    """These replace the container's own settings for the stop that is in progress."""
+    stop_signal: _builtins.int
+    rows: _builtins.int
+    """The initial size of the terminal for a client that attaches before the start, or 0."""
+    columns: _builtins.int
+    def __init__(
+        self,
+        *,
+        auto_remove: _builtins.bool = ...,
+        stdin_once: _builtins.bool = ...,
+        stop_grace_ms: _builtins.int | None = ...,
+        stop_signal: _builtins.int = ...,
+        rows: _builtins.int = ...,
+        columns: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_stop_grace_ms", b"_stop_grace_ms", "stop_grace_ms", b"stop_grace_ms"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_stop_grace_ms", b"_stop_grace_ms", "auto_remove", b"auto_remove", "columns", b"columns", "rows", b"rows", "stdin_once", b"stdin_once", "stop_grace_ms", b"stop_grace_ms", "stop_signal", b"stop_signal"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__stop_grace_ms: _TypeAlias = _typing.Literal["stop_grace_ms"]  # noqa: Y015
+    _WhichOneofArgType__stop_grace_ms: _TypeAlias = _typing.Literal["_stop_grace_ms", b"_stop_grace_ms"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__stop_grace_ms) -> _WhichOneofReturnType__stop_grace_ms | None: ...
+
+Global___StandaloneConfig: _TypeAlias = StandaloneConfig  # noqa: Y015
 
 @_typing.final
 class ReplicatedMode(_message.Message):
@@ -832,12 +880,15 @@ class ServiceSpec(_message.Message):
     REBALANCE_FIELD_NUMBER: _builtins.int
     CANARY_FIELD_NUMBER: _builtins.int
     SINGLETON_STRICT_FIELD_NUMBER: _builtins.int
+    STANDALONE_STATE_FIELD_NUMBER: _builtins.int
     ordered: _builtins.bool
     rebalance: _builtins.bool
     """Move tasks to new nodes automatically."""
     canary: _builtins.int
     singleton_strict: _builtins.bool
     """Stop the task on a node cut off for longer than its lease."""
+    standalone_state: _types_pb2.TaskState.ValueType
+    """Standalone containers only: READY (created), RUNNING (started) or SHUTDOWN (stopped)."""
     @_builtins.property
     def annotations(self) -> _types_pb2.Annotations: ...
     @_builtins.property
@@ -875,10 +926,11 @@ class ServiceSpec(_message.Message):
         rebalance: _builtins.bool = ...,
         canary: _builtins.int = ...,
         singleton_strict: _builtins.bool = ...,
+        standalone_state: _types_pb2.TaskState.ValueType = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["annotations", b"annotations", "autoscale", b"autoscale", "endpoint", b"endpoint", "mode", b"mode", "rollback", b"rollback", "schedule", b"schedule", "task", b"task", "update", b"update"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["annotations", b"annotations", "autoscale", b"autoscale", "canary", b"canary", "depends_on", b"depends_on", "endpoint", b"endpoint", "mode", b"mode", "ordered", b"ordered", "pre_start", b"pre_start", "rebalance", b"rebalance", "rollback", b"rollback", "schedule", b"schedule", "singleton_strict", b"singleton_strict", "task", b"task", "update", b"update"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["annotations", b"annotations", "autoscale", b"autoscale", "canary", b"canary", "depends_on", b"depends_on", "endpoint", b"endpoint", "mode", b"mode", "ordered", b"ordered", "pre_start", b"pre_start", "rebalance", b"rebalance", "rollback", b"rollback", "schedule", b"schedule", "singleton_strict", b"singleton_strict", "standalone_state", b"standalone_state", "task", b"task", "update", b"update"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -14,8 +14,7 @@ from orch_gateway.docker.routing import ApiRequest, ApiRoute
 from orch_model.docker.documents import Json
 from orch_model.docker.networks import INGRESS, LOCAL_NETWORKS, network_document, read_network_spec
 from orch_model.network.pruning import unused_networks
-from orch_model.templates.placeholders import container_id
-from orch_model.templates.placeholders import task_name
+from orch_model.templates.placeholders import container_id, task_name
 from orch_proto.control_pb2 import CreateRequest, RemoveRequest, Spec
 from orch_proto.node_pb2 import PruneFilter
 from orch_proto.objects_pb2 import Network, Service, Task
