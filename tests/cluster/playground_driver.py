@@ -213,6 +213,7 @@ class Playground:
         """Returns the tasks of one service or of all, sorted by slot and then by creation time."""
         ids = {name: item.id for name, item in self.services().items()}
         tasks = [item.task for item in self.objects(types_pb2.OBJECT_KIND_TASK)]
+        ids |= {task.service_name: task.service_id for task in tasks if task.spec.HasField("standalone")}
         chosen = [task for task in tasks if service is None or task.service_id == ids.get(service)]
         return sorted(chosen, key=lambda task: (task.slot, task.meta.created_at_unix_ms, task.meta.version_index))
 

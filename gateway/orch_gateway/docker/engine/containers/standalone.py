@@ -9,7 +9,6 @@ from typing import Final
 from aiohttp import web
 
 from orch_gateway.backend import Backend
-from orch_gateway.docker.engine.containers.calls import ask_node
 from orch_gateway.docker.engine.containers.lookup import container_name, find_container, is_running
 from orch_gateway.docker.errors import ApiError
 from orch_gateway.docker.routing import ApiRequest, ApiRoute, Handler
@@ -76,12 +75,11 @@ async def _require_image(backend: Backend, node_id: str, image: str) -> None:
     if not image:
         raise InvalidArgument("cannot create the container", "no image was given")
     call = NodeCall(image_inspect=ImageInspectCall(reference=image))
-    try:
-        await ask_node(backend, node_id, call)
-    except NotFound:
-        answers = (await backend.control.CallNodes(CallNodesRequest(call=call))).answers
-        if all(answer.result.HasField("error") for answer in answers):
-            raise NotFound(f"No such image: {image}") from None
+    for node in (node_id, ""):
+        answers = (await backend.control.CallNodes(CallNodesRequest(node=node, call=call))).answers
+        if any(answer.result.HasField("image_inspect") for answer in answers):
+            return
+    raise NotFound(f"No such image: {image}")
 
 
 async def next_run(backend: Backend, task: Task) -> Task:
