@@ -158,3 +158,9 @@ def test_quota_counts_containers(docker: DockerCli, playground: Playground) -> N
     assert "quota" in docker("create", "--name=capped-2", "test:1", ok=False).stderr
     docker("rm", "capped-1")
     playground.orch("quota", "rm", "capped")
+
+
+def test_large_write_after_an_incomplete_line(docker: DockerCli) -> None:
+    """The kernel reports no event for this write, which must not block forever."""
+    script = "printf x; sleep 0.2; dd if=/dev/zero bs=200000 count=1"
+    assert len(docker("run", "--rm", "test:1", "sh", "-c", script).stdout) == 200_001

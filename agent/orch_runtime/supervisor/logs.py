@@ -22,7 +22,7 @@ TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from orch_kernel.loop import Loop
+    from orch_kernel.loop import Loop, Timer
 
 LINE_BYTES = 16384
 _READ_BYTES = 65536
@@ -31,6 +31,7 @@ _EDGE_READ = 1 | (1 << 31)
 _TERMINAL_BYTES = 4096  # PIPE_BUF: writes up to this size are atomic
 _LAST_ROUNDS = 1024
 _CONGESTION_RETRY_S = 0.01
+_FIRST_RECHECK_S, _LONGEST_RECHECK_S = 0.002, 1.0
 
 
 class LogFile:
@@ -198,6 +199,7 @@ class LogPump:
         # For each pipe, the number of unconsumed bytes that attached clients have already received.
         self._forwarded = dict.fromkeys(descriptors, 0)
         self._postponed: set[int] = set()
+        self._rechecks: dict[int, Timer] = {}
         self._terminal = self._terminal_pipe = -1
         if has_terminal:
             self._terminal_pipe = os.open(f"/proc/self/fd/{descriptors[0]}", os.O_WRONLY | os.O_NONBLOCK | os.O_CLOEXEC)
@@ -239,7 +241,17 @@ class LogPump:
             self._loop.after(_CONGESTION_RETRY_S, retry)
         return True
 
-    def _pump(self, fd: int, *, at_end: bool) -> None:
+    def _recheck(self, fd: int, delay_s: float) -> None:
+        """Polls a pipe that holds an incomplete line, with a growing delay.
+
+        A write that fills a pipe that was not empty blocks without causing an event (Linux: fs/pipe.c, pipe_write).
+        """
+        if fd in self._rechecks:
+            self._rechecks[fd].cancel()
+        next_s = min(delay_s * 2, _LONGEST_RECHECK_S)
+        self._rechecks[fd] = self._loop.after(delay_s, lambda: self._pump(fd, at_end=False, recheck_s=next_s))
+
+    def _pump(self, fd: int, *, at_end: bool, recheck_s: float = _FIRST_RECHECK_S) -> None:
         stream = self._open.get(fd)
         rounds = 0
         while stream is not None:
@@ -267,6 +279,8 @@ class LogPump:
             records, consumed = split_lines(data, at_end=at_end)
             self._forwarded[fd] = len(data) - consumed
             if not records:
+                if self._terminal < 0:
+                    self._recheck(fd, recheck_s if rounds == 1 else _FIRST_RECHECK_S)
                 return
             self._write(records, stream)
             while consumed:
