@@ -12,12 +12,13 @@ from aiohttp import web
 
 from orch_gateway.backend import Backend
 from orch_gateway.docker.engine.containers.documents import swarm_labels
-from orch_gateway.docker.engine.containers.lookup import container_id, container_name
+from orch_gateway.docker.engine.containers.lookup import container_name
 from orch_gateway.docker.filters import Filters
 from orch_gateway.docker.routing import ApiRequest, ApiRoute
 from orch_gateway.docker.streams import stream_json
 from orch_model.docker.documents import Json
 from orch_model.image_scope import repository_of
+from orch_model.templates.placeholders import container_id
 from orch_proto.control_pb2 import ObjectEvent, ObjectEventsRequest
 from orch_proto.objects_pb2 import Task
 from orch_proto.types_pb2 import OBJECT_KIND_TASK, ObjectKind
