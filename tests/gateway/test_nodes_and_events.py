@@ -37,10 +37,10 @@ def test_invalid_changes_are_refused(api: ApiClient) -> None:
 def test_past_events_outlive_the_gateway(playground: Playground, docker: DockerCli) -> None:
     """Events of services and containers are replayed in order and can be filtered."""
     since = str(time.time())
+    docker("run", "--rm", "--name", "lone", "test:1", "true")
     playground.deploy("history", "services: {web: {image: 'test:1', command: sleep 99, stop_grace_period: 0s}}")
     playground.orch("service", "scale", "history_web=0")
     playground.orch("stack", "rm", "history")
-    docker("version")
     playground.kill("gateway")
 
     def past(condition: str, template: str = "{{.Action}}") -> list[str]:
@@ -52,3 +52,5 @@ def test_past_events_outlive_the_gateway(playground: Playground, docker: DockerC
     scaled = {"name": "history_web", "replicas.old": "1", "replicas.new": "0"}
     assert scaled in [event["Actor"]["Attributes"] for event in events]
     assert past("label=com.docker.swarm.service.name=history_web")[:4] == ["create", "start", "die", "stop"]
+    standalone = past("container=lone", "{{.Type}} {{.Actor.Attributes.name}} {{.Action}}")
+    assert standalone == [f"container lone {action}" for action in ("create", "start", "die", "destroy")]

@@ -9,6 +9,8 @@ from typing import Final
 from orch_agent.local_control.scope import stack_of
 from orch_agent.task.status import now_ms
 from orch_model.event_history import EventHistory
+from orch_model.modes import is_standalone
+from orch_model.templates.placeholders import container_id
 from orch_proto import types_pb2 as types
 from orch_proto.control_pb2 import ObjectEvent
 from orch_proto.objects_pb2 import Task
@@ -24,6 +26,8 @@ class ContainerEventRecorder:
         #: Is set and replaced when a task changes.
         self.next_change = asyncio.Event()
         self._statuses: dict[str, types.TaskStatus] = {}
+        #: The latest task of each container. A standalone container has one task per run.
+        self._latest_tasks: dict[str, str] = {}
         self._started_at_unix_ms = now_ms()
 
     def task_changed(self, task: Task, status: types.TaskStatus) -> None:
@@ -35,13 +39,17 @@ class ContainerEventRecorder:
             old = types.TaskStatus(container=status.container, health=status.health) if exited_now else status
         self._statuses[task.id] = status
         for action in _actions(old, status):
-            self._record(task, status, action)
+            if action != "create" or container_id(task) not in self._latest_tasks:
+                self._record(task, status, action)
+        if status.HasField("container"):
+            self._latest_tasks[container_id(task)] = task.id
         self._notify()
 
     def task_removed(self, task: Task) -> None:
         """Records that the node has forgotten a task."""
         status = self._statuses.pop(task.id, task.status)
-        if status.HasField("container"):
+        if self._latest_tasks.get(container_id(task)) == task.id:
+            del self._latest_tasks[container_id(task)]
             self._record(task, status, "destroy")
         self._notify()
 
@@ -56,6 +64,8 @@ class ContainerEventRecorder:
         brief.service_labels.update(task.service_labels)
         brief.spec.container.image = task.spec.container.image
         brief.spec.container.labels.update(task.spec.container.labels)
+        if is_standalone(task):
+            brief.spec.standalone.SetInParent()
         if action == "die":
             event.attributes["exitCode"] = str(status.container.exit_code)
         self.history.add(event)

@@ -15,6 +15,7 @@ from orch_manager.store.store import Store
 from orch_manager.store.watch import Resync
 from orch_model.docker.nodes import node_to_docker
 from orch_model.event_history import EventHistory
+from orch_model.modes import is_standalone
 from orch_proto.control_pb2 import ObjectEvent
 from orch_proto.objects_pb2 import Config, Network, Node, Secret, Service
 from orch_proto.types_pb2 import UpdateState
@@ -66,6 +67,8 @@ def _is_listed(item: StoreObject) -> bool:
     """Returns whether Docker's clients see an object. For them it is gone once its removal has begun."""
     if isinstance(item, Secret):
         return not item.spec.registry
+    if isinstance(item, Service) and is_standalone(item):
+        return False
     return not (isinstance(item, Service | Network) and item.pending_delete)
 
 
