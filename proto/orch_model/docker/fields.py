@@ -60,8 +60,12 @@ def integer(key: str, name: str, low: int = 0, high: int = 2**63 - 1, *, always:
 
 
 def ratio(key: str, name: str) -> JsonField:
-    """Maps a number from 0 to 1."""
-    return _scalar(key, name, lambda body, _: body.number(key, 0, 1), always=True)
+    """Maps a number from 0 to 1. Zero is written without a fraction, as Go does."""
+    return JsonField(
+        key,
+        lambda message: getattr(message, name) or 0,
+        lambda body, message: setattr(message, name, body.number(key, 0, 1)),
+    )
 
 
 def defaulted(key: str, name: str, default: int, high: int = 2**63 - 1) -> JsonField:
