@@ -30,7 +30,7 @@ from orch_agent.daemon.options import DaemonOptions, read_options
 from orch_agent.daemon.restore import restore_state
 from orch_agent.daemon.shutdown import is_host_shutting_down
 from orch_agent.gateway.activation import GatewayActivator, gateway_command
-from orch_agent.gateway.node_sockets import open_node_sockets
+from orch_agent.gateway.node_sockets import DOCKER_SOCKET, open_node_sockets
 from orch_agent.host import systemd_notify
 from orch_agent.host.membership import NodeMembership, NodeStateFile, new_id
 from orch_agent.local_control.scope import check_local_scope
@@ -126,6 +126,7 @@ class Orchd:
                 if self._member is not None:
                     await self._stop(self._member)
         finally:
+            (self._options.run_dir / DOCKER_SOCKET).unlink(missing_ok=True)
             await servers.stop(server, grace_s=1.0)
             log.info("orchd.stopped")
 

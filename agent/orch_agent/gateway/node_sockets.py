@@ -12,11 +12,12 @@ from orch_rpc.addresses import Address
 from orch_rpc.servers import unix_listener
 
 log = logs.get("gateway")
+DOCKER_SOCKET = "docker.sock"
 
 
 def open_node_sockets(gateway: GatewayActivator, run_dir: Path, group: str, tls: Address | None) -> None:
     """Opens the sockets. An unusable TLS address is only logged, because the node's tasks do not depend on it."""
-    gateway.add(GatewayListener("local"), unix_listener(run_dir / "docker.sock", group=group))
+    gateway.add(GatewayListener("local"), unix_listener(run_dir / DOCKER_SOCKET, group=group))
     if tls is None:
         return
     family = socket.AF_INET6 if ":" in tls.host else socket.AF_INET
