@@ -86,6 +86,7 @@ class Runtime:
             groups=request.groups,
         )
         plan["stdin_closable"] = request.stdin_closable
+        plan["attachable"] = not start
         operation = protocol.OP_RUN if start else protocol.OP_CREATE
         return view_from_state(protocol.parse_state(await self.link.call(operation, {"plan": plan}, retry=True)))
 

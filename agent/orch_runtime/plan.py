@@ -203,5 +203,7 @@ class Plan(TypedDict):
     stdin: bool
     #: Whether the program reads end-of-file after `close_input`.
     stdin_closable: bool
+    #: Whether clients can attach to the output even if it is not logged.
+    attachable: bool
     limits: LimitsPlan
     log: LogPlan | None

@@ -56,7 +56,7 @@ def test_life_cycle(playground: Playground) -> None:
     assert docker(*listing).stdout == f"{container[:12]} again exited\n"
     assert "again" not in docker("service", "ls").stdout
     assert "already in use" in docker("create", "--name=again", "test:1", ok=False).stderr
-    docker("rm", "again")
+    assert container in docker("container", "prune", "-f").stdout
     assert not docker(*listing).stdout
 
 
@@ -161,6 +161,6 @@ def test_quota_counts_containers(docker: DockerCli, playground: Playground) -> N
 
 
 def test_large_write_after_an_incomplete_line(docker: DockerCli) -> None:
-    """The kernel reports no event for this write, which must not block forever."""
+    """The kernel reports no event for this write, which must not block forever. Attaching needs no log."""
     script = "printf x; sleep 0.2; dd if=/dev/zero bs=200000 count=1"
-    assert len(docker("run", "--rm", "test:1", "sh", "-c", script).stdout) == 200_001
+    assert len(docker("run", "--rm", "--log-driver=none", "test:1", "sh", "-c", script).stdout) == 200_001

@@ -259,6 +259,7 @@ def compile_config(
         "terminal": terminal,
         "stdin": stdin,
         "stdin_closable": False,
+        "attachable": False,
         "limits": cached("resources", resources.raw, lambda: read_limits(resources)),
         "log": None
         if log is None

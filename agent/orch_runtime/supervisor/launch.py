@@ -139,7 +139,7 @@ def _fill_streams(plan: Plan, streams: list[int], readers: list[int]) -> int:
         os.close(both)
         readers.append(reader)
         return -1
-    if plan["log"] is not None or plan.get("stdin"):
+    if plan["log"] is not None or plan.get("stdin") or plan.get("attachable"):
         for position in (1, 2):
             reader, streams[position] = _create_pipe()
             readers.append(reader)

@@ -15,6 +15,7 @@ from orch_model.templates.placeholders import container_id, short_id, task_name
 from orch_proto.objects_pb2 import Task
 from orch_proto.types_pb2 import TASK_STATE_COMPLETE
 from orch_rpc.errors import InvalidArgument, NotFound, PermissionDenied
+from orch_rpc.standalone.container import find_standalone
 
 _FIRST_POLL_S: Final = 0.02
 _LONGEST_POLL_S: Final = 0.5
@@ -83,8 +84,10 @@ async def find_container(backend: Backend, reference: str) -> Task:
         return found[0]
     if backend.is_manager:
         with suppress(NotFound, InvalidArgument, PermissionDenied):
-            task = await backend.get(Task, reference.rpartition(".")[2])
-            is_id = task.id.startswith(reference) and reference.startswith(short_id(task.id))
+            standalone_id = await find_standalone(backend.control, reference)
+            runs = await backend.all(Task, service=standalone_id) if standalone_id else []
+            task = runs[-1] if runs else await backend.get(Task, reference.rpartition(".")[2])
+            is_id = container_id(task).startswith(reference) and reference.startswith(short_id(container_id(task)))
             if has_container(task) and (is_id or reference == container_name(task)):
                 return task
     raise NotFound(f"No such container: {reference}")

@@ -4,17 +4,19 @@ from __future__ import annotations
 
 import signal
 from collections.abc import AsyncGenerator, Awaitable, Callable
+from contextlib import suppress
 from typing import Final
 
 from aiohttp import web
 
 from orch_gateway.backend import Backend
-from orch_gateway.docker.engine.containers.lookup import container_name, find_container, is_running
+from orch_gateway.docker.engine.containers.lookup import container_name, find_container, is_running, local_containers
 from orch_gateway.docker.errors import ApiError
 from orch_gateway.docker.routing import ApiRequest, ApiRoute, Handler
 from orch_gateway.docker.streams import json_line, stream_bytes
 from orch_model.docker.standalone import random_name, read_attachment, read_standalone_spec
 from orch_model.modes import is_standalone
+from orch_model.prune_filters import is_selected
 from orch_proto.control_pb2 import CallNodesRequest
 from orch_proto.node_pb2 import ImageInspectCall, NodeCall
 from orch_proto.objects_pb2 import Network, Service, Task
@@ -140,6 +142,20 @@ async def remove(request: ApiRequest, container: StandaloneContainer) -> web.Res
     return web.Response(status=204)
 
 
+async def prune(request: ApiRequest) -> web.Response:
+    """Removes this node's standalone containers that are not running. Their files were deleted when they exited."""
+    backend, conditions = request.backend, request.filters("label", "label!", "until").prune_filter()
+    removed = []
+    for task in await local_containers(backend) if backend.is_manager else ():
+        if is_standalone(task) and is_selected(conditions, task.spec.container.labels, task.meta.created_at_unix_ms):
+            with suppress(NotFound):
+                async with watch_container(backend.control, task.service_id) as container:
+                    if not container.is_running:
+                        await container.remove()
+                        removed.append(task.service_id)
+    return web.json_response({"ContainersDeleted": removed, "SpaceReclaimed": 0})
+
+
 async def wait(request: ApiRequest, container: StandaloneContainer) -> web.StreamResponse | None:
     """Sends the headers at once, and the exit code when the condition is met."""
 
@@ -203,6 +219,7 @@ async def _network_member(backend: Backend, reference: str) -> Service:
 
 ROUTES: Final = (
     ApiRoute("POST", "/containers/create", create, UserRole.DEPLOY, managers_only=True),
+    ApiRoute("POST", "/containers/prune", prune, UserRole.DEPLOY),
     ApiRoute("POST", "/containers/{id}/start", either(_start, _start_task), UserRole.DEPLOY),
     ApiRoute("POST", "/networks/{id}/connect", change_networks, UserRole.DEPLOY, managers_only=True),
     ApiRoute("POST", "/networks/{id}/disconnect", change_networks, UserRole.DEPLOY, managers_only=True),
