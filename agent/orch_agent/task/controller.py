@@ -346,8 +346,8 @@ class TaskController:
         task, result = self.task, types.LimitsStatus(version=self.task.limits_version)
         try:
             if task.spec.container.namespaces.network != "host":
-                self._dependencies = self._context.preparer.dependencies(task)
-                await self._context.preparer.reattach(task, self._dependencies)
+                previous, self._dependencies = self.dependencies, self._context.preparer.dependencies(task)
+                await self._context.preparer.reattach(task, self._dependencies, previous.networks)
                 self._context.records.write_task(task, self._dependencies)
         except (TaskFailure, OSError) as error:
             result.error = str(error)

@@ -350,13 +350,18 @@ class TaskPreparer:
         await self._check_host_ports(task)
         return await self._send_networks(network_protocol.OP_ATTACH, task, dependencies)
 
-    async def reattach(self, task: objects.Task, dependencies: TaskDependencies) -> None:
-        """Applies changed networks to a running task.
+    async def reattach(self, task: objects.Task, dependencies: TaskDependencies, previous: Collection[str]) -> None:
+        """Applies changed networks to a running task. `previous` has the IDs of its networks until now.
 
         Raises:
             TaskFailure: the network process refused them.
         """
         await self._send_networks(network_protocol.OP_REATTACH, task, dependencies)
+        # The task's link has kept these networks from being removed with their assignment.
+        for network_id in previous:
+            if network_id not in self._assigned_objects().networks:
+                with contextlib.suppress(LinkRefused, LinkLost):  # reconciliation retries
+                    await self._network.call(network_protocol.OP_NETWORK_REMOVE, {"id": network_id})
 
     async def _send_networks(self, operation: str, task: objects.Task, dependencies: TaskDependencies) -> str:
         addresses = [
