@@ -11,7 +11,7 @@ from orch_compose.attributes import SERVICE, TOP, Attribute, Merge, Shape, Table
 from orch_compose.syntax.nodes import ListNode, MapNode, Node, ScalarNode, is_null
 from orch_compose.syntax.short_forms import SECRETS_DIRECTORY, parse_ports, split_extra_host
 from orch_compose.syntax.yaml_reader import OVERRIDE, RESET
-from orch_model.short_volumes import parse_volume
+from orch_model.docker.short_volumes import parse_volume
 
 _ANY_ADDRESS = "0.0.0.0"  # noqa: S104 - only compared
 _PLAIN = Attribute(next(iter(TOP.values())).support, Shape.ANY)

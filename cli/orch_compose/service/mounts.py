@@ -13,7 +13,7 @@ from orch_compose.syntax.report import did_you_mean
 from orch_compose.syntax.short_forms import SECRETS_DIRECTORY
 from orch_compose.syntax.units import parse_size_bytes
 from orch_compose.syntax.view import MappingView, variable_hint
-from orch_model.short_volumes import PROPAGATIONS, parse_volume
+from orch_model.docker.short_volumes import PROPAGATIONS, parse_volume
 from orch_proto.types_pb2 import (
     MOUNT_TYPE_BIND,
     MOUNT_TYPE_IMAGE,

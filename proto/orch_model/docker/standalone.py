@@ -11,7 +11,7 @@ from orch_model.docker import fields
 from orch_model.docker.documents import Document, Json
 from orch_model.docker.networks import LOCAL_NETWORKS
 from orch_model.docker.service_specs import read_service_spec
-from orch_model.short_volumes import parse_volume
+from orch_model.docker.short_volumes import parse_volume
 from orch_proto import defaults
 from orch_proto import types_pb2 as types
 from orch_proto.specs_pb2 import ContainerSpec, ServiceSpec, TaskSpec
