@@ -107,7 +107,7 @@ def _table() -> dict[str, Method]:
     contract = _declared_methods()
     table = {}
     for names, served_by, repeatable in (
-        (_HERE, ServedBy.HERE, False),
+        (_HERE, ServedBy.HERE, True),
         (_LEADER_READS, ServedBy.LEADER, True),
         (_LEADER_WRITES, ServedBy.LEADER, False),
     ):

@@ -22,6 +22,9 @@ def test_table_covers_every_method() -> None:
 def test_writes_are_not_retried() -> None:
     """Only reads are retried when a call may already have run."""
     for path, method in methods.METHODS.items():
-        if any(word in path for word in ("Apply", "Create", "Update", "Remove", "Scale", "Issue", "Rotate", "Exec")):
+        if path.endswith("/IssueServerCertificate"):
+            # It writes nothing, and its private key must stay on the host.
+            assert method.served_by is methods.ServedBy.HERE
+        elif any(word in path for word in ("Apply", "Create", "Update", "Remove", "Scale", "Issue", "Rotate", "Exec")):
             assert not method.repeatable, path
             assert method.served_by is methods.ServedBy.LEADER, path
