@@ -65,6 +65,8 @@ GROUPS: Final[Mapping[str, CommandGroup]] = {
     "service": CommandGroup(
         "Manage services",
         {
+            "create": Subcommand("service_edit:CREATE", "Create a service and wait until it runs"),
+            "update": Subcommand("service_edit:UPDATE", "Change a service in a rolling update"),
             "ls": Subcommand("service:LS", "List services", aliases=("list",)),
             "ps": Subcommand("service:PS", "List the tasks of services"),
             "inspect": Subcommand("service:INSPECT", "Show details of services"),
@@ -78,7 +80,7 @@ GROUPS: Final[Mapping[str, CommandGroup]] = {
     "task": CommandGroup(
         "Manage tasks: the containers of services",
         {
-            "ls": Subcommand("task.listing:LS", "List tasks", aliases=("list",), shortcuts=("ps",), common=True),
+            "ls": Subcommand("task.listing:LS", "List tasks", aliases=("list", "ps"), shortcuts=("ps",), common=True),
             "inspect": Subcommand("task.listing:INSPECT", "Show details of tasks"),
             "run": Subcommand("task.run:RUN", "Run a container outside any service", shortcuts=("run",), common=True),
             "start": Subcommand("task.run:START", "Start stopped containers from orch run", shortcuts=("start",)),
@@ -119,13 +121,15 @@ GROUPS: Final[Mapping[str, CommandGroup]] = {
             "pull": Subcommand("image.transfer:PULL", "Download an image from a registry", shortcuts=("pull",)),
             "push": Subcommand("image.transfer:PUSH", "Upload an image to a registry", shortcuts=("push",)),
             "load": Subcommand("image.transfer:LOAD", "Load images from an archive", shortcuts=("load",)),
-            "save": Subcommand("image.transfer:SAVE", "Save images to an archive"),
-            "import": Subcommand("image.transfer:IMPORT", "Create an image from a file system archive"),
+            "save": Subcommand("image.transfer:SAVE", "Save images to an archive", shortcuts=("save",)),
+            "import": Subcommand(
+                "image.transfer:IMPORT", "Create an image from a file system archive", shortcuts=("import",)
+            ),
             "build": Subcommand("image.manage:BUILD", "Build an image from a Dockerfile", shortcuts=("build",)),
             "inspect": Subcommand("image.manage:INSPECT", "Show details of images"),
-            "history": Subcommand("image.history:HISTORY", "Show the layers of an image"),
-            "tag": Subcommand("image.manage:TAG", "Tag an image"),
-            "rm": Subcommand("image.manage:RM", "Remove images", aliases=("remove",)),
+            "history": Subcommand("image.history:HISTORY", "Show the layers of an image", shortcuts=("history",)),
+            "tag": Subcommand("image.manage:TAG", "Tag an image", shortcuts=("tag",)),
+            "rm": Subcommand("image.manage:RM", "Remove images", aliases=("remove",), shortcuts=("rmi",)),
             "prune": Subcommand("image.manage:PRUNE", "Remove unused images"),
         },
     ),
@@ -198,7 +202,9 @@ GROUPS: Final[Mapping[str, CommandGroup]] = {
             "info": Subcommand("cluster.lifecycle:INFO", "Show the state of the cluster", shortcuts=("info",)),
             "update": Subcommand("cluster.update:UPDATE", "Change cluster-wide settings"),
             "leave": Subcommand("cluster.lifecycle:LEAVE", "Leave the cluster"),
-            "token": Subcommand("cluster.trust:TOKEN", "Show or rotate a join token"),
+            "token": Subcommand(
+                "cluster.trust:TOKEN", "Show or rotate a join token (alias: join-token)", aliases=("join-token",)
+            ),
             "ca": Subcommand("cluster.trust:CA", "Show or rotate the root certificate"),
             "user": Subcommand("cluster.trust:USER", "Issue user certificates"),
             "backup": Subcommand("cluster.recovery:BACKUP", "Save the cluster state to a file"),

@@ -61,19 +61,20 @@ def parse(group_name: str, name: str, words: Sequence[str], host: str) -> tuple[
     handler: CommandHandler = getattr(import_module(f"orch_cli.commands.{module}"), attribute)
     parser = Parser(prog=f"orch {group_name} {name}", description=command.help, allow_abbrev=False)
     handler.configure(parser)
-    parse_words = parser.parse_args if handler.options_first else parser.parse_intermixed_args
-    arguments = parse_words(list(words))
+    arguments = parser.parse_words(list(words), options_first=handler.options_first)
     arguments.host, arguments.command_group = host, group_name
     return handler, arguments
 
 
 def _unknown(word: str, known: list[str], where: str) -> UsageError:
+    from orch_cli.substitutes import SUBSTITUTES
     from orch_compose.syntax.report import did_you_mean
 
     flag = word.startswith("-")
     prefix = "" if where == "orch" else f"{where}: "  # every error already starts with "orch"
     what = f"{prefix}{'flag' if flag else 'command'} {word!r} is unknown"
-    hint = did_you_mean(word, known) or f"see `{where} --help`"
+    substitute = SUBSTITUTES.get(f"{where} {word}".removeprefix("orch "))
+    hint = substitute or did_you_mean(word, known) or f"see `{where} --help`"
     return UsageError(what, "", hint, status=EXIT_UNKNOWN_FLAG if flag else EXIT_ERROR)
 
 

@@ -36,6 +36,7 @@ from orch_manager.control_loops.scheduler import constraints
 from orch_model import platforms
 from orch_model.build import file_patterns, git_checkout, session
 from orch_model.templates import go_template
+from orch_model.templates.syntax import TemplateError
 from orch_network.dns import message
 from orch_proto.control_pb2 import BackupPart
 from orch_proto.specs_pb2 import StackSpec
@@ -290,7 +291,7 @@ TARGETS = {
     "seccomp-profile": Target(text(seccomp), InvalidConfig, [SECCOMP]),
     "template": Target(
         text(lambda source: go_template.Templates(["A"], ["env"]).render(source, lambda *_: "a")),
-        go_template.TemplateError,
+        TemplateError,
         [b'a {{- if .A }}{{ env "b" }}{{ else }}{{.A}}{{ end -}} b'],
     ),
     "constraint": Target(

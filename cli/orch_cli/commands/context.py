@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import argparse
-import json
 import os
 import sys
 from pathlib import Path
@@ -13,6 +12,7 @@ from orch_cli.connection import default_host
 from orch_cli.contexts import DEFAULT, Context, ContextStore, check_name, from_json
 from orch_cli.errors import EXIT_ERROR, EXIT_OK, CliError, UsageError, format_error
 from orch_cli.handler import CommandHandler
+from orch_cli.output.inspection import add_inspect_options, print_inspected
 from orch_cli.output.listing import Listing, add_list_options, natural_key, print_listing
 from orch_model.support.state_files import write_file
 
@@ -171,6 +171,7 @@ def _run_rm(arguments: argparse.Namespace) -> int:
 
 def _configure_inspect(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("names", metavar="NAME", nargs="*", help="contexts to show (default: the current context)")
+    add_inspect_options(parser)
 
 
 def _run_inspect(arguments: argparse.Namespace) -> int:
@@ -196,7 +197,7 @@ def _run_inspect(arguments: argparse.Namespace) -> int:
                 "Expires": format_time(identity.facts.not_after_unix_ms),
             }
         )
-    print(json.dumps(shown, indent=4, ensure_ascii=False))
+    print_inspected(arguments, shown)
     return EXIT_OK
 
 

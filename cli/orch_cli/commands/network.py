@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Final
 
 from orch_cli.errors import EXIT_OK, UsageError
 from orch_cli.handler import CommandHandler
+from orch_cli.output.inspection import add_inspect_options, print_inspected
 from orch_cli.output.listing import Listing, add_list_options, natural_key, print_listing, short_id
 from orch_model.network.features import ENCRYPTED_OPTION, MTU_OPTION
 from orch_model.support.text import is_decimal
@@ -253,14 +254,15 @@ async def _run_prune(arguments: argparse.Namespace) -> int:
 
 def _configure_inspect(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("references", metavar="NETWORK", nargs="+", help="name, ID or ID prefix")
-    parser.add_argument("--pretty", action="store_true", help="print indented text instead of JSON")
+    add_inspect_options(parser)
 
 
 async def _run_inspect(arguments: argparse.Namespace) -> int:
     from orch_cli.connection import control
     from orch_cli.output.networks import members
-    from orch_cli.output.objects import print_values, to_json
+    from orch_cli.output.objects import to_json
     from orch_cli.queries import fetch, for_each, get, nodes_by_id
+    from orch_model.docker.networks import network_document
     from orch_proto.objects_pb2 import Network, Service, Task
     from orch_proto.types_pb2 import OBJECT_KIND_NETWORK, OBJECT_KIND_SERVICE, OBJECT_KIND_TASK
 
@@ -278,7 +280,7 @@ async def _run_inspect(arguments: argparse.Namespace) -> int:
         tasks = [each for each in await fetch(stub, OBJECT_KIND_TASK) if isinstance(each, Task)]
         nodes = {node_id: node.description.hostname for node_id, node in (await nodes_by_id(stub)).items()}
     values = [to_json(each) | {"services": members(each.id, services, tasks, nodes)} for each in found]
-    print_values(values, pretty=arguments.pretty)
+    print_inspected(arguments, values, map(network_document, found))
     return status
 
 

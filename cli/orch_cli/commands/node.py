@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Final
 from orch_cli.commands.policy_flags import add_policy_flags, apply_policy_flags, has_policy_flags
 from orch_cli.errors import EXIT_OK, UsageError
 from orch_cli.handler import CommandHandler
+from orch_cli.output.inspection import add_inspect_options, print_inspected
 from orch_cli.output.listing import Listing, add_list_options, natural_key, print_listing
 
 if TYPE_CHECKING:
@@ -146,13 +147,14 @@ async def find_node(stub: ControlAsyncStub, reference: str) -> Node:
 
 def _configure_inspect(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("references", metavar="NODE", nargs="+", help="name, ID, ID prefix or self")
-    parser.add_argument("--pretty", action="store_true", help="print indented text instead of JSON")
+    add_inspect_options(parser)
 
 
 async def _run_inspect(arguments: argparse.Namespace) -> int:
     from orch_cli.connection import control
-    from orch_cli.output.objects import print_inspected
+    from orch_cli.output.objects import to_json
     from orch_cli.queries import for_each
+    from orch_model.docker.nodes import node_to_docker
 
     found: list[Node] = []
     async with control(arguments.host) as stub:
@@ -161,7 +163,7 @@ async def _run_inspect(arguments: argparse.Namespace) -> int:
             found.append(await find_node(stub, reference))
 
         status = await for_each(arguments.references, handle)
-    print_inspected(found, pretty=arguments.pretty)
+    print_inspected(arguments, list(map(to_json, found)), map(node_to_docker, found))
     return status
 
 

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Final
 
 from orch_cli.errors import EXIT_OK, CliError, UsageError
 from orch_cli.handler import CommandHandler
+from orch_cli.output.inspection import add_inspect_options
 from orch_cli.output.listing import Listing, add_list_options, natural_key, print_listing
 from orch_model.templates import files
 from orch_proto import defaults
@@ -133,7 +134,7 @@ def _configure_references(parser: argparse.ArgumentParser) -> None:
 
 def _configure_inspect(parser: argparse.ArgumentParser) -> None:
     _configure_references(parser)
-    parser.add_argument("--pretty", action="store_true", help="print indented text instead of JSON")
+    add_inspect_options(parser)
 
 
 async def _run_inspect(arguments: argparse.Namespace) -> int:

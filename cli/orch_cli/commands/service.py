@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Final
 
 from orch_cli.errors import EXIT_OK, EXIT_TIMEOUT, EXIT_UNPLACEABLE, UsageError, format_error
 from orch_cli.handler import CommandHandler
+from orch_cli.output.inspection import add_inspect_options
 from orch_cli.output.listing import add_list_options, print_listing
 from orch_proto import defaults
 
@@ -80,8 +81,7 @@ async def _run_ps(arguments: argparse.Namespace) -> int:
 
 def _configure_scale(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("scales", metavar="SERVICE=REPLICAS", nargs="+")
-    parser.add_argument("-d", "--detach", action="store_true", help="do not wait for the services to converge")
-    parser.add_argument("--timeout", default="", metavar="DURATION", help="how long to wait")
+    add_wait_options(parser)
 
 
 def parse_scales(texts: list[str]) -> dict[str, int]:
@@ -109,7 +109,7 @@ async def _run_scale(arguments: argparse.Namespace) -> int:
     from orch_proto.control_pb2 import ScaleServicesRequest, ServiceScale
 
     scales = parse_scales(arguments.scales)
-    timeout_s = parse_timeout_s(arguments.timeout)
+    parse_timeout_s(arguments.timeout)  # fails before anything changes
     started = time.monotonic()
     async with control(arguments.host) as stub:
         request = ScaleServicesRequest(
@@ -120,12 +120,28 @@ async def _run_scale(arguments: argparse.Namespace) -> int:
         for service in response.services:
             print(f"{service.spec.annotations.name} scaled to {desired_tasks(service)}")
         sys.stdout.flush()
-        return EXIT_OK if arguments.detach else await _wait(stub, list(response.services), timeout_s, started)
+        return await wait_for_services(stub, list(response.services), arguments, started)
 
 
-async def _wait(
-    stub: ControlAsyncStub, services: list[Service], timeout_s: float, started: float, *, rolling_back: bool = False
+def add_wait_options(parser: argparse.ArgumentParser) -> None:
+    """Adds the options that `wait_for_services` reads."""
+    parser.add_argument("-d", "--detach", action="store_true", help="do not wait for the services to converge")
+    parser.add_argument("--timeout", default="", metavar="DURATION", help="how long to wait")
+    parser.add_argument("-q", "--quiet", action="store_true", help="do not show progress")
+
+
+async def wait_for_services(
+    stub: ControlAsyncStub,
+    services: list[Service],
+    arguments: argparse.Namespace,
+    started: float,
+    *,
+    rolling_back: bool = False,
 ) -> int:
+    """Waits for convergence unless detached, and returns a deploy's exit status. `started` is in monotonic seconds."""
+    if arguments.detach:
+        return EXIT_OK
+    from orch_cli.commands.stack.deploy import parse_timeout_s, print_last_lines
     from orch_cli.deploy.convergence import ServiceConvergence
     from orch_cli.deploy.progress import make_progress
     from orch_cli.deploy.wait import wait_converged
@@ -134,7 +150,8 @@ async def _wait(
 
     names = frozenset(service.spec.annotations.name for service in services)
     filters = [Filter(key="service", values=[*(service.id for service in services), *names])]
-    progress = make_progress("auto", "", sys.stderr)
+    timeout_s = parse_timeout_s(arguments.timeout)
+    progress = make_progress("quiet" if arguments.quiet else "auto", "", sys.stderr)
     outcome = await wait_converged(
         stub, ", ".join(sorted(names)), filters, names=names, progress=progress, timeout_s=timeout_s, started=started
     )
@@ -151,6 +168,9 @@ async def _wait(
         return EXIT_OK
     if outcome.status != EXIT_OK:
         bad = [item for item in outcome.services if item.verdict is not ServiceConvergence.CONVERGED]
+        for item in bad:
+            if item.failing_task:
+                await print_last_lines(stub, item.failing_task, item.name)
         reasons = "; ".join(f"{item.name}: {item.reason or item.verdict.value}" for item in bad)
         late = {EXIT_TIMEOUT: f"have not converged within {timeout_s:g} s", EXIT_UNPLACEABLE: "cannot be placed"}
         what = f"{', '.join(sorted(names))} {late.get(outcome.status, 'did not converge')}"
@@ -163,8 +183,7 @@ async def _wait(
 
 def _configure_change(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("references", metavar="SERVICE", nargs="+", help="name, ID or ID prefix")
-    parser.add_argument("-d", "--detach", action="store_true", help="do not wait for the services to converge")
-    parser.add_argument("--timeout", default="", metavar="DURATION", help="how long to wait")
+    add_wait_options(parser)
 
 
 async def _run_rollback(arguments: argparse.Namespace) -> int:
@@ -183,7 +202,7 @@ async def _change(arguments: argparse.Namespace, *, rollback: bool) -> int:
     from orch_proto.control_pb2 import UpdateRequest
     from orch_proto.types_pb2 import OBJECT_KIND_SERVICE
 
-    timeout_s = parse_timeout_s(arguments.timeout)
+    parse_timeout_s(arguments.timeout)  # fails before anything changes
     started = time.monotonic()
     services = []
     async with control(arguments.host) as stub:
@@ -194,7 +213,7 @@ async def _change(arguments: argparse.Namespace, *, rollback: bool) -> int:
             services.append(response.object.service)
             verb = "is rolling back to its previous version" if rollback else "is restarting"
             print(f"{response.object.service.spec.annotations.name} {verb}", flush=True)
-        return EXIT_OK if arguments.detach else await _wait(stub, services, timeout_s, started, rolling_back=rollback)
+        return await wait_for_services(stub, services, arguments, started, rolling_back=rollback)
 
 
 # ---- inspect, rm -------------------------------------------------------------------------------------
@@ -206,7 +225,7 @@ def _configure_references(parser: argparse.ArgumentParser) -> None:
 
 def _configure_inspect(parser: argparse.ArgumentParser) -> None:
     _configure_references(parser)
-    parser.add_argument("--pretty", action="store_true", help="print indented text instead of JSON")
+    add_inspect_options(parser)
 
 
 async def _run_inspect(arguments: argparse.Namespace) -> int:

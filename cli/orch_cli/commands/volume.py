@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Final
 
 from orch_cli.errors import EXIT_ERROR, EXIT_OK, UsageError, format_error
 from orch_cli.handler import CommandHandler
+from orch_cli.output.inspection import add_inspect_options, print_inspected
 from orch_cli.output.listing import Listing, add_list_options, natural_key, print_listing
 
 if TYPE_CHECKING:
@@ -98,10 +99,10 @@ async def _run_create(arguments: argparse.Namespace) -> int:
 def _configure_inspect(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("names", metavar="NAME", nargs="+")
     parser.add_argument("--node", default="", metavar="NODE", help="only this node (default: all nodes)")
+    add_inspect_options(parser)
 
 
 async def _run_inspect(arguments: argparse.Namespace) -> int:
-    import json
 
     from orch_cli.commands.image.manage import call_nodes
     from orch_cli.connection import control
@@ -122,7 +123,7 @@ async def _run_inspect(arguments: argparse.Namespace) -> int:
         documents.extend({**volume_json(each), "Node": each.node_hostname, "UsedBy": [*each.used_by]} for each in found)
 
     status = await for_each(arguments.names, handle)
-    print(json.dumps(documents, indent=4, ensure_ascii=False))
+    print_inspected(arguments, documents)
     return status
 
 

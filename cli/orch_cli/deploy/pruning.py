@@ -39,9 +39,11 @@ async def wait_removed(stub: ControlAsyncStub, changes: Iterable[ObjectChange], 
 
 
 async def wait_for_removal(stub: ControlAsyncStub, spec: StackSpec, deadline: float) -> None:
-    """Waits for the stack's removed services to stop if the spec needs one of their names, as after ``stack rm``."""
+    """Waits for removed services to stop if the spec needs their names. A spec without a name is for no stack."""
     with suppress(Unavailable):  # the deploy itself retries and reports this
-        services = await fetch(stub, OBJECT_KIND_SERVICE, [Filter(key="stack", values=[spec.name])])
+        wanted = [service.annotations.name for service in spec.services]
+        selection = Filter(key="stack", values=[spec.name]) if spec.name else Filter(key="name", values=wanted)
+        services = await fetch(stub, OBJECT_KIND_SERVICE, [selection])
         stopping = [
             ObjectChange(
                 change=CHANGE_KIND_REMOVE, kind=OBJECT_KIND_SERVICE, id=item.id, name=item.spec.annotations.name
@@ -50,7 +52,7 @@ async def wait_for_removal(stub: ControlAsyncStub, spec: StackSpec, deadline: fl
             if isinstance(item, Service) and item.pending_delete
         ]
         names = {change.name for change in stopping}
-        if any(service.annotations.name in names for service in spec.services):
+        if names.intersection(wanted):
             note(f"Waiting for removed services to stop: {', '.join(sorted(names))}")
             await wait_removed(stub, stopping, min(deadline, time.monotonic() + defaults.REDEPLOY_WAIT_MS / 1000))
 

@@ -11,6 +11,24 @@ from orch_proto.specs_pb2 import SecretSpec, StackSpec
 from orch_proto.types_pb2 import Annotations
 
 
+def local_login(registry: str) -> RegistryLogin | None:
+    """Returns the user's credentials for a registry, if any.
+
+    Raises:
+        CliError: the credentials file or a credential helper is unusable.
+    """
+    try:
+        found = docker_credentials.find(registry)
+    except docker_credentials.DockerConfigError as error:
+        advice = "log in again (docker login, podman login), or omit --with-registry-auth"
+        raise CliError(f"cannot read the credentials for {registry}", str(error), advice) from error
+    if found is None:
+        return None
+    return RegistryLogin(
+        registry=registry, username=found.username, password=found.password, identity_token=found.identity_token
+    )
+
+
 def add_credentials(spec: StackSpec) -> None:
     """Adds the local credentials for the stack's registries to its secrets.
 
@@ -19,18 +37,7 @@ def add_credentials(spec: StackSpec) -> None:
     """
     images = [each.image for service in spec.services for each in all_images(service.task.container)]
     for registry in sorted(set(map(registry_of, images))):
-        try:
-            found = docker_credentials.find(registry)
-        except docker_credentials.DockerConfigError as error:
-            advice = "log in again (docker login, podman login), or omit --with-registry-auth"
-            raise CliError(f"cannot read the credentials for {registry}", str(error), advice) from error
-        if found is not None:
-            login = RegistryLogin(
-                registry=registry,
-                username=found.username,
-                password=found.password,
-                identity_token=found.identity_token,
-            )
+        if login := local_login(registry):
             name = login_name(registry, spec.name)
             data = login.SerializeToString(deterministic=True)
             spec.secrets.append(SecretSpec(annotations=Annotations(name=name), data=data, registry=registry))

@@ -10,7 +10,6 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, TextIO
 
 from orch_cli.output.escaping import escape_line
-from orch_cli.output.template import Template
 from orch_model.support.text import is_decimal
 
 if TYPE_CHECKING:
@@ -79,15 +78,24 @@ def print_listing(
                 json.dumps({field: row[field] for field in sorted(headers) if field in row}, ensure_ascii=False),
                 file=stream,
             )
-    elif style.startswith("table "):
-        template = Template(style.removeprefix("table ").strip(), headers)
-        lines = [template.render(headers), *(template.render(dict(row)) for row in rows)]
-        cells = [line.split("\t") for line in lines]
-        _print_table(cells[0], cells[1:], stream)
     else:
-        template = Template(style, headers)
-        for row in rows:
-            print(template.render(dict(row), json.dumps(dict(row), ensure_ascii=False)), file=stream)
+        _print_templated(style, headers, rows, stream)
+
+
+def _print_templated(style: str, headers: Mapping[str, str], rows: Sequence[Mapping[str, str]], stream: TextIO) -> None:
+    from orch_cli.output.template import Template
+
+    is_table = style.startswith(("table ", "table{"))
+    text = style.removeprefix("table").strip() if is_table else style
+    template = Template(text.replace(r"\t", "\t").replace(r"\n", "\n"))
+    lines = [template.render(row, dict.fromkeys(headers, "")) for row in rows]
+    if is_table:
+        cells = [line.split("\t") for line in (template.render(headers, header=True), *lines)]
+        width = max(map(len, cells))
+        header, *body = (row + [""] * (width - len(row)) for row in cells)
+        lines = table_lines(header, body)
+    for line in lines:
+        print(line, file=stream)
 
 
 def _print_table(headers: Sequence[str], rows: Sequence[Sequence[str]], stream: TextIO) -> None:

@@ -17,11 +17,6 @@ def to_json(message: Message) -> dict[str, object]:
     return MessageToDict(message, preserving_proto_field_name=True)
 
 
-def print_inspected(messages: Sequence[Message], *, pretty: bool) -> None:
-    """Prints protobuf messages as a JSON array, or as indented text if ``pretty`` is set."""
-    print_values([to_json(message) for message in messages], pretty=pretty)
-
-
 def print_values(values: Sequence[dict[str, object]], *, pretty: bool) -> None:
     """Prints dictionaries as a JSON array, or as indented text if ``pretty`` is set."""
     if not pretty:

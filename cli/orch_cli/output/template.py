@@ -1,60 +1,74 @@
-"""The supported subset of Docker's ``--format`` templates: ``{{.Field}}`` and ``{{json .}}``."""
+"""The Go templates of ``--format``."""
 
 from __future__ import annotations
 
-import re
-from collections.abc import Collection
-from typing import Final
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
+from typing import Any, Final
 
 from orch_cli.errors import UsageError
+from orch_cli.output.template_functions import FUNCTIONS, HEADER_FUNCTIONS
 from orch_compose.syntax.report import did_you_mean
+from orch_model.templates.evaluation import TemplateRenderer
+from orch_model.templates.syntax import FieldPath, Pipeline, TemplateError, parse_template
 
-_PLACEHOLDER = re.compile(r"\{\{\s*(.*?)\s*\}\}")
-_FIELD = re.compile(r"\.([A-Za-z][A-Za-z0-9]*)")
-_ESCAPES: Final = {r"\t": "\t", r"\n": "\n", r"\\": "\\"}
-JSON: Final = "json ."
+#: Docker's JSON omits these fields when they are empty, but its templates see their zero values.
+_ZERO_VALUES: Final[Mapping[str, object]] = {
+    **dict.fromkeys(("Dir", "Err", "Hostname", "Message", "Name", "Source", "StopSignal", "User", "WorkingDir"), ""),
+    **dict.fromkeys(("Delay", "MaxReplicas", "MemoryBytes", "NanoCPUs", "Pids", "PublishedPort"), 0),
+    **dict.fromkeys(("Leader", "OpenStdin", "ReadOnly", "TTY"), False),
+    **{name: [] for name in ("Args", "Command", "Configs", "Constraints", "Env", "Mounts", "Ports", "Secrets")},
+}
 
 
 class Template:
-    """A template, parsed into alternating text and fields."""
+    """A parsed format. The constructor and `render` raise `UsageError` if it is invalid."""
 
-    def __init__(self, text: str, fields: Collection[str]) -> None:
-        for escape, character in _ESCAPES.items():
-            text = text.replace(escape, character)
-        self.parts: list[tuple[bool, str]] = []
-        position = 0
-        for match in _PLACEHOLDER.finditer(text):
-            self.parts.append((False, text[position : match.start()]))
-            self.parts.append((True, _field(match.group(1), fields)))
-            position = match.end()
-        rest = text[position:]
-        if "{{" in rest or "}}" in rest:
+    def __init__(self, text: str) -> None:
+        if text.rfind("{{") > text.rfind("}}"):
             raise UsageError(f"invalid format {text!r}", "braces do not match", "use {{.Name}}")
-        self.parts.append((False, rest))
+        with _usage_errors():
+            self._body = parse_template(text, lambda action: _check_functions(action.pipeline))
 
-    def fields(self) -> list[str]:
-        """Returns the field names in order."""
-        return [value for is_field, value in self.parts if is_field]
+    def render(self, data: Mapping[str, Any], hidden: Mapping[str, Any] | None = None, *, header: bool = False) -> str:
+        """Renders one object, or a table's header. `hidden` has further fields, which ``{{json .}}`` leaves out."""
+        fields = {**(hidden or {}), **data}
 
-    def render(self, row: dict[str, str], as_json: str = "") -> str:
-        """Renders one row."""
-        return "".join(
-            (as_json if value == JSON else row[value]) if is_field else value for is_field, value in self.parts
-        )
+        def follow(value: Any, names: list[str]) -> Any:
+            for name in names:
+                if value is not data:
+                    value = _field(value, name)
+                elif name in fields:
+                    value = fields[name]
+                else:
+                    hint = did_you_mean(name, fields) or f"fields: {', '.join(sorted(data))}"
+                    raise UsageError(f"cannot show the field {name!r}", "there is no such field", hint)
+            return value
+
+        with _usage_errors():
+            return TemplateRenderer(HEADER_FUNCTIONS if header else FUNCTIONS, follow).render(self._body, data)
 
 
-def _field(expression: str, fields: Collection[str]) -> str:
-    if expression == JSON:
-        return JSON
-    match = _FIELD.fullmatch(expression)
-    if match is None:
-        raise UsageError(
-            f"unsupported format {{{{{expression}}}}}",
-            "only fields such as {{.Name}} and {{json .}} are supported, not full Go templates",
-            "use --format json and a tool such as jq",
-        )
-    name = match.group(1)
-    if name not in fields:
-        hint = did_you_mean(name, fields) or f"fields: {', '.join(sorted(fields))}"
-        raise UsageError(f"cannot show the field {name!r}", "this list has no such field", hint)
-    return name
+def _field(value: object, name: str) -> object:
+    if isinstance(value, dict):
+        return value.get(name, _ZERO_VALUES.get(name))
+    if value is not None:
+        raise ValueError(f"cannot read .{name} of {'a list: use range or index' if isinstance(value, list) else value}")
+    return None
+
+
+def _check_functions(pipeline: Pipeline) -> None:
+    for name, arguments in pipeline:
+        if name not in FUNCTIONS:
+            raise ValueError(f"{name} is not one of the functions {', '.join(sorted(filter(None, FUNCTIONS)))}")
+        for argument in arguments:
+            if isinstance(argument, FieldPath) and isinstance(argument.start, list):
+                _check_functions(argument.start)
+
+
+@contextmanager
+def _usage_errors() -> Iterator[None]:
+    try:
+        yield
+    except TemplateError as error:
+        raise UsageError(f"invalid format {error}", error.reason, "--format '{{json .}}' shows the fields") from None

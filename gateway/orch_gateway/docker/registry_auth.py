@@ -7,13 +7,11 @@ import json
 
 from orch_gateway.docker.routing import ApiRequest
 from orch_model.docker.documents import Document
-from orch_model.labels import NAMESPACE_LABEL
-from orch_model.registries import login_name, registry_of
-from orch_proto.control_pb2 import CreateRequest, Spec, UpdateRequest
+from orch_model.registries import registry_of
 from orch_proto.node_pb2 import RegistryLogin
-from orch_proto.specs_pb2 import SecretSpec, ServiceSpec
-from orch_proto.types_pb2 import OBJECT_KIND_SECRET, Annotations
-from orch_rpc.errors import AlreadyExists, InvalidArgument, rpc_errors
+from orch_proto.specs_pb2 import ServiceSpec
+from orch_rpc.clients.service_logins import store_login
+from orch_rpc.errors import InvalidArgument
 
 
 def parse_login(auth: Document, registry: str) -> RegistryLogin | None:
@@ -53,17 +51,5 @@ async def store_credentials(request: ApiRequest, service: ServiceSpec) -> None:
         OrchError: The header is malformed, or the service is outside the client's stack prefix.
     """
     login = header_login(request, service.task.container.image)
-    if login is None:
-        return
-    stack = service.annotations.labels.get(NAMESPACE_LABEL, "")
-    if not (owner := stack or service.annotations.name):
-        raise InvalidArgument("cannot store the registry credentials", "the service has no name")
-    name = login_name(login.registry, owner)
-    annotations = Annotations(name=name, labels={NAMESPACE_LABEL: stack} if stack else {})
-    data = login.SerializeToString(deterministic=True)
-    spec = Spec(secret=SecretSpec(annotations=annotations, data=data, registry=login.registry))
-    try:
-        with rpc_errors("store the registry credentials"):
-            await request.backend.control.Create(CreateRequest(spec=spec))
-    except AlreadyExists:
-        await request.backend.control.Update(UpdateRequest(kind=OBJECT_KIND_SECRET, id=name, spec=spec))
+    if login is not None:
+        await store_login(request.backend.control, login, service)

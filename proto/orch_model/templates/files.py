@@ -9,8 +9,9 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Final
 
-from orch_model.templates.go_template import TemplateError, Templates
+from orch_model.templates.go_template import Templates
 from orch_model.templates.placeholders import FACTS
+from orch_model.templates.syntax import TemplateError
 
 DRIVER: Final = "golang"
 _TEMPLATES: Final = Templates(FACTS, ("env", "secret", "config"))
@@ -32,5 +33,5 @@ def template_problem(data: bytes) -> str:
     except UnicodeDecodeError:
         return "a template must be UTF-8 text"
     except TemplateError as error:
-        return f"the template contains {error}, which is not a supported placeholder"
+        return f"the template contains {error}, which is not a supported placeholder ({error.reason})"
     return ""

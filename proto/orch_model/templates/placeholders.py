@@ -11,7 +11,8 @@ from dataclasses import dataclass
 from typing import Final
 
 from orch_model.modes import is_standalone, slot_of
-from orch_model.templates.go_template import Lookup, TemplateError, Templates
+from orch_model.templates.go_template import Lookup, Templates
+from orch_model.templates.syntax import TemplateError
 from orch_proto import defaults
 from orch_proto import objects_pb2 as objects
 from orch_proto.specs_pb2 import ServiceSpec

@@ -34,10 +34,10 @@ def test_list_formats_match_docker() -> None:
     assert shown("json") == '{"ID": "1", "Name": "a", "Size": "10MB"}\n{"ID": "2", "Name": "long", "Size": "1MB"}\n'
     assert shown(r"{{.Name}}\t{{ .ID }}") == "a\t1\nlong\t2\n"
     assert shown(r"table {{.ID}}\t{{.Name}}") == "ID   NAME\n1    a\n2    long\n"
-    assert shown("{{json .}}").startswith('{"ID": "1"')
+    assert shown("{{json .}}").startswith('{"ID":"1"')
 
 
-@pytest.mark.parametrize("style", ["{{.Nam}}", "{{range .}}", "{{.Name", "{{upper .Name}}", "table {{.X}}"])
+@pytest.mark.parametrize("style", ["{{.Nam}}", "{{range .}}", "{{.Name", "{{shout .Name}}", "table {{.X}}"])
 def test_unsupported_templates_are_rejected(style: str) -> None:
     """An unsupported template gives an error that says what is supported."""
     with pytest.raises(UsageError):

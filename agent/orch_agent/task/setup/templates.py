@@ -7,8 +7,8 @@ from pathlib import PurePosixPath
 
 from orch_agent.errors import TaskFailure
 from orch_model.templates import files
-from orch_model.templates.go_template import TemplateError
 from orch_model.templates.placeholders import NodeFacts, expand, facts_of
+from orch_model.templates.syntax import TemplateError
 from orch_proto import defaults
 from orch_proto import objects_pb2 as objects
 from orch_proto import types_pb2 as types

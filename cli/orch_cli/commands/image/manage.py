@@ -11,6 +11,7 @@ from orch_cli.build import options as build_options
 from orch_cli.commands.image import build
 from orch_cli.errors import EXIT_OK, CliError, UsageError, format_error
 from orch_cli.handler import CommandHandler
+from orch_cli.output.inspection import add_inspect_options, print_inspected
 from orch_cli.output.listing import Listing, add_list_options, natural_key, print_listing, short_id
 from orch_model.nodes import call_timeout_s
 
@@ -128,6 +129,7 @@ def image_rows(image: ImageSummary, node: str, *, no_trunc: bool) -> list[dict[s
 def _configure_inspect(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("references", metavar="IMAGE", nargs="+")
     parser.add_argument("--node", default="", metavar="NODE", help="only this node (default: all nodes)")
+    add_inspect_options(parser)
 
 
 async def _run_inspect(arguments: argparse.Namespace) -> int:
@@ -136,15 +138,18 @@ async def _run_inspect(arguments: argparse.Namespace) -> int:
     from orch_cli.connection import control
     from orch_cli.output.objects import to_json
     from orch_cli.queries import for_each
+    from orch_model.docker.images import image_json
     from orch_proto.node_pb2 import ImageInspectCall, NodeCall
 
     found: dict[tuple[str, str], dict[str, object]] = {}
+    results = {}
     async with control(arguments.host) as stub:
 
         async def handle(reference: str) -> None:
             call = NodeCall(image_inspect=ImageInspectCall(reference=reference))
             for response in await call_nodes(stub, call, arguments.node, f"inspect the image {reference}"):
                 result = response.result.image_inspect
+                results[reference, result.image.id] = result
                 entry = found.setdefault((reference, result.image.id), {**to_json(result.image), "nodes": []})
                 nodes = entry["nodes"]
                 assert isinstance(nodes, list)
@@ -152,7 +157,7 @@ async def _run_inspect(arguments: argparse.Namespace) -> int:
                 entry["config"] = json.loads(result.config_json or b"{}")
 
         status = await for_each(arguments.references, handle)
-    print(json.dumps(list(found.values()), indent=4, ensure_ascii=False))
+    print_inspected(arguments, list(found.values()), (image_json(each, (1, 45)) for each in results.values()))
     return status
 
 

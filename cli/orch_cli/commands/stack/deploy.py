@@ -324,7 +324,7 @@ async def _explain(stub: ControlAsyncStub, outcome: WaitResult, stack: str, time
     failing = [service for service in outcome.services if service.verdict is not ServiceConvergence.CONVERGED]
     for service in failing[:10]:
         if service.failing_task:
-            await _print_last_lines(stub, service.failing_task, service.name)
+            await print_last_lines(stub, service.failing_task, service.name)
     reasons = "; ".join(f"{service.name}: {service.reason or service.verdict.value}" for service in failing[:10])
     what = f"the stack {stack} has not converged"
     advice = f"`orch stack ps {stack} --no-trunc` shows every task"
@@ -340,7 +340,8 @@ async def _explain(stub: ControlAsyncStub, outcome: WaitResult, stack: str, time
     print(format_error(what, reasons, advice), file=sys.stderr)
 
 
-async def _print_last_lines(stub: ControlAsyncStub, task_id: str, name: str) -> None:
+async def print_last_lines(stub: ControlAsyncStub, task_id: str, name: str) -> None:
+    """Prints the last output of a failed task."""
     from orch_cli.connection import calling
     from orch_proto.control_pb2 import LogsRequest
     from orch_proto.node_pb2 import LogsOptions

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any, Final
 from orch_cli.commands.stack.files import add_file_options, read_files
 from orch_cli.errors import EXIT_ERROR, EXIT_OK, EXIT_TIMEOUT, CliError, format_error
 from orch_cli.handler import CommandHandler
+from orch_cli.output.inspection import add_inspect_options
 from orch_cli.output.listing import Listing, add_list_options, natural_key, print_listing
 
 if TYPE_CHECKING:
@@ -276,7 +277,7 @@ def _escape(value: Any) -> Any:
 
 def _configure_inspect(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("references", metavar="STACK", nargs="+")
-    parser.add_argument("--pretty", action="store_true", help="print indented text instead of JSON")
+    add_inspect_options(parser)
 
 
 async def _run_inspect(arguments: argparse.Namespace) -> int:

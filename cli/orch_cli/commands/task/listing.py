@@ -7,6 +7,7 @@ from typing import Final
 
 from orch_cli.errors import EXIT_OK
 from orch_cli.handler import CommandHandler
+from orch_cli.output.inspection import add_inspect_options
 from orch_cli.output.listing import add_list_options, print_listing
 
 
@@ -43,7 +44,7 @@ async def _run_ls(arguments: argparse.Namespace) -> int:
 
 def _configure_inspect(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("references", metavar="TASK", nargs="+", help="ID or ID prefix")
-    parser.add_argument("--pretty", action="store_true", help="print indented text instead of JSON")
+    add_inspect_options(parser)
 
 
 async def _run_inspect(arguments: argparse.Namespace) -> int:

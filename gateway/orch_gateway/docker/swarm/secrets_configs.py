@@ -10,7 +10,8 @@ from aiohttp import web
 
 from orch_gateway.backend import kind_of
 from orch_gateway.docker.routing import ApiRequest, ApiRoute
-from orch_model.docker.documents import Document, Json, object_header
+from orch_model.docker.documents import Document
+from orch_model.docker.secrets_configs import data_document
 from orch_model.labels import is_obsolete
 from orch_model.templates import files
 from orch_proto.control_pb2 import CreateRequest, RemoveRequest, Spec, UpdateRequest
@@ -24,15 +25,6 @@ _Kind = type[Secret | Config]
 def _is_shown(item: Secret | Config) -> bool:
     """Hides registry logins, and the replaced or removed objects that the manager deletes by itself."""
     return not is_obsolete(item) and not (isinstance(item, Secret) and item.spec.registry)
-
-
-def _document(item: Secret | Config) -> Json:
-    spec: Json = {"Name": item.spec.annotations.name, "Labels": dict(item.spec.annotations.labels)}
-    if isinstance(item, Config):
-        spec["Data"] = base64.b64encode(item.spec.data).decode()
-    if item.spec.templated:
-        spec["Templating"] = {"Name": files.DRIVER}
-    return {**object_header(item.id, item.meta), "Spec": spec}
 
 
 def _read_spec(kind: _Kind, body: Document) -> Spec:
@@ -68,7 +60,7 @@ async def _list(kind: _Kind, request: ApiRequest) -> web.Response:
     filters = request.filters("id", "label", "name", "names")
     items: list[Secret | Config] = await request.backend.all(kind)
     documents = [
-        _document(item)
+        data_document(item)
         for item in filter(_is_shown, items)
         if filters.matches("id", item.id.startswith)
         and filters.matches("name", item.spec.annotations.name.startswith)
@@ -79,7 +71,7 @@ async def _list(kind: _Kind, request: ApiRequest) -> web.Response:
 
 
 async def _inspect(kind: _Kind, request: ApiRequest) -> web.Response:
-    return web.json_response(_document(await _find(kind, request)))
+    return web.json_response(data_document(await _find(kind, request)))
 
 
 async def _create(kind: _Kind, request: ApiRequest) -> web.Response:

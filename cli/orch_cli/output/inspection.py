@@ -1,0 +1,48 @@
+"""The options and output of the ``inspect`` commands."""
+
+from __future__ import annotations
+
+import argparse
+import json
+from collections.abc import Iterable, Sequence
+from typing import Any, Final
+
+from orch_cli.output.objects import print_values
+
+#: Top-level fields that only some objects have. Any other missing one is a mistake in the template.
+_OPTIONAL: Final = {
+    **dict.fromkeys(("PreviousSpec", "UpdateStatus", "JobStatus", "JobIteration", "ManagerStatus")),
+    **dict.fromkeys(("NetworksAttachments", "GenericResources")),
+    "NodeID": "",
+    "Slot": 0,
+}
+
+
+def add_inspect_options(parser: argparse.ArgumentParser) -> None:
+    """Adds the options that `print_inspected` reads."""
+    style = parser.add_mutually_exclusive_group()
+    style.add_argument("-f", "--format", default="", help="a Go template over Docker's fields, or json for all of them")
+    style.add_argument("--pretty", action="store_true", help="print indented text instead of JSON")
+
+
+def print_inspected(
+    arguments: argparse.Namespace, values: Sequence[dict[str, Any]], documents: Iterable[dict[str, Any]] = ()
+) -> None:
+    """Prints objects. `documents` has them in Docker's form, if that differs; templates see the fields of both.
+
+    Raises:
+        UsageError: the format is invalid.
+    """
+    if not arguments.format:
+        print_values(values, pretty=arguments.pretty)
+        return
+    documents = list(documents) or values
+    if arguments.format == "json":
+        print(json.dumps(documents, ensure_ascii=False))
+        return
+    from orch_cli.output.template import Template
+
+    template = Template(arguments.format)
+    for value, document in zip(values, documents, strict=True):
+        identifier = {"ID": document["Id"]} if "Id" in document else {}
+        print(template.render(document, {**_OPTIONAL, **identifier, **value}))

@@ -1,0 +1,171 @@
+"""Adds the table's flags to a parser, and applies them to a service spec."""
+
+from __future__ import annotations
+
+import argparse
+from collections.abc import Iterator, Sequence
+from typing import Any
+
+from orch_cli.errors import EXIT_UNKNOWN_FLAG, UsageError
+from orch_cli.service_flags.table import CONTAINER, FLAGS, ServiceFlag
+from orch_cli.service_flags.values import JsonObject, capability, locate
+from orch_model.docker.documents import Document, InvalidDocumentError
+from orch_model.docker.networks import LOCAL_NETWORKS
+from orch_model.docker.service_specs import read_service_spec, service_spec_document
+from orch_proto.objects_pb2 import Network
+from orch_proto.specs_pb2 import ServiceSpec
+
+
+def _flags_of(command: str) -> Iterator[ServiceFlag]:
+    """Yields a command's flags. Removals come first, so that one update can replace an item."""
+    for flag in FLAGS:
+        if command == "update" and flag.type.collection and not flag.commands:
+            name, removal = flag.names.split()[-1], flag.type._replace(metavar=flag.type.removal_metavar)
+            yield flag._replace(names=f"{name}-rm", type=removal, help=f"remove {flag.help}")
+            yield flag._replace(names=f"{name}-add", help=f"add or replace {flag.help}")
+        elif not flag.commands or command in flag.commands:
+            yield flag
+
+
+def add_spec_flags(parser: argparse.ArgumentParser, command: str) -> None:
+    """Adds the arguments of ``create`` or ``update`` that describe the service."""
+    for flag in _flags_of(command):
+        options: dict[str, Any] = {"action": "store_true"}
+        if flag.type.metavar:
+            options = {"action": "append" if flag.type.collection else "store", "metavar": flag.type.metavar}
+        parser.add_argument(*flag.names.split(), dest=flag.names, default=None, help=flag.help, **options)
+    parser.add_argument("--no-healthcheck", action="store_true", help="disable the health check, also the image's")
+    if command == "update":
+        parser.add_argument("--force", action="store_true", help="replace the tasks even if nothing changes")
+        return
+    parser.add_argument(
+        "--mode", choices=("replicated", "global", "replicated-job", "global-job"), default="replicated"
+    )
+    parser.add_argument("image", metavar="IMAGE")
+    parser.add_argument(
+        "command", metavar="COMMAND", nargs=argparse.REMAINDER, help="the program and its arguments"
+    ).required = False
+
+
+def given_flags(arguments: argparse.Namespace) -> dict[str, Any]:
+    """Returns the values of the table's flags that were given, by their names."""
+    return {name: value for name, value in vars(arguments).items() if name.startswith("-") and value is not None}
+
+
+def build_spec(
+    arguments: argparse.Namespace, stored: ServiceSpec | None = None, networks: Sequence[Network] = ()
+) -> tuple[ServiceSpec, list[str]]:
+    """Returns a new spec, or an updated copy of `stored`, and warnings about flags without an effect.
+
+    Raises:
+        UsageError: a value is invalid, or flags conflict.
+    """
+    command, given = "create" if stored is None else "update", given_flags(arguments)
+    names = {network.id: network.spec.annotations.name for network in (*networks, *LOCAL_NETWORKS.values())}
+    document = _initial_document(arguments, stored)
+    for attachment in document["TaskTemplate"].get("Networks", []):
+        attachment["Target"] = names.get(attachment["Target"], attachment["Target"])
+    for name in given.keys() & {"--network-add", "--network-rm"}:
+        given[name] = [names.get(text, text) for text in given[name]]
+    _clear_overridden(document, given, no_healthcheck=arguments.no_healthcheck)
+    flags = [flag for flag in _flags_of(command) if flag.names in given]
+    warnings = [warning for flag in flags for warning in _apply(document, flag, given[flag.names])]
+    _move_counts(document["Mode"], is_new=stored is None)
+    try:
+        spec, ignored = read_service_spec(Document(document), stored, networks)
+    except InvalidDocumentError as error:
+        culprit = next((flag.names.split()[-1] for flag in reversed(flags) if flag.path in str(error)), "service")
+        raise UsageError(f"invalid {culprit}", str(error), f"see `orch service {command} --help`") from error
+    if "@" not in given.get("--image", "@"):
+        spec.task.container.image_digest = ""  # the tag may have moved
+    return spec, [*warnings, *ignored, *_set_swap(spec, document["TaskTemplate"].get("Resources", {}))]
+
+
+def _initial_document(arguments: argparse.Namespace, stored: ServiceSpec | None) -> JsonObject:
+    if stored is None:
+        container = {"Image": arguments.image, "Args": arguments.command}
+        return {"Mode": {arguments.mode.title().replace("-", ""): {}}, "TaskTemplate": {"ContainerSpec": container}}
+    document: JsonObject = service_spec_document(stored)
+    document["TaskTemplate"]["ForceUpdate"] += int(arguments.force)
+    return document
+
+
+def _clear_overridden(document: JsonObject, given: dict[str, Any], *, no_healthcheck: bool) -> None:
+    """Removes the capabilities and health check settings that contradict the flags."""
+    container, health = locate(document, f"{CONTAINER}.Healthcheck")
+    for name, opposite in (("--cap-add", "CapabilityDrop"), ("--cap-drop", "CapabilityAdd")):
+        container[opposite] = sorted({*container.get(opposite, [])} - {*map(capability, given.get(name, []))})
+    if any(name.startswith("--health-") for name in given):
+        if no_healthcheck:
+            raise UsageError("--no-healthcheck conflicts with the --health-* flags", "", "use one or the other")
+        if container.get(health, {}).get("Test") == ["NONE"]:
+            del container[health]
+    elif no_healthcheck:
+        container[health] = {"Test": ["NONE"]}
+
+
+def _apply(document: JsonObject, flag: ServiceFlag, given: Any) -> Iterator[str]:
+    """Applies a flag, and yields a warning for each removal that matches nothing."""
+    (parent, key), name, collection = locate(document, flag.path), flag.names.split()[-1], flag.type.collection
+    for text in given if collection else [given]:
+        try:
+            if collection is None:
+                parent[key] = flag.type.parse(text)
+            elif name.endswith("-rm"):
+                before = parent.get(key, collection())
+                parent[key] = _without(before, flag, text)
+                if parent[key] == before:
+                    yield f"{name} {text} has no effect: the service has no such entry"
+            else:
+                _add(parent.setdefault(key, collection()), flag, flag.type.parse(text))
+        except ValueError as error:
+            advice = f"use {name} {flag.type.metavar}"
+            raise UsageError(f"invalid {name} {text!r}", str(error), advice, status=EXIT_UNKNOWN_FLAG) from error
+
+
+def _without(items: Any, flag: ServiceFlag, text: str) -> Any:
+    name = text.partition("=")[0]
+    if isinstance(items, dict):
+        return {key: value for key, value in items.items() if key != name}
+    selects = flag.type.selects or (lambda _text, item: flag.type.identity(item) in (text, name))
+    return [item for item in items if not selects(text, item)]
+
+
+def _add(items: Any, flag: ServiceFlag, value: Any) -> None:
+    if isinstance(items, dict):
+        items.update(value)
+        return
+    identities = list(map(flag.type.identity, items))
+    for item in value if isinstance(value, list) else [value]:
+        if (identity := flag.type.identity(item)) in identities:
+            items[identities.index(identity)] = item
+        else:
+            items.append(item)
+
+
+def _move_counts(mode: JsonObject, *, is_new: bool) -> None:
+    replicas, concurrent = mode.pop("Replicas", None), mode.pop("MaxConcurrent", None)
+    if (job := mode.get("ReplicatedJob")) is not None:
+        if is_new:
+            job.update(dict.fromkeys(("TotalCompletions", "MaxConcurrent"), 1 if replicas is None else replicas))
+        elif replicas is not None:
+            job["TotalCompletions"] = replicas
+        if concurrent is not None:
+            job["MaxConcurrent"] = concurrent
+    elif concurrent is not None:
+        raise UsageError("cannot use --max-concurrent", "the service's mode is not replicated-job", "omit it")
+    elif replicas is not None:
+        if "Replicated" not in mode:
+            raise UsageError("cannot use --replicas", "a global service runs one task per node", "omit it")
+        mode["Replicated"]["Replicas"] = replicas
+
+
+def _set_swap(spec: ServiceSpec, resources: JsonObject) -> Iterator[str]:
+    """Applies the swap fields, which are newer than the API version of the mapping. Yields warnings."""
+    limits = spec.task.resources.limits
+    if (swap := resources.get("SwapBytes")) is not None:
+        if not limits.memory_bytes:
+            raise UsageError("--memory-swap needs a memory limit", "", "add --limit-memory")
+        limits.memory_swap_bytes = swap if swap < 0 else limits.memory_bytes + swap
+    if resources.get("MemorySwappiness", -1) != -1:
+        yield "--memory-swappiness has no effect: cgroup v2 has no such setting"

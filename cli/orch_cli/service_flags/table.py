@@ -1,0 +1,193 @@
+"""The flags of ``docker service create`` and ``update``, and the fields that they set."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+from operator import itemgetter
+from typing import Any, Final, NamedTuple
+
+from orch_cli.service_flags import values
+from orch_compose.syntax.units import parse_nano_cpus, parse_size_bytes, split_command
+
+
+class FlagType(NamedTuple):
+    """The syntax of a flag's value."""
+
+    #: Empty for a switch.
+    metavar: str
+    parse: Callable[[Any], Any] = str
+    #: `list` or `dict` if the flag can be repeated. For a list, `parse` returns one item or a list of them.
+    collection: type | None = None
+    #: A new item of a list replaces those with the same identity.
+    identity: Callable[[Any], object] = lambda item: item
+    #: Whether the value of ``--NAME-rm`` selects an item. By default, it must be the item's identity.
+    selects: Callable[[str, Any], bool] | None = None
+    removal_metavar: str = "NAME"
+
+
+class ServiceFlag(NamedTuple):
+    """A flag. In ``update``, a repeatable one becomes ``--NAME-add`` and ``--NAME-rm``, unless it has `commands`."""
+
+    names: str
+    path: str
+    type: FlagType
+    help: str
+    #: The commands that have the flag under exactly these names.
+    commands: tuple[str, ...] = ()
+
+
+def _files(kind: str) -> FlagType:
+    return FlagType(
+        "NAME|source=NAME,target=PATH",
+        partial(values.file_reference, kind),
+        list,
+        lambda item: (item[f"{kind}Name"], item["File"]["Name"]),
+        lambda text, item: text == item[f"{kind}Name"],
+    )
+
+
+def _unspaced(text: str) -> str:
+    return text.replace(" ", "")
+
+
+_target_port: Final = itemgetter("TargetPort", "Protocol")
+
+_SWITCH: Final = FlagType("", bool)
+_TEXT: Final = FlagType("TEXT")
+_NUMBER: Final = FlagType("NUMBER", values.integer)
+_TIME: Final = FlagType("DURATION", values.duration_ns)
+_SIZE: Final = FlagType("SIZE", parse_size_bytes)
+_SWAP: Final = FlagType("SIZE", lambda text: -1 if text == "-1" else parse_size_bytes(text))
+_CPUS: Final = FlagType("CPUS", parse_nano_cpus)
+_WORDS: Final = FlagType("COMMAND", split_command)
+_SHELL: Final = FlagType("COMMAND", lambda text: ["CMD-SHELL", text] if text else [])
+_CREDENTIALS: Final = FlagType("SPEC", lambda text: {"File": text})
+_MAP: Final = FlagType("NAME=VALUE", values.pair, dict)
+_LIST: Final = FlagType("VALUE", str, list, removal_metavar="VALUE")
+_CAPABILITIES: Final = FlagType("CAPABILITY", values.capability, list)
+_ENV: Final = FlagType("NAME=VALUE", values.variable, list, lambda item: item.partition("=")[0])
+_ENV_FILE: Final = _ENV._replace(metavar="FILE", parse=values.env_file)
+_MOUNTS: Final = FlagType("type=TYPE,src=SOURCE,dst=PATH", values.mount, list, itemgetter("Target"), None, "PATH")
+_NETWORKS: Final = FlagType("NAME|name=NAME,alias=ALIAS", values.network, list, itemgetter("Target"))
+_ULIMITS: Final = FlagType("NAME=SOFT:HARD", values.ulimit, list, itemgetter("Name"))
+_GENERIC: Final = FlagType("KIND=COUNT", values.generic_resource, list, lambda item: next(iter(item.values()))["Kind"])
+_RULES: Final = FlagType("RULE", str, list, _unspaced, lambda text, item: _unspaced(text) == _unspaced(item), "RULE")
+_HOSTS: Final = FlagType(
+    "NAME:ADDRESS",
+    values.host,
+    list,
+    selects=lambda text, item: values.host(text) == item if ":" in text else text == item.split()[1],
+)
+_SPREAD: Final = FlagType(
+    "spread=LABEL",
+    values.preference,
+    list,
+    selects=lambda text, item: values.preference(text) == item,
+    removal_metavar="spread=LABEL",
+)
+_PORTS: Final = FlagType(
+    "PUBLISHED:TARGET|published=PORT,target=PORT,mode=MODE",
+    values.ports,
+    list,
+    lambda item: (_target_port(item), item.get("PublishedPort", 0)),
+    lambda text, item: _target_port(item) in map(_target_port, values.ports(text)),
+    "TARGET",
+)
+
+CONTAINER: Final = "TaskTemplate.ContainerSpec"
+_HEALTH: Final = f"{CONTAINER}.Healthcheck"
+_RESOURCES: Final = "TaskTemplate.Resources"
+_RESTART: Final = "TaskTemplate.RestartPolicy"
+_PLACEMENT: Final = "TaskTemplate.Placement"
+_BOTH: Final = ("create", "update")
+
+
+def _rollout_flags(name: str, actions: str) -> tuple[ServiceFlag, ...]:
+    path = f"{name.title()}Config"
+    return (
+        ServiceFlag(f"--{name}-delay", f"{path}.Delay", _TIME, "pause between batches of tasks"),
+        ServiceFlag(f"--{name}-failure-action", f"{path}.FailureAction", _TEXT, actions),
+        ServiceFlag(
+            f"--{name}-max-failure-ratio",
+            f"{path}.MaxFailureRatio",
+            FlagType("RATIO", float),
+            "share of tasks that may fail",
+        ),
+        ServiceFlag(f"--{name}-monitor", f"{path}.Monitor", _TIME, "how long a new task must stay up"),
+        ServiceFlag(f"--{name}-order", f"{path}.Order", _TEXT, "stop-first or start-first"),
+        ServiceFlag(f"--{name}-parallelism", f"{path}.Parallelism", _NUMBER, "tasks per batch (0: all)"),
+    )
+
+
+#: Flags apply in this order. `editing` moves the counts below ``Mode`` to the fields of the service's mode.
+FLAGS: Final = (
+    ServiceFlag("--name", "Name", _TEXT, "service name (default: a random one)", ("create",)),
+    ServiceFlag("--image", f"{CONTAINER}.Image", _TEXT, "image to run", ("update",)),
+    ServiceFlag("--args", f"{CONTAINER}.Args", _WORDS, "command and arguments", ("update",)),
+    ServiceFlag("--entrypoint", f"{CONTAINER}.Command", _WORDS, "replace the image's entrypoint"),
+    ServiceFlag("--replicas", "Mode.Replicas", _NUMBER, "number of tasks, or of a job's completions"),
+    ServiceFlag("--max-concurrent", "Mode.MaxConcurrent", _NUMBER, "tasks of a job that run at once"),
+    ServiceFlag("-l --label", "Labels", _MAP, "a service label"),
+    ServiceFlag("--container-label", f"{CONTAINER}.Labels", _MAP, "a container label"),
+    ServiceFlag("--env-file", f"{CONTAINER}.Env", _ENV_FILE, "a file of environment variables", ("create",)),
+    ServiceFlag("-e --env", f"{CONTAINER}.Env", _ENV, "an environment variable"),
+    ServiceFlag("--secret", f"{CONTAINER}.Secrets", _files("Secret"), "a secret"),
+    ServiceFlag("--config", f"{CONTAINER}.Configs", _files("Config"), "a config"),
+    ServiceFlag("--mount", f"{CONTAINER}.Mounts", _MOUNTS, "a mount"),
+    ServiceFlag("-p --publish", "EndpointSpec.Ports", _PORTS, "a published port"),
+    ServiceFlag("--endpoint-mode", "EndpointSpec.Mode", _TEXT, "vip or dnsrr"),
+    ServiceFlag("--network", "TaskTemplate.Networks", _NETWORKS, "a network"),
+    ServiceFlag("--hostname", f"{CONTAINER}.Hostname", _TEXT, "host name of the containers"),
+    ServiceFlag("--host", f"{CONTAINER}.Hosts", _HOSTS, "an entry in /etc/hosts"),
+    ServiceFlag("--dns", f"{CONTAINER}.DNSConfig.Nameservers", _LIST, "a DNS server"),
+    ServiceFlag("--dns-option", f"{CONTAINER}.DNSConfig.Options", _LIST, "a resolver option"),
+    ServiceFlag("--dns-search", f"{CONTAINER}.DNSConfig.Search", _LIST, "a DNS search domain"),
+    ServiceFlag("-u --user", f"{CONTAINER}.User", _TEXT, "run as USER or USER:GROUP"),
+    ServiceFlag("--group", f"{CONTAINER}.Groups", _LIST, "a supplementary group"),
+    ServiceFlag("-w --workdir", f"{CONTAINER}.Dir", _TEXT, "working directory"),
+    ServiceFlag("-t --tty", f"{CONTAINER}.TTY", _SWITCH, "allocate a pseudo-terminal"),
+    ServiceFlag("--init", f"{CONTAINER}.Init", _SWITCH, "run an init process that forwards signals"),
+    ServiceFlag("--read-only", f"{CONTAINER}.ReadOnly", _SWITCH, "make the root file system read-only"),
+    ServiceFlag("--cap-add", f"{CONTAINER}.CapabilityAdd", _CAPABILITIES, "a capability to grant", _BOTH),
+    ServiceFlag("--cap-drop", f"{CONTAINER}.CapabilityDrop", _CAPABILITIES, "a capability to drop", _BOTH),
+    ServiceFlag("--sysctl", f"{CONTAINER}.Sysctls", _MAP, "a kernel parameter"),
+    ServiceFlag("--ulimit", f"{CONTAINER}.Ulimits", _ULIMITS, "a process resource limit"),
+    ServiceFlag("--oom-score-adj", f"{CONTAINER}.OomScoreAdj", _NUMBER, "OOM killer preference, -1000 to 1000"),
+    ServiceFlag("--isolation", f"{CONTAINER}.Isolation", _TEXT, "only default is supported"),
+    ServiceFlag("--credential-spec", f"{CONTAINER}.Privileges.CredentialSpec", _CREDENTIALS, "refused: Windows only"),
+    ServiceFlag("--stop-signal", f"{CONTAINER}.StopSignal", _TEXT, "signal that stops a task"),
+    ServiceFlag("--stop-grace-period", f"{CONTAINER}.StopGracePeriod", _TIME, "time from that signal to SIGKILL"),
+    ServiceFlag("--health-cmd", f"{_HEALTH}.Test", _SHELL, "shell command that checks a task's health"),
+    ServiceFlag("--health-interval", f"{_HEALTH}.Interval", _TIME, "time between checks"),
+    ServiceFlag("--health-timeout", f"{_HEALTH}.Timeout", _TIME, "time limit of a check"),
+    ServiceFlag("--health-retries", f"{_HEALTH}.Retries", _NUMBER, "failures in a row that make a task unhealthy"),
+    ServiceFlag(
+        "--health-start-period", f"{_HEALTH}.StartPeriod", _TIME, "initial time in which failures do not count"
+    ),
+    ServiceFlag("--health-start-interval", f"{_HEALTH}.StartInterval", _TIME, "time between checks in that period"),
+    ServiceFlag("--limit-cpu", f"{_RESOURCES}.Limits.NanoCPUs", _CPUS, "CPU limit, such as 0.5"),
+    ServiceFlag("--limit-memory", f"{_RESOURCES}.Limits.MemoryBytes", _SIZE, "memory limit, such as 256m"),
+    ServiceFlag("--limit-pids", f"{_RESOURCES}.Limits.Pids", _NUMBER, "process limit"),
+    ServiceFlag("--memory-swap", f"{_RESOURCES}.SwapBytes", _SWAP, "swap on top of the memory limit (-1: unlimited)"),
+    ServiceFlag("--memory-swappiness", f"{_RESOURCES}.MemorySwappiness", _NUMBER, "has no effect"),
+    ServiceFlag("--reserve-cpu", f"{_RESOURCES}.Reservations.NanoCPUs", _CPUS, "CPUs to reserve"),
+    ServiceFlag("--reserve-memory", f"{_RESOURCES}.Reservations.MemoryBytes", _SIZE, "memory to reserve"),
+    ServiceFlag("--generic-resource", f"{_RESOURCES}.Reservations.GenericResources", _GENERIC, "a reserved resource"),
+    ServiceFlag("--constraint", f"{_PLACEMENT}.Constraints", _RULES, "a placement constraint"),
+    ServiceFlag("--placement-pref", f"{_PLACEMENT}.Preferences", _SPREAD, "a placement preference"),
+    ServiceFlag("--replicas-max-per-node", f"{_PLACEMENT}.MaxReplicas", _NUMBER, "task limit per node (0: none)"),
+    ServiceFlag("--restart-condition", f"{_RESTART}.Condition", _TEXT, "any, on-failure or none"),
+    ServiceFlag("--restart-delay", f"{_RESTART}.Delay", _TIME, "pause before a restart"),
+    ServiceFlag("--restart-max-attempts", f"{_RESTART}.MaxAttempts", _NUMBER, "restart limit (0: none)"),
+    ServiceFlag("--restart-window", f"{_RESTART}.Window", _TIME, "period in which restarts are counted"),
+    ServiceFlag(
+        "--log-driver",
+        "TaskTemplate.LogDriver",
+        FlagType("NAME", lambda name: {"Name": name}),
+        "json-file, local or none",
+    ),
+    ServiceFlag("--log-opt", "TaskTemplate.LogDriver.Options", _MAP, "max-size or max-file", _BOTH),
+    *_rollout_flags("update", "pause, continue or rollback"),
+    *_rollout_flags("rollback", "pause or continue"),
+)

@@ -1,0 +1,39 @@
+"""What to use instead of the docker commands that orch does not have."""
+
+from typing import Final
+
+_BUILD: Final = "describe the changes in a Dockerfile and use `orch build`"
+_CONTAINER: Final = {
+    "commit": _BUILD,
+    "create": "use `orch run -d`, or `orch service create`",
+    "diff": "look at the files with `orch exec` or `orch cp`",
+    "export": "use `orch cp TASK:/ -` for a tar archive of the files",
+    "port": "`orch service ls` and `orch ps` show the published ports",
+    "rename": "create it again with `orch run --name` or `orch service create --name`",
+    "restart": "use `orch service restart`, or `orch stop` and `orch start`",
+    "update": "use `orch service update`",
+    "wait": "use `orch attach`, which returns the exit status",
+}
+#: Advice by the words after ``orch``, with the canonical names of groups.
+SUBSTITUTES: Final = {
+    **_CONTAINER,
+    **{f"task {verb}": advice for verb, advice in _CONTAINER.items()},
+    "bake": "use `orch deploy --build` to build the images of a stack file",
+    "builder build": "use `orch build`",
+    "buildx": "use `orch build`",
+    "checkpoint": "orch cannot save running processes; `orch pause` freezes a task",
+    "cluster unlock-key": "use `orch cluster lock --show`, or `orch cluster lock --rotate`",
+    "compose": "use `orch up` and `orch down`; orch reads Compose files",
+    "context show": "use `orch context inspect -f '{{.Name}}'`",
+    "context update": "use `orch context rm`, then `orch context create`",
+    "inspect": "name the kind of object, as in `orch service inspect`, `orch task inspect` or `orch image inspect`",
+    "manifest": "use `orch pull`, then `orch image inspect`",
+    "plugin": "orch has no plugins; for network storage, use `orch volume create --opt`",
+    "search": "search on the registry's website; `orch images` lists the cluster's images",
+    "stack rollback": "deploy the earlier file, or use `orch service rollback`",
+    "system info": "use `orch info`, or `orch node info`",
+    "task logs": "use `orch logs`",
+    "task prune": "old tasks are removed automatically; use `orch rm` for containers from `orch run`",
+    "trust": "orch checks no signatures; name the image by its digest, as in `orch pull NAME@sha256:...`",
+    "volume update": "volumes cannot be changed; make a new one with `orch volume create`",
+}

@@ -1,0 +1,112 @@
+"""Renders parsed Go templates over JSON values."""
+
+from __future__ import annotations
+
+from collections import ChainMap
+from collections.abc import Callable, Iterator, Mapping
+from typing import Any, Final
+
+from orch_model.templates.syntax import FieldPath, Operand, Pipeline, TemplateAction, TemplateBody, TemplateError
+
+Functions = Mapping[str, Callable[..., Any]]
+#: The variables by name, including the dot.
+_Scope = ChainMap[str, Any]
+
+LOGIC: Final[Functions] = {
+    "": lambda value: value,
+    "not": lambda value: not value,
+    "eq": lambda value, first, *others: value in (first, *others),
+    "ne": lambda left, right: left != right,
+    "and": lambda *values: next((value for value in values if not value), values[-1]),
+    "or": lambda *values: next(filter(None, values), values[-1]),
+}
+
+
+def go_text(value: object) -> str:
+    """Formats a JSON value as Go prints it."""
+    if isinstance(value, bool):
+        return str(value).lower()
+    if isinstance(value, list):
+        return f"[{' '.join(map(go_text, value))}]"
+    if isinstance(value, dict):
+        return f"map[{' '.join(f'{key}:{go_text(value[key])}' for key in sorted(value))}]"
+    if isinstance(value, float):
+        return str(value).removesuffix(".0")
+    return "<no value>" if value is None else str(value)
+
+
+class TemplateRenderer:
+    """Renders templates with a set of functions. `follow` returns what a chain of field names selects from a value."""
+
+    def __init__(self, functions: Functions, follow: Callable[[Any, list[str]], Any]) -> None:
+        self._functions, self._follow = functions, follow
+
+    def render(self, body: TemplateBody, data: object) -> str:
+        """Renders a template with the dot set to `data`.
+
+        Raises:
+            TemplateError: an action does not fit the data.
+        """
+        return "".join(self._body(body, ChainMap({".": data, "$": data})))
+
+    def _body(self, body: TemplateBody, scope: _Scope) -> Iterator[str]:
+        for part in body:
+            if isinstance(part, str):
+                yield part
+            elif isinstance(part, list):
+                yield from self._block(part, scope.new_child())
+            elif part.variables:
+                self._action(part, scope)
+            else:
+                yield go_text(self._action(part, scope))
+
+    def _block(self, branches: list[TemplateAction], scope: _Scope) -> Iterator[str]:
+        for branch in branches:
+            value = branch.keyword == "else" or self._action(branch, scope)
+            if not value:
+                continue
+            if branch.keyword != "range":
+                yield from self._body(branch.body, scope.new_child({".": value}) if branch.keyword == "with" else scope)
+            elif isinstance(value, dict | list):
+                for key, item in sorted(value.items()) if isinstance(value, dict) else enumerate(value):
+                    variables = dict(zip(reversed(branch.variables), (item, key), strict=False))
+                    yield from self._body(branch.body, scope.new_child({".": item, **variables}))
+            else:
+                raise TemplateError(branch.source, "range needs a list or a map")
+            return
+
+    def _action(self, action: TemplateAction, scope: _Scope) -> Any:
+        try:
+            value = self._pipeline(action.pipeline, scope)
+            for name in action.variables:
+                (scope if action.declares else _owner(scope, name))[name] = value
+        except (ValueError, IndexError) as error:
+            raise TemplateError(action.source, str(error)) from None
+        except (TypeError, AttributeError):
+            raise TemplateError(action.source, "wrong number or type of arguments") from None
+        return value
+
+    def _pipeline(self, pipeline: Pipeline, scope: _Scope) -> Any:
+        piped: list[Any] = []
+        for name, operands in pipeline:
+            arguments = []
+            for operand in operands:
+                arguments.append(self._operand(operand, scope))
+                if name == ("or" if arguments[-1] else "and"):  # short-circuit evaluation
+                    break
+            piped = [self._functions[name](*arguments, *piped)]
+        return piped[0]
+
+    def _operand(self, operand: Operand, scope: _Scope) -> Any:
+        if not isinstance(operand, FieldPath):
+            return operand
+        start, names = operand
+        value = _owner(scope, start)[start] if isinstance(start, str) else self._pipeline(start, scope)
+        return self._follow(value, names) if names else value
+
+
+def _owner(scope: _Scope, variable: str) -> Any:
+    for variables in scope.maps:
+        if variable in variables:
+            return variables
+    raise ValueError(f"the variable {variable} is not defined")

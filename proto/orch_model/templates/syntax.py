@@ -1,0 +1,158 @@
+"""Parses Go's ``text/template`` language, without ``define``, ``template``, ``block``, ``break`` and ``continue``."""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Callable, Iterator
+from typing import Final, NamedTuple
+
+_TOKEN: Final = re.compile(r""""(?:[^"\\]|\\.)*"?|`[^`]*`|:=|\)\.[\w.]+|[$-]?[\w.]+|\S""")
+_PATH: Final = re.compile(r"\.|\$\w*(?:\.\w+)*|(?:\.\w+)+")
+_CONSTANTS: Final = {"true": True, "false": False, "nil": None}
+#: Limits blocks, and parentheses per action. Python's recursion limit would make the result depend on the caller.
+_NESTING_MAX: Final = 64
+
+
+class TemplateError(ValueError):
+    """An action is invalid or unsupported. The message is the action's text, and `reason` says why."""
+
+    def __init__(self, action: str, reason: str) -> None:
+        super().__init__("{{" + action[:100] + "}}")
+        self.reason = reason
+
+
+class FieldPath(NamedTuple):
+    """A chain of fields that starts at the dot, a variable or a pipeline in parentheses."""
+
+    start: str | Pipeline
+    names: list[str]
+
+
+class FunctionCall(NamedTuple):
+    """A stage of a pipeline. Without a name, it yields its only argument."""
+
+    name: str
+    arguments: list[Operand]
+
+
+Operand = FieldPath | str | float | None
+Pipeline = list[FunctionCall]
+
+
+class TemplateAction(NamedTuple):
+    """A pipeline to print or assign, or one branch of a block."""
+
+    source: str
+    #: ``if``, ``with``, ``range``, ``else`` or empty.
+    keyword: str
+    variables: list[str]
+    #: Whether the variables are new (``:=``).
+    declares: bool
+    pipeline: Pipeline
+    body: TemplateBody
+
+
+#: Literal text, actions, and blocks as lists of their branches.
+TemplateBody = list[str | TemplateAction | list[TemplateAction]]
+
+
+def parse_template(text: str, check: Callable[[TemplateAction], None]) -> TemplateBody:
+    """Parses a template. `check` may refuse an action by raising `ValueError`. An unclosed ``{{`` is literal text.
+
+    Raises:
+        TemplateError: an action is invalid or was refused.
+    """
+    root: TemplateBody = []
+    blocks: list[list[TemplateAction]] = []
+    for literal, source in _split(text):
+        body = blocks[-1][-1].body if blocks else root
+        body.append(literal)
+        tokens = _TOKEN.findall(source)
+        if tokens == ["end"] and blocks:
+            blocks.pop()
+        elif tokens == ["else"] and blocks:
+            blocks[-1].append(TemplateAction(source, "else", [], declares=False, pipeline=[], body=[]))
+        elif tokens:
+            if max(len(blocks), tokens.count("(")) > _NESTING_MAX:
+                raise TemplateError(source, "it is nested too deeply")
+            is_branch = bool(blocks) and tokens[:2] in (["else", "if"], ["else", "with"])
+            try:
+                check(action := _action(source, tokens[1:] if is_branch else tokens))
+            except ValueError as error:
+                raise TemplateError(source, str(error)) from None
+            if is_branch:
+                blocks[-1].append(action)
+            elif action.keyword:
+                blocks.append([action])
+                body.append(blocks[-1])
+            else:
+                body.append(action)
+    if blocks:
+        raise TemplateError(blocks[-1][0].source, "{{end}} is missing")
+    return root
+
+
+def _action(source: str, tokens: list[str]) -> TemplateAction:
+    keyword = tokens.pop(0) if tokens[0] in ("if", "with", "range") else ""
+    variables, operator = [], ""
+    match tokens:
+        case [name, ":=" | "=" as operator, *tail] if name[0] == "$":
+            variables, tokens = [name], tail
+        case [key, ",", name, ":=" as operator, *tail] if keyword == "range" and key[0] == name[0] == "$":
+            variables, tokens = [key, name], tail
+    rest = [")", *reversed(tokens)]
+    pipeline = _pipeline(rest)
+    if rest != [")"]:
+        raise ValueError("the parentheses do not match")
+    return TemplateAction(source, keyword, variables, operator == ":=", pipeline, [])
+
+
+def _pipeline(rest: list[str]) -> Pipeline:
+    """Consumes tokens from the end of `rest`, up to a closing parenthesis."""
+    pipeline: Pipeline = []
+    while True:
+        name = rest.pop() if rest[-1].isalpha() and rest[-1] not in _CONSTANTS else ""
+        arguments = []
+        while rest[-1][0] not in "|)":
+            arguments.append(_operand(rest))
+        if not name and (pipeline or len(arguments) != 1):
+            raise ValueError("expected one value, or a function and its arguments")
+        pipeline.append(FunctionCall(name, arguments))
+        if rest[-1] != "|":
+            return pipeline
+        rest.pop()
+
+
+def _operand(rest: list[str]) -> Operand:
+    word = rest.pop()
+    if word == "(":
+        path = FieldPath(_pipeline(rest), rest.pop().split(".")[1:])
+        if not rest:
+            raise ValueError("the parentheses do not match")
+        return path
+    if word[0] == "`" and len(word) > 1:
+        return word[1:-1]
+    if _PATH.fullmatch(word):
+        start, *names = word.rstrip(".").split(".")
+        return FieldPath(start or ".", names)
+    try:
+        value: Operand = _CONSTANTS[word] if word in _CONSTANTS else json.loads(word, strict=False)
+    except ValueError:
+        raise ValueError(f"unexpected {word}") from None
+    return value.encode(errors="replace").decode() if isinstance(value, str) else value
+
+
+def _split(text: str) -> Iterator[tuple[str, str]]:
+    """Yields each piece of literal text with the action after it, which is empty for comments and at the end."""
+    position = 0
+    while (start := text.find("{{", position)) >= 0 and (end := text.find("}}", start)) >= 0:
+        literal, action, position = text[position:start], text[start + 2 : end], end + 2
+        if action.startswith("-") and action[1:2].isspace():
+            literal, action = literal.rstrip(), action[2:]
+        if action.endswith("-") and action[-2:-1].isspace():
+            action = action[:-2]
+            while text[position : position + 1].isspace():
+                position += 1
+        yield literal, "" if action.startswith("/*") and action.endswith("*/") else action
+    yield text[position:], ""

@@ -1,0 +1,1 @@
+"""Sequences of calls that the command line and the gateway share."""
