@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from typing import Any, NoReturn
 
 from orch_cli.errors import EXIT_ERROR, EXIT_UNKNOWN_FLAG, UsageError
+from orch_model.support.text import parse_boolean
 
 
 @dataclass(frozen=True, slots=True)
@@ -20,13 +21,6 @@ class CommandHandler:
     run: Callable[[argparse.Namespace], int | Coroutine[Any, Any, int]]
     #: Whether options must precede positional arguments, because later ones belong to another program.
     options_first: bool = False
-
-
-def parse_boolean(text: str) -> bool:
-    """Parses a Boolean as Docker's flags do. Raises `ValueError` for anything else."""
-    if text.lower() not in ("1", "t", "true", "0", "f", "false"):
-        raise ValueError(f"expected true or false, not {text!r}")
-    return text.lower() in ("1", "t", "true")
 
 
 class Parser(argparse.ArgumentParser):

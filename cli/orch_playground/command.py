@@ -10,14 +10,22 @@ from collections.abc import Callable, Sequence
 from dataclasses import replace
 from ipaddress import AddressValueError, IPv4Network, NetmaskValueError
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 
+from orch_model.support.text import parse_boolean
 from orch_playground import cluster, delays, faults, lifecycle, partition, power, record, status, tools
 from orch_playground.layout import DEFAULT_NAME, DEFAULT_SUBNET, Layout, NodeLayout
 from orch_playground.record import PlaygroundRecord
 from orch_rpc.errors import FailedPrecondition, InvalidArgument, OrchError, PermissionDenied
 
 _NODE_HELP: Final = "node-1, or 1"
+_SWITCH: Final[dict[str, Any]] = {
+    "nargs": "?",
+    "const": True,
+    "default": False,
+    "type": parse_boolean,
+    "metavar": "BOOL",
+}
 _Action = Callable[[argparse.Namespace, list[str]], int]
 
 
@@ -95,18 +103,18 @@ def _configure_up(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--subnet", default=str(DEFAULT_SUBNET), help=f"subnet for the nodes (default: {DEFAULT_SUBNET})"
     )
-    parser.add_argument("--metrics", action="store_true", help="expose metrics on the nodes' addresses")
+    parser.add_argument("--metrics", **_SWITCH, help="expose metrics on the nodes' addresses")
     parser.add_argument(
         "--own-images",
-        action="store_true",
+        **_SWITCH,
         help="give each node its own image store instead of sharing one",
     )
     parser.add_argument(
         "--no-disks",
-        action="store_true",
+        **_SWITCH,
         help="keep the nodes' state in plain directories; kill then keeps unsynced data",
     )
-    parser.add_argument("--no-cluster", action="store_true", help="start the daemons without creating a cluster")
+    parser.add_argument("--no-cluster", **_SWITCH, help="start the daemons without creating a cluster")
 
 
 def _configure_kill(parser: argparse.ArgumentParser) -> None:

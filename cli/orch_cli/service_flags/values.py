@@ -8,11 +8,11 @@ from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any, Final
 
-from orch_cli.handler import parse_boolean
 from orch_compose.syntax.dotenv import EnvFileError, parse_raw_env_file
 from orch_compose.syntax.encoding import decode
 from orch_compose.syntax.short_forms import parse_extra_host, parse_ports
 from orch_compose.syntax.units import parse_duration_ms, parse_size_bytes
+from orch_model.support.text import parse_boolean
 
 JsonObject = dict[str, Any]
 #: For each key of a long syntax, with its aliases: the path of its field, and its parser.

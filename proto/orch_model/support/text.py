@@ -51,3 +51,10 @@ def parse_size(text: str) -> int:
     if unit not in units or not digits.replace(".", "", 1).isdecimal():
         raise ValueError(f"{text!r} is not a valid size; use a number followed by k, m or g")
     return int(float(digits) * units[unit])
+
+
+def parse_boolean(text: str) -> bool:
+    """Parses a Boolean as Docker's flags do. Raises `ValueError` for anything else."""
+    if text.lower() not in ("1", "t", "true", "0", "f", "false"):
+        raise ValueError(f"expected true or false, not {text!r}")
+    return text.lower() in ("1", "t", "true")
