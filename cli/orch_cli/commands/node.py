@@ -154,7 +154,7 @@ async def _run_inspect(arguments: argparse.Namespace) -> int:
     from orch_cli.connection import control
     from orch_cli.output.objects import to_json
     from orch_cli.queries import for_each
-    from orch_model.docker.nodes import node_to_docker
+    from orch_model.docker.nodes import node_document
 
     found: list[Node] = []
     async with control(arguments.host) as stub:
@@ -163,7 +163,7 @@ async def _run_inspect(arguments: argparse.Namespace) -> int:
             found.append(await find_node(stub, reference))
 
         status = await for_each(arguments.references, handle)
-    print_inspected(arguments, list(map(to_json, found)), map(node_to_docker, found))
+    print_inspected(arguments, list(map(to_json, found)), map(node_document, found))
     return status
 
 

@@ -107,7 +107,7 @@ async def _run_inspect(arguments: argparse.Namespace) -> int:
     from orch_cli.commands.image.manage import call_nodes
     from orch_cli.connection import control
     from orch_cli.queries import for_each
-    from orch_model.docker.volumes import volume_json
+    from orch_model.docker.volumes import volume_document
     from orch_proto.node_pb2 import NodeCall, VolumeListCall
     from orch_rpc.errors import NotFound
 
@@ -120,7 +120,9 @@ async def _run_inspect(arguments: argparse.Namespace) -> int:
             raise NotFound(
                 f"cannot inspect the volume {name}", "it was not found", "`orch volume ls` lists the volumes"
             )
-        documents.extend({**volume_json(each), "Node": each.node_hostname, "UsedBy": [*each.used_by]} for each in found)
+        documents.extend(
+            {**volume_document(each), "Node": each.node_hostname, "UsedBy": [*each.used_by]} for each in found
+        )
 
     status = await for_each(arguments.names, handle)
     print_inspected(arguments, documents)

@@ -11,10 +11,10 @@ from aiohttp import web
 
 from orch_gateway.backend import Backend
 from orch_gateway.docker.routing import ApiRequest, ApiRoute
-from orch_gateway.docker.swarm.settings import cluster_to_docker
+from orch_gateway.docker.swarm.settings import cluster_document
 from orch_gateway.docker.versions import API_VERSION, MIN_API_VERSION
 from orch_model.docker.documents import Json, timestamp
-from orch_model.docker.nodes import PLUGINS, description_to_docker
+from orch_model.docker.nodes import PLUGINS, description_document
 from orch_model.platforms import normal_architecture
 from orch_proto.control_pb2 import ClusterInfoRequest
 from orch_proto.daemon_pb2 import MembershipState, NodeInfoRequest, NodeInfoResponse
@@ -69,7 +69,7 @@ async def info(request: ApiRequest) -> web.Response:
     """Describes the host and its place in the cluster."""
     node = await request.backend.daemon.NodeInfo(NodeInfoRequest(with_host=True))
     host, engine = node.host, node.host.description.engine
-    description = description_to_docker(host.description)
+    description = description_document(host.description)
     release: dict[str, str] = {}
     with suppress(OSError):
         release = platform.freedesktop_os_release()
@@ -136,7 +136,7 @@ async def _swarm_info(backend: Backend, node: NodeInfoResponse) -> Json:
         "RemoteManagers": [{"NodeID": member.node_id, "Addr": member.address} for member in status.members],
         "Nodes": sum(status.nodes_by_state.values()),
         "Managers": len(status.members),
-        "Cluster": cluster_to_docker(status.cluster),
+        "Cluster": cluster_document(status.cluster),
         **({"Warnings": list(status.warnings)} if status.warnings else {}),
     }
 

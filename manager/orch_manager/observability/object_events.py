@@ -13,7 +13,7 @@ from orch_manager.store.changes import Event
 from orch_manager.store.schema import SCHEMA, StoreObject
 from orch_manager.store.store import Store
 from orch_manager.store.watch import Resync
-from orch_model.docker.nodes import node_to_docker
+from orch_model.docker.nodes import node_document
 from orch_model.event_history import EventHistory
 from orch_model.modes import is_standalone
 from orch_proto.control_pb2 import ObjectEvent
@@ -75,7 +75,7 @@ def _is_listed(item: StoreObject) -> bool:
 def _tracked_values(item: StoreObject) -> dict[str, str]:
     values = {}
     if isinstance(item, Node):
-        node = node_to_docker(item)
+        node = node_document(item)
         values = {
             "availability": node["Spec"]["Availability"],
             "role": node["Spec"]["Role"],

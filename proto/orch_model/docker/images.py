@@ -23,7 +23,7 @@ def tags_of(image: ImageSummary) -> list[str]:
     return [name for name in image.references if "@" not in name]
 
 
-def image_summary_json(image: ImageSummary, version: tuple[int, int], *, shared_size: bool) -> Json:
+def image_summary_document(image: ImageSummary, version: tuple[int, int], *, shared_size: bool) -> Json:
     """Returns an entry of the image list for an API version. -1 means that a figure was not computed."""
     return {
         **_common_fields(image, version),
@@ -35,7 +35,7 @@ def image_summary_json(image: ImageSummary, version: tuple[int, int], *, shared_
     }
 
 
-def image_json(found: ImageInspectResult, version: tuple[int, int]) -> Json:
+def image_document(found: ImageInspectResult, version: tuple[int, int]) -> Json:
     """Returns an image as ``docker image inspect`` shows it."""
     image, config = found.image, json.loads(found.config_json)
     return {
@@ -55,7 +55,7 @@ def image_json(found: ImageInspectResult, version: tuple[int, int]) -> Json:
     }
 
 
-def history_json(config: Mapping[str, Any], layer_bytes: Iterable[int]) -> list[Json]:
+def history_documents(config: Mapping[str, Any], layer_bytes: Iterable[int]) -> list[Json]:
     """Returns the steps that made an image, newest first. Layers without a step are shown as ``<missing>``."""
     sizes = iter(layer_bytes)
     steps = [_step(step, 0 if step.get("empty_layer") else next(sizes, 0)) for step in config.get("history") or []]

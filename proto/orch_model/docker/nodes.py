@@ -20,7 +20,7 @@ _MACHINES: Final = {"amd64": "x86_64", "arm64": "aarch64", "386": "i686", "arm":
 _ROLES: Final = {"worker": NodeRole.NODE_ROLE_WORKER, "manager": NodeRole.NODE_ROLE_MANAGER}
 
 
-def node_to_docker(node: Node, tls_info: Json | None = None) -> Json:
+def node_document(node: Node, tls_info: Json | None = None) -> Json:
     """Returns a node as ``GET /nodes/{id}`` shows it. `tls_info` describes the root CA that the node trusts."""
     availability = node.spec.availability or NodeAvailability.NODE_AVAILABILITY_ACTIVE
     document = {
@@ -31,7 +31,7 @@ def node_to_docker(node: Node, tls_info: Json | None = None) -> Json:
             "Role": "manager" if node.spec.desired_role == NodeRole.NODE_ROLE_MANAGER else "worker",
             "Availability": _last_word(NodeAvailability.Name(availability)),
         },
-        "Description": {**description_to_docker(node.description), "TLSInfo": tls_info or {}},
+        "Description": {**description_document(node.description), "TLSInfo": tls_info or {}},
         "Status": {
             "State": _last_word(NodeState.Name(node.status.state)),
             **omit_empty({"Message": node_problems(node) or node.status.message}),
@@ -47,7 +47,7 @@ def node_to_docker(node: Node, tls_info: Json | None = None) -> Json:
     return document
 
 
-def description_to_docker(description: NodeDescription) -> Json:
+def description_document(description: NodeDescription) -> Json:
     """Returns a node's ``Description``, which names the architecture as uname does."""
     platform, resources = description.platform, description.resources
     generic = [
@@ -72,7 +72,7 @@ def description_to_docker(description: NodeDescription) -> Json:
     }
 
 
-def node_spec_from_docker(document: Document, stored: NodeSpec) -> NodeSpec:
+def read_node_spec(document: Document, stored: NodeSpec) -> NodeSpec:
     """Returns the stored spec with Docker's fields replaced. The node's policy is kept, and so is an omitted name.
 
     Raises:
@@ -86,11 +86,11 @@ def node_spec_from_docker(document: Document, stored: NodeSpec) -> NodeSpec:
     name = document.text("Name") or stored.annotations.name
     spec.annotations.CopyFrom(Annotations(name=name, labels=document.mapping("Labels")))
     spec.desired_role = role
-    spec.availability = availability_from_docker(document) or stored.availability
+    spec.availability = read_availability(document) or stored.availability
     return spec
 
 
-def availability_from_docker(document: Document) -> NodeAvailability.ValueType:
+def read_availability(document: Document) -> NodeAvailability.ValueType:
     """Returns the ``Availability`` of a request, which may be unspecified.
 
     Raises:

@@ -10,7 +10,7 @@ from orch_model.volume_drivers import ANONYMOUS_LABEL, is_local_driver
 from orch_proto.node_pb2 import LocalVolume, NodeCall, VolumeCreateCall
 
 
-def volume_json(volume: LocalVolume) -> Json:
+def volume_document(volume: LocalVolume) -> Json:
     """Returns a volume as ``docker volume inspect`` shows it."""
     return {
         "CreatedAt": timestamp_ms(volume.created_at_unix_ms),

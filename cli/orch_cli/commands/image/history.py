@@ -42,10 +42,10 @@ async def _run_history(arguments: argparse.Namespace) -> int:
 def history_rows(config: Mapping[str, Any], layer_bytes: Iterable[int], *, no_trunc: bool) -> list[dict[str, str]]:
     """Returns a row per history entry, newest first. Layers without an entry are shown as ``<missing>``."""
     from orch_cli.output.units import format_ago, format_size, format_time
-    from orch_model.docker.images import history_json
+    from orch_model.docker.images import history_documents
 
     rows = []
-    for step in history_json(config, layer_bytes):
+    for step in history_documents(config, layer_bytes):
         created_ms = step["Created"] * 1000
         created_by = " ".join(step["CreatedBy"].split())
         if not no_trunc and len(created_by) > _CREATED_BY_CHARACTERS:

@@ -138,7 +138,7 @@ async def _run_inspect(arguments: argparse.Namespace) -> int:
     from orch_cli.connection import control
     from orch_cli.output.objects import to_json
     from orch_cli.queries import for_each
-    from orch_model.docker.images import image_json
+    from orch_model.docker.images import image_document
     from orch_proto.node_pb2 import ImageInspectCall, NodeCall
 
     found: dict[tuple[str, str], dict[str, object]] = {}
@@ -157,7 +157,7 @@ async def _run_inspect(arguments: argparse.Namespace) -> int:
                 entry["config"] = json.loads(result.config_json or b"{}")
 
         status = await for_each(arguments.references, handle)
-    print_inspected(arguments, list(found.values()), (image_json(each, (1, 45)) for each in results.values()))
+    print_inspected(arguments, list(found.values()), (image_document(each, (1, 45)) for each in results.values()))
     return status
 
 

@@ -15,8 +15,8 @@ from orch_gateway.docker.engine.node_calls import call_node
 from orch_gateway.docker.engine.volumes import node_volumes
 from orch_gateway.docker.routing import ApiRequest, ApiRoute
 from orch_model.docker.documents import Json, timestamp
-from orch_model.docker.images import image_summary_json
-from orch_model.docker.volumes import volume_json
+from orch_model.docker.images import image_summary_document
+from orch_model.docker.volumes import volume_document
 from orch_proto.node_pb2 import DiskUsage, DiskUsageCall, NodeCall
 from orch_rpc.callers import UserRole
 from orch_rpc.errors import InvalidArgument
@@ -37,12 +37,13 @@ async def system_df(request: ApiRequest) -> web.Response:
     sizes = usages["Local Volumes"].item_bytes
     lists = {
         "image": [
-            image_summary_json(image, request.version, shared_size=True) | {"Containers": users[image.id]}
+            image_summary_document(image, request.version, shared_size=True) | {"Containers": users[image.id]}
             for image in images
         ],
         "container": containers,
         "volume": [
-            volume_json(volume) | {"UsageData": {"RefCount": len(volume.used_by), "Size": sizes.get(volume.name, -1)}}
+            volume_document(volume)
+            | {"UsageData": {"RefCount": len(volume.used_by), "Size": sizes.get(volume.name, -1)}}
             for volume in await node_volumes(backend)
         ],
         "build-cache": _build_cache(usages["Build Cache"]),

@@ -13,7 +13,7 @@ from orch_gateway.docker.engine.node_calls import call_node, relay_result
 from orch_gateway.docker.errors import ApiError
 from orch_gateway.docker.routing import ApiRequest, ApiRoute
 from orch_model.docker.documents import Json
-from orch_model.docker.images import history_json, image_json, image_summary_json, tags_of
+from orch_model.docker.images import history_documents, image_document, image_summary_document, tags_of
 from orch_model.image_scope import repository_of
 from orch_model.prune_filters import is_selected
 from orch_proto import node_pb2 as calls
@@ -63,7 +63,9 @@ async def list_images(request: ApiRequest) -> web.Response:
             image.references[:] = [name for name in image.references if any(_matches(name, each) for each in patterns)]
         images = [image for image in images if image.references]
     shared_size = request.flag("shared-size")
-    return web.json_response([image_summary_json(image, request.version, shared_size=shared_size) for image in images])
+    return web.json_response(
+        [image_summary_document(image, request.version, shared_size=shared_size) for image in images]
+    )
 
 
 def _matches(name: str, pattern: str) -> bool:
@@ -74,13 +76,13 @@ def _matches(name: str, pattern: str) -> bool:
 
 async def inspect_image(request: ApiRequest) -> web.Response:
     """Describes an image."""
-    return web.json_response(image_json(await find_image(request.backend, request.reference), request.version))
+    return web.json_response(image_document(await find_image(request.backend, request.reference), request.version))
 
 
 async def image_history(request: ApiRequest) -> web.Response:
     """Lists the steps that made an image."""
     found = await find_image(request.backend, request.reference)
-    steps = history_json(json.loads(found.config_json), found.layer_bytes)
+    steps = history_documents(json.loads(found.config_json), found.layer_bytes)
     if steps:
         steps[0] |= {"Id": found.image.id, "Tags": tags_of(found.image)}
     return web.json_response(steps)

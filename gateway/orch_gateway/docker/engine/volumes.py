@@ -10,7 +10,7 @@ from orch_gateway.backend import Backend
 from orch_gateway.docker.engine.node_calls import call_node
 from orch_gateway.docker.errors import ApiError
 from orch_gateway.docker.routing import ApiRequest, ApiRoute
-from orch_model.docker.volumes import volume_create_call, volume_json
+from orch_model.docker.volumes import volume_create_call, volume_document
 from orch_proto.node_pb2 import LocalVolume, NodeCall, VolumeListCall, VolumePruneCall, VolumeRemoveCall
 from orch_rpc.callers import UserRole
 from orch_rpc.errors import FailedPrecondition, InvalidArgument, NotFound, Unavailable
@@ -36,14 +36,14 @@ async def list_volumes(request: ApiRequest) -> web.Response:
 
     volumes = list(filter(matches, await node_volumes(request.backend)))
     warnings = [f"volume {volume.name}: {volume.damage}" for volume in volumes if volume.damage]
-    return web.json_response({"Volumes": list(map(volume_json, volumes)), "Warnings": warnings or None})
+    return web.json_response({"Volumes": list(map(volume_document, volumes)), "Warnings": warnings or None})
 
 
 async def inspect_volume(request: ApiRequest) -> web.Response:
     """Describes a volume."""
     for volume in await node_volumes(request.backend):
         if volume.name == request.reference:
-            return web.json_response(volume_json(volume))
+            return web.json_response(volume_document(volume))
     raise _no_such_volume(request)
 
 
@@ -55,7 +55,7 @@ async def create_volume(request: ApiRequest) -> web.Response:
     call = volume_create_call(
         body.text("Name"), body.text("Driver"), body.mapping("Labels"), body.mapping("DriverOpts")
     )
-    return web.json_response(volume_json((await call_node(request.backend, call)).volume_create), status=201)
+    return web.json_response(volume_document((await call_node(request.backend, call)).volume_create), status=201)
 
 
 async def remove_volume(request: ApiRequest) -> web.Response:

@@ -8,9 +8,9 @@ from aiohttp import web
 
 from orch_gateway.docker.errors import ApiError
 from orch_gateway.docker.routing import ApiRequest, ApiRoute
-from orch_gateway.docker.swarm.settings import cluster_spec_from_docker, cluster_to_docker
+from orch_gateway.docker.swarm.settings import cluster_document, read_cluster_spec
 from orch_model.docker.documents import Document
-from orch_model.docker.nodes import availability_from_docker
+from orch_model.docker.nodes import read_availability
 from orch_proto import control_pb2 as control
 from orch_proto import daemon_pb2 as daemon
 from orch_proto.ca_pb2 import JoinTokensRequest, JoinTokensResponse, RotateRootRequest
@@ -28,7 +28,7 @@ _ALREADY_MEMBER: Final = 'This node is already part of a swarm. Use "docker swar
 async def inspect_cluster(request: ApiRequest) -> web.Response:
     """Returns the cluster. The join tokens are empty unless the client is an administrator."""
     backend = request.backend
-    document = cluster_to_docker(await backend.get(Cluster, ""))
+    document = cluster_document(await backend.get(Cluster, ""))
     is_admin = backend.principal.role is UserRole.ADMIN
     tokens = await backend.ca.JoinTokens(JoinTokensRequest()) if is_admin else JoinTokensResponse()
     return web.json_response({**document, "JoinTokens": {"Worker": tokens.worker, "Manager": tokens.manager}})
@@ -41,7 +41,7 @@ async def update_cluster(request: ApiRequest) -> web.Response:
     cluster = await backend.get(Cluster, "")
     if version != cluster.meta.version_index:
         raise OutOfDate(what, "it has changed", "read it again and retry")
-    spec = cluster_spec_from_docker(document, cluster.spec)
+    spec = read_cluster_spec(document, cluster.spec)
     lock_action = _lock_action(request, document.child("EncryptionConfig"), is_locked=cluster.spec.autolock)
     rotates_root = spec.ca.force_rotate != cluster.spec.ca.force_rotate
     if rotates_root and cluster.root_ca.summary.rotating:
@@ -84,7 +84,7 @@ async def unlock_key(request: ApiRequest) -> web.Response:
 async def init(request: ApiRequest) -> web.Response:
     """Creates a cluster, or with ``ForceNewCluster`` makes this manager the only one. Responds with the node's ID."""
     backend, document = request.backend, await request.document()
-    spec = cluster_spec_from_docker(document.child("Spec"), ClusterSpec())
+    spec = read_cluster_spec(document.child("Spec"), ClusterSpec())
     spec.network.address_pools.extend(document.texts("DefaultAddrPool"))
     spec.network.subnet_prefix_length = document.integer("SubnetSize", high=32)
     spec.network.data_path_port = document.integer("DataPathPort", high=65535)
@@ -149,7 +149,7 @@ def _node_options(document: Document) -> dict[str, Any]:
         # Clients always send this default, which would override the listen address that orchd was configured with.
         "listen_address": "" if listen_address == "0.0.0.0:2377" else listen_address,
         "data_path_address": document.text("DataPathAddr"),
-        "availability": availability_from_docker(document),
+        "availability": read_availability(document),
     }
 
 

@@ -13,7 +13,7 @@ from orch_gateway.docker.routing import ApiRequest, ApiRoute
 from orch_gateway.docker.swarm.settings import tls_info
 from orch_gateway.mirror import MirroredState
 from orch_model.docker.documents import Json
-from orch_model.docker.nodes import node_spec_from_docker, node_to_docker
+from orch_model.docker.nodes import node_document, read_node_spec
 from orch_proto.control_pb2 import RemoveRequest, Spec, UpdateRequest
 from orch_proto.objects_pb2 import Cluster, Node
 from orch_proto.specs_pb2 import NODE_ROLE_MANAGER
@@ -46,7 +46,7 @@ async def update_node(request: ApiRequest) -> web.Response:
     node = await request.backend.get(Node, request.reference)
     if version != node.meta.version_index:
         raise OutOfDate(f"cannot update node {request.reference}", "it has changed", "read it again and retry")
-    spec = Spec(node=node_spec_from_docker(document, node.spec))
+    spec = Spec(node=read_node_spec(document, node.spec))
     await request.backend.control.Update(
         UpdateRequest(kind=OBJECT_KIND_NODE, id=node.id, version_index=version, spec=spec)
     )
@@ -63,7 +63,7 @@ async def remove_node(request: ApiRequest) -> web.Response:
 def _document(node: Node, cluster: Cluster) -> Json:
     # Clients follow a root CA rotation by comparing each node's TLSInfo with the cluster's.
     is_current = node.certificate.roots_digest == cluster.root_ca.summary.roots_digest
-    return node_to_docker(node, tls_info(cluster) if is_current else None)
+    return node_document(node, tls_info(cluster) if is_current else None)
 
 
 def _matches(node: Node, filters: Filters) -> bool:

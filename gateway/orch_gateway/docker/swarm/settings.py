@@ -31,7 +31,7 @@ def tls_info(cluster: Cluster) -> Json:
     }
 
 
-def cluster_to_docker(cluster: Cluster) -> Json:
+def cluster_document(cluster: Cluster) -> Json:
     """Returns the cluster as ``GET /swarm`` shows it, without the join tokens."""
     spec = cluster.spec
     heartbeat_ms = spec.dispatcher.heartbeat_period_ms or defaults.HEARTBEAT_PERIOD_MS
@@ -56,7 +56,7 @@ def cluster_to_docker(cluster: Cluster) -> Json:
     }
 
 
-def cluster_spec_from_docker(document: Document, stored: ClusterSpec) -> ClusterSpec:
+def read_cluster_spec(document: Document, stored: ClusterSpec) -> ClusterSpec:
     """Returns the stored spec with the settings that a request contains. Autolock has its own call.
 
     Raises:
