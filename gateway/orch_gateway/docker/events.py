@@ -12,13 +12,12 @@ from aiohttp import web
 
 from orch_gateway.backend import Backend
 from orch_gateway.docker.engine.containers.documents import swarm_labels
-from orch_gateway.docker.engine.containers.lookup import container_name
 from orch_gateway.docker.filters import Filters
 from orch_gateway.docker.routing import ApiRequest, ApiRoute
 from orch_gateway.docker.streams import stream_json
 from orch_model.docker.documents import Json
 from orch_model.image_scope import repository_of
-from orch_model.templates.placeholders import container_id
+from orch_model.templates.placeholders import container_id, task_name
 from orch_proto.control_pb2 import ObjectEvent, ObjectEventsRequest
 from orch_proto.objects_pb2 import Task
 from orch_proto.types_pb2 import OBJECT_KIND_TASK, ObjectKind
@@ -143,10 +142,7 @@ def _document(event: ObjectEvent) -> Json:
         return document
     task, image = event.task, event.task.spec.container.image
     attributes = (
-        dict(task.spec.container.labels)
-        | swarm_labels(task)
-        | attributes
-        | {"name": container_name(task), "image": image}
+        dict(task.spec.container.labels) | swarm_labels(task) | attributes | {"name": task_name(task), "image": image}
     )
     actor = {"ID": container_id(task), "Attributes": attributes}
     return document | {

@@ -9,6 +9,7 @@ from collections.abc import Callable, Collection, Mapping
 from datetime import datetime
 from typing import Final
 
+from orch_model.prune_filters import has_label
 from orch_proto.node_pb2 import PruneFilter
 from orch_rpc.errors import InvalidArgument
 
@@ -79,5 +80,4 @@ class Filters:
 
     def has_labels(self, labels: Mapping[str, str], key: str = "label") -> bool:
         """Returns whether the labels satisfy every ``NAME`` and ``NAME=VALUE`` of the key."""
-        conditions = (value.partition("=") for value in self.values(key))
-        return all(name in labels and (not equals or labels[name] == value) for name, equals, value in conditions)
+        return all(has_label(labels, condition) for condition in self.values(key))

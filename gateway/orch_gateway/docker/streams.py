@@ -9,8 +9,8 @@ import asyncio
 import json
 import select
 import struct
-from collections.abc import AsyncGenerator, Callable, Coroutine, Iterator, Mapping
-from contextlib import aclosing, contextmanager, suppress
+from collections.abc import AsyncGenerator, Callable, Coroutine, Mapping
+from contextlib import aclosing, suppress
 from enum import IntEnum
 from typing import Any, Final
 
@@ -173,8 +173,7 @@ async def hijack(
             await connection.write(FrameKind.STDERR, f"{error}\r\n".encode())
 
     try:
-        with _tls_half_close(transport):
-            await _while_connected(transport, run())
+        await _while_connected(transport, run())
         writer.close()
         with suppress(OSError):
             await writer.wait_closed()
@@ -184,23 +183,6 @@ async def hijack(
     finally:
         previous.connection_lost(None)  # The server counts the connection until it is told.
     return _HijackedResponse()
-
-
-@contextmanager
-def _tls_half_close(transport: asyncio.Transport) -> Iterator[None]:
-    """Keeps a TLS connection writable after the client's close_notify (RFC 8446, section 6.1).
-
-    Docker's clients end their input that way. asyncio responds by shutting down, and has no option to prevent it.
-    """
-    tls = getattr(transport, "_ssl_protocol", None)
-    if tls is None:
-        yield
-        return
-    tls._start_shutdown = lambda: transport.abort() if transport.is_closing() else None  # noqa: SLF001
-    try:
-        yield
-    finally:
-        del tls._start_shutdown  # noqa: SLF001
 
 
 def _transport(request: ApiRequest) -> asyncio.Transport:

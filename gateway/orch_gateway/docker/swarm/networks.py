@@ -10,6 +10,7 @@ from aiohttp import web
 
 from orch_gateway.backend import Backend, kind_of
 from orch_gateway.docker.filters import Filters
+from orch_gateway.docker.polling import find
 from orch_gateway.docker.routing import ApiRequest, ApiRoute
 from orch_model.docker.documents import Json
 from orch_model.docker.networks import INGRESS, LOCAL_NETWORKS, network_document, read_network_spec
@@ -20,7 +21,7 @@ from orch_proto.node_pb2 import PruneFilter
 from orch_proto.objects_pb2 import Network, Service, Task
 from orch_proto.types_pb2 import TASK_STATE_RUNNING
 from orch_rpc.callers import UserRole
-from orch_rpc.errors import AlreadyExists, FailedPrecondition, InvalidArgument, NotFound, PermissionDenied, rpc_errors
+from orch_rpc.errors import AlreadyExists, FailedPrecondition, NotFound, PermissionDenied, rpc_errors
 
 _VIRTUAL: Final = (*LOCAL_NETWORKS.values(), INGRESS)
 
@@ -43,17 +44,8 @@ async def find_network(backend: Backend, reference: str) -> Network:
         NotFound: The client can see no such network.
         InvalidArgument: The prefix is ambiguous.
     """
-    networks = await _all_networks(backend)
-    found = (
-        [network for network in networks if network.id == reference]
-        or [network for network in networks if network.spec.annotations.name == reference]
-        or [network for network in networks if network.id.startswith(reference)]
-    )
-    if not found:
-        raise NotFound(f"network {reference} not found")
-    if len(found) > 1:
-        raise InvalidArgument(f"network {reference} is ambiguous", f"{len(found)} IDs match", "use a longer prefix")
-    return found[0]
+    networks = {network.id: network for network in await _all_networks(backend)}
+    return find("network", networks, reference, lambda network: network.spec.annotations.name)
 
 
 async def _unused(backend: Backend, conditions: PruneFilter) -> list[Network]:

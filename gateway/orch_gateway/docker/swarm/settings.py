@@ -6,11 +6,11 @@ from base64 import b64encode
 from typing import Final
 
 from orch_model.docker.documents import Document, Json, object_header
+from orch_model.docker.fields import NS_PER_MS
 from orch_proto import defaults
 from orch_proto.objects_pb2 import Cluster
 from orch_proto.specs_pb2 import ClusterSpec
 
-_NS_PER_MS: Final = 10**6
 #: These cannot be changed. A tick is the interval between two Raft heartbeats.
 _RAFT: Final = {
     "SnapshotInterval": defaults.SNAPSHOT_INTERVAL_ENTRIES,
@@ -43,8 +43,8 @@ def cluster_document(cluster: Cluster) -> Json:
             "Labels": dict(spec.annotations.labels),
             "Orchestration": {"TaskHistoryRetentionLimit": spec.orchestration.task_history_limit},
             "Raft": _RAFT,
-            "Dispatcher": {"HeartbeatPeriod": heartbeat_ms * _NS_PER_MS},
-            "CAConfig": {"NodeCertExpiry": lifetime_ms * _NS_PER_MS, "ForceRotate": spec.ca.force_rotate},
+            "Dispatcher": {"HeartbeatPeriod": heartbeat_ms * NS_PER_MS},
+            "CAConfig": {"NodeCertExpiry": lifetime_ms * NS_PER_MS, "ForceRotate": spec.ca.force_rotate},
             "TaskDefaults": {},
             "EncryptionConfig": {"AutoLockManagers": spec.autolock},
         },
@@ -93,9 +93,9 @@ def read_cluster_spec(document: Document, stored: ClusterSpec) -> ClusterSpec:
 
 def _duration_ms(document: Document, key: str, low_ms: int, high_ms: int) -> int:
     duration_ns = document.integer(key)
-    if duration_ns and not low_ms <= duration_ns // _NS_PER_MS <= high_ms:
+    if duration_ns and not low_ms <= duration_ns // NS_PER_MS <= high_ms:
         raise document.error(key, f"expected {low_ms / 1000:g} to {high_ms // 1000} seconds")
-    return duration_ns // _NS_PER_MS
+    return duration_ns // NS_PER_MS
 
 
 def _refuse_unsupported(document: Document) -> None:

@@ -10,7 +10,7 @@ from orch_gateway.docker.routing import ApiRequest, ApiRoute
 from orch_gateway.docker.swarm.services import find_service
 from orch_gateway.mirror import MirroredState
 from orch_model.docker.services import desired_state_name, task_document
-from orch_model.modes import slot_of
+from orch_model.templates.placeholders import task_name
 from orch_proto.objects_pb2 import Service, Task
 from orch_proto.types_pb2 import TaskState
 from orch_rpc.callers import UserRole
@@ -39,17 +39,13 @@ def list_tasks(request: ApiRequest, state: MirroredState) -> str:
 
 def inspect_task(request: ApiRequest, state: MirroredState) -> str:
     """Returns one task."""
-    return state.json_of(find("task", state.tasks, request.reference, _name), task_document)
-
-
-def _name(task: Task) -> str:
-    return f"{task.service_name}.{slot_of(task)}.{task.id}"
+    return state.json_of(find("task", state.tasks, request.reference, task_name), task_document)
 
 
 def _matches(task: Task, service: Service, filters: Filters) -> bool:
     return (
         filters.matches("id", task.id.startswith)
-        and filters.matches("name", _name(task).startswith)
+        and filters.matches("name", task_name(task).startswith)
         and filters.has_labels(service.spec.annotations.labels)
         and filters.matches("desired-state", lambda word: word.lower() == desired_state_name(task))
         and filters.matches("_up-to-date", lambda word: word != "true" or _is_up_to_date(task, service))

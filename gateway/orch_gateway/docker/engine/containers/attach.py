@@ -9,7 +9,7 @@ from aiohttp import web
 
 from orch_gateway.docker.engine.containers import standalone
 from orch_gateway.docker.engine.containers.calls import ContainerCall, requested_size
-from orch_gateway.docker.engine.containers.lookup import find_container, has_exited, running_container
+from orch_gateway.docker.engine.containers.lookup import find_container, running_container
 from orch_gateway.docker.routing import ApiRequest, ApiRoute
 from orch_gateway.docker.streams import FrameKind, HijackedConnection, hijack
 from orch_model.modes import is_standalone
@@ -17,17 +17,18 @@ from orch_proto.control_pb2 import LogsRequest
 from orch_proto.node_pb2 import AttachCall, LogsOptions, RelayCall
 from orch_proto.objects_pb2 import Task
 from orch_rpc.callers import UserRole
+from orch_rpc.standalone.container import has_ended
 
 
 async def attach_container(request: ApiRequest) -> web.StreamResponse:
     """Sends earlier output (``logs``), and connects the client to the process until it exits (``stream``)."""
     task = await find_container(request.backend, request.reference)
-    if is_standalone(task) and has_exited(task) and request.flag("stream") and not request.flag("logs"):
+    if is_standalone(task) and has_ended(task) and request.flag("stream") and not request.flag("logs"):
         task = await standalone.next_run(request.backend, task)  # docker start --attach
     streams = {name: request.flag(name) for name in ("stdin", "stdout", "stderr")}
     async with AsyncExitStack() as stack:
         call = None
-        if request.flag("stream") and not has_exited(task):
+        if request.flag("stream") and not has_ended(task):
             attach = RelayCall(attach=AttachCall(no_stdin=not streams["stdin"]))
             call = await stack.enter_async_context(ContainerCall(request.backend, task.id, attach))
             await call.receive()  # The client relies on getting all output that follows the response.

@@ -14,12 +14,7 @@ from orch_gateway.docker.engine.containers.host_config import (
     port_bindings,
     published_ports,
 )
-from orch_gateway.docker.engine.containers.lookup import (
-    container_name,
-    container_state,
-    exit_code,
-    is_running,
-)
+from orch_gateway.docker.engine.containers.lookup import container_state, exit_code, is_running
 from orch_model.docker.documents import Document, Json, omit_empty, timestamp_ms
 from orch_model.modes import is_standalone
 from orch_model.support.text import format_duration, is_decimal
@@ -73,7 +68,7 @@ class DescribedContainer:
         task = self.task
         return {
             "Id": container_id(task),
-            "Names": [f"/{container_name(task)}"],
+            "Names": [f"/{task_name(task)}"],
             "Image": task.spec.container.image,
             "ImageID": self.image_id,
             "Command": " ".join(f"'{word}'" if " " in word else word for word in self._entrypoint() + self._command()),
@@ -94,7 +89,7 @@ class DescribedContainer:
         ports = dict.fromkeys(self._exposed()) | port_bindings(task) if is_running(task) else {}
         return {
             "Id": container_id(task),
-            "Name": f"/{container_name(task)}",
+            "Name": f"/{task_name(task)}",
             "Created": timestamp_ms(task.meta.created_at_unix_ms),
             "Path": path,
             "Args": arguments,

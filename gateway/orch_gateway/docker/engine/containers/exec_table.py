@@ -31,10 +31,6 @@ class ExecInstance:
     exit_code: int | None = None
 
 
-def _identity(principal: Principal) -> tuple[str, ...]:
-    return principal.name, principal.role, principal.stack_prefix
-
-
 class ExecTable:
     """A bounded set of exec instances. Only the client that created an instance can find it."""
 
@@ -64,7 +60,7 @@ class ExecTable:
     def get(self, principal: Principal, key: str) -> ExecInstance:
         """Returns one of a client's instances, or raises `NotFound`."""
         instance = self._instances.get(key)
-        if instance is None or _identity(instance.owner) != _identity(principal):
+        if instance is None or instance.owner != principal:
             raise NotFound(f"No such exec instance: {key}")
         return instance
 

@@ -14,11 +14,9 @@ from orch_gateway.backend import Backend
 from orch_gateway.docker.engine.containers import standalone
 from orch_gateway.docker.engine.containers.calls import call_container
 from orch_gateway.docker.engine.containers.lookup import (
-    container_name,
     exit_code,
     find_container,
     has_container,
-    has_exited,
     is_running,
     running_container,
     wait_until,
@@ -27,20 +25,22 @@ from orch_gateway.docker.engine.containers.standalone import either
 from orch_gateway.docker.errors import ApiError
 from orch_gateway.docker.routing import ApiRequest, ApiRoute
 from orch_gateway.docker.streams import json_line, stream_bytes
+from orch_model.templates.placeholders import task_name
 from orch_proto.control_pb2 import RemoveRequest
 from orch_proto.node_pb2 import KillCall, PauseCall, RelayCall
 from orch_proto.objects_pb2 import Task
 from orch_proto.types_pb2 import OBJECT_KIND_TASK, RESTART_CONDITION_NONE, RESTART_CONDITION_ON_FAILURE
 from orch_rpc.callers import UserRole
 from orch_rpc.errors import FailedPrecondition, InvalidArgument, NotFound, rpc_errors
+from orch_rpc.standalone.container import has_ended
 
 #: How long to wait until a change on the node is visible to the client's next request.
 _REPORT_TIMEOUT_S: Final = 5.0
 #: Stands for the unlimited grace period of ``t=-1``.
 _LONGEST_GRACE_S: Final = 86_400
 _WAIT_CONDITIONS: Final[dict[str, Callable[[Task], bool]]] = {
-    "not-running": has_exited,
-    "next-exit": has_exited,
+    "not-running": has_ended,
+    "next-exit": has_ended,
     "removed": lambda task: not has_container(task),
 }
 
@@ -49,7 +49,7 @@ async def set_paused(request: ApiRequest, *, paused: bool) -> web.Response:
     """Pauses or resumes a container."""
     task = await running_container(request)
     if task.status.paused == paused:
-        raise ApiError(409, f"container {container_name(task)} is {'already' if paused else 'not'} paused")
+        raise ApiError(409, f"container {task_name(task)} is {'already' if paused else 'not'} paused")
     await call_container(request.backend, task.id, RelayCall(pause=PauseCall(paused=paused)))
     await _await_report(request.backend, task, lambda current: current.status.paused == paused)
     return web.Response(status=204)
@@ -66,7 +66,7 @@ async def stop_container(request: ApiRequest) -> web.Response:
     task = await find_container(request.backend, request.reference)
     if not is_running(task):
         return web.Response(status=304)
-    await stop(request.backend, task, stop_call(request))
+    await _stop(request.backend, task, _stop_call(request))
     return web.Response(status=204)
 
 
@@ -77,10 +77,10 @@ async def restart_container(request: ApiRequest) -> web.Response:
     if not (is_running(task) and is_replaced) or task.HasField("job_iteration"):
         raise ApiError(
             409,
-            f"cannot restart {container_name(task)}: a task runs only once, and stopping this one would not start "
+            f"cannot restart {task_name(task)}: a task runs only once, and stopping this one would not start "
             f"another; run docker service update --force {task.service_name}",
         )
-    await stop(request.backend, task, stop_call(request))
+    await _stop(request.backend, task, _stop_call(request))
     return web.Response(status=204)
 
 
@@ -97,7 +97,7 @@ async def wait_container(request: ApiRequest) -> web.StreamResponse:
     async def status() -> AsyncGenerator[bytes]:
         yield b""
         last = await wait_until(request.backend, task, condition)
-        if has_exited(last):
+        if has_ended(last):
             yield json_line({"StatusCode": exit_code(last)})
         else:
             yield failure("the task was removed, so its exit status is unknown")
@@ -113,8 +113,8 @@ async def remove_container(request: ApiRequest) -> web.Response:
         raise InvalidArgument("cannot remove a link", "orch has no container links")
     if is_running(task):
         if not request.flag("force"):
-            raise ApiError(409, f"cannot remove {container_name(task)}: it is running; stop it first or use --force")
-        await stop(backend, task, KillCall())
+            raise ApiError(409, f"cannot remove {task_name(task)}: it is running; stop it first or use --force")
+        await _stop(backend, task, KillCall())
     # The node deletes the files by itself. Only a manager can record that the entry is unwanted too.
     if backend.is_manager:
         with suppress(NotFound), rpc_errors("remove the container"):
@@ -124,7 +124,7 @@ async def remove_container(request: ApiRequest) -> web.Response:
     return web.Response(status=204)
 
 
-def stop_call(request: ApiRequest) -> KillCall:
+def _stop_call(request: ApiRequest) -> KillCall:
     """Reads the parameters of a stop or restart request."""
     call = KillCall(signal=request.text("signal"), stop=True)
     if request.text("t"):
@@ -133,18 +133,18 @@ def stop_call(request: ApiRequest) -> KillCall:
     return call
 
 
-async def stop(backend: Backend, task: Task, call: KillCall) -> None:
+async def _stop(backend: Backend, task: Task, call: KillCall) -> None:
     """Ends a container. It is not an error if the container exits by itself first."""
     try:
         await _kill(backend, task, call)
     except (FailedPrecondition, NotFound):
-        if not await _await_report(backend, task, has_exited):
+        if not await _await_report(backend, task, has_ended):
             raise
 
 
 async def _kill(backend: Backend, task: Task, call: KillCall) -> None:
     if (await call_container(backend, task.id, RelayCall(kill=call))).HasField("exit_code"):
-        await _await_report(backend, task, has_exited)
+        await _await_report(backend, task, has_ended)
 
 
 async def _await_report(backend: Backend, task: Task, condition: Callable[[Task], bool]) -> bool:

@@ -13,24 +13,18 @@ from aiohttp import web
 
 from orch_gateway.backend import Backend
 from orch_gateway.docker.engine.containers.documents import DescribedContainer
-from orch_gateway.docker.engine.containers.lookup import (
-    container_name,
-    exit_code,
-    find_container,
-    has_exited,
-    is_running,
-    local_containers,
-)
+from orch_gateway.docker.engine.containers.lookup import exit_code, find_container, is_running, local_containers
 from orch_gateway.docker.engine.node_calls import call_node
 from orch_gateway.docker.filters import Filters
 from orch_gateway.docker.routing import ApiRequest, ApiRoute
 from orch_model.docker.documents import Document, Json
 from orch_model.support.text import is_decimal
-from orch_model.templates.placeholders import NodeFacts
+from orch_model.templates.placeholders import NodeFacts, task_name
 from orch_proto.node_pb2 import ImageInspectCall, NodeCall
 from orch_proto.objects_pb2 import Network, Node, Task
 from orch_rpc.callers import UserRole
 from orch_rpc.errors import InvalidArgument, OrchError
+from orch_rpc.standalone.container import has_ended
 
 _FILTERS: Final = (
     "ancestor",
@@ -69,7 +63,7 @@ async def list_containers(request: ApiRequest) -> web.Response:
     if not (request.flag("all") or limit > 0 or filters.values("status")):
         tasks = list(filter(is_running, tasks))
     if patterns := [name_pattern(value) for value in filters.values("name")]:
-        tasks = [task for task in tasks if _has_name(container_name(task), patterns)]
+        tasks = [task for task in tasks if _has_name(task_name(task), patterns)]
     for key, sign in (("since", 1), ("before", -1)):
         for reference in filters.values(key)[-1:]:
             bound_ms = (await find_container(request.backend, reference)).meta.created_at_unix_ms
@@ -155,7 +149,7 @@ def _matches(filters: Filters, container: DescribedContainer, summary: Json) -> 
         and filters.matches("id", summary["Id"].startswith)
         and filters.equals("status", summary["State"])
         and filters.equals("health", container.health)
-        and filters.equals("exited", str(exit_code(task)) if has_exited(task) else "")
+        and filters.equals("exited", str(exit_code(task)) if has_ended(task) else "")
         and filters.equals("is-task", str("com.docker.swarm.task" in summary["Labels"]).lower())
         and filters.matches("ancestor", is_image)
         and filters.matches("network", is_network)

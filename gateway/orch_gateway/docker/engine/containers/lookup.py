@@ -13,17 +13,11 @@ from orch_gateway.docker.routing import ApiRequest
 from orch_model.modes import is_standalone
 from orch_model.templates.placeholders import container_id, short_id, task_name
 from orch_proto.objects_pb2 import Task
-from orch_proto.types_pb2 import TASK_STATE_COMPLETE
 from orch_rpc.errors import InvalidArgument, NotFound, PermissionDenied
-from orch_rpc.standalone.container import find_standalone
+from orch_rpc.standalone.container import find_standalone, has_ended
 
 _FIRST_POLL_S: Final = 0.02
 _LONGEST_POLL_S: Final = 0.5
-
-
-def container_name(task: Task) -> str:
-    """Returns the name of a task's container, without the leading slash."""
-    return task_name(task)
 
 
 def has_container(task: Task) -> bool:
@@ -31,14 +25,9 @@ def has_container(task: Task) -> bool:
     return is_standalone(task) or (bool(task.status.container.container_id) and not task.container_removed)
 
 
-def has_exited(task: Task) -> bool:
-    """Returns whether a task has reached a final state."""
-    return task.status.state >= TASK_STATE_COMPLETE
-
-
 def container_state(task: Task) -> str:
     """Returns ``created``, ``running``, ``paused`` or ``exited``."""
-    if has_exited(task):
+    if has_ended(task):
         return "exited"
     if not task.status.container.container_id:
         return "created"
@@ -53,7 +42,7 @@ def is_running(task: Task) -> bool:
 def exit_code(task: Task) -> int:
     """Returns the exit status. As in Docker, it is 0 before the exit and 255 if it was lost."""
     status = task.status.container
-    return status.exit_code if status.HasField("exit_code") or not has_exited(task) else 255
+    return status.exit_code if status.HasField("exit_code") or not has_ended(task) else 255
 
 
 async def local_containers(backend: Backend) -> list[Task]:
@@ -76,7 +65,7 @@ async def find_container(backend: Backend, reference: str) -> Task:
     """
     reference = reference.removeprefix("/")
     tasks = await local_containers(backend)
-    found = [task for task in tasks if container_name(task) == reference]
+    found = [task for task in tasks if task_name(task) == reference]
     found = found or [task for task in tasks if reference and container_id(task).startswith(reference)]
     if len(found) > 1:
         raise InvalidArgument(f"several containers have the ID prefix {reference}", "", "use a longer prefix")
@@ -88,7 +77,7 @@ async def find_container(backend: Backend, reference: str) -> Task:
             runs = await backend.all(Task, service=standalone_id) if standalone_id else []
             task = runs[-1] if runs else await backend.get(Task, reference.rpartition(".")[2])
             is_id = container_id(task).startswith(reference) and reference.startswith(short_id(container_id(task)))
-            if has_container(task) and (is_id or reference == container_name(task)):
+            if has_container(task) and (is_id or reference == task_name(task)):
                 return task
     raise NotFound(f"No such container: {reference}")
 
@@ -97,9 +86,9 @@ async def running_container(request: ApiRequest, *, allow_paused: bool = True) -
     """Returns the container in the request's path like `find_container`. Responds with 409 unless it is running."""
     task = await find_container(request.backend, request.reference)
     if not is_running(task):
-        raise ApiError(409, f"container {container_name(task)} is not running")
+        raise ApiError(409, f"container {task_name(task)} is not running")
     if task.status.paused and not allow_paused:
-        raise ApiError(409, f"container {container_name(task)} is paused; resume it with docker unpause")
+        raise ApiError(409, f"container {task_name(task)} is paused; resume it with docker unpause")
     return task
 
 

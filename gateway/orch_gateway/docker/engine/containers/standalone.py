@@ -10,13 +10,14 @@ from typing import Final
 from aiohttp import web
 
 from orch_gateway.backend import Backend
-from orch_gateway.docker.engine.containers.lookup import container_name, find_container, is_running, local_containers
+from orch_gateway.docker.engine.containers.lookup import find_container, is_running, local_containers
 from orch_gateway.docker.errors import ApiError
 from orch_gateway.docker.routing import ApiRequest, ApiRoute, Handler
 from orch_gateway.docker.streams import json_line, stream_bytes
 from orch_model.docker.standalone import random_name, read_attachment, read_standalone_spec
 from orch_model.modes import is_standalone
 from orch_model.prune_filters import is_selected
+from orch_model.templates.placeholders import task_name
 from orch_proto.control_pb2 import CallNodesRequest
 from orch_proto.node_pb2 import ImageInspectCall, NodeCall
 from orch_proto.objects_pb2 import Network, Service, Task
@@ -107,7 +108,7 @@ async def _start_task(request: ApiRequest) -> web.Response:
     if is_running(task):
         return web.Response(status=304)
     advice = f"run docker service update --force {task.service_name}"
-    raise ApiError(409, f"cannot start {container_name(task)}: a task runs only once; {advice}")
+    raise ApiError(409, f"cannot start {task_name(task)}: a task runs only once; {advice}")
 
 
 async def stop(request: ApiRequest, container: StandaloneContainer) -> web.Response:
@@ -213,7 +214,7 @@ async def _network_member(backend: Backend, reference: str) -> Service:
             raise no_container from None
     if not is_standalone(task):
         advice = f"name the service {task.service_name} to update all its tasks"
-        raise ApiError(403, f"cannot change the networks of {container_name(task)}: it is a task; {advice}")
+        raise ApiError(403, f"cannot change the networks of {task_name(task)}: it is a task; {advice}")
     return await backend.get(Service, task.service_id)
 
 

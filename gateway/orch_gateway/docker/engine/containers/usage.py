@@ -11,17 +11,12 @@ from aiohttp import web
 
 from orch_gateway.backend import Backend
 from orch_gateway.docker.engine.containers.calls import call_container
-from orch_gateway.docker.engine.containers.lookup import (
-    container_name,
-    find_container,
-    is_running,
-    running_container,
-)
+from orch_gateway.docker.engine.containers.lookup import find_container, is_running, running_container
 from orch_gateway.docker.engine.node_calls import call_node
 from orch_gateway.docker.routing import ApiRequest, ApiRoute
 from orch_gateway.docker.streams import stream_json
 from orch_model.docker.documents import Json, timestamp_ms
-from orch_model.templates.placeholders import container_id
+from orch_model.templates.placeholders import container_id, task_name
 from orch_proto.node_pb2 import ContainerProcess, NodeCall, ProcessesCall, RelayCall, TaskStats, TaskStatsCall
 from orch_proto.objects_pb2 import Task
 from orch_rpc.callers import UserRole
@@ -97,7 +92,7 @@ def stats_document(task: Task, current: TaskStats, previous: TaskStats) -> Json:
     transferred = (("read", current.block_read_bytes), ("write", current.block_write_bytes))
     return {
         "id": container_id(task),
-        "name": f"/{container_name(task)}",
+        "name": f"/{task_name(task)}",
         "read": timestamp_ms(current.sampled_at_unix_ms),
         "preread": timestamp_ms(previous.sampled_at_unix_ms),
         "cpu_stats": _cpu(task, current),
