@@ -14,6 +14,7 @@ from orch_manager.store.schema import SCHEMA, StoreObject
 from orch_manager.store.store import Store
 from orch_manager.store.watch import Resync
 from orch_model.docker.nodes import node_document
+from orch_model.docker.secrets_configs import is_listed
 from orch_model.event_history import EventHistory
 from orch_model.modes import is_standalone
 from orch_proto.control_pb2 import ObjectEvent
@@ -47,7 +48,7 @@ async def _catch_up(store: Store) -> None:
 
 
 def _event_of(change: Event) -> ObjectEvent | None:
-    old, new = (item if item is not None and _is_listed(item) else None for item in (change.old, change.new))
+    old, new = (item if item is not None and _is_visible(item) else None for item in (change.old, change.new))
     item = new or old
     if item is None:
         return None
@@ -63,10 +64,10 @@ def _event_of(change: Event) -> ObjectEvent | None:
     return event
 
 
-def _is_listed(item: StoreObject) -> bool:
+def _is_visible(item: StoreObject) -> bool:
     """Returns whether Docker's clients see an object. For them it is gone once its removal has begun."""
-    if isinstance(item, Secret):
-        return not item.spec.registry
+    if isinstance(item, Secret | Config):
+        return is_listed(item)
     if isinstance(item, Service) and is_standalone(item):
         return False
     return not (isinstance(item, Service | Network) and item.pending_delete)

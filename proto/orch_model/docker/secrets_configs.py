@@ -3,8 +3,14 @@
 import base64
 
 from orch_model.docker.documents import Json, object_header
+from orch_model.labels import is_obsolete
 from orch_model.templates import files
 from orch_proto.objects_pb2 import Config, Secret
+
+
+def is_listed(item: Secret | Config) -> bool:
+    """Returns False for registry logins, and for replaced or removed objects, which the manager deletes by itself."""
+    return not is_obsolete(item) and not (isinstance(item, Secret) and item.spec.registry)
 
 
 def data_document(item: Secret | Config) -> Json:

@@ -11,8 +11,7 @@ from aiohttp import web
 from orch_gateway.backend import kind_of
 from orch_gateway.docker.routing import ApiRequest, ApiRoute
 from orch_model.docker.documents import Document
-from orch_model.docker.secrets_configs import data_document
-from orch_model.labels import is_obsolete
+from orch_model.docker.secrets_configs import data_document, is_listed
 from orch_model.templates import files
 from orch_proto.control_pb2 import CreateRequest, RemoveRequest, Spec, UpdateRequest
 from orch_proto.objects_pb2 import Config, Secret
@@ -20,11 +19,6 @@ from orch_rpc.callers import UserRole
 from orch_rpc.errors import InvalidArgument, NotFound
 
 _Kind = type[Secret | Config]
-
-
-def _is_shown(item: Secret | Config) -> bool:
-    """Hides registry logins, and the replaced or removed objects that the manager deletes by itself."""
-    return not is_obsolete(item) and not (isinstance(item, Secret) and item.spec.registry)
 
 
 def _read_spec(kind: _Kind, body: Document) -> Spec:
@@ -51,7 +45,7 @@ async def _find(kind: _Kind, request: ApiRequest) -> Secret | Config:
         item: Secret | Config = await request.backend.get(kind, request.reference)
     except NotFound as error:
         raise missing from error
-    if not _is_shown(item):
+    if not is_listed(item):
         raise missing
     return item
 
@@ -61,7 +55,7 @@ async def _list(kind: _Kind, request: ApiRequest) -> web.Response:
     items: list[Secret | Config] = await request.backend.all(kind)
     documents = [
         data_document(item)
-        for item in filter(_is_shown, items)
+        for item in filter(is_listed, items)
         if filters.matches("id", item.id.startswith)
         and filters.matches("name", item.spec.annotations.name.startswith)
         and filters.equals("names", item.spec.annotations.name)

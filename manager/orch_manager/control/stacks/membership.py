@@ -13,7 +13,7 @@ from orch_manager.queries import label_of, name_of
 from orch_manager.store.schema import StoreObject, copy_of
 from orch_manager.store.tables import StoreReader
 from orch_manager.store.transaction import Transaction
-from orch_model.labels import is_obsolete
+from orch_model.docker.secrets_configs import is_listed
 from orch_model.limits import stack_size_problems
 from orch_proto import defaults
 from orch_proto.objects_pb2 import Config, Network, Secret, Service, Stack, StackVersion
@@ -135,7 +135,7 @@ def _is_declared(item: _Member) -> bool:
     """Returns whether an object stands for an entry of a stack file, unlike logins and objects on their way out."""
     if isinstance(item, Service | Network):
         return not item.pending_delete
-    return not is_obsolete(item) and not (isinstance(item, Secret) and item.spec.registry)
+    return is_listed(item)
 
 
 def _declaration(reader: StoreReader, item: _Member) -> Any:
