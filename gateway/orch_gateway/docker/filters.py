@@ -7,12 +7,14 @@ import re
 import time
 from collections.abc import Callable, Collection, Mapping
 from datetime import datetime
+from functools import cached_property
 from typing import Final
 
 from orch_model.prune_filters import has_label
 from orch_proto.node_pb2 import PruneFilter
 from orch_rpc.errors import InvalidArgument
 
+_MAX_PATTERN_LENGTH: Final = 256
 _UNIT_MS: Final = {"h": 3_600_000, "ms": 1, "m": 60_000, "s": 1000}
 _NUMBER: Final = r"[0-9]{1,11}(?:\.[0-9]{1,9})?"
 _DURATION_PART: Final = f"({_NUMBER})({'|'.join(_UNIT_MS)})"
@@ -29,6 +31,23 @@ def _unix_ms(text: str) -> int:
         return int(datetime.fromisoformat(text).timestamp() * 1000)
     except (ValueError, OverflowError):
         raise InvalidArgument(f"invalid time {text!r}", "", "use a timestamp, or a duration such as 24h") from None
+
+
+def name_pattern(text: str) -> re.Pattern[str]:
+    """Compiles a name filter. Python's engine backtracks, so a complex pattern could block the gateway.
+
+    Raises:
+        InvalidArgument: the pattern is malformed or too complex.
+    """
+    pattern = text.removeprefix(".*").removesuffix(".*")
+    repeats, choices = sum(map(pattern.count, "*+{")), sum(map(pattern.count, "?("))
+    if len(pattern) > _MAX_PATTERN_LENGTH or repeats > 1 or choices > 2 or re.search(r"\)[*+{]|\(\?(?!i\)|:)", pattern):
+        advice = "use at most one repetition, and do not repeat a group"
+        raise InvalidArgument("invalid filter 'name'", "the regular expression is too complex", advice)
+    try:
+        return re.compile(pattern)
+    except (re.error, OverflowError) as error:
+        raise InvalidArgument("invalid filter 'name'", str(error)) from error
 
 
 class Filters:
@@ -65,6 +84,20 @@ class Filters:
     def equals(self, key: str, actual: str) -> bool:
         """Returns whether the key is unused or has the value `actual`."""
         return self.matches(key, lambda value: value == actual)
+
+    def restrict(self, key: str, *valid: str) -> None:
+        """Raises `InvalidArgument` if the key has another value than these."""
+        if not set(self.values(key)) <= set(valid):
+            raise InvalidArgument(f"invalid filter '{key}'", "", f"use one of {', '.join(valid)}")
+
+    def matches_name(self, *spellings: str) -> bool:
+        """Returns whether the key ``name`` is unused or one of its regular expressions matches. See `name_pattern`."""
+        patterns = self._name_patterns
+        return not patterns or any(pattern.search(name) for pattern in patterns for name in spellings)
+
+    @cached_property
+    def _name_patterns(self) -> list[re.Pattern[str]]:
+        return [name_pattern(value) for value in self.values("name")]
 
     def flag(self, key: str) -> bool | None:
         """Returns a Boolean filter, or None if the key is unused. Raises `InvalidArgument` for other values."""

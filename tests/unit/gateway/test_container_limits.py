@@ -8,8 +8,8 @@ import pytest
 
 from orch_gateway.backend import Principal
 from orch_gateway.docker.engine.containers.exec_table import ExecInstance, ExecTable
-from orch_gateway.docker.engine.containers.listing import name_pattern
 from orch_gateway.docker.engine.containers.routes import CONTAINER_ROUTES
+from orch_gateway.docker.filters import name_pattern
 from orch_proto import defaults
 from orch_proto.node_pb2 import ExecCall
 from orch_rpc.callers import UserRole

@@ -31,7 +31,7 @@ async def list_volumes(request: ApiRequest) -> web.Response:
             dangling in (None, not volume.used_by)
             and filters.equals("driver", volume.driver)
             and filters.has_labels(volume.labels)
-            and filters.matches("name", lambda part: part in f"^{volume.name}$")  # scripts anchor the name
+            and filters.matches_name(volume.name)
         )
 
     volumes = list(filter(matches, await node_volumes(request.backend)))

@@ -57,11 +57,11 @@ async def _unused(backend: Backend, conditions: PruneFilter) -> list[Network]:
 def _matches(filters: Filters, network: Json, unused: set[str]) -> bool:
     return (
         filters.matches("id", network["Id"].startswith)
-        and filters.matches("name", lambda part: part in f"^{network['Name']}$")
+        and filters.matches_name(network["Name"])
         and filters.equals("driver", network["Driver"])
         and filters.equals("scope", network["Scope"])
         and filters.equals("type", "builtin" if network["Name"] in LOCAL_NETWORKS else "custom")
-        and filters.matches("dangling", lambda value: (value in {"true", "1"}) == (network["Id"] in unused))
+        and filters.flag("dangling") in (None, network["Id"] in unused)
         and filters.has_labels(network["Labels"])
     )
 
@@ -69,6 +69,7 @@ def _matches(filters: Filters, network: Json, unused: set[str]) -> bool:
 async def list_networks(request: ApiRequest) -> web.Response:
     """Lists the networks."""
     filters = request.filters("dangling", "driver", "id", "label", "name", "scope", "type")
+    filters.restrict("type", "builtin", "custom")
     unused = (
         {network.id for network in await _unused(request.backend, PruneFilter())}
         if filters.values("dangling")

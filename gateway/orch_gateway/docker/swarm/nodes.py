@@ -19,17 +19,14 @@ from orch_proto.objects_pb2 import Cluster, Node
 from orch_proto.specs_pb2 import NODE_ROLE_MANAGER
 from orch_proto.types_pb2 import OBJECT_KIND_NODE
 from orch_rpc.callers import UserRole
-from orch_rpc.errors import InvalidArgument, OutOfDate
-
-_FILTER_VALUES: Final = {"role": ("manager", "worker"), "membership": ("accepted", "pending")}
+from orch_rpc.errors import OutOfDate
 
 
 def list_nodes(request: ApiRequest, state: MirroredState) -> str:
     """Lists the nodes that match the filters."""
-    filters = request.filters("id", "name", "label", "node.label", *_FILTER_VALUES)
-    for key, allowed in _FILTER_VALUES.items():
-        if not set(filters.values(key)) <= set(allowed):
-            raise InvalidArgument(f"invalid {key} filter", "", f"use {' or '.join(allowed)}")
+    filters = request.filters("id", "name", "label", "node.label", "role", "membership")
+    filters.restrict("role", "manager", "worker")
+    filters.restrict("membership", "accepted", "pending")
     nodes, (cluster,) = state.nodes.values(), state.clusters.values()
     return json.dumps([_document(node, cluster) for node in nodes if _matches(node, filters)])
 

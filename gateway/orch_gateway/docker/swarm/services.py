@@ -46,6 +46,7 @@ def find_service(state: MirroredState, reference: str) -> Service:
 def list_services(request: ApiRequest, state: MirroredState) -> str:
     """Lists the services that match the filters, with their task counts on request."""
     filters, with_status = request.filters("id", "name", "label", "mode", "runtime"), request.flag("status")
+    filters.restrict("mode", "replicated", "global", "replicated-job", "global-job")
     items = []
     for service in state.services.values():
         if not service.pending_delete and _matches(service, filters):

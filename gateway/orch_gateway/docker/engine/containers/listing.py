@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import re
 import time
 from collections.abc import Sequence
 from contextlib import suppress
@@ -42,12 +41,6 @@ _FILTERS: Final = (
     "status",
     "volume",
 )
-_FILTER_VALUES: Final = {
-    "status": ("created", "restarting", "running", "removing", "paused", "exited", "dead"),
-    "health": ("starting", "healthy", "unhealthy", "none"),
-    "is-task": ("true", "false"),
-}
-_MAX_PATTERN_LENGTH: Final = 256
 _CACHED_IMAGES: Final = 128
 #: Image IDs and configurations by node and digest. They never change.
 _images: Final[dict[tuple[str, str], tuple[str, Document]]] = {}
@@ -56,14 +49,13 @@ _images: Final[dict[tuple[str, str], tuple[str, Document]]] = {}
 async def list_containers(request: ApiRequest) -> web.Response:
     """Lists the containers of this node, newest first."""
     filters, limit = request.filters(*_FILTERS), request.integer("limit", 0)
-    for key, valid in _FILTER_VALUES.items():
-        if not set(filters.values(key)) <= set(valid):
-            raise InvalidArgument(f"invalid filter '{key}'", "", f"use one of {', '.join(valid)}")
+    filters.restrict("status", "created", "restarting", "running", "removing", "paused", "exited", "dead")
+    filters.restrict("health", "starting", "healthy", "unhealthy", "none")
+    filters.restrict("is-task", "true", "false")
     tasks = await local_containers(request.backend)
     if not (request.flag("all") or limit > 0 or filters.values("status")):
         tasks = list(filter(is_running, tasks))
-    if patterns := [name_pattern(value) for value in filters.values("name")]:
-        tasks = [task for task in tasks if _has_name(task_name(task), patterns)]
+    tasks = [task for task in tasks if filters.matches_name(task_name(task), f"/{task_name(task)}")]
     for key, sign in (("since", 1), ("before", -1)):
         for reference in filters.values(key)[-1:]:
             bound_ms = (await find_container(request.backend, reference)).meta.created_at_unix_ms
@@ -110,27 +102,6 @@ async def _image(backend: Backend, node_id: str, reference: str) -> tuple[str, D
             del _images[next(iter(_images))]
         _images[node_id, reference] = image
     return image
-
-
-def name_pattern(text: str) -> re.Pattern[str]:
-    """Compiles a name filter. Python's engine backtracks, so a complex pattern could block the gateway.
-
-    Raises:
-        InvalidArgument: the pattern is malformed or too complex.
-    """
-    pattern = text.removeprefix(".*").removesuffix(".*")
-    repeats, choices = sum(map(pattern.count, "*+{")), sum(map(pattern.count, "?("))
-    if len(pattern) > _MAX_PATTERN_LENGTH or repeats > 1 or choices > 2 or re.search(r"\)[*+{]|\(\?(?!i\)|:)", pattern):
-        advice = "use at most one repetition, and do not repeat a group"
-        raise InvalidArgument("invalid filter 'name'", "the regular expression is too complex", advice)
-    try:
-        return re.compile(pattern)
-    except (re.error, OverflowError) as error:
-        raise InvalidArgument("invalid filter 'name'", str(error)) from error
-
-
-def _has_name(name: str, patterns: Sequence[re.Pattern[str]]) -> bool:
-    return any(pattern.search(name) or pattern.match(f"/{name}") for pattern in patterns)
 
 
 def _matches(filters: Filters, container: DescribedContainer, summary: Json) -> bool:
