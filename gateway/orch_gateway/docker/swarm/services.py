@@ -25,7 +25,7 @@ from orch_proto.objects_pb2 import Service
 from orch_proto.specs_pb2 import ServiceSpec
 from orch_proto.types_pb2 import OBJECT_KIND_SERVICE
 from orch_rpc.callers import UserRole
-from orch_rpc.errors import InvalidArgument, NotFound, OutOfDate
+from orch_rpc.errors import InvalidArgument, NotFound, OutOfDate, rpc_errors
 
 _POLL_S: Final = 0.1
 _UPDATE_RETRIES: Final = 2
@@ -108,7 +108,8 @@ async def _try_update(request: ApiRequest) -> web.Response:
         spec, warnings = read_service_spec(body, service.spec, state.networks.values())
         await _prepare(request, spec)
         update.spec.service.CopyFrom(spec)
-    response = await request.backend.control.Update(update)
+    with rpc_errors(f"update service {request.reference}"):
+        response = await request.backend.control.Update(update)
     return web.json_response({"Warnings": [*warnings, *response.warnings] or None})
 
 
