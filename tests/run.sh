@@ -19,11 +19,12 @@ privileged=(tests/cluster tests/gateway tests/network tests/runtime_images tests
 all_directories=("${unprivileged[@]}" "${background[@]}" "${privileged[@]}")
 marks=(-m "not long")
 quick=
+long=
 original_args=("$@")
 while [ $# -gt 0 ]; do
   case "$1" in
     --quick) quick=yes ;;
-    --long) marks=() ;;
+    --long) marks=() long=yes ;;
     --) shift; break ;;
     *) printf 'run.sh: unknown option %s: use --quick, --long or --\n' "$1" >&2; exit 2 ;;
   esac
@@ -41,10 +42,10 @@ fi
 
 if [ -n "$quick" ]; then deploy/prepare-host.sh --python-only; else deploy/prepare-host.sh --tests; fi
 export PATH="$PWD/.venv/bin:$PATH:/usr/sbin:/sbin"
-[ -n "$quick" ] || tests/gateway/install-clients.sh
+[ -n "$quick" ] || tests/gateway/install-clients.sh ${long:+--long}
 
 # The long tests include tests/guest, which boots its own kernel (User-Mode Linux, x86 only).
-if [ -z "$quick" ] && [ ${#marks[@]} = 0 ] && [ "$(uname -m)" = x86_64 ]; then tests/guest/build-kernel.sh; fi
+if [ -z "$quick" ] && [ -n "$long" ] && [ "$(uname -m)" = x86_64 ]; then tests/guest/build-kernel.sh; fi
 
 logs=$(mktemp -d)
 trap 'kill $(jobs -p) 2>/dev/null || true; rm -rf "$logs"' EXIT
@@ -105,8 +106,8 @@ run_tests "${privileged[@]}" -m "not long" --dist loadfile --no-loadscope-reorde
 record_status wait "$background_pid"
 cat "$logs/background"
 # Long tests need all cores, and some download packages.
-[ ${#marks[@]} != 0 ] || run_tests "${background[@]}" -m long --numprocesses 2 --dist worksteal "$@"
-[ ${#marks[@]} != 0 ] || run_tests "${privileged[@]}" -m long "$@"
+[ -z "$long" ] || run_tests "${background[@]}" -m long --numprocesses 2 --dist worksteal "$@"
+[ -z "$long" ] || run_tests "${privileged[@]}" -m long "$@"
 leaked=$(comm -13 <(echo "$cgroups_before") <(cgroups))
 if [ "${CI:-}" = true ] && [ -n "$leaked" ]; then
   printf 'run.sh: the tests leaked these cgroups:\n%s\n' "$leaked" >&2

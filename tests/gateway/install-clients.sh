@@ -1,5 +1,6 @@
 #!/usr/bin/env bash
 # Installs the clients for tests/gateway from conda-forge. Needs root. Tests skip a client that is missing.
+# With --long, also installs what only the long tests need.
 set -euo pipefail
 
 for client in docker-28:docker-cli=28 docker-29:docker-cli=29 traefik-3:traefik=3; do
@@ -13,6 +14,8 @@ for client in docker-28:docker-cli=28 docker-29:docker-cli=29 traefik-3:traefik=
     echo "install-clients: SKIPPED $name: put micromamba on PATH to test with it" >&2
   fi
 done
+
+[ "${1:-}" = --long ] || exit 0
 
 # The integration tests of docker-py 7.2 are only in its repository. They import paramiko.
 prefix=/var/cache/orch-tests/docker-py

@@ -29,7 +29,7 @@ SwarmApiMixin.leave_swarm = lambda self, force=False: True
 def test_swarm_tests_pass(tmp_path: Path, busybox: str) -> None:
     """All 96 tests pass, as they do with dockerd."""
     if not (SOURCE / "paramiko").exists():
-        pytest.skip("docker-py's tests are missing: run tests/gateway/install-clients.sh")
+        pytest.skip("docker-py's tests are missing: run tests/gateway/install-clients.sh --long")
     (tmp_path / "keep_swarm.py").write_text(PLUGIN)
     playground = Playground(f"dpy-{os.getpid()}", unique_subnet(5), tmp_path, allow="cap:SYSLOG")
     with running_playground(playground):
