@@ -43,7 +43,7 @@ quiet=(--quiet --quiet --disable-pip-version-check --no-input)
 constraints=$(mktemp)
 trap 'rm -f "$constraints"' EXIT
 sed -n 's/^\([a-z0-9-]*==[^ ]*\).*/\1/p' requirements-dev.lock >"$constraints"
-"$venv/bin/python" -m pip install "${quiet[@]}" --upgrade --constraint "$constraints" .
+"$venv/bin/python" -m pip install "${quiet[@]}" --compile --upgrade --constraint "$constraints" .
 
 cp -r docs deploy/prometheus deploy/grafana "$stage/opt/orch/share/"
 # Copies keep the modes of the source tree, and an earlier installation may have used a stricter umask.

@@ -137,7 +137,9 @@ if [ "$(cat "$venv/orch-stamp" 2>/dev/null)" != "$stamp" ]; then
   fi
   quiet=(--quiet --quiet --disable-pip-version-check --no-input)
   # Install the hash-checked dependencies first, so that orch is built with the locked backend.
-  "$venv/bin/python" -m pip install "${quiet[@]}" --require-hashes -r requirements-dev.lock
+  "$venv/bin/python" -m pip install "${quiet[@]}" --compile --require-hashes -r requirements-dev.lock
   "$venv/bin/python" -m pip install "${quiet[@]}" --no-deps --no-build-isolation --editable .
   printf '%s' "$stamp" >"$venv/orch-stamp"
 fi
+# An editable installation has no bytecode. A user who cannot write it would compile the sources for every command.
+"$venv/bin/python" -m compileall -qq agent cli gateway manager proto || say "cannot write bytecode; orch will start slowly"

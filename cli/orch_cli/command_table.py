@@ -7,12 +7,10 @@ name, so that only the module of the command that runs is imported.
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass
-from typing import Final
+from typing import Final, NamedTuple
 
 
-@dataclass(frozen=True, slots=True)
-class Subcommand:
+class Subcommand(NamedTuple):
     """A command within a group, such as ``deploy`` in ``orch stack deploy``."""
 
     #: The location of the `CommandHandler` as ``module:NAME``, relative to `orch_cli.commands`.
@@ -26,8 +24,7 @@ class Subcommand:
     common: bool = False
 
 
-@dataclass(frozen=True, slots=True)
-class CommandGroup:
+class CommandGroup(NamedTuple):
     """The commands for one kind of object, such as ``orch stack``."""
 
     help: str
@@ -36,6 +33,9 @@ class CommandGroup:
     #: The command to run if none is given.
     default: str = ""
 
+
+#: Commands with these names make only unary reads and do not use asyncio. See `orch_cli.blocking`.
+READ_VERBS: Final = frozenset({"ls", "ps", "services", "inspect", "history", "info", "version", "df", "policy"})
 
 GROUPS: Final[Mapping[str, CommandGroup]] = {
     "stack": CommandGroup(

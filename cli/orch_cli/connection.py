@@ -4,23 +4,22 @@ The target is the first of ``--host``, ``ORCH_HOST``, ``ORCH_CONTEXT``, the curr
 user's own rootless daemon takes precedence over the system daemon. A host is ``unix:///path``, ``tcp://HOST:PORT`` or a
 context name. TCP connections authenticate with the certificate of a context.
 
-grpc is imported only when a command connects, because it dominates start-up time.
+grpc and asyncio dominate start-up time, so they are imported late, and not at all for `orch_cli.blocking`.
 """
 
 from __future__ import annotations
 
-import asyncio
+import _socket  # the socket module takes 3 ms to import
 import os
-import socket
 import time
 from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager, contextmanager
-from dataclasses import dataclass, replace
-from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
+from dataclasses import replace
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, cast
 
+from orch_cli.blocking.runner import BLOCKING
 from orch_cli.errors import CliError, UsageError
-from orch_cli.local_socket import CONTEXT_VARIABLE, DAEMON_SOCKET, HOST_VARIABLE, own_socket
+from orch_cli.local_socket import CONTEXT_VARIABLE, DAEMON_SOCKET, HOST_VARIABLE, own_socket, plain_socket
 
 if TYPE_CHECKING:
     import grpc.aio
@@ -34,11 +33,10 @@ _CONNECT_TIMEOUT_S: Final = 5.0
 _DAEMON_START_S: Final = 8.0
 
 
-@dataclass(frozen=True, slots=True)
-class Target:
+class Target(NamedTuple):
     """The location of a manager: either a local socket or a context."""
 
-    socket: Path | None = None
+    socket: str | None = None
     context: Context | None = None
 
 
@@ -54,7 +52,7 @@ def find_target(host: str = "") -> Target:
         UsageError: the address is invalid.
         CliError: the context does not exist, or no context has a certificate for the address.
     """
-    text = host or os.environ.get(HOST_VARIABLE, "")
+    text = plain_socket(host) or host or os.environ.get(HOST_VARIABLE, "")
     if text:
         return _read_host(text)
     from orch_cli.contexts import DEFAULT, ContextStore
@@ -66,19 +64,17 @@ def find_target(host: str = "") -> Target:
 
 def _read_host(text: str) -> Target:
     if text.startswith("/"):
-        return Target(socket=Path(text))
+        return Target(socket=text)
     scheme, separator, rest = text.partition("://")
     if separator and scheme == "unix" and rest.startswith("/"):
-        return Target(socket=Path(rest))
+        return Target(socket=rest)
     if separator and scheme == "tcp":
         return Target(context=_context_for(rest))
     advice = "use unix:///path/to/manager.sock, tcp://HOST:2377 or the name of a context"
     if separator:
         raise UsageError(f"cannot use the host {text!r}", f"{scheme} is not supported", advice)
-    from orch_cli.contexts import DEFAULT, ContextStore
+    from orch_cli.contexts import ContextStore
 
-    if text == DEFAULT:
-        return _read_host(default_host())
     contexts = ContextStore()
     if text not in contexts.names():
         raise UsageError(f"cannot use the host {text!r}", "it is neither an address nor the name of a context", advice)
@@ -109,7 +105,7 @@ def _context_for(address: str) -> Context:
     return replace(found[0], endpoints=(endpoint,))
 
 
-def manager_socket(host: str = "") -> Path:
+def manager_socket(host: str = "") -> str:
     """Returns the local manager's socket, for commands that cannot run remotely.
 
     Raises:
@@ -126,21 +122,21 @@ def manager_socket(host: str = "") -> Path:
     return target.socket
 
 
-def daemon_socket(host: str = "") -> Path:
+def daemon_socket(host: str = "") -> str:
     """Returns the daemon's socket, which is next to the manager's."""
-    return manager_socket(host).with_name(DAEMON_SOCKET)
+    return os.path.join(os.path.dirname(manager_socket(host)), DAEMON_SOCKET)
 
 
-def check_socket(path: Path, peer: str, advice: str) -> None:
+def check_socket(path: str, peer: str, advice: str) -> None:
     """Checks that a socket accepts connections. This fails faster than gRPC, and with a clearer error.
 
     Raises:
         CliError: nothing is listening, or access is denied.
     """
-    probe = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
+    probe = _socket.socket(_socket.AF_UNIX, _socket.SOCK_STREAM)
     probe.settimeout(_CONNECT_TIMEOUT_S)
     try:
-        probe.connect(str(path))
+        probe.connect(path)
     except FileNotFoundError as error:
         raise CliError(f"cannot reach {peer}", f"there is no socket {path}", advice) from error
     except PermissionError as error:
@@ -160,12 +156,12 @@ _MANAGER_ADVICE: Final = (
 )
 
 
-async def _check_manager_socket(path: Path) -> None:
+async def _check_manager_socket(path: str) -> None:
     """Raises `CliError` if no manager listens, with the daemon's explanation if the daemon answers."""
     try:
         check_socket(path, "the manager", _MANAGER_ADVICE)
     except CliError as error:
-        if path.name != Path(own_socket()).name or not os.access(path.with_name(DAEMON_SOCKET), os.W_OK):
+        if os.path.basename(path) != os.path.basename(own_socket()) or not os.access(daemon_socket(path), os.W_OK):
             raise
         from orch_cli.missing_manager import missing_manager_error
         from orch_proto import daemon_pb2, defaults
@@ -173,7 +169,7 @@ async def _check_manager_socket(path: Path) -> None:
 
         timeout_s = defaults.CLIENT_PROBE_TIMEOUT_MS / 1000
         try:
-            async with daemon(str(path)) as stub:
+            async with daemon(path) as stub:
                 with calling("query this node's daemon"):
                     info = await stub.NodeInfo(daemon_pb2.NodeInfoRequest(), timeout=timeout_s)
         except (CliError, OrchError):
@@ -204,7 +200,7 @@ def _open_channels(target: Target) -> dict[str, grpc.aio.Channel]:
     if target.socket is not None:
         from orch_rpc.channels import unix_channel
 
-        return {str(target.socket): unix_channel(target.socket)}
+        return {target.socket: unix_channel(target.socket)}
     context = target.context
     assert context is not None, "a target has a socket or a context"
     from orch_rpc.addresses import parse_address
@@ -223,6 +219,22 @@ async def control(host: str = "") -> AsyncIterator[ControlAsyncStub]:
         CliError: no manager is reachable.
         OrchError: a call fails.
     """
+    if not BLOCKING.get():
+        async with _grpc_control(host) as stub:
+            yield stub
+        return
+    from orch_cli.blocking.stub import BlockingStub
+    from orch_proto.control_pb2 import DESCRIPTOR
+
+    path = manager_socket(host)
+    await _check_manager_socket(path)
+    yield cast(
+        "ControlAsyncStub", BlockingStub(path, DESCRIPTOR.services_by_name["Control"], lambda: _grpc_control(path))
+    )
+
+
+@asynccontextmanager
+async def _grpc_control(host: str) -> AsyncIterator[ControlAsyncStub]:
     async with _manager_channel(host) as channel:
         from orch_cli.stale import StaleChannel, allows_stale_reads
         from orch_proto.control_pb2_grpc import ControlStub
@@ -253,10 +265,12 @@ def _start_advice() -> str:
 
 async def wait_for_daemon(host: str = "") -> None:
     """Waits briefly for the daemon's socket to appear, so that a command can directly follow `orchd &`."""
+    import asyncio
+
     deadline = time.monotonic() + _DAEMON_START_S
     while time.monotonic() < deadline:
         # Resolve the path each time: it changes when a rootless daemon starts.
-        if daemon_socket(host).exists():
+        if os.access(daemon_socket(host), os.F_OK):
             return
         await asyncio.sleep(0.05)
 
@@ -271,6 +285,18 @@ async def daemon(host: str = "") -> AsyncIterator[DaemonAsyncStub]:
     """
     path = daemon_socket(host)
     check_socket(path, "the node's daemon", _start_advice())
+    if not BLOCKING.get():
+        async with _grpc_daemon(path) as stub:
+            yield stub
+        return
+    from orch_cli.blocking.stub import BlockingStub
+    from orch_proto.daemon_pb2 import DESCRIPTOR
+
+    yield cast("DaemonAsyncStub", BlockingStub(path, DESCRIPTOR.services_by_name["Daemon"], lambda: _grpc_daemon(path)))
+
+
+@asynccontextmanager
+async def _grpc_daemon(path: str) -> AsyncIterator[DaemonAsyncStub]:
     from orch_rpc.channels import unix_channel  # first: orch_rpc restricts grpc to TLS 1.3
 
     async with unix_channel(path) as channel:

@@ -19,7 +19,7 @@ from pathlib import Path
 from typing import Final
 
 from orch_cli.errors import CliError, UsageError
-from orch_cli.local_socket import config_directory
+from orch_cli.local_socket import DEFAULT_CONTEXT, config_directory
 from orch_model.support.state_files import write_file
 
 _NAME: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.-]{0,62}", re.ASCII)
@@ -27,7 +27,7 @@ _FORMAT: Final = 1
 _MAX_FILE_BYTES: Final = 256 * 1024
 _MAX_ENDPOINTS: Final = 64
 #: The built-in context for the local Unix socket. It has no file.
-DEFAULT: Final = "default"
+DEFAULT: Final = DEFAULT_CONTEXT
 
 
 @dataclass(frozen=True, slots=True)

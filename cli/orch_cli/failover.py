@@ -15,22 +15,19 @@ from typing import Any, Final
 
 import grpc.aio
 
-from orch_model.nodes import READ_ONLY_CALLS
+from orch_cli.reads import PROBE_TIMEOUT_S, is_read, probe_request
 from orch_proto import defaults
-from orch_proto.control_pb2 import CallNodesRequest, EventsRequest, Filter, ListRequest, LogsRequest, WatchRequest
+from orch_proto.control_pb2 import EventsRequest, LogsRequest, WatchRequest
 from orch_proto.control_pb2_grpc import ControlStub
-from orch_proto.types_pb2 import OBJECT_KIND_STACK
 from orch_rpc.errors import OutcomeUnknown, Unavailable
 from orch_rpc.tls_failures import explain_connection, never_connected
 
 PROBE_INTERVAL_S: Final = defaults.CLIENT_PROBE_INTERVAL_MS / 1000
-PROBE_TIMEOUT_S: Final = defaults.CLIENT_PROBE_TIMEOUT_MS / 1000
 #: After this many missed probes, a call that can continue elsewhere ends. Other calls print a warning.
 _MISSES_SUSPECT: Final = 2
 #: After this many, every call ends.
 _MISSES_LOST: Final = 8
 _BULK_BYTES: Final = 4096
-_READS: Final = frozenset({"Get", "List", "ClusterInfo", "PlanStack", "RootStatus", "AuditLog"})
 _NO_RESPONSE: Final = (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.DEADLINE_EXCEEDED)
 _ADVICE: Final = "check the managers with `orch --stale cluster info`, or choose another one with --host"
 
@@ -45,11 +42,6 @@ class ContactLost(Unavailable):
 
     def __init__(self, manager: str, why: str) -> None:
         super().__init__(f"lost contact with the manager at {manager}", why, _ADVICE)
-
-
-def probe_request(*, stale: bool = False) -> ListRequest:
-    """Returns a read that matches nothing and that every role may make."""
-    return ListRequest(kind=OBJECT_KIND_STACK, filters=[Filter(key="name", values=["-"])], stale=stale)
 
 
 async def _probe(channel: grpc.aio.Channel, *, stale: bool) -> bool:
@@ -173,16 +165,16 @@ class FailoverChannel:
         """Returns a callable for a unary method that fails over to another manager."""
 
         async def attempt(manager: str, request: Any, options: dict[str, Any]) -> Any:
-            is_read = _is_read(path, request)
+            can_repeat = is_read(path, request)
             channel = self._channels[manager]
             # A manager without a quorum ends a unary call by itself, with a better explanation.
-            watchdog = _Watchdog(manager, channel, stale=True, can_resume=is_read and len(self._channels) > 1)
+            watchdog = _Watchdog(manager, channel, stale=True, can_resume=can_repeat and len(self._channels) > 1)
             call = channel.unary_unary(path, **codecs)(request, **options)
             try:
                 with self._noting_failure(manager), watchdog.guarding(call):
                     return await call
             except ContactLost as error:
-                if is_read:
+                if can_repeat:
                     raise
                 advice = "the change may have been made: check the state before repeating the command"
                 raise OutcomeUnknown(error.what, error.why, advice) from error
@@ -253,12 +245,6 @@ class FailoverChannel:
 
 def _is_unavailable(error: Unavailable | grpc.aio.AioRpcError) -> bool:
     return isinstance(error, Unavailable) or error.code() is grpc.StatusCode.UNAVAILABLE
-
-
-def _is_read(path: str, request: object) -> bool:
-    if isinstance(request, CallNodesRequest):
-        return request.call.WhichOneof("call") in READ_ONLY_CALLS
-    return path.rpartition("/")[2] in _READS
 
 
 def _is_subscription(request: object) -> bool:

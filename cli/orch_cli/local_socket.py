@@ -8,6 +8,7 @@ HOST_VARIABLE = "ORCH_HOST"
 CONTEXT_VARIABLE = "ORCH_CONTEXT"
 CONFIG_VARIABLE = "ORCH_CONFIG"
 DAEMON_SOCKET = "orchd.sock"
+DEFAULT_CONTEXT = "default"
 _SYSTEM_SOCKET = "/run/orch/manager.sock"
 _SCHEME = "unix://"
 
@@ -34,9 +35,18 @@ def config_directory() -> str:
 def plain_socket(host: str) -> str:
     """Returns the target socket if no context is involved. If the result is empty, use `connection.find_target`."""
     text = host or os.environ.get(HOST_VARIABLE, "")
-    if text:
-        text = text.removeprefix(_SCHEME)
-        return text if text.startswith("/") else ""
-    if os.environ.get(CONTEXT_VARIABLE, "") or os.path.exists(os.path.join(config_directory(), "current")):
+    if (text or os.environ.get(CONTEXT_VARIABLE) or _current_context()) == DEFAULT_CONTEXT:
+        return own_socket()
+    text = text.removeprefix(_SCHEME)
+    return text if text.startswith("/") else ""
+
+
+def _current_context() -> str:
+    """Returns the name of the current context, or an empty string if it cannot be read."""
+    try:
+        with open(os.path.join(config_directory(), "current"), encoding="utf-8") as file:
+            return file.read().strip()
+    except FileNotFoundError:
+        return DEFAULT_CONTEXT
+    except (OSError, ValueError):
         return ""
-    return own_socket()

@@ -6,6 +6,7 @@ import gc
 import os
 import sys
 
+from orch_cli.deferred_imports import defer_imports
 from orch_cli.errors import EXIT_ERROR, CliError, UsageError, format_error
 from orch_cli.output.escaping import EscapingStream
 
@@ -23,10 +24,11 @@ def main(argv: Sequence[str] | None = None) -> int:
     if argv is None:
         # Imports create many long-lived objects. Scanning them for garbage took a third of a short command's time.
         gc.set_threshold(_GARBAGE_THRESHOLD)
+        defer_imports()
     streams = sys.stdout, sys.stderr
     sys.stdout, sys.stderr = (stream and EscapingStream(stream) for stream in streams)  # None if closed
     try:
-        return _finish(resolve(list(sys.argv[1:] if argv is None else argv)))
+        return _finish(resolve(list(sys.argv[1:] if argv is None else argv), may_block=True))
     except KeyboardInterrupt:
         return _INTERRUPTED
     except BrokenPipeError:
@@ -37,6 +39,8 @@ def main(argv: Sequence[str] | None = None) -> int:
         return report(error)
     finally:
         sys.stdout, sys.stderr = streams
+        if argv is None and "grpc" not in sys.modules:
+            gc.freeze()  # skips the collection at exit, which only grpc needs
 
 
 def _debug() -> None:
@@ -79,8 +83,8 @@ def report(error: Exception) -> int:
     return EXIT_ERROR
 
 
-def resolve(arguments: list[str]) -> int | Coroutine[Any, Any, int]:
-    """Finds a command and calls its handler.
+def resolve(arguments: list[str], *, may_block: bool = False) -> int | Coroutine[Any, Any, int]:
+    """Finds a command and calls its handler. See `dispatch` for ``may_block``.
 
     Returns:
         The exit status, or a coroutine that returns it.
@@ -101,7 +105,7 @@ def resolve(arguments: list[str]) -> int | Coroutine[Any, Any, int]:
             return build.run(build_arguments)
     from orch_cli.dispatch import dispatch
 
-    return dispatch(rest, host)
+    return dispatch(rest, host, may_block=may_block)
 
 
 def _finish(result: int | Coroutine[Any, Any, int]) -> int:

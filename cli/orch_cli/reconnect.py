@@ -8,8 +8,8 @@ from collections.abc import AsyncIterable, AsyncIterator, Awaitable, Callable
 from typing import TYPE_CHECKING, Final, TypeVar
 
 from orch_cli.connection import calling
-from orch_cli.failover import probe_request
 from orch_cli.queries import CALL_TIMEOUT_S, note
+from orch_cli.reads import probe_request
 from orch_proto import defaults
 from orch_proto.control_pb2 import LogsRequest
 from orch_proto.node_pb2 import LogLine, LogLines

@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
-import grpc.aio
+if TYPE_CHECKING:
+    import grpc.aio
 
 STALE_VARIABLE: Final = "ORCH_STALE"
-_METADATA: Final = (("orch-stale", "1"),)
+STALE_METADATA: Final = (("orch-stale", "1"),)
 
 
 def allows_stale_reads() -> bool:
@@ -42,6 +43,6 @@ class StaleChannel:
 
 def _marked(call: Callable[..., Any]) -> Callable[..., Any]:
     def marked(request: Any, **options: Any) -> Any:
-        return call(request, metadata=_METADATA, **options)
+        return call(request, metadata=STALE_METADATA, **options)
 
     return marked

@@ -7,9 +7,9 @@ relative to the file that contains them. Referenced networks, volumes and so on 
 from __future__ import annotations
 
 import os
-import textwrap
 from collections.abc import Callable, Collection
-from dataclasses import dataclass, replace
+from dataclasses import replace
+from typing import NamedTuple
 
 from orch_compose.merge import merge_service
 from orch_compose.paths import rebase_service
@@ -22,8 +22,7 @@ from orch_compose.syntax.view import MappingView
 Read = Callable[[str, Mark, str], MapNode | None]
 
 
-@dataclass(frozen=True, slots=True)
-class _File:
+class _File(NamedTuple):
     #: Empty for the main file.
     path: str
     directory: str
@@ -101,6 +100,8 @@ class ExtendsResolver:
         if target is None:
             return None
         if (target.path, name) in chain:
+            import textwrap  # slow to import
+
             cycle = textwrap.shorten(" -> ".join([service for _, service in chain] + [name]), 200)
             self._report.error(mark, where, "services extend each other in a cycle", cycle, "remove one of them")
             return None

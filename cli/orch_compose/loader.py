@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
 from orch_compose.service.relations import read_relations
 from orch_compose.sources import SourceFile, SourceReader
@@ -38,8 +37,7 @@ __all__ = [
 ]
 
 
-@dataclass(frozen=True, slots=True)
-class Model:
+class Model(NamedTuple):
     """The merged and interpolated file, as printed by ``orch stack config``."""
 
     name: str
@@ -50,8 +48,7 @@ class Model:
     name_source: NameSource
 
 
-@dataclass(frozen=True, slots=True)
-class LoadedStack:
+class LoadedStack(NamedTuple):
     """A stack that is ready to deploy, with the images to build first."""
 
     spec: StackSpec
@@ -62,8 +59,7 @@ class LoadedStack:
     directory: str
 
 
-@dataclass(frozen=True, slots=True)
-class LoadOptions:
+class LoadOptions(NamedTuple):
     """Options for loading a stack.
 
     Args:

@@ -7,9 +7,9 @@ from __future__ import annotations
 
 import os
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from functools import partial
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 from orch_compose.check import check_file
 from orch_compose.extends import ExtendsResolver
@@ -33,8 +33,7 @@ DOTENV: Final = ".env"
 _SECTIONS: Final = ("services", "networks", "volumes", "secrets", "configs")
 
 
-@dataclass(frozen=True, slots=True)
-class SourceFile:
+class SourceFile(NamedTuple):
     """A stack file's text, and the name to show in messages."""
 
     name: str

@@ -8,7 +8,7 @@ from __future__ import annotations
 import enum
 from collections import Counter
 from collections.abc import Iterable, Sequence
-from dataclasses import dataclass
+from typing import NamedTuple
 
 from orch_model import restart
 from orch_model.modes import Slot, slot_of
@@ -25,8 +25,7 @@ class SlotState(enum.Enum):
     FAILED = "failed"  # permanently
 
 
-@dataclass(frozen=True, slots=True)
-class JobSlot:
+class JobSlot(NamedTuple):
     """One of the completions that a job needs."""
 
     state: SlotState

@@ -19,13 +19,45 @@ OrchError                  base class: what failed, why, and what to do next
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
-from typing import ClassVar, Final
-
-import grpc
+from enum import Enum
+from typing import TYPE_CHECKING, ClassVar, Final
 
 from orch_rpc.tls_failures import explain_connection
+
+if TYPE_CHECKING:
+    import grpc
+
+
+class StatusCode(Enum):
+    """gRPC's error codes. They are repeated here so that short commands need not import grpc."""
+
+    CANCELLED = 1
+    UNKNOWN = 2
+    INVALID_ARGUMENT = 3
+    DEADLINE_EXCEEDED = 4
+    NOT_FOUND = 5
+    ALREADY_EXISTS = 6
+    PERMISSION_DENIED = 7
+    RESOURCE_EXHAUSTED = 8
+    FAILED_PRECONDITION = 9
+    ABORTED = 10
+    OUT_OF_RANGE = 11
+    UNIMPLEMENTED = 12
+    INTERNAL = 13
+    UNAVAILABLE = 14
+    DATA_LOSS = 15
+    UNAUTHENTICATED = 16
+
+
+class StatusError(Exception):
+    """The counterpart of `grpc.RpcError` for calls that are made without the gRPC library."""
+
+    def __init__(self, code: StatusCode, details: str) -> None:
+        super().__init__(details)
+        self.code = code
 
 
 class OrchError(Exception):
@@ -37,7 +69,7 @@ class OrchError(Exception):
         advice: what to do next, if anything can be done.
     """
 
-    code: ClassVar[grpc.StatusCode] = grpc.StatusCode.INTERNAL
+    code: ClassVar[StatusCode] = StatusCode.INTERNAL
 
     def __init__(self, what: str, why: str = "", advice: str = "") -> None:
         self.what = what
@@ -54,37 +86,37 @@ class OrchError(Exception):
 class InvalidArgument(OrchError):
     """Raised by validation, before anything has changed."""
 
-    code = grpc.StatusCode.INVALID_ARGUMENT
+    code = StatusCode.INVALID_ARGUMENT
 
 
 class NotFound(OrchError):
     """Raised when the requested object does not exist."""
 
-    code = grpc.StatusCode.NOT_FOUND
+    code = StatusCode.NOT_FOUND
 
 
 class AlreadyExists(OrchError):
     """Raised when a unique name is taken."""
 
-    code = grpc.StatusCode.ALREADY_EXISTS
+    code = StatusCode.ALREADY_EXISTS
 
 
 class PermissionDenied(OrchError):
     """Raised when the caller's role does not allow the call."""
 
-    code = grpc.StatusCode.PERMISSION_DENIED
+    code = StatusCode.PERMISSION_DENIED
 
 
 class Unauthenticated(OrchError):
     """Raised when the caller has no valid identity."""
 
-    code = grpc.StatusCode.UNAUTHENTICATED
+    code = StatusCode.UNAUTHENTICATED
 
 
 class FailedPrecondition(OrchError):
     """Raised when the state of the cluster forbids the call; nothing was changed."""
 
-    code = grpc.StatusCode.FAILED_PRECONDITION
+    code = StatusCode.FAILED_PRECONDITION
 
 
 class PolicyRefusal(FailedPrecondition):
@@ -94,43 +126,43 @@ class PolicyRefusal(FailedPrecondition):
 class OutOfDate(OrchError):
     """Raised when an update was based on a version that is no longer the newest."""
 
-    code = grpc.StatusCode.ABORTED
+    code = StatusCode.ABORTED
 
 
 class ResourceExhausted(OrchError):
     """Raised when a documented limit is reached."""
 
-    code = grpc.StatusCode.RESOURCE_EXHAUSTED
+    code = StatusCode.RESOURCE_EXHAUSTED
 
 
 class OutcomeUnknown(OrchError):
     """Raised when a write timed out and may or may not have been applied."""
 
-    code = grpc.StatusCode.DEADLINE_EXCEEDED
+    code = StatusCode.DEADLINE_EXCEEDED
 
 
 class Unavailable(OrchError):
     """Raised when a peer is unreachable or not ready. Retrying is safe."""
 
-    code = grpc.StatusCode.UNAVAILABLE
+    code = StatusCode.UNAVAILABLE
 
 
 class Unimplemented(OrchError):
     """Raised for a part of the API that this version does not implement."""
 
-    code = grpc.StatusCode.UNIMPLEMENTED
+    code = StatusCode.UNIMPLEMENTED
 
 
 class Cancelled(OrchError):
     """Raised when the peer cancelled the call."""
 
-    code = grpc.StatusCode.CANCELLED
+    code = StatusCode.CANCELLED
 
 
 class Internal(OrchError):
     """Raised for an unexpected exception, which indicates a bug."""
 
-    code = grpc.StatusCode.INTERNAL
+    code = StatusCode.INTERNAL
 
 
 _CLASSES: Final[tuple[type[OrchError], ...]] = (
@@ -148,7 +180,6 @@ _CLASSES: Final[tuple[type[OrchError], ...]] = (
     Cancelled,
     Internal,
 )
-_BY_CODE: Final = {kind.code: kind for kind in _CLASSES}
 _BY_NAME: Final = {kind.code.name: kind for kind in _CLASSES}
 
 
@@ -158,7 +189,7 @@ def _from_parts(kind: type[OrchError], details: str) -> OrchError:
     return kind(what, why, advice)
 
 
-def from_status(code: grpc.StatusCode, details: str, *, doing: str = "") -> OrchError:
+def from_status(code: StatusCode | grpc.StatusCode, details: str, *, doing: str = "") -> OrchError:
     """Converts a gRPC status to an error.
 
     Args:
@@ -166,10 +197,10 @@ def from_status(code: grpc.StatusCode, details: str, *, doing: str = "") -> Orch
         details: the status text. An orch server sends up to three lines.
         doing: the attempted action, such as "list the services". Used if the details do not come from orch.
     """
-    kind = _BY_CODE.get(code, Internal)
+    kind = _BY_NAME.get(code.name, Internal)
     if "\n" in details or not doing:
         return _from_parts(kind, details or code.name.lower().replace("_", " "))
-    if code is grpc.StatusCode.UNAVAILABLE:
+    if kind is Unavailable:
         explanation = explain_connection(details)
         if explanation is not None:
             return kind(f"cannot {doing}", *explanation)
@@ -178,7 +209,7 @@ def from_status(code: grpc.StatusCode, details: str, *, doing: str = "") -> Orch
             details or "no response",
             "check that orch is running on this host (orch node info), then retry",
         )
-    if code is grpc.StatusCode.DEADLINE_EXCEEDED:
+    if kind is OutcomeUnknown:
         return kind(
             f"cannot {doing}",
             "the request timed out, so its outcome is unknown",
@@ -194,7 +225,7 @@ def from_call_error(code: str, message: str) -> OrchError:
 
 @contextmanager
 def rpc_errors(doing: str = "") -> Iterator[None]:
-    """Converts a `grpc.RpcError` raised in the block to the corresponding `OrchError`.
+    """Converts a `grpc.RpcError` or `StatusError` raised in the block to the corresponding `OrchError`.
 
     Args:
         doing: the attempted action. It completes "cannot ..." if the status has no three-part message.
@@ -204,7 +235,11 @@ def rpc_errors(doing: str = "") -> Iterator[None]:
     """
     try:
         yield
-    except grpc.RpcError as error:
-        code = error.code() if hasattr(error, "code") else grpc.StatusCode.UNKNOWN
+    except StatusError as error:
+        raise from_status(error.code, str(error), doing=doing) from error
+    except Exception as error:
+        if "grpc" not in sys.modules or not isinstance(error, sys.modules["grpc"].RpcError):
+            raise
+        code = error.code() if hasattr(error, "code") else StatusCode.UNKNOWN
         details = (error.details() if hasattr(error, "details") else str(error)) or ""
         raise from_status(code, details, doing=doing) from error

@@ -63,7 +63,7 @@ class _ErrorMapper:
                 f"{type(error).__name__}: {error}",
                 "this is a bug in orch; see the server's log for details",
             )
-        await context.abort(error.code, error.to_details())
+        await context.abort(grpc.StatusCode[error.code.name], error.to_details())
 
     async def single(
         self, behaviour: Callable[[Any, Any], Awaitable[Any]], request: Any, context: grpc.aio.ServicerContext[Any, Any]

@@ -6,8 +6,7 @@ import json
 import re
 import sys
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
-from typing import TYPE_CHECKING, TextIO
+from typing import TYPE_CHECKING, NamedTuple, TextIO
 
 from orch_cli.output.escaping import escape_line
 from orch_model.support.text import is_decimal
@@ -16,8 +15,7 @@ if TYPE_CHECKING:
     import argparse
 
 
-@dataclass(frozen=True, slots=True)
-class Listing:
+class Listing(NamedTuple):
     """The columns of a list command."""
 
     #: The field and header of each column in the default table.

@@ -7,8 +7,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Mapping
-from dataclasses import dataclass
-from typing import Final
+from typing import Final, NamedTuple
 
 from orch_compose.syntax.interpolation import InterpolationError, RequiredVariableError, Variables, substitute
 from orch_compose.syntax.nodes import Mark
@@ -102,8 +101,7 @@ def parse_either_dialect(
         return values
 
 
-@dataclass(frozen=True, slots=True)
-class _Value:
+class _Value(NamedTuple):
     text: str
     kind: str
 

@@ -2,18 +2,16 @@
 
 from __future__ import annotations
 
-import difflib
 from collections.abc import Iterable
 from dataclasses import dataclass, field
-from typing import Final
+from typing import Final, NamedTuple
 
 from orch_compose.syntax.nodes import Mark
 
 MAX_PROBLEMS: Final = 100  # more would only be noise
 
 
-@dataclass(frozen=True, slots=True)
-class Problem:
+class Problem(NamedTuple):
     """An error or warning with its location, cause and suggested fix."""
 
     mark: Mark | None
@@ -76,5 +74,7 @@ def did_you_mean(word: str, known: Iterable[str]) -> str:
     folded = {candidate.replace("-", "_").lower(): candidate for candidate in candidates}
     if word.replace("-", "_").lower() in folded:
         return f'did you mean "{folded[word.replace("-", "_").lower()]}"?'
+    import difflib  # slow to import, and only needed for errors
+
     matches = difflib.get_close_matches(word, candidates, n=1, cutoff=0.7)
     return f'did you mean "{matches[0]}"?' if matches else ""

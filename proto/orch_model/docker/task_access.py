@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 import posixpath
-from dataclasses import dataclass
-from typing import Final
+from typing import Final, NamedTuple
 
 from orch_proto.specs_pb2 import ContainerSpec
 from orch_proto.types_pb2 import Mount, MountType
@@ -16,8 +15,7 @@ PREFIX_LABEL: Final = "orch.docker_api_prefix"
 _SOCKET_PATHS: Final = ("var/run/docker.sock", "run/docker.sock", "run/orch/docker.sock")
 
 
-@dataclass(frozen=True, slots=True)
-class ApiGrant:
+class ApiGrant(NamedTuple):
     """What a task may do through its socket."""
 
     role: str

@@ -6,10 +6,11 @@ Supported: fields, string literals, ``index .Service.Labels``, ``if``, ``else if
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection
-from dataclasses import dataclass
+from collections.abc import Callable
+from collections.abc import Collection
 from functools import partial
 from typing import Final
+from typing import NamedTuple
 
 from orch_model.templates.evaluation import LOGIC, TemplateRenderer
 from orch_model.templates.syntax import FieldPath, Operand, Pipeline, TemplateAction, parse_template
@@ -20,8 +21,7 @@ Lookup = Callable[[str, str], str]
 _LABELS: Final = FieldPath(".", ["Service", "Labels"])
 
 
-@dataclass(frozen=True, slots=True)
-class Templates:
+class Templates(NamedTuple):
     """Renders templates that may use the given names."""
 
     #: The fields, without their leading dot.

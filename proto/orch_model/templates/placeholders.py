@@ -7,8 +7,7 @@ is left unchanged, since it may be meant for the program itself.
 from __future__ import annotations
 
 import re
-from dataclasses import dataclass
-from typing import Final
+from typing import Final, NamedTuple
 
 from orch_model.modes import is_standalone, slot_of
 from orch_model.templates.go_template import Lookup, Templates
@@ -39,8 +38,7 @@ _PLACEHOLDER = re.compile(r"\{\{\s*\.([A-Za-z.]+)\s*\}\}")
 _LABEL = re.compile(r"""\{\{\s*index\s+\.Service\.Labels\s+["']([^"']+)["']\s*\}\}""")
 
 
-@dataclass(frozen=True, slots=True)
-class NodeFacts:
+class NodeFacts(NamedTuple):
     """The node fields that are available to templates."""
 
     id: str

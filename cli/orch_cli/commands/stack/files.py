@@ -5,13 +5,14 @@ from __future__ import annotations
 import argparse
 import os
 import sys
-from pathlib import Path
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 from orch_cli.errors import CliError, UsageError
-from orch_compose.loader import LoadOptions, SourceFile, read_from_disk
 from orch_compose.syntax.encoding import decode
 from orch_proto import defaults
+
+if TYPE_CHECKING:
+    from orch_compose.loader import LoadOptions, SourceFile
 
 DEFAULT_FILES: Final = (
     "stack.yml",
@@ -66,6 +67,8 @@ def read_files(arguments: argparse.Namespace) -> tuple[list[SourceFile], LoadOpt
         UsageError: no file was found, or the stack name is ambiguous.
         CliError: a file cannot be read.
     """
+    from orch_compose.loader import LoadOptions
+
     paths = [path for item in arguments.compose_file for path in item.split(",") if path]
     stack = arguments.stack
     words = list(arguments.words)
@@ -75,7 +78,7 @@ def read_files(arguments: argparse.Namespace) -> tuple[list[SourceFile], LoadOpt
         stack = words.pop()
     paths += words
     if not paths:
-        paths = [next((name for name in DEFAULT_FILES if Path(name).is_file()), "")]
+        paths = [next((name for name in DEFAULT_FILES if os.path.isfile(name)), "")]
         if not paths[0]:
             raise UsageError(
                 "no stack file was given",
@@ -95,6 +98,8 @@ def read_files(arguments: argparse.Namespace) -> tuple[list[SourceFile], LoadOpt
 
 
 def _read(path: str) -> SourceFile:
+    from orch_compose.loader import SourceFile, read_from_disk
+
     try:
         if path == "-":
             data = sys.stdin.buffer.read(defaults.STACK_FILE_BYTES + 1)

@@ -1,0 +1,66 @@
+"""Times short commands, including the start of Python. The baseline is docker, talking to the same cluster.
+
+PYTHONPATH=tests tests/isolated.sh .venv/bin/python tests/bench/command_start.py
+"""
+
+from __future__ import annotations
+
+import os
+import resource
+import subprocess
+import sys
+import tempfile
+import time
+from pathlib import Path
+
+from bench.playground_setup import SLEEPER, bench_playground, summary
+from gateway.clients import installed_client
+
+ROUNDS = 10
+ORCH = Path(sys.executable).with_name("orch")
+COMMANDS = (
+    "--help",
+    "version",
+    "service ls",
+    "service ps bench_sleeper",
+    "service inspect bench_sleeper",
+    "ps",
+    "stack ls",
+    "node ls",
+    "network ls",
+    "image ls",
+    "volume ls",
+    "stack config -c stack.yml",
+)
+
+
+def children_cpu_s() -> float:
+    """Returns the CPU time of all finished child processes."""
+    usage = resource.getrusage(resource.RUSAGE_CHILDREN)
+    return usage.ru_utime + usage.ru_stime
+
+
+def measure(program: Path, command: str, directory: str) -> tuple[float, float]:
+    """Runs a command and returns its CPU time and its elapsed time in seconds."""
+    cpu_s, started_s = children_cpu_s(), time.monotonic()
+    subprocess.run([program, *command.split()], cwd=directory, capture_output=True, check=True)
+    return children_cpu_s() - cpu_s, time.monotonic() - started_s
+
+
+def main() -> None:
+    """Prints the least CPU time of each command, which depends little on load, and the elapsed times."""
+    programs = (ORCH, installed_client("docker-29"))
+    with bench_playground() as playground, tempfile.TemporaryDirectory() as directory:
+        os.environ["ORCH_HOST"] = f"unix://{playground.node.manager_socket}"
+        os.environ["DOCKER_HOST"] = f"unix://{playground.node.docker_socket}"
+        Path(directory, "stack.yml").write_text(SLEEPER.format(replicas=3, delay="1s"))
+        measure(ORCH, "deploy -c stack.yml bench", directory)
+        for command in COMMANDS:
+            rounds = [{program: measure(program, command, directory) for program in programs} for _ in range(ROUNDS)]
+            for program in programs:
+                cpu_s, elapsed_s = zip(*(times[program] for times in rounds), strict=True)
+                print(f"{program.name:6} {command:30} CPU {min(cpu_s):.3f} s, elapsed {summary(list(elapsed_s))}")
+
+
+if __name__ == "__main__":
+    main()
