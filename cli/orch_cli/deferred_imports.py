@@ -1,4 +1,4 @@
-"""Postpones slow modules that libraries import but rarely use. See docs/decisions/0042-command-start-up.md."""
+"""Postpones work that libraries do on import but rarely need. See docs/decisions/0042-command-start-up.md."""
 
 from __future__ import annotations
 
@@ -6,7 +6,11 @@ import sys
 
 _MODULES = (
     "google.protobuf.internal.python_message",  # the pure-Python backend, which is imported even beside the native one
-    "google.protobuf.internal.decoder",  # likewise
+    "pickle",  # protobuf needs it for one exception class
+    "calendar",  # protobuf needs it for Timestamp
+    "base64",  # protobuf and yaml need it for binary values
+    "copy",  # dataclasses needs it for asdict
+    "ipaddress",  # few stack files contain addresses
     "inspect",  # dataclasses needs it for classes without a docstring
 )
 
@@ -29,3 +33,23 @@ def _defer(name: str) -> None:
 
     vars(placeholder)["__getattr__"] = forward
     sys.modules[name] = placeholder
+
+
+def preload_yaml() -> None:
+    """Imports yaml in half the time, by compiling its patterns on first use. Call it before starting threads."""
+    import re
+
+    compile_now = re.compile
+
+    class DeferredPattern:
+        def __init__(self, pattern: str, flags: int = 0) -> None:
+            self._arguments = pattern, flags
+
+        def __getattr__(self, name: str) -> object:
+            return getattr(compile_now(*self._arguments), name)
+
+    vars(re)["compile"] = DeferredPattern
+    try:
+        __import__("yaml")
+    finally:
+        re.compile = compile_now

@@ -2,27 +2,26 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field
+from typing import NamedTuple
 
 from orch_compose.syntax.nodes import ListNode
 from orch_compose.syntax.view import MappingView
 
 
-@dataclass(frozen=True, slots=True)
-class Relations:
+class Relations(NamedTuple):
     """The relations between services, which are identified by their keys in the file."""
 
     #: The aliases that other services' ``links`` give a service.
-    aliases: dict[str, list[str]] = field(default_factory=dict)
+    aliases: dict[str, list[str]]
     #: Services whose completion another service waits for.
-    awaited: set[str] = field(default_factory=set)
+    awaited: set[str]
     #: Pairs of a service and an entry of its ``depends_on`` that cannot be honoured.
-    ignored_dependencies: set[tuple[str, str]] = field(default_factory=set)
+    ignored_dependencies: set[tuple[str, str]]
 
 
 def read_relations(root: MappingView) -> Relations:
     """Reads ``links`` and ``depends_on`` of all services."""
-    relations = Relations()
+    relations = Relations(aliases={}, awaited=set(), ignored_dependencies=set())
     services = dict(root.named("services"))
     for service in services.values():
         for word in service.strings("links"):

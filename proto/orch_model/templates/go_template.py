@@ -6,11 +6,9 @@ Supported: fields, string literals, ``index .Service.Labels``, ``if``, ``else if
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from collections.abc import Collection
+from collections.abc import Callable, Collection
 from functools import partial
-from typing import Final
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 from orch_model.templates.evaluation import LOGIC, TemplateRenderer
 from orch_model.templates.syntax import FieldPath, Operand, Pipeline, TemplateAction, parse_template

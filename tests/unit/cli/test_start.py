@@ -1,5 +1,6 @@
 """The modules that the command line imports, which determine its start-up time."""
 
+import asyncio
 import os
 import shutil
 import socket
@@ -11,17 +12,20 @@ from pathlib import Path
 
 import pytest
 
+from orch_cli.command_table import GROUPS, READ_VERBS
 from orch_model.build import session as build_session
 from orch_model.build.session import SOCKET_NAME, BuildSession
+from unit.cli.fake_control import FakeControl, serving
 
 SHOW = """
 import sys
 before = set(sys.modules)
 from orch_cli.main import main
-main(sys.argv[1:])
-print("loaded", *sorted(set(sys.modules) - before))
+main()
+print("loaded", *sorted(name for name in set(sys.modules) - before if getattr(sys.modules[name], "__spec__", None)))
 """
 LAUNCHER = Path(__file__).parents[3] / "cli" / "orch"
+NEVER_NEEDED = {"grpc", "asyncio", "cryptography", "ssl", "logging", "google.protobuf.text_format"}
 NEEDS_GRPC = {"grpc", "google.protobuf", "asyncio", "cryptography", "yaml"}
 
 
@@ -30,6 +34,7 @@ def loaded(*words: str, host: str = "/nowhere/manager.sock") -> set[str]:
     environment = {**os.environ, "ORCH_HOST": f"unix://{host}"}
     command = [sys.executable, "-S", "-c", f"import sys; sys.path[:0] = {sys.path!r}\n{SHOW}", *words]
     result = subprocess.run(command, env=environment, capture_output=True, text=True, check=True)
+    assert "unexpected error" not in result.stderr, result.stderr
     return set(result.stdout.splitlines()[-1].split()[1:])
 
 
@@ -37,6 +42,28 @@ def loaded(*words: str, host: str = "/nowhere/manager.sock") -> set[str]:
 def test_help_and_usage_errors_avoid_slow_imports(words: list[str]) -> None:
     """Help, usage errors and the version do not import grpc, asyncio or YAML."""
     assert not loaded(*words) & NEEDS_GRPC
+
+
+@pytest.mark.parametrize(
+    ("group", "verb"), [(name, verb) for name, group in GROUPS.items() for verb in group.commands if verb in READ_VERBS]
+)
+def test_reads_avoid_slow_imports(tmp_path: Path, group: str, verb: str) -> None:
+    """On a local socket, a read-only command needs no grpc, asyncio or YAML, whether it succeeds or fails."""
+    references = ["shop"] if verb in ("ps", "services", "inspect", "history") else []
+
+    async def scenario() -> set[str]:
+        async with serving(tmp_path, FakeControl()) as host:
+            return await asyncio.to_thread(loaded, "--host", host, group, verb, *references)
+
+    assert not asyncio.run(scenario()) & {*NEVER_NEEDED, "yaml"}
+
+
+def test_stack_config_avoids_slow_imports(tmp_path: Path) -> None:
+    """`orch stack config` validates a file without the modules that only a deploy needs."""
+    (tmp_path / "shop.yml").write_text("services: {web: {image: web}}")
+    found = loaded("stack", "config", str(tmp_path / "shop.yml"))
+    assert "orch_compose.service.spec" in found
+    assert not found & {*NEVER_NEEDED, "pathlib", "shutil", "difflib"}
 
 
 def test_build_avoids_slow_imports(tmp_path: Path) -> None:

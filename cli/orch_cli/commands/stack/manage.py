@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import argparse
-import json
 import sys
 import time
 from typing import TYPE_CHECKING, Any, Final
 
 from orch_cli.commands.stack.files import add_file_options, read_files
+from orch_cli.deferred_imports import preload_yaml
 from orch_cli.errors import EXIT_ERROR, EXIT_OK, EXIT_TIMEOUT, CliError, format_error
 from orch_cli.handler import CommandHandler
 from orch_cli.output.inspection import add_inspect_options
@@ -237,6 +237,7 @@ def _configure_config(parser: argparse.ArgumentParser) -> None:
 
 def _run_config(arguments: argparse.Namespace) -> int:
     """Validates the stack files and prints the merged, interpolated result."""
+    preload_yaml()
     import yaml
 
     from orch_compose.loader import build_stack, load_model
@@ -254,6 +255,8 @@ def _run_config(arguments: argparse.Namespace) -> int:
     result = {"name": model.name, **{key: value for key, value in plain.items() if key not in ("name", "version")}}
     escaped = _escape(result)
     if arguments.format == "json":
+        import json
+
         print(json.dumps(escaped, indent=2, ensure_ascii=False))
     else:
         dumper = getattr(yaml, "CSafeDumper", yaml.SafeDumper)
