@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import _thread
 import sys
 
 _MODULES = (
@@ -12,7 +13,9 @@ _MODULES = (
     "copy",  # dataclasses needs it for asdict
     "ipaddress",  # few stack files contain addresses
     "inspect",  # dataclasses needs it for classes without a docstring
+    "json",  # tables do not need it
 )
+_LOCK = _thread.allocate_lock()
 
 
 def defer_imports() -> None:
@@ -26,8 +29,9 @@ def _defer(name: str) -> None:
     placeholder = type(sys)(name)
 
     def forward(attribute: str) -> object:
-        if sys.modules.get(name) is placeholder:
-            del sys.modules[name]
+        with _LOCK:
+            if sys.modules.get(name) is placeholder:
+                del sys.modules[name]
         __import__(name)
         return getattr(sys.modules[name], attribute)
 

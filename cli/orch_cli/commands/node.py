@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import argparse
 from collections.abc import Mapping
-from dataclasses import replace
 from typing import TYPE_CHECKING, Final
 
 from orch_cli.commands.policy_flags import add_policy_flags, apply_policy_flags, has_policy_flags
@@ -61,7 +60,7 @@ async def _run_ls(arguments: argparse.Namespace) -> int:
     rows = [node_row(node, info.node_id) for node in nodes if isinstance(node, Node)]
     listing = NODES
     if any(row["Problems"] for row in rows):
-        listing = replace(NODES, columns=(*NODES.columns, ("Problems", "PROBLEMS")))
+        listing = NODES._replace(columns=(*NODES.columns, ("Problems", "PROBLEMS")))
     print_listing(listing, sorted(rows, key=lambda row: natural_key(row["Hostname"])), arguments)
     return EXIT_OK
 

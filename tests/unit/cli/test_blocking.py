@@ -26,7 +26,7 @@ class ScriptedControl(FakeControl):
         self.calls: list[dict[str, str]] = []
         self.frozen = frozen
 
-    async def Get(self, request: Any, context: Any) -> Any:
+    async def Get(self, request: Any, context: Any) -> Any:  # noqa: N802
         self.calls.append(dict(context.invocation_metadata()))
         if request.reference == "denied":
             raise PermissionDenied(*DENIAL)
@@ -36,7 +36,7 @@ class ScriptedControl(FakeControl):
         response.object.node.id = "x" * 3_000_000 if request.reference == "large" else request.reference
         return response
 
-    async def List(self, request: Any, context: Any) -> Any:
+    async def List(self, request: Any, context: Any) -> Any:  # noqa: N802
         if self.frozen:
             await asyncio.Event().wait()
         return await super().List(request, context)

@@ -104,3 +104,13 @@ def test_the_launcher_finds_orch_and_its_libraries(tmp_path: Path) -> None:
             [command, "-H", "unix:///nowhere", "ps"], cwd="/", capture_output=True, text=True, check=False
         )
         assert "there is no socket /nowhere" in result.stderr
+
+
+def test_deferred_modules_and_patterns_load_on_demand(tmp_path: Path) -> None:
+    """The output is right when a file needs ipaddress, json and the patterns with which yaml decides to quote."""
+    (tmp_path / "shop.yml").write_text(
+        "services: {web: {image: web, dns: [192.0.2.1], ports: ['127.0.0.1:80:80'], environment: {A: 'yes'}}}"
+    )
+    for style, expected in {"yaml": "A: 'yes'", "json": '"A": "yes"'}.items():
+        command = [sys.executable, "-m", "orch_cli.main", "stack", "config", "--format", style, "shop.yml"]
+        assert expected in subprocess.check_output(command, cwd=tmp_path, text=True)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import argparse
+import json
 import sys
 import time
 from typing import TYPE_CHECKING, Any, Final
@@ -255,8 +256,6 @@ def _run_config(arguments: argparse.Namespace) -> int:
     result = {"name": model.name, **{key: value for key, value in plain.items() if key not in ("name", "version")}}
     escaped = _escape(result)
     if arguments.format == "json":
-        import json
-
         print(json.dumps(escaped, indent=2, ensure_ascii=False))
     else:
         dumper = getattr(yaml, "CSafeDumper", yaml.SafeDumper)
