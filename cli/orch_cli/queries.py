@@ -8,7 +8,6 @@ from typing import TYPE_CHECKING, Final
 
 from orch_cli.connection import calling
 from orch_cli.errors import EXIT_ERROR, EXIT_OK, UsageError, format_error
-from orch_compose.syntax.report import did_you_mean
 from orch_proto import defaults
 from orch_proto.control_pb2 import Filter, GetRequest, ListRequest
 from orch_proto.objects_pb2 import Node, Object
@@ -74,6 +73,8 @@ def parse_filters(values: Sequence[str], known: Collection[str]) -> list[Filter]
         if not equals:
             raise UsageError(f"invalid filter {text!r}", "it has no =", "use KEY=VALUE")
         if key not in known:
+            from orch_compose.syntax.report import did_you_mean
+
             hint = did_you_mean(key, known) or f"known: {', '.join(sorted(known))}"
             raise UsageError(f"the filter {key!r} is not supported by this command", "", hint)
         found.setdefault(key, []).append(value)

@@ -8,7 +8,6 @@ import sys
 from typing import TYPE_CHECKING, Final
 
 from orch_cli.errors import CliError, UsageError
-from orch_compose.syntax.encoding import decode
 from orch_proto import defaults
 
 if TYPE_CHECKING:
@@ -99,6 +98,7 @@ def read_files(arguments: argparse.Namespace) -> tuple[list[SourceFile], LoadOpt
 
 def _read(path: str) -> SourceFile:
     from orch_compose.loader import SourceFile, read_from_disk
+    from orch_compose.syntax.encoding import decode
 
     try:
         if path == "-":
