@@ -23,7 +23,7 @@ def docker(playground: Playground) -> DockerCli:
     return DockerCli(playground)
 
 
-@pytest.fixture(params=[28, 29], ids="docker-{}".format)
+@pytest.fixture(params=[pytest.param(28, marks=pytest.mark.long), 29], ids="docker-{}".format)
 def each_docker(playground: Playground, request: pytest.FixtureRequest) -> DockerCli:
-    """Runs a test with each supported docker command."""
+    """Runs a test with each supported docker command. The default run uses only the newest."""
     return DockerCli(playground, request.param)

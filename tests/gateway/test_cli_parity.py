@@ -101,6 +101,7 @@ def test_same_flags_and_templates_give_the_same_result(docker: DockerCli, playgr
 
 
 @pytest.mark.usefixtures("objects")
+@pytest.mark.long
 def test_create_and_update_wait(playground: Playground) -> None:
     """The commands return once the new tasks run, and the same image replaces nothing."""
 

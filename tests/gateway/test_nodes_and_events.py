@@ -47,7 +47,7 @@ def test_past_events_outlive_the_gateway(playground: Playground, docker: DockerC
         window = ("--since", since, "--until", str(time.time()))
         return docker("events", *window, "--filter", condition, "--format", template).stdout.splitlines()
 
-    events = [json.loads(line) for line in past("type=service", "json")]
+    events = [json.loads(line) for line in past("type=service", "json") if "history_web" in line]
     assert (events[0]["Action"], events[-1]["Action"]) == ("create", "remove")
     scaled = {"name": "history_web", "replicas.old": "1", "replicas.new": "0"}
     assert scaled in [event["Actor"]["Attributes"] for event in events]

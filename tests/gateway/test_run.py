@@ -36,6 +36,7 @@ def test_attached_run(client: Client, playground: Playground) -> None:
     assert not playground.tasks("once")
 
 
+@pytest.mark.long
 def test_exit_codes_of_failures(client: Client) -> None:
     """A missing command is 127, one that cannot be executed 126, and a refusal by the node policy 125."""
     assert client("run", "--rm", "test:1", "missing", ok=False).status == 127

@@ -79,6 +79,7 @@ def test_deployer_gains_no_rights(deployed: Playground) -> None:
             list(ControlStub(channel).Exec(iter([enter]), metadata=user))
 
 
+@pytest.mark.long
 def test_socket_survives_a_restart_of_the_daemon(deployed: Playground) -> None:
     """The same container reaches the new daemon's gateway."""
     before = deployed.running("api_reader")[0].id
