@@ -18,6 +18,7 @@ from urllib.parse import quote, urlencode
 import pytest
 
 import orch_gateway
+import orch_model.docker
 from cluster.playground_driver import Playground, unique_subnet, wait_for
 from cluster.shared_playgrounds import build_test_image, running_playground
 from gateway.clients import ApiClient
@@ -46,10 +47,28 @@ TEXTS = [
 ]
 VALUES = [*TEXTS, "\ud800", None, True, -1, 2**31, 2**63, 10**400, 0.5, float("inf"), [], {}, [None], [{}], {"a": None}]
 RAW_BODIES = [b"", b"{", b"\xff", b"[" * 100_000]
-SOURCE = "".join(path.read_text() for path in sorted(Path(orch_gateway.__file__).parent.rglob("*.py")))
+PACKAGES = (*orch_gateway.__path__, *orch_model.docker.__path__)
+SOURCE = "".join(path.read_text() for package in PACKAGES for path in sorted(Path(package).rglob("*.py")))
 PARAMETERS = sorted({"since", "until", *re.findall(r'request\.(?:text|flag|integer)\("([\w-]+)"', SOURCE)})
 FIELDS = sorted(set(re.findall(r'\("([A-Z]\w+)"', SOURCE)))
 FILTERS = ["name", "id", "label", "until", "since", "before", "status", "reference", "dangling", "service", "exited"]
+#: Valid bodies for the routes that would refuse an existing object's spec before reading it.
+BODIES: dict[str, Any] = {
+    "/containers/create": {
+        "Image": "test:1",
+        "HostConfig": {
+            "Binds": ["a:/a"],
+            "PortBindings": {"80/tcp": [{"HostPort": "0"}]},
+            "Tmpfs": {"/t": ""},
+            "Memory": 0,
+        },
+        "NetworkingConfig": {"EndpointsConfig": {"default": {"Aliases": ["a"]}}},
+    },
+    "/containers/{id}/exec": {"Cmd": ["true"], "Env": ["A=b"], "User": "", "ConsoleSize": [1, 1]},
+    "/networks/{id}/connect": {"Container": "lone", "EndpointConfig": {"IPAMConfig": {"IPv4Address": ""}}},
+    "/networks/{id}/disconnect": {"Container": "lone"},
+    "/secrets/create": {"Name": "new", "Data": "eA==", "Labels": {"a": "b"}},
+}
 STACK = """
 services: {web: {image: "test:1", stop_grace_period: 0s, ports: ["8080:80"], volumes: ["data:/data"], configs: [text]}}
 volumes: {data: {}}
@@ -65,6 +84,7 @@ def victim(tmp_path: Path, busybox: str) -> Iterator[Playground]:
         playground.run_on(1, "ip", "route", "flush", "exact", "0.0.0.0/0")
         build_test_image(playground, Path(busybox))
         playground.deploy("fuzz", STACK)
+        playground.orch("run", "-d", "--init", "--name=lone", "test:1", "sleep", "600")
         yield playground
 
 
@@ -88,13 +108,14 @@ def random_requests(api: ApiClient, route: ApiRoute, known: dict[str, str], coun
         else None
     )
     example = found.json() if found and found.status == 200 else {}
+    names = [name, "lone"] if collection == "containers" else [name]
     for _ in range(count):
-        reference = name if name and rng.random() < 0.7 else rng.choice(TEXTS)
+        reference = rng.choice(names) if name and rng.random() < 0.7 else rng.choice(TEXTS)
         query = {"version": example.get("Version", {}).get("Index", 1), "stdout": 1}
         query |= {key: rng.choice(TEXTS) for key in rng.sample(PARAMETERS, rng.randrange(len(PARAMETERS) // 5))}
         if rng.random() < 0.5:
             query["filters"] = json.dumps({rng.choice(FILTERS): [rng.choice(VALUES)]})
-        document = mutated(example.get("Spec") or example.get("Config") or example, rng)
+        document = mutated(BODIES.get(route.path) or example.get("Spec") or example.get("Config") or example, rng)
         body = json.dumps(document).encode() if rng.random() < 0.9 else rng.choice(RAW_BODIES)
         target = re.sub(r"\{.*?\}", quote(reference, safe=""), route.path) + "?" + urlencode(query)
         yield f"{route.method} {target} HTTP/1.1\r\nHost: x\r\nContent-Length: {len(body)}\r\n\r\n".encode() + body
@@ -122,6 +143,8 @@ def test_no_request_causes_an_unexpected_exception(victim: Playground, count: in
         "swarm": "",
     }
     known |= {"tasks": task.id, "containers": task.id, "nodes": task.node_id, "configs": api.get("/configs")[0]["ID"]}
+    known["exec"] = api.request("POST", "/containers/lone/exec", {"Cmd": ["true"]}).json()["Id"]
+    known["secrets"] = api.request("POST", "/secrets/create", {"Name": "key", "Data": "eA=="}).json()["ID"]
     gateway = victim.process("gateway")
 
     def destructiveness(route: ApiRoute) -> tuple[bool, ...]:
