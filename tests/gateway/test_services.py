@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import http.client
 import json
 import os
@@ -11,12 +12,17 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from aiohttp import test_utils
+from aiohttp import web as aiohttp_web
 
 from cluster.node_registry import busybox_image, registry_on_first_node
 from cluster.playground_driver import Playground, on_node, unique_subnet, wait_for
 from cluster.shared_playgrounds import running_playground
 from gateway.clients import ApiClient, DockerCli
+from orch_gateway.backend import Backend, Principal, Upstreams
+from orch_gateway.docker.app import add_docker_api
 from orch_proto import defaults
+from orch_rpc.callers import UserRole
 from unit.images.registries import DOCKER_REGISTRY
 
 QUICK = ("--stop-grace-period=0s", "--update-monitor=200ms", "--rollback-monitor=200ms", "--no-resolve-image")
@@ -111,6 +117,29 @@ def test_update_needs_the_current_spec(api: ApiClient, web: str) -> None:
         response = api.request("POST", outdated, service["Spec"])
         assert response.status == 500
         assert response.json()["message"].endswith("update out of sequence")
+
+
+def test_update_is_retried_after_a_race(api: ApiClient, web: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    """An update succeeds although the service's version is outdated by the time it reaches the manager."""
+    create(api, web)
+
+    async def scenario() -> None:
+        app, upstreams, lags = aiohttp_web.Application(), Upstreams(api.path.parent), iter([1])
+        update = upstreams.manager.Update
+
+        def late_update(request: Any, **options: Any) -> Any:
+            request.version_index -= next(lags, 0)
+            return update(request, **options)
+
+        monkeypatch.setattr(upstreams.manager, "Update", late_update)
+        add_docker_api(app, lambda _http: Backend(upstreams, Principal("racer", UserRole.ADMIN)))
+        async with test_utils.TestClient(test_utils.TestServer(app)) as client:
+            service = await (await client.get(f"/services/{web}")).json()
+            path = f"/services/{web}/update?version={service['Version']['Index']}"
+            response = await client.post(path, json=service["Spec"] | {"Labels": {}})
+            assert response.status == 200, await response.text()
+
+    asyncio.run(scenario())
 
 
 def poll(connection: http.client.HTTPConnection, path: str) -> tuple[int, Any]:
