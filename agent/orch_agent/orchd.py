@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import fcntl
 import gc
 import os
 import signal
@@ -24,6 +23,7 @@ from orch_agent.daemon.agent import NodePaths
 from orch_agent.daemon.api import DaemonService
 from orch_agent.daemon.bootstrap import create_trust, initial_objects
 from orch_agent.daemon.cluster_node import READY_POLL_S, READY_WAIT_S, ClusterNode, NodeOptions
+from orch_agent.daemon.directories import acquire_lock, ensure_tmpfs
 from orch_agent.daemon.leave import step_down
 from orch_agent.daemon.manager_process import ManagerStartup
 from orch_agent.daemon.options import DaemonOptions, read_options
@@ -37,7 +37,7 @@ from orch_agent.local_control.scope import check_local_scope
 from orch_agent.local_control.service import LocalControlService
 from orch_agent.network.data_path import check_data_path_port, resolve_data_path_address
 from orch_agent.rootless import RootlessError, outside
-from orch_kernel.mounts import MS_NODEV, MS_NOSUID, filesystem_magic, mount, unmount
+from orch_kernel.mounts import unmount
 from orch_model.support import logs
 from orch_model.support.state_files import remove_file, write_file
 from orch_proto import daemon_pb2 as daemon
@@ -52,9 +52,6 @@ from orch_rpc.identity import IdentityStore
 log = logs.get("orchd")
 SOCKET_GROUP = "orch"
 GARBAGE_THRESHOLD = 20_000  # Allocations. Messages are numerous and short-lived, and rarely form cycles.
-TMPFS_MAGIC = 0x01021994  # include/uapi/linux/magic.h
-LOCK_WAIT_S = 5.0
-LOCK_POLL_S = 0.02
 
 
 class Orchd:
@@ -408,31 +405,6 @@ class Orchd:
         return found
 
 
-def ensure_tmpfs(run_dir: Path) -> None:
-    """Mounts a tmpfs on the run directory if necessary. It holds secrets and must not survive a reboot."""
-    if filesystem_magic(str(run_dir)) != TMPFS_MAGIC:
-        mount("tmpfs", str(run_dir), "tmpfs", MS_NOSUID | MS_NODEV, "mode=0711")
-        log.info("run_dir.mounted", path=run_dir, why="it was not on a tmpfs")
-
-
-def _acquire_lock(path: Path) -> bool:
-    """Locks the state directory for the lifetime of this process. Returns False if another process holds the lock.
-
-    A recently killed process keeps the lock until its last thread leaves the kernel, which slow disk I/O can delay.
-    """
-    lock = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
-    deadline = time.monotonic() + LOCK_WAIT_S
-    while True:
-        try:
-            fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        except BlockingIOError:
-            if time.monotonic() > deadline:
-                return False
-            time.sleep(LOCK_POLL_S)
-        else:
-            return True
-
-
 def main() -> None:
     """Runs the daemon."""
     try:
@@ -449,7 +421,7 @@ def main() -> None:
         directory.mkdir(mode=0o711 if directory == options.run_dir else 0o700, parents=True, exist_ok=True)
     if options.slirp_socket is None:
         ensure_tmpfs(options.run_dir)  # In rootless mode, the subdirectories are already mounted.
-    if not _acquire_lock(options.state_dir / "orchd.lock"):
+    if not acquire_lock(options.state_dir / "orchd.lock"):
         sys.exit(f"orchd: another orchd uses {options.state_dir}; stop it first, or use a different --state-dir")
     # Imported objects live as long as the process, so the garbage collector need not scan them.
     gc.freeze()

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from orch_agent import orchd
+from orch_agent.daemon import directories
 
 
 def test_waits_for_the_lock_of_an_exiting_process(tmp_path: Path) -> None:
@@ -19,15 +19,15 @@ def test_waits_for_the_lock_of_an_exiting_process(tmp_path: Path) -> None:
     fcntl.flock(assigned, fcntl.LOCK_EX)
     ending = threading.Timer(0.1, os.close, (assigned,))
     ending.start()
-    assert orchd._acquire_lock(path)
+    assert directories.acquire_lock(path)
     ending.join()
 
 
 def test_held_lock_is_not_acquired(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """A second orchd on the same directory gives up."""
-    monkeypatch.setattr(orchd, "LOCK_WAIT_S", 0.05)
+    monkeypatch.setattr(directories, "LOCK_WAIT_S", 0.05)
     path = tmp_path / "lock"
     assigned = os.open(path, os.O_RDWR | os.O_CREAT)
     fcntl.flock(assigned, fcntl.LOCK_EX)
-    assert not orchd._acquire_lock(path)
+    assert not directories.acquire_lock(path)
     os.close(assigned)

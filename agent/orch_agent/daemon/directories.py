@@ -1,0 +1,39 @@
+"""Prepares the daemon's run directory and locks its state directory."""
+
+import fcntl
+import os
+import time
+from pathlib import Path
+
+from orch_kernel.mounts import MS_NODEV, MS_NOSUID, filesystem_magic, mount
+from orch_model.support import logs
+
+log = logs.get("orchd")
+TMPFS_MAGIC = 0x01021994  # include/uapi/linux/magic.h
+LOCK_WAIT_S = 5.0
+LOCK_POLL_S = 0.02
+
+
+def ensure_tmpfs(run_dir: Path) -> None:
+    """Mounts a tmpfs on the run directory if necessary. It holds secrets and must not survive a reboot."""
+    if filesystem_magic(str(run_dir)) != TMPFS_MAGIC:
+        mount("tmpfs", str(run_dir), "tmpfs", MS_NOSUID | MS_NODEV, "mode=0711")
+        log.info("run_dir.mounted", path=run_dir, why="it was not on a tmpfs")
+
+
+def acquire_lock(path: Path) -> bool:
+    """Locks the state directory for the lifetime of this process. Returns False if another process holds the lock.
+
+    A recently killed process keeps the lock until its last thread leaves the kernel, which slow disk I/O can delay.
+    """
+    lock = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
+    deadline = time.monotonic() + LOCK_WAIT_S
+    while True:
+        try:
+            fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except BlockingIOError:
+            if time.monotonic() > deadline:
+                return False
+            time.sleep(LOCK_POLL_S)
+        else:
+            return True
