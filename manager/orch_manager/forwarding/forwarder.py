@@ -76,7 +76,7 @@ class Forwarder:
             local: serves the call if this manager becomes the leader.
 
         Raises:
-            Unavailable: there is no leader, and the call had no effect.
+            Unavailable: no leader accepted the call in time, and it had no effect.
             OutcomeUnknown: the connection to the leader was lost during a write.
         """
         until_s = asyncio.get_running_loop().time() + _bounded(self._wait_s, context.time_remaining())
@@ -94,6 +94,9 @@ class Forwarder:
                 # The presumed leader has died, is not ready yet, or has been replaced.
                 _log.debug("forwarding.retrying", method=method.path, address=found.address, reason=error)
                 last_failure = " ".join(str(error).split())
+                # A successor gets one attempt even if waiting for its predecessor has used up the time.
+                if asyncio.get_running_loop().time() >= until_s and self._leader.locate() == found:
+                    raise self._leader.no_leader_error(_failure_summary(method), last_failure) from error
                 await asyncio.sleep(pause_s)
                 pause_s = min(pause_s * 2, _MAX_BACKOFF_S)
 

@@ -252,3 +252,21 @@ def test_a_removed_manager_does_not_wait_for_a_leader() -> None:
             await call
 
     run(scenario)
+
+
+def test_retries_end_at_the_wait_limit() -> None:
+    """A call fails at the wait limit if the known leader keeps rejecting it."""
+
+    async def scenario() -> None:
+        async def reject(_request: bytes, context: Any) -> bytes:
+            await context.abort(grpc.StatusCode.UNAVAILABLE, "not ready", ((NOT_LEADER_KEY, "1"),))
+            return b""
+
+        server, address = await serve(reject)
+        scene = ForwardingSetup(address, wait_s=0.05)
+        scene.leads(2)
+        with pytest.raises(Unavailable, match=r"not ready.*nothing was changed"):
+            await asyncio.wait_for(scene.ask(), 10)
+        await server.stop(None)
+
+    run(scenario)
