@@ -12,7 +12,7 @@ from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import Any
 
-from free_ports import free_ports
+from free_ports import free_ports, is_listening
 from orch_proto import ca_pb2 as ca
 from orch_proto.ca_pb2_grpc import CAStub
 from orch_proto.control_pb2_grpc import ControlStub
@@ -85,7 +85,7 @@ class RealManager:
             assert self._process.returncode is None, self.log.read_text()
             assert time.monotonic() < deadline, "the manager did not listen in time"
             ports = (self.address.port, self.address.port + 1)
-            if self.socket.exists() and all(_listens(self.address.host, port) for port in ports):
+            if is_listening(self.socket) and all(_listens(self.address.host, port) for port in ports):
                 return
             await asyncio.sleep(0.02)
 
