@@ -15,21 +15,23 @@ from orch_proto import types_pb2 as types
 
 async def enforce_disk_limits(controllers: Mapping[str, TaskController], snapshots: Snapshots) -> None:
     """Checks the running containers among `controllers`, a live view by task ID, until cancelled."""
-    limits: dict[TaskController, LayerLimit] = {}
+    limits: dict[TaskController, LayerLimit | None] = {}
     while True:
         await asyncio.sleep(CHECK_INTERVAL_S)
         running = [each for each in controllers.values() if each.status.container.pid and not each.is_finished]
-        limits = {each: limits.get(each) or _limit_of(each, snapshots) for each in running}
+        limits = {each: limits[each] if each in limits else _limit_of(each, snapshots) for each in running}
         for controller, violation in (await asyncio.to_thread(_violations, limits)).items():
             message = f"out of disk space: {violation}; write to a volume, or raise storage_opt.size"
             await controller.kill(TaskFailure(message, types.FAILURE_REASON_DISK_LIMIT))
 
 
-def _limit_of(controller: TaskController, snapshots: Snapshots) -> LayerLimit:
+def _limit_of(controller: TaskController, snapshots: Snapshots) -> LayerLimit | None:
     task = controller.task
+    if not task.spec.container.storage_size_bytes and snapshots.predates_size_limit(task.id):
+        return None  # an upgrade must not kill running tasks
     limit_bytes = task.spec.container.storage_size_bytes or defaults.STORAGE_SIZE_BYTES
     return LayerLimit(str(snapshots.upper(task.id)), controller.status.container.pid, limit_bytes)
 
 
-def _violations(limits: Mapping[TaskController, LayerLimit]) -> dict[TaskController, str]:
-    return {controller: violation for controller, limit in limits.items() if (violation := limit.violation())}
+def _violations(limits: Mapping[TaskController, LayerLimit | None]) -> dict[TaskController, str]:
+    return {controller: violation for controller, limit in limits.items() if limit and (violation := limit.violation())}
