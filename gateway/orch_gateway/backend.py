@@ -132,11 +132,10 @@ class Backend:
             return (await self.control.Get(GetRequest(kind=kind_of(Cluster), stale=True))).object.cluster
 
     async def report_denial(self, subject: str, error: OrchError) -> None:
-        """Records a request that the gateway denied: in the audit log, or without a manager in the node's log."""
+        """Records a request that the gateway denied: in the audit log, or failing that in the node's log."""
         name, reason = self.principal.name, error.why or error.what
         subject = subject[: defaults.AUDIT_TEXT_CHARACTERS].encode(errors="replace").decode()
         try:
-            self.require_manager()
             with rpc_errors("record a denial"):
                 await self.control.ReportRefusal(ReportRefusalRequest(object=subject, reason=reason))
         except OrchError:

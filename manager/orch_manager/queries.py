@@ -11,11 +11,13 @@ from orch_manager.store.schema import SCHEMA, Kind, StoreObject, copy_of, kind_o
 from orch_manager.store.tables import StoreReader
 from orch_manager.volume_options import hide_passwords
 from orch_model.modes import is_standalone, slot_of
+from orch_model.stack_prefix import prefixes_overlap
 from orch_model.templates.placeholders import slot_name
 from orch_proto.control_pb2 import Filter
 from orch_proto.objects_pb2 import Cluster, Network, Node, Object, RootCa, Secret, Service, Stack, Task
 from orch_proto.specs_pb2 import NodeRole
 from orch_proto.types_pb2 import ObjectKind
+from orch_rpc.authorization import current_call
 from orch_rpc.certificates import bundle_digest, subject_and_key
 from orch_rpc.errors import InvalidArgument, NotFound
 
@@ -160,7 +162,7 @@ def _summarize(root: RootCa) -> None:
 
 
 def redacted(item: StoreObject) -> Object:
-    """Returns a copy of an object without secret data, keys, tokens or passwords."""
+    """Returns a copy of an object without secret data, keys, tokens, passwords or other users' quotas."""
     view = item
     if isinstance(item, Secret):
         view = copy_of(item)
@@ -174,6 +176,9 @@ def redacted(item: StoreObject) -> Object:
         copied.root_ca.ClearField("rotation")
         copied.ClearField("unlock_keys")
         copied.ClearField("network_keys")
+        prefix = current_call().caller.stack_prefix
+        copied.spec.ClearField("quotas")
+        copied.spec.quotas.extend(quota for quota in item.spec.quotas if prefixes_overlap(prefix, quota.prefix))
         view = copied
     elif isinstance(item, Stack):
         copied_stack = copy_of(item)

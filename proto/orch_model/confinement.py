@@ -7,7 +7,9 @@ from typing import Final
 
 from orch_model.docker.task_access import is_api_socket
 from orch_model.privileges import APPARMOR_PROFILE
+from orch_model.ulimits import excessive_ulimit
 from orch_model.volume_drivers import file_system_of, is_local_driver
+from orch_proto import defaults
 from orch_proto.specs_pb2 import ContainerSpec
 from orch_proto.types_pb2 import MountType
 
@@ -26,6 +28,15 @@ def _unconfined_mounts(container: ContainerSpec) -> Iterable[str]:
             yield f"options for the volume plugin {driver.name}"
 
 
+def _excessive_resources(container: ContainerSpec) -> Iterable[str]:
+    """Yields the settings with which a container can starve others."""
+    if container.oom_score_adj < 0:
+        yield "a negative oom_score_adj"
+    yield from filter(None, (excessive_ulimit(limit.name, limit.soft, limit.hard) for limit in container.ulimits))
+    if container.storage_size_bytes > defaults.STORAGE_SIZE_BYTES:
+        yield f"a storage_opt.size above {defaults.STORAGE_SIZE_BYTES >> 30} GiB"
+
+
 def escalations(container: ContainerSpec) -> Iterable[str]:
     """Yields the privileges that would give a service access beyond its own stack."""
     yield from _unconfined_mounts(container)
@@ -33,8 +44,7 @@ def escalations(container: ContainerSpec) -> Iterable[str]:
         yield "additional capabilities"
     if any(hook.privileged for hook in (*container.post_start, *container.pre_stop)):
         yield "a privileged hook"
-    if container.oom_score_adj < 0:
-        yield "a negative oom_score_adj"
+    yield from _excessive_resources(container)
     if container.devices or container.device_cgroup_rules:
         yield "devices of the node"
     for field, value in container.privileges.ListFields():

@@ -17,6 +17,11 @@ def prefix_covers(prefix: str, name: str) -> bool:
     return prefix in ("", name) or prefix.endswith(_SEPARATORS) or name[len(prefix)] in _SEPARATORS
 
 
+def prefixes_overlap(first: str, second: str) -> bool:
+    """Returns whether some name is covered by both prefixes."""
+    return prefix_covers(first, second) or prefix_covers(second, first)
+
+
 def covered_stacks(prefix: str) -> str:
     """Returns the patterns of the stack names that a prefix covers, for messages."""
     return f"{prefix}*" if prefix.endswith(_SEPARATORS) else f"{prefix}, {prefix}-* or {prefix}_*"

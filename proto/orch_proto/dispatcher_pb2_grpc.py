@@ -129,6 +129,11 @@ class RelayStub:
                 request_serializer=orch__proto_dot_dispatcher__pb2.BuildLoginRequest.SerializeToString,
                 response_deserializer=orch__proto_dot_node__pb2.RegistryLogin.FromString,
                 _registered_method=True)
+        self.ReportNodeRefusal = channel.unary_unary(
+                '/orch.v1.Relay/ReportNodeRefusal',
+                request_serializer=orch__proto_dot_dispatcher__pb2.NodeRefusal.SerializeToString,
+                response_deserializer=orch__proto_dot_dispatcher__pb2.NodeRefusalResponse.FromString,
+                _registered_method=True)
 
 
 class RelayServicer:
@@ -162,6 +167,13 @@ class RelayServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def ReportNodeRefusal(self, request, context):
+        """Adds a request that the node refused on one of its own sockets to the audit log.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
 
 def add_RelayServicer_to_server(servicer, server):
     rpc_method_handlers = {
@@ -184,6 +196,11 @@ def add_RelayServicer_to_server(servicer, server):
                     servicer.BuildLogin,
                     request_deserializer=orch__proto_dot_dispatcher__pb2.BuildLoginRequest.FromString,
                     response_serializer=orch__proto_dot_node__pb2.RegistryLogin.SerializeToString,
+            ),
+            'ReportNodeRefusal': grpc.unary_unary_rpc_method_handler(
+                    servicer.ReportNodeRefusal,
+                    request_deserializer=orch__proto_dot_dispatcher__pb2.NodeRefusal.FromString,
+                    response_serializer=orch__proto_dot_dispatcher__pb2.NodeRefusalResponse.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -294,6 +311,33 @@ class Relay:
             '/orch.v1.Relay/BuildLogin',
             orch__proto_dot_dispatcher__pb2.BuildLoginRequest.SerializeToString,
             orch__proto_dot_node__pb2.RegistryLogin.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ReportNodeRefusal(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/orch.v1.Relay/ReportNodeRefusal',
+            orch__proto_dot_dispatcher__pb2.NodeRefusal.SerializeToString,
+            orch__proto_dot_dispatcher__pb2.NodeRefusalResponse.FromString,
             options,
             channel_credentials,
             insecure,

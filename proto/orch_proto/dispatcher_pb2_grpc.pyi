@@ -71,6 +71,8 @@ class RelayStub:
     """Returns which of a node's images are still needed. The node removes the others when its disk fills up."""
     BuildLogin: _grpc.UnaryUnaryMultiCallable[_dispatcher_pb2.BuildLoginRequest, _node_pb2.RegistryLogin]
     """Returns the cluster's registry credentials for a base image. The caller must be a manager or be running a build."""
+    ReportNodeRefusal: _grpc.UnaryUnaryMultiCallable[_dispatcher_pb2.NodeRefusal, _dispatcher_pb2.NodeRefusalResponse]
+    """Adds a request that the node refused on one of its own sockets to the audit log."""
 
 @_typing.type_check_only
 class RelayAsyncStub(RelayStub):
@@ -83,6 +85,8 @@ class RelayAsyncStub(RelayStub):
     """Returns which of a node's images are still needed. The node removes the others when its disk fills up."""
     BuildLogin: _aio.UnaryUnaryMultiCallable[_dispatcher_pb2.BuildLoginRequest, _node_pb2.RegistryLogin]  # type: ignore[assignment]
     """Returns the cluster's registry credentials for a base image. The caller must be a manager or be running a build."""
+    ReportNodeRefusal: _aio.UnaryUnaryMultiCallable[_dispatcher_pb2.NodeRefusal, _dispatcher_pb2.NodeRefusalResponse]  # type: ignore[assignment]
+    """Adds a request that the node refused on one of its own sockets to the audit log."""
 
 class RelayServicer(metaclass=_abc_1.ABCMeta):
     @_abc_1.abstractmethod
@@ -116,5 +120,13 @@ class RelayServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_node_pb2.RegistryLogin, _abc.Awaitable[_node_pb2.RegistryLogin]]:
         """Returns the cluster's registry credentials for a base image. The caller must be a manager or be running a build."""
+
+    @_abc_1.abstractmethod
+    def ReportNodeRefusal(
+        self,
+        request: _dispatcher_pb2.NodeRefusal,
+        context: _ServicerContext,
+    ) -> _typing.Union[_dispatcher_pb2.NodeRefusalResponse, _abc.Awaitable[_dispatcher_pb2.NodeRefusalResponse]]:
+        """Adds a request that the node refused on one of its own sockets to the audit log."""
 
 def add_RelayServicer_to_server(servicer: RelayServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

@@ -251,6 +251,7 @@ _RELAY: Final[Mapping[str, AccessRule]] = {
     "WantedImages": _read(Callers.NODES | Callers.LOCAL),
     # The handler also checks that the node is a manager or is running a build for a client.
     "BuildLogin": _read(Callers.NODES | Callers.LOCAL),
+    "ReportNodeRefusal": _read(Callers.NODES | Callers.LOCAL),  # the handler writes the audit record
 }
 _RAFT: Final[Mapping[str, AccessRule]] = {
     "Stream": _read(Callers.MANAGER),

@@ -15,6 +15,8 @@ from orch_rpc.callers import Caller
 from orch_rpc.errors import OrchError, PermissionDenied, PolicyRefusal, Unauthenticated
 
 _log = logs.get("audit")
+#: The method in the records of builds that were requested on a node's own socket.
+LOCAL_BUILD: Final = "Node/Build"
 #: Join tokens, unlock keys, passwords in mount options, and credentials in URLs.
 _CREDENTIALS: Final = re.compile(r"\bORCH[A-Z]{3}-\d-\S+|\bpass(?:word|wd)?2?=\S+|(?<=://)[^/\s]+(?=@)")
 

@@ -45,6 +45,15 @@ def test_refused_copy_is_audited(playground: Playground, tmp_path: Path) -> None
     assert " on node " in found["Control/Exec"]["object"]
 
 
+def test_refused_local_build_is_audited(playground: Playground, tmp_path: Path) -> None:
+    """A build through the node's own socket that the policy refuses appears in the cluster's audit log."""
+    (tmp_path / "Dockerfile").write_text("FROM test:1\nRUN true\n")
+    playground.orch("build", "--network", "host", "--no-cache", str(tmp_path), ok=False)
+    record = wait_for(lambda: records(playground, "method=Node/Build"), "the refusal")[-1]
+    assert record["decision"] == "denied"
+    assert "host-network" in record["reason"]
+
+
 @pytest.mark.long
 def test_any_manager_shows_all_denials(healthy_cluster: Playground, tmp_path: Path) -> None:
     """Denials by role, quota, policy and node appear with their original caller, whichever manager recorded them."""

@@ -24,7 +24,7 @@ from orch_compose.syntax import dotenv
 from orch_compose.syntax.report import ComposeError
 from orch_images import manifests, model, reference
 from orch_images.build_errors import BuildError
-from orch_images.dockerfile import expand, mount_specs, parser, stages
+from orch_images.dockerfile import mount_specs, parser, stages
 from orch_images.errors import ImageError
 from orch_images.limits import UnpackLimits
 from orch_images.registry import challenges
@@ -34,7 +34,7 @@ from orch_images.tar.reader import TarStream
 from orch_manager.control import validation
 from orch_manager.control_loops.scheduler import constraints
 from orch_model import platforms
-from orch_model.build import file_patterns, git_checkout, session
+from orch_model.build import expand, file_patterns, git_checkout, session
 from orch_model.templates import go_template
 from orch_model.templates.syntax import TemplateError
 from orch_network.dns import message

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
 import subprocess
 from collections.abc import Iterator
@@ -87,6 +88,37 @@ def test_worker_enforces_roles_and_prefixes(pair: Playground) -> None:
             with pytest.raises(grpc.RpcError, match="PERMISSION_DENIED"):
                 attempt()
     assert "user rita (read)" in pair.node_layout(2).log_file.read_text()
+    wait_for(lambda: "user rita (read)" in _audit_log(pair, "Node/Request"), "the worker's report")
+
+
+def _audit_log(pair: Playground, method: str) -> str:
+    return pair.orch("events", "--audit", "--no-follow", f"--filter=method={method}").stdout
+
+
+def test_denial_on_a_task_socket_is_audited(pair: Playground) -> None:
+    """A request that a worker's gateway denies appears in the cluster's audit log."""
+    (task,) = pair.running("shop_proxy")
+    client = ApiClient(_task_socket(task.id))
+    assert client.request("DELETE", "/volumes/precious").status == 403
+    wait_for(lambda: "DELETE /volumes/precious" in _audit_log(pair, "Node/Request"), "the worker's report")
+
+
+def _task_socket(task_id: str) -> Path:
+    for process in Path("/proc").glob("[0-9]*"):
+        with contextlib.suppress(OSError):  # the process has exited
+            path = process / "root/dev/orch/docker.sock"
+            if task_id in (process / "mountinfo").read_text() and path.exists():
+                return path
+    raise AssertionError(f"task {task_id} has no socket")
+
+
+def test_worker_may_log_in_for_a_base_image(pair: Playground, tmp_path: Path) -> None:
+    """A relayed build grants the registry in its Dockerfile. A local build on the worker does not."""
+    (tmp_path / "Dockerfile").write_text("FROM 127.0.0.1:1/base\n")
+    assert "127.0.0.1:1" in pair.orch("build", "--node", "node-2", str(tmp_path), ok=False).stderr
+    assert "denied" not in _audit_log(pair, "BuildLogin")
+    pair.orch("build", str(tmp_path), node=2, ok=False)
+    assert "denied" in _audit_log(pair, "BuildLogin")
 
 
 def test_worker_serves_its_containers_without_a_manager(pair: Playground) -> None:

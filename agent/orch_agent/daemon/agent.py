@@ -25,8 +25,8 @@ from orch_agent.host.description import describe_node
 from orch_agent.host.health import NodeHealth
 from orch_agent.host.membership import NodeMembership
 from orch_agent.host.routes import watch_routes
-from orch_agent.image_jobs.build_logins import SOCKET_NAME as LOGINS_SOCKET
-from orch_agent.image_jobs.build_logins import BuildLogins
+from orch_agent.image_jobs.build_callbacks import SOCKET_NAME as CALLBACK_SOCKET
+from orch_agent.image_jobs.build_callbacks import BuildCallbacks
 from orch_agent.image_jobs.build_server import BuildServer
 from orch_agent.image_jobs.gc import ImageGarbageCollector, Watermarks
 from orch_agent.image_jobs.peers import ImagePeers
@@ -46,6 +46,7 @@ from orch_agent.runtime import Runtime
 from orch_agent.session.calls import NodeCallHandler
 from orch_agent.session.client import SessionClient
 from orch_agent.session.managers import ManagerQueue
+from orch_agent.session.refusals import RefusalReporter
 from orch_agent.session.relay import RelayServer
 from orch_agent.task.completions import Completions
 from orch_agent.task.controller import TaskContext
@@ -220,8 +221,8 @@ class Agent:
         self._runtime_link.on_event = self._worker.runtime_event
         self._runtime_link.on_connected = self._worker.runtime_connected
         self._network_link.on_connected = self._network.connected
-        logins_socket = paths.runtime_root / LOGINS_SOCKET
-        self._build_logins = BuildLogins(membership.node_id, logins_socket, lambda: self._session.channel)
+        callback_socket = paths.runtime_root / CALLBACK_SOCKET
+        self._build_callbacks = BuildCallbacks(membership.node_id, callback_socket, lambda: self._session.channel)
         self._builds = BuildServer(
             workers,
             images=self._images.root,
@@ -229,7 +230,7 @@ class Agent:
             network_socket=paths.network_root / "network.sock",
             host_gateway=membership.host,
             socket=paths.manager_socket.with_name(SOCKET_NAME),
-            logins_socket=logins_socket,
+            callback_socket=callback_socket,
             policy=lambda: Policy.of(paths.policies, self._records.policy.cluster, self._records.policy.node),
             overlay_port=lambda: self._records.policy.data_path_port,
         )
@@ -330,8 +331,9 @@ class Agent:
                     )
                     group.create_task(forwarder.run())
                 group.create_task(self._run_session())
+                group.create_task(RefusalReporter(self._membership.node_id, lambda: self._session.channel).run())
                 group.create_task(self._builds.run())
-                group.create_task(self._build_logins.run())
+                group.create_task(self._build_callbacks.run())
                 group.create_task(self._collection.run())
                 group.create_task(self._worker.sweep())
                 group.create_task(enforce_disk_limits(self._worker.controllers, self._snapshots))

@@ -43,7 +43,7 @@ class BuildServer:
         network_socket: the control socket of the network process.
         host_gateway: the address at which steps reach this node.
         socket: the path to listen on.
-        logins_socket: the socket that serves the cluster's registry credentials.
+        callback_socket: the socket of `BuildCallbacks`.
         policy: returns the node's current policy.
         overlay_port: returns the overlay's current UDP port, or 0 for the default.
     """
@@ -57,7 +57,7 @@ class BuildServer:
         network_socket: Path,
         host_gateway: str,
         socket: Path,
-        logins_socket: Path,
+        callback_socket: Path,
         policy: Callable[[], Policy],
         overlay_port: Callable[[], int],
     ) -> None:
@@ -69,7 +69,7 @@ class BuildServer:
             "runtime_socket": str(runtime_socket),
             "network_socket": str(network_socket),
             "host_gateway": host_gateway,
-            "logins_socket": str(logins_socket),
+            "callback_socket": str(callback_socket),
         }
         self._socket = socket
 
@@ -99,7 +99,7 @@ class BuildServer:
         log.info("build.requested", uid=uid)
         connection.setblocking(True)  # noqa: FBT003 -- positional-only parameter
         try:
-            await self._workers.hand_over(connection, self._build_settings)
+            await self._workers.hand_over(connection, {**self._build_settings, "local_uid": str(uid)})
         except OSError as error:
             log.warning("build.refused", reason=str(error))  # the client sees its connection close
 

@@ -7,18 +7,20 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 
 from orch_agent.image_jobs.build_runner import RuntimeStepRunner
-from orch_agent.image_jobs.cluster_login import cluster_login
+from orch_agent.image_jobs.callback_client import cluster_login
 from orch_images.build.builder import Builder
 from orch_images.build.contexts import BuildContext, BuildContextStore, context_key
 from orch_images.build.events import BuildEvent, EventKind
 from orch_images.build.request import BuildRequestReader, ContextListing
-from orch_images.build.runner import BuildNetwork
+from orch_images.build.runner import BuildNetwork, RunSettings
 from orch_images.build.ssh_agents import SshAgents
+from orch_images.errors import NotPermitted
 from orch_images.registry.pull import name_to_pull, pull
 from orch_images.store import ImageStore
 from orch_model.build import session as protocol
 from orch_model.build.session import BuildSession, SessionBroken
 from orch_model.image_scope import UNLIMITED, ImageScope
+from orch_model.ulimits import excessive_ulimit
 
 
 @dataclass(frozen=True, slots=True)
@@ -30,12 +32,14 @@ class BuildEnvironment:
     runtime_socket: Path
     #: Whether the node's policy allows unconfined steps.
     allows_privileged: bool = False
-    #: The socket that serves the cluster's registry credentials.
-    logins_socket: Path | None = None
+    #: The socket of `BuildCallbacks`.
+    callback_socket: Path | None = None
     allows_host_network: bool = False
     network: BuildNetwork | None = None
     #: The caller's scope. A limited user has separate caches, and none of the privileges that the node allows.
     scope: ImageScope = UNLIMITED
+    #: The client's user ID on the local socket. Empty for a relayed build, which the manager audits.
+    local_uid: str = ""
 
 
 def serve(session: BuildSession, environment: BuildEnvironment, cancel: Callable[[], None]) -> None:
@@ -112,7 +116,7 @@ def _build(
             client.send_json(protocol.EVENT, [event.kind.value, event.step, event.text, round(event.elapsed_s, 3)])
 
     def fetch(name: str, platform: str) -> str:
-        login = cluster_login(environment.logins_socket, name)
+        login = cluster_login(environment.callback_socket, name)
         name = name_to_pull(store, name, login)
         pull(store, name, lambda text: progress(BuildEvent(EventKind.NOTE, 0, text)), login=login, platform=platform)
         return name
@@ -133,11 +137,7 @@ def _build(
         labels=request.pairs("labels"),
         target=request.text("target") or None,
         platform=request.text("platform"),
-        run=request.run_settings(
-            is_privileged_allowed=environment.allows_privileged and not environment.scope.prefix,
-            is_host_network_allowed=environment.allows_host_network and not environment.scope.prefix,
-            network=environment.network,
-        ),
+        run=_run_settings(request, environment),
         named={
             **request.pairs("images"),
             **{name: directory for name, directory in inputs.build_contexts.items() if name},
@@ -151,6 +151,18 @@ def _build(
         progress=progress,
     )
     return image.id
+
+
+def _run_settings(request: BuildRequestReader, environment: BuildEnvironment) -> RunSettings:
+    settings = request.run_settings(
+        is_privileged_allowed=environment.allows_privileged and not environment.scope.prefix,
+        is_host_network_allowed=environment.allows_host_network and not environment.scope.prefix,
+        network=environment.network,
+    )
+    for name, limits in settings.ulimits.items():
+        if environment.scope.prefix and (excess := excessive_ulimit(name, *limits)):
+            raise NotPermitted(f"a user with a stack prefix may not request {excess}; lower it, or ask an admin")
+    return settings
 
 
 def _receive(

@@ -29,6 +29,7 @@ from typing import Any, NoReturn
 
 from orch_agent.image_jobs import build_session
 from orch_agent.image_jobs.build_network import RoutedBuildNetwork
+from orch_agent.image_jobs.callback_client import report_refusal
 from orch_agent.image_jobs.registry_logins import decode_login
 from orch_images.build_errors import BuildError
 from orch_images.errors import ImageError, ImageNotFound, InvalidReference, NotPermitted
@@ -194,6 +195,8 @@ def build(
     except SessionBroken:
         return
     except (ImageError, BuildError, OSError) as error:
+        if environment.local_uid and _is_refusal(error):
+            report_refusal(environment.callback_socket, environment.local_uid, str(error))
         with contextlib.suppress(SessionBroken):
             session.send_json(protocol.FAILURE, {"code": _status_code(error), "message": str(error)})
 
@@ -244,12 +247,13 @@ def _child(settings: dict[str, str], connection: socket.socket, *, is_overloaded
                 Path(settings["images"]),
                 Path(settings["runtime_socket"]),
                 allows_privileged=settings["allows_privileged"] == "yes",
-                logins_socket=Path(settings["logins_socket"]),
+                callback_socket=Path(settings["callback_socket"]),
                 allows_host_network=settings["allows_host_network"] == "yes",
                 network=RoutedBuildNetwork(
                     settings["network_socket"], settings["host_gateway"], int(settings["overlay_port"])
                 ),
                 scope=_parse_scope(settings),
+                local_uid=settings.get("local_uid", ""),
             )
             build(connection, environment, is_overloaded=is_overloaded)
         else:

@@ -32,6 +32,7 @@ _SCOPED_METHODS: Final = frozenset(
         "Control/Watch",
         "Control/Logs",
         "Control/Exec",
+        "Control/ReportRefusal",
     }
 )
 

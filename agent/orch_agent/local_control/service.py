@@ -20,6 +20,7 @@ from orch_proto import control_pb2 as control
 from orch_proto.control_pb2_grpc import ControlServicer, add_ControlServicer_to_server
 from orch_proto.node_pb2 import LogLines, LogsCall, RelayCall, RelayOutput
 from orch_proto.types_pb2 import OBJECT_KIND_NODE, OBJECT_KIND_TASK
+from orch_rpc.audit import record_refusal
 from orch_rpc.authorization import current_call
 from orch_rpc.errors import InvalidArgument, Unavailable, from_call_error
 
@@ -89,6 +90,15 @@ class LocalControlService:
         hide_other_stacks(result, (controller.task for controller in view.controllers.values()))
         answer = control.NodeResponse(node_id=view.node.id, node_hostname=view.node.description.hostname, result=result)
         return control.CallNodesResponse(answers=[answer])
+
+    async def ReportRefusal(
+        self, request: control.ReportRefusalRequest, _context: Any
+    ) -> control.ReportRefusalResponse:
+        """Records a request that the gateway denied. The agent passes it on to the leader."""
+        self._view()  # outside a cluster, the gateway logs it instead
+        call = current_call()
+        record_refusal(call.method, call.caller, request.object, request.reason)
+        return control.ReportRefusalResponse()
 
     async def Logs(self, request: control.LogsRequest, _context: Any) -> AsyncIterator[LogLines]:
         """Streams the logs of tasks."""

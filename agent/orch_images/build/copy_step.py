@@ -14,12 +14,12 @@ from orch_images.build.sources import Source, SourceTree
 from orch_images.build.ssh_agents import DEFAULT_AGENT
 from orch_images.build.state import StageState
 from orch_images.dockerfile import modes
-from orch_images.dockerfile.expand import ExpansionError, expand_text
 from orch_images.dockerfile.lexer import Heredoc
 from orch_images.dockerfile.parser import Instruction
 from orch_images.dockerfile.stages import Stage
 from orch_images.layers.merged import Attributes, LayerWriter, MergedTree
 from orch_images.limits import DEFAULT_UNPACK_LIMITS
+from orch_model.build.expand import ExpansionError, expand_text
 
 
 def prepare(job: Job, stage: Stage, state: StageState, item: Instruction) -> PreparedStep:

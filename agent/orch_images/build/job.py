@@ -17,7 +17,6 @@ from orch_images.build.sources import SourceTree, context_tree
 from orch_images.build.ssh_agents import SshAgents
 from orch_images.build.state import StageState
 from orch_images.build_errors import BuildError
-from orch_images.dockerfile.expand import ExpansionError, expand
 from orch_images.dockerfile.parser import Instruction
 from orch_images.dockerfile.stages import BuildPlan, Stage
 from orch_images.errors import ImageError, ImageNotFound
@@ -27,6 +26,7 @@ from orch_images.model import ImageInfo
 from orch_images.selection import select
 from orch_images.step_cache import CachedStep
 from orch_images.store import ImageStore
+from orch_model.build.expand import ExpansionError, expand
 
 #: Pulls an image by name and platform, or raises ImageError. May return a different local name.
 FetchImage = Callable[[str, str], str | None]

@@ -109,7 +109,7 @@ def _is_insecure(job: Job, item: Instruction, fail: mount_specs.Fail) -> bool:
     if security == "insecure" and not job.run.may_be_insecure:
         raise fail(
             "RUN --security=insecure is not allowed by default; build with --allow security.insecure, on a "
-            "node whose orchd runs with --allow privileged, as a user without a stack prefix"
+            "node whose policy allows privileged, as a user without a stack prefix"
         ) from NotPermitted()
     return security == "insecure"
 

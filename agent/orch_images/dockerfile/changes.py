@@ -5,9 +5,9 @@ from dataclasses import replace
 
 from orch_images.build_errors import DockerfileError
 from orch_images.dockerfile import metadata
-from orch_images.dockerfile.expand import ExpansionError, expand
 from orch_images.dockerfile.parser import parse_changes
 from orch_images.model import ImageConfig
+from orch_model.build.expand import ExpansionError, expand
 
 _FILE = "--change"
 

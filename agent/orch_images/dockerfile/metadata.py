@@ -6,9 +6,9 @@ from collections.abc import Callable, Mapping
 from dataclasses import replace
 
 from orch_images.build_errors import DockerfileError
-from orch_images.dockerfile.expand import ExpansionError, expand
 from orch_images.dockerfile.parser import Instruction, json_list
 from orch_images.model import HealthCheck, ImageConfig
+from orch_model.build.expand import ExpansionError, expand
 from orch_model.support.text import is_decimal
 
 DEFAULT_SHELL = ("/bin/sh", "-c")

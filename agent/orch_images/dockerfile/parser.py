@@ -10,8 +10,8 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 
 from orch_images.build_errors import DockerfileError
-from orch_images.dockerfile.expand import ExpansionError, split_words
 from orch_images.dockerfile.lexer import Heredoc, LogicalLine, lex
+from orch_model.build.expand import ExpansionError, split_words
 
 _FLAGS: Mapping[str, frozenset[str]] = {
     "FROM": frozenset({"platform"}),

@@ -5,10 +5,10 @@ from dataclasses import dataclass
 
 from orch_images.build_errors import DockerfileError
 from orch_images.dockerfile import mount_specs
-from orch_images.dockerfile.expand import ExpansionError, expand
 from orch_images.dockerfile.parser import Dockerfile, Instruction
 from orch_images.errors import InvalidReference
 from orch_images.host_platform import parse_platform
+from orch_model.build.expand import ExpansionError, expand
 from orch_model.support.text import is_decimal
 
 SCRATCH = "scratch"

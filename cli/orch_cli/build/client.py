@@ -14,7 +14,7 @@ from orch_model.build.spec import is_remote
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from collections.abc import Mapping
+    from collections.abc import Callable, Mapping
     from typing import Any, Protocol
 
     from orch_cli.build.listing import Entry
@@ -30,13 +30,19 @@ if TYPE_CHECKING:
             """Finishes the display, whether or not the build succeeded."""
 
 
-def build(session: BuildSession, spec: Build, progress: Progress | None) -> str:
+def build(
+    session: BuildSession,
+    spec: Build,
+    progress: Progress | None,
+    on_request: Callable[[Mapping[str, Any]], None] = lambda _request: None,
+) -> str:
     """Builds an image and returns its ID.
 
     Args:
         session: the connection to the node.
         spec: what to build.
         progress: the display for build events, or None for a quiet build.
+        on_request: called with the encoded request before anything is sent.
 
     Raises:
         CliError: the build failed, or the context cannot be read.
@@ -45,17 +51,20 @@ def build(session: BuildSession, spec: Build, progress: Progress | None) -> str:
         from orch_cli.build.inputs import local_inputs  # Slow to import, and most builds do not need it.
 
         with local_inputs(spec) as local:
-            return _build(session, local, progress)
-    return _build(session, spec, progress)
+            return _build(session, local, progress, on_request)
+    return _build(session, spec, progress, on_request)
 
 
-def _build(session: BuildSession, spec: Build, progress: Progress | None) -> str:
+def _build(
+    session: BuildSession, spec: Build, progress: Progress | None, on_request: Callable[[Mapping[str, Any]], None]
+) -> str:
     request = {"version": protocol.VERSION, **encode_request(spec, progress=progress is not None)}
     directories = {"": spec.context, **spec.directories}
     listings = _list_contexts(directories, spec.dockerfile_path, str(request["dockerfile"]))
     request["context"] = listings[""]
     if spec.directories:
         request["folders"] = {name: listings[name] for name in spec.directories}
+    on_request(request)
     agents = None
     if spec.agents:
         from orch_cli.build.ssh import SshAgentProxy

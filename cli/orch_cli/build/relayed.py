@@ -9,6 +9,7 @@ from collections.abc import AsyncIterator
 from typing import TYPE_CHECKING
 
 from orch_cli.build.client import build
+from orch_cli.build.used_registries import used_registries
 from orch_cli.connection import calling
 from orch_cli.errors import CliError
 from orch_model.build.session import BuildSession, SessionBroken
@@ -35,13 +36,16 @@ async def build_through_manager(stub: ControlAsyncStub, spec: Build, node: str, 
     """
     ours, theirs = socket.socketpair()
     action = f"build the image {spec.image}" if spec.image else "build the image"
+    call = ImageBuildCall()
 
     def run_session() -> str:
         with ours:
-            return build(BuildSession(ours), spec, progress)
+            return build(
+                BuildSession(ours), spec, progress, lambda request: call.registries.extend(used_registries(request))
+            )
 
     session_task = asyncio.create_task(asyncio.to_thread(run_session))
-    relay_task = asyncio.create_task(_relay(stub, theirs, node, action))
+    relay_task = asyncio.create_task(_relay(stub, theirs, node, call, action))
     try:
         await asyncio.wait((session_task, relay_task), return_when=asyncio.FIRST_COMPLETED)
         if relay_task.done() and relay_task.exception() is not None:
@@ -60,19 +64,25 @@ async def build_through_manager(stub: ControlAsyncStub, spec: Build, node: str, 
             await relay_task
 
 
-async def _relay(stub: ControlAsyncStub, connection: socket.socket, node: str, action: str) -> None:
+async def _relay(
+    stub: ControlAsyncStub, connection: socket.socket, node: str, call: ImageBuildCall, action: str
+) -> None:
     """Copies bytes in both directions between the build session's socket and the relay."""
     connection.setblocking(False)  # noqa: FBT003 -- positional-only
     reader, writer = await asyncio.open_unix_connection(sock=connection)
 
-    async def requests() -> AsyncIterator[SendToNodeRequest]:
-        yield SendToNodeRequest(start=SendToNodeStart(node=node, call=RelayCall(image_build=ImageBuildCall())))
-        while data := await reader.read(defaults.RELAY_CHUNK_BYTES):
+    async def requests(data: bytes) -> AsyncIterator[SendToNodeRequest]:
+        yield SendToNodeRequest(start=SendToNodeStart(node=node, call=RelayCall(image_build=call)))
+        while data:
             yield SendToNodeRequest(input=RelayInput(data=data))
+            data = await reader.read(defaults.RELAY_CHUNK_BYTES)
 
     try:
+        # The session completes `call` before it sends its first byte.
+        if not (first := await reader.read(defaults.RELAY_CHUNK_BYTES)):
+            return
         with calling(action):
-            async for output in stub.SendToNode(requests(), timeout=TIMEOUT_S):
+            async for output in stub.SendToNode(requests(first), timeout=TIMEOUT_S):
                 match output.WhichOneof("output"):
                     case "data":
                         writer.write(output.data)

@@ -18,10 +18,15 @@ _INDIRECT = re.compile(r"^\s*FROM\s.*[$\"'\\]|--(?:from|mount)=\S*[$\"'\\]|`\s*$
 _LINKS_MAX = 40
 
 
+def joined_lines(dockerfile: str) -> str:
+    """Returns a Dockerfile without comments and line continuations."""
+    lines = [line for line in dockerfile.splitlines() if line.strip() and not line.lstrip().startswith("#")]
+    return re.sub(r"\\[ \t]*\n", "", "\n".join(lines))
+
+
 def copied_patterns(dockerfile: str, name: str) -> list[str] | None:
     """Returns the sources of every ``COPY --from=name``; None if the build may read more of that context."""
-    lines = [line for line in dockerfile.splitlines() if line.strip() and not line.lstrip().startswith("#")]
-    text = re.sub(r"\\[ \t]*\n", "", "\n".join(lines))
+    text = joined_lines(dockerfile)
     if _INDIRECT.search(text):
         return None
     reference = re.compile(rf"(?:from=|^\s*FROM\s+(?:--\S+\s+)*){re.escape(name)}(?![^\s,])", re.IGNORECASE)

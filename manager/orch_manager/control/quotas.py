@@ -10,7 +10,7 @@ from orch_manager.quotas import Usage, all_quotas, charged_memory_bytes, exceede
 from orch_manager.store.schema import StoreObject
 from orch_manager.store.tables import StoreReader
 from orch_model.modes import concurrent_tasks, is_global
-from orch_model.stack_prefix import prefix_covers
+from orch_model.stack_prefix import prefix_covers, prefixes_overlap
 from orch_proto.control_pb2 import QuotaUsage
 from orch_proto.objects_pb2 import Node, Service
 from orch_proto.specs_pb2 import Quota
@@ -74,7 +74,7 @@ def quota_usage(reader: StoreReader, caller_prefix: str) -> list[QuotaUsage]:
     """Returns the usage of the quotas that can affect stacks with this prefix."""
     found = []
     for quota in all_quotas(reader):
-        if prefix_covers(caller_prefix, quota.prefix) or prefix_covers(quota.prefix, caller_prefix):
+        if prefixes_overlap(caller_prefix, quota.prefix):
             used = _requested(reader, _covered(reader, quota).values())
             found.append(QuotaUsage(quota=quota, tasks=used.tasks, memory_bytes=min(used.memory_bytes, _UINT64_MAX)))
     return found

@@ -45,6 +45,9 @@ def _needs(reader: StoreReader, task: Task) -> frozenset[Key]:
     keys: set[Key] = {(Network, attachment.network_id) for attachment in task.networks}
     keys |= {(Secret, secret.secret_id) for secret in container.secrets}
     keys |= {(Config, config.config_id) for config in container.configs}
+    if not task_states.should_run(task):
+        # A stopping task pulls nothing. Its node must not get new credentials by delaying the final status.
+        return frozenset(keys)
     for source in all_images(container):
         if login := credentials_secret(reader, source.image, stack_name(reader, task.stack_id) or task.service_name):
             keys.add((Secret, login.id))

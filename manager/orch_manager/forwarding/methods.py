@@ -57,6 +57,7 @@ _HERE: Final = (
     "Relay/FetchImage",
     "Relay/WantedImages",
     "Relay/BuildLogin",
+    "Relay/ReportNodeRefusal",
     "Raft/Stream",
     "Raft/Snapshot",
     "Raft/ResolveAddress",

@@ -9,7 +9,7 @@ from orch_manager.store.watch import Resync
 from orch_model.nodes import node_problems, node_status
 from orch_model.support import logs
 from orch_proto.objects_pb2 import Node, Task
-from orch_proto.types_pb2 import FAILURE_REASON_MOUNT, FAILURE_REASON_START
+from orch_proto.types_pb2 import FAILURE_REASON_DISK_LIMIT, FAILURE_REASON_MOUNT, FAILURE_REASON_START
 from orch_rpc.audit import record_refusal
 from orch_rpc.callers import Caller, CallerKind
 
@@ -61,7 +61,7 @@ async def run(store: Store) -> None:
 
 
 def _audit_rejection(store: Store, event: Event) -> None:
-    """Adds a task that its node has just rejected to the audit log. Some checks run as late as the start."""
+    """Audits a task that its node has just rejected, failed to start, or killed for exceeding its disk limit."""
     old, task = event.old, event.new
     if (
         not isinstance(old, Task)
@@ -71,9 +71,14 @@ def _audit_rejection(store: Store, event: Event) -> None:
     ):
         return
     if task.status.state == task_states.REJECTED or task.status.reason in (FAILURE_REASON_MOUNT, FAILURE_REASON_START):
-        node = store.get(Node, task.node_id)
-        caller = Caller(CallerKind.WORKER, task.node_id, address=node.status.address if node else "")
-        record_refusal("Node/StartTask", caller, f"task {task.id} of service {task.service_name}", task.status.error)
+        method = "Node/StartTask"
+    elif task.status.reason == FAILURE_REASON_DISK_LIMIT:
+        method = "Node/DiskLimit"
+    else:
+        return
+    node = store.get(Node, task.node_id)
+    caller = Caller(CallerKind.WORKER, task.node_id, address=node.status.address if node else "")
+    record_refusal(method, caller, f"task {task.id} of service {task.service_name}", task.status.error)
 
 
 def _log_event(event: Event) -> None:

@@ -7,6 +7,7 @@ from typing import Final
 from orch_manager.registry_credentials import credentials_for
 from orch_manager.relay.grants import NodeGrants
 from orch_manager.store.tables import StoreReader
+from orch_model.registries import registry_of
 from orch_proto.dispatcher_pb2 import BuildLoginRequest
 from orch_proto.node_pb2 import RegistryLogin
 from orch_proto.objects_pb2 import Node
@@ -20,7 +21,8 @@ _REFERENCE_CHARACTERS: Final = 512
 def build_credentials(reader: StoreReader, grants: NodeGrants, request: BuildLoginRequest) -> RegistryLogin:
     """Returns the cluster's credentials for an image's registry, or an empty message.
 
-    Manager nodes always have access. A worker has access only during a build that a manager relayed to it.
+    Manager nodes always have access. A worker has access only during a build that a manager relayed to it, and
+    only to the registries that the client named.
 
     Raises:
         InvalidArgument: the image name is not valid.
@@ -32,7 +34,8 @@ def build_credentials(reader: StoreReader, grants: NodeGrants, request: BuildLog
         raise InvalidArgument(what, f"an image name must have 1 to {_REFERENCE_CHARACTERS} characters")
     node = reader.get(Node, request.node_id)
     is_manager = node is not None and node.role == NodeRole.NODE_ROLE_MANAGER
-    if not is_manager and not grants.may_build(request.node_id):
-        advice = "build through a manager, or store the credentials on the node with docker login"
-        raise PermissionDenied(what, "no manager has requested a build on this worker", advice)
+    registry = registry_of(request.reference)
+    if not is_manager and not grants.may_log_in(request.node_id, registry):
+        advice = "build on a manager, or store the credentials on the node with docker login"
+        raise PermissionDenied(what, f"no manager has requested a build that uses {registry} on this worker", advice)
     return credentials_for(reader, request.reference) or RegistryLogin()

@@ -2,38 +2,31 @@
 
 from __future__ import annotations
 
-from collections import Counter
 from collections.abc import Iterator
 from contextlib import contextmanager
-from typing import Final
 
 from orch_proto.node_pb2 import RelayCall
-
-_BUILD: Final = "build"
 
 
 class NodeGrants:
     """The active grants. They are kept in the leader's memory, because it relays every such call."""
 
     def __init__(self) -> None:
-        self._active: Counter[tuple[str, str]] = Counter()
+        self._active: list[tuple[str, RelayCall]] = []
 
     @contextmanager
     def granted(self, node_id: str, call: RelayCall) -> Iterator[None]:
         """Grants a node the access that a call needs, for the duration of the context."""
-        grant = node_id, _BUILD if call.HasField("image_build") else call.image_fetch.image_id
-        self._active[grant] += 1
+        self._active.append((node_id, call))
         try:
             yield
         finally:
-            self._active[grant] -= 1
-            if not self._active[grant]:
-                del self._active[grant]
+            self._active.remove((node_id, call))
 
     def may_fetch(self, node_id: str, image_id: str) -> bool:
         """Returns whether a node has a grant to fetch an image."""
-        return (node_id, image_id) in self._active
+        return any(node == node_id and call.image_fetch.image_id == image_id for node, call in self._active)
 
-    def may_build(self, node_id: str) -> bool:
-        """Returns whether a node has a grant for a build."""
-        return (node_id, _BUILD) in self._active
+    def may_log_in(self, node_id: str, registry: str) -> bool:
+        """Returns whether a node is running a build that pulls from a registry."""
+        return any(node == node_id and registry in call.image_build.registries for node, call in self._active)

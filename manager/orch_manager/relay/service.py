@@ -16,11 +16,15 @@ from orch_proto.dispatcher_pb2 import (
     BuildLoginRequest,
     FetchImagePart,
     FetchImageRequest,
+    NodeRefusal,
+    NodeRefusalResponse,
     WantedImagesRequest,
     WantedImagesResponse,
 )
 from orch_proto.dispatcher_pb2_grpc import RelayServicer
 from orch_proto.node_pb2 import RegistryLogin
+from orch_rpc.audit import LOCAL_BUILD, record_refusal
+from orch_rpc.authorization import current_call
 
 
 class RelayService(RelayServicer):
@@ -58,3 +62,14 @@ class RelayService(RelayServicer):
         """Returns registry credentials for a build."""
         del context
         return build_credentials(self._store, self._grants, request)
+
+    async def ReportNodeRefusal(self, request: NodeRefusal, context: Any) -> NodeRefusalResponse:
+        """Records a refusal under the node's own name, because the manager cannot verify it."""
+        del context
+        call = current_call()
+        call.require_node(request.node_id)
+        # The rate limit is per method, so the node must not choose that freely.
+        method = LOCAL_BUILD if request.method == LOCAL_BUILD else "Node/Request"
+        subject = f"{request.caller} on node {request.node_id}: {request.object or request.method}"
+        record_refusal(method, call.caller, subject, request.reason)
+        return NodeRefusalResponse()

@@ -77,12 +77,20 @@ _group = SettingGroup("Audit log and quotas")
 LIMITED_USER_PORTS: Final = _group.add(
     "ports that a user with a stack prefix may publish", 1024, "count", "limit", "an eighth of a node's port table"
 )
+LIMITED_USER_LOCKED_BYTES: Final = _group.add(
+    "ulimits memlock and msgqueue of a user with a stack prefix",
+    8192 * KIB,
+    "bytes",
+    "limit",
+    "Linux's default memlock",
+)
 QUOTA_CLAIMS_BYTES: Final = _group.add("volume claims under a quota", 64 * KIB, "bytes", "limit", "on each node")
 AUDIT_FILE_BYTES: Final = _group.add("size of an audit file", 2 * MIB, "bytes", "limit", "about 6,000 records")
 AUDIT_FILES: Final = _group.add("audit files per category", 8, "count", "limit", "160 MiB for all ten categories")
 AUDIT_TEXT_CHARACTERS: Final = _group.add("length of an audit field", 400, "count", "limit", "callers choose names")
 AUDIT_PAGE_RECORDS: Final = _group.add("audit records per response", 500, "count", "limit", "fits in a message")
 AUDIT_DENIALS: Final = _group.add("denials per window", 60, "count", "limit", "per caller and method; then counted")
+AUDIT_PENDING_DENIALS: Final = _group.add("unreported denials on a node", 256, "count", "limit", "then only logged")
 AUDIT_WINDOW_MS: Final = _group.add("window for denials", 60_000, "ms", "default", "one summary a minute in a flood")
 
 _group = SettingGroup("Gateway")

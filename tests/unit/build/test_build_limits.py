@@ -6,9 +6,9 @@ import pytest
 
 from orch_images.build_errors import DockerfileError
 from orch_images.dockerfile import metadata, stages
-from orch_images.dockerfile.expand import ExpansionError, expand
 from orch_images.dockerfile.parser import parse
 from orch_images.model import ImageConfig
+from orch_model.build.expand import ExpansionError, expand
 from orch_model.build.file_patterns import IgnoreRules, PatternError
 
 pytestmark = pytest.mark.timeout(60)

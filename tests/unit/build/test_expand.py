@@ -2,7 +2,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from orch_images.dockerfile.expand import ExpansionError, expand, split_words
+from orch_model.build.expand import ExpansionError, expand, split_words
 
 VARIABLES = {"a": "1", "long_name": "x y", "empty": "", "path": "/bin"}
 

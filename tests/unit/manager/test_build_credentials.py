@@ -54,9 +54,16 @@ def test_worker_gets_credentials_only_during_build(state: State) -> None:
         pytest.raises(PermissionDenied, match="no manager has requested"),
     ):
         query(state, grants, "hand")
-    with grants.granted("hand", RelayCall(image_build=ImageBuildCall())):
+    with grants.granted("hand", RelayCall(image_build=ImageBuildCall(registries=[HOST]))):
         assert query(state, grants, "hand") == "ann"
         with pytest.raises(PermissionDenied):
             query(state, grants, "hand", by="other")
     with pytest.raises(PermissionDenied):
+        query(state, grants, "hand")
+
+
+def test_worker_gets_no_credentials_for_other_registries(state: State) -> None:
+    """A build grants only the registries that the client has named."""
+    grants = NodeGrants()
+    with grants.granted("hand", RelayCall(image_build=ImageBuildCall())), pytest.raises(PermissionDenied, match=HOST):
         query(state, grants, "hand")

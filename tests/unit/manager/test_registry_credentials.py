@@ -106,3 +106,11 @@ def test_names() -> None:
     assert stack_of(login_name(HOST, "my_shop")) == "my_shop"
     assert stack_of(login_name(HOST)) == ""
     assert len(login_name("a" * 200 + ".example", "s" * 30)) <= defaults.SECRET_NAME_LENGTH
+
+
+def test_stopping_task_gets_no_credentials(state: State) -> None:
+    """A drained worker cannot keep receiving credentials by never reporting that its task has ended."""
+    stopping = task("1", f"{HOST}/web:1", "a")
+    stopping.desired_state = task_states.SHUTDOWN
+    state.put(stopping)
+    assert secrets_of(state, "a") == set()

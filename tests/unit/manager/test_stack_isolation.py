@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextvars
 import hashlib
 from pathlib import Path
 from typing import Any
@@ -12,8 +13,9 @@ from orch_manager.objects import NAMESPACE_LABEL
 from orch_manager.queries import redacted
 from orch_proto import control_pb2 as control
 from orch_proto import types_pb2 as types
-from orch_proto.objects_pb2 import Secret
-from orch_rpc.callers import UserRole, act_as
+from orch_proto.objects_pb2 import Cluster, Secret
+from orch_rpc.authorization import calling_as
+from orch_rpc.callers import Caller, CallerKind, UserRole, act_as
 from orch_rpc.errors import PermissionDenied, rpc_errors
 from simulation.wire_agent import ManagerProcess, web_stack
 from unit.manager.test_manager_process import attached, with_manager
@@ -110,6 +112,10 @@ def test_a_reader_cannot_guess_secrets_or_probe_ports(tmp_path: Path) -> None:
             right.spec.services[0].task.container.image = "absent.invalid:22/image"
             await stub.PlanStack(right, metadata=READER)
             assert agent.call_kinds == {"image_inspect"}
+            records = (await stub.AuditLog(control.AuditLogRequest())).records
+            (probe,) = (item for item in records if item.decision == "denied")
+            assert (probe.method, probe.caller) == ("Control/PlanStack", "user rita (read)")
+            assert "22" in probe.reason
 
     with_manager(tmp_path, scenario)
 
@@ -117,3 +123,14 @@ def test_a_reader_cannot_guess_secrets_or_probe_ports(tmp_path: Path) -> None:
 def test_a_digest_from_an_earlier_version_is_hidden() -> None:
     """Secrets that were stored with a digest no longer show it."""
     assert not redacted(Secret(content_digest="abc")).secret.content_digest
+
+
+@pytest.mark.parametrize(("prefix", "visible"), [("shop-eu", ["shop"]), ("", ["blog", "shop", "shop-us"])])
+def test_quotas_of_other_prefixes_are_hidden(prefix: str, visible: list[str]) -> None:
+    """The cluster object lists only the quotas that can affect the caller's stacks."""
+    cluster = Cluster()
+    for name in ("blog", "shop", "shop-us"):
+        cluster.spec.quotas.add(prefix=name)
+    context = contextvars.copy_context()
+    context.run(calling_as, Caller(CallerKind.USER, "dave", user_role=UserRole.DEPLOY, stack_prefix=prefix))
+    assert [quota.prefix for quota in context.run(redacted, cluster).cluster.spec.quotas] == visible

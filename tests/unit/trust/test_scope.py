@@ -112,6 +112,10 @@ def test_other_stacks_are_denied(scope: StackScope, method: str, request_: objec
         (lambda spec: spec.task.container.device_cgroup_rules.append("b *:* rwm"), "devices of the node"),
         (lambda spec: spec.task.container.post_start.add(privileged=True), "a privileged hook"),
         (lambda spec: setattr(spec.task.container, "oom_score_adj", -1000), "oom_score_adj"),
+        (lambda spec: spec.task.container.cap_add.append("SYS_NICE"), "additional capabilities"),
+        (lambda spec: spec.task.container.ulimits.add(name="memlock", soft=-1, hard=-1), "ulimit memlock"),
+        (lambda spec: spec.task.container.ulimits.add(name="RTPRIO", hard=1), "ulimit rtprio"),
+        (lambda spec: setattr(spec.task.container, "storage_size_bytes", 1 << 40), "storage_opt.size"),
         (lambda spec: spec.annotations.labels.update({NAMESPACE_LABEL: "blog"}), "stack blog"),
         (lambda spec: spec.depends_on.add(service="blog_web"), "service blog_web"),
         (

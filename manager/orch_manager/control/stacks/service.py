@@ -35,6 +35,8 @@ from orch_proto.control_pb2 import (
 )
 from orch_proto.objects_pb2 import Service, Stack
 from orch_proto.types_pb2 import ObjectKind
+from orch_rpc.audit import record_refusal
+from orch_rpc.authorization import current_call
 from orch_rpc.errors import InvalidArgument, NotFound
 
 _log = logs.get("control")
@@ -182,12 +184,16 @@ class StackApi:
                 self._store, image, stack=request.spec.name, pending_secrets=request.spec.secrets
             ),
         )
+        ports = new_ports(self._store, request.spec.services)
         if read_only:
+            if ports:
+                numbers = ", ".join(str(port.published_port) for _, port in ports)
+                reason = f"the role read may not test ports; skipped {numbers}"
+                record_refusal("Control/PlanStack", current_call().caller, f"stack {request.spec.name}", reason)
             facts.warnings.append(
                 "with the role read, a plan does not compare secrets or passwords, query registries, or test ports"
             )
             return facts
-        ports = new_ports(self._store, request.spec.services)
         facts.warnings += await check_host_ports(self._calls, ports, what)
         return facts
 

@@ -1,6 +1,6 @@
-"""Serves the cluster's registry credentials to builds that pull a base image.
+"""Gives builds access to the cluster's registry credentials and audit log.
 
-A build process has no connection to a manager, so it requests credentials from the agent over a root-only socket.
+A build process has no connection to a manager, so it calls the agent over a root-only socket.
 """
 
 from __future__ import annotations
@@ -18,15 +18,17 @@ from orch_model.support import logs
 from orch_proto import dispatcher_pb2 as dispatcher
 from orch_proto import dispatcher_pb2_grpc
 from orch_rpc import servers
+from orch_rpc.audit import LOCAL_BUILD, record_refusal
+from orch_rpc.callers import Caller, CallerKind
 from orch_rpc.errors import from_status
 
 log = logs.get("build")
-SOCKET_NAME = "build-logins.sock"
+SOCKET_NAME = "build-calls.sock"
 RPC_TIMEOUT_S = 5.0
 
 
-class BuildLogins:
-    """A server that fetches registry credentials from a manager for this node's builds.
+class BuildCallbacks:
+    """A server that calls a manager on behalf of this node's builds.
 
     Args:
         node_id: this node's ID.
@@ -42,8 +44,8 @@ class BuildLogins:
     async def run(self) -> None:
         """Serves requests until cancelled.
 
-        A request is one line with an image name. The response is a JSON object, which is empty if the cluster has no
-        credentials for the image.
+        Requests and responses are lines of JSON. A request with `image` returns the cluster's credentials, if there are
+        any. One with `refusal` and `uid` is recorded in the audit log.
         """
         with servers.unix_listener(self._socket, mode=0o600) as listener:
             try:
@@ -55,10 +57,16 @@ class BuildLogins:
     async def _respond(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         with contextlib.suppress(OSError, ValueError, TimeoutError):
             async with asyncio.timeout(2 * RPC_TIMEOUT_S):
-                reference = (await reader.readline()).decode().strip()
-                writer.write(json.dumps(await self._login(reference)).encode() + b"\n")
+                request = json.loads(await reader.readline())
+                writer.write(json.dumps(await self._handle(request)).encode() + b"\n")
                 await writer.drain()
         writer.close()
+
+    async def _handle(self, request: dict[str, str]) -> dict[str, str]:
+        if "image" in request:
+            return await self._login(request["image"])
+        record_refusal(LOCAL_BUILD, Caller(CallerKind.LOCAL), f"build by UID {request['uid']}", request["refusal"])
+        return {}
 
     async def _login(self, reference: str) -> dict[str, str]:
         channel = self._channel()

@@ -9,8 +9,8 @@ from typing import Any
 
 import grpc
 
-from orch_agent.image_jobs.build_logins import BuildLogins
-from orch_agent.image_jobs.cluster_login import cluster_login
+from orch_agent.image_jobs.build_callbacks import BuildCallbacks
+from orch_agent.image_jobs.callback_client import cluster_login
 from orch_images.registry.credentials import Credentials, Login
 from orch_proto.dispatcher_pb2 import BuildLoginRequest
 from orch_proto.dispatcher_pb2_grpc import RelayServicer, add_RelayServicer_to_server
@@ -36,7 +36,7 @@ def test_build_gets_credentials_through_the_daemon(tmp_path: Path) -> None:
         await server.start()
         channels: list[grpc.aio.Channel] = []
         socket = tmp_path / "logins"
-        serving = asyncio.create_task(BuildLogins("n1", socket, lambda: channels[0] if channels else None).run())
+        serving = asyncio.create_task(BuildCallbacks("n1", socket, lambda: channels[0] if channels else None).run())
         while not socket.exists():  # noqa: ASYNC110 -- no event to wait for
             await asyncio.sleep(0.01)
         answers = [await asyncio.to_thread(cluster_login, socket, "r.example/base")]

@@ -1,0 +1,41 @@
+"""Calls the daemon's `BuildCallbacks`, without importing gRPC into the build process."""
+
+import json
+import socket
+from pathlib import Path
+
+from orch_agent.image_jobs.registry_logins import decode_login
+from orch_images.registry.credentials import Login
+from orch_proto import defaults
+
+_WAIT_S = 15.0
+
+
+def cluster_login(socket_path: Path | None, image: str) -> Login | None:
+    """Returns the cluster's credentials for an image, or None if there are none or the daemon does not respond.
+
+    Args:
+        socket_path: the daemon's socket, or None outside a cluster.
+        image: the image name from the Dockerfile.
+    """
+    return decode_login(_call(socket_path, {"image": image}))
+
+
+def report_refusal(socket_path: Path | None, uid: str, reason: str) -> None:
+    """Reports to the audit log that a local user's build was refused."""
+    _call(socket_path, {"uid": uid, "refusal": reason[: defaults.AUDIT_TEXT_CHARACTERS]})
+
+
+def _call(socket_path: Path | None, request: dict[str, str]) -> dict[str, str]:
+    """Returns the daemon's response, which is empty if the call fails."""
+    if socket_path is None:
+        return {}
+    try:
+        with socket.socket(socket.AF_UNIX) as connection:
+            connection.settimeout(_WAIT_S)
+            connection.connect(str(socket_path))
+            connection.sendall(json.dumps(request).encode() + b"\n")
+            with connection.makefile("rb") as responses:
+                return dict(json.loads(responses.readline()))
+    except (OSError, ValueError):
+        return {}

@@ -1,0 +1,23 @@
+"""The registries for which a building worker may get credentials."""
+
+from typing import Any
+
+import pytest
+
+from orch_cli.build.used_registries import used_registries
+
+
+@pytest.mark.parametrize(
+    ("dockerfile", "options", "expected"),
+    [
+        ("FROM alpine\n# FROM a.test/x\nRUN echo b.test/x", {}, ["docker.io"]),
+        ("from --platform=$P \\\n a.test/x as One\nFROM one\nFROM scratch\nCOPY --from=0 a b", {}, ["a.test"]),
+        ('ARG A=a B="${A}.test"\nFROM scratch\nARG B=c.test\nFROM $B/x', {"build_args": {"A": "b"}}, ["b.test"]),
+        ("COPY --from=a.test/x a b\nRUN --mount=from=b.test/x,target=/x true", {}, ["a.test", "b.test"]),
+        ("FROM base", {"images": {"base": "a.test/x"}, "cache_from": ["b.test/x"]}, ["a.test", "b.test"]),
+        ("FROM\nFROM ${\nCOPY --from=files a b", {"folders": {"files": {}}}, []),
+    ],
+)
+def test_only_images_count(dockerfile: str, options: dict[str, Any], expected: list[str]) -> None:
+    """Every way to name an image counts. Stages, contexts, comments and commands do not."""
+    assert used_registries({"dockerfile": dockerfile, **options}) == expected
