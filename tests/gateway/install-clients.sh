@@ -29,3 +29,17 @@ if [ ! -d "$prefix/paramiko" ]; then
     echo "install-clients: SKIPPED docker-py's tests: set DOCKER_PY_REPOSITORY to a clone that is reachable" >&2
   fi
 fi
+
+# Unpacked, because installing the package would start a service.
+prefix=/var/cache/orch-tests/node-exporter
+if [ ! -d "$prefix/usr" ]; then
+  mkdir -p "$prefix"
+  (cd "$prefix" && apt-get -qq download prometheus-node-exporter && dpkg --extract ./*.deb .) ||
+    echo "install-clients: SKIPPED the node exporter: run apt-get update and try again" >&2
+fi
+
+prefix=/var/cache/orch-tests/ansible
+if [ ! -x "$prefix/bin/ansible-community" ]; then
+  "$(dirname "$0")/../../.venv/bin/python" -m venv "$prefix"
+  "$prefix/bin/pip" install --quiet --no-compile ansible docker jsondiff
+fi
