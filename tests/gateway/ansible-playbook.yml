@@ -22,6 +22,10 @@
         labels: {team: shop}
         container_labels: {tier: web}
         hosts: {db: 127.0.0.2}
+        networks: [{name: ansible-net, aliases: [www, api]}]
+        secrets: [{secret_name: ansible-secret, filename: password, uid: "0", mode: 256}]
+        dns_search: [b.test, a.test]
+        cap_add: [CAP_KILL]
         cap_drop: [NET_RAW, CHOWN]
         publish: [{published_port: 8391, target_port: 80}]
         mounts: [{type: tmpfs, source: "", target: /scratch, tmpfs_size: 1M}]

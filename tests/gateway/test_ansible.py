@@ -42,6 +42,8 @@ def test_modules_are_idempotent(playground: Playground, docker: DockerCli, api: 
         tasks = playground.wait_running("ansible-web", 2) + playground.wait_running("ansible_app", 1)
         return {task.id for task in tasks}
 
+    docker("network", "create", "--driver=overlay", "ansible-net")
+    docker("secret", "create", "ansible-secret", "-", stdin="password")
     try:
         assert play(docker, "present", "blue") == ["changed"] * 3
         first = task_ids()
@@ -52,4 +54,6 @@ def test_modules_are_idempotent(playground: Playground, docker: DockerCli, api: 
         assert api.get("/nodes")[0]["Spec"]["Labels"] == {"color": "green"}
     finally:
         play(docker, "absent", "green")
+        docker("network", "rm", "ansible-net")
+        docker("secret", "rm", "ansible-secret")
     wait_for(lambda: not {"ansible-web", "ansible_app"} & playground.services().keys(), "the services' removal")

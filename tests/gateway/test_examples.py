@@ -154,7 +154,8 @@ def test_swarm_cronjob_calls_run_a_job_each_time(pair: Playground) -> None:
     image = {"image": "test:1", "stop_grace_period": "0s"}
     with deployed(pair, "swarm-cronjob", "cron", {"scheduler": image, "report": image}):
         (scheduler,) = pair.running("cron_scheduler")
-        api = ApiClient(Path(f"/proc/{scheduler.status.container.pid}/root/var/run/docker.sock"))
+        root = f"/proc/{scheduler.status.container.pid}/root"
+        api = ApiClient(Path(f"{root}{Path(root, 'var/run/docker.sock').readlink()}"))
         assert len(api.get("/nodes")) == 2
 
         def start_job() -> bool:

@@ -52,17 +52,6 @@ def _read_hosts(body: Document, container: ContainerSpec) -> None:
         container.hosts.extend(types.HostEntry(address=words[0], hostname=name) for name in words[1:])
 
 
-def _capabilities(key: str, name: str) -> JsonField:
-    def bare(words: Any) -> list[str]:
-        return sorted({word.upper().removeprefix("CAP_") for word in words})
-
-    return JsonField(
-        key,
-        lambda container: [word if word == "ALL" else f"CAP_{word}" for word in bare(getattr(container, name))] or None,
-        lambda body, container: getattr(container, name).extend(bare(body.texts(key))),
-    )
-
-
 def _write_privileges(container: ContainerSpec) -> Json:
     privileges = container.privileges
     selinux = {"Disable": True, "User": "", "Role": "", "Type": "", "Level": ""}
@@ -239,8 +228,9 @@ _CONTAINER: Final = (
     _references("Config"),
     _constant("Isolation", "default"),
     mapping("Sysctls", "sysctls"),
-    _capabilities("CapabilityAdd", "cap_add"),
-    _capabilities("CapabilityDrop", "cap_drop"),
+    # Not normalised: Ansible compares them with what it sent.
+    texts("CapabilityAdd", "cap_add"),
+    texts("CapabilityDrop", "cap_drop"),
     children(
         "Ulimits",
         "ulimits",

@@ -12,6 +12,7 @@ import pytest
 from orch_compose.loader import LoadOptions, load_stack
 from orch_compose.sources import SourceFile
 from orch_manager.volume_options import hide_passwords, restore_passwords
+from orch_manager.control.stacks.equivalence import with_current_spelling
 from orch_model.docker.documents import Document, InvalidDocumentError
 from orch_model.docker.service_specs import read_service_spec, service_spec_document
 from orch_model.generic_resources import claim, demands, parse_offers
@@ -67,6 +68,15 @@ def test_round_trip_changes_nothing(source: Path | None) -> None:
             for insert in (False, True):
                 sent = send(service_spec_document(spec, insert_defaults=insert), spec)
                 assert sent.SerializeToString(deterministic=True) == spec.SerializeToString(deterministic=True)
+
+
+def test_capabilities_keep_their_spelling() -> None:
+    """A client reads back what it sent, but another spelling of the same capabilities is not a change."""
+    stored, names = services()[0], ["CAP_SYS_TIME", "chown"]
+    document = service_spec_document(stored)
+    document["TaskTemplate"]["ContainerSpec"]["CapabilityAdd"] = names
+    assert service_spec_document(send(document, None))["TaskTemplate"]["ContainerSpec"]["CapabilityAdd"] == names
+    assert with_current_spelling(send(document, stored), stored) == stored
 
 
 def test_edits_keep_what_docker_cannot_express() -> None:

@@ -80,8 +80,8 @@ def _normalise_container(container: ContainerSpec) -> None:
         container.image = name.removeprefix("docker.io/").removeprefix("library/")
         container.image_digest = container.image_digest.rpartition("@")[2]
     container.stop_signal = container.stop_signal.upper().removeprefix("SIG")
-    container.cap_add.sort()
-    container.cap_drop.sort()
+    for capabilities in (container.cap_add, container.cap_drop):
+        capabilities[:] = sorted({word.upper().removeprefix("CAP_") for word in capabilities})
     container.ulimits.sort(key=attrgetter("name"))
     container.hosts.sort(key=attrgetter("hostname"))
     for mount in container.mounts:
