@@ -93,8 +93,11 @@ def _initial_document(arguments: argparse.Namespace, stored: ServiceSpec | None)
 def _clear_overridden(document: JsonObject, given: dict[str, Any], *, no_healthcheck: bool) -> None:
     """Removes the capabilities and health check settings that contradict the flags."""
     container, health = locate(document, f"{CONTAINER}.Healthcheck")
-    for name, opposite in (("--cap-add", "CapabilityDrop"), ("--cap-drop", "CapabilityAdd")):
-        container[opposite] = sorted({*container.get(opposite, [])} - {*map(capability, given.get(name, []))})
+    keys = ("CapabilityAdd", "CapabilityDrop")
+    for name, (own, opposite) in (("--cap-add", keys), ("--cap-drop", keys[::-1])):
+        if requested := {*map(capability, given.get(name, []))}:
+            container[opposite] = [word for word in container.get(opposite, []) if capability(word) not in requested]
+            given[name] = sorted(requested - {*map(capability, container.get(own, []))})
     if any(name.startswith("--health-") for name in given):
         if no_healthcheck:
             raise UsageError("--no-healthcheck conflicts with the --health-* flags", "", "use one or the other")

@@ -30,6 +30,14 @@ def test_update_keeps_everything_else() -> None:
     assert not updated.task.container.read_only_root
 
 
+def test_capability_flags_match_any_spelling() -> None:
+    """Adding a capability again changes nothing, and dropping one revokes it."""
+    stored = built("web")
+    stored.task.container.cap_add.extend(["SYS_TIME", "kill"])
+    assert built("web --cap-add CAP_KILL", stored) == stored
+    assert built("web --cap-drop sys_time", stored).task.container.cap_add == ["kill"]
+
+
 def test_job_counts_and_swap() -> None:
     """A job runs all its tasks at once by default, and swap comes on top of the memory limit."""
     spec = built("--mode replicated-job --replicas 3 --limit-memory 8m --memory-swap 2m web")
