@@ -17,7 +17,7 @@ stage=
 while [ $# -gt 0 ]; do
   case "$1" in
     --no-start) start= ;;
-    --stage) stage=${2:?--stage needs a folder}; start=; shift ;;
+    --stage) stage=${2:?--stage needs a directory}; start=; shift ;;
     *) printf 'install: unknown option %s: use --no-start or --stage DIR\n' "$1" >&2; exit 2 ;;
   esac
   shift

@@ -10,7 +10,7 @@ from orch_images.model import ImageInfo
 class DirectoryBuilder(Builder):
     """A builder for tests."""
 
-    def build_directory(self, folder: Path, **options: object) -> ImageInfo:
+    def build_directory(self, directory: Path, **options: object) -> ImageInfo:
         """Builds a directory's Dockerfile. The options are passed to `Builder.build`."""
-        text = (folder / "Dockerfile").read_text()
-        return self.build(BuildContext(folder), text, **options)  # type: ignore[arg-type]
+        text = (directory / "Dockerfile").read_text()
+        return self.build(BuildContext(directory), text, **options)  # type: ignore[arg-type]

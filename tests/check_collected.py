@@ -1,6 +1,6 @@
 """Fails if pytest collects no test from a ``test_*.py`` below the current directory.
 
-Usage: ``python tests/check_collected.py FOLDER...``, with the folders that ``tests/run.sh`` passes to pytest.
+Usage: ``python tests/check_collected.py DIRECTORY...``, with the directories that ``tests/run.sh`` passes to pytest.
 """
 
 from __future__ import annotations
@@ -47,7 +47,7 @@ def main(directories: list[str]) -> int:
     missed = sorted(find_test_files(root) - collected.paths)
     for path in missed:
         print(
-            f"{path.relative_to(root)} is not collected: it must contain a test and be in a folder "
+            f"{path.relative_to(root)} is not collected: it must contain a test and be in a directory "
             "that tests/run.sh lists and that norecursedirs in pyproject.toml does not exclude",
             file=sys.stderr,
         )

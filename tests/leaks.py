@@ -91,10 +91,10 @@ def node(layout: NodeLayout) -> Footprint:
     """Returns the kernel objects of a node's containers, networks and services."""
     enter = ["nsenter", f"--net={layout.namespace_path}", "--"]
     roots = (f"{layout.run_dir}/", f"{layout.state_dir}/")
-    directories = _cgroups(lambda folder: f"{layout.cgroup_parent}/" in folder)
+    directories = _cgroups(lambda directory: f"{layout.cgroup_parent}/" in directory)
     return Footprint(
         mounts=Counter(_numberless(point) for point in _mount_points() if point.startswith(roots)),
-        cgroups=Counter(_numberless(folder) for folder in directories),
+        cgroups=Counter(_numberless(directory) for directory in directories),
         links=Counter(_numberless(name) for name in links_of(layout.namespace_path)),
         namespaces=Counter(),
         rules=Counter(_ruleset([*enter, "nft"])),
@@ -122,9 +122,9 @@ def _is_spare(pid: int, args: bytes) -> bool:
     return status["NSpid"].split()[1:] == ["1"] and b"orch_runtime" in parent
 
 
-def _has_only_spares(folder: Path) -> bool:
+def _has_only_spares(directory: Path) -> bool:
     try:
-        pids = [int(line) for line in (folder / "cgroup.procs").read_text().split()]
+        pids = [int(line) for line in (directory / "cgroup.procs").read_text().split()]
         return bool(pids) and all(_is_spare(pid, Path(f"/proc/{pid}/cmdline").read_bytes()) for pid in pids)
     except OSError:
         return False
@@ -140,8 +140,8 @@ def _process_name(line: str) -> str:
     return "orch_manager" if " -m orch_manager " in line else _numberless(line)
 
 
-def _names(folder: Path) -> list[str]:
-    return [entry.name for entry in folder.iterdir()] if folder.is_dir() else []
+def _names(directory: Path) -> list[str]:
+    return [entry.name for entry in directory.iterdir()] if directory.is_dir() else []
 
 
 def _mount_points() -> Iterator[str]:

@@ -216,7 +216,7 @@ class _Region:
         self._file.seek(self._offset)
         data = self._file.read(min(size, self._left))
         if not data:
-            raise _malformed("it ends within a file")
+            raise _malformed("it is truncated in the middle of a file")
         self._offset += len(data)
         self._left -= len(data)
         return data

@@ -43,7 +43,7 @@ def host_platform() -> ImagePlatform:
 
 
 def parse_platform(text: str = "") -> ImagePlatform:
-    """Returns the platform that `--platform` names. The default is this node's, without optional CPU features.
+    """Returns the platform selected by `--platform`. The default is this node's, without optional CPU features.
 
     Raises:
         InvalidReference: the text is not a platform.

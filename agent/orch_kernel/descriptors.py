@@ -50,7 +50,7 @@ def pidfd_send_signal(pidfd: int, number: int) -> None:
 
 
 def memfd_create(name: str) -> int:
-    """Returns a close-on-exec descriptor of a new, empty file in memory."""
+    """Returns a close-on-exec descriptor for a new, empty in-memory file."""
     if hasattr(os, "memfd_create"):
         return os.memfd_create(name, _MFD_CLOEXEC)
     return _checked(function("memfd_create", c_char_p, c_uint)(name.encode(), _MFD_CLOEXEC))

@@ -218,7 +218,13 @@ class Keeper:
                 # Leave the zombie unreaped, so that the kernel keeps its status until the write succeeds.
                 self.is_full = True
                 if not was_full:
-                    _log(f"cannot write exits to {self.journal_path}: {error.strerror}; free some disk space", ERROR)
+                    log(
+                        ERROR,
+                        "exit_journal.write_failed",
+                        path=self.journal_path,
+                        error=error.strerror,
+                        advice="free some disk space",
+                    )
                 break
             os.waitpid(exited.si_pid, 0)
             journaled = True
@@ -240,7 +246,7 @@ class Keeper:
         if os.fstat(self.journal).st_size > JOURNAL_MAX_BYTES:
             with open(self.journal_path, "rb") as file:
                 self._rotate_journal(file.read()[JOURNAL_MAX_BYTES // 2 :].partition(b"\n")[2])
-            _log("discarded the older half of the unread exit journal; exit codes may be lost", ERROR)
+            log(ERROR, "exit_journal.truncated", effect="exit codes may be lost")
 
     def _rotate_journal(self, content: bytes) -> None:
         """Replaces the journal with a new file, if disk space allows. The reader detects this by the new inode."""
@@ -254,7 +260,7 @@ class Keeper:
                 os.close(fd)
                 raise
         except OSError as error:
-            _log(f"cannot rotate the exit journal: {error}")
+            log(WARNING, "exit_journal.rotation_failed", error=error)
             return
         os.close(self.journal)
         self.journal = fd
@@ -266,11 +272,9 @@ class Keeper:
         if now - managed.started_at >= BACKOFF_RESET_S:
             managed.delay_s = 0.0
         managed.start_at = now + managed.delay_s
-        next_step = f"restarting in {managed.delay_s:.2f} s" if managed.enabled else "it is disabled"
-        _log(
-            f"process {managed.name} exited (status {status}); {next_step}",
-            INFO if status in (0, signal.SIGTERM) else ERROR,
-        )
+        restart = f"{managed.delay_s:.2f}s" if managed.enabled else "disabled"
+        priority = INFO if status in (0, signal.SIGTERM) else ERROR
+        log(priority, "process.exited", name=managed.name, status=status, restart=restart)
         managed.delay_s = min(max(managed.delay_s * 2, BACKOFF_FIRST_S), BACKOFF_LAST_S)
 
     def _stop_managed_processes(self) -> None:
@@ -318,7 +322,7 @@ def sealed_program(path: str) -> str:
         tree = mounts.open_tree(mounts.AT_FDCWD, os.path.realpath(path), mounts.OPEN_TREE_CLONE)
         mounts.set_mount_attributes(tree, mounts.MOUNT_ATTR_RDONLY)
     except Exception as error:
-        _log(f"cannot seal {path}: {error}")
+        log(WARNING, "interpreter.not_sealed", path=path, error=error)
         return path
     return f"/proc/self/fd/{tree}"
 
@@ -350,11 +354,6 @@ class BestEffortStderr(io.TextIOBase):
         except OSError:
             return 0
         return len(text)
-
-
-def _log(text: str, priority: int = WARNING) -> None:
-    """Writes a line to the keeper's log."""
-    log(priority, f"keeper: {text}")
 
 
 def parse_arguments(arguments: list[str]) -> tuple[str, list[str], list[ManagedProcess]]:
@@ -393,7 +392,7 @@ def main(arguments: list[str]) -> int:
     try:
         fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
     except BlockingIOError:
-        _log(f"already running for {root}", INFO)
+        log(INFO, "keeper.already_running", root=root)
         return 0
     os.ftruncate(lock, 0)
     os.write(lock, f"{os.getpid()}\n".encode())
@@ -402,7 +401,7 @@ def main(arguments: list[str]) -> int:
     resource.setrlimit(resource.RLIMIT_NOFILE, (hard_limit, hard_limit))
     argv = [sys.executable, "-I", "-m", "orch_runtime.supervisor.main", *supervisor]
     keeper = Keeper(root, [ManagedProcess(SUPERVISOR, argv), *extra])
-    _log("started", INFO)
+    log(INFO, "keeper.started")
     keeper.run()
     return 0
 

@@ -1,4 +1,4 @@
-"""Log lines of the keeper and the supervisor, on standard error.
+"""Logging to standard error for the keeper and the supervisor.
 
 Under systemd that is the journal, which reads a line's priority from a prefix (``sd-daemon(3)``). Lines without one,
 such as tracebacks, get the unit's default priority: error.
@@ -19,11 +19,17 @@ def logs_to_journal() -> bool:
     return os.environ.get("JOURNAL_STREAM") == f"{status.st_dev}:{status.st_ino}"
 
 
-def log(priority: int, text: str) -> None:
-    """Writes one line with a syslog priority."""
+def log(priority: int, event: str, **values: object) -> None:
+    """Writes an event and its ``key=value`` fields as one line with a syslog priority."""
+    text = " ".join(["runtime", event, *(f"{key}={_format_value(value)}" for key, value in values.items())])
     prefix = f"<{priority}>" if logs_to_journal() else time.strftime("%Y-%m-%dT%H:%M:%SZ ", time.gmtime())
     sys.stderr.write(f"{prefix}{text}\n")
     sys.stderr.flush()
+
+
+def _format_value(value: object) -> str:
+    text = str(value)
+    return text if text.isprintable() and set(text).isdisjoint(' "=') else repr(text)
 
 
 def log_location(root: str) -> str:

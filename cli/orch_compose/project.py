@@ -72,7 +72,7 @@ class Project:
         return os.path.normpath(os.path.join(self.directory, text))
 
     def variables_at(self, node: Node | None) -> Mapping[str, str]:
-        """Returns the variables of the project, main or included, that a value comes from."""
+        """Returns the variables of the main or included project that defines a value."""
         return node.scope if isinstance(node, ScalarNode) and node.scope is not None else self.variables
 
     def labels(self, own: Mapping[str, str]) -> dict[str, str]:

@@ -114,7 +114,7 @@ def services_by_short_name(reader: StoreReader, name: str) -> list[Service]:
     """Returns the service with a short name such as ``web``, as a list of at most one.
 
     Raises:
-        InvalidArgument: several stacks have such a service.
+        InvalidArgument: the name matches services in several stacks.
     """
     services = [
         service
@@ -132,7 +132,7 @@ def tasks_by_short_name(reader: StoreReader, target: str) -> list[Task]:
     """Returns the tasks that match a short name such as ``web`` or ``web.1``.
 
     Raises:
-        InvalidArgument: several stacks have such a service.
+        InvalidArgument: the name matches services in several stacks.
     """
     name, _, slot = target.partition(".")
     services = services_by_short_name(reader, name)
@@ -286,12 +286,12 @@ def predicate(reader: StoreReader, filters: Iterable[Filter]) -> Predicate:
         InvalidArgument: a key is unknown.
     """
     desired: dict[str, list[str]] = {}
-    for each in filters:
-        if each.key not in _KEYS:
+    for condition in filters:
+        if condition.key not in _KEYS:
             raise InvalidArgument(
-                "cannot filter", f"there is no filter '{each.key}'", f"the filters are {', '.join(_KEYS)}"
+                "cannot filter", f"there is no filter '{condition.key}'", f"the filters are {', '.join(_KEYS)}"
             )
-        desired.setdefault(each.key, []).extend(each.values)
+        desired.setdefault(condition.key, []).extend(condition.values)
 
     def matches(item: StoreObject) -> bool:
         if isinstance(item, Service) and is_standalone(item) and "service" not in desired:

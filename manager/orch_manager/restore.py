@@ -69,10 +69,10 @@ def restore(backup: Backup, now_unix_ms: int) -> Restored:
     own = next((item for item in items if isinstance(item, Node) and item.id == backup.header.node_id), None)
     node = own if own is not None else Node(id=backup.header.node_id)
     key = new_key()
-    for each in (item for item in items if isinstance(item, Node)):
-        each.ClearField("manager")
-        each.status.restored = True
-        each.role = each.spec.desired_role = NodeRole.NODE_ROLE_WORKER
+    for stored_node in (item for item in items if isinstance(item, Node)):
+        stored_node.ClearField("manager")
+        stored_node.status.restored = True
+        stored_node.role = stored_node.spec.desired_role = NodeRole.NODE_ROLE_WORKER
     node.role = node.spec.desired_role = NodeRole.NODE_ROLE_MANAGER
     node.certificate.CopyFrom(issue_to_node(cluster, node, new_request(key, node.id), now_unix_ms))
     identity = Identity(node.certificate.certificate_pem, key, trusted_roots(cluster.root_ca))

@@ -70,8 +70,8 @@ class ReadBarriers:
 
     def stop(self, error: EngineStopped | ReadUnconfirmed) -> None:
         """Fails all waiting readers."""
-        readers = [*self._queued, *(each for waiting in self._rounds.values() for each in waiting.readers)]
-        readers += [each for _, confirmed in self._confirmed for each in confirmed]
+        readers = [*self._queued, *(reader for waiting in self._rounds.values() for reader in waiting.readers)]
+        readers += [reader for _, confirmed in self._confirmed for reader in confirmed]
         self._queued, self._rounds, self._confirmed = [], {}, []
         for reader in readers:
             if not reader.done():

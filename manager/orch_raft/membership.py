@@ -72,7 +72,7 @@ class Membership:
     def to_bytes(self) -> bytes:
         """Encodes the membership deterministically."""
         message = raft_pb2.RaftMembership(removed=sorted(self.removed_ids))
-        for member in sorted(self.members, key=lambda each: each.raft_id):
+        for member in sorted(self.members, key=lambda member: member.raft_id):
             message.members.add(
                 raft_id=member.raft_id,
                 node_id=member.node_id,

@@ -32,7 +32,7 @@ def is_older_than(engine: EngineDescription, protocol_version: int) -> bool:
 
 
 def has_unknown_fields(message: Message) -> bool:
-    """Returns whether a message has fields, at any depth, that this version does not know."""
+    """Returns whether a message has fields, at any depth, that this version does not recognise."""
     known = type(message)()
     known.CopyFrom(message)
     known.DiscardUnknownFields()

@@ -1,4 +1,4 @@
-"""What gives a container access beyond its own stack. Users with a stack prefix may neither deploy nor enter it."""
+"""Detects containers with access beyond their own stack. Users with a stack prefix cannot deploy or enter them."""
 
 from __future__ import annotations
 

@@ -46,23 +46,24 @@ def parse_offers(texts: Iterable[str]) -> list[GenericResource]:
 def reservation_problems(reserved: Iterable[GenericResource]) -> Iterator[str]:
     """Yields the problems with a task's reservations."""
     seen = set()
-    for each in reserved:
-        if not _WORD.fullmatch(each.kind):
-            yield f"{each.kind!r} is not a valid kind of generic resource: use a name without spaces, commas or '='"
-        elif each.discrete < 0:
-            yield f"generic resource {each.kind} needs a count of 0 or more"
-        elif (each.kind, each.named) in seen:
-            yield f"generic resource {each.kind} is reserved twice: add up the values in one entry"
-        seen.add((each.kind, each.named))
+    for resource in reserved:
+        if not _WORD.fullmatch(resource.kind):
+            yield f"{resource.kind!r} is not a valid kind of generic resource: use a name without spaces, commas or '='"
+        elif resource.discrete < 0:
+            yield f"generic resource {resource.kind} needs a count of 0 or more"
+        elif (resource.kind, resource.named) in seen:
+            yield f"generic resource {resource.kind} is reserved twice: add up the values in one entry"
+        seen.add((resource.kind, resource.named))
 
 
 def demands(reserved: Sequence[GenericResource]) -> tuple[tuple[str, int, frozenset[str]], ...]:
     """Returns each reserved kind with its total count and the names that must be among them."""
     by_kind: dict[str, list[GenericResource]] = {}
-    for each in reserved:
-        by_kind.setdefault(each.kind, []).append(each)
+    for resource in reserved:
+        by_kind.setdefault(resource.kind, []).append(resource)
     return tuple(
-        (kind, _amount(items), frozenset(each.named for each in items if each.named)) for kind, items in by_kind.items()
+        (kind, _amount(items), frozenset(resource.named for resource in items if resource.named))
+        for kind, items in by_kind.items()
     )
 
 
@@ -85,15 +86,15 @@ def claim(
     Returns:
         The resources to assign to the task, or None if too few are free.
     """
-    offers = [each for each in offered if each.kind == kind]
-    held = [each for each in taken if each.kind == kind]
-    names = {each.named for each in held}
-    free = [each for each in offers if each.named and each.named not in names]
-    if not required <= {each.named for each in free}:
+    offers = [resource for resource in offered if resource.kind == kind]
+    held = [resource for resource in taken if resource.kind == kind]
+    names = {resource.named for resource in held}
+    free = [resource for resource in offers if resource.named and resource.named not in names]
+    if not required <= {resource.named for resource in free}:
         return None
-    free.sort(key=lambda each: each.named not in required)
-    if any(each.named for each in offers):
-        return free[:count] if len(free) - sum(each.discrete for each in held) >= count else None
+    free.sort(key=lambda resource: resource.named not in required)
+    if any(resource.named for resource in offers):
+        return free[:count] if len(free) - sum(resource.discrete for resource in held) >= count else None
     if _amount(offers) - _amount(held) < count:
         return None
     return [GenericResource(kind=kind, discrete=count)] if count else []
@@ -102,20 +103,20 @@ def claim(
 def are_free(
     assigned: Iterable[GenericResource], offered: Sequence[GenericResource], taken: Sequence[GenericResource]
 ) -> bool:
-    """Returns whether a task can keep exactly these resources next to those that other tasks have `taken`."""
+    """Returns whether a task can keep exactly these resources alongside those that other tasks have `taken`."""
     return all(
-        each not in taken if each.named else claim(each.kind, each.discrete, offered, taken) is not None
-        for each in assigned
+        resource not in taken if resource.named else claim(resource.kind, resource.discrete, offered, taken) is not None
+        for resource in assigned
     )
 
 
 def values_by_kind(resources: Iterable[GenericResource]) -> dict[str, str]:
     """Returns the count, or the comma-separated names, of each kind."""
     values: dict[str, list[str]] = {}
-    for each in resources:
-        values.setdefault(each.kind, []).append(each.named or str(each.discrete))
+    for resource in resources:
+        values.setdefault(resource.kind, []).append(resource.named or str(resource.discrete))
     return {kind: ",".join(items) for kind, items in values.items()}
 
 
 def _amount(resources: Iterable[GenericResource]) -> int:
-    return sum(1 if each.named else each.discrete for each in resources)
+    return sum(1 if resource.named else resource.discrete for resource in resources)

@@ -17,7 +17,7 @@ from orch_proto.types_pb2 import TASK_STATE_ASSIGNED, TASK_STATE_COMPLETE, TASK_
 
 
 class SlotState(enum.Enum):
-    """The state of one slot that has had a task in this run."""
+    """The state of a slot with at least one task in this run."""
 
     ACTIVE = "active"  # a task runs or is about to
     RETRY = "retry"  # the last task did not complete, and the restart policy allows another

@@ -57,8 +57,8 @@ class Policy:
     @staticmethod
     def of(flags: Iterable[str] = (), cluster: PolicyRules | None = None, node: PolicyRules | None = None) -> Policy:
         """Combines ``orchd --allow``, the cluster's rules and the node's exceptions with the defaults."""
-        configured = (each for each in (node, PolicyRules(allow=flags), cluster) if each is not None)
-        levels = (Rules(tuple(map(normalize, each.allow)), tuple(map(normalize, each.deny))) for each in configured)
+        configured = (rules for rules in (node, PolicyRules(allow=flags), cluster) if rules is not None)
+        levels = (Rules(tuple(map(normalize, rules.allow)), tuple(map(normalize, rules.deny))) for rules in configured)
         return Policy((*levels, DEFAULT_RULES))
 
     @staticmethod

@@ -199,7 +199,7 @@ _CONTROL: Final[Mapping[str, AccessRule]] = {
     ),
     "ScaleServices": _write(
         Callers.DEPLOYERS,
-        lambda request: "services " + ", ".join(f"{each.service}={each.replicas}" for each in request.scales),
+        lambda request: "services " + ", ".join(f"{scale.service}={scale.replicas}" for scale in request.scales),
     ),
     "Watch": _read(),
     "Events": _read(),
@@ -296,15 +296,15 @@ RULES: Final[Mapping[str, AccessRule]] = {
 def describe_allowed_callers(callers: Callers) -> str:
     """Lists the given callers in words, for error messages."""
     names = {
-        Callers.ADMIN: "users with the role admin",
-        Callers.DEPLOY: "users with the role deploy" + ("" if Callers.LIMITED in callers else " and no stack prefix"),
-        Callers.READ: "users with the role read",
+        Callers.ADMIN: "users with the admin role",
+        Callers.DEPLOY: "users with the deploy role" + ("" if Callers.LIMITED in callers else " and no stack prefix"),
+        Callers.READ: "users with the read role",
         Callers.MANAGER: "managers",
         Callers.WORKER: "workers",
         Callers.LOCAL: "root on a manager's host",
         Callers.ANONYMOUS: "joining nodes",
     }
-    return ", ".join(word for each, word in names.items() if each in callers) or "nobody"
+    return ", ".join(word for flag, word in names.items() if flag in callers) or "nobody"
 
 
 def require_grantable(caller: Caller, container: ContainerSpec, failure: str) -> None:
@@ -317,7 +317,7 @@ def require_grantable(caller: Caller, container: ContainerSpec, failure: str) ->
     if grant is None or caller.user_role is not UserRole.DEPLOY:
         return
     if grant.role == UserRole.ADMIN:
-        raise PermissionDenied(failure, f"its Docker socket has the role admin, and you are {caller}", "ask an admin")
+        raise PermissionDenied(failure, f"its Docker socket has the admin role, and you are {caller}", "ask an admin")
     if not prefix_covers(caller.stack_prefix, grant.stack_prefix):
         raise PermissionDenied(
             failure,

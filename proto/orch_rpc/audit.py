@@ -102,4 +102,4 @@ def record_refusal(method: str, caller: Caller, subject: str, reason: str) -> No
 def _clean(text: str) -> str:
     limit = defaults.AUDIT_TEXT_CHARACTERS
     text = _CREDENTIALS.sub("[redacted]", text[: 2 * limit])[:limit]
-    return "".join(each if each.isprintable() else "?" for each in text)
+    return "".join(character if character.isprintable() else "?" for character in text)

@@ -396,7 +396,7 @@ def facts(certificate_pem: bytes) -> CertificateInfo:
 
 
 def _attribute(certificate: x509.Certificate, kind: x509.ObjectIdentifier) -> str:
-    values = [str(each.value) for each in certificate.subject.get_attributes_for_oid(kind)]
+    values = [str(attribute.value) for attribute in certificate.subject.get_attributes_for_oid(kind)]
     if len(values) != 1 or not values[0]:
         raise ValueError(f"{len(values)} values of {kind.dotted_string}")
     return values[0]
@@ -424,13 +424,13 @@ def digest(certificate_pem: bytes) -> str:
 
 def digests(bundle_pem: bytes) -> set[str]:
     """Returns the `digest` of every certificate in a bundle."""
-    return {digest(_to_pem(each)) for each in parse_all(bundle_pem)}
+    return {digest(_to_pem(certificate)) for certificate in parse_all(bundle_pem)}
 
 
 def bundle_digest(bundle_pem: bytes) -> str:
     """Returns a digest of a set of roots that is independent of their order and formatting."""
     hasher = hashes.Hash(hashes.SHA256())
-    for fingerprint in sorted(each.fingerprint(hashes.SHA256()) for each in parse_all(bundle_pem)):
+    for fingerprint in sorted(certificate.fingerprint(hashes.SHA256()) for certificate in parse_all(bundle_pem)):
         hasher.update(fingerprint)
     return hasher.finalize().hex()
 

@@ -73,18 +73,18 @@ def excess(connections: Iterable[Connection], known_hosts: Container[str], now_s
     closing: list[Connection] = []
     anonymous: list[tuple[tuple[bool, int], Connection]] = []
     counts: Counter[str] = Counter()
-    for each in reversed(list(connections)):
-        key = each.owner or each.peer[0]
+    for connection in reversed(list(connections)):
+        key = connection.owner or connection.peer[0]
         counts[key] += 1
-        if each.owner:
+        if connection.owner:
             if counts[key] > defaults.CONNECTIONS_PER_CERTIFICATE:
-                closing.append(each)
-        elif counts[key] > defaults.ANONYMOUS_CONNECTIONS_PER_ADDRESS or now_s >= each.deadline_s:
-            closing.append(each)
+                closing.append(connection)
+        elif counts[key] > defaults.ANONYMOUS_CONNECTIONS_PER_ADDRESS or now_s >= connection.deadline_s:
+            closing.append(connection)
         else:
-            anonymous.append(((key not in known_hosts, counts[key]), each))
+            anonymous.append(((key not in known_hosts, counts[key]), connection))
     anonymous.sort(key=lambda item: item[0])
-    return closing + [each for _, each in anonymous[defaults.ANONYMOUS_CONNECTIONS :]]
+    return closing + [connection for _, connection in anonymous[defaults.ANONYMOUS_CONNECTIONS :]]
 
 
 class ConnectionLimiter:
@@ -126,8 +126,8 @@ class ConnectionLimiter:
             if self._is_sweep_due or self._loop.time() >= deadline_s:
                 self._is_sweep_due = False
                 await self._sweep(self._loop.time())
-                anonymous = (each for each in self._sockets.values() if each and not each.owner)
-                deadline_s = min((each.deadline_s for each in anonymous), default=math.inf)
+                anonymous = (connection for connection in self._sockets.values() if connection and not connection.owner)
+                deadline_s = min((connection.deadline_s for connection in anonymous), default=math.inf)
 
     async def _sweep(self, now_s: float) -> None:
         # System calls run in a thread: during a flood there are thousands, which would delay Raft's heartbeats.
@@ -137,14 +137,16 @@ class ConnectionLimiter:
         except OSError:  # Out of file descriptors.
             self._is_sweep_due = True
             return
-        connections = [each for each in self._sockets.values() if each]
-        for peer in earlier_peers - {each.peer for each in connections}:
+        connections = [connection for connection in self._sockets.values() if connection]
+        for peer in earlier_peers - {connection.peer for connection in connections}:
             del self._owners[peer]
-        for each in connections:
-            each.owner = self._owners.get(each.peer, "")
+        for connection in connections:
+            connection.owner = self._owners.get(connection.peer, "")
         if closing := excess(connections, set(self._known_hosts), now_s):
             await self._loop.run_in_executor(_THREAD, self._close, closing)
-        hosts = Counter(each.peer[0] for each in closing if each.owner or now_s < each.deadline_s)
+        hosts = Counter(
+            connection.peer[0] for connection in closing if connection.owner or now_s < connection.deadline_s
+        )
         if hosts and not self._reports.delay_s(None, now_s):
             self._reports.charge(None, now_s)
             host, count = hosts.most_common(1)[0]
@@ -152,15 +154,15 @@ class ConnectionLimiter:
             record_refusal("Connect", replace(ANONYMOUS, address=host), f"port {self._port}", why)
 
     def _close(self, connections: list[Connection]) -> None:
-        for each in connections:
-            with suppress(OSError), _duplicate(each.descriptor) as copy:
-                if os.fstat(copy.fileno()).st_ino == each.inode:  # The number may have been reused.
-                    self._sockets[each.inode] = None
+        for connection in connections:
+            with suppress(OSError), _duplicate(connection.descriptor) as copy:
+                if os.fstat(copy.fileno()).st_ino == connection.inode:  # The number may have been reused.
+                    self._sockets[connection.inode] = None
                     copy.shutdown(socket.SHUT_RDWR)
 
     def _scan(self, now_s: float) -> None:
         present = dict(_open_sockets())
-        self._sockets = {inode: each for inode, each in self._sockets.items() if inode in present}
+        self._sockets = {inode: connection for inode, connection in self._sockets.items() if inode in present}
         deadline_s = now_s + defaults.ANONYMOUS_CONNECTION_MS / 1000
         for inode in sorted(present.keys() - self._sockets.keys()):
             with suppress(OSError), _duplicate(present[inode]) as copy:  # The server may have closed it.
@@ -176,7 +178,7 @@ class ConnectionLimiter:
 
 
 def _open_sockets() -> Iterator[tuple[int, int]]:
-    """Yields the inode and the descriptor of each socket of this process."""
+    """Yields the inode and file descriptor of each socket in this process."""
     for descriptor in map(int, os.listdir("/proc/self/fd")):  # noqa: PTH208 -- Path objects are slower
         try:
             status = os.fstat(descriptor)

@@ -163,7 +163,7 @@ class ManagerChannels:
         return channel
 
     def drop(self, address: Address | str) -> None:
-        """Closes the channel to an address that is not needed any more."""
+        """Closes the channel to an address that is no longer needed."""
         channel = self._channels.pop(str(address), None)
         if channel is not None:
             self._close_later(channel)

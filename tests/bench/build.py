@@ -58,13 +58,13 @@ ORCH = "orch"
 Build = Callable[..., object]
 
 
-def make_context(folder: Path, base: str) -> None:
+def make_context(directory: Path, base: str) -> None:
     """Creates a build context that resembles the guestbook's."""
-    (folder / "library").mkdir(parents=True)
+    (directory / "library").mkdir(parents=True)
     for number in range(FILES):
-        (folder / "library" / f"{number}.py").write_bytes(os.urandom(FILE_BYTES))
-    (folder / "guestbook.py").write_text("print('0')\n")
-    (folder / "Dockerfile").write_text(DOCKERFILE.format(base=base))
+        (directory / "library" / f"{number}.py").write_bytes(os.urandom(FILE_BYTES))
+    (directory / "guestbook.py").write_text("print('0')\n")
+    (directory / "Dockerfile").write_text(DOCKERFILE.format(base=base))
 
 
 def docker_build(peer: dockerd.Docker, context: Path, buildkit: str) -> Build:

@@ -48,10 +48,10 @@ class Series:
     def __init__(self, bench: Bench) -> None:
         self._bench = bench
         bench.client.subscribe()
-        self._bare_root = bench.folder / "bare"
+        self._bare_root = bench.directory / "bare"
         ensure_keeper(str(self._bare_root), "/orch-bench/bare", pool_size=0)
         self._bare = RuntimeClient(f"{self._bare_root}/runtime.sock")
-        self._floor = bench.folder / "floor"
+        self._floor = bench.directory / "floor"
         source = Path(__file__).with_name("container_floor.c")
         subprocess.run(["gcc", "-O2", "-o", self._floor, source], check=True)
         self._controllers = [name for name in CONTROLLERS if Path(f"/sys/fs/cgroup/{name}").is_dir()]
@@ -104,15 +104,15 @@ class Series:
     def peer_batch(self, program: str, number: int, *, at_once: bool) -> float:
         """Times the same batch with one peer process per container."""
         self._bench.peer(program)
-        bundle = self._bench.folder / f"bundle-{program}"
+        bundle = self._bench.directory / f"bundle-{program}"
         config = json.loads((bundle / "config.json").read_text())
         commands = []
         for count in range(number):
-            own = self._bench.folder / f"batch-{program}-{number}-{count}"
+            own = self._bench.directory / f"batch-{program}-{number}-{count}"
             own.mkdir(exist_ok=True)
             config["linux"]["cgroupsPath"] = f"/orch-bench/{program}-{count}"
             (own / "config.json").write_text(json.dumps(config))
-            root = self._bench.folder / f"state-{program}"
+            root = self._bench.directory / f"state-{program}"
             commands.append([program, "--root", str(root), "run", "--bundle", str(own), f"{own.name}"])
         begin = time.monotonic()
         if at_once:
@@ -218,7 +218,7 @@ def main() -> int:
         series.close()
         bench.client.shutdown(force=True)
         time.sleep(0.3)
-        shutil.rmtree(bench.folder, ignore_errors=True)
+        shutil.rmtree(bench.directory, ignore_errors=True)
         for group in Path("/sys/fs/cgroup").glob("*/orch-bench"):
             with contextlib.suppress(OSError):
                 group.rmdir()

@@ -53,16 +53,16 @@ int main(int n, char **v) {
 class Bench:
     """The variants, with their directories and a private runtime."""
 
-    def __init__(self, folder: Path) -> None:
-        self.folder = folder
-        self.rootfs = folder / "rootfs"
+    def __init__(self, directory: Path) -> None:
+        self.directory = directory
+        self.rootfs = directory / "rootfs"
         for name in ("proc", "sys", "dev", "etc"):
             (self.rootfs / name).mkdir(parents=True)
-        source = folder / "payload.c"
+        source = directory / "payload.c"
         source.write_text(PAYLOAD)
         subprocess.run(["gcc", "-O2", "-static", "-o", self.rootfs / "payload", source], check=True)
         self.count = 0
-        self.root = folder / "run"
+        self.root = directory / "run"
         ensure_keeper(str(self.root), "/orch-bench/node")
         self.client = RuntimeClient(f"{self.root}/runtime.sock")
 
@@ -77,7 +77,7 @@ class Bench:
         name = f"b{self.count}"
         rootfs: BindRootfs | OverlayRootfs = BindRootfs(str(self.rootfs))
         if overlay:
-            cgroup_path = self.folder / "layers" / name
+            cgroup_path = self.directory / "layers" / name
             (cgroup_path / "u").mkdir(parents=True)
             (cgroup_path / "w").mkdir()
             rootfs = OverlayRootfs((str(self.rootfs),), str(cgroup_path / "u"), str(cgroup_path / "w"))
@@ -86,7 +86,10 @@ class Bench:
         if filtered:
             config["linux"]["seccomp"] = resolve_profile(default_profile(), DEFAULT_CAPABILITIES, Host.local())
         return compile_config(
-            config, rootfs=rootfs, container_id=name, log=LogOptions(str(self.folder / f"{name}.log")) if log else None
+            config,
+            rootfs=rootfs,
+            container_id=name,
+            log=LogOptions(str(self.directory / f"{name}.log")) if log else None,
         )
 
     def orch_filtered(self) -> float:
@@ -128,14 +131,14 @@ class Bench:
     def peer(self, program: str) -> float:
         """Runs the program under crun or runc."""
         self.count += 1
-        bundle = self.folder / f"bundle-{program}"
+        bundle = self.directory / f"bundle-{program}"
         if not bundle.exists():
             bundle.mkdir()
             config = self._config()
             config["ociVersion"] = "1.0.2"
             config["linux"]["cgroupsPath"] = f"/orch-bench/{program}"
             (bundle / "config.json").write_text(json.dumps(config))
-        root = self.folder / f"state-{program}"
+        root = self.directory / f"state-{program}"
         return self._measure([program, "--root", str(root), "run", "--bundle", str(bundle), f"p{self.count}"])
 
     def burst(self, number: int) -> None:

@@ -40,9 +40,9 @@ STEP_LIMIT_S = 120.0
 class Docker:
     """A running dockerd that forms a single-node Swarm."""
 
-    def __init__(self, folder: Path) -> None:
-        self.folder = folder
-        self.socket = folder / "docker.sock"
+    def __init__(self, directory: Path) -> None:
+        self.directory = directory
+        self.socket = directory / "docker.sock"
         #: The running daemon's network namespace, which starts with only loopback.
         self.network = Path()
 
@@ -62,7 +62,7 @@ class Docker:
 
     def deploy(self, stack: str, replicas: int, delay: str = "0s") -> float:
         """Returns the seconds from `docker stack deploy` until all replicas are running."""
-        file = self.folder / "stack.yml"
+        file = self.directory / "stack.yml"
         file.write_text(STACK.format(replicas=replicas, delay=delay))
         started = time.monotonic()
         self.run("stack", "deploy", "--resolve-image", "never", "-c", str(file), stack)
@@ -183,8 +183,8 @@ def swarm() -> Iterator[Docker]:
         _remove(directory)
 
 
-def _root_file_system(folder: Path) -> bytes:
-    tree = folder / "tree"
+def _root_file_system(directory: Path) -> bytes:
+    tree = directory / "tree"
     (tree / "bin").mkdir(parents=True)
     busybox = shutil.which("busybox")
     assert busybox is not None
@@ -194,11 +194,11 @@ def _root_file_system(folder: Path) -> bytes:
     return subprocess.run(["tar", "-C", str(tree), "-c", "."], capture_output=True, check=True).stdout
 
 
-def _remove(folder: Path) -> None:
+def _remove(directory: Path) -> None:
     for hierarchy in Path("/sys/fs/cgroup").iterdir():
-        for root, _, _ in os.walk(hierarchy / folder.name, topdown=False):
+        for root, _, _ in os.walk(hierarchy / directory.name, topdown=False):
             try:
                 Path(root).rmdir()
             except OSError as error:
                 print(f"left behind: {root}: {error}")
-    shutil.rmtree(folder, ignore_errors=True)
+    shutil.rmtree(directory, ignore_errors=True)

@@ -73,7 +73,7 @@ def _outer_pid(inner: int, peer: dockerd.Docker) -> int:
         except OSError:
             continue
         numbers = next((line.split()[1:] for line in status.splitlines() if line.startswith("NSpid:")), [])
-        if numbers[1:2] == [str(inner)] and peer.folder.name in cgroup:
+        if numbers[1:2] == [str(inner)] and peer.directory.name in cgroup:
             return pid
     raise AssertionError(f"no process has the number {inner} in the daemon's namespace")
 

@@ -38,11 +38,11 @@ pull(ImageStore(pathlib.Path(sys.argv[1]), durable=sys.argv[3] == "durable"), sy
 """
 
 
-def layer_of(folder: Path) -> bytes:
+def layer_of(directory: Path) -> bytes:
     """Returns a tar archive of a directory's files, up to the layer size."""
     buffer = io.BytesIO()
     with tarfile.open(fileobj=buffer, mode="w") as archive:
-        for path in sorted(folder.rglob("*")):
+        for path in sorted(directory.rglob("*")):
             if buffer.tell() > LAYER_BYTES:
                 break
             if path.is_symlink() or path.is_dir() or path.is_file():
@@ -92,10 +92,10 @@ def main() -> None:
         shutil.rmtree(directory)
 
 
-def measure(peer: dockerd.Docker, name: str, folder: Path, rounds: int) -> None:
+def measure(peer: dockerd.Docker, name: str, directory: Path, rounds: int) -> None:
     durations: dict[str, list[float]] = {}
     for number in range(rounds):
-        work_dir = folder / str(number)
+        work_dir = directory / str(number)
         work_dir.mkdir()
         for program, pull in programs(peer, name, work_dir).items():
             started = time.perf_counter()

@@ -44,11 +44,11 @@ def main() -> None:
 def _attach(net: NetworkClient, lab: Lab, count: int) -> None:
     tasks = [task(f"t{number}", f"10.0.1.{number + 10}") for number in range(count)]
     _report("nothing, after a rest", [_timed(lambda: net.detach("nobody"), pause_s=0.06) for _ in range(40)])
-    _report("attach, after a rest", [_timed(lambda each=each: net.attach(each), pause_s=0.06) for each in tasks[:20]])
-    _report("attach, after a request", [_timed_after_request(net, each) for each in tasks[20:40]])
-    _report("attach, in a row", [_timed(lambda each=each: net.attach(each)) for each in tasks[40:]])
+    _report("attach, after a rest", [_timed(lambda task=task: net.attach(task), pause_s=0.06) for task in tasks[:20]])
+    _report("attach, after a request", [_timed_after_request(net, task) for task in tasks[20:40]])
+    _report("attach, in a row", [_timed(lambda task=task: net.attach(task)) for task in tasks[40:]])
     started = time.perf_counter()
-    _report("detach, in a row", [_timed(lambda each=each: net.detach(each.task_id)) for each in tasks])
+    _report("detach, in a row", [_timed(lambda task=task: net.detach(task.task_id)) for task in tasks])
     print(f"{count} detaches in total: {1e3 * (time.perf_counter() - started):.1f} ms")
     started = time.perf_counter()
     # Links without an alias are spares.
@@ -77,11 +77,11 @@ def _timed(action: Callable[[], object], pause_s: float = 0.0) -> float:
     return 1e3 * (time.perf_counter() - started)
 
 
-def _timed_after_request(net: NetworkClient, each: Task) -> float:
+def _timed_after_request(net: NetworkClient, task: Task) -> float:
     """Times an action with a full pool, right after another request."""
     time.sleep(0.06)
     net.detach("nobody")
-    return _timed(lambda: net.attach(each))
+    return _timed(lambda: net.attach(task))
 
 
 def _report(label: str, milliseconds: list[float]) -> None:

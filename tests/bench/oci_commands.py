@@ -31,29 +31,29 @@ COMMANDS = ("run", "create", "start", "state", "exec", "kill", "delete")
 _REPOSITORY = Path(__file__).resolve().parents[2]
 
 
-def launcher(python: str, folder: Path) -> str:
+def launcher(python: str, directory: Path) -> str:
     """Installs orch-runtime for an interpreter and returns its path."""
     version = subprocess.run(
         [python, "-c", "import sys; print(sys.version_info[1])"], capture_output=True, text=True, check=True
     ).stdout.strip()
-    packages = folder / f"lib/python3.{version}/site-packages"
+    packages = directory / f"lib/python3.{version}/site-packages"
     packages.mkdir(parents=True)
     (packages / "_orch.pth").write_text(str(_REPOSITORY / "agent"))
-    (folder / "bin").mkdir()
-    (folder / "bin/python").symlink_to(shutil.which(python) or python)
-    return shutil.copy(_REPOSITORY / "agent/orch-runtime", folder / "bin")
+    (directory / "bin").mkdir()
+    (directory / "bin/python").symlink_to(shutil.which(python) or python)
+    return shutil.copy(_REPOSITORY / "agent/orch-runtime", directory / "bin")
 
 
 class Runtime:
     """An OCI runtime with its own state directory."""
 
-    def __init__(self, path: str, name: str, folder: Path) -> None:
+    def __init__(self, path: str, name: str, directory: Path) -> None:
         self.name = name
         self.times: dict[str, list[float]] = {command: [] for command in COMMANDS}
-        self._words = [path, "--root", str(folder / f"{name}-root")]
-        self._bundle = folder / f"{name}-bundle"
+        self._words = [path, "--root", str(directory / f"{name}-root")]
+        self._bundle = directory / f"{name}-bundle"
         self._bundle.mkdir()
-        self._directory = folder
+        self._directory = directory
         self._count = 0
 
     def _call(self, command: str, *args: str) -> None:

@@ -1,6 +1,6 @@
 """Compares the commit rate of a single manager's Raft engine and store with plain fdatasync.
 
-Usage: python tests/bench/raft_commit.py [--folder FOLDER] [--rounds N] [--tasks N]
+Usage: python tests/bench/raft_commit.py [--directory DIRECTORY] [--rounds N] [--tasks N]
 
 Each result is the median of the rounds. `ratio` is relative to one writer that syncs after every 500 bytes.
 """
@@ -42,9 +42,9 @@ class NoState:
         return lambda: None
 
 
-def bare_syncs_per_s(folder: Path) -> float:
+def bare_syncs_per_s(directory: Path) -> float:
     """Returns the rate of 500-byte writes to a preallocated file, each followed by fdatasync."""
-    descriptor = os.open(folder / "bare", os.O_WRONLY | os.O_CREAT, 0o600)
+    descriptor = os.open(directory / "bare", os.O_WRONLY | os.O_CREAT, 0o600)
     try:
         os.posix_fallocate(descriptor, 0, 16 * 1024 * 1024)
         data, count, started_s = os.urandom(500), 0, time.perf_counter()
@@ -55,7 +55,7 @@ def bare_syncs_per_s(folder: Path) -> float:
         return count / (time.perf_counter() - started_s)
     finally:
         os.close(descriptor)
-        (folder / "bare").unlink()
+        (directory / "bare").unlink()
 
 
 async def rate(writers: int, operation: Callable[[int, int], Awaitable[object]]) -> tuple[float, float]:
@@ -84,10 +84,10 @@ def report(name: str, rounds: list[tuple[float, float]], bare_per_s: float) -> N
     print(f"{name:34} {per_s:10,.0f} /s   p99 {p99_ms:7.2f} ms   ratio to bare sync {per_s / bare_per_s:6.2f}")
 
 
-async def measure_engine(folder: Path, rounds: int, bare_per_s: float) -> None:
+async def measure_engine(directory: Path, rounds: int, bare_per_s: float) -> None:
     """Measures proposals to the engine."""
-    bootstrap_cluster(folder, Member(1, "bench"))
-    engine = ReplicatedEngine(folder, NoState())
+    bootstrap_cluster(directory, Member(1, "bench"))
+    engine = ReplicatedEngine(directory, NoState())
     await engine.start()
     data = os.urandom(PAYLOAD_BYTES)
     for writers in WRITERS:
@@ -108,10 +108,10 @@ def new_task(number: int) -> Task:
     return task
 
 
-async def measure_store(folder: Path, rounds: int, tasks: int, bare_per_s: float) -> None:
+async def measure_store(directory: Path, rounds: int, tasks: int, bare_per_s: float) -> None:
     """Measures task status updates, lookups and a restart of the store."""
-    bootstrap_cluster(folder, Member(1, "bench"))
-    store = Store(lambda machine: ReplicatedEngine(folder, machine))
+    bootstrap_cluster(directory, Member(1, "bench"))
+    store = Store(lambda machine: ReplicatedEngine(directory, machine))
     await store.start()
     started_s = time.perf_counter()
     for first in range(0, tasks, 1000):
@@ -139,7 +139,7 @@ async def measure_store(folder: Path, rounds: int, tasks: int, bare_per_s: float
     measure_reads(store, tasks)
     await store.stop()
     started_s = time.perf_counter()
-    store = Store(lambda machine: ReplicatedEngine(folder, machine))
+    store = Store(lambda machine: ReplicatedEngine(directory, machine))
     await store.start()
     print(
         f"{'store, restart':34} {(time.perf_counter() - started_s) * 1000:10,.0f} ms with {store.counts()[Task]} tasks"
@@ -161,11 +161,11 @@ def measure_reads(store: Store, tasks: int) -> None:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--folder", type=Path, help="a directory on the disk to measure")
+    parser.add_argument("--directory", type=Path, help="a directory on the disk to measure")
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--tasks", type=int, default=10_000)
     arguments = parser.parse_args()
-    with tempfile.TemporaryDirectory(dir=arguments.folder) as name:
+    with tempfile.TemporaryDirectory(dir=arguments.directory) as name:
         directory = Path(name)
         bare_per_s = statistics.median(bare_syncs_per_s(directory) for _ in range(arguments.rounds))
         print(f"{'bare write and fdatasync':34} {bare_per_s:10,.0f} /s")

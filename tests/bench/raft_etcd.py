@@ -1,6 +1,6 @@
 """Compares the commit rate of a three-member cluster with etcd.
 
-Usage: python tests/bench/raft_etcd.py [--rounds N] [--seconds S] [--failovers N] [--folder FOLDER]
+Usage: python tests/bench/raft_etcd.py [--rounds N] [--seconds S] [--failovers N] [--directory DIRECTORY]
 
 Members are separate processes on loopback, with mutual TLS, 480-byte values and synced writes. Each result is the
 median of interleaved rounds. orch proposes inside the leader process, as its control loops do. etcd's writes come over
@@ -55,8 +55,8 @@ def free_port() -> int:
 class Orch:
     """A three-member cluster of orch's Raft engine."""
 
-    def __init__(self, folder: Path, heartbeat_ms: int, election_ms: int) -> None:
-        self._directory = folder
+    def __init__(self, directory: Path, heartbeat_ms: int, election_ms: int) -> None:
+        self._directory = directory
         self._timers = (heartbeat_ms, election_ms)
         self._ports = {raft_id: free_port() for raft_id in MEMBERS}
         self.processes: dict[int, Process] = {}
@@ -155,7 +155,7 @@ def put_request() -> bytes:
     return b"\x0a" + _varint(len(key)) + key + b"\x12" + _varint(len(value)) + value
 
 
-def make_etcd_certificates(folder: Path) -> None:
+def make_etcd_certificates(directory: Path) -> None:
     """Creates a root CA and a certificate for both servers and clients, with the IP address that etcd requires."""
     now = datetime.now(UTC)
     day = timedelta(days=1)
@@ -184,9 +184,9 @@ def make_etcd_certificates(folder: Path) -> None:
         .add_extension(addresses, critical=False)
         .sign(keys[0], hashes.SHA256())
     )
-    (folder / "root.crt").write_bytes(root.public_bytes(serialization.Encoding.PEM))
-    (folder / "member.crt").write_bytes(member.public_bytes(serialization.Encoding.PEM))
-    (folder / "member.key").write_bytes(
+    (directory / "root.crt").write_bytes(root.public_bytes(serialization.Encoding.PEM))
+    (directory / "member.crt").write_bytes(member.public_bytes(serialization.Encoding.PEM))
+    (directory / "member.key").write_bytes(
         keys[1].private_bytes(
             serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption()
         )
@@ -196,16 +196,16 @@ def make_etcd_certificates(folder: Path) -> None:
 class Etcd:
     """A three-member etcd cluster."""
 
-    def __init__(self, folder: Path, heartbeat_ms: int, election_ms: int) -> None:
-        self._directory = folder
+    def __init__(self, directory: Path, heartbeat_ms: int, election_ms: int) -> None:
+        self._directory = directory
         self._timers = [f"--heartbeat-interval={heartbeat_ms}", f"--election-timeout={election_ms}"]
         self._client_ports = {number: free_port() for number in MEMBERS}
         self._peer_ports = {number: free_port() for number in MEMBERS}
         self.processes: dict[int, Process] = {}
         self.leader = 1
         self._channels: dict[int, grpc.aio.Channel] = {}
-        make_etcd_certificates(folder)
-        (folder / "put").write_bytes(b"\0" + len(put_request()).to_bytes(4, "big") + put_request())
+        make_etcd_certificates(directory)
+        (directory / "put").write_bytes(b"\0" + len(put_request()).to_bytes(4, "big") + put_request())
 
     async def start(self) -> None:
         """Starts all members and waits for a leader."""
@@ -328,9 +328,9 @@ class Etcd:
             await process.wait()
 
 
-async def compare_rates(folder: Path, rounds: int, seconds: float) -> None:
+async def compare_rates(directory: Path, rounds: int, seconds: float) -> None:
     """Compares the rates with 1, 16 and 256 writes in flight."""
-    orch, etcd = await start_clusters(folder, 100, 1000)
+    orch, etcd = await start_clusters(directory, 100, 1000)
     figures: dict[tuple[str, int], list[tuple[float, float, float]]] = {}
     try:
         for _ in range(rounds):
@@ -356,20 +356,20 @@ async def compare_rates(folder: Path, rounds: int, seconds: float) -> None:
         )
 
 
-async def start_clusters(folder: Path, heartbeat_ms: int, election_ms: int) -> tuple[Orch, Etcd]:
+async def start_clusters(directory: Path, heartbeat_ms: int, election_ms: int) -> tuple[Orch, Etcd]:
     """Starts both clusters."""
     for name in ("orch", "etcd"):
-        (folder / name).mkdir(parents=True)
-    orch = Orch(folder / "orch", heartbeat_ms, election_ms)
-    etcd = Etcd(folder / "etcd", heartbeat_ms, election_ms)
+        (directory / name).mkdir(parents=True)
+    orch = Orch(directory / "orch", heartbeat_ms, election_ms)
+    etcd = Etcd(directory / "etcd", heartbeat_ms, election_ms)
     await orch.start()
     await etcd.start()
     return orch, etcd
 
 
-async def compare_failovers(folder: Path, trials: int) -> None:
+async def compare_failovers(directory: Path, trials: int) -> None:
     """Compares the time from killing the leader to the next commit, with equal timeouts."""
-    orch, etcd = await start_clusters(folder, 100, 1000)
+    orch, etcd = await start_clusters(directory, 100, 1000)
     times_s: dict[str, list[float]] = {"orch": [], "etcd": []}
     try:
         for _ in range(trials):
@@ -387,7 +387,7 @@ async def compare_failovers(folder: Path, trials: int) -> None:
 def main() -> None:
     """Runs the benchmark."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--folder", type=Path, help="a directory on the disk to measure")
+    parser.add_argument("--directory", type=Path, help="a directory on the disk to measure")
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--seconds", type=float, default=1.5)
     parser.add_argument("--failovers", type=int, default=0, help="number of leader failovers to measure")
@@ -395,7 +395,7 @@ def main() -> None:
     for tool in ("etcd", "etcdctl", "h2load"):
         if shutil.which(tool) is None:
             parser.error(f"{tool} is missing: apt-get install etcd-server etcd-client nghttp2-client")
-    with tempfile.TemporaryDirectory(dir=arguments.folder) as name:
+    with tempfile.TemporaryDirectory(dir=arguments.directory) as name:
         if arguments.rounds:
             asyncio.run(compare_rates(Path(name) / "rates", arguments.rounds, arguments.seconds))
         if arguments.failovers:

@@ -95,11 +95,11 @@ async def report_leadership(member: TlsMember) -> None:
                 send(leads=member.engine.status().member_id, at_s=time.monotonic(), term=change.term)
 
 
-async def main(folder: Path, raft_id: int, port: int, heartbeat_ms: int, election_ms: int) -> None:
+async def main(directory: Path, raft_id: int, port: int, heartbeat_ms: int, election_ms: int) -> None:
     """Runs until standard input is closed."""
     options = EngineOptions(heartbeat_ms=heartbeat_ms, election_ms=election_ms)
-    source = IdentitySource(IdentityStore(folder / f"identity-{raft_id}"))
-    member = TlsMember(folder / f"raft-{raft_id}", source, port, NoState(), options)
+    source = IdentitySource(IdentityStore(directory / f"identity-{raft_id}"))
+    member = TlsMember(directory / f"raft-{raft_id}", source, port, NoState(), options)
     await member.start()
     send(started=raft_id)
     leadership = asyncio.create_task(report_leadership(member))

@@ -28,11 +28,11 @@ _LARGE_BYTES = 450_000
 class SmallDisk:
     """A separate file system for a manager's state."""
 
-    folder: Path
+    directory: Path
 
     def fill(self) -> None:
         """Uses up all free space."""
-        with (self.folder / _FILLER).open("wb", buffering=0) as file:
+        with (self.directory / _FILLER).open("wb", buffering=0) as file:
             size = 1 << 20
             while size:
                 try:
@@ -42,7 +42,7 @@ class SmallDisk:
 
     def make_room(self) -> None:
         """Frees the space that `fill` used."""
-        (self.folder / _FILLER).unlink()
+        (self.directory / _FILLER).unlink()
 
 
 @contextmanager

@@ -8,14 +8,14 @@ from contextlib import contextmanager
 from pathlib import Path
 
 from cluster.playground_driver import Playground, on_node
-from unit.images.archives import config_of, entry, folder, symlink, tar
+from unit.images.archives import config_of, directory_entry, entry, symlink, tar
 from unit.images.registries import Content, RealRegistry, image
 
 
 def busybox_image(busybox: str, note: str) -> Content:
     """Returns an image that sleeps. `note` makes it unique."""
     layer = tar(
-        folder("bin"),
+        directory_entry("bin"),
         entry("bin/busybox", Path(busybox).read_bytes(), mode=0o755),
         symlink("bin/sleep", "busybox"),
         symlink("bin/cat", "busybox"),

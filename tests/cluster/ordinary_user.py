@@ -18,29 +18,29 @@ SUBORDINATE_FIRST = 500_000
 _SUBORDINATE = f"{NAME}:{SUBORDINATE_FIRST}:65536\n"
 
 
-def make_folder(folder: Path) -> None:
+def make_directory(directory: Path) -> None:
     """Creates the user's home, runtime directory and account files in an empty directory."""
-    folder.chmod(0o755)
+    directory.chmod(0o755)
     for name in ("home", "run"):
-        (folder / name).mkdir(mode=0o700)
-        os.chown(folder / name, UID, UID)
-    passwd = f"{NAME}:x:{UID}:{UID}::{folder}/home:/bin/sh\n"
-    (folder / "passwd").write_text(Path("/etc/passwd").read_text() + passwd)
-    (folder / "group").write_text(Path("/etc/group").read_text() + f"{NAME}:x:{UID}:\n")
+        (directory / name).mkdir(mode=0o700)
+        os.chown(directory / name, UID, UID)
+    passwd = f"{NAME}:x:{UID}:{UID}::{directory}/home:/bin/sh\n"
+    (directory / "passwd").write_text(Path("/etc/passwd").read_text() + passwd)
+    (directory / "group").write_text(Path("/etc/group").read_text() + f"{NAME}:x:{UID}:\n")
     for name in ("subuid", "subgid"):
-        (folder / name).write_text(_SUBORDINATE)
-    os.mknod(folder / "tun", stat.S_IFCHR | 0o666, os.makedev(10, 200))
-    (folder / "tun").chmod(0o666)
+        (directory / name).write_text(_SUBORDINATE)
+    os.mknod(directory / "tun", stat.S_IFCHR | 0o666, os.makedev(10, 200))
+    (directory / "tun").chmod(0o666)
 
 
-def _enter_host(folder: Path) -> None:
+def _enter_host(directory: Path) -> None:
     process.unshare(process.CLONE_NEWNS)
     mounts.mount("", "/", "", mounts.MS_REC | mounts.MS_PRIVATE)
     for name in ("passwd", "group", "subuid", "subgid"):
         target = Path("/etc") / name
         if target.exists():
-            mounts.mount(str(folder / name), str(target), "", mounts.MS_BIND)
-    mounts.mount(str(folder / "tun"), "/dev/net/tun", "", mounts.MS_BIND)
+            mounts.mount(str(directory / name), str(target), "", mounts.MS_BIND)
+    mounts.mount(str(directory / "tun"), "/dev/net/tun", "", mounts.MS_BIND)
     expose([Path(sys.base_prefix), Path(sys.prefix), Path(__file__).resolve().parents[2]])
 
 

@@ -1,4 +1,4 @@
-"""The playgrounds that all test folders share. tests/conftest.py registers the fixtures, so each starts only once."""
+"""Playgrounds shared by all test directories. tests/conftest.py registers the fixtures, so each starts only once."""
 
 from __future__ import annotations
 

@@ -73,8 +73,8 @@ def test_any_manager_shows_all_denials(healthy_cluster: Playground, tmp_path: Pa
     def web(settings: str) -> str:
         return f"services: {{web: {{image: test:1, {settings}}}}}"
 
-    assert "role admin" in refusal("events", "--audit")
-    assert "role admin" in refusal("quota", "rm", "shop")
+    assert "admin role" in refusal("events", "--audit")
+    assert "admin role" in refusal("quota", "rm", "shop")
     assert "quota for shop*" in refusal("deploy", "--name", "shop", healthy_cluster.file(web("deploy: {replicas: 2}")))
     assert "privileged" in refusal("deploy", "--name", "shop", healthy_cluster.file(web("privileged: true")))
     read, _, quota, policy = records(healthy_cluster, "caller=dave", "decision=denied", node=other)

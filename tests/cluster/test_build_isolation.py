@@ -48,9 +48,9 @@ def servers(trio: Playground, tmp_path: Path, busybox: str) -> Iterator[list[str
             process.wait()
 
 
-def build(orch: Orch, folder: Path, steps: str, *options: str, ok: bool = True) -> str:
-    (folder / "Dockerfile").write_text(f"FROM test:1\n{steps}\n")
-    result = orch("image", "build", "--progress=plain", *options, str(folder), ok=ok)
+def build(orch: Orch, directory: Path, steps: str, *options: str, ok: bool = True) -> str:
+    (directory / "Dockerfile").write_text(f"FROM test:1\n{steps}\n")
+    result = orch("image", "build", "--progress=plain", *options, str(directory), ok=ok)
     assert (result.status == 0) == ok, result
     return result.stderr
 

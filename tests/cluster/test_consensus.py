@@ -40,7 +40,7 @@ def trio(tmp_path_factory: pytest.TempPathFactory, busybox: str) -> Iterator[Pla
 
 
 def run(
-    playground: Playground, disturb: Callable[[], None], seed: str, folder: Path, history: History | None = None
+    playground: Playground, disturb: Callable[[], None], seed: str, directory: Path, history: History | None = None
 ) -> WorkloadResult:
     """Runs clients against every manager during faults, then checks the history and the recovery."""
     sockets = [playground.node_layout(node).manager_socket for node in range(1, playground.managers + 1)]
@@ -48,7 +48,7 @@ def run(
         run_clients(sockets, disturb, seed=seed, history=history, quiesce=lambda: converged(playground))
     )
     print(result.history.summary())
-    with saved_on_failure(result.history, folder / "history.jsonl"):
+    with saved_on_failure(result.history, directory / "history.jsonl"):
         result.assert_linearizable()
         assert result.last_reads_failed == 0, "a manager of a healed cluster does not answer reads"
     return result
@@ -155,7 +155,7 @@ def test_a_deploy_survives_a_leader_kill(trio: Playground) -> None:
     trio.orch("stack", "rm", "shop")
 
 
-def kill_leaders_while_writing(playground: Playground, kills: int, run_name: str, folder: Path) -> None:
+def kill_leaders_while_writing(playground: Playground, kills: int, run_name: str, directory: Path) -> None:
     """Kills successive leaders and checks that every acknowledged write survives."""
     history = History()
 
@@ -165,7 +165,7 @@ def kill_leaders_while_writing(playground: Playground, kills: int, run_name: str
             wait_for(lambda before=before: acknowledged(history) > before, "an acknowledged write")  # type: ignore[misc]
             playground.kill("manager", playground.leader())
 
-    run(playground, disturb, run_name, folder, history)
+    run(playground, disturb, run_name, directory, history)
 
 
 @pytest.mark.timeout(120)

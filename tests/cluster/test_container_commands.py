@@ -82,16 +82,16 @@ def test_exec(web: Playground) -> None:
 
 def test_exec_on_a_terminal(web: Playground) -> None:
     """Keys, Ctrl-C and the exit code pass through a terminal. Background processes survive daemon restarts."""
-    script = "trap 'echo caught; exit 6' INT; echo begun; read line; echo got $line; while true; do sleep 0.1; done"
+    script = "trap 'echo caught; exit 6' INT; echo started; read line; echo got $line; while true; do sleep 0.1; done"
     terminal = Terminal(web, "exec", "-it", "box_web.1", "sh", "-c", script)
-    terminal.expect(b"begun")
+    terminal.expect(b"started")
     terminal.send(b"hello\n")
     terminal.expect(b"got hello")
     terminal.send(b"\x03")
     terminal.expect(b"caught")
     assert terminal.status() == 6
-    terminal = Terminal(web, "exec", "-it", "box_web.1", "sh", "-c", "echo begun; sleep 61")
-    terminal.expect(b"begun")
+    terminal = Terminal(web, "exec", "-it", "box_web.1", "sh", "-c", "echo started; sleep 61")
+    terminal.expect(b"started")
     terminal.send(b"\x10\x11")
     assert terminal.status() == 0
     web.orch("exec", "-d", "box_web.1", "sleep", "63")
@@ -106,8 +106,8 @@ def test_exec_on_a_terminal(web: Playground) -> None:
 
 def test_a_command_ends_with_its_caller(web: Playground) -> None:
     """Killing the client terminates its command in the container."""
-    terminal = Terminal(web, "exec", "-t", "box_web.1", "sh", "-c", "echo begun; sleep 62")
-    terminal.expect(b"begun")
+    terminal = Terminal(web, "exec", "-t", "box_web.1", "sh", "-c", "echo started; sleep 62")
+    terminal.expect(b"started")
     os.kill(terminal.pid, signal.SIGKILL)
     assert terminal.status() == -signal.SIGKILL
     wait_for(lambda: "sleep 62" not in web.orch("top", "box_web.1").stdout, "the command is ended")

@@ -55,14 +55,14 @@ ENV PATH=/bin
 class User:
     """An unprivileged user with a home directory and an orchd."""
 
-    def __init__(self, folder: Path) -> None:
-        self.folder = folder
+    def __init__(self, directory: Path) -> None:
+        self.directory = directory
         self._orchd: subprocess.Popen[bytes] | None = None
 
     def run(self, *command: str) -> Result:
         """Runs a program as the user."""
         done = subprocess.run(
-            [*ORDINARY, str(self.folder), *command],
+            [*ORDINARY, str(self.directory), *command],
             capture_output=True,
             text=True,
             stdin=subprocess.DEVNULL,
@@ -79,16 +79,16 @@ class User:
 
     def log(self) -> str:
         """Returns orchd's log."""
-        path = self.folder / "orchd.log"
+        path = self.directory / "orchd.log"
         return path.read_text() if path.exists() else ""
 
     def start(self) -> None:
         """Starts orchd and waits until it listens."""
-        with (self.folder / "orchd.log").open("ab") as log:
+        with (self.directory / "orchd.log").open("ab") as log:
             self._orchd = subprocess.Popen(
-                [*ORDINARY, str(self.folder), "orchd"], stdin=subprocess.DEVNULL, stdout=log, stderr=log
+                [*ORDINARY, str(self.directory), "orchd"], stdin=subprocess.DEVNULL, stdout=log, stderr=log
             )
-        socket = self.folder / "run" / "orch" / "orchd.sock"
+        socket = self.directory / "run" / "orch" / "orchd.sock"
         wait_for(socket.exists, f"orchd's socket; it said:\n{self.log()}")
 
     def stop(self, number: signal.Signals) -> None:
@@ -127,7 +127,7 @@ def user(busybox: str) -> Iterator[User]:
     assert processes() == []
     directory = Path(tempfile.mkdtemp(prefix="orch-rootless-"))
     try:
-        ordinary_user.make_folder(directory)
+        ordinary_user.make_directory(directory)
         account = User(directory)
         context = directory / "context"
         context.mkdir()
@@ -160,7 +160,7 @@ def page() -> str:
 
 def test_an_ordinary_user_runs_a_stack(user: User) -> None:
     """A user can build an image and deploy, reach, inspect, restart and remove a stack without root."""
-    user.orch("deploy", "--name", "web", str(user.folder / "context" / "stack.yml"))
+    user.orch("deploy", "--name", "web", str(user.directory / "context" / "stack.yml"))
     assert wait_for(page, "the published port to answer") == "hello\n"
     assert "7 8" in user.orch("exec", "web_web.1", "stat", "-c", "%u %g", "/www/below")
     assert user.orch("exec", "web_web.1", "ls", "/www/below") == ""
@@ -178,7 +178,7 @@ def test_an_ordinary_user_runs_a_stack(user: User) -> None:
 @pytest.mark.long
 def test_killing_orchd_stops_all_tasks_until_it_restarts(user: User) -> None:
     """Killing orchd's outer process leaves no process behind. A restart restores the stacks and their data."""
-    user.orch("deploy", "--name", "web", str(user.folder / "context" / "stack.yml"))
+    user.orch("deploy", "--name", "web", str(user.directory / "context" / "stack.yml"))
     user.orch("exec", "web_web.1", "sh", "-c", "echo there > /kept/file")
     user.stop(signal.SIGKILL)
     assert page() == ""

@@ -1,4 +1,4 @@
-"""A node that cannot start tasks says why, gets none, and recovers by itself."""
+"""A node that cannot start tasks reports the reason, receives no new tasks and recovers automatically."""
 
 from __future__ import annotations
 

@@ -61,22 +61,22 @@ networks:
 class Installation:
     """A virtual environment with the previous release of orch, and the dependencies of the test environment."""
 
-    def __init__(self, folder: Path) -> None:
+    def __init__(self, directory: Path) -> None:
         command = ["git", "-c", "safe.directory=*", "archive", PREVIOUS_RELEASE, *SOURCE_DIRECTORIES]
         if not shutil.which("git") or not (REPOSITORY / ".git").exists():
             pytest.skip("the previous release comes from the git history, and this is not a git checkout")
         archive = subprocess.run(command, cwd=REPOSITORY, capture_output=True, check=False)
         if archive.returncode:
             pytest.skip(f"commit {PREVIOUS_RELEASE} is missing: run git fetch --unshallow")
-        venv.create(folder, symlinks=True)
-        subprocess.run(["tar", "-x", "-C", folder], input=archive.stdout, check=True)
+        venv.create(directory, symlinks=True)
+        subprocess.run(["tar", "-x", "-C", directory], input=archive.stdout, check=True)
         for name in ("orch", "orchd"):
-            script = folder / "bin" / name
-            script.write_text(f"#!{folder}/bin/python\n{ORCH.with_name(name).read_text()}")
+            script = directory / "bin" / name
+            script.write_text(f"#!{directory}/bin/python\n{ORCH.with_name(name).read_text()}")
             script.chmod(0o755)
-        self.orch = folder / "bin/orch"
-        self._paths = next(folder.glob("lib/*/site-packages")) / "orch.pth"
-        self.install(folder)
+        self.orch = directory / "bin/orch"
+        self._paths = next(directory.glob("lib/*/site-packages")) / "orch.pth"
+        self.install(directory)
 
     def install(self, tree: Path) -> None:
         """Makes every process that starts from now on run the code of a source tree."""

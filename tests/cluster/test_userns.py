@@ -40,10 +40,10 @@ def shell(playground: Playground, service: str, script: str) -> list[str]:
     return playground.orch("exec", f"ns_{service}", "sh", "-ec", script).stdout.split()
 
 
-def deploy(playground: Playground, folder: Path) -> None:
+def deploy(playground: Playground, directory: Path) -> None:
     """Deploys the stack and waits until it is healthy."""
-    (folder / "token").write_text("secret\n")
-    playground.deploy("ns", STACK.replace("TOKEN", str(folder / "token")))
+    (directory / "token").write_text("secret\n")
+    playground.deploy("ns", STACK.replace("TOKEN", str(directory / "token")))
 
 
 def restart_with_default(playground: Playground, *, userns: bool) -> None:

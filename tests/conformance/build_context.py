@@ -58,25 +58,25 @@ PASSWD = "root:x:0:0::/root:/bin/sh\napp:x:1000:1000::/home/app:/bin/sh\n"
 GROUPS = "root:x:0:\nstaff:x:50:app\napp:x:1000:\n"
 
 
-def make_context(folder: Path) -> None:
+def make_context(directory: Path) -> None:
     """Creates the build context."""
     for name, text in TEXTS.items():
-        path = folder / name
+        path = directory / name
         path.parent.mkdir(parents=True, exist_ok=True)
         path.write_text(text)
     for name in ("dir/empty", "sticky"):
-        (folder / name).mkdir()
-    (folder / "hard/two").hardlink_to(folder / "hard/one")
-    (folder / "links").mkdir()
+        (directory / name).mkdir()
+    (directory / "hard/two").hardlink_to(directory / "hard/one")
+    (directory / "links").mkdir()
     for name, target in LINKS.items():
-        (folder / name).symlink_to(target)
+        (directory / name).symlink_to(target)
     for name, mode in COMPRESSIONS.items():
-        with tarfile.open(folder / name, mode) as archive:  # type: ignore[call-overload]
+        with tarfile.open(directory / name, mode) as archive:  # type: ignore[call-overload]
             _fill(archive)
-    for path in (folder, *folder.rglob("*")):
+    for path in (directory, *directory.rglob("*")):
         if not path.is_symlink():
-            path.chmod(MODES.get(str(path.relative_to(folder)), 0o755 if path.is_dir() else 0o644))
-    for path in sorted(folder.rglob("*"), reverse=True):
+            path.chmod(MODES.get(str(path.relative_to(directory)), 0o755 if path.is_dir() else 0o644))
+    for path in sorted(directory.rglob("*"), reverse=True):
         os.utime(path, (LONG_AGO_S, LONG_AGO_S), follow_symlinks=False)
 
 
@@ -96,9 +96,9 @@ def _fill(archive: tarfile.TarFile) -> None:
         archive.addfile(member, io.BytesIO(data))
 
 
-def make_root(folder: Path, busybox: Path) -> Path:
-    """Creates the base image's root file system in `folder`, and returns a tar archive of it."""
-    root = folder / "root"
+def make_root(directory: Path, busybox: Path) -> Path:
+    """Creates the base image's root file system in `directory`, and returns a tar archive of it."""
+    root = directory / "root"
     for name in ("bin", "etc", "root", "home/app", "tmp", "var/log", "opt/old/sub", "opt/real", "proc", "sys", "dev"):
         (root / name).mkdir(parents=True)
     shutil.copy(busybox, root / "bin/busybox")
@@ -114,6 +114,6 @@ def make_root(folder: Path, busybox: Path) -> Path:
     (root / "tmp").chmod(0o1777)
     os.chown(root / "home/app", 1000, 1000)
     os.chown(root / "opt/old", 3, 3)
-    archive = folder / "root.tar"
+    archive = directory / "root.tar"
     subprocess.run(["tar", "-C", root, "--numeric-owner", "-cf", archive, "."], check=True)
     return archive

@@ -112,14 +112,14 @@ def compare(name: str, theirs: Outcome, ours: Outcome) -> list[str]:
         who, output = ("docker", theirs.output) if theirs.contents is None else ("orch", ours.output)
         return [] if (name, "*") in EXPECTED_DIFFERENCES else [f"{who} refuses it: {output[-1500:]}"]
     found = []
-    for one, other in (
+    for first, other in (
         (theirs.contents.settings, ours.contents.settings),
         (theirs.contents.files, ours.contents.files),
     ):
         found += [
-            f"{key}\n      docker: {one.get(key, '-')}\n      orch:   {other.get(key, '-')}"
-            for key in sorted(one.keys() | other.keys())
-            if one.get(key) != other.get(key) and (name, key) not in EXPECTED_DIFFERENCES
+            f"{key}\n      docker: {first.get(key, '-')}\n      orch:   {other.get(key, '-')}"
+            for key in sorted(first.keys() | other.keys())
+            if first.get(key) != other.get(key) and (name, key) not in EXPECTED_DIFFERENCES
         ]
     return found
 

@@ -42,7 +42,7 @@ def main() -> int:
     parser.add_argument("--seed", type=int, default=1)
     parser.add_argument("--faults", nargs="+", choices=KINDS, default=KINDS)
     parser.add_argument("--patience", type=float, default=360, help="seconds that each step of a recovery may take")
-    parser.add_argument("--output", type=Path, help="a new or empty folder for logs and evidence")
+    parser.add_argument("--output", type=Path, help="a new or empty directory for logs and evidence")
     parser.add_argument("--sabotage", action="store_true", help="break every promise on purpose")
     options = parser.parse_args()
     directory = options.output
@@ -51,16 +51,16 @@ def main() -> int:
     isolate()
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     report = Report(Path(directory or tempfile.mkdtemp(prefix="orch-faults-")).resolve())
-    report.folder.mkdir(parents=True, exist_ok=True)
+    report.directory.mkdir(parents=True, exist_ok=True)
     scenario = Scenario(Driver(report, options.patience), options.seed)
-    report.event("start", seed=options.seed, output=report.folder, playground=scenario.driver.name, pid=os.getpid())
+    report.event("start", seed=options.seed, output=report.directory, playground=scenario.driver.name, pid=os.getpid())
     with scenario.running():
         if options.sabotage:
             sabotage(scenario)
         else:
             scenario.run(options.minutes, options.faults)
     summary = {"violations": dict(report.violations), "counts": dict(report.counts)}
-    (report.folder / "summary.json").write_text(json.dumps(summary, indent=2))
+    (report.directory / "summary.json").write_text(json.dumps(summary, indent=2))
     report.event("FAILED" if report.violations else "PASSED", **summary)
     return 1 if report.violations else 0
 

@@ -15,10 +15,10 @@ static Dl_info interpreter;
 
 __attribute__((constructor)) static void map_offset(void) {
     char host[256] = "", path[4096];
-    const char *folder = getenv("FAULT_CLOCKS");
-    if (!folder || gethostname(host, sizeof host - 1) || !dladdr(dlsym(RTLD_DEFAULT, "Py_Initialize"), &interpreter))
+    const char *directory = getenv("FAULT_CLOCKS");
+    if (!directory || gethostname(host, sizeof host - 1) || !dladdr(dlsym(RTLD_DEFAULT, "Py_Initialize"), &interpreter))
         return;
-    snprintf(path, sizeof path, "%s/%s", folder, host);
+    snprintf(path, sizeof path, "%s/%s", directory, host);
     int file = open(path, O_RDONLY);
     if (file < 0)
         return;

@@ -30,7 +30,7 @@ class Driver:
         self.name = f"ft{os.getpid()}x"
         self.state = Path(f"/var/lib/orch-{self.name}")
         self.runtime = Path(f"/run/orch-{self.name}")
-        self.clocks = report.folder / "clocks"
+        self.clocks = report.directory / "clocks"
 
     def _run(self, arguments: tuple[str, ...], environment: dict[str, str], stdin: str, timeout_s: float) -> str:
         label = f"orch {' '.join(arguments)}"
@@ -87,7 +87,7 @@ class Driver:
 
     def save_evidence(self, name: str) -> None:
         """Saves the cluster's own view and the ends of the nodes' logs."""
-        directory = self.report.folder / name
+        directory = self.report.directory / name
         directory.mkdir(exist_ok=True)
         for node in NODES:
             for log in (*self.state.glob(f"{node}/*.log"), *self.runtime.glob(f"{node}/*/*.log")):

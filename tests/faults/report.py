@@ -12,15 +12,15 @@ from pathlib import Path
 class Report:
     """Prints events as they happen and keeps them in ``events.log``."""
 
-    def __init__(self, folder: Path) -> None:
-        self.folder = folder
+    def __init__(self, directory: Path) -> None:
+        self.directory = directory
         self.counts: Counter[str] = Counter()
         self.violations: Counter[str] = Counter()
 
     def append(self, file: str, text: str) -> str:
         """Appends a line with the time in UTC to a file, and returns it."""
         line = f"{time.strftime('%H:%M:%S', time.gmtime())} {text}\n"
-        with (self.folder / file).open("a") as log:
+        with (self.directory / file).open("a") as log:
             log.write(line)
         return line
 

@@ -22,7 +22,7 @@ def sabotage(scenario: Scenario) -> None:
     scenario.check("sabotage")
 
     # A second stack runs the same slots, and nobody removes it.
-    path = scenario.report.folder / "stack.yml"
+    path = scenario.report.directory / "stack.yml"
     path.write_text(json.dumps(json.loads(path.read_text()) | {"name": "copy"}))
     driver.orch("deploy", str(path), timeout_s=driver.patience_s)
     driver.playground("kill", NODES[-1])

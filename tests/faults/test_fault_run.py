@@ -13,10 +13,10 @@ import pytest
 pytestmark = [pytest.mark.long, pytest.mark.timeout(1200), pytest.mark.skipif(os.geteuid() != 0, reason="needs root")]
 
 
-def violations(folder: Path, *options: str) -> set[str]:
-    command = ["timeout", "1000", sys.executable, "-m", "faults", "--output", str(folder), *options]
+def violations(directory: Path, *options: str) -> set[str]:
+    command = ["timeout", "1000", sys.executable, "-m", "faults", "--output", str(directory), *options]
     result = subprocess.run(command, cwd=Path(__file__).parents[1], check=False)
-    summary = json.loads((folder / "summary.json").read_text())
+    summary = json.loads((directory / "summary.json").read_text())
     assert summary["counts"]["acknowledged writes"]
     assert result.returncode == bool(summary["violations"])
     return set(summary["violations"])

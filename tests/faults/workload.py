@@ -26,7 +26,7 @@ class Workload:
         self._journal: set[str] = set()
 
     def import_image(self) -> None:
-        archive = self._driver.report.folder / "image.tar"
+        archive = self._driver.report.directory / "image.tar"
         with tarfile.open(archive, "w", dereference=True) as tar:
             for path in ("bin/busybox", f"{self._driver.name}/sleep"):
                 tar.add(shutil.which("busybox") or "busybox", path)
@@ -54,7 +54,7 @@ class Workload:
             "one": self._service("one", self._version, on_manager) | {"volumes": ["scratch:/data"]},
             "db": self._service("db", 0, on_manager) | {"volumes": ["journal:/data"]},
         }
-        path = self._driver.report.folder / "stack.yml"
+        path = self._driver.report.directory / "stack.yml"
         path.write_text(json.dumps({"name": "app", "services": services, "volumes": {"scratch": {}, "journal": {}}}))
         return str(path)
 

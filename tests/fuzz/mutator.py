@@ -52,7 +52,7 @@ def mutate(seed: object, random: Random) -> bytes:
     for parent, key in places:
         value = parent[key]
         if isinstance(value, dict | list):
-            places += [(value, each) for each in (value if isinstance(value, dict) else range(len(value)))]
+            places += [(value, key) for key in (value if isinstance(value, dict) else range(len(value)))]
     parent, key = random.choice(places)
     if isinstance(parent[key], str | int) and random.random() < 0.6:
         parent[key] = mutate_bytes(str(parent[key]).encode(), random).decode(errors="replace")

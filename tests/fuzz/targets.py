@@ -115,13 +115,13 @@ def layer(data: bytes) -> None:
 
 
 def copied_archive(data: bytes) -> None:
-    with tempfile.TemporaryDirectory() as folder:
-        destination = Path(folder, "dest")
+    with tempfile.TemporaryDirectory() as directory:
+        destination = Path(directory, "dest")
         destination.mkdir()
         try:
             Unpacker(str(destination), contents_only=False, keep_owners=False, name="x").unpack(with_checksums(data))
         finally:
-            assert list(Path(folder).iterdir()) == [destination]
+            assert list(Path(directory).iterdir()) == [destination]
             assert set(destination.iterdir()) <= {destination / "x"}
 
 
@@ -134,8 +134,8 @@ def saved_image(manifest: bytes) -> None:
             info.size = len(data)
             tar.addfile(info, io.BytesIO(data))
     archive.seek(0)
-    with tempfile.TemporaryDirectory() as folder:
-        ImageStore(Path(folder), durable=False).load(archive)
+    with tempfile.TemporaryDirectory() as directory:
+        ImageStore(Path(directory), durable=False).load(archive)
 
 
 def dns_query(data: bytes) -> None:
@@ -238,7 +238,7 @@ TARGETS = {
     "stack-spec": Target(
         lambda data: list(validation.stack(StackSpec.FromString(data))),
         DecodeError,
-        [stack(each.decode()).SerializeToString(deterministic=True) for each in STACKS],
+        [stack(text.decode()).SerializeToString(deterministic=True) for text in STACKS],
     ),
     "env-file": Target(
         text(lambda source: dotenv.parse_env_file(source, {"X": "1"})),

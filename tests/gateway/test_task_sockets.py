@@ -67,7 +67,7 @@ def test_prefix_limits_the_socket(deployed: Playground, api: ApiClient) -> None:
 
 
 def test_deployer_gains_no_rights(deployed: Playground) -> None:
-    """A deployer can neither change nor enter a task whose socket has the role admin."""
+    """A deployer can neither change nor enter a task whose socket has the admin role."""
     user, current = act_as("dora", UserRole.DEPLOY), deployed.services()["api_admin"]
     update, enter = control.UpdateRequest(kind=OBJECT_KIND_SERVICE, id=current.id), control.ExecRequest()
     update.spec.service.CopyFrom(current.spec)

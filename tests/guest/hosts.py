@@ -51,7 +51,7 @@ class Host:
     #: The result of `base_image`.
     image: Path
     #: Holds the disk and the console log.
-    folder: Path
+    directory: Path
     _kernel: subprocess.Popen[bytes] | None = None
 
     @property
@@ -66,12 +66,12 @@ class Host:
         """Starts the kernel and returns at once; see `wait_for_boot`."""
         # Each system call switches between two processes of this machine, which is cheaper on one CPU.
         cpus = sorted(os.sched_getaffinity(0))
-        with (self.folder / f"{self.name}.console").open("ab") as console:
+        with (self.directory / f"{self.name}.console").open("ab") as console:
             self._kernel = subprocess.Popen(
                 [
                     "taskset", "--cpu-list", str(cpus[self.number % len(cpus)]),
-                    "nsenter", f"--net={self.namespace}", machine.kernel(), "mem=1500M", f"uml_dir={self.folder}",
-                    f"ubd0={self.folder}/{self.name}.cow,{self.image}/disk.img", "root=/dev/ubda", "rw",
+                    "nsenter", f"--net={self.namespace}", machine.kernel(), "mem=1500M", f"uml_dir={self.directory}",
+                    f"ubd0={self.directory}/{self.name}.cow,{self.image}/disk.img", "root=/dev/ubda", "rw",
                     f"eth0=tuntap,tap{self.number},02:00:00:00:25:{self.number:02x}", "net.ifnames=0",
                     f"ip={self.address}::{_GATEWAY}:255.255.255.0:{self.name}:eth0:off",
                     f"systemd.hostname={self.name}", "con=null", "con0=null,fd:1",
@@ -92,7 +92,7 @@ class Host:
 
     def wait_for_boot(self, previous_boot_id: str = "") -> None:
         """Waits until the host answers over SSH with a new boot ID."""
-        label = f"{self.name} boots (see {self.folder}/{self.name}.console)"
+        label = f"{self.name} boots (see {self.directory}/{self.name}.console)"
         wait_for(lambda: self._boot_id() not in {"", previous_boot_id}, label, _BOOT_TIMEOUT_S)
 
     def reboot(self) -> None:
@@ -138,18 +138,18 @@ class Host:
 
 @contextlib.contextmanager
 def booted(
-    count: int, folder: Path, release: str = "bookworm", prepare: Callable[[Host], object] | None = None
+    count: int, directory: Path, release: str = "bookworm", prepare: Callable[[Host], object] | None = None
 ) -> Iterator[list[Host]]:
-    """Boots fresh hosts on one switch, and removes them afterwards. Their console logs stay in `folder`.
+    """Boots fresh hosts on one switch, and removes them afterwards. Their console logs stay in `directory`.
 
     `prepare` runs on the first host only. All hosts then boot from copies of its disk, which saves installations.
     """
     subprocess.run([_HERE / "build-kernel.sh"], check=True)
     image = base_image(release)
     with _switch(count) as namespace, _package_proxy(namespace, image), contextlib.ExitStack() as cleanup:
-        hosts = [Host(number, namespace, image, folder) for number in range(1, count + 1)]
+        hosts = [Host(number, namespace, image, directory) for number in range(1, count + 1)]
         for host in hosts:
-            cleanup.callback((folder / f"{host.name}.cow").unlink, missing_ok=True)
+            cleanup.callback((directory / f"{host.name}.cow").unlink, missing_ok=True)
             cleanup.callback(host.power_off)
         if prepare is not None:
             _clone_prepared(hosts[0], hosts[1:], prepare)
@@ -169,7 +169,7 @@ def _clone_prepared(template: Host, clones: list[Host], prepare: Callable[[Host]
     template.run(": >/etc/machine-id && rm -f /etc/hostname /var/lib/dbus/machine-id && sync")
     template.power_off()
     for clone in clones:
-        disks = [host.folder / f"{host.name}.cow" for host in (template, clone)]
+        disks = [host.directory / f"{host.name}.cow" for host in (template, clone)]
         subprocess.run(["cp", "--sparse=always", *disks], check=True)
 
 

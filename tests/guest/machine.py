@@ -26,9 +26,9 @@ mount -t cgroup2 cgroup /sys/fs/cgroup
 mount -t devtmpfs dev /dev
 mkdir /dev/pts /dev/shm
 mount -t devpts devpts /dev/pts
-for folder in /dev/shm /run /tmp /var/lib; do mount -t tmpfs tmpfs "$folder"; done
+for directory in /dev/shm /run /tmp /var/lib; do mount -t tmpfs tmpfs "$directory"; done
 ip link set lo up
-cd {folder}
+cd {directory}
 {command}
 echo "machine ended with $?"
 busybox poweroff -f
@@ -49,12 +49,12 @@ class Result:
     output: str
 
 
-def run(command: str, *, folder: Path, scratch: Path, timeout_s: float) -> Result:
+def run(command: str, *, directory: Path, scratch: Path, timeout_s: float) -> Result:
     """Boots a machine, runs a shell command as root, and waits for it to exit.
 
     Args:
         command: the shell command.
-        folder: the working directory.
+        directory: the working directory.
         scratch: a directory for the init script.
         timeout_s: the time after which the machine is stopped.
 
@@ -63,7 +63,7 @@ def run(command: str, *, folder: Path, scratch: Path, timeout_s: float) -> Resul
     """
     init = scratch / "init"
     path = f"{Path(sys.executable).parent}:{os.defpath}:/usr/sbin:/sbin"
-    init.write_text(_INIT.format(path=path, folder=folder, command=command))
+    init.write_text(_INIT.format(path=path, directory=directory, command=command))
     init.chmod(0o755)
     result = subprocess.run(
         [

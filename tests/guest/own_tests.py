@@ -21,6 +21,6 @@ def run_tests(scratch: Path, *tests: str) -> None:
     if not machine.kernel().exists():
         pytest.skip("there is no kernel for it yet: tests/guest/build-kernel.sh makes it, once, in five minutes")
     command = f"python -m pytest -p no:cacheprovider --color=no {' '.join(tests)}"
-    result = machine.run(command, folder=_REPOSITORY, scratch=scratch, timeout_s=600)
+    result = machine.run(command, directory=_REPOSITORY, scratch=scratch, timeout_s=600)
     assert result.status == 0, result.output[-8000:]
     assert "SKIPPED" not in result.output, result.output[-2000:]

@@ -147,8 +147,8 @@ def reboot_each(manager: Host, worker: Host) -> None:
     entries = [json.loads(line) for line in worker.run("journalctl -b -1 -u 'orch*' -o json").splitlines()]
     for text, priority in (
         ("orchd.started", "6"),
-        ("keeper: started", "6"),
-        ("supervisor: started", "6"),
+        ("runtime keeper.started", "6"),
+        ("runtime supervisor.started", "6"),
         ('network: {"event": "network.started"', "6"),
         ("node.unhealthy", "3"),
     ):

@@ -49,7 +49,7 @@ def form_cluster(hosts: list[Host]) -> None:
 
 
 def deploy(host: Host, busybox: Path) -> None:
-    talker = host.folder / "talker"
+    talker = host.directory / "talker"
     subprocess.run(["cc", "-O1", "-static", "-o", talker, Path(load.__file__).with_name("talker.c")], check=True)
     for name, program in (("talker", talker), ("busybox", busybox)):
         host.run(f"install -D /dev/stdin image/{name}", stdin=program.read_bytes())
@@ -108,7 +108,7 @@ def reboot_without_orch(host: Host) -> float:
 def test_a_rolling_reboot_loses_no_request(tmp_path: Path, busybox: str) -> None:
     """The other nodes answer every request, and the rebooting node answers every connection that it accepts.
 
-    orchd has stopped all tasks and told the leader before systemd goes on, so systemd never has to kill anything.
+    orchd has stopped all tasks and notified the leader before systemd continues, so systemd never has to kill anything.
     """
     with booted(3, tmp_path, prepare=install) as hosts:
         form_cluster(hosts)

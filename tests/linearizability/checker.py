@@ -73,7 +73,8 @@ class Search(Generic[S]):
 
     def __post_init__(self) -> None:
         ranked = sorted(
-            self.model.deadlines(self.operations), key=lambda each: (each[1] == NEVER_NS, each[0].invoked_ns, each[1])
+            self.model.deadlines(self.operations),
+            key=lambda candidate: (candidate[1] == NEVER_NS, candidate[0].invoked_ns, candidate[1]),
         )
         self._sorted = [operation for operation, _ in ranked]
         self._latest_ns = [latest for _, latest in ranked]

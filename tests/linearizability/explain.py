@@ -134,11 +134,11 @@ def _drop_irrelevant(model: Model[S], operations: Sequence[Operation], before: s
     """
     kept = sorted(operations, key=lambda operation: operation.invoked_ns)
     searches = 0
-    for operation in [each for each in kept if each.observes_only]:
+    for operation in [candidate for candidate in kept if candidate.observes_only]:
         searches += len(before)
         if searches > _SHRINK_SEARCHES:
             break
-        fewer = [each for each in kept if each is not operation]
+        fewer = [candidate for candidate in kept if candidate is not operation]
         if all(_fails(model, fewer, state) for state in before):
             kept = fewer
     return kept

@@ -163,7 +163,7 @@ def scenario(root: str) -> list[Callable[[NetworkController], object]]:
             controller.pool.refill_one()
 
     def task(task_id: str, *addresses: tuple[str, str]) -> Task:
-        return Task(task_id, tuple(TaskAddress(*each) for each in addresses), addresses[0][0])
+        return Task(task_id, tuple(TaskAddress(*address) for address in addresses), addresses[0][0])
 
     def attach(controller: NetworkController, task: Task) -> None:
         controller.attach(task)
@@ -214,18 +214,26 @@ def snapshot(root: str) -> dict[str, Any]:
         fd = netns.open_namespace(f"{root}/netns/{name}") if name else os.dup(namespaces.home_fd)
         with namespaces.inside(fd):
             link, nftables = NetlinkSocket(NETLINK_ROUTE), Nftables()
-        links = {each.index: each for each in map(rt.read_link, link.dump(rt.list_links()))}
-        names = {0: "", **{index: each.alias or each.name for index, each in links.items()}}
+        links = {interface.index: interface for interface in map(rt.read_link, link.dump(rt.list_links()))}
+        names = {0: "", **{index: interface.alias or interface.name for index, interface in links.items()}}
         routes = [route for route in map(rt.read_route, _dumped(link, rt.list_routes)) if route is not None]
-        neighbours = [each for each in map(rt.read_neighbour, _dumped(link, rt.list_neighbours)) if each is not None]
+        neighbours = [
+            neighbour
+            for neighbour in map(rt.read_neighbour, _dumped(link, rt.list_neighbours))
+            if neighbour is not None
+        ]
         found[name] = {
-            "links": sorted((each.alias or each.name, each.mtu, each.is_up) for each in links.values()),
+            "links": sorted(
+                (interface.alias or interface.name, interface.mtu, interface.is_up) for interface in links.values()
+            ),
             "addresses": sorted(
                 (names[index], format_address(address), length)
                 for index, address, length in map(rt.read_address, _dumped(link, rt.list_addresses))
             ),
             "routes": sorted((route.describe(), route.table, names[route.link]) for route in routes),
-            "neighbours": sorted((names[each.link], format_address(each.address)) for each in neighbours),
+            "neighbours": sorted(
+                (names[neighbour.link], format_address(neighbour.address)) for neighbour in neighbours
+            ),
             "rules": sorted(map(rt.read_rule_priority, _dumped(link, rt.list_rules))),
             "rule counts": {
                 f"{table.family.name} {chain}": len(tags)
@@ -233,9 +241,9 @@ def snapshot(root: str) -> dict[str, Any]:
                 for chain, tags in table.rule_tags(limits.TABLE).items()
             },
             "elements": {
-                f"{table.family.name} {each}": sorted(key.hex() for key in table.elements(limits.TABLE, each))
+                f"{table.family.name} {set_name}": sorted(key.hex() for key in table.elements(limits.TABLE, set_name))
                 for table in (nftables, nftables.for_family(IPV6))
-                for each in sorted(table.sets(limits.TABLE))
+                for set_name in sorted(table.sets(limits.TABLE))
             },
         }
         link.close()
@@ -247,9 +255,9 @@ def snapshot(root: str) -> dict[str, Any]:
 def _task_links(found: dict[str, Any]) -> set[str]:
     return {
         name
-        for key, each in found.items()
+        for key, value in found.items()
         if key.startswith("net-")
-        for name, *_ in each["links"]
+        for name, *_ in value["links"]
         if name not in ("lo", limits.ROUTER_UPLINK, limits.OVERLAY_LINK)
     }
 

@@ -281,7 +281,7 @@ def test_names_resolve_to_the_same_stack_first(net: NetworkClient) -> None:
         "2.db": "",
     }
     assert {name: " ".join(addresses(resolve(path, name))) for name in expected} == expected
-    assert [str(each.rdata.target) for each in resolve(path, "_80._tcp.db", SRV).rr] == ["1.a_db.back."]
+    assert [str(record.rdata.target) for record in resolve(path, "_80._tcp.db", SRV).rr] == ["1.a_db.back."]
     net.service_patch(BACK.id, replace(own, endpoints=()))
     assert addresses(resolve(path, "tasks.db")) == []
     net.service_patch(FRONT.id, replace(own, vip="10.0.1.3", endpoints=()))

@@ -71,7 +71,9 @@ class Pair:
 
 def ports(packets: list[bytes]) -> set[int]:
     """Returns the UDP destination ports of the packets."""
-    return {int.from_bytes(each[36:38], "big") for each in packets if each[12:14] == b"\x08\x00" and each[23] == 17}
+    return {
+        int.from_bytes(packet[36:38], "big") for packet in packets if packet[12:14] == b"\x08\x00" and packet[23] == 17
+    }
 
 
 @pytest.fixture

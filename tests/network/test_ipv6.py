@@ -108,8 +108,8 @@ def test_vip_balances_and_preserves_the_client_address(lab: Lab, dual: NetworkCl
         lab.serve(lab.task_path(f"t{number}"), f"t{number}", 80)
     dual.services_set(DUAL.id, [web(6, 7)])
     answers = Counter(tuple(sorted(call_echo(a, "fd00:1::100", 80).items())) for _ in range(40))
-    assert {dict(each)["name"] for each in answers} == {"t6", "t7"}
-    assert {dict(each)["client"] for each in answers} == {"fd00:1::5"}
+    assert {dict(response)["name"] for response in answers} == {"t6", "t7"}
+    assert {dict(response)["client"] for response in answers} == {"fd00:1::5"}
     dual.services_set(DUAL.id, [web(5)])
     assert call_echo(a, "fd00:1::100", 80)["name"] == "t5"
     assert ping(lab.task_path("t6"), "fd00:1::100") == "fd00:1::100"

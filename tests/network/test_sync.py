@@ -49,10 +49,12 @@ class Agent:
     @asynccontextmanager
     async def running(self) -> AsyncIterator[None]:
         async with asyncio.timeout(60), asyncio.TaskGroup() as group:
-            loops = [group.create_task(each) for each in (self.sync.run(), self.link.run(), self.sync.reconcile())]
+            loops = [
+                group.create_task(coroutine) for coroutine in (self.sync.run(), self.link.run(), self.sync.reconcile())
+            ]
             yield
-            for each in loops:
-                each.cancel()
+            for loop_task in loops:
+                loop_task.cancel()
 
     async def expect_web(self, net: NetworkClient) -> None:
         await asyncio.gather(*self.requests, return_exceptions=True)

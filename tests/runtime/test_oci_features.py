@@ -156,7 +156,7 @@ def test_an_ordinary_user_runs_a_container(oci: OciRoot) -> None:
         pytest.skip("the test environment needs /dev/net/tun, which this kernel lacks")
     directory = oci.directory / "ordinary"
     directory.mkdir()
-    ordinary_user.make_folder(directory)
+    ordinary_user.make_directory(directory)
     home = directory / "home"
     shutil.copytree(oci.rootfs, home / "rootfs", symlinks=True)
     for path in (home / "rootfs", *(home / "rootfs").iterdir()):

@@ -264,7 +264,9 @@ def test_shared_host_namespaces(node: RuntimeNode, client: RuntimeClient) -> Non
 
     def share(config: dict[str, Any]) -> None:
         config["linux"]["namespaces"] = [
-            each for each in config["linux"]["namespaces"] if each["type"] not in ("pid", "ipc", "uts", "cgroup")
+            namespace
+            for namespace in config["linux"]["namespaces"]
+            if namespace["type"] not in ("pid", "ipc", "uts", "cgroup")
         ]
         del config["hostname"]
 

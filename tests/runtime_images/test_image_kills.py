@@ -23,7 +23,7 @@ from orch_images.registry.settings import Settings
 from orch_images.store import ImageStore
 from orch_runtime.client import RuntimeClient
 from orch_runtime.errors import RuntimeUnavailable
-from unit.images.archives import docker_save, entry, folder, tar
+from unit.images.archives import directory_entry, docker_save, entry, tar
 from unit.images.registries import DOCKER_REGISTRY, RealRegistry, image
 
 LIFECYCLE_SCRIPT = Path(__file__).with_name("image_lifecycle.py")
@@ -46,7 +46,11 @@ def image_layers(busybox: str) -> list[bytes]:
     rng = random.Random(11)
     files = [entry(f"data/{number}", rng.randbytes(20_000), uname="somebody") for number in range(100)]
     return [
-        tar(folder("bin"), entry("bin/busybox", Path(busybox).read_bytes(), mode=0o755), folder("data")),
+        tar(
+            directory_entry("bin"),
+            entry("bin/busybox", Path(busybox).read_bytes(), mode=0o755),
+            directory_entry("data"),
+        ),
         tar(*files, entry("bin/.wh.gone")),
     ]
 

@@ -16,7 +16,7 @@ from orch_images.build.runner import StepCommand
 from orch_images.build_errors import BuildError
 from orch_images.layers.snapshots import Snapshots
 from orch_images.store import ImageStore
-from unit.images.archives import entry, folder, tar
+from unit.images.archives import directory_entry, entry, tar
 
 MEBIBYTE = 1024 * 1024
 CONTAINERS = 10
@@ -31,7 +31,12 @@ def test_ten_containers_use_little_disk_space(
     archive = tmp_path / "rootfs.tar"
     data = (entry(f"data/{number}", part) for number in range(image_mebibytes // 10))
     archive.write_bytes(
-        tar(folder("bin"), entry("bin/busybox", Path(busybox).read_bytes(), mode=0o755), folder("data"), *data)
+        tar(
+            directory_entry("bin"),
+            entry("bin/busybox", Path(busybox).read_bytes(), mode=0o755),
+            directory_entry("data"),
+            *data,
+        )
     )
     image = store.import_rootfs(archive, "large:1")
     archive.unlink()

@@ -73,8 +73,8 @@ class SimulatedAgent:
         self._local: dict[str, _Local] = {}
         self._pending: dict[str, TaskStatus] = {}
         self._news = asyncio.Event()
-        self._made: dict[str, Replacement] = {}
-        self._told: set[str] = set()
+        self._replacements: dict[str, Replacement] = {}
+        self._acknowledged: set[str] = set()
         self._ids = IdSource(rng)
         self._last_contact_s = float("inf")
         self.connected = True
@@ -102,9 +102,9 @@ class SimulatedAgent:
                 continue
             current = [self._current_task(local) for local in self._local.values()]
             for task in offline_restarts.replacements(
-                current, self._told, now_ms=int(loop.time() * 1000), new_id=self._ids.new
+                current, self._acknowledged, now_ms=int(loop.time() * 1000), new_id=self._ids.new
             ):
-                self._made[task.id] = offline_restarts.to_replacement(task)
+                self._replacements[task.id] = offline_restarts.to_replacement(task)
                 self._drive(self._local.setdefault(task.id, _Local(task)))
             turns = offline_restarts.due_to_start(
                 current, offline_since_ms=int(self._last_contact_s * 1000), now_ms=int(loop.time() * 1000)
@@ -172,7 +172,7 @@ class SimulatedAgent:
         if not updates:
             return
         sent_ms = int(asyncio.get_running_loop().time() * 1000)
-        batch = StatusBatch(updates=updates, replacements=self._made.values(), sent_at_unix_ms=sent_ms)
+        batch = StatusBatch(updates=updates, replacements=self._replacements.values(), sent_at_unix_ms=sent_ms)
         statuses.to_leader_time(batch, registry.clock.unix_ms())
         try:
             taken = await registry.store.update(
@@ -186,8 +186,8 @@ class SimulatedAgent:
                 reason="statuses",
             )
             session.refuse_tasks(taken.refused)
-            self._made.clear()
-            self._told |= {update.task_id for update in updates if update.status.state > task_states.RUNNING}
+            self._replacements.clear()
+            self._acknowledged |= {update.task_id for update in updates if update.status.state > task_states.RUNNING}
         except (StoreError, ProposalError):
             for update in updates:
                 self._pending.setdefault(update.task_id, update.status)

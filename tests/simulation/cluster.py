@@ -157,7 +157,7 @@ class SimulatedCluster:
     def divergence_reason(self) -> str:
         """Returns how the cluster differs from its desired state, or an empty string."""
         running = {task_id for agent in self.agents for task_id in agent.running()}
-        wanted_ids: set[str] = set()
+        desired_ids: set[str] = set()
         for service_now in self.store.all(Service):
             name = service_now.spec.annotations.name
             if service_now.pending_delete:
@@ -178,9 +178,9 @@ class SimulatedCluster:
                 return f"{name}: {len(up)} of {desired} run, {stuck}"
             if is_global(service_now) and len({task.node_id for task in up}) != desired:
                 return f"{name}: some node has two tasks"
-            wanted_ids |= {task.id for task in up}
-        if running != wanted_ids:
-            return f"programs that run and should not: {running - wanted_ids}, that should: {wanted_ids - running}"
+            desired_ids |= {task.id for task in up}
+        if running != desired_ids:
+            return f"programs that run and should not: {running - desired_ids}, that should: {desired_ids - running}"
         return ""
 
     async def converge(self, *, within_s: float = 120.0) -> None:

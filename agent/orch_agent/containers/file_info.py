@@ -111,7 +111,7 @@ def _compare_entry(
         status = entry.lstat()
     except FileNotFoundError:
         return
-    is_listed = not any(each.startswith(f"{path}/") for each in omitted)
+    is_listed = not any(omitted_path.startswith(f"{path}/") for omitted_path in omitted)
     if stat.S_ISDIR(status.st_mode) and path.count("/") < _MAX_DEPTH:
         for change in _compare(str(entry), path, original, omitted, is_replaced=is_replaced):
             is_listed = True

@@ -1,1 +1,1 @@
-"""The life cycle of ``orchd``: joining and leaving a cluster, certificates, and the processes it starts."""
+"""The lifecycle of ``orchd``: joining and leaving a cluster, certificates, and the processes it starts."""

@@ -44,8 +44,8 @@ def choose_address(current: str, origin: JoinAddress, interfaces: Interfaces) ->
             return address
     original = ip_address(origin.address)
     available = map(ip_address, interfaces.get(origin.interface, ()))
-    candidates = [each for each in available if each.version == original.version]
-    return str(min(candidates, key=lambda each: int(each) ^ int(original))) if candidates else current
+    candidates = [address for address in available if address.version == original.version]
+    return str(min(candidates, key=lambda address: int(address) ^ int(original))) if candidates else current
 
 
 def _interface_of(host: str, interfaces: Interfaces) -> str:
@@ -82,7 +82,7 @@ class AddressTracker:
             advertise_address=new,
             listen_address=str(replace(listen, host=hosts["listen"])),
             data_path_address=hosts["data_path"],
-            managers=tuple(new if each == old else each for each in membership.managers),
+            managers=tuple(new if address == old else address for address in membership.managers),
         )
 
     def translate(self, address: str) -> str:

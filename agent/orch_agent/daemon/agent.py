@@ -17,7 +17,7 @@ import grpc
 
 from orch_agent.assignments import AssignedObjects
 from orch_agent.daemon.shutdown import NodeShutdown
-from orch_agent.doctor.examination import NetworkDoctor
+from orch_agent.doctor.network_check import NetworkDoctor
 from orch_agent.errors import LinkLost, LinkRefused
 from orch_agent.gateway.activation import GatewayActivator
 from orch_agent.gateway.task_sockets import TaskSockets
@@ -346,8 +346,10 @@ class Agent:
 
     async def host_summary(self) -> HostSummary:
         """Describes the host and counts its images and containers."""
-        started = [each for each in self._worker.controllers.values() if each.status.HasField("container")]
-        paused = [each.status.paused for each in started if not each.is_finished]
+        started = [
+            controller for controller in self._worker.controllers.values() if controller.status.HasField("container")
+        ]
+        paused = [controller.status.paused for controller in started if not controller.is_finished]
         offered, problems = self._paths.generic_resources, self._health.problems
         return HostSummary(
             description=describe_node(self._node.hostname, "", generic_resources=offered, problems=problems),

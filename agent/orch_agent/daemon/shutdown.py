@@ -78,18 +78,22 @@ class NodeShutdown:
         await asyncio.sleep(max(0, forward_until - time.monotonic()))
         is_reported = self._is_reported()
         await self._session.close()
-        stuck = [task_id for task_id, each in self._worker.controllers.items() if not each.is_finished]
+        stuck = [task_id for task_id, controller in self._worker.controllers.items() if not controller.is_finished]
         log.info("node.stopped", leader_informed=is_reported, stuck_tasks=len(stuck))
         return [f"task {task_id} did not stop within {limit_s:g} s" for task_id in stuck]
 
     def _is_drain_ordered(self) -> bool:
         return self._worker.has_adopted_tasks and all(
-            each.is_finished or each.task.desired_state > types.TASK_STATE_RUNNING
-            for each in self._worker.controllers.values()
+            controller.is_finished or controller.task.desired_state > types.TASK_STATE_RUNNING
+            for controller in self._worker.controllers.values()
         )
 
     def _longest_stop_s(self) -> float:
-        plans = [each.prepared for each in self._worker.controllers.values() if each.prepared and not each.is_finished]
+        plans = [
+            controller.prepared
+            for controller in self._worker.controllers.values()
+            if controller.prepared and not controller.is_finished
+        ]
         return max((plan.stop_delay_s + plan.stop_grace_s for plan in plans), default=0) + LAST_GRACE_S + KILL_WAIT_S
 
     def _stop_remaining(self) -> bool:

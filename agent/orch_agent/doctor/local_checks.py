@@ -163,14 +163,13 @@ def check_network_process(
 
     Args:
         status: the network process's status response.
-        nodes: the examined nodes. Those that do not respond to their manager are ignored.
+        nodes: the nodes being checked. Those that do not respond to their manager are ignored.
         data_path_port: the cluster's data-path port.
     """
     names = {node.data_path_address: node.hostname for node in nodes if node.answers}
     _, port = data_path_ports(data_path_port)
     return [
-        *(_note("firewall", message) for message in status["firewalls"]),
-        *(_note("network", message) for message in status["warnings"]),
+        *_notes(status),
         *(
             calls.NodeFinding(
                 subject="encryption",
@@ -184,9 +183,16 @@ def check_network_process(
     ]
 
 
-def _note(subject: str, message: str) -> calls.NodeFinding:
-    what, _, reason = message.partition(":")
-    return calls.NodeFinding(subject=subject, what=what, why=reason.strip(), note=True)
+def _notes(status: Mapping[str, Any]) -> list[calls.NodeFinding]:
+    notes = status.get("notes")
+    if notes is None:  # An older network process sends only text.
+        texts = {"firewall": status["firewalls"], "network": status["warnings"]}
+        notes = {subject: [line.partition(": ")[::2] for line in lines] for subject, lines in texts.items()}
+    return [
+        calls.NodeFinding(subject=subject, what=what, why=why, note=True)
+        for subject, pairs in notes.items()
+        for what, why in pairs
+    ]
 
 
 def interface_driver(interface: str) -> str:

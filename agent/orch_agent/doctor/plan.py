@@ -1,4 +1,4 @@
-"""Plans an examination's temporary network: each node's address and which nodes it probes. Performs no I/O."""
+"""Plans the doctor's temporary network: each node's address and which nodes it probes. Performs no I/O."""
 
 from __future__ import annotations
 

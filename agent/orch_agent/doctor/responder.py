@@ -1,4 +1,4 @@
-"""Responds to other nodes' probes during an examination: echoes datagrams and returns checksums of streams."""
+"""Responds to other nodes' probes during a network check: echoes datagrams and returns checksums of streams."""
 
 from __future__ import annotations
 

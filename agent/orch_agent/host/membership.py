@@ -58,7 +58,7 @@ class NodeStateFile:
         """
         try:
             fields = json.loads(self._path.read_bytes())
-            membership = NodeMembership(**{**fields, "managers": tuple(str(each) for each in fields["managers"])})
+            membership = NodeMembership(**{**fields, "managers": tuple(str(address) for address in fields["managers"])})
             parse_address(membership.advertise_address)
         except FileNotFoundError:
             return None

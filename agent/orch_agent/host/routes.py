@@ -35,7 +35,11 @@ def host_routes() -> list[str]:
         log.warning("node.routes_unreadable", why=str(error))
         return []
     destinations = filter(None, map(rt.read_destination, bodies))
-    return summarize(ipaddress.ip_network(each, strict=False) for each in destinations if each[0] not in _UPLINKS)
+    return summarize(
+        ipaddress.ip_network(destination, strict=False)
+        for destination in destinations
+        if destination[0] not in _UPLINKS
+    )
 
 
 async def watch_routes(changed: Callable[[], None]) -> None:

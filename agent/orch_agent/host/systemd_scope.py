@@ -73,7 +73,7 @@ class ContainerScope:
         files = (mount / _SLICE / self.unit / _RUNTIME_LEAF / "cgroup.procs" for mount in _service_cgroups())
         script = "".join(f"echo 0 >{shlex.quote(str(file))} && " for file in files) + 'exec "$@"'
         command = ["systemd-run", "--quiet", "--collect", f"--unit={self.unit.removesuffix('.scope')}-launcher"]
-        return [*command, *(f"--property={each}" for each in _KEEPER_PROPERTIES), "sh", "-c", script, "sh"]
+        return [*command, *(f"--property={setting}" for setting in _KEEPER_PROPERTIES), "sh", "-c", script, "sh"]
 
     @contextlib.contextmanager
     def adopting_keeper(self) -> Iterator[None]:
@@ -100,7 +100,7 @@ class ContainerScope:
     def _created(self) -> Iterator[None]:
         """Creates the scope around a placeholder process, which exits when its input closes."""
         command = ["systemd-run", "--scope", "--quiet", "--collect", f"--unit={self.unit}", f"--slice={_SLICE}"]
-        command += [*(f"--property={each}" for each in _PROPERTIES), "sh", "-c", "echo; read -r line"]
+        command += [*(f"--property={setting}" for setting in _PROPERTIES), "sh", "-c", "echo; read -r line"]
         pipe = subprocess.PIPE
         with subprocess.Popen(command, stdin=pipe, stdout=pipe, stderr=pipe, text=True) as placeholder:
             assert placeholder.stdout is not None

@@ -1,1 +1,1 @@
-"""The part of the control API that concerns only this node. The daemon serves it without a manager."""
+"""The node-local part of the control API. The daemon serves it without a manager."""

@@ -14,7 +14,7 @@ from orch_rpc.errors import OrchError, Unavailable
 
 
 class _LoopbackStream:
-    """A `Stream` in memory. Each sender waits until its message was taken, which bounds the queues."""
+    """An in-memory `Stream`. Each sender waits until its message has been read, which bounds the queues."""
 
     def __init__(self) -> None:
         self._inputs: asyncio.Queue[RelayDown | None] = asyncio.Queue()

@@ -84,7 +84,9 @@ def require_confined(controller: TaskController) -> None:
         raise denial(name, f"it requests {privilege}")
     objects: list[Network | Secret | Config] = [*uses.networks.values(), *uses.secrets.values(), *uses.configs.values()]
     volumes = [mount for mount in container.mounts if mount.type == MOUNT_TYPE_VOLUME and mount.source]
-    if not all(map(is_visible, objects)) or not all(_owns_volume(each.source, each.volume.labels) for each in volumes):
+    if not all(map(is_visible, objects)) or not all(
+        _owns_volume(mount.source, mount.volume.labels) for mount in volumes
+    ):
         raise denial(name, "it uses networks, secrets, configs or volumes of other stacks")
 
 

@@ -51,8 +51,8 @@ class LocalView:
             Unavailable: only managers know this kind or one of the filters.
         """
         items = [item for item in self._all(kind) if is_visible(item)]
-        for key in {each.key for each in filters}:
-            values = [value for each in filters if each.key == key for value in each.values]
+        for key in {condition.key for condition in filters}:
+            values = [value for condition in filters if condition.key == key for value in condition.values]
             items = [item for item in items if any(self._matches(item, key, value) for value in values)]
         return sorted(items, key=lambda item: (item.meta.created_at_unix_ms, item.id))
 
@@ -85,7 +85,9 @@ class LocalView:
         if kind == types.OBJECT_KIND_TASK:
             return [controller.snapshot() for controller in controllers]
         if kind == types.OBJECT_KIND_NETWORK:
-            return {key: item for each in controllers for key, item in each.dependencies.networks.items()}.values()
+            return {
+                key: item for controller in controllers for key, item in controller.dependencies.networks.items()
+            }.values()
         if kind == types.OBJECT_KIND_NODE:
             return [self.node]
         raise needs_manager("list the cluster's objects")

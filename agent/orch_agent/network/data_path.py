@@ -64,12 +64,12 @@ def check_data_path_port(port: int) -> None:
     what = f"cannot use {plain}/udp for traffic between tasks"
     if problem := port_problem(port):
         raise InvalidArgument(what, problem, "choose another port with --data-path-port")
-    for each in (plain, encrypted):
+    for candidate in (plain, encrypted):
         with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as sock:
             try:
-                sock.bind(("", each))
+                sock.bind(("", candidate))
             except OSError as error:
-                reason = f"{each}/udp is in use on this host ({error.strerror})"
+                reason = f"{candidate}/udp is in use on this host ({error.strerror})"
                 advice = "stop the program that uses it, or choose another port with --data-path-port"
                 raise InvalidArgument(what, reason, advice) from error
 

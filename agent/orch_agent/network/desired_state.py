@@ -213,8 +213,10 @@ def published_ports(
             continue
         spans = ingress.network_id in spanning
         if not endpoints:
-            others = [each for each in ingress.endpoints if _is_reachable(each, local_node, spans=spans)]
-            endpoints = [each for each in others if each.data_path_address not in local_node.silent] or others
+            others = [endpoint for endpoint in ingress.endpoints if _is_reachable(endpoint, local_node, spans=spans)]
+            endpoints = [
+                endpoint for endpoint in others if endpoint.data_path_address not in local_node.silent
+            ] or others
         ports.append(
             protocol.PublishedPort(
                 protocol=PROTOCOLS[port.protocol],

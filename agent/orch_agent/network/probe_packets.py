@@ -177,7 +177,7 @@ def path_mtu(addresses: Iterable[str], largest_bytes: int) -> dict[str, int]:
         bounds = [*sizes, largest_bytes]
         for packet in ping([Packet(address, size) for address in narrow for size in sizes], tries=2):
             found[packet.address] = max(found[packet.address], packet.size_bytes)
-        finer = [Packet(each, size) for each in narrow for size in _between(found[each], bounds)]
+        finer = [Packet(target, size) for target in narrow for size in _between(found[target], bounds)]
         for packet in ping(finer, tries=2):
             found[packet.address] = max(found[packet.address], packet.size_bytes - _VLAN_TAG_BYTES)
     return found

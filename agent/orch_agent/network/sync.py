@@ -135,7 +135,7 @@ class NetworkSync:
         alive = {*self._alive(), *filter(step_containers.is_in_use, present.get("networks", ()))}
         for task_id in set(present.get("tasks", ())) - alive - not_ended:
             await self._send(protocol.OP_DETACH, task_id=task_id)
-        # The temporary network of an examination or a build has the same ID as its task.
+        # The temporary network of a doctor run or a build has the same ID as its task.
         for network_id in (
             set(present.get("networks", ())) - self._assigned_objects.networks.keys() - {*alive, *self._alive()}
         ):
@@ -144,10 +144,10 @@ class NetworkSync:
     async def _send_keys(self) -> None:
         """Sends the peers' encryption keys. They must arrive before the routes that need them."""
         desired = {
-            each.data_path_address: each.key
+            node_key.data_path_address: node_key.key
             for service in self._assigned_objects.services.values()
-            for each in service.data_path_keys
-            if each.data_path_address != self._local_node.data_path_address
+            for node_key in service.data_path_keys
+            if node_key.data_path_address != self._local_node.data_path_address
         }
         if self._local_node.key and desired != self._sent_keys:
             self._sent_keys = desired
@@ -245,7 +245,7 @@ class NetworkSync:
         self._all_dirty |= self._was_refused and bool(delta.networks)
         if delta.networks:
             self._dirty_services.update(
-                key for key, each in assigned.services.items() if _network_ids(each) & delta.networks
+                key for key, service in assigned.services.items() if _network_ids(service) & delta.networks
             )
         requests = []
         if delta.subnets_changed:
@@ -378,7 +378,7 @@ class NetworkSync:
         if self._ports_closed or service is None or service.ingress_network_id not in self._assigned_objects.networks:
             return {}
         ports = published_ports(service, self._local_node, self._spanning())
-        at_addresses = (replace(port, host_ip=each) for port in ports for each in addresses_at(port.host_ip))
+        at_addresses = (replace(port, host_ip=address) for port in ports for address in addresses_at(port.host_ip))
         return {port.key: port for port in at_addresses}
 
     async def follow_interfaces(self) -> None:

@@ -157,7 +157,7 @@ def _identity(status: os.stat_result) -> tuple[int, int]:
 class LineJoiner:
     """Joins the records into which the runtime split a long line. A line has the time of its first record.
 
-    A line above `LOG_BATCH_BYTES` stays in several records, so that each fits into a message.
+    A line longer than `LOG_BATCH_BYTES` remains split, so that each record fits in a message.
     """
 
     def __init__(self) -> None:

@@ -10,7 +10,7 @@ from datetime import datetime
 from fnmatch import fnmatchcase
 from pathlib import Path
 
-from orch_agent.doctor.examination import NetworkDoctor
+from orch_agent.doctor.network_check import NetworkDoctor
 from orch_agent.errors import AgentError
 from orch_agent.image_jobs.registry_logins import decode_login, encode_login
 from orch_agent.network.port_conflicts import try_ports
@@ -117,8 +117,8 @@ class NodeCallHandler:
                 stats = await self._stats.for_tasks(set(call.task_stats.task_ids))
                 return calls.NodeCallResult(call_id=call.call_id, task_stats=calls.TaskStatsResult(stats=stats))
             if call.WhichOneof("call") == "network_examine":
-                examined = await self._doctor.examine(call.network_examine)
-                return calls.NodeCallResult(call_id=call.call_id, network_examine=examined)
+                step_result = await self._doctor.run_step(call.network_examine)
+                return calls.NodeCallResult(call_id=call.call_id, network_examine=step_result)
             if call.WhichOneof("call") == "image_transfers":
                 transfers = calls.ImageTransfersResult(transfers=self._transfers())
                 return calls.NodeCallResult(call_id=call.call_id, image_transfers=transfers)
@@ -141,7 +141,7 @@ class NodeCallHandler:
                     self._snapshots,
                     self._volumes,
                     images_in_use=self._images_in_use(),
-                    volumes_in_use={each.name for each in self._volumes.list() if self._volume_users(each.name)},
+                    volumes_in_use={volume.name for volume in self._volumes.list() if self._volume_users(volume.name)},
                     running=self._tasks(),
                 )
                 result.disk_usage.usages.extend(usages)
@@ -237,6 +237,7 @@ def _resolve(call: calls.ImageResolveCall) -> calls.ImageResolveResult:
             digest=found.digest, size_bytes=found.size_bytes, media_type=found.media_type
         ),
         platforms=[
-            types.Platform(os=each.os, architecture=each.architecture, variant=each.variant) for each in platforms
+            types.Platform(os=platform.os, architecture=platform.architecture, variant=platform.variant)
+            for platform in platforms
         ],
     )

@@ -1,1 +1,1 @@
-"""The life cycle of a single task: its controller, health checks, hooks and persistent record."""
+"""The lifecycle of a single task: its controller, health checks, hooks and persistent record."""

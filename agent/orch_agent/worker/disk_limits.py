@@ -18,8 +18,8 @@ async def enforce_disk_limits(controllers: Mapping[str, TaskController], snapsho
     limits: dict[TaskController, LayerLimit | None] = {}
     while True:
         await asyncio.sleep(CHECK_INTERVAL_S)
-        running = [each for each in controllers.values() if each.status.container.pid and not each.is_finished]
-        limits = {each: limits[each] if each in limits else _limit_of(each, snapshots) for each in running}
+        running = [task for task in controllers.values() if task.status.container.pid and not task.is_finished]
+        limits = {task: limits[task] if task in limits else _limit_of(task, snapshots) for task in running}
         for controller, violation in (await asyncio.to_thread(_violations, limits)).items():
             message = f"out of disk space: {violation}; write to a volume, or raise storage_opt.size"
             await controller.kill(TaskFailure(message, types.FAILURE_REASON_DISK_LIMIT))

@@ -47,7 +47,7 @@ class StatusReporter:
         self._changed.set()
 
     def forget(self, task_id: str) -> None:
-        """Drops the queued updates of a task that the leader no longer knows."""
+        """Drops the queued updates of a task that the leader no longer tracks."""
         for updates in (self._queued, self._in_flight, self._replacements, self._replacements_in_flight):
             updates.pop(task_id, None)
 

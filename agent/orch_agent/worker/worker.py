@@ -328,7 +328,7 @@ class Worker:
         Raises:
             LinkLost: the connection was lost. No controller is running yet, so the next connection can start over.
         """
-        for record in sorted(self._records.load(), key=lambda each: each.task.meta.created_at_unix_ms):
+        for record in sorted(self._records.load(), key=lambda record: record.task.meta.created_at_unix_ms):
             if record.task.id not in self.controllers:
                 self._adopt(record, containers.get(record.task.id))
         await self._remove_leftovers(containers)

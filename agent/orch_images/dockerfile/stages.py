@@ -171,7 +171,9 @@ def declare_args(
     for word in instruction.args:
         name, equals, default = word.partition("=")
         if not name.isidentifier() or not name.isascii():
-            raise dockerfile.error(instruction.line, f"ARG: {name!r} is not a name; use letters, digits, underscores")
+            raise dockerfile.error(
+                instruction.line, f"ARG: {name!r} is not a valid name; use letters, digits and underscores"
+            )
         if name in build_args:
             args[name] = build_args[name]
         elif equals:

@@ -36,7 +36,7 @@ _OpenDownload = tuple[AbstractContextManager[BinaryIO], BinaryIO]
 
 
 def resolve(name: str, settings: Settings | None = None, login: Login | None = None) -> str:
-    """Resolves a name to its current digest reference, which a deployment pins.
+    """Resolves a name to its current digest reference, so that a deployment can pin it.
 
     Raises:
         InvalidReference: the name is malformed.
@@ -180,7 +180,7 @@ def name_to_pull(store: ImageStore, name: str, login: Login | None) -> str:
 
 
 def _names(requested: Reference, named: FetchedManifest) -> tuple[Reference, ...]:
-    """Returns the references to register: the top-level digest, which a deployment pins, and the tag if any."""
+    """Returns the references to register: the top-level digest, so that a deployment can pin it, and the tag if any."""
     by_digest = replace(requested, tag=None, digest=named.digest)
     return (by_digest, requested) if requested.digest is None else (by_digest,)
 

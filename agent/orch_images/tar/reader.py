@@ -150,7 +150,7 @@ class TarStream:
         if self._position == len(self._buffer):
             self._fill()
             if not self._buffer:
-                raise _malformed("it ends within a file")
+                raise _malformed("it is truncated in the middle of a file")
         take = min(size, self._content_left, len(self._buffer) - self._position)
         data = self._buffer[self._position : self._position + take]
         self._position += take
@@ -203,7 +203,7 @@ class TarStream:
         if not block:
             return None
         if len(block) < BLOCK_BYTES:
-            raise _malformed("it ends within a header")
+            raise _malformed("it is truncated in the middle of a header")
         if block == _ZERO_BLOCK:
             self._drain()
             return None
@@ -231,7 +231,7 @@ class TarStream:
             )
         body = self._exactly(size + -size % BLOCK_BYTES)
         if len(body) < size:
-            raise _malformed("it ends within an extended header")
+            raise _malformed("it is truncated in the middle of an extended header")
         return body[:size]
 
     def _sparse_entry(self, entry: TarEntry, header: bytes, pax: Mapping[str, bytes]) -> TarEntry:
@@ -260,7 +260,7 @@ class TarStream:
             raise LimitExceeded("a sparse file in the archive has too many holes; create the archive without --sparse")
         block = self._exactly(BLOCK_BYTES)
         if len(block) < BLOCK_BYTES:
-            raise _malformed("it ends within the map of a sparse file")
+            raise _malformed("it is truncated in a sparse file map")
         return block
 
     def _entry(

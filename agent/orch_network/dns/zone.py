@@ -1,4 +1,4 @@
-"""The DNS records of a network, and lookups across all networks of a task.
+"""The DNS records of a network, and lookups across all networks of a task. `server` builds the responses.
 
 A service called ``web`` has these names::
 

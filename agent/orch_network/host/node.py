@@ -330,11 +330,16 @@ class HostNetwork:
         repairs = (self._nftables.for_family(family).all_chains() for family in self._tables)
         return dict.fromkeys(chain for chains in repairs for chain in chains)
 
-    def forward_warnings(self) -> list[str]:
-        """Returns warnings about firewalls that may drop forwarded packets, which orch cannot override."""
+    def forward_warnings(self) -> list[tuple[str, str]]:
+        """Returns (summary, detail) pairs for firewalls that may drop forwarded packets, which orch cannot override."""
         warnings = [
-            f"chain {chain.name} of table {_FAMILY_NAMES.get(family, '?')} {table} drops forwarded packets by policy: "
-            f"published ports and outgoing traffic of tasks fail unless it accepts links {limits.UPLINK_PREFIX}*"
+            (
+                (
+                    f"chain {chain.name} of table {_FAMILY_NAMES.get(family, '?')} {table} "
+                    "drops forwarded packets by policy"
+                ),
+                f"published ports and outgoing traffic of tasks fail unless it accepts links {limits.UPLINK_PREFIX}*",
+            )
             for family, table, chain, policy in self._chains()
             if chain.hook == HOOK_FORWARD and policy == _POLICY_DROP and table != limits.TABLE
         ]
@@ -345,8 +350,10 @@ class HostNetwork:
             has_legacy = False
         if has_legacy:
             warnings.append(
-                "legacy iptables has a filter table on this node, which orch cannot read: if its FORWARD chain drops, "
-                f"accept links {limits.UPLINK_PREFIX}+ there"
+                (
+                    "legacy iptables has a filter table on this node, which orch cannot read",
+                    f"if its FORWARD chain drops, accept links {limits.UPLINK_PREFIX}+ there",
+                )
             )
         return warnings
 

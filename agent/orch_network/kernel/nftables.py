@@ -182,7 +182,7 @@ class NftBatch:
 
 @lru_cache(maxsize=64)
 def _element_frame(key_bytes: int, data_bytes: int) -> tuple[bytes, bytes]:
-    """Returns the headers before an element's key and before its data, which are constant within a set."""
+    """Returns the key and data headers, which are the same for every element of a set."""
     element = nested(1, _value(1, bytes(key_bytes)), _value(2, bytes(data_bytes)) if data_bytes else b"")
     header_bytes = 3 * _ATTRIBUTE_HEADER
     return element[:header_bytes], element[header_bytes + key_bytes : len(element) - data_bytes]

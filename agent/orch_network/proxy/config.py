@@ -110,7 +110,7 @@ class ProxyConfigWriter:
         """Replaces the port list with those of the given ports that need the proxy."""
         desired = tuple(
             ProxiedPort(host_ip, port.published, port.proxy_protocol, _router_address(routers[port.network_id]))
-            for port in sorted(ports, key=lambda each: each.key)
+            for port in sorted(ports, key=lambda port: port.key)
             for host_ip in proxy_addresses(port, routers[port.network_id].families)
         )
         if desired == self._written or not (desired or self._written or os.path.exists(self._directory)):

@@ -358,7 +358,7 @@ class NetworkController:
     def plan(self, task: Task) -> list[InterfacePlan]:
         """Returns a task's interfaces. If the default network lacks a family, another one gets its default route."""
         routers = [self.routers[attachment.network_id] for attachment in task.networks]
-        order = sorted(routers, key=lambda each: (each.network.id != task.default_network, each.network.internal))
+        order = sorted(routers, key=lambda router: (router.network.id != task.default_network, router.network.internal))
         defaults = {family: router for router in reversed(order) for family in router.families}
         return [
             InterfacePlan(
@@ -380,7 +380,7 @@ class NetworkController:
 
     def serve_dns(self, task: Task, sockets: ResolverSockets) -> None:
         """Starts answering a task's DNS queries."""
-        ordered = sorted(task.networks, key=lambda each: each.network_id != task.default_network)
+        ordered = sorted(task.networks, key=lambda attachment: attachment.network_id != task.default_network)
         zones = [self.zones[attachment.network_id] for attachment in ordered]
         may_forward = any(not self.routers[attachment.network_id].network.internal for attachment in ordered)
         path = self.paths.task(task.task_id)

@@ -15,8 +15,10 @@ from orch_network.server.controller import NetworkController
 def status(controller: NetworkController) -> dict[str, object]:
     """Returns the desired and actual object counts, the networks and any problems, without changing anything.
 
-    ``firewalls`` and ``warnings`` hold messages for users. ``silent_nodes`` lists unresponsive WireGuard peers.
+    ``notes`` maps a subject to (summary, detail) pairs for users. ``firewalls`` and ``warnings`` repeat them as plain
+    text for older agents. ``silent_nodes`` lists unresponsive WireGuard peers.
     """
+    notes = {"firewall": controller.node.forward_warnings(), "network": _warnings(controller)}
     networks = {
         network_id: {
             "name": router.network.name,
@@ -44,23 +46,24 @@ def status(controller: NetworkController) -> dict[str, object]:
         },
         "networks": networks,
         "tasks": sorted(controller.tasks),
-        "firewalls": controller.node.forward_warnings(),
+        "notes": notes,
+        "firewalls": [": ".join(note) for note in notes["firewall"]],
         "silent_nodes": controller.encryption.silent_nodes(),
-        "warnings": _warnings(controller),
+        "warnings": [": ".join(note) for note in notes["network"]],
         "counters": stats(controller),
     }
 
 
-def _warnings(controller: NetworkController) -> list[str]:
+def _warnings(controller: NetworkController) -> list[tuple[str, str]]:
     warnings = [
-        f"port {number}/{protocol} is not published on this node: {holder} is using it"
+        (f"port {number}/{protocol} is not published on this node", f"{holder} is using it")
         for (_, protocol, number), holder in controller.node.reservations.conflicts.items()
     ]
     for router in controller.routers.values():
         warnings += [
             (
-                f"VIP {vip} of network {router.network.name} has more than {limits.SLOTS} endpoints: only "
-                f"{limits.SLOTS} of them receive traffic from this node (tasks.NAME resolves to all of them)"
+                f"VIP {vip} of network {router.network.name} has more than {limits.SLOTS} endpoints",
+                f"only {limits.SLOTS} of them receive traffic from this node (tasks.NAME resolves to all of them)",
             )
             for vip in router.oversubscribed_vips()
         ]

@@ -43,7 +43,7 @@ def open_backend(parent: str) -> CgroupBackend:
             raise
         from orch_runtime.cgroups.none import NoCgroups  # noqa: PLC0415 -- see open_hierarchy
 
-        log(WARNING, f"supervisor: containers run without cgroups or limits: {error}")
+        log(WARNING, "cgroups.unavailable", error=error, effect="containers run without limits")
         return NoCgroups()
 
 

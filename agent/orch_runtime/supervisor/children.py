@@ -178,7 +178,7 @@ class ChildPool:
             self._idle.remove(child)
             self._failures += 1
             message = child.failure[1] if child.failure else "it was killed"
-            log(WARNING, f"supervisor: a pooled child exited: {message}")
+            log(WARNING, "pool.child_exited", error=message)
             if self._failures >= _FAILURES_BEFORE_PAUSE:
                 # Avoid a fork loop on a broken host. The next request will report the error.
                 self._paused_until = time.monotonic() + PAUSE_S
@@ -191,7 +191,7 @@ class ChildPool:
             self._cgroups.set_limits(child.cgroup, {"devices": self._device_rules})
         except KernelError as error:
             # The child is still usable. The rules are applied later, with the container's limits.
-            log_failure("cannot set the device rules of a pooled child", error)
+            log_failure("pool.device_rules_failed", error)
             return
         child.device_rules = self._device_rules
 
@@ -240,7 +240,7 @@ class ChildPool:
         try:
             child = self.spawn(self._stages, self._stage_key, netns=self._wants_netns)
         except (OSError, KernelError) as error:
-            log_failure("cannot fork a pooled child (will retry)", error)
+            log_failure("pool.fork_failed", error, retry=True)
             self._paused_until = time.monotonic() + PAUSE_S
             return False
         child.oom_fd = self._cgroups.watch_oom(child.cgroup)
@@ -269,7 +269,7 @@ class ChildPool:
         try:
             self._cgroups.kill(child.cgroup)
         except Exception as error:
-            log(WARNING, f"supervisor: cannot kill cgroup {child.cgroup}: {error}")
+            log(WARNING, "cgroup.kill_failed", cgroup=child.cgroup, error=error)
         self.remove_cgroup(child.cgroup)
 
     def remove_cgroup(self, cgroup: str, attempt: int = 0) -> None:
@@ -277,7 +277,7 @@ class ChildPool:
         if self._cgroups.remove(cgroup):
             return
         if attempt == 12:
-            log(WARNING, f"supervisor: cannot remove cgroup {cgroup}; will retry at the next restart")
+            log(WARNING, "cgroup.removal_failed", cgroup=cgroup, retry="at the next restart")
             return
         self._loop.after(0.002 * (1 << min(attempt, 9)), lambda: self.remove_cgroup(cgroup, attempt + 1))
 

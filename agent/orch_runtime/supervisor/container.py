@@ -183,7 +183,7 @@ class StateWriter:
             if error.number == errno.ENOENT:
                 return
             if not self.waiting:
-                log_failure("cannot write container state (will retry)", error)
+                log_failure("container.state_write_failed", error, retry=True)
                 self._loop.after(RETRY_S, self._save_again)
             self.waiting[container.id] = container
 
@@ -208,7 +208,7 @@ def load_container(container_id: str, directory: str) -> Container | None:
     except FileNotFoundError:
         return None
     except (ValueError, KeyError, TypeError, AttributeError) as error:
-        log_failure(f"removing container {container_id}, whose state is damaged", error)
+        log_failure("container.state_damaged", error, container=container_id, effect="the container is removed")
         return None
 
 
@@ -222,8 +222,14 @@ def _read_container(container_id: str, directory: str) -> Container:
     except FileNotFoundError:
         pass
     if state.get("version", 0) > STATE_VERSION:
-        what = f"container {container_id} has state version {state['version']}, newer than {STATE_VERSION}"
-        log(WARNING, f"supervisor: {what}; ignoring unknown fields")
+        log(
+            WARNING,
+            "container.state_too_new",
+            container=container_id,
+            version=state["version"],
+            supported=STATE_VERSION,
+            effect="unknown fields are ignored",
+        )
     container = Container(container_id, directory)
     for key in _PERSISTENT:
         if key in state:  # keys that an older version did not write keep their defaults

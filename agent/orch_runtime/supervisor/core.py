@@ -314,7 +314,7 @@ class Supervisor:
         try:
             entries = self.journal.read()
         except OSError as error:
-            log_failure("cannot read the exit journal (will retry)", error)
+            log_failure("exit_journal.read_failed", error, retry=True)
             self.loop.after(RETRY_S, self.read_exits)
             return
         for entry in entries:

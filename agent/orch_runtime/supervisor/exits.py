@@ -49,7 +49,7 @@ class ExitJournal:
                 try:
                     pid, start, status, when = map(int, line.split())
                 except ValueError as error:
-                    log_failure(f"skipping a damaged line of {self._path}", error)
+                    log_failure("exit_journal.line_skipped", error, path=self._path)
                 else:
                     entries.append((pid, start, status, when))
 

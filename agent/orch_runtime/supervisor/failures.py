@@ -9,7 +9,7 @@ from orch_runtime.log import ERROR, log
 RETRY_S = 0.5
 
 
-def log_failure(text: str, error: BaseException) -> None:
+def log_failure(event: str, error: BaseException, **values: object) -> None:
     """Writes a failure to the keeper's log."""
     kind = "" if isinstance(error, (RuntimeFailure, KernelError)) else f"{type(error).__name__}: "
-    log(ERROR, f"supervisor: {text}: {kind}{error}")
+    log(ERROR, event, **values, error=f"{kind}{error}")

@@ -39,7 +39,7 @@ def hand_over_and_exit(supervisor: Supervisor) -> NoReturn:
         if held:
             _hold(f"{supervisor.root}/{_SOCKET_NAME}", held)
     except Exception as error:
-        log_failure("cannot hand over terminals and exit codes to the next supervisor", error)
+        log_failure("handover.send_failed", error, effect="terminals and exit codes may be lost")
     os._exit(0)
 
 
@@ -118,4 +118,4 @@ def receive_handover(root: str, store: fdstore.FdStore) -> None:
             os.unlink(path)
             connection.send(_TAKEN)
         except OSError as error:
-            log_failure("cannot take over terminals and exit codes from the previous supervisor", error)
+            log_failure("handover.receive_failed", error, effect="terminals and exit codes may be lost")

@@ -108,7 +108,7 @@ def main(arguments: list[str]) -> int:
     gc.collect()
     gc.disable()
     gc.freeze()
-    log(INFO, "supervisor: started")
+    log(INFO, "supervisor.started")
     loop.run()
     return 0
 

@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from orch_runtime.supervisor.container import Container
     from orch_runtime.supervisor.core import Supervisor
     from orch_runtime.supervisor.execs import Execs
-    from orch_runtime.supervisor.server import ClientConnection, Handler, SupervisorServer
+    from orch_runtime.supervisor.server import Handler, SupervisorPeer, SupervisorServer
 
 PROTOCOL_VERSION = 1
 _LIMIT_NAMES = {
@@ -45,7 +45,7 @@ class Operations:
         self.execs = execs
         self.server: SupervisorServer | None = None
         self._code = code_version()
-        self._running: dict[tuple[ClientConnection, int], StreamingCommand] = {}
+        self._running: dict[tuple[SupervisorPeer, int], StreamingCommand] = {}
         self.handlers: dict[str, Handler] = {
             names.OP_CREATE: self._launch,
             names.OP_RUN: self._launch,
@@ -70,7 +70,7 @@ class Operations:
         }
 
     def _respond(
-        self, connection: ClientConnection, seq: int, result: dict[str, object], error: Exception | None = None
+        self, connection: SupervisorPeer, seq: int, result: dict[str, object], error: Exception | None = None
     ) -> None:
         if error is None:
             connection.send({"seq": seq, "ok": result})
@@ -79,7 +79,7 @@ class Operations:
             self.server.fail(connection, seq, error)
 
     def _launch(
-        self, connection: ClientConnection, seq: int, message: dict[str, object], raw: bytes, fds: list[int]
+        self, connection: SupervisorPeer, seq: int, message: dict[str, object], raw: bytes, fds: list[int]
     ) -> None:
         def done(container: Container, error: Exception | None) -> None:
             self._respond(connection, seq, container.to_wire(), error)
@@ -91,13 +91,13 @@ class Operations:
         self.supervisor.launch(message.get("plan"), raw, fds, done, start=message["op"] == names.OP_RUN)  # type: ignore[arg-type]
 
     def _start(
-        self, connection: ClientConnection, seq: int, message: dict[str, object], _raw: bytes, _fds: list[int]
+        self, connection: SupervisorPeer, seq: int, message: dict[str, object], _raw: bytes, _fds: list[int]
     ) -> None:
         container = self.supervisor.get(message.get("id"))
         self.supervisor.start(container, lambda error: self._respond(connection, seq, container.to_wire(), error))
 
     def _kill(
-        self, connection: ClientConnection, seq: int, message: dict[str, object], _raw: bytes, _fds: list[int]
+        self, connection: SupervisorPeer, seq: int, message: dict[str, object], _raw: bytes, _fds: list[int]
     ) -> None:
         number = message.get("signal", 15)
         if not isinstance(number, int):
@@ -106,18 +106,18 @@ class Operations:
         self._respond(connection, seq, {})
 
     def _delete(
-        self, connection: ClientConnection, seq: int, message: dict[str, object], _raw: bytes, _fds: list[int]
+        self, connection: SupervisorPeer, seq: int, message: dict[str, object], _raw: bytes, _fds: list[int]
     ) -> None:
         container = self.supervisor.get(message.get("id"))
         self.supervisor.delete(container, lambda: self._respond(connection, seq, {}), force=bool(message.get("force")))
 
     def _state(
-        self, connection: ClientConnection, seq: int, message: dict[str, object], _raw: bytes, _fds: list[int]
+        self, connection: SupervisorPeer, seq: int, message: dict[str, object], _raw: bytes, _fds: list[int]
     ) -> None:
         self._respond(connection, seq, self.supervisor.get(message.get("id")).to_wire())
 
     def _list(
-        self, connection: ClientConnection, seq: int, message: dict[str, object], _raw: bytes, _fds: list[int]
+        self, connection: SupervisorPeer, seq: int, message: dict[str, object], _raw: bytes, _fds: list[int]
     ) -> None:
         containers = [container.to_wire() for container in self.supervisor.containers.values()]
         if message.get("brief"):  # annotations are user data, and may add up to more than a packet
@@ -125,7 +125,7 @@ class Operations:
         self._respond(connection, seq, {"containers": containers})
 
     def _attach(
-        self, connection: ClientConnection, seq: int, message: dict[str, object], _raw: bytes, fds: list[int]
+        self, connection: SupervisorPeer, seq: int, message: dict[str, object], _raw: bytes, fds: list[int]
     ) -> None:
         try:
             container, lossless = self.supervisor.get(message.get("id")), bool(message.get("lossless"))
@@ -134,13 +134,13 @@ class Operations:
             close_all(fds)
 
     def _close_input(
-        self, connection: ClientConnection, seq: int, message: dict[str, object], _raw: bytes, _fds: list[int]
+        self, connection: SupervisorPeer, seq: int, message: dict[str, object], _raw: bytes, _fds: list[int]
     ) -> None:
         close_input(self.supervisor, self.supervisor.get(message.get("id")))
         self._respond(connection, seq, {})
 
     def _exec(
-        self, connection: ClientConnection, seq: int, message: dict[str, object], _raw: bytes, fds: list[int]
+        self, connection: SupervisorPeer, seq: int, message: dict[str, object], _raw: bytes, fds: list[int]
     ) -> None:
         def done(result: dict[str, object]) -> None:
             connection.on_close.pop(seq, None)
@@ -161,7 +161,7 @@ class Operations:
         self._running[connection, seq] = command
         connection.on_close[seq] = command.hang_up
 
-    def _command(self, connection: ClientConnection, exec_seq: object) -> StreamingCommand:
+    def _command(self, connection: SupervisorPeer, exec_seq: object) -> StreamingCommand:
         command = self._running.get((connection, exec_seq)) if isinstance(exec_seq, int) else None
         if command is None:
             raise ContainerNotFound(
@@ -170,7 +170,7 @@ class Operations:
         return command
 
     def _exec_leave(
-        self, connection: ClientConnection, seq: int, message: dict[str, object], _raw: bytes, fds: list[int]
+        self, connection: SupervisorPeer, seq: int, message: dict[str, object], _raw: bytes, fds: list[int]
     ) -> None:
         """Detaches the command whose request number is `exec`. The client sends its ends of the streams."""
         try:
@@ -184,7 +184,7 @@ class Operations:
         self._respond(connection, seq, {})
 
     def _exec_signal(
-        self, connection: ClientConnection, seq: int, message: dict[str, object], _raw: bytes, _fds: list[int]
+        self, connection: SupervisorPeer, seq: int, message: dict[str, object], _raw: bytes, _fds: list[int]
     ) -> None:
         """Signals the command on this connection whose request number is `exec`."""
         number = message.get("signal")
@@ -194,7 +194,7 @@ class Operations:
         self._respond(connection, seq, {})
 
     def _processes(
-        self, connection: ClientConnection, seq: int, message: dict[str, object], _raw: bytes, _fds: list[int]
+        self, connection: SupervisorPeer, seq: int, message: dict[str, object], _raw: bytes, _fds: list[int]
     ) -> None:
         container = self.supervisor.get(message.get("id"))
         alive = container.status != names.STATUS_EXITED
@@ -202,7 +202,7 @@ class Operations:
         self._respond(connection, seq, {"pids": sorted(pids)})
 
     def _stats(
-        self, connection: ClientConnection, seq: int, message: dict[str, object], _raw: bytes, _fds: list[int]
+        self, connection: SupervisorPeer, seq: int, message: dict[str, object], _raw: bytes, _fds: list[int]
     ) -> None:
         ids = message.get("ids")
         if ids is not None and not isinstance(ids, list):
@@ -213,7 +213,7 @@ class Operations:
         self._respond(connection, seq, {"stats": usage})
 
     def _update(
-        self, connection: ClientConnection, seq: int, message: dict[str, object], _raw: bytes, _fds: list[int]
+        self, connection: SupervisorPeer, seq: int, message: dict[str, object], _raw: bytes, _fds: list[int]
     ) -> None:
         limits = message.get("limits")
         if not isinstance(limits, dict):
@@ -230,20 +230,20 @@ class Operations:
         )
 
     def _pause(
-        self, connection: ClientConnection, seq: int, message: dict[str, object], _raw: bytes, _fds: list[int]
+        self, connection: SupervisorPeer, seq: int, message: dict[str, object], _raw: bytes, _fds: list[int]
     ) -> None:
         paused = message["op"] == names.OP_PAUSE
         self.supervisor.set_paused(self.supervisor.get(message.get("id")), paused=paused)
         self._respond(connection, seq, {})
 
     def _subscribe(
-        self, connection: ClientConnection, seq: int, _message: dict[str, object], _raw: bytes, _fds: list[int]
+        self, connection: SupervisorPeer, seq: int, _message: dict[str, object], _raw: bytes, _fds: list[int]
     ) -> None:
         connection.subscribed = True
         self._respond(connection, seq, {})
 
     def _version(
-        self, connection: ClientConnection, seq: int, _message: dict[str, object], _raw: bytes, _fds: list[int]
+        self, connection: SupervisorPeer, seq: int, _message: dict[str, object], _raw: bytes, _fds: list[int]
     ) -> None:
         supervisor = self.supervisor
         self._respond(
@@ -265,7 +265,7 @@ class Operations:
         )
 
     def _shutdown(
-        self, connection: ClientConnection, seq: int, message: dict[str, object], _raw: bytes, _fds: list[int]
+        self, connection: SupervisorPeer, seq: int, message: dict[str, object], _raw: bytes, _fds: list[int]
     ) -> None:
         supervisor = self.supervisor
         alive = supervisor.alive()
@@ -290,7 +290,7 @@ class Operations:
             except (RuntimeFailure, KernelError):
                 on_deleted(container.id)
 
-    def _finish_shutdown(self, connection: ClientConnection, seq: int, attempt: int) -> None:
+    def _finish_shutdown(self, connection: SupervisorPeer, seq: int, attempt: int) -> None:
         left = [name for name in self.supervisor.cgroups.names() if not self.supervisor.cgroups.remove(name)]
         if left and attempt < 200:
             self.supervisor.loop.after(0.01, lambda: self._finish_shutdown(connection, seq, attempt + 1))

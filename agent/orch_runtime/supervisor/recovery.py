@@ -44,7 +44,7 @@ def recover(supervisor: Supervisor, execs: Execs) -> None:
                 if container.status != names.STATUS_EXITED:
                     execs.restore(container)
             except Exception as error:
-                log_failure(f"cannot adopt container {container_id}", error)
+                log_failure("container.adoption_failed", error, container=container_id)
     restore_attachments(supervisor)
     # Entries read while adopting one container may concern another that was adopted earlier.
     for (pid, start), (status, when) in exits.items():

@@ -22,13 +22,13 @@ if TYPE_CHECKING:
 
     from orch_kernel.loop import Loop
 
-    Handler = Callable[["ClientConnection", int, dict[str, object], bytes, list[int]], None]
+    Handler = Callable[["SupervisorPeer", int, dict[str, object], bytes, list[int]], None]
 
 MAX_CONNECTIONS = 256
 MAX_WAITING = 8192
 
 
-class ClientConnection:
+class SupervisorPeer:
     """A connection from a client."""
 
     def __init__(self, server: SupervisorServer, sock: socket.socket) -> None:
@@ -117,7 +117,7 @@ class SupervisorServer:
     def __init__(self, loop: Loop, listener: socket.socket, handlers: dict[str, Handler]) -> None:
         self.loop = loop
         self.buffer = bytearray(names.MAX_MESSAGE_BYTES)
-        self.connections: set[ClientConnection] = set()
+        self.connections: set[SupervisorPeer] = set()
         self._listener = listener
         self._handlers = handlers
         listener.setblocking(False)
@@ -130,17 +130,17 @@ class SupervisorServer:
             return
         except OSError as error:
             # Probably out of descriptors. Leave the client in the backlog and pause to avoid a busy loop.
-            log_failure("cannot accept a connection (will retry)", error)
+            log_failure("connection.accept_failed", error, retry=True)
             self.loop.forget(self._listener.fileno())
             self.loop.after(RETRY_S, lambda: self.loop.watch(self._listener.fileno(), self._accept))
             return
         if len(self.connections) >= MAX_CONNECTIONS:
-            log(WARNING, f"supervisor: refused a connection: the limit is {MAX_CONNECTIONS}")
+            log(WARNING, "connection.refused", limit=MAX_CONNECTIONS)
             sock.close()
             return
-        self.connections.add(ClientConnection(self, sock))
+        self.connections.add(SupervisorPeer(self, sock))
 
-    def handle(self, connection: ClientConnection, raw: bytes, descriptors: list[int], *, truncated: bool) -> None:
+    def handle(self, connection: SupervisorPeer, raw: bytes, descriptors: list[int], *, truncated: bool) -> None:
         """Dispatches a request. The handler may respond immediately or later."""
         seq = -1
         try:
@@ -154,12 +154,12 @@ class SupervisorServer:
             for fd in descriptors:
                 os.close(fd)
 
-    def fail(self, connection: ClientConnection, seq: int, error: Exception) -> None:
+    def fail(self, connection: SupervisorPeer, seq: int, error: Exception) -> None:
         """Sends an error response. An unexpected exception indicates a bug and is also logged."""
         if isinstance(error, (RuntimeFailure, KernelError)):
             content = {**error.details(), "kind": error.kind, "message": str(error)}
         else:
-            log_failure("request failed", error)
+            log_failure("request.failed", error)
             content = {"kind": "internal", "message": f"{type(error).__name__}: {error} (see the supervisor's log)"}
         connection.send({"seq": seq, "error": content})
 
@@ -182,7 +182,7 @@ def _parse(raw: bytes, *, truncated: bool) -> dict[str, Any]:
     return message
 
 
-def _unknown(_connection: ClientConnection, _seq: int, message: dict[str, object], _raw: bytes, fds: list[int]) -> None:
+def _unknown(_connection: SupervisorPeer, _seq: int, message: dict[str, object], _raw: bytes, fds: list[int]) -> None:
     for fd in fds:
         os.close(fd)
     raise ProtocolFailure(f"unknown operation {message.get('op')!r}")

@@ -25,7 +25,7 @@ class AuditLog:
     Args:
         files: where records are kept.
         node_id: this manager's node.
-        clock_unix_ms: the time.
+        clock_unix_ms: returns the current time.
     """
 
     def __init__(self, files: AuditFiles, node_id: str, clock_unix_ms: Callable[[], int]) -> None:

@@ -50,7 +50,7 @@ class AuditReader:
                 member.member for member in members_of(self._store.engine) if member.member.node_id != self._node_id
             ]
             await asyncio.gather(*(ask(self._peers, other.node_id, other.address) for other in others))
-        for node_id, record in sorted(found, key=lambda each: each[1].sequence)[: defaults.AUDIT_PAGE_RECORDS]:
+        for node_id, record in sorted(found, key=lambda pair: pair[1].sequence)[: defaults.AUDIT_PAGE_RECORDS]:
             response.records.append(record)
             response.cursors[node_id] = record.sequence
         return response

@@ -238,7 +238,7 @@ class StackScope:
                 risk = f"{spec.driver} reaches the nodes' LAN" if is_direct else f"{CLOUD_METADATA} exposes credentials"
                 raise PermissionDenied(
                     f"cannot define network {spec.annotations.name}",
-                    f"{risk}, and you are limited to stacks that begin with {prefix!r}",
+                    f"{risk}, and you are limited to stacks with the prefix {prefix!r}",
                     "ask an admin to create it under that name, and declare it as external",
                 )
         self._check_subnets(prefix, networks)
@@ -258,7 +258,7 @@ class StackScope:
                 raise PermissionDenied(
                     f"cannot give network {name} the subnet {text}",
                     "it is outside the cluster's address pools or overlaps a node's route, so other stacks would lose "
-                    f"access to these addresses, and you are limited to stacks that begin with {prefix!r}",
+                    f"access to these addresses, and you are limited to stacks with the prefix {prefix!r}",
                     "leave out the subnet, or ask an admin to deploy it",
                 )
 
@@ -271,7 +271,7 @@ class StackScope:
             self._check_ports(prefix, specs)
 
     def _check_port_count(self, prefix: str, specs: Collection[ServiceSpec]) -> None:
-        """Leaves room for other stacks in the nodes' port tables. A count that does not grow always passes."""
+        """Leaves room for other stacks in the nodes' port tables. Only increases are checked."""
         own = (service for service in self._reader.all(Service) if owns(self._reader, prefix, service))
         before = {name_of(item): len(item.spec.endpoint.ports) for item in own}
         total = sum((before | {spec.annotations.name: len(spec.endpoint.ports) for spec in specs}).values())
@@ -316,7 +316,7 @@ class StackScope:
         for what in escalations(container):
             raise PermissionDenied(
                 failure,
-                f"it requests {what}, and you are limited to stacks that begin with {prefix!r}",
+                f"it requests {what}, and you are limited to stacks with the prefix {prefix!r}",
                 "ask an admin to do it, or leave that out",
             )
 
@@ -338,7 +338,7 @@ def _check_volume(prefix: str, spec: VolumeSpec) -> None:
     if spec.driver_options and not (is_local_driver(spec.driver) and spec.driver_options.get("type") == "tmpfs"):
         raise PermissionDenied(
             f"cannot define volume {spec.annotations.name}",
-            f"it has driver options, and you are limited to stacks that begin with {prefix!r}",
+            f"it has driver options, and you are limited to stacks with the prefix {prefix!r}",
             "ask an admin to deploy it, or leave out driver_opts",
         )
 

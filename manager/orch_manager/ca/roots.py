@@ -57,7 +57,7 @@ def signing_authority(root_ca: RootCa) -> Authority:
 
 
 def trusted_roots(root_ca: RootCa) -> bytes:
-    """Returns the PEM bundle that nodes should trust. The root that tokens name comes first."""
+    """Returns the PEM bundle that nodes should trust. The root pinned by join tokens comes first."""
     if phase_of(root_ca) == RootPhase.ROOT_PHASE_RENEWING:
         return join_bundle([root_ca.certificate_pem, root_ca.rotation.new_certificate_pem])
     return join_bundle([root_ca.certificate_pem])

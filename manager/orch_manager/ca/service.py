@@ -1,4 +1,4 @@
-"""The gRPC servicer of the CA, which ca.proto defines. Only the leader signs certificates for nodes and users."""
+"""Implements the CA service defined in ca.proto. Only the leader signs certificates for nodes and users."""
 # ruff: noqa: N802 - gRPC defines the method names
 
 from __future__ import annotations
@@ -70,8 +70,8 @@ class CAService(CAServicer):
         """Returns the root certificate with the requested digest, or by default the one that tokens name."""
         del context
         bundle = roots.trusted_roots(self._cluster(self._store).root_ca)
-        each = [first(text + _PEM_END) for text in bundle.split(_PEM_END) if text.strip()]
-        for certificate in each:
+        certificates = [first(text + _PEM_END) for text in bundle.split(_PEM_END) if text.strip()]
+        for certificate in certificates:
             if not request.digest or digest(certificate) == request.digest:
                 return ca.GetRootCertificateResponse(certificate_pem=certificate)
         raise NotFound(
@@ -299,7 +299,7 @@ class CAService(CAServicer):
         if role is None:
             raise InvalidArgument(what, "it needs a role", "pass --role admin, deploy or read")
         if request.stack_prefix and role is not CertificateRole.USER_DEPLOY:
-            raise InvalidArgument(what, "only the role deploy can be limited to stacks", "leave the prefix out")
+            raise InvalidArgument(what, "only the deploy role can be limited to stacks", "omit the prefix")
         if request.stack_prefix and not STACK_PREFIX.fullmatch(request.stack_prefix):
             raise InvalidArgument(what, "the stack prefix is not valid", "use a-z, 0-9, _ and -")
         lifetime_ms = request.lifetime_ms or defaults.USER_CERTIFICATE_LIFETIME_MS

@@ -104,7 +104,7 @@ class VolumeCalls:
 
     def _unused_records(self, name: str) -> list[Volume]:
         records = [item for item in self._store.find(Volume, name=name) if not item.stack_id]
-        return [] if records and any(fnmatchcase(name, each) for each in self._mounted_patterns()) else records
+        return [] if records and any(fnmatchcase(name, pattern) for pattern in self._mounted_patterns()) else records
 
     def _drop_records(self, name: str, transaction: Transaction) -> None:
         for record in self._unused_records(name):

@@ -52,7 +52,7 @@ def apply_availability(reader: StoreReader, node: Node, spec: NodeSpec, *, force
 
 
 def check_node_removal(reader: StoreReader, node: Node, what: str, *, force: bool) -> list[str]:
-    """Returns warnings about the data that the cluster loses with a node.
+    """Returns warnings about the data that would be lost by removing a node.
 
     Raises:
         FailedPrecondition: tasks depend on that data and `force` is not set.

@@ -103,12 +103,12 @@ class NodeAssignments:
         return kind is Network  # every node needs the subnets of all networks
 
     def changed_subnets(self) -> ClusterSubnets | None:
-        """Returns the cluster's subnets, or None if they are the same as at the last call."""
+        """Returns the cluster's subnets, or None if they have not changed since the last call."""
         before, self._subnets = self._subnets, self._endpoints.subnets()
         return None if before == self._subnets else self._subnets
 
     def changed_policy(self) -> AssignedPolicy | None:
-        """Returns the node's policy rules, or None if they are the same as at the last call."""
+        """Returns the node's policy rules, or None if they have not changed since the last call."""
         node = self._reader.get(Node, self._node_id) or Node()
         port = next((cluster.spec.network.data_path_port for cluster in self._reader.all(Cluster)), 0)
         policy = AssignedPolicy(cluster=cluster_rules(self._reader), node=node.spec.policy, data_path_port=port)

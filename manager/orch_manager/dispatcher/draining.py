@@ -39,7 +39,7 @@ class DrainTracker:
         return not balancers
 
     def mark_sent(self, node_id: str, number: int) -> bool:
-        """Records that assignment set `number` carries a node's pending drains. Returns whether there were any."""
+        """Records that assignment set `number` includes a node's pending drains. Returns whether there were any."""
         task_ids = self._unsent.pop(node_id, None)
         if task_ids:
             self._sent.setdefault(node_id, deque()).append((number, task_ids))

@@ -60,7 +60,7 @@ def describe(reader: StoreReader, service: Service) -> ServiceEndpoints:
         on_network[network.id] = description.networks.add(
             network_id=network.id, virtual_ip=ipv4, virtual_ip6=ipv6, aliases=list(aliases)
         )
-    for task in sorted(reader.find(Task, service_id=service.id), key=lambda each: (each.slot, each.id)):
+    for task in sorted(reader.find(Task, service_id=service.id), key=lambda task: (task.slot, task.id)):
         node = reader.get(Node, task.node_id)
         # Tasks on an unreachable node may still be running, but traffic sent to them would be lost.
         if _is_on_network(task) and node is not None and task_states.node_is_up(node):
@@ -73,7 +73,7 @@ def describe(reader: StoreReader, service: Service) -> ServiceEndpoints:
     if any(network.spec.encrypted for item in on_network if (network := reader.get(Network, item)) is not None):
         description.data_path_keys.extend(
             DataPathKey(data_path_address=node.description.data_path_address, key=node.description.data_path_key)
-            for node in sorted(reader.all(Node), key=lambda each: each.id)
+            for node in sorted(reader.all(Node), key=lambda node: node.id)
             if node.description.data_path_key
         )
     return description
@@ -84,7 +84,7 @@ def _add_former_networks(
 ) -> None:
     """Adds networks that the service has left but that an old task is still attached to.
 
-    The service has no virtual IP there any more, so its names resolve directly to the tasks.
+    The service no longer has a virtual IP there, so its names resolve directly to the tasks.
     """
     for attachment in task.networks:
         if attachment.network_id not in on and reader.get(Network, attachment.network_id) is not None:

@@ -69,7 +69,7 @@ class LeaderCheck:
                 with translate_errors(what):
                     await self._read_barrier()
         except TimeoutError as error:
-            reason = "no majority of the managers confirmed that this one is still the leader; nothing was changed"
+            reason = "this manager could not confirm its leadership with a quorum; nothing was changed"
             raise Unavailable(what, reason, "try again soon, and check the managers with orch cluster info") from error
         status = self._status()
         if status.role is not Role.LEADER or status.term != term:

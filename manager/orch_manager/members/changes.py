@@ -67,7 +67,7 @@ class MembershipChanger:
         ]
         if not is_leader(status) or not candidates:
             return False
-        best = max(candidates, key=lambda each: each.match)
+        best = max(candidates, key=lambda candidate: candidate.match)
         await self._engine.transfer_leadership(best.member.raft_id, timeout_s=_TRANSFER_TIMEOUT_S)
         _log.info("leader.transferred", node=best.member.node_id)
         return True

@@ -72,12 +72,12 @@ class MembershipReconciler:
 
     # ---- membership ----------------------------------------------------------------------------------
 
-    async def _reconcile_member(self, each: MemberView) -> None:
+    async def _reconcile_member(self, view: MemberView) -> None:
         """Promotes or removes one member as needed."""
-        member = each.member
+        member = view.member
         progress = {peer.raft_id: peer for peer in self._store.engine.status().peers}.get(member.raft_id)
         if should_be_manager(self._store.get(Node, member.node_id)):
-            if not each.votes and progress is not None and progress.caught_up:
+            if not view.votes and progress is not None and progress.caught_up:
                 await self._changes.apply(MembershipAction.PROMOTE, member)
             return
         reason = self._roles.removal_problem(self._store, member.node_id)
@@ -87,7 +87,7 @@ class MembershipReconciler:
             self._logged_problems[member.node_id] = reason
             return
         self._logged_problems.pop(member.node_id, None)
-        if each.is_leader:
+        if view.is_leader:
             excluded = {node.id for node in self._store.all(Node) if not should_be_manager(node)}
             await self._changes.transfer_leadership(excluded=excluded)
             return

@@ -65,7 +65,7 @@ def _event_of(change: Event) -> ObjectEvent | None:
 
 
 def _is_visible(item: StoreObject) -> bool:
-    """Returns whether Docker's clients see an object. For them it is gone once its removal has begun."""
+    """Returns whether an object is visible to Docker clients. Objects that are being removed are hidden."""
     if isinstance(item, Secret | Config):
         return is_listed(item)
     if isinstance(item, Service) and is_standalone(item):

@@ -114,7 +114,7 @@ def _apply_change(state: State, change: StoreChange, index: int) -> Event:
             raise VersionConflict(label(kind), item.id)
     else:
         raise ValueError(
-            f"change of {label(kind)} {item.id} has action {change.action}, which this version does not know"
+            f"change of {label(kind)} {item.id} has action {change.action}, which this version does not support"
         )
     _check_unique(state, kind, item)
     item.meta.version_index = index

@@ -102,7 +102,7 @@ def _change_at(state: MemberState, index: int) -> MembershipChange:
 def apply_up_to(state: MemberState, index: int) -> None:
     """Marks entries through `index` as applied, which makes their membership changes final."""
     membership = state.applied_membership
-    for change_index in [each for each in state.log.membership_indexes if each <= index]:
+    for change_index in [position for position in state.log.membership_indexes if position <= index]:
         membership = membership.after(_change_at(state, change_index))
     state.log.applied_to(index)
     if membership is not state.applied_membership:
@@ -121,7 +121,7 @@ def _update_leader_peers(state: MemberState) -> None:
     members = (*state.membership.members, *state.applied_membership.members)
     # A member whose removal is not committed may come back if another leader replaces that entry.
     present = {member.raft_id for member in members} | {state.raft_id}
-    for raft_id in [each for each in state.peers if each not in present]:
+    for raft_id in [peer_id for peer_id in state.peers if peer_id not in present]:
         del state.peers[raft_id]
         notify_removed(state, raft_id)
     for raft_id in sorted(present - state.peers.keys()):

@@ -40,7 +40,7 @@ def propose(state: MemberState, data: Sequence[bytes]) -> Proposed | Refused:
         return Refused(RefusalReason.TOO_MUCH_UNCOMMITTED)
     first_index = log.last_index + 1
     command = EntryKind.COMMAND
-    log.append([Entry(index, term, command, each) for index, each in enumerate(data, first_index)])
+    log.append([Entry(index, term, command, payload) for index, payload in enumerate(data, first_index)])
     state.replication_due = True
     return Proposed(term, first_index, log.last_index)
 

@@ -111,4 +111,4 @@ def _unseal(text: str, path: Path, unlock_key: bytes | None) -> str:
             _cipher(unlock_key, bytes.fromhex(salt)).decrypt(_NONCE, bytes.fromhex(sealed), _SEALED.encode()).decode()
         )
     except (ValueError, InvalidTag):
-        raise StateLocked(path, "the given unlock key does not open it") from None
+        raise StateLocked(path, "the unlock key is incorrect") from None

@@ -22,7 +22,7 @@ def _is_relevant(route: Subnet) -> bool:
 
 def _outermost(routes: Iterable[Subnet]) -> list[Subnet]:
     prefixes: list[Subnet] = []
-    for route in sorted(routes, key=lambda each: (each.version, int(each.network_address), each.prefixlen)):
+    for route in sorted(routes, key=lambda network: (network.version, int(network.network_address), network.prefixlen)):
         if not prefixes or route.network_address not in prefixes[-1]:
             prefixes.append(route)
     return prefixes
@@ -33,9 +33,10 @@ def summarize(routes: Iterable[Subnet]) -> list[str]:
     prefixes = _outermost(filter(_is_relevant, routes))
     while len(prefixes) > defaults.NODE_ROUTES:
         # Widen the most specific routes first. Prefix lengths of the two families are compared as fractions.
-        longest = max(each.prefixlen / each.max_prefixlen for each in prefixes)
+        longest = max(network.prefixlen / network.max_prefixlen for network in prefixes)
         prefixes = _outermost(
-            each.supernet() if each.prefixlen / each.max_prefixlen == longest else each for each in prefixes
+            network.supernet() if network.prefixlen / network.max_prefixlen == longest else network
+            for network in prefixes
         )
     return [str(route) for route in prefixes]
 

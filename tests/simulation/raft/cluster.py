@@ -241,8 +241,8 @@ class SimulatedManagers:
         data = [b"%d" % next(self._names) for _ in range(self.rng.choice((1, 1, 3, 8)))]
         proposed = leader.node.propose(data)
         if isinstance(proposed, Proposed):
-            for index, each in enumerate(data, proposed.first_index):
-                leader.proposed[index, proposed.term] = each
+            for index, payload in enumerate(data, proposed.first_index):
+                leader.proposed[index, proposed.term] = payload
         leader.process()
 
     def _change_members(self, leader: Member) -> None:
@@ -295,9 +295,9 @@ class SimulatedManagers:
     def describe(self) -> str:
         """Returns a summary of every member's state."""
         return "; ".join(
-            f"{each.raft_id} {each.node.role.value} term={each.node.term} last={each.node.last_index} "
-            f"commit={each.node.commit_index} applied={each.applied}"
-            for each in self.members.values()
+            f"{member.raft_id} {member.node.role.value} term={member.node.term} last={member.node.last_index} "
+            f"commit={member.node.commit_index} applied={member.applied}"
+            for member in self.members.values()
         )
 
 

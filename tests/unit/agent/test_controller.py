@@ -1,4 +1,4 @@
-"""The life cycle of a task, tested against a scripted runtime."""
+"""The lifecycle of a task, tested against a scripted runtime."""
 
 from __future__ import annotations
 

@@ -60,7 +60,7 @@ def test_image(tmp_path: Path, damage: Damage, pattern: str) -> None:
     config = store.config_raw(image)
     damage(next(tmp_path.glob(pattern)))
     other = _import(store, "b")
-    assert [each.id for each in ImageStore(tmp_path).list()] == [other]
+    assert [image.id for image in ImageStore(tmp_path).list()] == [other]
     with pytest.raises(ImageNotFound, match="damaged"):
         store.resolve("a")
     _import(store, "a")
@@ -87,7 +87,9 @@ def test_task_record(tmp_path: Path, damage: Damage) -> None:
         records.write_status(name, TaskStatus(state=TASK_STATE_RUNNING))
     damage(tmp_path / "a/task.pb")
     damage(tmp_path / "b/status.pb")
-    assert [(each.task.id, each.status) for each in records.load()] == [("b", TaskStatus(state=TASK_STATE_RUNNING))]
+    assert [(record.task.id, record.status) for record in records.load()] == [
+        ("b", TaskStatus(state=TASK_STATE_RUNNING))
+    ]
 
 
 def test_membership(tmp_path: Path, damage: Damage) -> None:
@@ -120,7 +122,7 @@ def test_context(tmp_path: Path, damage: Damage) -> None:
         contexts.save(Context(name, ("127.0.0.1:1",), "", "", ""))
     contexts.use("bbbb")
     damage(tmp_path / "contexts/aaaa.json")
-    assert [each.name for each in contexts.load_intact()] == ["bbbb"]
+    assert [context.name for context in contexts.load_intact()] == ["bbbb"]
     damage(tmp_path / "current")
     with pytest.raises(CliError, match=r"which context|no context"):
         contexts.load(contexts.current())

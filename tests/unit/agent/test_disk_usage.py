@@ -21,8 +21,8 @@ def test_shared_layers_count_once_and_used_ones_are_not_reclaimable(tmp_path: Pa
         upper, _ = snapshots.prepare(task)
         (Path(upper) / "file").write_bytes(b"x" * size_bytes)
     used = {
-        one.kind: one
-        for one in disk_usage(
+        volume.kind: volume
+        for volume in disk_usage(
             images,
             snapshots,
             volumes,

@@ -20,7 +20,7 @@ from orch_model.templates.placeholders import NodeFacts
 from orch_proto import defaults
 from orch_proto.objects_pb2 import Config, Task
 from orch_proto.specs_pb2 import ConfigSpec
-from unit.agent.test_logs import line, options, wanted_records
+from unit.agent.test_logs import line, options, read_records
 
 
 def test_populating_a_volume_follows_no_link(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -83,7 +83,7 @@ def test_an_endless_line_is_not_held_in_memory(tmp_path: Path, monkeypatch: pyte
 
     sizes = asyncio.run(chunk_sizes())
     assert (max(sizes), sum(sizes)) == (100, 40_003)
-    note, *tail = wanted_records(tmp_path / "log", options(tail_lines=1))
+    note, *tail = read_records(tmp_path / "log", options(tail_lines=1))
     assert note.stream == "orch"
     assert tail[-1].line == b"end"
     assert sum(len(record.line) for record in tail) <= 10_000

@@ -63,7 +63,7 @@ class GcHarness:
 
             async def WantedImages(self, request: WantedImagesRequest, **_: Any) -> WantedImagesResponse:  # noqa: N802
                 harness.asked.append(request)
-                return WantedImagesResponse(ids=[one.id for one in request.images if one.id in harness.wanted])
+                return WantedImagesResponse(ids=[image.id for image in request.images if image.id in harness.wanted])
 
         monkeypatch.setattr(gc.dispatcher_pb2_grpc, "RelayStub", Stub)
         self.collection = ImageGarbageCollector(
@@ -137,7 +137,7 @@ def test_used_needed_and_recent_images_are_kept(harness: GcHarness) -> None:
     assert collected is not None
     assert collected.deleted == (gone,)
     assert harness.there() == {runs, desired, young}
-    assert {one.id for request in harness.asked for one in request.images} == {desired, gone}
+    assert {image.id for request in harness.asked for image in request.images} == {desired, gone}
 
 
 def test_nothing_is_removed_without_a_manager(harness: GcHarness) -> None:

@@ -7,10 +7,10 @@ from pathlib import Path
 from orch_agent.image_jobs.pool import ImageWorkers, run_job
 
 
-async def _until_it_has_children(process: asyncio.subprocess.Process, *, wanted: bool) -> None:
+async def _until_it_has_children(process: asyncio.subprocess.Process, *, expected: bool) -> None:
     children = Path(f"/proc/{process.pid}/task/{process.pid}/children")
     async with asyncio.timeout(20):
-        while bool(children.read_text()) is not wanted:  # noqa: ASYNC110, ASYNC240 -- there is no event to wait for
+        while bool(children.read_text()) is not expected:  # noqa: ASYNC110, ASYNC240 -- there is no event to wait for
             await asyncio.sleep(0.01)
 
 
@@ -49,8 +49,8 @@ def test_abandoned_job_is_killed() -> None:
             assert process is not None
             # The job blocks on the incomplete line.
             worker.writer.write(json.dumps({"work": "load"}).encode())
-            await _until_it_has_children(process, wanted=True)
-        await _until_it_has_children(process, wanted=False)
+            await _until_it_has_children(process, expected=True)
+        await _until_it_has_children(process, expected=False)
         await workers.close()
 
     asyncio.run(abandon_job())

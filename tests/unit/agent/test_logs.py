@@ -19,7 +19,7 @@ def options(**fields: object) -> calls.LogsOptions:
     return calls.LogsOptions(**{"tail_lines": -1, **fields})  # type: ignore[arg-type]
 
 
-def wanted_records(path: Path, request: calls.LogsOptions) -> list[LogEntry]:
+def read_records(path: Path, request: calls.LogsOptions) -> list[LogEntry]:
     reader = LogReader(path)
     found = list(logs.matching_records(reader, request))
     reader.close()
@@ -33,30 +33,34 @@ def test_rotated_files_are_read_oldest_first(tmp_path: Path) -> None:
     path.with_name("log.1").write_text(line("b\n", 2))
     path.with_name("log.2").write_text(line("a\n", 1))
     assert [file.name for file in log_files(path)] == ["log.2", "log.1", "log"]
-    assert [record.line for record in wanted_records(path, options())] == [b"a\n", b"b\n", b"c\n"]
+    assert [record.line for record in read_records(path, options())] == [b"a\n", b"b\n", b"c\n"]
 
 
 def test_tail_since_and_stream_select(tmp_path: Path) -> None:
     """The tail is taken after the other filters are applied."""
     path = tmp_path / "log"
     path.write_text("".join(line(f"{n}\n", n, "stderr" if n % 2 else "stdout") for n in range(10)))
-    chosen = wanted_records(path, options(tail_lines=2, stdout=True))
+    chosen = read_records(path, options(tail_lines=2, stdout=True))
     assert [record.line for record in chosen] == [b"6\n", b"8\n"]
     start_ms = parse_record(line("", 7).encode()).timestamp_unix_ns // 1_000_000  # type: ignore[union-attr]
-    assert [record.line for record in wanted_records(path, options(since_unix_ms=start_ms))] == [b"7\n", b"8\n", b"9\n"]
-    assert wanted_records(path, options(tail_lines=0)) == []
+    assert [record.line for record in read_records(path, options(since_unix_ms=start_ms))] == [
+        b"7\n",
+        b"8\n",
+        b"9\n",
+    ]
+    assert read_records(path, options(tail_lines=0)) == []
 
 
 def test_broken_lines_are_skipped(tmp_path: Path) -> None:
     """A truncated or malformed line does not stop the reader."""
     path = tmp_path / "log"
     path.write_text('{"log": "half\n' + "[]\n" + line("whole\n", 1))
-    assert [record.line for record in wanted_records(path, options())] == [b"whole\n"]
+    assert [record.line for record in read_records(path, options())] == [b"whole\n"]
 
 
 def test_a_missing_log_is_empty(tmp_path: Path) -> None:
     """A task without output has no log file, which is not an error."""
-    assert wanted_records(tmp_path / "log", options()) == []
+    assert read_records(tmp_path / "log", options()) == []
 
 
 def read_lines(reader: LogReader) -> list[bytes]:
@@ -130,18 +134,18 @@ def test_split_lines_are_joined(tmp_path: Path) -> None:
     path = tmp_path / "log"
     path.with_name("log.1").write_text(line("caf\udcc3", 1) + line("error\n", 2, "stderr"))
     path.write_text(line("\udca9\n", 3) + line("rest", 4))
-    assert [record.line for record in wanted_records(path, options())] == [b"error\n", "café\n".encode(), b"rest"]
+    assert [record.line for record in read_records(path, options())] == [b"error\n", "café\n".encode(), b"rest"]
 
 
 def test_tail_counts_a_huge_line_once(tmp_path: Path) -> None:
     """`--tail 1` returns the whole last line, even one that needs several messages."""
     path = tmp_path / "log"
     path.write_text(line("first\n", 1) + line("x" * 16384, 2) * 150 + line("\n", 3))
-    assert b"".join(record.line for record in wanted_records(path, options(tail_lines=1))) == b"x" * 16384 * 150 + b"\n"
+    assert b"".join(record.line for record in read_records(path, options(tail_lines=1))) == b"x" * 16384 * 150 + b"\n"
 
 
 def test_the_number_of_lines_is_not_limited(tmp_path: Path) -> None:
     """Without `--tail`, no line of a long log is left out."""
     path = tmp_path / "log"
     path.write_text(line("x\n", 1) * 100_001)
-    assert len(wanted_records(path, options())) == 100_001
+    assert len(read_records(path, options())) == 100_001

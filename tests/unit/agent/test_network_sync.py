@@ -131,8 +131,8 @@ def test_task_is_resolvable_by_hostname() -> None:
     sent = service()
     first, second = sent.networks[0].endpoints
     second.task_id = "0123456789abcdefghijklmno"
-    for given, expected in (("", "t1"), ("web-host", "web-host"), ("no host", None), ("{{.Node.Hostname}}", None)):
-        first.given_hostname = given
+    for configured, expected in (("", "t1"), ("web-host", "web-host"), ("no host", None), ("{{.Node.Hostname}}", None)):
+        first.given_hostname = configured
         names = [endpoint.aliases for endpoint in services_on_networks(sent, LOCAL_NODE, SPANNING)["n1"].endpoints]
         assert names == [("h1", expected) if expected else ("h1",), ("0123456789ab",)]
 
@@ -140,7 +140,7 @@ def test_task_is_resolvable_by_hostname() -> None:
 def test_every_remote_task_has_a_route() -> None:
     """Remote tasks are routable even when they are not load balanced, and all other nodes are peers."""
     known = services_on_networks(service(), LOCAL_NODE, SPANNING)["n1"]
-    assert [(each.address, each.node) for each in known.remotes] == [
+    assert [(remote.address, remote.node) for remote in known.remotes] == [
         ("10.0.1.4", "192.0.2.2"),
         ("10.0.1.5", "192.0.2.2"),
     ]

@@ -26,7 +26,7 @@ from orch_agent.host.health import ProcessHealth, storage_problem
 def test_process_health(checks: str, problem: str) -> None:
     """Repeated crashes (x) and long silence (-) are problems until the process answers (.) steadily."""
     health = ProcessHealth("supervisor")
-    found = [health.observe(2.0 * n, answered=each != "-", crashed=each == "x") for n, each in enumerate(checks)]
+    found = [health.observe(2.0 * n, answered=check != "-", crashed=check == "x") for n, check in enumerate(checks)]
     assert found[-1] == problem
 
 

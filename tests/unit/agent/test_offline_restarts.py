@@ -39,7 +39,7 @@ def task(
     return created
 
 
-def made_of(tasks: list[objects.Task], acknowledged: set[str] | None = None) -> list[objects.Task]:
+def replacements_for(tasks: list[objects.Task], acknowledged: set[str] | None = None) -> list[objects.Task]:
     ids = iter(f"new{number}" for number in range(100))
     return offline_restarts.replacements(tasks, acknowledged or set(), now_ms=NOW_MS, new_id=lambda: next(ids))
 
@@ -49,7 +49,7 @@ def test_replacement_inherits_slot_spec_and_address() -> None:
     old = task("old", state=FAILED)
     old.networks.add(network_id="n", addresses=["10.0.0.5/24"])
     old.spec.container.image = "web:1"
-    (created,) = made_of([old])
+    (created,) = replacements_for([old])
     assert (created.id, created.replaces, created.slot, created.restart_count) == ("new0", "old", 1, 1)
     assert (created.networks, created.spec) == (old.networks, old.spec)
     assert (created.status.state, created.desired_state) == (types.TASK_STATE_ASSIGNED, RUNNING)
@@ -59,7 +59,7 @@ def test_restart_delay_is_spent_in_ready() -> None:
     """A replacement is prepared immediately and starts after its delay."""
     old = task("old", state=FAILED)
     old.spec.restart.delay_ms = 5_000
-    (created,) = made_of([old])
+    (created,) = replacements_for([old])
     assert (created.desired_state, created.not_before_unix_ms) == (READY, NOW_MS + 5_000)
     for at_ms, due in ((NOW_MS + 4_999, []), (NOW_MS + 5_000, ["new0"])):
         assert offline_restarts.due_to_start([old, created], offline_since_ms=NOW_MS, now_ms=at_ms) == due
@@ -85,12 +85,12 @@ def test_remote_predecessor_gets_the_full_stop_timeout() -> None:
 )
 def test_running_and_stopped_tasks_are_not_replaced(kept: objects.Task) -> None:
     """A task that is running, stopping or stopped gets no replacement."""
-    assert made_of([kept]) == []
+    assert replacements_for([kept]) == []
 
 
 def test_acknowledged_exit_is_left_to_the_leader() -> None:
     """The leader may already have moved the slot to another node."""
-    assert made_of([task("old", state=FAILED)], acknowledged={"old"}) == []
+    assert replacements_for([task("old", state=FAILED)], acknowledged={"old"}) == []
 
 
 _SOUP = st.lists(st.tuples(st.integers(1, 3), st.sampled_from([192, 384, 512, 576, 640, 704, 768, 832])), max_size=8)
@@ -102,25 +102,25 @@ def test_slot_has_one_replacement_and_respects_max_attempts(
 ) -> None:
     """A slot has one replacement at a time, and at most max_attempts in total."""
     tasks = [task(f"t{number}", slot, state=state) for number, (slot, state) in enumerate(soup)]  # type: ignore[arg-type]
-    for number, each in enumerate(tasks):
-        each.meta.created_at_unix_ms += number
-        each.spec.restart.max_attempts = most
+    for number, item in enumerate(tasks):
+        item.meta.created_at_unix_ms += number
+        item.spec.restart.max_attempts = most
     own: set[str] = set()
     ids = iter(f"new{number:04}" for number in range(1000))
-    made_in: dict[int, int] = {}
+    restarts_by_slot: dict[int, int] = {}
     for number in range(rounds):
         created = offline_restarts.replacements(tasks, set(), now_ms=NOW_MS + number, new_id=lambda: next(ids))
-        assert len({each.slot for each in created}) == len(created)
-        for each in created:
-            assert not any(other.slot == each.slot and other.status.state <= RUNNING for other in tasks)
-            made_in[each.slot] = made_in.get(each.slot, 0) + 1
-            tasks.append(each)
-            own.add(each.id)
-            each.status.state = FAILED
+        assert len({task.slot for task in created}) == len(created)
+        for item in created:
+            assert not any(other.slot == item.slot and other.status.state <= RUNNING for other in tasks)
+            restarts_by_slot[item.slot] = restarts_by_slot.get(item.slot, 0) + 1
+            tasks.append(item)
+            own.add(item.id)
+            item.status.state = FAILED
         gone = offline_restarts.expired_history(tasks, own)
-        tasks = [each for each in tasks if each.id not in gone]
+        tasks = [task for task in tasks if task.id not in gone]
     if most:
-        assert all(count <= most for count in made_in.values())
+        assert all(count <= most for count in restarts_by_slot.values())
     assert len(tasks) <= len(soup) + 3 * (max(defaults.REPLACEMENTS_KEPT, most + 1) + 1)
 
 
@@ -171,9 +171,10 @@ def test_offline_worker_replaces_a_failed_task_and_reports_it(tmp_path: Path) ->
             await crash(node, "t1")
             created = await wait_for_replacement(node, "t1")
             batch = await node.reporter.next_batch()
-            assert [(one.task_id, one.replaces, one.restart_count) for one in batch.replacements] == [
-                (created, "t1", 1)
-            ]
+            assert [
+                (replacement.task_id, replacement.replaces, replacement.restart_count)
+                for replacement in batch.replacements
+            ] == [(created, "t1", 1)]
             assert batch.updates[0].task_id == "t1"
             assert batch.updates[0].status.state == FAILED
             restarting.cancel()
@@ -226,7 +227,7 @@ def test_local_replacement_survives_an_agent_restart(tmp_path: Path) -> None:
             node = make_node(tmp_path, group, ScriptedNode(there=dict(there)))
             await node.worker.runtime_connected()
             batch = await node.reporter.next_batch()
-            assert [one.task_id for one in batch.replacements] == [replacement_id]
+            assert [replacement.task_id for replacement in batch.replacements] == [replacement_id]
             node.worker.apply_assignments(assigned(on_this_node("t1")))
             assert node.worker.controllers[replacement_id].task.desired_state == RUNNING, (
                 "the leader has not rejected it"
@@ -306,9 +307,9 @@ def test_offline_task_history_is_limited(tmp_path: Path) -> None:
             batch = await node.reporter.next_batch()
             assert len(batch.replacements) == defaults.REPLACEMENTS_KEPT + 1
             known = "t1"
-            for one in batch.replacements:
-                assert one.replaces == known
-                known = one.task_id
+            for replacement in batch.replacements:
+                assert replacement.replaces == known
+                known = replacement.task_id
             assert known == last
             restarting.cancel()
             cancel_controllers(node.worker)

@@ -177,7 +177,7 @@ def test_host_namespaces() -> None:
     task.spec.container.device_cgroup_rules.append("c 189:* rw")
     config = container_config(task, ImageConfig(), ["true"], [], NODE)
     apply_privileges(config, task)
-    assert {each["type"] for each in config["linux"]["namespaces"]} == {"pid", "mount", "cgroup", "network"}
+    assert {namespace["type"] for namespace in config["linux"]["namespaces"]} == {"pid", "mount", "cgroup", "network"}
     assert "hostname" not in config
     assert [mount["type"] for mount in config["mounts"] if mount["destination"] == "/dev/shm"] == ["bind"]
     assert config["linux"]["resources"]["devices"][-1] == {"allow": True, "type": "c", "major": 189, "access": "rw"}

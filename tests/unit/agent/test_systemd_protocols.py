@@ -16,7 +16,7 @@ from orch_runtime.log import WARNING, log
 
 logs.configure()
 write_event(INFO, "started")
-log(WARNING, "keeper: slow")
+log(WARNING, "keeper.slow")
 logs.get("agent").exception("failed", ValueError("why"))
 """
 _WATCHDOG = """

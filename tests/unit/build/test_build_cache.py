@@ -64,7 +64,7 @@ def test_clear_removes_all_unused_entries(store: ImageStore) -> None:
     cache, contexts = BuildCache(store), BuildContextStore.for_store(store.root)
     spec = MountSpec(kind="cache", target="/c", id="c")
     with (
-        CacheMounts.for_store(store.root).use(spec, lambda _folder: None, threading.Event()),
+        CacheMounts.for_store(store.root).use(spec, lambda _directory: None, threading.Event()),
         contexts.opened("a" * 64),
     ):
         assert cache.usage().total == 3

@@ -20,7 +20,7 @@ def build_of(text: str) -> Build:
 
 
 def test_git_contexts_are_checked_out(tmp_path: Path, serving_git: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    """URL#REF:FOLDER becomes a temporary directory, and links in the repository cannot leave it."""
+    """URL#REF:DIRECTORY becomes a temporary directory, and links in the repository cannot leave it."""
     monkeypatch.setenv("no_proxy", "127.0.0.1")
     work = tmp_path / "served"
     (work / "app").mkdir(parents=True)

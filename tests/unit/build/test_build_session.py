@@ -45,14 +45,14 @@ class Node:
 
     def __init__(self, directory: Path) -> None:
         self.place = BuildEnvironment(directory / "images", directory / "runtime.sock")
-        self.folder = directory / "context"
-        self.folder.mkdir()
+        self.directory = directory / "context"
+        self.directory.mkdir()
         self.sent: list[bytes] = []
         self.events: list[list[object]] = []
 
     def write(self, **contents: str) -> None:
         for name, text in contents.items():
-            path = self.folder / name.replace("__", "/")
+            path = self.directory / name.replace("__", "/")
             path.parent.mkdir(parents=True, exist_ok=True)
             path.write_text(text)
 
@@ -65,7 +65,7 @@ class Node:
         self.events.clear()
         try:
             with ours:
-                directory = "" if options.pop("no_folder", False) else str(self.folder)
+                directory = "" if options.pop("no_directory", False) else str(self.directory)
                 requested = Build(directory, inline=dockerfile, **options)  # type: ignore[arg-type]
                 image = client.build(session, requested, self)
         finally:
@@ -110,16 +110,16 @@ ALL = "FROM scratch\nCOPY . /\n"
 def test_only_changed_files_are_uploaded(node: Node) -> None:
     """Later builds upload only modified files, and reflect deletions and type changes."""
     node.write(a="A", d__b="B", d__c="C", e="E")
-    (node.folder / "link").symlink_to("a")
-    (node.folder / "d").chmod(0o711)
+    (node.directory / "link").symlink_to("a")
+    (node.directory / "d").chmod(0o711)
     assert node.build(ALL) == ["/a", "/d/b", "/d/c", "/e", "/link"]
     assert sorted(node.sent) == [b"A", b"B", b"C", b"E"]
     assert node.build(ALL) == ["/a", "/d/b", "/d/c", "/e", "/link"]
     assert (node.sent, [event[0] for event in node.events].count("cached")) == ([], 1)
     node.write(d__b="changed")
-    (node.folder / "link").unlink()
-    (node.folder / "link").symlink_to("d")
-    (node.folder / "e").unlink()
+    (node.directory / "link").unlink()
+    (node.directory / "link").symlink_to("d")
+    (node.directory / "e").unlink()
     node.write(e__f="F")
     assert node.build(ALL) == ["/a", "/d/b", "/d/c", "/e/f", "/link"]
     assert sorted(node.sent) == [b"F", b"changed"]
@@ -156,20 +156,20 @@ def test_stale_context_is_uploaded_again(node: Node) -> None:
 def test_dockerignore_excludes_files(node: Node) -> None:
     """Ignored files are not uploaded. Exceptions apply, and a Dockerfile-specific ignore file takes precedence."""
     node.write(keep="k", drop__a="a", drop__b="b", log="x", drop__deep__c="c")
-    (node.folder / ".dockerignore").write_text("log\ndrop\n!drop/b\n!drop/deep/c\n.dockerignore\n")
+    (node.directory / ".dockerignore").write_text("log\ndrop\n!drop/b\n!drop/deep/c\n.dockerignore\n")
     assert node.build(ALL) == ["/drop/b", "/drop/deep/c", "/keep"]
     assert sorted(node.sent) == [b"b", b"c", b"k"]
     with pytest.raises(CliError, match=r"cannot build") as caught:
         node.build("FROM scratch\nCOPY log /\n")
     assert "'log' does not exist in the build context" in caught.value.why
     assert ".dockerignore" in caught.value.why
-    (node.folder / "my").write_text(ALL)
-    (node.folder / "my.dockerignore").write_text("*\n!log\n")
-    rules = read_ignore_rules(str(node.folder), str(node.folder / "my"))
-    assert [entry[0] for entry in list_directory(str(node.folder), rules)] == ["log"]
-    (node.folder / "my.dockerignore").write_text("[\n")
+    (node.directory / "my").write_text(ALL)
+    (node.directory / "my.dockerignore").write_text("*\n!log\n")
+    rules = read_ignore_rules(str(node.directory), str(node.directory / "my"))
+    assert [entry[0] for entry in list_directory(str(node.directory), rules)] == ["log"]
+    (node.directory / "my.dockerignore").write_text("[\n")
     with pytest.raises(CliError, match=r"my\.dockerignore"):
-        read_ignore_rules(str(node.folder), str(node.folder / "my"))
+        read_ignore_rules(str(node.directory), str(node.directory / "my"))
 
 
 def test_files_keep_their_times_unless_a_date_is_given(node: Node) -> None:
@@ -177,7 +177,7 @@ def test_files_keep_their_times_unless_a_date_is_given(node: Node) -> None:
     images = []
     for changed_s in (1_000_000_000, 1_100_000_000):
         node.write(a="A")
-        os.utime(node.folder / "a", (changed_s, changed_s))
+        os.utime(node.directory / "a", (changed_s, changed_s))
         node.build(ALL, no_cache=True)
         found = node.tree.lookup("/a")
         assert found is not None
@@ -189,9 +189,9 @@ def test_files_keep_their_times_unless_a_date_is_given(node: Node) -> None:
 
 def test_build_without_context(node: Node) -> None:
     """A Dockerfile alone is enough unless it copies from the context."""
-    assert node.build("FROM scratch\nCOPY <<EOF /made\nx\nEOF\n", no_folder=True) == ["/made"]
+    assert node.build("FROM scratch\nCOPY <<EOF /made\nx\nEOF\n", no_directory=True) == ["/made"]
     with pytest.raises(CliError) as caught:
-        node.build("FROM scratch\nCOPY no-such /\n", no_folder=True)
+        node.build("FROM scratch\nCOPY no-such /\n", no_directory=True)
     assert "'no-such' does not exist in the build context (none was given)" in caught.value.why
 
 

@@ -15,7 +15,7 @@ from orch_images.build_errors import BuildError, DockerfileError
 from orch_images.layers.merged import MergedTree, Node
 from orch_images.model import ImageInfo
 from orch_images.store import ImageStore
-from unit.images.archives import entry, folder, hardlink, symlink, tar
+from unit.images.archives import directory_entry, entry, hardlink, symlink, tar
 
 pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="layers hold owners: needs root")
 
@@ -31,22 +31,22 @@ class Project:
     """A build context and a store."""
 
     def __init__(self, directory: Path) -> None:
-        self.folder = directory / "context"
-        self.folder.mkdir()
+        self.directory = directory / "context"
+        self.directory.mkdir()
         self.store = ImageStore(directory / "images", durable=False)
         self.events: list[BuildEvent] = []
 
     def write(self, **contents: str) -> None:
         for name, text in contents.items():
-            path = self.folder / name.replace("__", "/")
+            path = self.directory / name.replace("__", "/")
             path.parent.mkdir(parents=True, exist_ok=True)
             path.write_text(text)
 
     def build(self, dockerfile: str, **options: object) -> ImageInfo:
-        (self.folder / "Dockerfile").write_text(dockerfile)
+        (self.directory / "Dockerfile").write_text(dockerfile)
         self.events.clear()
         builder = DirectoryBuilder(self.store, NoRunner())
-        return builder.build_directory(self.folder, progress=self.events.append, **options)  # type: ignore[arg-type]
+        return builder.build_directory(self.directory, progress=self.events.append, **options)  # type: ignore[arg-type]
 
     def cached(self) -> list[int]:
         return [event.step for event in self.events if event.kind is EventKind.CACHED]
@@ -165,8 +165,8 @@ def test_wildcards_choose_sources(project: Project) -> None:
 def test_owners_and_modes(project: Project) -> None:
     """Files belong to root unless --chown gives an ID or a name from the image. --chmod sets modes."""
     project.write(a="A", passwd="app:x:7:8::/:/bin/sh\n", group="staff:x:50:\n")
-    os.chown(project.folder / "a", 1234, 1234)
-    (project.folder / "a").chmod(0o640)
+    os.chown(project.directory / "a", 1234, 1234)
+    (project.directory / "a").chmod(0o640)
     info = project.build(
         """FROM scratch
 COPY passwd group /etc/
@@ -193,9 +193,9 @@ COPY --chown=9 --chmod=0711 a /number
 def test_links_cannot_escape_the_context(project: Project) -> None:
     """Links inside a directory are copied as links. A link used as a source resolves within the context."""
     project.write(d__f="inside", etc__passwd="mine")
-    (project.folder / "d/link").symlink_to("f")
-    (project.folder / "d/out").symlink_to("/etc/passwd")
-    (project.folder / "host").symlink_to("../../../../../../etc/passwd")
+    (project.directory / "d/link").symlink_to("f")
+    (project.directory / "d/out").symlink_to("/etc/passwd")
+    (project.directory / "host").symlink_to("../../../../../../etc/passwd")
     info = project.build("FROM scratch\nCOPY d /d/\nCOPY d/link /followed\nCOPY host /host\nCOPY d/out /out\n")
     assert project.node(info, "/d/link").is_symlink
     assert project.node(info, "/d/out").is_symlink
@@ -206,7 +206,7 @@ def test_links_cannot_escape_the_context(project: Project) -> None:
 def test_destination_may_be_a_link(project: Project) -> None:
     """A link in the destination path is resolved inside the image."""
     project.write(a="A", d__usr__keep="")
-    (project.folder / "d/lib").symlink_to("/usr")
+    (project.directory / "d/lib").symlink_to("/usr")
     info = project.build("FROM scratch\nCOPY d /\nCOPY a /lib/a\nCOPY a /lib/\n")
     assert project.paths(info) == ["/lib", "/usr/a", "/usr/keep"]
 
@@ -242,10 +242,10 @@ def test_cache_depends_on_content_not_timestamps(project: Project) -> None:
     first = project.build(dockerfile)
     assert project.build(dockerfile).id == first.id
     assert project.cached() == [2, 3, 4]
-    os.utime(project.folder / "a", (1, 1))
+    os.utime(project.directory / "a", (1, 1))
     project.build(dockerfile)
     assert project.cached() == [2, 3, 4]
-    (project.folder / "b").chmod(0o600)
+    (project.directory / "b").chmod(0o600)
     project.build(dockerfile)
     assert project.cached() == [2]
     project.write(a="changed")
@@ -278,7 +278,7 @@ def _archive(path: Path, compression: str, *members: tuple[str, str]) -> None:
 @pytest.mark.parametrize("compression", ["", "gz", "bz2", "xz"])
 def test_add_unpacks_local_archives_and_copy_does_not(project: Project, compression: str) -> None:
     """ADD unpacks an archive whatever its name, with its owners; COPY copies it as it is."""
-    _archive(project.folder / "data", compression, ("d/f", "in the archive"))
+    _archive(project.directory / "data", compression, ("d/f", "in the archive"))
     project.write(plain="text")
     info = project.build("FROM scratch\nADD data plain /add/\nCOPY data /copy/\n")
     assert project.paths(info) == ["/add/d/f", "/add/plain", "/copy/data"]
@@ -288,15 +288,17 @@ def test_add_unpacks_local_archives_and_copy_does_not(project: Project, compress
 def test_add_stays_inside_its_destination(project: Project) -> None:
     """Links and `..` in an archive are resolved inside the destination, and devices are skipped."""
     device = entry("null", type=tarfile.CHRTYPE, devmajor=1, devminor=3)
-    (project.folder / "data").write_bytes(tar(entry("../../a"), symlink("l", "/"), entry("l/b"), device))
+    (project.directory / "data").write_bytes(tar(entry("../../a"), symlink("l", "/"), entry("l/b"), device))
     info = project.build("FROM scratch\nADD data /to/\n")
     assert project.paths(info) == ["/to/a", "/to/b", "/to/l"]
 
 
 def test_add_keeps_hard_links_and_the_directories_of_the_image(project: Project) -> None:
     """An archive changes neither the mode of a directory that it only passes through, nor a link to a directory."""
-    (project.folder / "base").write_bytes(tar(folder("tmp", mode=0o1777), folder("usr/bin"), symlink("bin", "usr/bin")))
-    (project.folder / "more").write_bytes(tar(entry("tmp/a"), folder("bin"), hardlink("bin/b", "tmp/a")))
+    (project.directory / "base").write_bytes(
+        tar(directory_entry("tmp", mode=0o1777), directory_entry("usr/bin"), symlink("bin", "usr/bin"))
+    )
+    (project.directory / "more").write_bytes(tar(entry("tmp/a"), directory_entry("bin"), hardlink("bin/b", "tmp/a")))
     info = project.build("FROM scratch\nADD base /\nADD more /\n")
     assert stat.S_IMODE(project.node(info, "/tmp").status.st_mode) == 0o1777
     assert project.node(info, "/usr/bin/b").status.st_nlink == 2
@@ -313,7 +315,7 @@ def test_build_for_another_platform(project: Project) -> None:
 
 def test_add_of_a_hostile_archive_is_rejected(project: Project) -> None:
     """An archive with a path through a file is rejected with the line of ADD, and leaves nothing."""
-    _archive(project.folder / "data", "gz", ("f", "x"), ("f/g", "x"))
+    _archive(project.directory / "data", "gz", ("f", "x"), ("f/g", "x"))
     with pytest.raises(BuildError, match=r"Dockerfile:2: .*not a directory"):
         project.build("FROM scratch\nADD data /\n")
     assert list((project.store.root / "staging").iterdir()) == []
@@ -337,7 +339,7 @@ def test_add_of_a_hostile_archive_is_rejected(project: Project) -> None:
         ("FROM scratch\nSTOPSIGNAL SIGFOO", "is not a signal"),
         ("FROM scratch\nSTOPSIGNAL 0", "is not a signal"),
         ('FROM scratch\nENV A="${B:?is needed}"', "the variable B is not set: is needed"),
-        ("FROM scratch\nARG 1A", "'1A' is not a name"),
+        ("FROM scratch\nARG 1A", "'1A' is not a valid name"),
         ("FROM ${X}", "expands to an empty image name"),
         ("FROM --platform=linux/vax scratch", "not a valid Linux platform"),
     ],
@@ -370,9 +372,9 @@ def test_unused_build_arguments_cause_a_warning(project: Project) -> None:
 def test_concurrent_builds_share_a_store(project: Project) -> None:
     """Concurrent builds in one store do not interfere with each other."""
     project.write(a="A")
-    (project.folder / "Dockerfile").write_text("FROM scratch\nARG N\nCOPY a /$N\nCOPY a /same\n")
+    (project.directory / "Dockerfile").write_text("FROM scratch\nARG N\nCOPY a /$N\nCOPY a /same\n")
     build: Callable[[int], ImageInfo] = lambda n: DirectoryBuilder(project.store, NoRunner()).build_directory(  # noqa: E731
-        project.folder, tag=f"t{n}", build_args={"N": str(n)}
+        project.directory, tag=f"t{n}", build_args={"N": str(n)}
     )
     with ThreadPoolExecutor(4) as pool:
         infos = list(pool.map(build, range(8)))

@@ -22,7 +22,7 @@ def caches(tmp_path: Path) -> CacheMounts:
 @contextlib.contextmanager
 def used(caches: CacheMounts, name: str, *, sharing: str = "shared") -> Iterator[Path]:
     spec = MountSpec(kind="cache", target="/c", id=name, sharing=sharing)
-    with caches.use(spec, lambda _folder: None, threading.Event()) as directory:
+    with caches.use(spec, lambda _directory: None, threading.Event()) as directory:
         yield directory
 
 

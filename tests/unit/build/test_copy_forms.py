@@ -39,22 +39,22 @@ class Project:
     """A build context and a store."""
 
     def __init__(self, directory: Path) -> None:
-        self.folder = directory / "context"
-        self.folder.mkdir()
+        self.directory = directory / "context"
+        self.directory.mkdir()
         self.store = ImageStore(directory / "images", durable=False)
         self.events: list[BuildEvent] = []
 
     def write(self, *names: str) -> None:
         for name in names:
-            path = self.folder / name
+            path = self.directory / name
             path.parent.mkdir(parents=True, exist_ok=True)
             path.write_text(name)
 
     def build(self, dockerfile: str, **options: object) -> ImageInfo:
-        (self.folder / "Dockerfile").write_text(dockerfile)
+        (self.directory / "Dockerfile").write_text(dockerfile)
         self.events.clear()
         builder = DirectoryBuilder(self.store, NoRunner())
-        return builder.build_directory(self.folder, progress=self.events.append, **options)  # type: ignore[arg-type]
+        return builder.build_directory(self.directory, progress=self.events.append, **options)  # type: ignore[arg-type]
 
     def cached(self) -> list[int]:
         return [event.step for event in self.events if event.kind is EventKind.CACHED]
@@ -116,7 +116,7 @@ COPY --parents a/./deep/*.txt /three
         "/two/a/deep/w.txt",
         "/two/b/v.txt",
     ]
-    (project.folder / "a/x.md").write_text("other")
+    (project.directory / "a/x.md").write_text("other")
     assert project.build(dockerfile).id == info.id
     assert project.cached() == [2, 3, 4]
     with pytest.raises(BuildError, match="leaves nothing to copy"):
@@ -200,8 +200,8 @@ def test_add_fetches_git_repositories(
 def test_symbolic_chmod(project: Project) -> None:
     """--chmod accepts symbolic modes. X makes only directories and programs executable."""
     project.write("d/f", "d/program")
-    (project.folder / "d/f").chmod(0o600)
-    (project.folder / "d/program").chmod(0o700)
+    (project.directory / "d/f").chmod(0o600)
+    (project.directory / "d/program").chmod(0o700)
     info = project.build("FROM scratch\nCOPY --chmod=a+rX,o-r d /d\n")
     modes = {path: stat.S_IMODE(project.node(info, path).status.st_mode) for path in ("/d", "/d/f", "/d/program")}
     assert modes == {"/d": 0o751, "/d/f": 0o640, "/d/program": 0o751}
@@ -273,14 +273,14 @@ def test_add_downloads_urls(project: Project, monkeypatch: pytest.MonkeyPatch) -
 
 def test_add_can_leave_an_archive_as_it_is(project: Project) -> None:
     """ADD --unpack=false copies a local archive."""
-    (project.folder / "t.tgz").write_bytes(_tar())
+    (project.directory / "t.tgz").write_bytes(_tar())
     info = project.build("FROM scratch\nADD t.tgz /a/\nADD --unpack=false t.tgz /b/\n")
     assert project.paths(info) == ["/a/inside", "/b/t.tgz"]
 
 
 def test_add_keeps_the_owners_within_an_archive(project: Project) -> None:
     """As in BuildKit, --chown applies to the destination directory but not to the unpacked files."""
-    with tarfile.open(project.folder / "a.tar", "w") as archive:
+    with tarfile.open(project.directory / "a.tar", "w") as archive:
         member = tarfile.TarInfo("f")
         member.uid, member.gid = 7, 8
         archive.addfile(member)
@@ -292,9 +292,9 @@ def test_add_keeps_the_owners_within_an_archive(project: Project) -> None:
 def test_destination_link_is_followed(project: Project) -> None:
     """COPY follows a link that is the destination, but replaces a link inside the destination directory."""
     project.write("new", "old/file")
-    (project.folder / "new").write_text("new")
-    (project.folder / "old/file").write_text("old")
-    (project.folder / "old/link").symlink_to("file")
+    (project.directory / "new").write_text("new")
+    (project.directory / "old/file").write_text("old")
+    (project.directory / "old/link").symlink_to("file")
     info = project.build("FROM scratch\nCOPY old /a\nCOPY new /a/link\nCOPY old /b\n")
     tree = MergedTree(project.store.lower_dirs(info))
     links = [node.path for node in tree.walk(tree.root()) if node.is_symlink]
@@ -368,9 +368,9 @@ def test_source_date_epoch_makes_builds_reproducible(tmp_path: Path) -> None:
         (tmp_path / name).mkdir()
         project = Project(tmp_path / name)
         project.write("a/f", "old")
-        os.utime(project.folder / "a/f", (dated_s, dated_s))
-        os.utime(project.folder / "a", (dated_s, dated_s))
-        os.utime(project.folder / "old", (5, 5))
+        os.utime(project.directory / "a/f", (dated_s, dated_s))
+        os.utime(project.directory / "a", (dated_s, dated_s))
+        os.utime(project.directory / "old", (5, 5))
         dockerfile = "FROM scratch\nWORKDIR /w\nCOPY a new/\nCOPY old .\nCOPY <<EOF /h\nx\nEOF\n"
         info = project.build(dockerfile, build_args={"SOURCE_DATE_EPOCH": "1700000000"})
         ids.append(info.id)
@@ -406,7 +406,7 @@ def test_absent_base_image_is_fetched_once(project: Project, tmp_path: Path) -> 
         (tmp_path / "other/Dockerfile").write_text("FROM scratch\nCOPY Dockerfile /made\n")
         DirectoryBuilder(project.store, NoRunner()).build_directory(tmp_path / "other", tag=name)
 
-    (project.folder / "Dockerfile").write_text("FROM far:1 AS a\nFROM far:1\nCOPY --from=a /made /again\n")
-    info = DirectoryBuilder(project.store, NoRunner(), fetch_image=fetch).build_directory(project.folder)
+    (project.directory / "Dockerfile").write_text("FROM far:1 AS a\nFROM far:1\nCOPY --from=a /made /again\n")
+    info = DirectoryBuilder(project.store, NoRunner(), fetch_image=fetch).build_directory(project.directory)
     assert requested == ["far:1"]
     assert project.paths(info) == ["/again", "/made"]

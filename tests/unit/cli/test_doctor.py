@@ -33,7 +33,7 @@ def healthy(names: tuple[str, ...] = NAMES) -> Examination:
 
 def probe(examination: Examination, source: str, target: str) -> PeerProbe:
     """Returns the probe from one node to another."""
-    return next(each for each in examination.probed[source].probes if each.node_id == target)
+    return next(probe for probe in examination.probed[source].probes if probe.node_id == target)
 
 
 def only(examination: Examination) -> Finding:
@@ -128,7 +128,7 @@ def test_stopped_daemon_differs_from_unreachable_host() -> None:
 
 
 def test_identical_errors_are_merged() -> None:
-    """If every node is busy with another examination, that is reported once."""
+    """If every node is busy with another network check, that is reported once."""
     examination = healthy()
     examination.refused = dict.fromkeys(NAMES, "another one is under way")
     assert only(examination).nodes == NAMES

@@ -92,7 +92,7 @@ def test_copy_follows_a_linked_destination_but_never_replaces_it(decoy: Path) ->
 @pytest.mark.parametrize(
     ("kind", "response"),
     [
-        *((session.NEED, each) for each in (["", [1]], ["", [2]], ["", ["../key"]], ["..", [0]], 7)),
+        *((session.NEED, request) for request in (["", [1]], ["", [2]], ["", ["../key"]], ["..", [0]], 7)),
         (session.RESULT, {"id": "--privileged other"}),
     ],
 )

@@ -154,4 +154,4 @@ def test_servers_are_not_mistaken_for_one_shot_tasks() -> None:
     stack.start("web")
     stack.start("db").status.health.state = types.HEALTH_STATE_HEALTHY
     assert [stack.status(0), stack.status(5)] == [None, 0]
-    assert [each.state for each in stack.progress] == ["converged", "converged"]
+    assert [service.state for service in stack.progress] == ["converged", "converged"]

@@ -120,13 +120,15 @@ def test_network_modes() -> None:
     host = service("network_mode: host\nports: ['8080:80']")
     assert (host.task.container.namespaces.network, list(host.endpoint.ports)) == ("host", [])
     spec = load(WEB + "    network_mode: lan\nnetworks: {n: {name: lan, external: true, internal: true}}").spec
-    assert [each.target for each in spec.services[0].task.networks] == list(spec.external_networks) == ["lan"]
+    assert (
+        [attachment.target for attachment in spec.services[0].task.networks] == list(spec.external_networks) == ["lan"]
+    )
 
 
 def test_a_dependency_cycle_in_list_form_is_broken() -> None:
     """Swarm deploys such a file, so orch drops one dependency."""
     loaded = load("services: {b: {image: a, depends_on: [a]}, a: {image: a, depends_on: [b]}}")
-    assert [len(each.depends_on) for each in loaded.spec.services] == [1, 0]
+    assert [len(service.depends_on) for service in loaded.spec.services] == [1, 0]
     assert "depend on each other" in str(loaded.warnings[0])
 
 

@@ -24,7 +24,7 @@ FILES = {"common/services.yml": BASE, "common/base.env": "FROM_FILE=yes"}
 
 def web(text: str, **options: object) -> ContainerSpec:
     loaded = load(text, **options)  # type: ignore[arg-type]
-    return next(each.task.container for each in loaded.spec.services if each.annotations.name == "shop_web")
+    return next(service.task.container for service in loaded.spec.services if service.annotations.name == "shop_web")
 
 
 def test_extending_service_takes_precedence() -> None:

@@ -20,7 +20,7 @@ secrets: {key: {file: key}}
     }
     main = "include: [db/c.yml]\nservices: {web: {image: web, depends_on: [db], environment: [OWN]}}"
     loaded = load(main, files=files, env={"TAG": "2"})
-    db, _, web = (each.task.container for each in loaded.spec.services)
+    db, _, web = (service.task.container for service in loaded.spec.services)
     assert (db.image, db.mounts[0].source, db.env, web.env) == ("db:2", "/stack/db/data", ["A=1", "OWN=yes"], [])
     assert [build.context for build in loaded.builds] == ["/stack/db", "git@example.com:a.git"]
     assert loaded.spec.secrets[0].data == b"secret"
@@ -40,7 +40,7 @@ def test_shared_includes_overrides_and_extends() -> None:
         "base": "services: {a: {image: a, post_start: [{command: x}]}, c: {image: c}}",
     }
     loaded = load("include: [x/c, base]\nservices: {a: {user: me}, b: {extends: c}}", files=files)
-    a, b, _ = (each.task.container for each in loaded.spec.services)
+    a, b, _ = (service.task.container for service in loaded.spec.services)
     assert (a.user, len(a.post_start), b.image, loaded.warnings) == ("me", 1, "c", ())
 
 
@@ -77,7 +77,7 @@ configs: {conf: {environment: OWN}}
     }
     main = f"include: [{include}]\nservices: {{db: {{user: me}}, web: {{image: web, env_file: db/e}}}}"
     spec = load(main, files=files).spec
-    db, web = (each.task.container for each in spec.services)
+    db, web = (service.task.container for service in spec.services)
     assert (db.env, db.labels["A"], db.post_start[0].env) == (["A=yes", "OWN=yes"], "yes", ["OWN=yes"])
     assert (spec.secrets[0].data, spec.configs[0].data, web.env) == (b"yes", b"yes", ["A=no"])
 

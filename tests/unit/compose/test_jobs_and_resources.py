@@ -22,7 +22,7 @@ def test_job_modes() -> None:
 def test_generic_resources() -> None:
     """Kinds keep their spelling, and a value may be text."""
     reserved = service(reserving("{kind: NVIDIA-GPU, value: '2'}", "{kind: ssd, value: 0}")).task.resources.reservations
-    assert [(each.kind, each.discrete) for each in reserved.generic] == [("NVIDIA-GPU", 2), ("ssd", 0)]
+    assert [(resource.kind, resource.discrete) for resource in reserved.generic] == [("NVIDIA-GPU", 2), ("ssd", 0)]
 
 
 @pytest.mark.parametrize(

@@ -62,14 +62,16 @@ networks:
   implied: {ipam: {config: [{subnet: 'fd00:8::/64'}]}}
 """
     spec = load(text).spec
-    families = {each.annotations.name: (not each.disable_ipv4, each.enable_ipv6) for each in spec.networks}
+    families = {network.annotations.name: (not network.disable_ipv4, network.enable_ipv6) for network in spec.networks}
     assert families == {
         "shop_two": (True, True),
         "shop_six": (False, True),
         "shop_implied": (True, True),
         "shop_default": (True, False),
     }
-    assert [each.ipv6_address for each in spec.services[0].task.networks if each.target == "shop_two"] == ["fd00:9::5"]
+    assert [
+        attachment.ipv6_address for attachment in spec.services[0].task.networks if attachment.target == "shop_two"
+    ] == ["fd00:9::5"]
     service = "services: {web: {image: x, networks: [n]}}\nnetworks:\n"
     assert "enable_ipv4: cannot disable IPv4" in problems(f"{service}  n: {{enable_ipv4: false}}\n")[0]
     both = problems(f"{service}  n: {{enable_ipv6: false, ipam: {{config: [{{subnet: 'fd00:8::/64'}}]}}}}\n")

@@ -21,5 +21,5 @@ TOP = "secrets: {a: {external: true}, b: {external: true}}\nconfigs: {a: {extern
 )
 def test_equivalent_entries_are_replaced(base: str, later: str, result: str) -> None:
     """Merging gives `result`, which defaults to the later entry."""
-    first, second, merged = (f"services: {{w: {{image: w, {one}}}}}\n{TOP}" for one in (base, later, result or later))
+    first, second, merged = (f"services: {{w: {{image: w, {text}}}}}\n{TOP}" for text in (base, later, result or later))
     assert load(first, second).spec == load(merged).spec

@@ -37,9 +37,9 @@ def test_host_and_none_exclude_other_networks(text: str) -> None:
 def test_bridge_means_the_default_network() -> None:
     """An external network `bridge` and `network_mode: bridge` both select the default network."""
     spec = load(PREDEFINED.format(name="bridge", more="")).spec
-    assert [each.target for each in spec.services[0].task.networks] == ["shop_default"]
+    assert [attachment.target for attachment in spec.services[0].task.networks] == ["shop_default"]
     assert not spec.external_networks
-    assert [each.target for each in service("network_mode: bridge").task.networks] == ["shop_default"]
+    assert [attachment.target for attachment in service("network_mode: bridge").task.networks] == ["shop_default"]
 
 
 def test_options_depend_on_the_driver() -> None:

@@ -16,7 +16,7 @@ def chain(length: int, body: str) -> str:
 def test_long_chains_load() -> None:
     """Chains of extends and depends_on may be longer than Python's recursion limit."""
     spec = load(chain(1200, "extends: NEXT, depends_on: !override [NEXT]")).spec
-    assert [each.task.container.image for each in spec.services] == ["a"] * 1201
+    assert [service.task.container.image for service in spec.services] == ["a"] * 1201
     assert list(validation.stack(spec)) == []
 
 

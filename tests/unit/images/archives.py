@@ -23,7 +23,7 @@ def entry(name: str, content: bytes = b"", **fields: Any) -> tuple[tarfile.TarIn
     return info, content
 
 
-def folder(name: str, **fields: Any) -> tuple[tarfile.TarInfo, bytes]:
+def directory_entry(name: str, **fields: Any) -> tuple[tarfile.TarInfo, bytes]:
     return entry(name, type=tarfile.DIRTYPE, **({"mode": 0o755} | fields))
 
 

@@ -92,14 +92,14 @@ class RealRegistry:
     """A docker-registry process.
 
     Args:
-        folder: the directory for its state.
+        directory: the directory for its state.
         tls: the certificate and key, to enable TLS.
         requires_login: whether it requires the credentials of `USER`.
     """
 
     def __init__(self, directory: Path, tls: tuple[Path, Path] | None = None, *, requires_login: bool = False) -> None:
         self._requires_login = requires_login
-        self._folder = directory
+        self._directory = directory
         self._tls = tls
         self._port = 0
         self._process: subprocess.Popen[bytes] | None = None
@@ -122,7 +122,7 @@ class RealRegistry:
         """Starts the registry and waits until it responds. The first start retries if the port is taken."""
         ports = [self._port] if self._port else [free_ports() for _ in range(PORTS_TRIED)]
         if not any(self._start_at(port) for port in ports):
-            raise AssertionError(f"docker-registry ends at once: {(self._folder / 'registry.log').read_text()}")
+            raise AssertionError(f"docker-registry ends at once: {(self._directory / 'registry.log').read_text()}")
 
     def _start_at(self, port: int) -> bool:
         assert DOCKER_REGISTRY is not None
@@ -130,15 +130,15 @@ class RealRegistry:
         http: dict[str, Any] = {"addr": f"127.0.0.1:{port}"}
         if self._tls:
             http["tls"] = {"certificate": str(self._tls[0]), "key": str(self._tls[1])}
-        config = self._folder / "registry.yml"
-        state = {"filesystem": {"rootdirectory": str(self._folder / "registry")}}
+        config = self._directory / "registry.yml"
+        state = {"filesystem": {"rootdirectory": str(self._directory / "registry")}}
         document = {"version": 0.1, "log": {"level": "error"}, "storage": state, "http": http}
         if self._requires_login:
-            users = self._folder / "users"
+            users = self._directory / "users"
             users.write_text(f"{USER[0]}:{_USER_BCRYPT}\n")
             document["auth"] = {"htpasswd": {"realm": "test", "path": str(users)}}
         config.write_text(json.dumps(document))
-        with (self._folder / "registry.log").open("wb") as log:
+        with (self._directory / "registry.log").open("wb") as log:
             self._process = subprocess.Popen([DOCKER_REGISTRY, "serve", str(config)], stdout=log, stderr=log)
         until_s = time.monotonic() + DEADLINE_S
         while self._process.poll() is None:

@@ -19,7 +19,7 @@ from orch_images.model import ConfigDocument, ImageConfig, write_config
 from orch_images.registry.pull import pull
 from orch_images.registry.settings import Settings
 from orch_images.store import ImageStore
-from unit.images.archives import ARCHITECTURE, OCI_INDEX, digest, docker_save, entry, folder, tar
+from unit.images.archives import ARCHITECTURE, OCI_INDEX, digest, directory_entry, docker_save, entry, tar
 from unit.images.registries import DOCKER_REGISTRY, RealRegistry, image, index
 
 
@@ -149,7 +149,9 @@ def test_only_the_requested_image_is_accepted(store: ImageStore, tmp_path: Path)
 
 def test_imported_root_file_system_can_be_saved(store: ImageStore, tmp_path: Path) -> None:
     """The layer's digest is that of orch's repacked tar, whichever tool created the input."""
-    unexpected = tar(entry("./etc/motd", b"hello", uname="somebody", mtime=5), folder("./etc"), form=tarfile.GNU_FORMAT)
+    unexpected = tar(
+        entry("./etc/motd", b"hello", uname="somebody", mtime=5), directory_entry("./etc"), form=tarfile.GNU_FORMAT
+    )
     info = store.import_rootfs(io.BytesIO(unexpected), "root:1")
     other = other_store(tmp_path)
     other.load(io.BytesIO(saved(store, "root:1")))

@@ -17,13 +17,13 @@ from orch_images.errors import ArchiveRefused, DigestMismatch, ImageNotFound, Li
 from orch_images.export import ArchiveWriter
 from orch_images.limits import UnpackLimits
 from orch_images.store import ImageStore
-from unit.images.archives import config_of, docker_save, entry, folder, oci_layout, tar
+from unit.images.archives import config_of, directory_entry, docker_save, entry, oci_layout, tar
 
 pytestmark = [
     pytest.mark.slow,
     pytest.mark.skipif(os.geteuid() != 0, reason="unpacking sets owners and makes whiteouts: needs root"),
 ]
-BASE = tar(folder("bin"), entry("bin/tool", b"tool", mode=0o755))
+BASE = tar(directory_entry("bin"), entry("bin/tool", b"tool", mode=0o755))
 TOP = tar(entry("etc/conf", b"conf"), entry("bin/.wh.tool"))
 
 

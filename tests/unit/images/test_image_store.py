@@ -10,10 +10,10 @@ from orch_images.errors import ArchiveRefused, ImageInUse, ImageNotFound, Invali
 from orch_images.layers.snapshots import Snapshots
 from orch_images.model import HealthCheck, read_config, write_config
 from orch_images.store import ImageStore
-from unit.images.archives import ARCHITECTURE, docker_save, entry, folder, tar
+from unit.images.archives import ARCHITECTURE, directory_entry, docker_save, entry, tar
 
 pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="unpacking sets owners and makes whiteouts: needs root")
-ROOTFS = tar(folder("./"), folder("./etc"), entry("./etc/hostname", b"x"))
+ROOTFS = tar(directory_entry("./"), directory_entry("./etc"), entry("./etc/hostname", b"x"))
 
 
 def test_root_file_system_becomes_an_image(store: ImageStore) -> None:

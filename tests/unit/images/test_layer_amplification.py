@@ -10,7 +10,7 @@ from orch_images.errors import ArchiveRefused, LimitExceeded
 from orch_images.layers.unpack import Extractor
 from orch_images.limits import UnpackLimits
 from orch_images.tar.reader import TarStream
-from unit.images.archives import entry, folder, hardlink, symlink, tar
+from unit.images.archives import directory_entry, entry, hardlink, symlink, tar
 
 pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="unpacking sets owners: needs root")
 
@@ -33,4 +33,4 @@ def test_maze_of_links_is_rejected(tmp_path: Path) -> None:
     """Without a limit, every entry behind these links costs 60,000 lookups."""
     links = (symlink(f"l{n}", "d/../" * 800 + f"l{n + 1}") for n in range(39))
     with pytest.raises(ArchiveRefused, match="links"):
-        unpack(tmp_path / "layer", tar(folder("d"), *links, entry("l0/file")))
+        unpack(tmp_path / "layer", tar(directory_entry("d"), *links, entry("l0/file")))

@@ -12,7 +12,7 @@ from orch_images.layers.safe_path import OPAQUE_XATTR
 from orch_images.layers.unpack import Extractor
 from orch_images.limits import UnpackLimits
 from orch_images.tar.reader import TarStream
-from unit.images.archives import entry, folder, hardlink, symlink, tar
+from unit.images.archives import directory_entry, entry, hardlink, symlink, tar
 
 pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="unpacking sets owners and makes whiteouts: needs root")
 LIMITS = UnpackLimits()
@@ -36,7 +36,7 @@ def test_metadata_is_preserved(tmp_path: Path) -> None:
     try:
         root = unpack(
             tmp_path / "root",
-            folder("d", mode=0o1777, mtime=5),
+            directory_entry("d", mode=0o1777, mtime=5),
             entry("d/f", b"hello", mode=0o6755, uid=12, gid=34, mtime=99, pax_headers={"SCHILY.xattr.user.a": "b"}),
             entry("deep/er/g", b""),
             symlink("l", "/etc/passwd"),
@@ -61,26 +61,26 @@ HOSTILE = {
     "through an absolute link": [symlink("a", "OUTSIDE"), entry("a/evil", b"x")],
     "through a relative link": [symlink("a", "../outside"), entry("a/evil", b"x")],
     "through a link to a link": [symlink("b", "../outside"), symlink("a", "b"), entry("a/evil", b"x")],
-    "folder over a link": [symlink("a", "../outside"), folder("a/evil")],
+    "directory over a link": [symlink("a", "../outside"), directory_entry("a/evil")],
     "hard link out": [hardlink("a", "../outside/secret")],
     "hard link through a link": [symlink("s", "../outside"), hardlink("a", "s/secret")],
     "hard link to nothing": [hardlink("a", "none")],
-    "hard link to a folder": [folder("d"), hardlink("a", "d")],
+    "hard link to a directory": [directory_entry("d"), hardlink("a", "d")],
     "hard link to the root": [hardlink("a", ".")],
     "device": [entry("sda", type=tarfile.BLKTYPE, devmajor=8)],
     "character device": [entry("mem", type=tarfile.CHRTYPE, devmajor=1, devminor=1)],
-    "overlay attribute": [folder("d", pax_headers={"SCHILY.xattr.trusted.overlay.redirect": "/etc"})],
+    "overlay attribute": [directory_entry("d", pax_headers={"SCHILY.xattr.trusted.overlay.redirect": "/etc"})],
     "user overlay attribute": [entry("d", pax_headers={"SCHILY.xattr.user.overlay.opaque": "y"})],
-    "whiteout of the parent": [folder("d"), entry("d/.wh...", b"")],
+    "whiteout of the parent": [directory_entry("d"), entry("d/.wh...", b"")],
     "whiteout of nothing": [entry(".wh.", b"")],
     "file as root": [entry("./", b"", type=tarfile.SYMTYPE, linkname="../outside")],
-    "file as a folder": [entry("f", b"x"), entry("f/g", b"x")],
-    "full folder replaced by a file": [entry("d/f", b"x"), entry("d", b"x")],
+    "file as a directory": [entry("f", b"x"), entry("f/g", b"x")],
+    "full directory replaced by a file": [entry("d/f", b"x"), entry("d", b"x")],
     "deep": [entry("a/" * 300 + "f", b"x")],
     "link loop": [symlink("a", "b"), symlink("b", "a"), entry("a/evil")],
 }
 #: containerd refuses these too, or they exceed a limit. The others are unpacked inside the root.
-REFUSED = ("hard link", "whiteout", "file as a folder", "deep", "link loop")
+REFUSED = ("hard link", "whiteout", "file as a directory", "deep", "link loop")
 
 
 @pytest.mark.parametrize("name", HOSTILE)
@@ -112,7 +112,12 @@ def test_last_duplicate_wins(tmp_path: Path) -> None:
     outside = tmp_path / "victim"
     outside.write_text("untouched")
     root = unpack(
-        tmp_path / "root", entry("a", b"1"), entry("a", b"2"), symlink("b", str(outside)), entry("b", b"3"), folder("a")
+        tmp_path / "root",
+        entry("a", b"1"),
+        entry("a", b"2"),
+        symlink("b", str(outside)),
+        entry("b", b"3"),
+        directory_entry("a"),
     )
     assert (root / "a").is_dir()
     assert (root / "b").read_bytes() == b"3"
@@ -134,7 +139,7 @@ def test_whiteouts_are_converted_for_overlayfs(tmp_path: Path) -> None:
         entry("kept", b"new"),
         entry(".wh.kept"),
         entry(".wh.dir"),
-        folder("dir"),
+        directory_entry("dir"),
         entry("both/f"),
         entry(".wh.both"),
         entry(".wh.above"),

@@ -32,7 +32,7 @@ from orch_images.registry.errors import NotInRegistry, RegistryDenied, RegistryE
 from orch_images.registry.pull import pull, resolve
 from orch_images.registry.settings import RegistrySettings, Settings
 from orch_images.store import ImageStore
-from unit.images.archives import OCI_INDEX, config_of, digest, entry, folder, tar
+from unit.images.archives import OCI_INDEX, config_of, digest, directory_entry, entry, tar
 from unit.images.registries import DOCKER_MANIFEST, DOCKER_REGISTRY, Content, FaultyRegistry, RealRegistry, image, index
 
 pytestmark = pytest.mark.slow
@@ -44,7 +44,10 @@ NONE = Settings()
 def layers(*, size_bytes: int = 200_000) -> list[bytes]:
     """Returns two layers, the second with content that does not compress."""
     noise = random.Random(7).randbytes(size_bytes)
-    return [tar(folder("etc"), entry("etc/name", b"first")), tar(entry("noise", noise), entry("etc/name", b"second"))]
+    return [
+        tar(directory_entry("etc"), entry("etc/name", b"first")),
+        tar(entry("noise", noise), entry("etc/name", b"second")),
+    ]
 
 
 def run_pull(store: ImageStore, name: str, settings_: Settings = NONE) -> list[str]:

@@ -13,7 +13,7 @@ from orch_images.registry.pull import pull
 from orch_images.registry.push import push
 from orch_images.registry.settings import Settings
 from orch_images.store import ImageStore
-from unit.images.archives import ARCHITECTURE, docker_save, entry, folder, tar
+from unit.images.archives import ARCHITECTURE, directory_entry, docker_save, entry, tar
 from unit.images.registries import DOCKER_REGISTRY, FaultyRegistry, RealRegistry, image
 
 pytestmark = pytest.mark.slow
@@ -68,7 +68,7 @@ def test_local_image_round_trips(store: ImageStore, tmp_path: Path) -> None:
 def test_pulled_image_keeps_its_digest(store: ImageStore, tmp_path: Path) -> None:
     """Pushing under a new tag in the same repository reuses the original manifest."""
     with RealRegistry(tmp_path) as registry:
-        content = image([tar(folder("etc"), entry("etc/name", b"x", uname="someone"))])
+        content = image([tar(directory_entry("etc"), entry("etc/name", b"x", uname="someone"))])
         received = registry.push("web", "1", content)
         pull(store, f"{registry.host}/web:1", lambda _text: None, NONE)
         store.tag(f"{registry.host}/web:1", f"{registry.host}/web:2")
@@ -83,7 +83,7 @@ def test_pulled_layer_is_mounted_or_copied(store: ImageStore, tmp_path: Path, *,
     (tmp_path / "two").mkdir()
     with RealRegistry(tmp_path / "one") as item, RealRegistry(tmp_path / "two") as two:
         target = item if same else two
-        content = image([tar(folder("etc"), entry("etc/name", b"x", uname="someone"))])
+        content = image([tar(directory_entry("etc"), entry("etc/name", b"x", uname="someone"))])
         item.push("base", "1", content)
         pull(store, f"{item.host}/base:1", lambda _text: None, NONE)
         name = f"{target.host}/team/other:1"
@@ -97,7 +97,7 @@ def test_pulled_layer_is_mounted_or_copied(store: ImageStore, tmp_path: Path, *,
 @needs_registry
 def test_loaded_image_keeps_its_layers(store: ImageStore, tmp_path: Path) -> None:
     """An image from another tool round-trips, although its tar has user names that files cannot store."""
-    store.load(_archive(tmp_path, [tar(folder("etc"), entry("etc/name", b"x", uname="someone"))], "web:1"))
+    store.load(_archive(tmp_path, [tar(directory_entry("etc"), entry("etc/name", b"x", uname="someone"))], "web:1"))
     with RealRegistry(tmp_path) as registry:
         name = f"{registry.host}/web:1"
         received = store.tag("web:1", name)

@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 from orch_images.errors import ArchiveRefused, LimitExceeded
 from orch_images.limits import UnpackLimits
 from orch_images.tar.reader import TarEntry, TarEntryKind, TarStream
-from unit.images.archives import entry, folder, symlink, tar
+from unit.images.archives import directory_entry, entry, symlink, tar
 
 LIMITS = UnpackLimits()
 
@@ -74,7 +74,7 @@ def test_random_bytes_do_not_crash_the_reader(noise: bytes) -> None:
 def test_changed_byte_is_read_or_rejected(data: st.DataObject) -> None:
     """A corrupted archive is either read or cleanly rejected."""
     long = entry("d/" + "n" * 180, b"content", pax_headers={"mtime": "1.5", "SCHILY.xattr.user.a": "b"})
-    raw = bytearray(tar(folder("d"), long, symlink("d/l", "t" * 150)))
+    raw = bytearray(tar(directory_entry("d"), long, symlink("d/l", "t" * 150)))
     at = data.draw(st.integers(0, len(raw) - 1))
     raw[at] ^= data.draw(st.integers(1, 255))
     with contextlib.suppress(ArchiveRefused):

@@ -13,7 +13,7 @@ from orch_images.errors import ArchiveRefused, StoreCorrupt
 from orch_images.layers.store import LayerStore
 from orch_images.layers.tar_record import TarRecorder
 from orch_images.limits import DEFAULT_UNPACK_LIMITS
-from unit.images.archives import digest, entry, folder, hardlink, symlink, tar
+from unit.images.archives import digest, directory_entry, entry, hardlink, symlink, tar
 
 pytestmark = pytest.mark.slow
 
@@ -46,7 +46,7 @@ def test_every_kind_of_entry(layers: LayerStore, form: int) -> None:
     noise = random.Random(1).randbytes(200_001)
     raw = tar(
         entry("b/late", noise, uname="somebody", mtime=3),
-        folder("./b", uid=7),
+        directory_entry("./b", uid=7),
         entry("b/" + "n" * 90 + "/" + "m" * 60, b"long"),
         hardlink("link", "b/late"),
         symlink("soft", "../../etc/passwd"),
@@ -80,7 +80,7 @@ def test_overwritten_files_are_reproduced(layers: LayerStore) -> None:
 _NAMES = st.sampled_from(["a", "b", "./a", "c/a", "c/b", "c", "c/.wh.a", ".wh.b"])
 _ENTRIES = st.one_of(
     st.builds(entry, _NAMES, st.binary(max_size=1200)),
-    st.builds(folder, _NAMES),
+    st.builds(directory_entry, _NAMES),
     st.builds(hardlink, _NAMES, _NAMES),
     st.builds(symlink, _NAMES, _NAMES),
 )

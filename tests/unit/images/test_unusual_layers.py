@@ -19,7 +19,7 @@ from orch_images.layers.merged import Attributes, LayerWriter, MergedTree
 from orch_images.model import read_config
 from orch_images.store import ImageStore
 from orch_images.tar.compression import open_decompressed
-from unit.images.archives import docker_save, entry, folder, hardlink, symlink, tar
+from unit.images.archives import directory_entry, docker_save, entry, hardlink, symlink, tar
 
 pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="unpacking sets owners: needs root")
 Entry = tuple[tarfile.TarInfo, bytes]
@@ -45,7 +45,7 @@ XATTRS = {"SCHILY.xattr.user.a": "b", "SCHILY.xattr.trusted.overlay.origin": "x"
 CASES = {
     "device and hard links": ([tar(device("dev/a"), hardlink("b", "dev/a"), hardlink("c", "b"))], []),
     "device over a lower file": ([tar(entry("a", b"old")), tar(device("a"))], []),
-    "own link": ([tar(folder("usr/lib"), symlink("lib", "usr/lib"), entry("lib/a", b"x"))], ["usr/lib/a"]),
+    "own link": ([tar(directory_entry("usr/lib"), symlink("lib", "usr/lib"), entry("lib/a", b"x"))], ["usr/lib/a"]),
     "dangling absolute link": ([tar(symlink("var/run", "/run"), entry("var/run/a", b"x"))], ["run/a"]),
     "changed link": (
         [tar(symlink("l", "a"), entry("l/f", b"x"), symlink("l", "b"), entry("l/f", b"x"))],
@@ -53,7 +53,7 @@ CASES = {
     ),
     "lower link": ([tar(entry("d/a", b"x"), symlink("l", "d")), tar(entry("l/b", b"x"), entry("l/.wh.a"))], ["d/b"]),
     "directory over a lower link": (
-        [tar(folder("d"), symlink("l", "d")), tar(folder("l"), entry("l/b", b"x"))],
+        [tar(directory_entry("d"), symlink("l", "d")), tar(directory_entry("l"), entry("l/b", b"x"))],
         ["l/b"],
     ),
     "implied directory over a lower file": ([tar(entry("a")), tar(entry("a/b/c", b"x"))], ["a/b/c"]),
@@ -65,7 +65,7 @@ CASES = {
         [
             tar(
                 entry(".wh..wh.aufs"),
-                folder(".wh..wh.orph"),
+                directory_entry(".wh..wh.orph"),
                 entry(".wh..wh.plnk/1.2", b"x"),
                 hardlink("a", ".wh..wh.plnk/1.2"),
             )
@@ -83,7 +83,10 @@ CASES = {
     "whiteout below a new file": ([tar(entry("d/a")), tar(entry("d", b"x"), entry("d/.wh.a"))], ["d"]),
     "opaque marker below a new file": ([tar(entry("d/a")), tar(entry("d", b"x"), entry("d/.wh..wh..opq"))], ["d"]),
     "opaque directory over a lower link": (
-        [tar(entry("d/a", b"x"), symlink("l", "d")), tar(folder("l"), entry("l/.wh..wh..opq"), symlink("l/a", "b"))],
+        [
+            tar(entry("d/a", b"x"), symlink("l", "d")),
+            tar(directory_entry("l"), entry("l/.wh..wh..opq"), symlink("l/a", "b")),
+        ],
         ["d/a"],
     ),
 }
@@ -100,7 +103,7 @@ def test_unusual_layer(store: ImageStore, name: str) -> None:
 
 def test_implied_directories_keep_lower_attributes(store: ImageStore) -> None:
     """A layer with tmp/a but no entry for tmp leaves the directory writable."""
-    status = load(store, tar(folder("tmp", mode=0o1777, uid=7)), tar(entry("tmp/a")))["tmp"].stat()
+    status = load(store, tar(directory_entry("tmp", mode=0o1777, uid=7)), tar(entry("tmp/a")))["tmp"].stat()
     assert (stat.S_IMODE(status.st_mode), status.st_uid) == (0o1777, 7)
 
 
@@ -136,7 +139,7 @@ _PATHS = st.lists(st.sampled_from(["a", "b", "a", "b", "..", ".wh.a", ".wh..wh..
 )
 _ENTRIES = st.one_of(
     st.builds(entry, _PATHS, st.binary(max_size=4)),
-    st.builds(folder, _PATHS),
+    st.builds(directory_entry, _PATHS),
     st.builds(device, _PATHS),
     st.builds(symlink, _PATHS, _PATHS | st.just("../../../../outside")),
     st.builds(hardlink, _PATHS, _PATHS),

@@ -117,9 +117,9 @@ def test_interface_port_conflicts_with_any_address() -> None:
     def at(host_ip: str) -> PortConfig:
         return PortConfig(target_port=80, published_port=80, mode=_INGRESS, host_ip=host_ip)
 
-    def exclude(one: PortConfig, other: PortConfig) -> bool:
+    def exclude(first: PortConfig, other: PortConfig) -> bool:
         book = PortAllocations()
-        book.hold("a", [one])
+        book.hold("a", [first])
         return bool(book.owner_of(other))
 
     assert exclude(at("eth1"), at("192.0.2.1"))

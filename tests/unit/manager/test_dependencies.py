@@ -96,8 +96,8 @@ def test_restored_version_must_run_again() -> None:
     first = task(1, task_states.COMPLETE, desired=task_states.SHUTDOWN)
     other = task(1, task_states.COMPLETE, version=1, desired=task_states.SHUTDOWN)
     again = task(1, task_states.RUNNING)
-    for number, each in enumerate((first, other, again)):
-        each.meta.created_at_unix_ms = number + 1
+    for number, item in enumerate((first, other, again)):
+        item.meta.created_at_unix_ms = number + 1
     assert wait(on(COMPLETED), [first, other]) == "waits for db to complete"
     assert wait(on(COMPLETED), [first, other, again]) == "waits for db to complete"
     again.status.state, again.desired_state = task_states.COMPLETE, task_states.SHUTDOWN
@@ -190,6 +190,10 @@ def test_update_of_one_shot_service_completes() -> None:
 def test_dependencies_are_deployed_first() -> None:
     """Services are sorted by name with dependencies first, which ``restart: true`` relies on."""
     specs = [service("a", 1, Dependency(service="c")), service("b"), service("c", 1, Dependency(service="b"))]
-    assert [each.annotations.name for each in in_dependency_order([item.spec for item in specs])] == ["b", "c", "a"]
+    assert [service.annotations.name for service in in_dependency_order([item.spec for item in specs])] == [
+        "b",
+        "c",
+        "a",
+    ]
     assert restarts_with([Dependency(service="c", restart=True)], {"c"})
     assert not restarts_with([Dependency(service="c")], {"c"})

@@ -25,20 +25,20 @@ ACTIVE, PAUSE, DRAIN = (
 
 
 def service(*constraints: str, version: int = 1) -> Service:
-    made = Service(id="service", spec_version=version)
-    made.spec.annotations.name = "agent"
-    getattr(made.spec.mode, "global").SetInParent()
-    made.spec.task.placement.constraints.extend(constraints)
-    made.spec.task.restart.delay_ms = 0
-    return made
+    result = Service(id="service", spec_version=version)
+    result.spec.annotations.name = "agent"
+    getattr(result.spec.mode, "global").SetInParent()
+    result.spec.task.placement.constraints.extend(constraints)
+    result.spec.task.restart.delay_ms = 0
+    return result
 
 
 def node(name: str, availability: NodeAvailability.ValueType = ACTIVE, state: int = NodeState.NODE_STATE_READY) -> Node:
-    made = Node(id=name)
-    made.description.hostname = f"{name}-host"
-    made.spec.availability = availability
-    made.status.state = state  # type: ignore[assignment]  # an enum's number
-    return made
+    result = Node(id=name)
+    result.description.hostname = f"{name}-host"
+    result.spec.availability = availability
+    result.status.state = state  # type: ignore[assignment]  # an enum's number
+    return result
 
 
 def cluster(*nodes: Node) -> dict[str, Node]:
@@ -46,11 +46,11 @@ def cluster(*nodes: Node) -> dict[str, Node]:
 
 
 def task(name: str, node_id: str, *, state: int = 512, desired: int = 512, version: int = 1) -> Task:
-    made = Task(id=name, service_id="service", spec_version=version, node_id=node_id)
-    made.status.state, made.desired_state = state, desired  # type: ignore[assignment]  # enums' numbers
-    made.spec.restart.delay_ms = 0
-    made.meta.created_at_unix_ms = NOW_MS - 10_000
-    return made
+    result = Task(id=name, service_id="service", spec_version=version, node_id=node_id)
+    result.status.state, result.desired_state = state, desired  # type: ignore[assignment]  # enums' numbers
+    result.spec.restart.delay_ms = 0
+    result.meta.created_at_unix_ms = NOW_MS - 10_000
+    return result
 
 
 def created(decisions: Decisions) -> list[tuple[object, int]]:
@@ -71,9 +71,9 @@ def apply_decisions(desired: Service, initial_tasks: list[Task], where: dict[str
         elif isinstance(action, Create):
             assert isinstance(action.slot, str)
             name = f"new{len(current)}-{now_ms}"
-            made = task(name, action.slot, state=0, desired=action.desired_state, version=desired.spec_version)
-            made.not_before_unix_ms, made.meta.created_at_unix_ms = action.not_before_ms, now_ms
-            current[name] = made
+            result = task(name, action.slot, state=0, desired=action.desired_state, version=desired.spec_version)
+            result.not_before_unix_ms, result.meta.created_at_unix_ms = action.not_before_ms, now_ms
+            current[name] = result
     for item in current.values():
         if not task_states.node_is_up(where.get(item.node_id)) or task_states.is_terminal(item):
             continue
@@ -189,8 +189,8 @@ def test_unschedulable_node_gets_no_replacement() -> None:
         assert (
             created(slots.decide(ServiceContext(service(), [failed], cluster(node("a", availability)), NOW_MS))) == []
         )
-    given = task("x", "a", state=task_states.FAILED, desired=task_states.SHUTDOWN)
-    assert created(slots.decide(ServiceContext(service(), [given], cluster(node("a")), NOW_MS))) == [
+    failed_task = task("x", "a", state=task_states.FAILED, desired=task_states.SHUTDOWN)
+    assert created(slots.decide(ServiceContext(service(), [failed_task], cluster(node("a")), NOW_MS))) == [
         ("a", task_states.RUNNING)
     ]
 

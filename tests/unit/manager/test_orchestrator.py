@@ -236,9 +236,9 @@ def test_conditions_and_attempts_decide_on_a_restart() -> None:
     assert not restart.decide_restart(good, [good], on_failure, NOW_MS).restart
     assert restart.decide_restart(bad, [bad], on_failure, NOW_MS).restart
     history = [task(f"t{number}", 1, state=704) for number in range(4)]
-    for number, each in enumerate(history):
-        each.meta.created_at_unix_ms = NOW_MS - 100_000 + number * 1000
-        each.restart_count = number
+    for number, item in enumerate(history):
+        item.meta.created_at_unix_ms = NOW_MS - 100_000 + number * 1000
+        item.restart_count = number
     limited = RestartPolicy(max_attempts=3)
     assert restart.decide_restart(history[2], history[:3], limited, NOW_MS).restart
     assert not restart.decide_restart(history[3], history, limited, NOW_MS).restart

@@ -164,10 +164,10 @@ _NODES = st.lists(st.integers(0, 2048), max_size=6)
 
 @settings(deadline=None)
 @given(_TASKS, _NODES)
-def test_no_node_is_ever_overcommitted(wishes: list[tuple[str, int]], memories: list[int]) -> None:
+def test_no_node_is_ever_overcommitted(requests: list[tuple[str, int]], memories: list[int]) -> None:
     """Reservations never exceed a node's memory, and every task gets either a node or a reason."""
     nodes = cluster(*(node(f"n{number}", memory_mib=mib) for number, mib in enumerate(memories)))
-    tasks = [pending(f"t{n}", service=f"{name}{mib}", memory_mib=mib) for n, (name, mib) in enumerate(wishes)]
+    tasks = [pending(f"t{n}", service=f"{name}{mib}", memory_mib=mib) for n, (name, mib) in enumerate(requests)]
     placements = place(tasks, nodes, NOW_MS).placements
     assert sorted(placement.task.id for placement in placements) == sorted(task.id for task in tasks)
     used: Counter[str] = Counter()

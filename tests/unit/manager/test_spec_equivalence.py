@@ -26,6 +26,6 @@ OFFERED = 'placement {platforms {os: "linux"} platforms_from_image: true}'
 )
 def test_only_real_changes_remain(first: str, second: str, *, is_same: bool) -> None:
     """An equivalent spec gives way to the current one, and any other stays as it was written."""
-    one, other = (text_format.Parse(f"task {{force_update: 1 {text}}}", ServiceSpec()) for text in (first, second))
-    for new, current in ((one, other), (other, one)):
+    left, other = (text_format.Parse(f"task {{force_update: 1 {text}}}", ServiceSpec()) for text in (first, second))
+    for new, current in ((left, other), (other, left)):
         assert with_current_spelling(new, current) == (current if is_same else new)

@@ -76,7 +76,7 @@ class Context:
 async def serve(handler: Behaviour) -> tuple[grpc.aio.Server, str]:
     server = grpc.aio.server()
     handlers = {"Create": handler, "PlanStack": handler}
-    created = {name: grpc.unary_unary_rpc_method_handler(each) for name, each in handlers.items()}
+    created = {name: grpc.unary_unary_rpc_method_handler(handler) for name, handler in handlers.items()}
     server.add_generic_rpc_handlers((grpc.method_handlers_generic_handler("orch.v1.Control", created),))
     port = server.add_insecure_port("127.0.0.1:0")
     await server.start()

@@ -48,20 +48,20 @@ def test_restore_creates_single_manager_cluster(tmp_path: Path) -> None:
         async with managers(tmp_path, 3) as cluster:
             await cluster.nodes[0].write("kept")
             await make_backup(cluster.nodes[2], backup)
-            made_by = cluster.nodes[2].node_id
+            source_node_id = cluster.nodes[2].node_id
             token = cluster.trust
         new = ManagerNode(tmp_path, "fresh")
         done = restore(new, backup)
         assert done.returncode == 0, done.stderr
-        assert json.loads(done.stdout) == {"node_id": made_by, "cluster_id": CLUSTER_ID}
-        new.node_id = made_by
+        assert json.loads(done.stdout) == {"node_id": source_node_id, "cluster_id": CLUSTER_ID}
+        new.node_id = source_node_id
         await new.start()
         cluster.nodes[:] = [new]
         cluster.trust = token
         try:
             assert await new.names() == {"kept"}
             info = await new.info()
-            assert [member.node_id for member in info.members] == [made_by]
+            assert [member.node_id for member in info.members] == [source_node_id]
             await new.write("after")
             await cluster.join(new)
             await cluster.voters(2)

@@ -140,7 +140,7 @@ def test_rule_tags_depend_on_content() -> None:
     routers = [
         router_ruleset([subnet], ADDRESS, bytes((169, 254, 64, n)), internal=inner) for n in (2, 6) for inner in (0, 1)
     ]
-    tags = [tuple(rule.tag for _, rules in each.chains for rule in rules or ()) for each in routers]
+    tags = [tuple(rule.tag for _, rules in router.chains for rule in rules or ()) for router in routers]
     assert len(set(tags)) == 4
     assert node_ruleset(IPV4) == node_ruleset(IPV4) != node_ruleset(IPV6)
     assert task_ruleset(1, 2) != task_ruleset(2, 1)

@@ -12,7 +12,7 @@ ADDRESSES = st.sampled_from([f"10.0.1.{number}" for number in range(2, 7)])
 NODES = st.sampled_from([f"192.0.2.{number}" for number in range(1, 4)])
 SERVICES = st.builds(
     lambda routes, peers: Service(
-        "s", "s", remotes=tuple(Remote(*each) for each in routes.items()), peers=tuple(peers)
+        "s", "s", remotes=tuple(Remote(*pair) for pair in routes.items()), peers=tuple(peers)
     ),
     st.dictionaries(ADDRESSES, NODES),
     st.sets(NODES),
@@ -34,7 +34,7 @@ def test_deltas_add_up_to_the_desired_state(changes: list[dict[str, Service | No
         assert routes == remotes.routes
         assert nodes == set(remotes.nodes)
     present = [service for service in latest.values() if service is not None]
-    assert len(routes) == len({each.address for service in present for each in service.remotes})
+    assert len(routes) == len({remote.address for service in present for remote in service.remotes})
     assert set(routes.values()) <= nodes
     if not present:
         assert not nodes

@@ -33,7 +33,7 @@ def test_slots_move_no_more_than_balance_demands(before: list[str], after: list[
     new = assign(old, after)
     shares = Counter(new)
     for backend in set(before[:120]) & set(after[:120]):
-        kept = sum(1 for one, other in zip(old, new, strict=True) if one == other == backend)
+        kept = sum(1 for first, other in zip(old, new, strict=True) if first == other == backend)
         assert kept == min(Counter(old)[backend], shares[backend])
 
 

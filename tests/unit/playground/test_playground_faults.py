@@ -52,7 +52,7 @@ def test_partition_expressions(expressions: list[str], expected: set[str]) -> No
 def test_group_partitions_are_symmetric(groups: list[set[str]]) -> None:
     """A partition into groups is symmetric, and keeps the links within each group."""
     text = "|".join(",".join(sorted(group)) for group in groups)
-    if any(one & other for one, other in permutations(groups, 2)):
+    if any(first & other for first, other in permutations(groups, 2)):
         with pytest.raises(InvalidArgument, match="twice"):
             partition.parse(FIVE, [text])
         return
@@ -147,10 +147,10 @@ def test_process_is_found_by_its_run_directory(tmp_path: Path) -> None:
     """A process is matched by its directory option, but not by a directory with a similar name."""
     words = [sys.executable, "-c", "input()", "--run-dir"]
     matching = subprocess.Popen([*words, str(tmp_path / "node-1")], stdin=subprocess.PIPE)
-    beneath = subprocess.Popen([*words, str(tmp_path / "node-1" / "runtime")], stdin=subprocess.PIPE)
+    nested = subprocess.Popen([*words, str(tmp_path / "node-1" / "runtime")], stdin=subprocess.PIPE)
     other = subprocess.Popen([*words, str(tmp_path / "node-12")], stdin=subprocess.PIPE)
     try:
-        assert set(with_directory_option(tmp_path / "node-1")) == {identify(matching.pid), identify(beneath.pid)}
+        assert set(with_directory_option(tmp_path / "node-1")) == {identify(matching.pid), identify(nested.pid)}
     finally:
-        for process in (matching, beneath, other):
+        for process in (matching, nested, other):
             process.communicate(b"\n", timeout=10)

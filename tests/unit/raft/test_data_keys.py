@@ -48,7 +48,7 @@ def test_sealed_directory_needs_unlock_key(tmp_path: Path) -> None:
         sealed = (directory / "data.key").read_text()
         assert plain.split()[1] not in sealed
         assert (directory / "data.key").stat().st_mode & 0o777 == 0o600
-        for wrong, reason in ((None, "requires the unlock key"), (OTHER, "does not open it")):
+        for wrong, reason in ((None, "requires the unlock key"), (OTHER, "is incorrect")):
             with pytest.raises(StateLocked, match=reason):
                 await ReplicatedEngine(directory, CountingMachine(), unlock_key=wrong).start()
         with pytest.raises(StateLocked):

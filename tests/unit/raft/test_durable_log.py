@@ -52,7 +52,7 @@ class Writer:
             for _ in range(rng.randint(1, 4)):
                 index += 1
                 entries.append(entry(index, term=1 + number // 5, size=rng.choice((0, 30, 600, 1500))))
-            while sum(len(each.data) for each in entries) > OPTIONS.max_batch_bytes:
+            while sum(len(stored.data) for stored in entries) > OPTIONS.max_batch_bytes:
                 entries.pop()
                 index -= 1
             self.started.append(entries)
@@ -69,7 +69,7 @@ class Writer:
         boundaries = {1: 0}
         written: dict[int, Entry] = {}
         for number, batch in enumerate(self.started, start=1):
-            written.update({each.index: each for each in batch})
+            written.update({stored.index: stored for stored in batch})
             boundaries[batch[-1].index] = number
         last_index = entries[-1].index if entries else 1
         assert last_index in boundaries, "a batch was recovered in part"
@@ -95,7 +95,7 @@ def test_log_round_trip() -> None:
     log.close()
     assert len(log._segments) > 1
     recovered = make_log(disk).recover(1)
-    assert recovered.entries == tuple(each for batch in writer.started for each in batch)
+    assert recovered.entries == tuple(stored for batch in writer.started for stored in batch)
     assert recovered.hard_state.term == 2
 
 
@@ -133,7 +133,7 @@ def test_power_loss_during_recovery(first_at: int) -> None:
     log.recover(1)
     with pytest.raises(PowerLossError):
         writer.write(log, 25, release=False)
-    acknowledged = [each for batch in writer.started[: writer.acknowledged] for each in batch]
+    acknowledged = [stored for batch in writer.started[: writer.acknowledged] for stored in batch]
     for seed in range(4):
         disk = dying.after_power_loss(random.Random(seed))
         for at in range(1, 12):
@@ -191,7 +191,7 @@ def test_truncation_recovers_exact_prefix() -> None:
             damaged.create(path)
             damaged.inode(path).content[:] = content
             recovered = make_log(damaged).recover(1)
-            expected = [each for each, end in zip(entries, ends, strict=True) if end <= cut]
+            expected = [stored for stored, end in zip(entries, ends, strict=True) if end <= cut]
             assert list(recovered.entries) == expected, f"cut at {cut}"
 
 

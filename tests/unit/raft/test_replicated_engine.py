@@ -116,7 +116,7 @@ class Cluster:
     async def agree(self, *raft_ids: int) -> None:
         """Waits until the members have applied the same commands."""
         machines = [self.machines[raft_id] for raft_id in raft_ids or self.engines]
-        await until(lambda: all(each.commands == machines[0].commands for each in machines), "all members agree")
+        await until(lambda: all(machine.commands == machines[0].commands for machine in machines), "all members agree")
 
     async def stop(self) -> None:
         """Stops all engines."""

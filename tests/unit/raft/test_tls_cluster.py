@@ -84,7 +84,7 @@ class Cluster:
 
     async def agree(self) -> None:
         machines = list(self.machines.values())
-        await until(lambda: all(each.commands == machines[0].commands for each in machines), "all members agree")
+        await until(lambda: all(machine.commands == machines[0].commands for machine in machines), "all members agree")
 
     async def stop(self) -> None:
         for member in list(self.members.values()):
@@ -105,7 +105,7 @@ def test_three_members_commit_over_tls(tmp_path: Path) -> None:
         for start in range(500, 3000, 250):
             numbers = range(start, start + 250)
             data = [b"%d" % number + bytes(b"x" * 1000) for number in numbers]
-            await asyncio.gather(*(leader.engine.propose(each, timeout_s=TIMEOUT_S) for each in data))
+            await asyncio.gather(*(leader.engine.propose(payload, timeout_s=TIMEOUT_S) for payload in data))
         await cluster.start(away)
         await cluster.agree()
         assert cluster.machines[away].restored == 2, "its own at the start, then the leader's"

@@ -8,7 +8,7 @@ from orch_runtime.oci.launch import cgroup_path
 
 
 @pytest.mark.parametrize(
-    ("given", "expected"),
+    ("path", "expected"),
     [
         ("", "/orch-runtime-c1"),
         ("/docker/c1", "/docker/c1"),
@@ -19,6 +19,6 @@ from orch_runtime.oci.launch import cgroup_path
         ("machine.slice::x", "/x"),
     ],
 )
-def test_cgroup_path_formats(given: str, expected: str) -> None:
+def test_cgroup_path_formats(path: str, expected: str) -> None:
     """Plain paths are used unchanged. A systemd-style name becomes a cgroup outside the slice."""
-    assert cgroup_path(given, "c1") == expected
+    assert cgroup_path(path, "c1") == expected

@@ -20,7 +20,7 @@ _JSON = st.recursive(
 
 def test_flags_are_parsed_like_runc_and_crun() -> None:
     """Values follow a flag or `=`, short flags can be combined, and the arguments of `exec` are not parsed."""
-    given_words = [
+    argv = [
         "--root=/r",
         "--log-format",
         "json",
@@ -34,7 +34,7 @@ def test_flags_are_parsed_like_runc_and_crun() -> None:
         "ls",
         "-t",
     ]
-    arguments = parse(given_words)
+    arguments = parse(argv)
     assert (arguments.command, arguments.root, arguments.log_format) == ("exec", "/r", "json")
     assert (arguments.detach, arguments.tty, arguments.env, arguments.user) == (True, True, ("A=b", "C"), "7:8")
     assert (arguments.id, arguments.args) == ("id", ["ls", "-t"])

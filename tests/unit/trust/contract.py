@@ -42,7 +42,7 @@ class StubHandler(grpc.GenericRpcHandler):
 
         async def stream(requests: Any, _context: Any) -> AsyncIterator[Any]:
             if method.client_streaming:
-                _ = [each async for each in requests]
+                _ = [request async for request in requests]
             yield response()
 
         factory: Any = {

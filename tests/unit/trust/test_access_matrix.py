@@ -109,7 +109,7 @@ def test_acting_as_a_user_never_raises_rights(tmp_path: Path) -> None:
             reader + act_as("anna", UserRole.ADMIN),
             reader + LOCAL.to_metadata(),
         )
-        for who, metadata in (*attempts, *((Callers.LOCAL, each) for each in invalid)):
+        for who, metadata in (*attempts, *((Callers.LOCAL, headers) for headers in invalid)):
             assert await harness.status_of(who, CONTROL + "List", metadata=metadata) == "PERMISSION_DENIED"
 
     with_harness(tmp_path, scenario)

@@ -48,7 +48,7 @@ async def join(manager: RealManager, token: str, hostname: str = "two", previous
 async def nodes(manager: RealManager) -> dict[str, control.Object]:
     async with manager.as_local() as (_, api):
         listed = await api.List(control.ListRequest(kind=ObjectKind.OBJECT_KIND_NODE))
-        return {each.node.id: each.node for each in listed.objects}
+        return {item.node.id: item.node for item in listed.objects}
 
 
 async def attach(identity: Identity, manager: RealManager, node_id: str) -> ManagerMessage:
@@ -447,7 +447,7 @@ def test_user_certificates_enforce_their_role(tmp_path: Path) -> None:
                     await authority.JoinTokens(ca.JoinTokensRequest())
         for fields, why in (
             ({"role": ca.USER_ROLE_UNSPECIFIED}, "it needs a role"),
-            ({"role": ca.USER_ROLE_READ, "stack_prefix": "shop"}, "only the role deploy"),
+            ({"role": ca.USER_ROLE_READ, "stack_prefix": "shop"}, "only the deploy role"),
             ({"role": ca.USER_ROLE_DEPLOY, "stack_prefix": "Shop!"}, "stack prefix is not valid"),
             ({"role": ca.USER_ROLE_ADMIN, "lifetime_ms": 900 * DAY_MS}, "at most 366 days"),
         ):

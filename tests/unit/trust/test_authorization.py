@@ -181,7 +181,7 @@ def test_a_denial_names_the_caller_and_the_allowed_roles(tmp_path: Path) -> None
             await harness.call(Callers.READ, "/orch.v1.Control/ApplyStack")
         assert str(caught.value) == (
             "cannot call Control/ApplyStack: user rita (read) may not do this; "
-            "allowed callers: users with the role admin, users with the role deploy, root on a manager's host"
+            "allowed callers: users with the admin role, users with the deploy role, root on a manager's host"
         )
 
     with_harness(tmp_path, scenario)

@@ -126,9 +126,9 @@ def test_repr_hides_private_keys() -> None:
 def test_an_identity_rejects_a_mismatched_key() -> None:
     """A mismatched key is rejected when the identity is created, not later during a handshake."""
     cluster = TestCluster()
-    one, other = cluster.worker("a"), cluster.worker("b")
+    first, other = cluster.worker("a"), cluster.worker("b")
     with pytest.raises(InvalidArgument, match="does not match the private key"):
-        Identity(one.certificate_pem, other.key_pem, one.roots_pem)
+        Identity(first.certificate_pem, other.key_pem, first.roots_pem)
 
 
 def test_an_expired_certificate_error_gives_advice() -> None:

@@ -55,7 +55,7 @@ def test_an_admin_hands_out_a_certificate_that_works_elsewhere(tmp_path: Path) -
         assert removed.status == 1
         assert "user rita (read) may not do this" in removed.err
         token = await orch("cluster", "token", "worker")
-        assert "allowed callers: users with the role admin, root on a manager's host" in token.err
+        assert "allowed callers: users with the admin role, root on a manager's host" in token.err
         listed = await orch("context", "ls", "--format", "{{.Id}} {{.Endpoint}} {{.User}} {{.Error}}")
         assert f"prod {manager.address} rita (read)" in listed.out
         audited = manager.log.read_text()

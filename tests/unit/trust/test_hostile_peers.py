@@ -143,8 +143,8 @@ def test_metrics_ports_limit_connections() -> None:
         await server.start()
         stop = serve_metrics(CollectorRegistry(), f"127.0.0.1:{port + 1}")
         try:
-            for each in (port, port + 1):
-                await assert_idle_connections_are_limited(each)
+            for listen_port in (port, port + 1):
+                await assert_idle_connections_are_limited(listen_port)
         finally:
             stop()
             await server.stop()
@@ -159,6 +159,6 @@ def test_cluster_traffic_has_reserved_room() -> None:
     everything = [session, reconnecting, *flood]
     closed = excess(everything, {"b"}, 0)
     assert len(everything) - len(closed) == defaults.ANONYMOUS_CONNECTIONS + 1
-    assert not any(each in closed for each in (session, reconnecting, flood[-1]))
+    assert not any(connection in closed for connection in (session, reconnecting, flood[-1]))
     assert excess(everything, {"b"}, 30)[::-1] == everything[1:]
     assert parse_peer("ipv6:%5Bfd00::1%5D:7") == ("fd00::1", 7)

@@ -286,5 +286,5 @@ def test_node_responses_omit_other_stacks() -> None:
     context.run(calling_as, LIMITED)
     for result in (volumes, stats):
         context.run(hide_other_stacks, state, result)
-    assert [each.name for each in volumes.volume_list.volumes] == ["shop_a"]
-    assert [each.task_id for each in stats.task_stats.stats] == ["shop_a"]
+    assert [volume.name for volume in volumes.volume_list.volumes] == ["shop_a"]
+    assert [sample.task_id for sample in stats.task_stats.stats] == ["shop_a"]

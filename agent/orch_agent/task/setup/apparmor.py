@@ -60,7 +60,7 @@ def _is_enabled() -> bool:
 
 
 def _load_default() -> str:
-    """Loads or replaces the default profile; returns why that failed, or an empty string."""
+    """Loads or replaces the default profile; returns an error message or an empty string."""
     if in_user_namespace():
         return "a rootless node cannot load profiles"
     if (parser := find_parser()) is None:

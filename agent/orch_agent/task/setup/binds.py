@@ -69,9 +69,9 @@ def check_source(source: str, policy: Policy, daemon_dirs: Collection[str], *, r
     unwritable = _protected(path, policy, [*own, os.path.realpath(sys.prefix)], read_only=False)
     protected = _protected(path, policy, own, read_only=True) if read_only else unwritable
     if protected and (not read_only or path in protected):
-        advice = how_to_allow(bind_privilege(each, read_only=read_only) for each in protected)
+        advice = how_to_allow(bind_privilege(protected_path, read_only=read_only) for protected_path in protected)
         raise BindRefused(f"{privilege}, which exposes orch's own files; {advice}")
-    hidden = tuple(os.path.relpath(each, path) for each in protected)
+    hidden = tuple(os.path.relpath(protected_path, path) for protected_path in protected)
     return BindSource(path, policy.allows(BIND + path) and not unwritable, hidden)
 
 
@@ -104,7 +104,11 @@ def _follow_trusted_links(path: str, shared: Collection[str]) -> str:
     done, names, links = Path("/"), list(Path(path).parts), 0
     while names:
         step = Path(normal_path(str(done / names.pop(0))))
-        if links < _MAX_LINKS and not any(is_below(str(done), each) for each in shared) and os.path.islink(step):  # noqa: PTH114 - never raises
+        if (
+            links < _MAX_LINKS
+            and not any(is_below(str(done), directory) for directory in shared)
+            and os.path.islink(step)  # noqa: PTH114 - never raises
+        ):
             names[:0] = step.readlink().parts
             links += 1
         else:

@@ -47,7 +47,7 @@ def check_policy(
             required += privileges.required_to_mount(file_system)
     if has_unknown_fields(task.spec.container):
         raise TaskFailure(
-            "the task uses settings that this node's version of orch does not know; upgrade the node",
+            "the task uses settings that this node's version of orch does not support; upgrade the node",
             types.FAILURE_REASON_START,
         )
     if refused := policy.first_refused(required):
@@ -99,7 +99,9 @@ def apply_privileges(config: dict[str, Any], task: objects.Task) -> None:
 def _share_namespaces(config: dict[str, Any], modes: types.NamespaceModes) -> None:
     """Removes the namespaces that the task shares with the node, and the settings that would modify them."""
     shared = {kind for kind in ("pid", "ipc", "uts", "cgroup") if getattr(modes, kind) == "host"}
-    config["linux"]["namespaces"] = [each for each in config["linux"]["namespaces"] if each["type"] not in shared]
+    config["linux"]["namespaces"] = [
+        namespace for namespace in config["linux"]["namespaces"] if namespace["type"] not in shared
+    ]
     if "uts" in shared:
         config.pop("hostname", None)
     if "ipc" in shared:

@@ -34,7 +34,7 @@ class FileRenderer:
         self._values: dict[str, dict[str, str]] = {
             "fact": facts_of(task, node),
             "label": dict(task.service_labels),
-            "env": dict(entry.partition("=")[::2] for entry in (expand(each, task, node) for each in spec.env)),
+            "env": dict(entry.partition("=")[::2] for entry in (expand(variable, task, node) for variable in spec.env)),
             "secret": {
                 _file_name(use.file.path or use.secret_name): _text(secrets[use.secret_id].spec.data)
                 for use in spec.secrets

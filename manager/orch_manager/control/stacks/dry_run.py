@@ -105,7 +105,7 @@ class _Rollout:
         self._stop_old(slot_of(placement.task))
 
     def result(self) -> PlacementPlan:
-        """Returns the plan of the service. Slots behind a stalled batch count as unplaced."""
+        """Returns the service's plan. Slots behind a stalled batch count as unplaced."""
         self._plan.unplaced = len(self._pending) + len(self._queue)
         if self._slots.nodes == []:
             requirements = Requirements.from_task(self._new_task(1))

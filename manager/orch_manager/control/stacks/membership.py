@@ -120,7 +120,7 @@ class StackMembership:
         spec.name = stack.annotations.name
         _replace(spec, item, _declaration(transaction, new) if new else None)
         if new is None:
-            members: list[_Member] = [each for kind in _STEPS for each in transaction.find(kind, stack_id=stack.id)]
+            members: list[_Member] = [member for kind in _STEPS for member in transaction.find(kind, stack_id=stack.id)]
             stack.pending_delete = not any(map(_is_declared, members))
         elif problem := next(stack_size_problems(spec), ""):
             raise InvalidArgument(f"cannot add {name_of(new)} to stack {spec.name}", problem)
@@ -139,7 +139,7 @@ def _is_declared(item: _Member) -> bool:
 
 
 def _declaration(reader: StoreReader, item: _Member) -> Any:
-    """Returns an object's spec as a stack version holds it: without data, and with networks by name."""
+    """Returns an object's spec as stored in a stack version, with data omitted and networks referenced by name."""
     if isinstance(item, Network):
         return item.spec
     if not isinstance(item, Service):

@@ -59,7 +59,9 @@ def marked_contents(owned: Collection[Secret | Config], declared: Collection[str
         name, labels = item.spec.annotations.name, item.spec.annotations.labels
         if name in declared or PRUNED_LABEL in labels or (isinstance(item, Secret) and item.spec.registry):
             continue
-        if SUPERSEDED_LABEL in labels and any(superseded_name(each, item.id) == name for each in declared):
+        if SUPERSEDED_LABEL in labels and any(
+            superseded_name(declared_name, item.id) == name for declared_name in declared
+        ):
             continue
         yield marked(item)
 

@@ -188,10 +188,10 @@ class StackApi:
         if read_only:
             if ports:
                 numbers = ", ".join(str(port.published_port) for _, port in ports)
-                reason = f"the role read may not test ports; skipped {numbers}"
+                reason = f"the read role may not test ports; skipped {numbers}"
                 record_refusal("Control/PlanStack", current_call().caller, f"stack {request.spec.name}", reason)
             facts.warnings.append(
-                "with the role read, a plan does not compare secrets or passwords, query registries, or test ports"
+                "with the read role, a plan does not compare secrets or passwords, query registries, or test ports"
             )
             return facts
         facts.warnings += await check_host_ports(self._calls, ports, what)

@@ -62,7 +62,7 @@ class Allocator:
             self.observe(Network, network.id, None, network)
         for service in reader.all(Service):
             self.observe(Service, service.id, None, service)
-        for task in sorted(reader.all(Task), key=lambda each: each.meta.created_at_unix_ms):
+        for task in sorted(reader.all(Task), key=lambda task: task.meta.created_at_unix_ms):
             self.observe(Task, task.id, None, task)
 
     def observe(self, kind: Kind, object_id: str, old: StoreObject | None, new: StoreObject | None) -> None:

@@ -112,7 +112,7 @@ class Orchestrator:
             self._dirty_nodes = False
             self._dirty.update(dict.fromkeys(service.id for service in transaction.all(Service)))
         self._dirty.update(
-            dict.fromkeys(each for each, at_ms in self._wake_ms.items() if at_ms <= transaction.now_unix_ms)
+            dict.fromkeys(service_id for service_id, at_ms in self._wake_ms.items() if at_ms <= transaction.now_unix_ms)
         )
         for service_id in list(self._dirty):
             if not transaction.has_room(2):

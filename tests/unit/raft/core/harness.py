@@ -56,7 +56,7 @@ class Disk:
         if ready.hard_state is not None:
             self.hard_state = ready.hard_state
         for entry in ready.entries:
-            self.entries = [each for each in self.entries if each.index < entry.index]
+            self.entries = [stored for stored in self.entries if stored.index < entry.index]
             self.entries.append(entry)
 
     def recovered(self) -> Recovered:

@@ -215,8 +215,8 @@ class Script:
             self._emit(f"lost: {describe_message(message)}")
         self._network.queue.clear()
 
-    def _do_cut(self, one: str, other: str) -> None:
-        self._network.cut |= {(int(one), int(other)), (int(other), int(one))}
+    def _do_cut(self, first: str, other: str) -> None:
+        self._network.cut |= {(int(first), int(other)), (int(other), int(first))}
 
     def _do_isolate(self, raft_id: str) -> None:
         self._network.isolate(int(raft_id))
@@ -246,8 +246,8 @@ class Script:
         for raft_id, harness in sorted(self._network.harnesses.items()):
             node = harness.node
             known = node._state.membership.members
-            voters = ",".join(str(each.raft_id) for each in known if each.suffrage is Suffrage.VOTER)
-            learners = ",".join(str(each.raft_id) for each in known if each.suffrage is Suffrage.LEARNER)
+            voters = ",".join(str(member.raft_id) for member in known if member.suffrage is Suffrage.VOTER)
+            learners = ",".join(str(member.raft_id) for member in known if member.suffrage is Suffrage.LEARNER)
             self._emit(
                 f"{raft_id} {node.role.value} term={node.term} leader={node.leader_id} last={node.last_index} "
                 f"commit={node.commit_index} applied={node.applied_index} voters={voters or '-'}"

@@ -174,8 +174,8 @@ def test_stepping_down_within_the_term_keeps_the_vote() -> None:
     harness.step(MessageKind.HEARTBEAT, 2, 2)
     assert harness.node.role is Role.FOLLOWER
     again = NodeHarness(harness.disk, 1)
-    for each in (harness, again):
-        (response,) = each.step(MessageKind.VOTE, 3, 2, index=9, log_term=1, transfer=True)
+    for member in (harness, again):
+        (response,) = member.step(MessageKind.VOTE, 3, 2, index=9, log_term=1, transfer=True)
         assert response.reject
 
 

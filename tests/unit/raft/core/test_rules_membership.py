@@ -138,7 +138,7 @@ def test_changes_survive_restart() -> None:
     network[1].node.propose_membership(_change(MembershipAction.ADD_LEARNER, 4))
     network.deliver()
     network.restart(2)
-    assert {each.raft_id for each in network[2].node._state.membership.members} == {1, 2, 3, 4}
+    assert {member.raft_id for member in network[2].node._state.membership.members} == {1, 2, 3, 4}
 
 
 def test_learners_do_not_count_towards_commit() -> None:
@@ -199,13 +199,13 @@ def test_membership_actions() -> None:
     """Adding, promoting, demoting and removing produce the expected membership."""
     group = members([1, 2])
     group = group.after(_change(MembershipAction.ADD_LEARNER, 3))
-    assert [each.raft_id for each in group.voters] == [1, 2]
+    assert [member.raft_id for member in group.voters] == [1, 2]
     group = group.after(_change(MembershipAction.PROMOTE, 3))
-    assert [each.raft_id for each in group.voters] == [1, 2, 3]
+    assert [member.raft_id for member in group.voters] == [1, 2, 3]
     group = group.after(_change(MembershipAction.DEMOTE, 1))
-    assert [each.raft_id for each in group.voters] == [2, 3]
+    assert [member.raft_id for member in group.voters] == [2, 3]
     group = group.after(_change(MembershipAction.REMOVE, 2))
-    assert (sorted(each.raft_id for each in group.members), group.removed_ids) == ([1, 3], {2})
+    assert (sorted(member.raft_id for member in group.members), group.removed_ids) == ([1, 3], {2})
     assert Membership.from_bytes(group.to_bytes()).removed_ids == {2}
 
 

@@ -235,9 +235,9 @@ def test_figure_8() -> None:
     network = Network([1, 2, 3, 4, 5], max_append_bytes=1)
     network.elect(1)
     # (a) Leader 1 replicates entry 3 to member 2.
-    network.cut |= {(1, each) for each in (3, 4, 5)}
+    network.cut |= {(1, raft_id) for raft_id in (3, 4, 5)}
     network.propose(1, b"two")
-    assert [network[each].node.last_index for each in range(1, 6)] == [3, 3, 2, 2, 2]
+    assert [network[raft_id].node.last_index for raft_id in range(1, 6)] == [3, 3, 2, 2, 2]
     # (b) 1 crashes. 5 is elected by 3, 4 and itself, and appends a different entry 3.
     network.isolate(1)
     for each in (2, 3, 4, 5):
@@ -269,7 +269,7 @@ def test_figure_8() -> None:
     network.elect(5)
     network.heal()
     network.tick(3, 5)
-    histories = [[(entry.index, entry.term) for entry in network[each].applied] for each in range(1, 6)]
+    histories = [[(entry.index, entry.term) for entry in network[raft_id].applied] for raft_id in range(1, 6)]
     longest = max(histories, key=len)
     assert (3, 3) in longest
     assert all(history == longest[-len(history) :] or history == longest for history in histories)
@@ -325,8 +325,8 @@ def test_heartbeat_does_not_commit_stale_entries() -> None:
     network.isolate(1)
     network[1].node.propose([b"old"] * 3)
     network.process(1)
-    for each in (2, 3):
-        network.restart(each)
+    for raft_id in (2, 3):
+        network.restart(raft_id)
     network.elect(2)
     network.propose(2, b"new", b"newer")
     network.queue.clear()

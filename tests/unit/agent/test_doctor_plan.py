@@ -1,4 +1,4 @@
-"""The probe plan and the local checks of a network examination."""
+"""The probe plan and the local checks of the network doctor."""
 
 from __future__ import annotations
 
@@ -40,11 +40,11 @@ def test_addresses_are_unique_and_in_the_subnet() -> None:
 def test_unresponsive_name_servers() -> None:
     """One unresponsive server out of two produces a note. It is a problem only if none responds."""
     assert resolver_findings({"192.0.2.1": True}) == []
-    (one,) = resolver_findings({"192.0.2.1": True, "192.0.2.2": False})
+    (partial,) = resolver_findings({"192.0.2.1": True, "192.0.2.2": False})
     (every,) = resolver_findings({"192.0.2.1": False, "192.0.2.2": False})
     (none,) = resolver_findings({})
-    assert (one.note, every.note, none.note) == (True, False, True)
-    assert "192.0.2.2 in /etc/resolv.conf does not respond" in one.why
+    assert (partial.note, every.note, none.note) == (True, False, True)
+    assert "192.0.2.2 in /etc/resolv.conf does not respond" in partial.why
     assert "192.0.2.1 and 192.0.2.2" in every.why
 
 
@@ -55,10 +55,17 @@ def test_blocked_encrypted_traffic_is_reported() -> None:
         ExaminedNode(hostname="c", data_path_address="192.0.2.3", answers=False),
     ]
     status = {"firewalls": ["chain x drops: add a rule"], "warnings": [], "silent_nodes": ["192.0.2.2", "192.0.2.3"]}
-    note, complaint = check_network_process(status, nodes, 5789)
+    note, problem = check_network_process(status, nodes, 5789)
     assert (note.subject, note.what, note.why, note.note) == ("firewall", "chain x drops", "add a rule", True)
-    assert complaint.what == "its tasks cannot reach tasks on b over encrypted networks"
-    assert (complaint.advice, complaint.note) == ("open 5790/udp between all nodes", False)
+    assert problem.what == "its tasks cannot reach tasks on b over encrypted networks"
+    assert (problem.advice, problem.note) == ("open 5790/udp between all nodes", False)
+
+
+def test_notes_may_contain_colons() -> None:
+    """A note that contains an IPv6 address is reported intact."""
+    status = {"notes": {"network": [["VIP fd00::2 is full", "too many endpoints"]]}, "silent_nodes": []}
+    (note,) = check_network_process(status, [], 4789)
+    assert (note.subject, note.what, note.why) == ("network", "VIP fd00::2 is full", "too many endpoints")
 
 
 def test_fixed_mtu_must_fit_the_path() -> None:
@@ -68,9 +75,9 @@ def test_fixed_mtu_must_fit_the_path() -> None:
         network = Network(id=name, vni=7)
         network.spec.annotations.name, network.spec.mtu, network.spec.driver = name, mtu, driver
         assigned.networks[name] = network
-    (complaint,) = check_mtus(assigned, LocalNode("a", "192.0.2.1"), 1400, 1500)
-    assert "network large" in complaint.what
-    assert "mtu=1350" in complaint.advice
+    (problem,) = check_mtus(assigned, LocalNode("a", "192.0.2.1"), 1400, 1500)
+    assert "network large" in problem.what
+    assert "mtu=1350" in problem.advice
     assert check_mtus(assigned, LocalNode("a", "192.0.2.1"), 1400, 1400) == []
 
 
@@ -80,5 +87,5 @@ def test_ipv6_needs_its_minimum_mtu() -> None:
     assigned.networks["six"] = Network(id="six", vni=7)
     assigned.networks["six"].spec.enable_ipv6 = True
     assert check_mtus(assigned, LocalNode("a", "192.0.2.1"), 1330, 1500) == []
-    (complaint,) = check_mtus(assigned, LocalNode("a", "192.0.2.1"), 1329, 1500)
-    assert "MTU to 1330 bytes" in complaint.advice
+    (problem,) = check_mtus(assigned, LocalNode("a", "192.0.2.1"), 1329, 1500)
+    assert "MTU to 1330 bytes" in problem.advice

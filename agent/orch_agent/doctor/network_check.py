@@ -1,6 +1,6 @@
-"""Runs this node's steps of a network examination.
+"""Runs this node's steps of a network check.
 
-During an examination the node has a temporary overlay network with one empty task. The network process creates it like
+During a check the node has a temporary overlay network with one empty task. The network process creates it like
 any other network, so its results also hold for real tasks.
 """
 
@@ -37,7 +37,7 @@ _CONNECT_S: Final = 1.0
 
 
 @dataclass(slots=True)
-class _Examination:
+class _ActiveCheck:
     """An examination in progress."""
 
     id: str
@@ -48,7 +48,7 @@ class _Examination:
 
 
 class NetworkDoctor:
-    """Takes part in one examination at a time.
+    """Runs one network check at a time.
 
     Args:
         link: the connection to the network process.
@@ -71,7 +71,7 @@ class NetworkDoctor:
         self._assigned_objects = assigned
         self._attached = attached
         self._namespaces = namespaces
-        self._current: _Examination | None = None
+        self._current: _ActiveCheck | None = None
         self._lock = asyncio.Lock()
         self._expiry_task: asyncio.Task[None] | None = None
 
@@ -81,17 +81,17 @@ class NetworkDoctor:
 
     @property
     def task_ids(self) -> list[str]:
-        """The ID of the examination's placeholder task while one is in progress."""
+        """The ID of the placeholder task while a check is in progress."""
         return [plan.NAME] if self._current is not None or self._lock.locked() else []
 
-    async def examine(self, call: calls.NetworkExamineCall) -> calls.NetworkExamineResult:
-        """Runs one step of an examination.
+    async def run_step(self, call: calls.NetworkExamineCall) -> calls.NetworkExamineResult:
+        """Runs one step of a network check.
 
         Raises:
-            AgentError: another examination is in progress, or the request is not supported.
+            AgentError: another network check is in progress, or the request is not supported.
         """
         if len(call.nodes) > plan.MAX_NODES:
-            raise AgentError(f"cannot examine {len(call.nodes)} nodes; the limit is {plan.MAX_NODES}")
+            raise AgentError(f"cannot check {len(call.nodes)} nodes; the limit is {plan.MAX_NODES}")
         arrived_ms = time.time_ns() // 1_000_000
         async with self._lock:
             match call.step:
@@ -104,7 +104,7 @@ class NetworkDoctor:
                         await self._close()
                     return calls.NetworkExamineResult(clock_unix_ms=arrived_ms)
                 case step:
-                    raise AgentError(f"this node does not support examination step {step}; upgrade it")
+                    raise AgentError(f"this node does not support network check step {step}; upgrade it")
 
     # ---- open and close ------------------------------------------------------------------------------
 
@@ -120,7 +120,7 @@ class NetworkDoctor:
         found = await asyncio.gather(
             self._join(call), local_checks.check_resolvers(), self._check_names(), self._check_network_process(call)
         )
-        result.complaints.extend(complaint for complaints in found for complaint in complaints)
+        result.complaints.extend(finding for findings in found for finding in findings)
         return result
 
     async def _join(self, call: calls.NetworkExamineCall) -> list[calls.NodeFinding]:
@@ -150,7 +150,7 @@ class NetworkDoctor:
                     subject="overlay", what="the node cannot create an overlay network", why=str(error), advice=advice
                 )
             ]
-        self._current = _Examination(call.examination_id, namespace, network.mtu, responder, self._schedule_expiry())
+        self._current = _ActiveCheck(call.examination_id, namespace, network.mtu, responder, self._schedule_expiry())
         return []
 
     def _schedule_expiry(self) -> asyncio.TimerHandle:
@@ -290,7 +290,7 @@ class NetworkDoctor:
 
 
 def _busy_error() -> AgentError:
-    return AgentError("another examination of the network is in progress; try again in a few seconds")
+    return AgentError("another network check is in progress; try again in a few seconds")
 
 
 def _position(call: calls.NetworkExamineCall, node_id: str) -> int | None:
