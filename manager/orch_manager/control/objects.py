@@ -22,7 +22,7 @@ from orch_manager.control.stacks.equivalence import with_current_spelling
 from orch_manager.control.stacks.images import apply_pins, pins_of, resolve_images
 from orch_manager.control.stacks.membership import StackMembership, current_author
 from orch_manager.control.stacks.ports import check_ports
-from orch_manager.control.stacks.specs import check_mode_unchanged, copy_spec
+from orch_manager.control.stacks.specs import check_mode_unchanged, copy_spec, without_labels, without_tunables
 from orch_manager.control.stacks.versions import rollback_spec, with_new_spec
 from orch_manager.control.standalone import check_standalone
 from orch_manager.control.volume_claims import apply_availability, check_node_removal
@@ -54,7 +54,7 @@ from orch_proto.objects_pb2 import (
     Task,
     Volume,
 )
-from orch_proto.specs_pb2 import ClusterSpec, ServiceSpec
+from orch_proto.specs_pb2 import ServiceSpec
 from orch_proto.types_pb2 import UpdateState
 from orch_rpc.errors import AlreadyExists, FailedPrecondition, InvalidArgument, OutOfDate
 
@@ -276,9 +276,9 @@ class ObjectApi:
             raise InvalidArgument(
                 what, "its content cannot change, only its labels", "create a new one with another name"
             )
-        if isinstance(item, Network) and _without_labels(item.spec) != _without_labels(spec):
+        if isinstance(item, Network) and without_labels(item.spec) != without_labels(spec):
             raise InvalidArgument(what, "only the labels of a network can change", "create another network")
-        if isinstance(item, Cluster) and _without_tunables(item.spec) != _without_tunables(spec):
+        if isinstance(item, Cluster) and without_tunables(item.spec) != without_tunables(spec):
             raise InvalidArgument(
                 what,
                 "only labels, the node policy, quotas, certificate lifetime, heartbeat period, task history and "
@@ -437,30 +437,6 @@ def _check(label: str, spec: Any, what: str) -> None:
         problems = [problem for problem in problems if problem != validation.NO_CONTENT]
     if problems:
         raise InvalidArgument(what, "; ".join(problems), "fix the spec and try again")
-
-
-def _without_tunables(spec: ClusterSpec) -> ClusterSpec:
-    stripped = ClusterSpec()
-    stripped.CopyFrom(spec)
-    stripped.ClearField("policy")
-    stripped.annotations.ClearField("labels")
-    stripped.ClearField("ca")
-    stripped.dispatcher.ClearField("heartbeat_period_ms")
-    stripped.orchestration.ClearField("task_history_limit")
-    stripped.network.ClearField("data_path_port")
-    stripped.ClearField("quotas")
-    # An empty submessage is equivalent to an absent one.
-    for part in ("annotations", "dispatcher", "orchestration", "network"):
-        if not getattr(stripped, part).ByteSize():
-            stripped.ClearField(part)
-    return stripped
-
-
-def _without_labels(spec: Any) -> Any:
-    stripped = type(spec)()
-    stripped.CopyFrom(spec)
-    stripped.annotations.ClearField("labels")
-    return stripped
 
 
 def _remove_container(transaction: Transaction, task: Task) -> None:

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
+from typing import Any
 
 from orch_manager.store.tables import StoreReader
 from orch_proto import defaults
 from orch_proto.objects_pb2 import Node, Service
-from orch_proto.specs_pb2 import ServiceSpec, StackSpec
+from orch_proto.specs_pb2 import ClusterSpec, ServiceSpec, StackSpec
 from orch_rpc.errors import FailedPrecondition
 
 
@@ -98,3 +99,29 @@ def without_data(spec: StackSpec) -> StackSpec:
     for item in [*retained.secrets, *retained.configs]:
         item.ClearField("data")
     return retained
+
+
+def without_tunables(spec: ClusterSpec) -> ClusterSpec:
+    """Returns a copy with only the settings that cannot change."""
+    stripped = ClusterSpec()
+    stripped.CopyFrom(spec)
+    stripped.ClearField("policy")
+    stripped.annotations.ClearField("labels")
+    stripped.ClearField("ca")
+    stripped.dispatcher.ClearField("heartbeat_period_ms")
+    stripped.orchestration.ClearField("task_history_limit")
+    stripped.network.ClearField("data_path_port")
+    stripped.ClearField("quotas")
+    # An empty submessage is equivalent to an absent one.
+    for part in ("annotations", "dispatcher", "orchestration", "network"):
+        if not getattr(stripped, part).ByteSize():
+            stripped.ClearField(part)
+    return stripped
+
+
+def without_labels(spec: Any) -> Any:
+    """Returns a copy of any object's spec without its labels."""
+    stripped = type(spec)()
+    stripped.CopyFrom(spec)
+    stripped.annotations.ClearField("labels")
+    return stripped
