@@ -26,6 +26,7 @@ if TYPE_CHECKING:
 EXIT_NOT_RUN: Final = 125
 _FOREVER_S: Final = 2**31
 _UPDATE_ATTEMPTS: Final = 5
+_KEPT_RUNS: Final = 16
 
 
 class ContainerNotStarted(FailedPrecondition):
@@ -97,7 +98,7 @@ class StandaloneContainer:
         self._events = events
         self._next_event: asyncio.Future[control.WatchEvent | None] | None = None
         self.service = Service()
-        #: By ID. Tasks that have ended stay here after their deletion, so that no exit code is missed.
+        #: The latest runs by ID. Those that have ended stay after their deletion, so that no exit code is missed.
         self.tasks: dict[str, Task] = {}
         self.is_removed = False
         self.is_loaded = False
@@ -155,6 +156,8 @@ class StandaloneContainer:
             self.tasks.pop(item.task.id, None)
         else:
             self.tasks[item.task.id] = item.task
+            if len(self.tasks) > _KEPT_RUNS:
+                del self.tasks[min(self.tasks.values(), key=lambda task: task.meta.created_at_unix_ms).id]
 
     async def prepare(self) -> None:
         """Makes the next run ready to start, so that clients can attach to it. A running container is left alone.

@@ -164,10 +164,14 @@ async def wait(request: ApiRequest, container: StandaloneContainer) -> web.Strea
         tasks = (task for task in container.tasks.values() if task.status.HasField("container") or task.status.error)
         return sorted(filter(has_ended, tasks), key=lambda task: task.meta.created_at_unix_ms)
 
-    earlier_exits = len(ended())
+    earlier_exits = {task.id for task in ended()}
+
+    def has_new_exit() -> bool:
+        return any(task.id not in earlier_exits for task in ended())
+
     condition = {
-        "not-running": lambda: not container.is_running or len(ended()) > earlier_exits,
-        "next-exit": lambda: len(ended()) > earlier_exits,
+        "not-running": lambda: not container.is_running or has_new_exit(),
+        "next-exit": has_new_exit,
         "removed": lambda: container.is_removed,
     }.get(request.text("condition") or "not-running")
     if condition is None:
