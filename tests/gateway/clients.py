@@ -100,20 +100,3 @@ class ApiClient:
         response = self.request("GET", path, None, None, **query)
         assert response.status == 200, response
         return response.json()
-
-
-def shape_differences(actual: Any, example: Any, path: str = "$") -> list[str]:
-    """Lists where a JSON value lacks a key of the example or has another type. None in the example matches anything."""
-    if example is None or (type(example), type(actual)) == (float, int):
-        return []
-    if type(actual) is not type(example):
-        return [f"{path} is {type(actual).__name__}, not {type(example).__name__}"]
-    found = []
-    if isinstance(example, dict):
-        for key, value in example.items():
-            where = f"{path}.{key}"
-            found += shape_differences(actual[key], value, where) if key in actual else [f"{where} is missing"]
-    elif isinstance(example, list) and example:
-        for index, item in enumerate(actual):
-            found += shape_differences(item, example[0], f"{path}[{index}]")
-    return found
