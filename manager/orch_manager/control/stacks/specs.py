@@ -1,4 +1,4 @@
-"""Helpers for ordering, copying and checking the specs of a stack."""
+"""Helpers for ordering, copying and comparing specs."""
 
 from __future__ import annotations
 
