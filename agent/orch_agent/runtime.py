@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
@@ -58,6 +58,10 @@ class ContainerRequest:
     groups: tuple[str, ...] = ()
 
 
+#: Receives a task ID, and the action and attributes of a container event.
+EventSink = Callable[[str, str, Mapping[str, str]], None]
+
+
 class Runtime:
     """The supervisor's operations.
 
@@ -65,8 +69,9 @@ class Runtime:
     the supervisor returns an error.
     """
 
-    def __init__(self, link: PacketLink) -> None:
+    def __init__(self, link: PacketLink, record_event: EventSink = lambda *_: None) -> None:
         self.link = link
+        self._record_event = record_event
 
     async def run(self, container_id: str, request: ContainerRequest, *, start: bool = True) -> ContainerView:
         """Creates a container and, by default, starts it. Idempotent for a given ID.
@@ -97,6 +102,7 @@ class Runtime:
 
     async def kill(self, container_id: str, number: int) -> None:
         """Sends a signal to the container's main process."""
+        self._record_event(container_id, "kill", {"signal": str(number)})
         await self.link.call(protocol.OP_KILL, {"id": container_id, "signal": number}, retry=True)
 
     async def resume(self, container_id: str) -> None:

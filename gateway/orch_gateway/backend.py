@@ -35,6 +35,8 @@ T = TypeVar("T", bound=Cluster | Config | Network | Node | Secret | Service | St
 
 #: Longer than the manager's own limits, so that its explanation arrives first.
 _CALL_TIMEOUT_S: Final = defaults.RPC_TIMEOUT_MS / 1000 + 5
+#: How long a request that the node can serve by itself waits for an election.
+_ELECTION_WAIT_S: Final = 3.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -64,6 +66,8 @@ class Upstreams:
         self.ca = CAStub(self._manager_channel)
         self.daemon = DaemonStub(daemon)
         self.worker = ControlStub(daemon)
+        #: Whether the latest request about this node found no leader.
+        self.is_leaderless = False
 
     @property
     def has_manager(self) -> bool:
@@ -96,14 +100,31 @@ class Backend:
     def __init__(self, upstreams: Upstreams, principal: Principal) -> None:
         self._upstreams = upstreams
         self.principal = principal
+        self._bypasses_manager = False
+
+    async def bypass_leaderless_manager(self) -> None:
+        """Lets the daemon serve this request, as on a worker, if neither it nor the node's manager reaches a leader."""
+        upstreams = self._upstreams
+        if not self.is_manager or (await self.node_info()).session_connected:
+            upstreams.is_leaderless = False
+        elif not upstreams.is_leaderless:
+            try:
+                await self.control.Get(GetRequest(kind=kind_of(Cluster)), timeout=_ELECTION_WAIT_S)
+            except grpc.aio.AioRpcError as error:
+                if error.code() not in {grpc.StatusCode.DEADLINE_EXCEEDED, grpc.StatusCode.UNAVAILABLE}:
+                    raise
+                upstreams.is_leaderless = True
+        self._bypasses_manager = upstreams.is_leaderless
 
     @property
     def is_manager(self) -> bool:
-        """Whether a manager runs on this node."""
-        return self._upstreams.has_manager
+        """Whether a manager on this node serves the request."""
+        return self._upstreams.has_manager and not self._bypasses_manager
 
     def require_manager(self) -> None:
         """Raises `Unavailable` on other nodes than managers, with the sentence that Docker's clients look for."""
+        if self._bypasses_manager:
+            raise Unavailable("the cluster has no leader", "", "bring more than half of the managers online")
         if not self.is_manager:
             raise Unavailable(
                 "This node is not a swarm manager. Run this command on a manager, "

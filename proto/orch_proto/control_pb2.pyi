@@ -603,16 +603,22 @@ class CreateRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     SPEC_FIELD_NUMBER: _builtins.int
+    CREDENTIALS_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def spec(self) -> Global___Spec: ...
+    @_builtins.property
+    def credentials(self) -> _specs_pb2.SecretSpec:
+        """Registry credentials for a service. They are stored only if the request succeeds."""
+
     def __init__(
         self,
         *,
         spec: Global___Spec | None = ...,
+        credentials: _specs_pb2.SecretSpec | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["spec", b"spec"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["credentials", b"credentials", "spec", b"spec"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["spec", b"spec"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["credentials", b"credentials", "spec", b"spec"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -623,16 +629,22 @@ class CreateResponse(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     OBJECT_FIELD_NUMBER: _builtins.int
+    WARNINGS_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def object(self) -> _objects_pb2.Object: ...
+    @_builtins.property
+    def warnings(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Doubts about the images that were chosen for a service."""
+
     def __init__(
         self,
         *,
         object: _objects_pb2.Object | None = ...,
+        warnings: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["object", b"object"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["object", b"object"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["object", b"object", "warnings", b"warnings"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -648,6 +660,7 @@ class UpdateRequest(_message.Message):
     SPEC_FIELD_NUMBER: _builtins.int
     ROLLBACK_FIELD_NUMBER: _builtins.int
     RESTART_FIELD_NUMBER: _builtins.int
+    CREDENTIALS_FIELD_NUMBER: _builtins.int
     FORCE_FIELD_NUMBER: _builtins.int
     kind: _types_pb2.ObjectKind.ValueType
     id: _builtins.str
@@ -658,9 +671,13 @@ class UpdateRequest(_message.Message):
     restart: _builtins.bool
     """Services only: replace all tasks in a rolling update without changing the spec. Leave `spec` unset."""
     force: _builtins.bool
-    """Nodes only: drain even if tasks leave the data of their local volumes behind."""
+    """Nodes: drain even if tasks leave the data of their local volumes behind. Services: roll back even a rollback."""
     @_builtins.property
     def spec(self) -> Global___Spec: ...
+    @_builtins.property
+    def credentials(self) -> _specs_pb2.SecretSpec:
+        """Registry credentials for a service. They are stored only if the request succeeds."""
+
     def __init__(
         self,
         *,
@@ -670,11 +687,12 @@ class UpdateRequest(_message.Message):
         spec: Global___Spec | None = ...,
         rollback: _builtins.bool = ...,
         restart: _builtins.bool = ...,
+        credentials: _specs_pb2.SecretSpec | None = ...,
         force: _builtins.bool = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["spec", b"spec"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["credentials", b"credentials", "spec", b"spec"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["force", b"force", "id", b"id", "kind", b"kind", "restart", b"restart", "rollback", b"rollback", "spec", b"spec", "version_index", b"version_index"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["credentials", b"credentials", "force", b"force", "id", b"id", "kind", b"kind", "restart", b"restart", "rollback", b"rollback", "spec", b"spec", "version_index", b"version_index"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -19,6 +19,7 @@ from orch_gateway.backend import Backend, Principal, Upstreams
 from orch_gateway.docker.app import add_docker_api
 from orch_model.labels import NAMESPACE_LABEL
 from orch_model.registries import stack_of
+from orch_proto.types_pb2 import OBJECT_KIND_SECRET
 from orch_rpc.callers import UserRole
 from unit.images.archives import entry, tar
 from unit.images.registries import DOCKER_REGISTRY, USER
@@ -156,8 +157,17 @@ def test_credentials_belong_to_a_service_or_stack(clean: Playground, docker: Doc
     name, service = f"{registry}/app:1", "s" * 63
     stack = clean.file(f"services: {{web: {{image: '{name}', init: true}}}}")
     docker("login", registry, "-u", USER[0], "--password-stdin", stdin=USER[1])
+    assert docker("service", "create", "-d", "--with-registry-auth", f"{name}-absent", ok=False).status == 1
+    assert not credential_names(clean)
     docker("service", "create", "-d", "--with-registry-auth", "--init", "--name", service, name)
     clean.wait_running(service, 1)
+    api, stored = ApiClient(clean.node.docker_socket), clean.objects(OBJECT_KIND_SECRET)
+    current = api.get(f"/services/{service}")
+    assert api.request("POST", "/services/create", current["Spec"], auth_header("other")).status == 409
+    assert clean.objects(OBJECT_KIND_SECRET) == stored
+    path = f"/services/{service}/update?version={current['Version']['Index']}"
+    assert api.request("POST", path, current["Spec"], auth_header("other")).status == 200
+    assert clean.objects(OBJECT_KIND_SECRET) != stored
     assert list(map(stack_of, credential_names(clean))) == [service]
     image_id = docker("images", "-aq", f"{registry}/app").stdout.strip()
     docker("service", "rm", service)

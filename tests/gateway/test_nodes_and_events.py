@@ -51,6 +51,7 @@ def test_past_events_outlive_the_gateway(playground: Playground, docker: DockerC
     assert (events[0]["Action"], events[-1]["Action"]) == ("create", "remove")
     scaled = {"name": "history_web", "replicas.old": "1", "replicas.new": "0"}
     assert scaled in [event["Actor"]["Attributes"] for event in events]
-    assert past("label=com.docker.swarm.service.name=history_web")[:4] == ["create", "start", "die", "stop"]
+    actions = past("label=com.docker.swarm.service.name=history_web")
+    assert list(dict.fromkeys(actions))[:5] == ["create", "start", "kill", "die", "stop"]
     standalone = past("container=lone", "{{.Type}} {{.Actor.Attributes.name}} {{.Action}}")
     assert standalone == [f"container lone {action}" for action in ("create", "start", "die", "destroy")]

@@ -140,9 +140,9 @@ def test_worker_serves_its_containers_without_a_manager(pair: Playground) -> Non
         with subprocess.Popen(command, env=docker.env, stdout=subprocess.PIPE, text=True) as events:
             assert events.stdout is not None
             docker("kill", task)
-            actions = [events.stdout.readline().strip() for _ in range(3)]
+            actions = [events.stdout.readline().strip() for _ in range(7)]
             events.kill()
-        assert actions == ["die", "create", "start"]
+        assert actions == ["exec_create: cat", "exec_start: cat", "exec_die", "kill", "die", "create", "start"]
     finally:
         pair.thaw(1, "manager")
         pair.recover()

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+import secrets
 import socket
 from contextlib import suppress
 from typing import Any
@@ -13,8 +14,12 @@ from orch_agent.containers.descriptors import receive_descriptor
 from orch_agent.containers.streams import StreamForwarder
 from orch_agent.containers.supervisor_connection import SupervisorConnection
 from orch_agent.errors import LinkLost, LinkRefused
+from orch_agent.runtime import EventSink
 from orch_proto import node_pb2 as calls
 from orch_runtime import names
+
+#: Limits the client's text that the event history keeps.
+_EVENT_TEXT_LENGTH = 256
 
 
 class Command(StreamForwarder):
@@ -24,13 +29,18 @@ class Command(StreamForwarder):
         call: the command and its options.
         client: the stream to the client.
         supervisor: the supervisor connection. Closing it kills the command unless the client has detached.
+        record_event: receives the events of the command.
     """
 
-    def __init__(self, call: calls.ExecCall, client: ClientStream, supervisor: SupervisorConnection) -> None:
+    def __init__(
+        self, call: calls.ExecCall, client: ClientStream, supervisor: SupervisorConnection, record_event: EventSink
+    ) -> None:
         super().__init__(client)
         self._call = call
         self._supervisor = supervisor
         self._sequence = 0
+        self._record_event = record_event
+        self._id = call.exec_id[:_EVENT_TEXT_LENGTH] or secrets.token_hex(32)
 
     async def run(self) -> None:
         """Runs the command until it exits or the client disconnects. A detached command outlives the agent.
@@ -39,6 +49,10 @@ class Command(StreamForwarder):
             LinkLost: the runtime is unreachable.
         """
         response = await (self._start_with_terminal() if self._call.tty else self._start_with_pipes())
+        # Arguments can contain passwords, and every role can read events.
+        program = "".join(self._call.command[:1])[:_EVENT_TEXT_LENGTH]
+        for action in ("exec_create", "exec_start"):
+            self._record_event(self._call.task_id, f"{action}: {program}", {"execID": self._id})
         loop = asyncio.get_running_loop()
         self.start_pumps()
         reporting = loop.create_task(self._report_started())
@@ -149,6 +163,7 @@ class Command(StreamForwarder):
             failure = calls.CallError(code="FAILED_PRECONDITION", message=str(error))
             await self._client.send(calls.RelayOutput(error=failure))
             return
+        self._record_event(self._call.task_id, "exec_die", {"execID": self._id, "exitCode": str(result["exit_code"])})
         if self._pumps:
             await asyncio.wait(self._pumps)
         reason = str(result.get("output", ""))

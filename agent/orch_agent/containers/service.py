@@ -16,6 +16,7 @@ from orch_agent.containers.file_info import list_changes, mount_targets, stat_pa
 from orch_agent.containers.processes import read_processes
 from orch_agent.containers.supervisor_connection import SupervisorConnection
 from orch_agent.errors import LinkRefused, RelayFailed
+from orch_agent.runtime import EventSink
 from orch_agent.task.controller import TaskController
 from orch_agent.task.stopping import KILL_WAIT_S
 from orch_proto import node_pb2 as calls
@@ -35,13 +36,16 @@ class ContainerCalls:
     Args:
         runtime_socket: the supervisor's socket.
         controllers: the node's task controllers by task ID.
+        record_event: receives the events of commands and signals.
     """
 
     def __init__(
         self,
         runtime_socket: Path,
         controllers: Mapping[str, TaskController],
+        record_event: EventSink,
     ) -> None:
+        self._record_event = record_event
         self._runtime_socket = runtime_socket
         self._controllers = controllers
         self._active_calls = 0
@@ -82,7 +86,7 @@ class ContainerCalls:
         async with SupervisorConnection(self._runtime_socket) as supervisor:
             match kind:
                 case "exec":
-                    await Command(call.exec, client, supervisor).run()
+                    await Command(call.exec, client, supervisor, self._record_event).run()
                 case "copy_out":
                     request = {
                         "work": "out",
@@ -103,7 +107,8 @@ class ContainerCalls:
                 case "changes":
                     await client.send(calls.RelayOutput(result=await asyncio.to_thread(_changes, controller)))
                 case "kill":
-                    await client.send(calls.RelayOutput(result=await _kill(call.kill, controller, supervisor)))
+                    result = await _kill(call.kill, controller, supervisor, self._record_event)
+                    await client.send(calls.RelayOutput(result=result))
                 case "processes":
                     response = await supervisor.call(names.OP_PROCESSES, {"id": task_id})
                     pid = controller.status.container.pid
@@ -140,7 +145,7 @@ def _changes(controller: TaskController) -> calls.RelayResult:
 
 
 async def _kill(
-    call: calls.KillCall, controller: TaskController, supervisor: SupervisorConnection
+    call: calls.KillCall, controller: TaskController, supervisor: SupervisorConnection, record_event: EventSink
 ) -> calls.RelayResult:
     prepared = controller.prepared
     if prepared is None or not controller.status.container.pid:
@@ -153,6 +158,7 @@ async def _kill(
         grace_s = call.grace_ms / 1000 if call.HasField("grace_ms") else prepared.stop_grace_s
         await controller.terminate(replace(prepared, stop_signal=number, stop_grace_s=grace_s))
     else:
+        record_event(controller.task.id, "kill", {"signal": str(number)})
         await supervisor.call(names.OP_KILL, {"id": controller.task.id, "signal": number})
         if number != signal.SIGKILL:
             return calls.RelayResult()

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
@@ -163,7 +163,7 @@ class Agent:
             paths.network_root / "network.sock",
             max_request_bytes=network_limits.MAX_MESSAGE_BYTES,
         )
-        self._runtime = Runtime(self._runtime_link)
+        self._runtime = Runtime(self._runtime_link, self._record_event)
         self._health = NodeHealth(self._runtime_link, self._network_link, paths.state_dir, paths.run_dir)
         # A rootless node is behind NAT, which cannot carry overlay traffic.
         is_rootless = paths.slirp_socket is not None
@@ -253,6 +253,7 @@ class Agent:
             builds=self._builds,
             peers=peers,
             collection=self._collection,
+            record_event=self._record_event,
         )
         self._calls = NodeCallHandler(
             transfers=lambda: pulls.transfers | peers.transfers,
@@ -403,6 +404,10 @@ class Agent:
         self._reporter.report(task_id, status)
         if (controller := self._worker.controllers.get(task_id)) is not None:
             self.local_view.events.task_changed(controller.task, status)
+
+    def _record_event(self, task_id: str, action: str, attributes: Mapping[str, str]) -> None:
+        if (controller := self._worker.controllers.get(task_id)) is not None:
+            self.local_view.events.record(controller.task, controller.status, action, attributes)
 
     async def _run_session(self) -> None:
         # A node that connected without its key would be cut off from encrypted networks until it reported the key.

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from typing import Final
 
 from orch_agent.local_control.scope import stack_of
@@ -40,7 +40,7 @@ class ContainerEventRecorder:
         self._statuses[task.id] = status
         for action in _actions(old, status):
             if action != "create" or container_id(task) not in self._latest_tasks:
-                self._record(task, status, action)
+                self.record(task, status, action)
         if status.HasField("container"):
             self._latest_tasks[container_id(task)] = task.id
         self._notify()
@@ -50,12 +50,20 @@ class ContainerEventRecorder:
         status = self._statuses.pop(task.id, task.status)
         if self._latest_tasks.get(container_id(task)) == task.id:
             del self._latest_tasks[container_id(task)]
-            self._record(task, status, "destroy")
+            self.record(task, status, "destroy")
         self._notify()
 
-    def _record(self, task: Task, status: types.TaskStatus, action: str) -> None:
+    def record(
+        self, task: Task, status: types.TaskStatus, action: str, attributes: Mapping[str, str] | None = None
+    ) -> None:
+        """Records one event of a task's container."""
         event = ObjectEvent(
-            kind=types.OBJECT_KIND_TASK, action=action, id=task.id, name=task.service_name, stack=stack_of(task)
+            kind=types.OBJECT_KIND_TASK,
+            action=action,
+            id=task.id,
+            name=task.service_name,
+            stack=stack_of(task),
+            attributes=attributes,
         )
         # The history outlives the task, so it keeps only what names and labels the container.
         brief = event.task

@@ -39,7 +39,6 @@ def disk_usage(
     needed = {chain for image_id in images_in_use for chain in by_image.get(image_id, ())}
     image_chains = {chain for chains in by_image.values() for chain in chains}
     sizes = {chain: layer.size_bytes for chain in image_chains if (layer := images.layers.get(chain))}
-    containers = {directory.name: files.tree_bytes(directory) for directory in snapshots.directories()}
     volume_sizes = {volume.name: files.tree_bytes(Path(volume.path)) for volume in volumes.list()}
     parts = [_file_bytes(path) for path in _entries(images.root / "downloads")]
     cache = BuildCache(images).usage()
@@ -52,7 +51,7 @@ def disk_usage(
             size_bytes=image_bytes,
             reclaimable_bytes=image_bytes - sum(sizes.get(chain, 0) for chain in needed),
         ),
-        _summarise("Containers", containers, running),
+        container_usage(snapshots, running),
         _summarise("Local Volumes", volume_sizes, volumes_in_use),
         calls.DiskUsage(
             kind="Build Cache",
@@ -63,6 +62,12 @@ def disk_usage(
         ),
         calls.DiskUsage(kind="Downloads", total=len(parts), size_bytes=sum(parts), reclaimable_bytes=sum(parts)),
     ]
+
+
+def container_usage(snapshots: Snapshots, running: Collection[str]) -> calls.DiskUsage:
+    """Measures the writable layers. Blocks while it walks them."""
+    sizes = {directory.name: files.tree_bytes(directory) for directory in snapshots.directories()}
+    return _summarise("Containers", sizes, running)
 
 
 def _summarise(kind: str, sizes: dict[str, int], active: Collection[str]) -> calls.DiskUsage:

@@ -14,7 +14,7 @@ from orch_agent.doctor.network_check import NetworkDoctor
 from orch_agent.errors import AgentError
 from orch_agent.image_jobs.registry_logins import decode_login, encode_login
 from orch_agent.network.port_conflicts import try_ports
-from orch_agent.observability.disk_usage import disk_usage
+from orch_agent.observability.disk_usage import container_usage, disk_usage
 from orch_agent.observability.stats import StatsReader
 from orch_agent.packet_client import PacketLink
 from orch_agent.volumes.store import InvalidVolumeName, Volume, VolumeError, VolumeInUse, VolumeNotFound, VolumeStore
@@ -135,6 +135,8 @@ class NodeCallHandler:
     def _handle_call(self, call: calls.NodeCall) -> calls.NodeCallResult:
         result = calls.NodeCallResult(call_id=call.call_id)
         match call.WhichOneof("call"):
+            case "disk_usage" if call.disk_usage.only_containers:
+                result.disk_usage.usages.append(container_usage(self._snapshots, self._tasks()))
             case "disk_usage":
                 usages = disk_usage(
                     self._images,

@@ -23,6 +23,7 @@ from orch_agent.image_jobs.pool import ImageWorkers, parse_transfer, run_job
 from orch_agent.image_jobs.registry_logins import decode_login, encode_login
 from orch_agent.observability import logs as container_logs
 from orch_agent.observability.log_order import merge_by_time
+from orch_agent.runtime import EventSink
 from orch_agent.session.calls import call_error, image_summary, unix_ms
 from orch_agent.task.controller import TaskController
 from orch_agent.task.preparation import TaskPreparer
@@ -75,6 +76,7 @@ class RelayServer:
         builds: BuildServer,
         peers: ImagePeers,
         collection: ImageGarbageCollector,
+        record_event: EventSink,
     ) -> None:
         self._node = node
         self._images = images
@@ -85,7 +87,7 @@ class RelayServer:
         self._builds = builds
         self._peers = peers
         self._collection = collection
-        self._containers = ContainerCalls(runtime_socket, controllers)
+        self._containers = ContainerCalls(runtime_socket, controllers, record_event)
 
     async def serve(self, relay_id: str, channel: grpc.aio.Channel) -> None:
         """Opens a relay stream and serves the call on it. Errors are sent to the client."""

@@ -20,9 +20,9 @@ from orch_cli.service_flags.editing import add_spec_flags, build_spec, given_fla
 from orch_model.registries import registry_of
 from orch_proto.control_pb2 import CreateRequest, Spec, UpdateRequest, UpdateResponse
 from orch_proto.objects_pb2 import Network, Service
-from orch_proto.specs_pb2 import ServiceSpec, StackSpec
+from orch_proto.specs_pb2 import SecretSpec, ServiceSpec, StackSpec
 from orch_proto.types_pb2 import OBJECT_KIND_NETWORK, OBJECT_KIND_SERVICE
-from orch_rpc.clients.service_logins import store_login
+from orch_rpc.clients.service_logins import login_secret
 from orch_rpc.errors import OutOfDate
 
 if TYPE_CHECKING:
@@ -59,9 +59,9 @@ async def _run_create(arguments: argparse.Namespace) -> int:
     async with control(arguments.host) as stub:
         await wait_for_removal(stub, StackSpec(services=[spec]), started + timeout_s)
         with calling(f"create the service {spec.annotations.name}"):
-            await _send_credentials(stub, spec, arguments)
-            response = await stub.Create(CreateRequest(spec=Spec(service=spec)), timeout=APPLY_TIMEOUT_S)
-        _print_result(response.object.service.id, warnings, arguments)
+            request = CreateRequest(spec=Spec(service=spec), credentials=_credentials(spec, arguments))
+            response = await stub.Create(request, timeout=APPLY_TIMEOUT_S)
+        _print_result(response.object.service.id, [*warnings, *response.warnings], arguments)
         return await wait_for_services(stub, [response.object.service], arguments, started)
 
 
@@ -98,17 +98,18 @@ async def _try_update(stub: ControlAsyncStub, arguments: argparse.Namespace) -> 
         version_index=service.meta.version_index,
         rollback=arguments.rollback,
         spec=None if arguments.rollback else Spec(service=spec),
+        credentials=_credentials(spec, arguments),
     )
     with calling(f"update the service {arguments.reference}"):
-        await _send_credentials(stub, spec, arguments)
         response: UpdateResponse = await stub.Update(request, timeout=APPLY_TIMEOUT_S)
     response.warnings.extend(warnings)
     return response
 
 
-async def _send_credentials(stub: ControlAsyncStub, spec: ServiceSpec, arguments: argparse.Namespace) -> None:
+def _credentials(spec: ServiceSpec, arguments: argparse.Namespace) -> SecretSpec | None:
     if arguments.with_registry_auth and (login := local_login(registry_of(spec.task.container.image))):
-        await store_login(stub, login, spec)
+        return login_secret(login, spec)
+    return None
 
 
 def _print_result(result: str, warnings: list[str], arguments: argparse.Namespace) -> None:

@@ -24,6 +24,14 @@ from orch_model.support import logs
 from orch_rpc.callers import UserRole
 from orch_rpc.errors import Internal, InvalidArgument, NotFound, OrchError, PermissionDenied, rpc_errors
 
+#: The endpoints for the objects of this node, most of which need no quorum.
+_NODE_ROUTES: Final = (
+    *CONTAINER_ROUTES,
+    *images.ROUTES,
+    *image_transfers.ROUTES,
+    *volumes.ROUTES,
+    *disk_usage.ROUTES,
+)
 ROUTES: Final[tuple[ApiRoute, ...]] = (
     *networks.ROUTES,
     *secrets_configs.ROUTES,
@@ -33,11 +41,7 @@ ROUTES: Final[tuple[ApiRoute, ...]] = (
     *events.ROUTES,
     *cluster.ROUTES,
     *nodes.ROUTES,
-    *CONTAINER_ROUTES,
-    *images.ROUTES,
-    *image_transfers.ROUTES,
-    *volumes.ROUTES,
-    *disk_usage.ROUTES,
+    *_NODE_ROUTES,
     *unsupported.ROUTES,
     # The first route that matches wins.
 )
@@ -65,6 +69,8 @@ async def _serve(route: ApiRoute, authenticate: Authenticate, http: web.Request)
         request = ApiRequest(http, backend, negotiate(http.match_info.get("version", API_VERSION)))
         _authorize(route, request)
         with rpc_errors("serve the request"):
+            if not route.managers_only and route in _NODE_ROUTES:
+                await backend.bypass_leaderless_manager()
             return await route.handler(request)
     except (web.HTTPException, ConnectionError):
         raise

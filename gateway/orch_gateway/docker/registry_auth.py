@@ -9,8 +9,8 @@ from orch_gateway.docker.routing import ApiRequest
 from orch_model.docker.documents import Document
 from orch_model.registries import registry_of
 from orch_proto.node_pb2 import RegistryLogin
-from orch_proto.specs_pb2 import ServiceSpec
-from orch_rpc.clients.service_logins import store_login
+from orch_proto.specs_pb2 import SecretSpec, ServiceSpec
+from orch_rpc.clients.service_logins import login_secret
 from orch_rpc.errors import InvalidArgument
 
 
@@ -42,14 +42,7 @@ def header_login(request: ApiRequest, image: str) -> RegistryLogin | None:
     return parse_login(Document(auth, "X-Registry-Auth"), registry_of(image))
 
 
-async def store_credentials(request: ApiRequest, service: ServiceSpec) -> None:
-    """Stores the request's credentials, if any, for a service that is about to be created or updated.
-
-    They belong to the service's stack, or to the service itself if it has none. The cluster's never change.
-
-    Raises:
-        OrchError: The header is malformed, or the service is outside the client's stack prefix.
-    """
+def service_credentials(request: ApiRequest, service: ServiceSpec) -> SecretSpec | None:
+    """Returns the credentials to store with a service, if any. Raises `InvalidArgument` for a malformed header."""
     login = header_login(request, service.task.container.image)
-    if login is not None:
-        await store_login(request.backend.control, login, service)
+    return login_secret(login, service) if login else None

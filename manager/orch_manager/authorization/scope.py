@@ -131,6 +131,8 @@ class StackScope:
         self._services(prefix, spec.services)
 
     def _create(self, prefix: str, request: control.CreateRequest) -> None:
+        if request.HasField("credentials"):
+            self._definition(prefix, request.credentials)
         field = request.spec.WhichOneof("spec") or ""
         spec = getattr(request.spec, field)
         self._definition(prefix, spec)
@@ -140,6 +142,8 @@ class StackScope:
             self._services(prefix, [spec])
 
     def _update(self, prefix: str, request: control.UpdateRequest) -> None:
+        if request.HasField("credentials"):
+            self._definition(prefix, request.credentials)
         current = resolve(self._reader, kind_of(request.kind), request.id)
         self._require_object(prefix, current)
         if field := request.spec.WhichOneof("spec"):

@@ -42,6 +42,7 @@ from orch_manager.volume_options import inherit_drivers, restore_passwords
 from orch_model.image_mounts import all_images
 from orch_model.limits import spec_size_problems
 from orch_model.modes import is_global, is_job
+from orch_model.registries import login_name
 from orch_model.support import logs
 from orch_proto.control_pb2 import CreateRequest, RemoveRequest, ScaleServicesRequest, Spec, UpdateRequest
 from orch_proto.objects_pb2 import (
@@ -54,6 +55,7 @@ from orch_proto.objects_pb2 import (
     Task,
     Volume,
 )
+from orch_proto.specs_pb2 import SecretSpec
 from orch_proto.specs_pb2 import ServiceSpec
 from orch_proto.types_pb2 import UpdateState
 from orch_rpc.errors import AlreadyExists, FailedPrecondition, InvalidArgument, OutOfDate
@@ -101,8 +103,8 @@ class ObjectApi:
 
     # ---- create --------------------------------------------------------------------------------------
 
-    async def create(self, request: CreateRequest) -> StoreObject:
-        """Creates an object and returns the stored version.
+    async def create(self, request: CreateRequest) -> tuple[StoreObject, list[str]]:
+        """Creates an object and returns the stored version with any warnings.
 
         Raises:
             OrchError: the spec is invalid, its name is taken, or it refers to a missing object.
@@ -116,19 +118,22 @@ class ObjectApi:
         noun = "container" if request.spec.service.task.HasField("standalone") else label
         what = f"cannot create {noun} {spec.annotations.name}"
         _check(label, spec, what)
+        _check_credentials(request, spec, what)
+        warnings: list[str] = []
         if label == "service":
-            spec, _ = await self._resolved_service(spec, ServiceSpec(), what)
+            spec, warnings = await self._resolved_service(spec, ServiceSpec(), request.credentials, what)
         object_id, author = self._ids.new(), current_author()
 
         def write(transaction: Transaction) -> StoreObject:
             item = self._write_new(transaction, label, spec, object_id, what)
             self._membership.record(transaction, None, item, author)
+            self._write_credentials(transaction, request.credentials, what)
             return item
 
         with translate_errors(what):
             written = await self._store.update(rechecked(request, write), reason=f"create {label}")
         _log.info("object.created", kind=label, name=spec.annotations.name, id=object_id)
-        return self._stored_version(written)
+        return self._stored_version(written), warnings
 
     def _write_new(self, transaction: Transaction, label: str, spec: Any, object_id: str, what: str) -> StoreObject:
         kind: Any = _KINDS[label]
@@ -156,6 +161,15 @@ class ObjectApi:
         transaction.create(item)
         return item
 
+    def _write_credentials(self, transaction: Transaction, spec: SecretSpec, what: str) -> None:
+        if not spec.registry:
+            return
+        stored = next(iter(transaction.find(Secret, name=spec.annotations.name)), None)
+        if stored is None or pruning.is_marked(stored):
+            self._write_new(transaction, "secret", spec, self._ids.new(), what)
+        elif stored.spec != spec:
+            self._write_update(transaction, UpdateRequest(), transaction.edit(Secret, stored.id), spec=spec, what=what)
+
     def _stored_version(self, written: StoreObject) -> StoreObject:
         """Returns the stored version of an object that was just written. It may have changed again since."""
         item = self._store.get(type(written), written.id)
@@ -166,7 +180,7 @@ class ObjectApi:
         return written
 
     async def _resolved_service(
-        self, spec: ServiceSpec, stored: ServiceSpec, what: str
+        self, spec: ServiceSpec, stored: ServiceSpec, credentials: SecretSpec, what: str
     ) -> tuple[ServiceSpec, list[str]]:
         """Returns a copy of the spec with references resolved to IDs and images pinned, and any warnings."""
         resolved = copy_spec(spec)
@@ -193,7 +207,9 @@ class ObjectApi:
             what=what,
             existing=pins_of(resolved.task),
             running=pulled,
-            credentials_for=lambda image: credentials_for(self._store, image, stack=credentials_owner(spec)),
+            credentials_for=lambda image: credentials_for(
+                self._store, image, stack=credentials_owner(spec), pending_secrets=[credentials]
+            ),
         )
         apply_pins(facts.pins, resolved.task)
         return resolved, facts.warnings
@@ -210,6 +226,9 @@ class ObjectApi:
         kind = kind_of(request.kind)
         current = resolve(self._store, kind, request.id)
         what = f"cannot update {label_of(kind)} {name_of(current)}"
+        _check_credentials(
+            request, request.spec.service if request.spec.HasField("service") else getattr(current, "spec", None), what
+        )
         spec: Any = None
         image_warnings: list[str] = []
         if request.rollback or request.restart:
@@ -219,7 +238,7 @@ class ObjectApi:
             spec = self._new_spec(request.spec, kind, what)
             _check(label_of(kind), spec, what)
             if kind is Service:
-                spec, image_warnings = await self._resolved_service(spec, current.spec, what)
+                spec, image_warnings = await self._resolved_service(spec, current.spec, request.credentials, what)
         author = current_author()
 
         def write(transaction: Transaction) -> tuple[StoreObject, list[str]]:
@@ -228,6 +247,7 @@ class ObjectApi:
             warnings = apply_availability(transaction, item, spec, force=request.force) if kind is Node else []
             new = self._write_update(transaction, request, item, spec=spec, what=what)
             self._membership.record(transaction, old, new, author)
+            self._write_credentials(transaction, request.credentials, what)
             return new, warnings
 
         with translate_errors(what):
@@ -256,7 +276,7 @@ class ObjectApi:
             return spec
         if not current.HasField("previous_spec"):
             raise FailedPrecondition(what, "there is no previous specification to roll back to")
-        if current.update_status.state in ROLLBACK_STATES:
+        if current.update_status.state in ROLLBACK_STATES and not request.force:
             reason = "it has been rolled back already, so another rollback would restore the abandoned version"
             raise FailedPrecondition(what, reason, "deploy the version that you want")
         return rollback_spec(current)
@@ -420,6 +440,15 @@ class ObjectApi:
             object_id, name = await self._store.update(rechecked(request, write), reason=f"remove {label_of(kind)}")
         _log.info("object.removed", kind=label_of(kind), name=name, id=object_id)
         return object_id, name, warnings + self._nodes.warnings(self._store, node, None)
+
+
+def _check_credentials(request: CreateRequest | UpdateRequest, spec: object, what: str) -> None:
+    if not request.HasField("credentials"):
+        return
+    credentials, owner = request.credentials, credentials_owner(spec) if isinstance(spec, ServiceSpec) else ""
+    if not owner or credentials.annotations.name != login_name(credentials.registry, owner):
+        raise InvalidArgument(what, "the registry credentials do not belong to the service or its stack")
+    _check("secret", credentials, what)
 
 
 def _check_allocation(what: str, check: Callable[[], None]) -> None:

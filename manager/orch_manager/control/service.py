@@ -128,7 +128,8 @@ class ControlService(ControlServicer):
     async def Create(self, request: control.CreateRequest, context: _Context) -> control.CreateResponse:
         """Creates one object."""
         del context
-        return control.CreateResponse(object=redacted(await self._objects.create(request)))
+        created, warnings = await self._objects.create(request)
+        return control.CreateResponse(object=redacted(created), warnings=warnings)
 
     async def Update(self, request: control.UpdateRequest, context: _Context) -> control.UpdateResponse:
         """Updates one object."""

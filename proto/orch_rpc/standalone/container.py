@@ -102,6 +102,8 @@ class StandaloneContainer:
         self.tasks: dict[str, Task] = {}
         self.is_removed = False
         self.is_loaded = False
+        #: The manager's warnings, if this client created the container.
+        self.warnings: list[str] = []
 
     @property
     def name(self) -> str:
@@ -319,6 +321,7 @@ async def create_container(
         reason = "the name is already in use by a container or service"
         raise AlreadyExists(error.what, reason, "remove it, or choose another name") from error
     async with watch_container(stub, created.object.service.id) as container:
+        container.warnings += created.warnings
         try:
             await container.prepare()
         except ContainerNotStarted:

@@ -35,6 +35,7 @@ def serve_logs(
     async def talk() -> None:
         nothing = cast("Any", None)
         relay = RelayServer(
+            record_event=lambda *_: None,
             node=cast("Any", SimpleNamespace(id="n", hostname="one")),
             preparer=cast("Any", SimpleNamespace(log_path=lambda _task_id: directory / "log")),
             controllers={"t": cast("Any", SimpleNamespace(output_closed=over, task=TASK))},

@@ -10,6 +10,7 @@ from aiohttp import web
 
 from orch_gateway.docker.engine.containers.listing import describe
 from orch_gateway.docker.engine.containers.lookup import local_containers
+from orch_gateway.docker.engine.containers.sizes import ContainerSizes
 from orch_gateway.docker.engine.images import node_images
 from orch_gateway.docker.engine.node_calls import call_node
 from orch_gateway.docker.engine.volumes import node_volumes
@@ -32,7 +33,7 @@ async def system_df(request: ApiRequest) -> web.Response:
     result = await call_node(backend, NodeCall(disk_usage=DiskUsageCall()))
     usages = {usage.kind: usage for usage in result.disk_usage.usages}
     images = await node_images(backend)
-    containers = await _containers(request, usages["Containers"], {image.id: image.size_bytes for image in images})
+    containers = await _containers(request, ContainerSizes(result.disk_usage, images))
     users = Counter(container["ImageID"] for container in containers)
     sizes = usages["Local Volumes"].item_bytes
     lists = {
@@ -52,12 +53,9 @@ async def system_df(request: ApiRequest) -> web.Response:
     return web.json_response({"LayersSize": usages["Images"].size_bytes, **selected})
 
 
-async def _containers(request: ApiRequest, usage: DiskUsage, image_bytes: dict[str, int]) -> list[Json]:
-    found = []
-    for container in await describe(request.backend, await local_containers(request.backend)):
-        summary, own_bytes = container.summary(time.time_ns() // 10**6), usage.item_bytes.get(container.task.id, 0)
-        found.append(summary | {"SizeRw": own_bytes, "SizeRootFs": own_bytes + image_bytes.get(summary["ImageID"], 0)})
-    return found
+async def _containers(request: ApiRequest, sizes: ContainerSizes) -> list[Json]:
+    containers = await describe(request.backend, await local_containers(request.backend))
+    return [each.summary(time.time_ns() // 10**6) | sizes.of(each) for each in containers]
 
 
 def _build_cache(usage: DiskUsage) -> list[Json]:

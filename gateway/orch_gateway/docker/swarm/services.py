@@ -13,7 +13,7 @@ from aiohttp import web
 
 from orch_gateway.docker.filters import Filters
 from orch_gateway.docker.polling import MIRRORS, find, polled
-from orch_gateway.docker.registry_auth import store_credentials
+from orch_gateway.docker.registry_auth import service_credentials
 from orch_gateway.docker.routing import ApiRequest, ApiRoute
 from orch_gateway.mirror import MirroredState
 from orch_model.docker.service_specs import read_service_spec
@@ -71,8 +71,10 @@ async def create_service(request: ApiRequest) -> web.Response:
     spec, warnings = read_service_spec(await request.document())
     if not spec.annotations.name:
         spec.annotations.name = f"{request.backend.principal.stack_prefix or 'service'}_{secrets.token_hex(4)}"
-    await _prepare(request, spec)
-    response = await request.backend.control.Create(CreateRequest(spec=Spec(service=spec)))
+    await _wait_for_release(request, spec)
+    create = CreateRequest(spec=Spec(service=spec), credentials=service_credentials(request, spec))
+    response = await request.backend.control.Create(create)
+    warnings += response.warnings
     return web.json_response({"ID": response.object.service.id, "Warnings": warnings or None}, status=201)
 
 
@@ -102,12 +104,13 @@ async def _try_update(request: ApiRequest) -> web.Response:
         id=service.id,
         version_index=service.meta.version_index,
         rollback=rollback == "previous",
+        force=rollback == "previous",  # Swarm also rolls back a rollback.
     )
     warnings: list[str] = []
     if not update.rollback:
         spec, warnings = read_service_spec(body, service.spec, state.networks.values())
-        await _prepare(request, spec)
-        update.spec.service.CopyFrom(spec)
+        await _wait_for_release(request, spec)
+        update.MergeFrom(UpdateRequest(spec=Spec(service=spec), credentials=service_credentials(request, spec)))
     with rpc_errors(f"update service {request.reference}"):
         response = await request.backend.control.Update(update)
     return web.json_response({"Warnings": [*warnings, *response.warnings] or None})
@@ -124,15 +127,14 @@ async def _latest(request: ApiRequest) -> MirroredState:
     return await request.http.app[MIRRORS].latest(request.backend)
 
 
-async def _prepare(request: ApiRequest, spec: ServiceSpec) -> None:
-    """Waits for removed services to release the name and ports, which Swarm frees at once, and stores credentials."""
+async def _wait_for_release(request: ApiRequest, spec: ServiceSpec) -> None:
+    """Waits for removed services to release the name and ports, which Swarm frees at once."""
     deadline_s = time.monotonic() + defaults.REDEPLOY_WAIT_MS / 1000
     while time.monotonic() < deadline_s:
         services = (await _latest(request)).services.values()
         if not any(other.pending_delete and _conflicts(other, spec) for other in services):
             break
         await asyncio.sleep(_POLL_S)
-    await store_credentials(request, spec)
 
 
 def _conflicts(other: Service, spec: ServiceSpec) -> bool:

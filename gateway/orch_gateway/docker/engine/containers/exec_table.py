@@ -53,7 +53,7 @@ class ExecTable:
                 raise ResourceExhausted("cannot create the command", "too many are running", "wait for one to exit")
             counts = Counter(each.owner.name for each in idle.values())
             del self._instances[max(idle, key=lambda key: counts[idle[key].owner.name])]
-        key = secrets.token_hex(32)
+        key = instance.command.exec_id = secrets.token_hex(32)
         self._instances[key] = instance
         return key
 

@@ -12,7 +12,11 @@ from aiohttp import web
 
 from orch_gateway.backend import Backend
 from orch_gateway.docker.engine.containers.documents import DescribedContainer
-from orch_gateway.docker.engine.containers.lookup import exit_code, find_container, is_running, local_containers
+from orch_gateway.docker.engine.containers.lookup import exit_code
+from orch_gateway.docker.engine.containers.lookup import find_container
+from orch_gateway.docker.engine.containers.lookup import is_running
+from orch_gateway.docker.engine.containers.lookup import local_containers
+from orch_gateway.docker.engine.containers.sizes import ContainerSizes
 from orch_gateway.docker.engine.node_calls import call_node
 from orch_gateway.docker.filters import Filters
 from orch_gateway.docker.routing import ApiRequest, ApiRoute
@@ -62,14 +66,22 @@ async def list_containers(request: ApiRequest) -> web.Response:
             tasks = [task for task in tasks if sign * (task.meta.created_at_unix_ms - bound_ms) > 0]
     now_ms = time.time_ns() // 10**6
     described = ((each, each.summary(now_ms)) for each in await describe(request.backend, tasks))
-    found = [summary for container, summary in described if _matches(filters, container, summary)]
+    sizes = await ContainerSizes.measure(request.backend) if tasks and request.flag("size") else None
+    found = [
+        summary | (sizes.of(container) if sizes else {})
+        for container, summary in described
+        if _matches(filters, container, summary)
+    ]
     return web.json_response(found[:limit] if limit > 0 else found)
 
 
 async def inspect_container(request: ApiRequest) -> web.Response:
     """Describes one container."""
     [container] = await describe(request.backend, [await find_container(request.backend, request.reference)])
-    return web.json_response(container.details())
+    details = container.details()
+    if request.flag("size"):
+        details |= (await ContainerSizes.measure(request.backend, container.task.node_id)).of(container)
+    return web.json_response(details)
 
 
 async def describe(backend: Backend, tasks: Sequence[Task]) -> list[DescribedContainer]:

@@ -68,7 +68,9 @@ async def create(request: ApiRequest) -> web.Response:
     await _require_image(backend, node_id, body.text("Image"))
     try:
         async with create_container(backend.control, spec, prefix) as container:
-            return web.json_response({"Id": container.service.id, "Warnings": warnings}, status=201)
+            return web.json_response(
+                {"Id": container.service.id, "Warnings": warnings + container.warnings}, status=201
+            )
     except NotFound as error:  # After a 404, the client would pull the image.
         raise ApiError(400, str(error)) from error
 

@@ -1,0 +1,32 @@
+"""The disk space that containers use."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Self
+
+from orch_gateway.backend import Backend
+from orch_gateway.docker.engine.containers.documents import DescribedContainer
+from orch_gateway.docker.engine.node_calls import call_node
+from orch_model.docker.documents import Json
+from orch_proto.node_pb2 import DiskUsageCall, DiskUsageResult, ImageListCall, ImageSummary, NodeCall
+
+
+class ContainerSizes:
+    """The sizes of one node's writable layers and images."""
+
+    def __init__(self, measured: DiskUsageResult, images: Iterable[ImageSummary]) -> None:
+        self._layer_bytes = next(usage.item_bytes for usage in measured.usages if usage.kind == "Containers")
+        self._image_bytes = {image.id: image.size_bytes for image in images}
+
+    @classmethod
+    async def measure(cls, backend: Backend, node_id: str = "") -> Self:
+        """Asks a node, by default this one."""
+        measured = await call_node(backend, NodeCall(disk_usage=DiskUsageCall(only_containers=True)), node_id)
+        listed = await call_node(backend, NodeCall(image_list=ImageListCall()), node_id)
+        return cls(measured.disk_usage, listed.image_list.images)
+
+    def of(self, container: DescribedContainer) -> Json:
+        """Returns the size fields of a container, in bytes."""
+        own_bytes = self._layer_bytes.get(container.task.id, 0)
+        return {"SizeRw": own_bytes, "SizeRootFs": own_bytes + self._image_bytes.get(container.image_id, 0)}
