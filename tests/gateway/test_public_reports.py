@@ -65,11 +65,12 @@ def test_old_clients(api: ApiClient) -> None:
         assert api.request("GET", f"/v1.24/{path}").status == 200
 
 
+@pytest.mark.timeout(300)
 def test_silent_event_stream_stays_open(api: ApiClient, docker: DockerCli) -> None:
     """Idle timeouts spare a stream of events (docker-socket-proxy#21, traefik#11324)."""
     with api.connect() as client, client.makefile("rb") as stream:
         client.sendall(b"GET /v1.24/events HTTP/1.1\r\nHost: docker\r\n\r\n")
-        time.sleep(defaults.GATEWAY_IDLE_MS / 1000 + 5)
+        time.sleep(defaults.GATEWAY_KEEPALIVE_MS / 1000 + 5)
         docker("exec", "sleeper", "true")
         assert any(b"exec_die" in line for line in stream)
 

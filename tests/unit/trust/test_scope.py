@@ -262,6 +262,17 @@ def test_privileges_that_an_admin_deployed_stay_out_of_reach() -> None:
             StackScope(state)(LIMITED, f"Control/{method}", request)
 
 
+def test_credentials_that_come_with_a_service_are_in_scope() -> None:
+    """A request for the user's own service cannot replace the login of another stack."""
+    state, spec = State(), control.Spec(service=service())
+    state.put(Service(id="web", spec=service()))
+    update = control.UpdateRequest(kind=ObjectKind.OBJECT_KIND_SERVICE, id="web", spec=spec)
+    for method, request in (("Create", control.CreateRequest(spec=spec)), ("Update", update)):
+        request.credentials.annotations.name = "blog_login.registry.example"
+        with pytest.raises(PermissionDenied, match="blog_login"):
+            StackScope(state)(LIMITED, f"Control/{method}", request)
+
+
 def test_a_reference_is_checked_again_when_it_is_written() -> None:
     """Once the user's secret "id" is gone, its name is a prefix of a foreign secret's id."""
     state = PendingState(state_with((Secret, "id", ""), (Secret, "bank_key", "bank")))

@@ -70,6 +70,8 @@ async def _create_and_start(arguments: argparse.Namespace) -> int:
         for warning in warnings:
             note(f"warning: {warning}")
         async with create_container(stub, spec) as container:
+            for warning in container.warnings:
+                note(f"warning: {warning}")
             if arguments.detach:
                 await container.start()
                 print(container.service.id)
