@@ -93,7 +93,7 @@ def version(request: pytest.FixtureRequest) -> int:
 def manager(version: int, tmp_path_factory: pytest.TempPathFactory, busybox: str) -> Iterator[DockerCli]:
     playground = Playground(f"verbs-{os.getpid()}", unique_subnet(3), tmp_path_factory.mktemp("verbs"), workers=1)
     docker = DockerCli(playground, version)
-    with running_playground(playground):
+    with running_playground(playground, "--own-images"):
         build_test_image(playground, Path(busybox))
         uses = "--network net --secret key --config page --constraint node.role==worker"
         script = f"""
@@ -140,7 +140,7 @@ def test_cluster_objects(manager: DockerCli) -> None:
         node ps self node-2 => web.1
         inspect web => TaskTemplate
         service inspect web => VirtualIPs
-        service inspect --pretty web => Networks: net
+        service inspect --pretty web => PublishedPort = 8080
         !service inspect absent => no such service
         service ls => *:8080->80/tcp
         service ls --format json --filter name=web => "Replicas":"1/1"
@@ -212,7 +212,7 @@ def test_live_events(manager: DockerCli, worker: DockerCli, task: str) -> None:
         local.expect("container kill", "signal=18")
         manager("node", "update", "--label-add", "zone=a", "node-2")
         cluster.expect("node update")
-    assert "exec_die" in worker(*since, "--until", "0s").stdout
+    assert "exec_die" in worker(*since, "--until", str(time.time())).stdout
 
 
 def test_services(manager: DockerCli) -> None:
@@ -220,13 +220,14 @@ def test_services(manager: DockerCli) -> None:
     image = "service inspect -f {{.Spec.TaskTemplate.ContainerSpec.Image}} api"
     script = f"""
         tag test:1 test:2
-        !service create --name web test:1 => exists
+        !service create --name web test:1 => has this name
         service create --name api {QUICK} test:1 => converged
         service create --name all {QUICK} --mode global test:1 => converged
         service create --name job --mode global-job test:1 true => complete
         service ls => 2/2 completed
         service scale api=2 => converged
-        service update --image test:2 api => converged
+        service update --image test:2 api
+        service inspect --pretty api => completed
         service rollback api
         {image} => test:1
         service rollback api
@@ -311,8 +312,8 @@ def test_images_and_volumes(manager: DockerCli, worker: DockerCli, tmp_path: Pat
     """
     for docker in (manager, worker):
         check(docker, script)
-    worker("import", f"{tmp_path}/saved.tar", "doubtful:1")
-    check(manager, "service create -d --replicas 0 doubtful:1 true => from worker node-2")
+    worker("import", f"{tmp_path}/saved.tar", "127.0.0.1:1/doubtful:1")
+    check(manager, "service create -d --replicas 0 127.0.0.1:1/doubtful:1 true => from worker node-2")
 
 
 def test_node_commands_need_no_quorum(manager: DockerCli) -> None:
@@ -323,7 +324,7 @@ def test_node_commands_need_no_quorum(manager: DockerCli) -> None:
     wait_for(lambda: "Reachable" in manager("node", "ls").stdout, "the second manager", 60)
     playground.freeze(2, "manager")
     try:
-        wait_for(lambda: not playground.info().leader_node_id, "the loss of the quorum", 60)
+        wait_for(lambda: manager("node", "ls", ok=False).status, "the loss of the quorum", 60)
         script = """
             ps => survivor
             logs survivor => alive
