@@ -995,12 +995,17 @@ class DiskUsageCall(_message.Message):
 
     DESCRIPTOR: _descriptor.Descriptor
 
+    ONLY_CONTAINERS_FIELD_NUMBER: _builtins.int
+    only_containers: _builtins.bool
+    """Skips the other kinds, because measuring volumes can take long."""
     def __init__(
         self,
+        *,
+        only_containers: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["only_containers", b"only_containers"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1663,6 +1668,7 @@ class ExecCall(_message.Message):
     ROWS_FIELD_NUMBER: _builtins.int
     COLUMNS_FIELD_NUMBER: _builtins.int
     OUTLIVES_CALLER_FIELD_NUMBER: _builtins.int
+    EXEC_ID_FIELD_NUMBER: _builtins.int
     task_id: _builtins.str
     user: _builtins.str
     working_dir: _builtins.str
@@ -1672,6 +1678,8 @@ class ExecCall(_message.Message):
     columns: _builtins.int
     outlives_caller: _builtins.bool
     """Keep the command running if the caller disconnects, as Docker does."""
+    exec_id: _builtins.str
+    """Identifies the command in events. If it is empty, the node chooses one."""
     @_builtins.property
     def command(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     @_builtins.property
@@ -1689,10 +1697,11 @@ class ExecCall(_message.Message):
         rows: _builtins.int = ...,
         columns: _builtins.int = ...,
         outlives_caller: _builtins.bool = ...,
+        exec_id: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["columns", b"columns", "command", b"command", "env", b"env", "interactive", b"interactive", "outlives_caller", b"outlives_caller", "rows", b"rows", "task_id", b"task_id", "tty", b"tty", "user", b"user", "working_dir", b"working_dir"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["columns", b"columns", "command", b"command", "env", b"env", "exec_id", b"exec_id", "interactive", b"interactive", "outlives_caller", b"outlives_caller", "rows", b"rows", "task_id", b"task_id", "tty", b"tty", "user", b"user", "working_dir", b"working_dir"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -12,10 +12,7 @@ from aiohttp import web
 
 from orch_gateway.backend import Backend
 from orch_gateway.docker.engine.containers.documents import DescribedContainer
-from orch_gateway.docker.engine.containers.lookup import exit_code
-from orch_gateway.docker.engine.containers.lookup import find_container
-from orch_gateway.docker.engine.containers.lookup import is_running
-from orch_gateway.docker.engine.containers.lookup import local_containers
+from orch_gateway.docker.engine.containers.lookup import exit_code, find_container, is_running, local_containers
 from orch_gateway.docker.engine.containers.sizes import ContainerSizes
 from orch_gateway.docker.engine.node_calls import call_node
 from orch_gateway.docker.filters import Filters
