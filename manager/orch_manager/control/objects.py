@@ -55,8 +55,7 @@ from orch_proto.objects_pb2 import (
     Task,
     Volume,
 )
-from orch_proto.specs_pb2 import SecretSpec
-from orch_proto.specs_pb2 import ServiceSpec
+from orch_proto.specs_pb2 import SecretSpec, ServiceSpec
 from orch_proto.types_pb2 import UpdateState
 from orch_rpc.errors import AlreadyExists, FailedPrecondition, InvalidArgument, OutOfDate
 
