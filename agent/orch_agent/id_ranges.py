@@ -1,13 +1,13 @@
-"""The host's user and group IDs that tasks with a user namespace run as."""
+"""Assigns ranges of host user and group IDs to tasks that run in a user namespace."""
 
 from __future__ import annotations
 
 import zlib
 from dataclasses import dataclass
 
-#: IDs per task.
+#: The number of IDs in each task's range.
 RANGE_SIZE = 1 << 16
-#: Starts of all ranges: above those of useradd and systemd (systemd.io/UIDS-GIDS), and below 2^31.
+#: The first ID of each range. All lie above the ranges of useradd and systemd (systemd.io/UIDS-GIDS) and below 2^31.
 _STARTS = range(0x7000_0000, 0x7FFE_0000, RANGE_SIZE)
 _NOBODY = 65534
 
@@ -26,12 +26,12 @@ class IdShift:
 
     @classmethod
     def containing(cls, host_id: int) -> IdShift:
-        """Returns the range that an ID of the host lies in, or no shift."""
+        """Returns the range that contains a host ID, or the identity mapping if there is none."""
         start = host_id - host_id % RANGE_SIZE
         return cls(start if start in _STARTS else 0)
 
     def to_host(self, inside: int) -> int:
-        """Returns the host's ID; an unmapped ID becomes the container's nobody."""
+        """Translates a container ID to a host ID. Unmapped IDs are treated as the container's `nobody`."""
         return self.root + (inside if not self.root or 0 <= inside < RANGE_SIZE else _NOBODY)
 
     def to_container(self, host_id: int) -> int:

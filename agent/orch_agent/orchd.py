@@ -51,7 +51,7 @@ from orch_rpc.identity import IdentityStore
 
 log = logs.get("orchd")
 SOCKET_GROUP = "orch"
-GARBAGE_THRESHOLD = 20_000  # Allocations. Messages are numerous and short-lived, and rarely form cycles.
+GARBAGE_THRESHOLD = 20_000  # Measured in allocations. Messages are numerous and short-lived, and rarely form cycles.
 
 
 class Orchd:
@@ -189,7 +189,7 @@ class Orchd:
             )
             identity = joined.identity
             if previous is not None:
-                # A node that the cluster does not know, because it joined after the backup, gets a new ID.
+                # A node that joined after the backup was taken is unknown to the restored cluster, so it gets a new ID.
                 membership = replace(
                     previous.membership, node_id=identity.name, cluster_id=identity.cluster_id, managers=joined.managers
                 )
@@ -325,12 +325,12 @@ class Orchd:
 
     def _forget_cluster(self) -> None:
         self.damage = None
-        self._state.forget()  # first, because a membership without a certificate counts as damage
+        self._state.forget()  # Do this first, because a membership without a certificate is treated as corrupt.
         self._identities.forget()
         remove_file(self._bootstrap)
 
     def _join_command(self, token: str, membership: NodeMembership) -> str:
-        """Returns the command that joins another node, or an empty string in rootless mode."""
+        """Returns the command that another node runs to join the cluster, or an empty string in rootless mode."""
         if self._options.slirp_socket is not None:
             return ""
         return f"orch cluster join --token {token} {membership.advertise_address}"
@@ -351,7 +351,7 @@ class Orchd:
         previous, membership = membership, self._address_tracker.updated(membership)
         if membership != previous:
             log.info("node.address_changed", advertise=membership.host, data_path=membership.data_path_address)
-            with contextlib.suppress(OSError):  # on a full disk, the next start finds the same address again
+            with contextlib.suppress(OSError):  # If the disk is full, the address is detected again on the next start.
                 self._state.save(membership)
         self._member = ClusterNode(
             membership,

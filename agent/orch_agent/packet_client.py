@@ -28,7 +28,7 @@ MAX_PACKET_BYTES = 8 * 1024 * 1024
 MAX_IN_FLIGHT = 4096
 RECONNECT_FIRST_S = 0.01
 RECONNECT_LAST_S = 1.0
-#: Linux refuses a packet that leaves less than this of the send buffer (unix_dgram_sendmsg).
+#: Linux rejects packets larger than the send buffer minus this many bytes (unix_dgram_sendmsg).
 _SEND_RESERVE_BYTES = 32
 
 JsonObject = dict[str, Any]

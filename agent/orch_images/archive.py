@@ -303,7 +303,7 @@ class _Members:
         return raw
 
     def check(self, name: str, digest: str) -> None:
-        """Compares a member's bytes with a digest."""
+        """Verifies a member's content against a digest."""
         reader = HashingReader(self.open(name))
         reader.drain()
         if reader.digest() != digest:

@@ -32,7 +32,7 @@ class NotPermitted(ImageError):
 
 
 class ImageInUse(ImageError):
-    """Raised by `ImageStore.remove` when tasks or further references need the image."""
+    """Raised by `ImageStore.remove` when the image is used by a task or has other references."""
 
 
 class DiskFull(ImageError):
@@ -52,11 +52,11 @@ class LimitExceeded(ArchiveRefused):
 
 
 class StoreCorrupt(ImageError):
-    """Raised when a file of the store is missing or unreadable although the index names it."""
+    """Raised when a file that the index refers to is missing or unreadable."""
 
 
 class ImageDamaged(StoreCorrupt, ImageNotFound):
-    """Raised for an image with a damaged file. It counts as missing, so that it is fetched again, which repairs it."""
+    """Raised when one of an image's files is damaged. The image is treated as missing, so it is fetched again."""
 
 
 def changed_layer_error(diff_id: str) -> DigestMismatch:

@@ -15,7 +15,7 @@ from orch_images.errors import DiskFull
 RESERVE_BYTES = 512 * 1024 * 1024
 #: Unpacking checks free space again after writing this much.
 SPACE_CHECK_BYTES = 128 * 1024 * 1024
-_BLOCK_BYTES = 512  # the unit of st_blocks, whatever the file system's own (stat(2))
+_BLOCK_BYTES = 512  # the unit of st_blocks, regardless of the file system's block size (stat(2))
 _libc = ctypes.CDLL(None, use_errno=True)
 _libc.syncfs.argtypes = (ctypes.c_int,)
 

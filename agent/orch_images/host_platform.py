@@ -1,4 +1,4 @@
-"""The platform of this node, and the platforms that a request for an image accepts."""
+"""Detects this node's platform and determines which platforms satisfy an image request."""
 
 import functools
 import os
@@ -57,7 +57,7 @@ def parse_platform(text: str = "") -> ImagePlatform:
 
 
 def accepted_platforms(requested: str = "") -> tuple[ImagePlatform, ...]:
-    """Returns the platforms that satisfy a request, best first. Without a request, these are all that this node runs.
+    """Returns the platforms that satisfy a request, best first. The default is all that this node can run.
 
     Raises:
         InvalidReference: the request is not a platform.
@@ -68,6 +68,6 @@ def accepted_platforms(requested: str = "") -> tuple[ImagePlatform, ...]:
 
 
 def is_accepted(config: ImageConfig, accepted: Sequence[ImagePlatform]) -> bool:
-    """Returns whether an image has one of the architectures. Variants do not count, because many configs omit them."""
+    """Returns whether an image's architecture is accepted. Variants are ignored, because many configs omit them."""
     found = ImagePlatform.of(config.os, config.architecture)
     return any(found.os == item.os and found.architecture in ("", item.architecture) for item in accepted)

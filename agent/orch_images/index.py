@@ -38,7 +38,7 @@ class Index:
         return tuple(sorted(name for name, target in self.references.items() if target == image_id))
 
     def with_image(self, entry: IndexEntry, names: tuple[str, ...], tagged_at_unix_ms: int) -> "Index":
-        """Returns the index with an image added and names pointed at it at the given time."""
+        """Returns a copy of the index with an image added and the names assigned to it at the given time."""
         return Index(
             {**self.images, entry.id: entry},
             {**self.references, **dict.fromkeys(names, entry.id)},
@@ -46,11 +46,14 @@ class Index:
         )
 
     def next_tag_time(self, names: tuple[str, ...]) -> int:
-        """Returns the current Unix time in milliseconds, but always after the names' last assignment: clocks differ."""
+        """Returns the Unix time in milliseconds to record for a new tag.
+
+        It is always later than the names' previous assignment, even if that came from a node whose clock is ahead.
+        """
         return max([time.time_ns() // 1_000_000, *(self.tagged_at.get(name, 0) + 1 for name in names)])
 
     def without_names(self, names: tuple[str, ...]) -> "Index":
-        """Returns the index without some names; their images stay."""
+        """Returns a copy of the index without the given names. Their images are kept."""
         return replace(self, references={name: target for name, target in self.references.items() if name not in names})
 
     def without_image(self, image_id: str) -> "Index":
@@ -63,7 +66,7 @@ class Index:
 
 
 def read(path: Path, rebuild: Callable[[], Index]) -> Index:
-    """Reads the index; a missing file is an empty one. Falls back to the backup copy, then to `rebuild`.
+    """Reads the index, falling back to the backup copy and then to `rebuild`. A missing index is treated as empty.
 
     Raises:
         StoreCorrupt: the index was written by a newer version.

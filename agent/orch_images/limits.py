@@ -10,22 +10,22 @@ GIBIBYTE = 1024 * MEBIBYTE
 class UnpackLimits:
     """Limits for one layer. The defaults are several times what the largest public images need."""
 
-    #: Entries of one layer. The largest public layers hold about 300,000; each entry costs an inode.
+    #: The number of entries in one layer. Each uses an inode, and the largest public layers have about 300,000.
     entries: int = 1_000_000
 
-    #: Bytes of one layer after decompression.
+    #: The decompressed size of one layer.
     unpacked_bytes: int = 64 * GIBIBYTE
 
-    #: Bytes of a layer together with all layers below it.
+    #: The combined size of a layer and all layers below it.
     image_bytes: int = 128 * GIBIBYTE
 
-    #: Length of one path, the kernel's PATH_MAX.
+    #: The length of a path. This is the kernel's PATH_MAX.
     path_bytes: int = 4096
 
-    #: Components of one path; keeps the directory walk and the clean-up shallow.
+    #: The number of components in a path, which limits the depth of directory walks and cleanup.
     path_depth: int = 255
 
-    #: One pax or GNU long-name header; held in memory.
+    #: The size of a pax or GNU long-name header, which is held in memory.
     extended_header_bytes: int = 1 * MEBIBYTE
 
 
@@ -33,32 +33,32 @@ class UnpackLimits:
 class ArchiveLimits:
     """Limits for a whole image archive."""
 
-    #: Bytes of the outer tar after decompression.
+    #: The decompressed size of the outer tar.
     unpacked_bytes: int = 256 * GIBIBYTE
 
-    #: Files in the outer tar; each is held as one entry of a table in memory.
+    #: The number of files in the outer tar. Each takes one entry in an in-memory table.
     members: int = 100_000
 
-    #: Images in one archive.
+    #: The number of images in one archive.
     images: int = 1_000
 
-    #: Layers of one image. overlayfs supports 500 lower directories.
+    #: The number of layers in one image. overlayfs supports up to 500 lower directories.
     layers: int = 500
 
-    #: One JSON document (manifest, config or index). The distribution specification suggests this for manifests.
+    #: The size of a manifest, config or index. The distribution specification suggests this limit for manifests.
     document_bytes: int = 4 * MEBIBYTE
 
-    #: Indexes and manifests that are read to find the image for one platform.
+    #: The number of indexes and manifests to read while looking for one platform's image.
     index_documents: int = 64
 
 
 DEFAULT_UNPACK_LIMITS = UnpackLimits()
 DEFAULT_ARCHIVE_LIMITS = ArchiveLimits()
-#: Memory an xz stream may ask for; `xz -9` needs 65 MiB to decompress.
+#: The memory limit for decompressing an xz stream. Output from `xz -9` needs 65 MiB.
 XZ_MEMORY_BYTES = 256 * MEBIBYTE
-#: Largest window of a zstd stream, as written by `zstd --long=29`.
+#: The maximum window size of a zstd stream, which corresponds to `zstd --long=29`.
 ZSTD_WINDOW_BYTES = 512 * MEBIBYTE
-#: How many times its size compressed data may expand. Ordinary files reach about 10; gzip of zeros reaches 1,000.
+#: The maximum compression ratio. Ordinary files reach about 10:1, and gzipped zeros reach 1,000:1.
 EXPANSION_RATIO = 200
 #: Output allowed on top of the ratio, for layers with preallocated files such as an empty database.
 EXPANSION_ALLOWANCE_BYTES = 1 * GIBIBYTE

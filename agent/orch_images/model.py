@@ -76,7 +76,7 @@ class ImageInfo:
     diff_ids: tuple[str, ...]
     #: The chain ID of each layer, lowest first. Images share layers with the same chain ID.
     chain_ids: tuple[str, ...]
-    #: Bytes of the files in all its layers, shared ones included.
+    #: The total size of the files in all its layers, including shared layers.
     size_bytes: int
     #: RFC 3339 time from the config; empty when it has none.
     created: str
@@ -242,7 +242,7 @@ def _maybe_tuple(values: Iterable[str] | None) -> tuple[str, ...] | None:
 
 
 class _Fields:
-    """The fields of a JSON object. Names match in any case, as in Go's decoder, which Docker uses."""
+    """The fields of a JSON object. Names are case-insensitive, as in the Go decoder that Docker uses."""
 
     def __init__(self, values: Mapping[str, Any]) -> None:
         self._values = {name.lower(): value for name, value in values.items()}

@@ -1,7 +1,7 @@
-"""Finds the image for a platform among those on this node.
+"""Selects the local image that best matches a platform.
 
-A name points to the image that was pulled last. The store also keeps the index of that pull, which leads to the
-images of the same name for other platforms.
+A name refers to the most recently pulled image. The store also keeps the index from that pull, which is used to find
+the same image for other platforms.
 """
 
 import contextlib
@@ -16,7 +16,7 @@ from orch_model.platforms import ImagePlatform
 
 
 def select(store: ImageStore, name: str, platform: str = "", *, best_only: bool = False) -> ImageInfo:
-    """Returns the best local image of a name.
+    """Returns the best local image for a name.
 
     Args:
         store: the node's images.

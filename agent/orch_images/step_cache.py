@@ -16,7 +16,7 @@ from orch_model.support.state_files import write_file
 
 #: Above this count, the least recently used steps are evicted along with their layers.
 STEPS_MAX = 1000
-#: The total for cached layers that no image uses. The agent enforces it once a minute.
+#: The size limit for all cached layers that no image uses. The agent enforces it once a minute.
 STEP_BYTES_MAX = 10 * 1024**3
 _KEY = re.compile(r"[0-9a-f]{64}\Z")
 

@@ -140,7 +140,7 @@ class ImageStore:
         return self.lower_dirs_of(image.chain_ids)
 
     def lower_dirs_of(self, chain_ids: tuple[str, ...]) -> tuple[str, ...]:
-        """Returns the directories of stacked layers, topmost first; an empty directory where there is no layer.
+        """Returns the directories of stacked layers, topmost first, or one empty directory if there are no layers.
 
         Raises:
             StoreCorrupt: a layer is missing.
@@ -436,7 +436,7 @@ class ImageStore:
         return index.read(self._table, self._rebuild_table)
 
     def _rebuild_table(self) -> Index:
-        """Finds the images by their configs, so that garbage collection keeps the layers that containers use."""
+        """Rebuilds the index from the stored configs, so that garbage collection keeps layers that are in use."""
         images = {}
         for blob in self.blobs.directory.glob("[0-9a-f]*"):
             image_id = f"sha256:{blob.name}"

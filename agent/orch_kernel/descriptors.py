@@ -1,4 +1,4 @@
-"""Process and memory file descriptors, on every build of Python.
+"""Wrappers for pidfd and memfd calls that work on every build of Python.
 
 A Python that was built against old system headers (conda-forge's, for example) lacks these functions although the
 kernel has them. The replacements here have the same results and raise the same subclasses of `OSError`.

@@ -28,10 +28,10 @@ import socket
 from collections.abc import Callable
 
 MAX_MESSAGE_BYTES = 4096
-#: Covers these messages, the exit journal, and the command lines that the keeper runs. Raising it makes an upgrade
-#: replace the keeper, which may lose the exit codes of running containers. Prefer compatible changes.
+#: The version of these messages, the exit journal and the command lines that the keeper runs. Incrementing it causes
+#: the keeper to be replaced on upgrade, which may lose the exit codes of running containers. Prefer compatible changes.
 PROTOCOL_VERSION = 1
-#: The keeper states its version in this environment variable. A keeper that does not speaks version 1.
+#: The keeper reports its version in this environment variable. If it is unset, the version is 1.
 PROTOCOL_VARIABLE = "ORCH_KEEPER_PROTOCOL"
 CHANNEL_FD = 3
 CHANNEL_VARIABLE = "ORCH_KEEPER_FD"
@@ -65,10 +65,10 @@ def unpack_descriptors(ancillary: list[tuple[int, int, bytes]]) -> list[int]:
 
 
 class FdStore:
-    """A client of the descriptor store. Without a channel it stores nothing.
+    """A client of the descriptor store. If it has no channel, it stores nothing.
 
-    With `on_loss`, the store is best-effort: errors go to that callback, and a failed send closes the channel. Without
-    it, errors are raised. The exception is a dead keeper, which the owner detects by watching the channel.
+    With `on_loss`, the store is best-effort: errors are passed to that callback, and a failed send closes the channel.
+    Otherwise errors are raised, unless the keeper has died. The owner detects that by watching the channel.
     """
 
     def __init__(self, channel: socket.socket | None, on_loss: Callable[[Exception], None] | None = None) -> None:

@@ -42,7 +42,8 @@ class Loop:
         self._on_error = on_error
         self._running = False
         self._quiet_work_pending = True
-        #: Background work. After any activity, it is called each time 2 ms pass without events, until it returns False.
+        #: A callback for background work. After any activity, it runs whenever the loop has been idle for 2 ms, until
+        #: it returns False.
         self.on_quiet: Callable[[], bool] | None = None
         #: The number of exceptions that callbacks have raised.
         self.failures = 0

@@ -22,7 +22,7 @@ class Duration:
 
 @dataclass(slots=True)
 class Counters:
-    """Totals since the process started. Labels are closed sets, so that the dictionaries stay small."""
+    """Totals since the process started. Labels come from fixed sets, so the dictionaries stay small."""
 
     attach: Duration = field(default_factory=Duration)
     detach: Duration = field(default_factory=Duration)

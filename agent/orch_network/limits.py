@@ -9,22 +9,22 @@ SLOTS: Final = 120
 
 #: The largest packet on the control socket. The kernel must allocate it contiguously.
 MAX_MESSAGE_BYTES: Final = 2 << 20
-#: Concurrent control connections. The agent needs one.
+#: The maximum number of concurrent control connections. The agent needs one.
 MAX_CLIENTS: Final = 64
-#: Networks on one node; each costs a namespace and two netlink sockets.
+#: The maximum number of networks per node. Each uses a namespace and two netlink sockets.
 MAX_NETWORKS: Final = 1024
-#: Subnets in the whole cluster; each costs one route in every router.
+#: The maximum number of subnets in the cluster. Each adds a route to every router.
 MAX_CLUSTER_SUBNETS: Final = 32_768
-#: Tasks on one node; each costs a namespace and two DNS sockets.
+#: The maximum number of tasks per node. Each uses a namespace and two DNS sockets.
 MAX_TASKS: Final = 4096
 MAX_NETWORKS_PER_TASK: Final = 32
 MAX_SERVICES_PER_NETWORK: Final = 4096
 MAX_EXTRA_SUBNETS: Final = 1024
-#: Endpoints of one service.
+#: The maximum number of endpoints per service.
 MAX_ENDPOINTS: Final = 4096
-#: Nodes that forward routing mesh clients to one service.
+#: The maximum number of nodes that forward routing mesh clients to one service.
 MAX_PEERS: Final = 4096
-#: Interfaces that a node reports to the manager. A hypervisor can have hundreds.
+#: The maximum number of interfaces that a node reports to the manager. A hypervisor can have hundreds.
 MAX_REPORTED_LINKS: Final = 64
 MAX_VNI: Final = (1 << 24) - 1
 #: RFC 7348.
@@ -47,15 +47,15 @@ POOL_NETWORKS: Final = 2
 DNS_ADDRESS: Final = "127.0.0.11"
 #: Short, because task addresses change often and a lookup takes only 20 microseconds.
 DNS_TTL_S: Final = 5
-#: Forwarded queries in flight across all tasks.
+#: The maximum number of forwarded queries in flight across all tasks.
 DNS_MAX_IN_FLIGHT: Final = 1024
 #: Prevents one task from exhausting the shared limit.
 DNS_MAX_IN_FLIGHT_PER_TASK: Final = 256
 #: The socket buffer for queued queries. A dropped query delays the client by five seconds.
 DNS_BUFFER_BYTES: Final = 1 << 20
-#: Per upstream server.
+#: The timeout for each upstream server.
 DNS_UPSTREAM_TIMEOUT_S: Final = 2.0
-#: Upstream servers that are used, as in resolv.conf(5).
+#: The maximum number of upstream servers, as in resolv.conf(5).
 DNS_MAX_SERVERS: Final = 3
 DNS_TCP_IDLE_S: Final = 10.0
 DNS_MAX_TCP: Final = 512
@@ -73,7 +73,8 @@ UPLINK_PREFIX_LENGTH: Final = 18
 UPLINK_POOL6: Final = bytes.fromhex("fd6f726368010000" + 8 * "00")
 #: IPv6 uplinks use /126 pairs of unique local addresses (RFC 4193), because link-local ones are not forwarded.
 UPLINK_PREFIX_LENGTH6: Final = 64
-#: Where cloud providers serve a node's credentials: the common IPv4 address, and the IPv6 ones of AWS and Google.
+#: The cloud metadata addresses, which serve a node's credentials: the common IPv4 address, and the IPv6 addresses used
+#: by AWS and Google.
 METADATA_ADDRESSES: Final = ("169.254.169.254", "fd00:ec2::254", "fd20:ce::254")
 #: On an IPv6 network, the node with IPv4 address a.b.c.d appears as fd6f:7263:6802::a.b.c.d.
 NODE_ALIAS_PREFIX6: Final = bytes.fromhex("fd6f726368020000" + 4 * "00")
@@ -92,7 +93,7 @@ OVERLAY_LINK: Final = "vx0"
 TASK_LINK_PREFIX: Final = "t-"
 #: The proxy's configuration directory, relative to the root of the network process.
 PROXY_DIRECTORY: Final = "proxy"
-#: How long a proxy that an upgrade has replaced keeps serving its established connections.
+#: How long the old proxy keeps serving established connections after an upgrade.
 PROXY_DRAIN_S: Final = 3600.0
 #: The proxy's name among the keeper's managed processes.
 PROXY_PROCESS: Final = "proxy"
@@ -101,12 +102,13 @@ NETWORK_PROCESS: Final = "network"
 
 #: How long an idle flow keeps its address translation, by sysctl name without ``nf_conntrack_``.
 MIN_CONNTRACK_TIMEOUTS_S: Final = {
-    # RFC 5382, REQ-5: 2 h 4 min until both sides have closed, which outlasts TCP keepalive. The kernel's is 60 s.
+    # RFC 5382, REQ-5: 2 h 4 min until both sides have closed, which outlasts TCP keepalive. The kernel default is 60 s.
     "tcp_timeout_close_wait": 7440,
-    # RFC 5382, REQ-5: 4 min while closing. Retransmissions are up to 120 s apart; the kernel's are 120 s and 30 s.
+    # RFC 5382, REQ-5: 4 min while closing, as retransmissions can be 120 s apart.
+    # The kernel defaults are 120 s and 30 s.
     "tcp_timeout_fin_wait": 240,
     "tcp_timeout_last_ack": 240,
-    # RFC 4787, REQ-5: at least 2 min, and 5 min recommended. The kernel's are 30 s and 120 s.
+    # RFC 4787, REQ-5: at least 2 min, with 5 min recommended. The kernel defaults are 30 s and 120 s.
     "udp_timeout": 120,
     "udp_timeout_stream": 300,
 }

@@ -81,7 +81,7 @@ class Network:
     encrypted: bool = False
     #: IPv4 subnets that were added when the network became full. They share ``gateway``.
     extra_subnets: tuple[str, ...] = ()
-    #: Tasks may connect to `limits.METADATA_ADDRESSES`.
+    #: Whether tasks may connect to `limits.METADATA_ADDRESSES`.
     cloud_metadata: bool = False
 
 

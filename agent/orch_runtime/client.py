@@ -18,7 +18,7 @@ from orch_runtime.protocol import ContainerState, ContainerStats, ExecResult, Ex
 class RuntimeClient:
     """A connection to the supervisor. It is not thread-safe.
 
-    Methods raise RuntimeFailure or KernelError. A lost connection is reported as Unavailable.
+    Methods raise RuntimeFailure or KernelError. A lost connection is reported as RuntimeUnavailable.
     """
 
     def __init__(self, path: str, *, connect_timeout_s: float = 5.0, timeout_s: float = 60.0) -> None:

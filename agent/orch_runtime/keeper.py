@@ -29,8 +29,8 @@ from orch_runtime.log import ERROR, INFO, WARNING, log
 
 SUPERVISOR = "supervisor"
 JOURNAL = "exits.journal"
-# A fully consumed journal is emptied once it reaches the first size. Above the second, the older half is discarded even
-# if it has not been read.
+# A fully consumed journal is emptied once it reaches the first size. If it exceeds the second size, the older half is
+# discarded even if it has not been read.
 JOURNAL_EMPTY_BYTES = 64 << 10
 JOURNAL_MAX_BYTES = 4 << 20
 JOURNAL_RESERVED_BYTES = 2 * JOURNAL_EMPTY_BYTES

@@ -33,5 +33,5 @@ def _format_value(value: object) -> str:
 
 
 def log_location(root: str) -> str:
-    """Returns where a user finds the log of the keeper and its children."""
+    """Returns the location of the log of the keeper and its children, for use in error messages."""
     return "journalctl -u 'orch*'" if logs_to_journal() else f"{root}/keeper.log"

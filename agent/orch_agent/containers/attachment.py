@@ -1,6 +1,6 @@
 """Connects a client to a task's output and, if it was kept open, to its input (`orch attach`).
 
-The supervisor forwards output through pipes that outlive it and hands over the writing end of the input, so an
+The supervisor forwards output through pipes that outlive it and hands over the write end of the input, so an
 attachment survives a supervisor restart.
 """
 
@@ -87,12 +87,12 @@ class Attachment(StreamForwarder):
             log.info("attach.signal_failed", task=task_id, why=str(error))
 
     def end_input(self) -> None:
-        """Leaves the task's input open for other clients, unless it belongs to the first one."""
+        """Closes the task's input if `stdin_once` is set. Otherwise the input stays open for other clients."""
         if self._controller.task.spec.standalone.stdin_once:
             super().end_input()
 
     async def _attach_at_start(self, listening: asyncio.Task[None]) -> None:
-        """Confirms the attachment at once, and completes it just before the program starts."""
+        """Acknowledges the request immediately, then attaches just before the program starts."""
         spec = self._controller.task.spec.container
         async with self._controller.start_gate.hold() as opened:
             await self._confirm(terminal=spec.tty, stdin=spec.open_stdin and not self._call.no_stdin)
@@ -129,7 +129,8 @@ class Attachment(StreamForwarder):
                     )
                     kind = await response
                     if task.spec.standalone.stdin_once and not self._call.no_stdin:
-                        # This client now holds the only writing end, so the input also ends if the client dies.
+                        # This client now holds the only write end, so the task also sees end of file if the client
+                        # dies.
                         await supervisor.call(names.OP_CLOSE_INPUT, {"id": task.id})
             except BaseException:
                 self.close()

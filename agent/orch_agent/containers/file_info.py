@@ -1,4 +1,4 @@
-"""Describes the files of a running container, which may change them at any time."""
+"""Inspects the files of a running container. The container may modify them at any time."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from orch_kernel.mounts import open_in_root
 from orch_proto.node_pb2 import FileChange, PathStat
 
 _MAX_DEPTH: Final = 200
-#: Keeps the list within one message.
+#: Keeps the list small enough to fit in one message.
 _MAX_CHANGES_BYTES: Final = 3 << 20
 _INIT_FILES: Final = ("/.dockerenv", "/etc/mtab")
 _DIRECTORY_FLAGS: Final = os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW | os.O_CLOEXEC
@@ -51,7 +51,7 @@ def stat_path(root: int, path: str) -> PathStat:
 def _link_target(root: int, path: str, link: int) -> str:
     try:
         target = open_in_root(root, path, os.O_PATH)
-    except KernelError:  # The link dangles.
+    except KernelError:  # This is a dangling link.
         return posixpath.normpath(posixpath.join(posixpath.dirname(path), os.readlink("", dir_fd=link)))
     try:
         outer, inner = (Path(f"/proc/self/fd/{descriptor}").readlink() for descriptor in (root, target))
@@ -84,7 +84,7 @@ def list_changes(upper: Path, lower: Sequence[str], mounted: Collection[str]) ->
 def _compare(
     location: str, path: str, original: Node | None, omitted: set[str], *, is_replaced: bool
 ) -> Iterator[FileChange]:
-    """Yields the changes below one directory. Descends through descriptors, so it never follows a link."""
+    """Yields the changes under one directory. Walks the tree by file descriptor and never follows links."""
     try:
         descriptor = os.open(location, _DIRECTORY_FLAGS)
     except (FileNotFoundError, NotADirectoryError):

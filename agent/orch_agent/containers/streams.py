@@ -29,7 +29,7 @@ class StreamForwarder(ABC):
         self.outputs: list[tuple[int, str]] = []
         #: Whether the client has detached and left the process running.
         self.detached = False
-        #: Input frames wait while this is cleared.
+        #: Input frames are not processed until this event is set.
         self.accepts_input = asyncio.Event()
         self.accepts_input.set()
 

@@ -1,7 +1,7 @@
-"""Follows a change of the host's address, as after a new DHCP lease.
+"""Tracks changes to the host's address, for example after a new DHCP lease.
 
-A node stays on the interface that had its address. It never moves to another interface: traffic that was meant for
-a private network must not move to a public one. Names, and addresses that no interface ever had (NAT), are kept.
+A node always stays on its original interface, so that traffic meant for a private network never moves to a public one.
+Host names are left unchanged, as are addresses that were never assigned to an interface (NAT).
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ Interfaces = Mapping[str, Sequence[str]]
 
 @dataclass(frozen=True, slots=True)
 class JoinAddress:
-    """An address that the node joined with, and the interface that had it."""
+    """An address that the node joined with, and the interface it was assigned to."""
 
     address: str
     interface: str
@@ -61,11 +61,11 @@ class AddressTracker:
 
     def __init__(self, state_dir: Path) -> None:
         self._path = state_dir / "interfaces.json"
-        #: The present address for each original one.
+        #: Maps each original address to the current one.
         self._replacements: dict[str, str] = {}
 
     def updated(self, membership: NodeMembership) -> NodeMembership:
-        """Returns the membership with the host's present addresses; unchanged if they cannot be determined."""
+        """Returns the membership updated with the host's current addresses, if they can be determined."""
         advertise, listen = parse_address(membership.advertise_address), parse_address(membership.listen_address)
         hosts = {"advertise": advertise.host, "listen": listen.host, "data_path": membership.data_path_address}
         try:
@@ -86,17 +86,17 @@ class AddressTracker:
         )
 
     def translate(self, address: str) -> str:
-        """Returns a configured ``host:port``, with the node's present address in place of its original one."""
+        """Returns a configured ``host:port`` with the node's original address replaced by its current one."""
         host = address.rpartition(":")[0].strip("[]")
         return address.replace(host, self._replacements.get(host, host), 1)
 
     def forget(self) -> None:
-        """Drops the record, because the node is about to get addresses for a new membership."""
+        """Deletes the saved addresses before the node creates or joins another cluster."""
         self._path.unlink(missing_ok=True)
 
     def _origins(self, hosts: Mapping[str, str], interfaces: Interfaces) -> dict[str, JoinAddress]:
         saved: dict[str, JoinAddress] = {}
-        # A missing or damaged record is rebuilt from the present addresses.
+        # A missing or damaged record is rebuilt from the current addresses.
         with contextlib.suppress(FileNotFoundError, ValueError, TypeError):
             record = json.loads(self._path.read_bytes())
             loaded = {use: JoinAddress(**record[use]) for use in hosts if use in record}

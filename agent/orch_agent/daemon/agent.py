@@ -145,7 +145,8 @@ class Agent:
         self._metrics_address = metrics_address
         description = describe_node(hostname, membership.data_path_address)
         self._node = NodeFacts(membership.node_id, hostname, "linux", description.platform.architecture)
-        self._images = ImageStore(paths.state_dir / "images", sweep=False)  # `ImageGarbageCollector` sweeps it.
+        # `ImageGarbageCollector` cleans up the store later.
+        self._images = ImageStore(paths.state_dir / "images", sweep=False)
         uploads = paths.state_dir / "uploads"
         files.remove_tree(uploads)  # Left over from interrupted uploads.
         self._snapshots = Snapshots(paths.state_dir / "snapshots")

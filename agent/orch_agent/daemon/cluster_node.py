@@ -201,8 +201,8 @@ class ClusterNode:
     def may_rejoin(self, token: str) -> bool:
         """Returns whether the node may join without leaving first.
 
-        It may if its certificate has expired, or if it is a worker without a session and the token is for its own
-        cluster, as after a restore at another address.
+        This is allowed if its certificate has expired. It is also allowed for a disconnected worker with a token for
+        its own cluster, for example after the cluster was restored at another address.
         """
         if self.has_expired:
             return True
@@ -310,7 +310,7 @@ class ClusterNode:
             )
 
     async def _watch_keeper(self) -> None:
-        """Restarts the keeper if it dies, which only a bug or an operator can cause."""
+        """Restarts the keeper if it dies. This happens only if it hits a bug or an operator kills it."""
         while True:
             await asyncio.sleep(KEEPER_CHECK_S)
             if is_keeper_running(str(self._paths.runtime_root)):

@@ -32,7 +32,7 @@ class ManagerSettings:
     node_id: str
     #: The ``host:port`` on which the manager accepts managers, agents and clients.
     listen_address: str
-    #: The ``host:port`` at which they reach it.
+    #: The ``host:port`` that other nodes and clients use to reach the manager.
     advertise_address: str
     #: The address for /metrics. Empty disables the endpoint.
     metrics_address: str

@@ -1,11 +1,11 @@
 """Takes a node out of service before its host shuts down or it leaves the cluster.
 
-1. The node closes its published ports to new connections, and announces that it stops. The leader removes the node's
-   tasks from load balancing and prepares their replacements.
-2. All tasks stop in parallel, each as its service asks: stop delay, ``pre_stop``, stop signal, grace period.
-3. The node reports how they ended and ends its session. The leader marks it down at once.
+1. The node closes its published ports to new connections and announces that it is stopping. The leader removes the
+   node's tasks from load balancing and prepares their replacements.
+2. All tasks stop in parallel, using their service's stop delay, ``pre_stop`` hooks, stop signal and grace period.
+3. The node reports their final statuses and closes its session. The leader immediately marks it as down.
 
-No step depends on a leader: without one, the node stops its tasks by itself.
+None of these steps requires a leader. If there is none, the node stops its tasks on its own.
 """
 
 from __future__ import annotations
@@ -97,7 +97,7 @@ class NodeShutdown:
         return max((plan.stop_delay_s + plan.stop_grace_s for plan in plans), default=0) + LAST_GRACE_S + KILL_WAIT_S
 
     def _stop_remaining(self) -> bool:
-        """Stops the tasks that no leader has stopped, including late arrivals. Returns whether all are cleaned up."""
+        """Stops all remaining tasks, including newly assigned ones. Returns whether all have been cleaned up."""
         controllers = self._worker.controllers.values()
         for controller in controllers:
             if controller.task.desired_state <= types.TASK_STATE_RUNNING:

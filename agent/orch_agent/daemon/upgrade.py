@@ -1,4 +1,4 @@
-"""Replaces a network process or proxy that has outlived an upgrade. The keeper starts the successors."""
+"""Stops a network process or proxy that is still running old code after an upgrade. The keeper then restarts it."""
 
 from __future__ import annotations
 
@@ -24,13 +24,13 @@ _PROC: Final = Path("/proc")
 
 
 def replace_outdated_network_processes(root: Path) -> None:
-    """Stops the processes that do not state the installed version, and blocks until they have exited.
+    """Stops the processes that do not report the installed version, and blocks until they have exited.
 
     Args:
         root: the directory of the network process.
     """
     installed, pids = installed_version(), network_process_ids(root)
-    # The proxy goes first: it must not see a port list written by a newer network process.
+    # Stop the proxy first, so that it never reads a port list written by a newer network process.
     for module, version_of, number in (
         (PROXY_MODULE, _proxy_version, signal.SIGUSR1),
         (NETWORK_MODULE, _network_version, signal.SIGTERM),
@@ -59,10 +59,10 @@ def network_process_ids(root: Path) -> dict[str, int]:
                 if (
                     words[2:4] == ["-m", module]
                     and directory in words
-                    # Not a container or another user that imitates the command line.
+                    # Ignore containers and other users' processes that imitate the command line.
                     and os.path.samestat((process / "root").stat(), own_root)
                     and process.stat().st_uid == os.geteuid()
-                    # Not a draining proxy, which leads its own session.
+                    # Ignore a draining proxy, which is the leader of its own session.
                     and os.getsid(int(process.name)) != int(process.name)
                 ):
                     found[module] = int(process.name)

@@ -31,14 +31,14 @@ from orch_proto import node_pb2 as calls
 from orch_rpc.addresses import Address, parse_address
 
 log = logs.get("doctor")
-#: An examination is closed automatically after this time if the client abandons it.
+#: A check is closed automatically after this time if the client abandons it.
 _ABANDONED_S: Final = 20.0
 _CONNECT_S: Final = 1.0
 
 
 @dataclass(slots=True)
 class _ActiveCheck:
-    """An examination in progress."""
+    """A network check in progress."""
 
     id: str
     namespace: Path

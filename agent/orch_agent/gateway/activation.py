@@ -15,7 +15,8 @@ from orch_model.docker.listeners import GatewayListener, send_listener
 from orch_model.support import logs
 
 log = logs.get("gateway")
-#: Saves memory: aiohttp would load the public root certificates, and each gRPC thread would get its own heap.
+#: These settings save memory. Without them, aiohttp loads the public root certificates and each gRPC thread gets its
+#: own heap.
 _ENVIRONMENT = {"SSL_CERT_FILE": os.devnull, "MALLOC_ARENA_MAX": "1"}
 _SEND_RETRY_S = 0.05
 

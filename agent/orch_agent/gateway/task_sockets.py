@@ -1,4 +1,4 @@
-"""A Docker API socket for each task that asks for one. See docs/decisions/0038-gateway-sockets.md."""
+"""Provides a Docker API socket to each task that requests one. See docs/decisions/0038-gateway-sockets.md."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ class TaskSockets:
         self._directory_of = directory_of
 
     def open(self, task: Task) -> None:
-        """Creates the task's socket, if it needs one, and replaces that of an earlier daemon.
+        """Creates the task's socket if it needs one, replacing any socket left by a previous daemon.
 
         Raises:
             TaskFailure: the socket cannot be created.
@@ -49,7 +49,7 @@ class TaskSockets:
             (directory / _SOCKET).unlink(missing_ok=True)
             descriptor = os.open(directory, os.O_PATH)  # The full path may be too long for a socket.
             try:
-                # Any user of the container may connect. On the node, only root can enter the parent directory.
+                # Any user in the container may connect. On the node, only root can enter the parent directory.
                 self._gateway.add(listener, unix_listener(Path(f"/proc/self/fd/{descriptor}/{_SOCKET}"), mode=0o666))
             finally:
                 os.close(descriptor)

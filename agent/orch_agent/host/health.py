@@ -1,4 +1,4 @@
-"""Detects why a node cannot start tasks. The problems go into its description, and the scheduler then avoids it."""
+"""Detects problems that prevent a node from starting tasks. The node reports them so that the scheduler avoids it."""
 
 from __future__ import annotations
 
@@ -19,9 +19,9 @@ from orch_runtime.protocol import OP_VERSION
 log = logs.get("node")
 _INTERVAL_S = defaults.NODE_CHECK_INTERVAL_MS / 1000
 _STABLE_S = defaults.NODE_PROCESS_STABLE_MS / 1000
-#: Every task writes to these directories of the state directory. Each may be a file system of its own.
+#: Every task writes to these subdirectories of the state directory. Each may be on a separate file system.
 _TASK_DIRECTORIES = ("", "snapshots", "logs")
-#: A small file system needs no more than this share of its size free.
+#: On a small file system, the required free space is capped at this fraction of its size.
 _MAX_RESERVE_SHARE = 0.02
 
 
@@ -32,7 +32,7 @@ class ProcessHealth:
         self._name = name
         self._crashes = 0
         self._crashed_at_s = 0.0
-        # Checks are counted, not seconds, so that a pause of the agent itself does not count against the process.
+        # Count checks rather than seconds, so that a stalled agent does not make the process look unhealthy.
         self._silent_checks = 0
 
     def observe(self, now_s: float, *, answered: bool, crashed: bool) -> str:
@@ -49,17 +49,17 @@ class ProcessHealth:
 
 
 def storage_problem(usage: os.statvfs_result, reserve_bytes: int, *, recovering: bool) -> str:
-    """Returns why a file system cannot take new tasks, or an empty string.
+    """Returns the reason why a file system cannot accommodate new tasks, or an empty string.
 
     Args:
-        usage: its present state.
-        reserve_bytes: how much must be free.
-        recovering: it had a problem at the previous check. It then needs twice the reserve, to avoid flapping.
+        usage: the file system's current usage.
+        reserve_bytes: the minimum free space.
+        recovering: whether the previous check failed. If so, twice the reserve is required, to avoid flapping.
     """
     factor = 2 if recovering else 1
     if usage.f_flag & os.ST_RDONLY:
         return "is read-only"
-    # A file system without a limit reports a total of zero, and passes.
+    # An unlimited file system reports a total of zero, so it passes these checks.
     if usage.f_bavail < factor * min(reserve_bytes / usage.f_frsize, usage.f_blocks * _MAX_RESERVE_SHARE):
         return "is full"
     if usage.f_favail < factor * min(defaults.NODE_FREE_INODES, usage.f_files * _MAX_RESERVE_SHARE):
@@ -85,11 +85,11 @@ class NodeHealth:
 
     @property
     def problems(self) -> list[str]:
-        """Why the node cannot start tasks now; empty if it can."""
+        """The problems that currently prevent the node from starting tasks."""
         return sorted(filter(None, self._problems.values()))
 
     async def run(self, on_change: Callable[[], None]) -> None:
-        """Checks until cancelled, and calls `on_change` whenever `problems` has changed."""
+        """Runs the checks until cancelled, calling `on_change` whenever `problems` changes."""
         async with asyncio.TaskGroup() as group:
             group.create_task(self._watch_storage(on_change))
             for name, link, operation in self._processes:

@@ -16,7 +16,8 @@ RESTART_FIRST_S = 0.05
 RESTART_LAST_S = 2.0
 STEADY_S = 10.0
 STOP_WAIT_S = 10.0
-# An old keeper starts new code with its old command lines: keep these names, and add no required option.
+# After an upgrade, the running keeper still uses its old command lines. Do not rename these modules or add required
+# options.
 NETWORK_MODULE = "orch_network.netd"
 PROXY_MODULE = "orch_network.proxy.main"
 

@@ -23,7 +23,8 @@ from orch_proto import defaults
 from orch_runtime.cgroups import read_cgroup_mounts
 from orch_runtime.errors import RuntimeUnavailable
 
-#: Names the scope. The shipped unit sets it; without it, orchd does not talk to systemd about cgroups.
+#: The variable that holds the scope's name, set by the bundled unit file. If it is unset, orchd manages cgroups without
+#: systemd.
 SCOPE_VARIABLE = "ORCHD_SCOPE"
 _SLICE = "system.slice"
 _RUNTIME_LEAF = "runtime"
@@ -37,7 +38,7 @@ _PROPERTIES = (
     # Matters only if orchd is not running when the host shuts down.
     f"TimeoutStopSec={defaults.STOP_GRACE_MS}ms",
 )
-#: What the keeper and its descendants get in place of the settings of orchd.service.
+#: The settings that apply to the keeper and its descendants instead of those of orchd.service.
 _KEEPER_PROPERTIES = (
     "Description=orch container runtime launcher",
     "Type=oneshot",
@@ -48,7 +49,7 @@ _KEEPER_PROPERTIES = (
     "SyslogIdentifier=orch-runtime",
     "SyslogLevel=err",
 )
-#: Processes fork while they are being moved, so moving repeats until none is left.
+#: Processes may fork while they are being moved, so the move is repeated until none are left.
 _MOVE_ROUNDS = 10
 
 
@@ -65,10 +66,10 @@ class ContainerScope:
         return f"/{_SLICE}/{self.unit}/tasks"
 
     def launch_prefix(self) -> list[str]:
-        """Returns a command prefix that runs a program in the scope, outside of orchd's sandbox.
+        """Returns a command prefix that runs a program in the scope, outside orchd's sandbox.
 
-        A child of orchd could never shed its seccomp filter, capability bounding set and ``no_new_privs``, and would
-        pass them on to every container. So systemd starts the program. Use it within `adopting_keeper`.
+        The program is started by systemd, because a child of orchd would inherit its seccomp filter, capability
+        bounding set and ``no_new_privs`` and pass them on to every container. Use the prefix inside `adopting_keeper`.
         """
         files = (mount / _SLICE / self.unit / _RUNTIME_LEAF / "cgroup.procs" for mount in _service_cgroups())
         script = "".join(f"echo 0 >{shlex.quote(str(file))} && " for file in files) + 'exec "$@"'

@@ -69,7 +69,7 @@ class RoutedBuildNetwork:
         return "\n".join((f"nameserver {limits.DNS_ADDRESS}", *retained, ""))
 
     def call(self, function: Callable[[], _Result]) -> _Result:
-        """Calls a function in a new thread inside the network. Processes that it starts are inside too."""
+        """Calls a function in a new thread inside the network namespace. Child processes inherit the namespace."""
         pool = ThreadPoolExecutor(1, thread_name_prefix="build-network")
         try:
             with tempfile.NamedTemporaryFile("w", prefix="orch-resolv-") as file:

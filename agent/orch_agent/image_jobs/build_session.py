@@ -36,7 +36,8 @@ class BuildEnvironment:
     callback_socket: Path | None = None
     allows_host_network: bool = False
     network: BuildNetwork | None = None
-    #: The caller's scope. A limited user has separate caches, and none of the privileges that the node allows.
+    #: The caller's scope. A user with a stack prefix gets separate caches and cannot use the privileges that the node
+    #: allows.
     scope: ImageScope = UNLIMITED
     #: The client's user ID on the local socket. Empty for a relayed build, which the manager audits.
     local_uid: str = ""

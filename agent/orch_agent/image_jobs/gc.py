@@ -172,7 +172,7 @@ class ImageGarbageCollector:
     async def prune(self, *, named: bool, only: Callable[[ImageInfo], bool] | None = None) -> CollectionResult:
         """Removes unused images regardless of disk usage. Tagged images are included only if `named` is set.
 
-        With `only`, the images that it rejects and the build cache are kept.
+        If the filter `only` is given, only matching images are removed and the build cache is left alone.
 
         Raises:
             ImageError: collection failed.

@@ -34,7 +34,8 @@ def find_login(
 def _applies_to(secret: objects.Secret, stack_id: str, service: str) -> bool:
     if not stack_id and secret.spec.annotations.name == login_name(secret.spec.registry, service):
         return True
-    # Limited users can create secrets without a stack too, but not under the name of a cluster login.
+    # Users with a stack prefix can also create secrets outside a stack, but cannot use the names reserved for cluster
+    # credentials.
     return secret.stack_id == stack_id if secret.stack_id else is_cluster_login(secret.spec.annotations.name)
 
 

@@ -23,7 +23,7 @@ class ContainerEventRecorder:
 
     def __init__(self) -> None:
         self.history = EventHistory()
-        #: Is set and replaced when a task changes.
+        #: Set, and then replaced with a new event, whenever a task changes.
         self.next_change = asyncio.Event()
         self._statuses: dict[str, types.TaskStatus] = {}
         #: The latest task of each container. A standalone container has one task per run.
@@ -46,7 +46,7 @@ class ContainerEventRecorder:
         self._notify()
 
     def task_removed(self, task: Task) -> None:
-        """Records that the node has forgotten a task."""
+        """Records that a task has been removed from the node."""
         status = self._statuses.pop(task.id, task.status)
         if self._latest_tasks.get(container_id(task)) == task.id:
             del self._latest_tasks[container_id(task)]
@@ -65,7 +65,7 @@ class ContainerEventRecorder:
             stack=stack_of(task),
             attributes=attributes,
         )
-        # The history outlives the task, so it keeps only what names and labels the container.
+        # The event history outlives the task, so store only the fields needed for the container's name and labels.
         brief = event.task
         brief.id, brief.slot, brief.node_id, brief.status.state = task.id, task.slot, task.node_id, status.state
         brief.service_id, brief.service_name = task.service_id, task.service_name

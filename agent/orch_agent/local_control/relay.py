@@ -1,4 +1,4 @@
-"""Runs a relay call in this process, in place of the stream that a manager would relay."""
+"""Runs a relay call in this process, without going through a manager."""
 
 from __future__ import annotations
 
@@ -63,7 +63,7 @@ class _LoopbackStream:
 async def relay_locally(
     view: LocalView, call: RelayCall, requests: AsyncIterator[Any] | None = None
 ) -> AsyncGenerator[RelayOutput]:
-    """Yields the output of a call up to its result or error, and passes it the input in `requests`.
+    """Runs a call with `requests` as its input and yields its output, ending with the result or error.
 
     Raises:
         Unavailable: the agent stopped during the call.
@@ -77,7 +77,7 @@ async def relay_locally(
         finally:
             stream.close()
 
-    # The agent owns the call, which has to clean up after a client that disconnects.
+    # Run the call under the agent, so that it can still clean up after the client disconnects.
     view.spawn(serve())
     feeding = asyncio.create_task(stream.feed(requests)) if requests is not None else None
     try:

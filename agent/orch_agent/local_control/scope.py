@@ -1,6 +1,6 @@
-"""What a user with a stack prefix may do on this node.
+"""Access checks on this node for users with a stack prefix.
 
-A node does not know the cluster's stacks, so it denies whatever it cannot prove to be the user's.
+A node has no list of the cluster's stacks, so it denies access unless it can prove that the object belongs to the user.
 """
 
 from __future__ import annotations
@@ -63,7 +63,7 @@ def is_visible(item: Node | Task | Network | Secret | Config) -> bool:
 
 
 def denial(name: str, reason: str) -> PermissionDenied:
-    """Returns the error for an object that is beyond the current caller's prefix."""
+    """Returns the error for an object outside the current caller's stack prefix."""
     stacks = covered_stacks(current_call().caller.stack_prefix)
     return PermissionDenied(
         f"cannot access {name}", f"{reason}, and you are limited to stacks named {stacks}", "ask an admin"
@@ -71,7 +71,7 @@ def denial(name: str, reason: str) -> PermissionDenied:
 
 
 def require_confined(controller: TaskController) -> None:
-    """Checks that entering a container gives the current caller nothing beyond their role and prefix.
+    """Checks that entering a container would not give the caller more access than their role and prefix allow.
 
     Raises:
         PermissionDenied: the container has privileges or wider API rights, or uses objects of other stacks.
@@ -91,7 +91,7 @@ def require_confined(controller: TaskController) -> None:
 
 
 def hide_other_stacks(result: NodeCallResult, tasks: Iterable[Task]) -> None:
-    """Removes the volumes and tasks that the current caller may not read from a result."""
+    """Filters a result, removing the volumes and tasks that the current caller may not read."""
     if not current_call().caller.stack_prefix:
         return
     task_ids = {task.id for task in tasks if is_visible(task)}
@@ -106,6 +106,6 @@ def hide_other_stacks(result: NodeCallResult, tasks: Iterable[Task]) -> None:
 
 
 def _owns_volume(name: str, labels: Mapping[str, str]) -> bool:
-    # Only the label shows that no other stack has defined a volume of this name.
+    # Check the label too, because another stack could have defined a volume with this name.
     prefix, stack = current_call().caller.stack_prefix, labels.get(NAMESPACE_LABEL, "")
     return bool(stack) and not name.startswith(ANONYMOUS_PREFIX) and is_surely_owned(prefix, name, stack)

@@ -1,4 +1,8 @@
-"""The daemon's Control service. The access table applies as on a manager, and other methods name a manager."""
+"""The daemon's Control service.
+
+It enforces the same access rules as a manager. Unsupported methods return an error that directs the caller to a
+manager.
+"""
 # ruff: noqa: N802 - gRPC defines the method names
 
 from __future__ import annotations
@@ -50,7 +54,7 @@ class LocalControlService:
         return control.GetResponse(object=public_object(self._view().resolve(request.kind, request.reference)))
 
     async def List(self, request: control.ListRequest, _context: Any) -> control.ListResponse:
-        """Lists the objects of one kind, in full and on one page."""
+        """Lists all objects of one kind in full, without pagination."""
         view = self._current_view()
         return control.ListResponse(
             objects=map(public_object, view.select(request.kind, request.filters) if view else ())
@@ -140,7 +144,7 @@ class LocalControlService:
                 yield output
 
     def _view(self, node: str = "") -> LocalView:
-        """Returns the running agent, after checking that `node` is empty or means this node."""
+        """Returns a view of the running agent, after checking that `node` is empty or refers to this node."""
         view = self._current_view()
         if view is None:
             raise Unavailable(

@@ -35,7 +35,7 @@ def needs_manager(what: str) -> Unavailable:
 class LocalView:
     """The parts of a running agent that the local control API uses."""
 
-    #: The latest version that a leader has sent. Until then, it has only an ID and a description.
+    #: The latest Node object from the leader. Until one arrives, only the ID and description are set.
     node: Node
     controllers: Mapping[str, TaskController]
     calls: NodeCallHandler
@@ -48,7 +48,7 @@ class LocalView:
         """Returns the visible objects that match the filters, oldest first.
 
         Raises:
-            Unavailable: only managers know this kind or one of the filters.
+            Unavailable: this object kind or one of the filters requires a manager.
         """
         items = [item for item in self._all(kind) if is_visible(item)]
         for key in {condition.key for condition in filters}:
@@ -57,7 +57,7 @@ class LocalView:
         return sorted(items, key=lambda item: (item.meta.created_at_unix_ms, item.id))
 
     def resolve(self, kind: types.ObjectKind.ValueType, reference: str) -> LocalObject:
-        """Returns an object by ID, name or unique ID prefix. The name of a slot means its newest task.
+        """Returns an object by ID, name or unique ID prefix. A slot name resolves to the slot's newest task.
 
         Raises:
             NotFound: the object is not on this node.
@@ -105,7 +105,7 @@ class LocalView:
 
 
 def public_object(item: LocalObject) -> Object:
-    """Returns a copy of an object without the passwords of volumes."""
+    """Returns a copy of an object with volume passwords removed."""
     wrapper = Object()
     getattr(wrapper, type(item).__name__.lower()).CopyFrom(item)
     for mount in wrapper.task.spec.container.mounts:

@@ -63,7 +63,7 @@ class NetworkSync:
         self._alive = alive
         self._assigned_objects = AssignedObjects()
         self._has_assignments = False
-        #: False under a leader of an older version, which does not send the cluster's subnets.
+        #: False if the leader runs an older version that does not send the cluster's subnets.
         self._knows_subnets = False
         self._ports_closed = False
         self._all_dirty = False
@@ -267,7 +267,7 @@ class NetworkSync:
         for service_id, ports in list(self._sent_ports.items()):
             if any(port.network_id in delta.networks_removed for port in ports.values()):
                 requests.extend(self._start(*request) for request in self._port_requests(service_id))
-        # A removed network is kept while services publish ports through it. Once they are gone, it can go too.
+        # A removed network is kept until no service publishes ports through it.
         kept_for_ports = {
             attachment.network_id for old in delta.services_removed.values() for attachment in old.networks
         }
@@ -288,7 +288,8 @@ class NetworkSync:
                 async with self._send_lock:
                     await self._flush()
                 if confirm:
-                    # UDP flows stick to a task after it leaves the load balancer. It must not stop until they move.
+                    # UDP flows stick to a task after it leaves the load balancer, so the task must keep running until
+                    # they have been moved.
                     await self._settle_flows()
             except LinkLost:
                 continue  # The full state is resent after reconnecting.
@@ -396,7 +397,7 @@ class NetworkSync:
         return replace(port, host_ip="") if self._forwarded else port
 
     def close_ports(self) -> None:
-        """Refuses new connections at all published ports from now on. Established connections continue."""
+        """Stops accepting new connections on all published ports. Established connections are unaffected."""
         self._ports_closed = True
         self._dirty_services |= self._sent_ports.keys()
         self._wake.set()

@@ -29,7 +29,7 @@ _TIME = re.compile(r"^(\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d)(?:\.(\d{1,9}))?(?:Z|\+00:
 
 @dataclass(frozen=True, slots=True)
 class LogEntry:
-    """One line of a container's output. Without a final newline, the stream's next record continues it."""
+    """One line of a container's output. If it has no trailing newline, it continues in the stream's next record."""
 
     timestamp_unix_ns: int
     stream: str
@@ -155,9 +155,10 @@ def _identity(status: os.stat_result) -> tuple[int, int]:
 
 
 class LineJoiner:
-    """Joins the records into which the runtime split a long line. A line has the time of its first record.
+    """Reassembles long lines that the runtime split into several records.
 
-    A line longer than `LOG_BATCH_BYTES` remains split, so that each record fits in a message.
+    Each line takes the timestamp of its first record. Lines longer than `LOG_BATCH_BYTES` remain split, so that each
+    record fits in a message.
     """
 
     def __init__(self) -> None:

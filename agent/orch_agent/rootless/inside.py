@@ -27,7 +27,7 @@ def become_root(outside: int) -> None:
     """Becomes root in the namespace and arranges to be killed when the parent exits.
 
     Args:
-        outside: the reading end of a pipe that the parent holds open.
+        outside: the read end of a pipe that the parent holds open.
     """
     os.setresgid(0, 0, 0)
     os.setgroups([])

@@ -222,7 +222,7 @@ class NodeCallHandler:
 def _is_prunable(volume: Volume, call: calls.VolumePruneCall) -> bool:
     return (
         (call.all or ANONYMOUS_LABEL in volume.labels or bool(_TASK_VOLUME.fullmatch(volume.name)))
-        and not volume.damage  # its lost labels may have excluded it
+        and not volume.damage  # the lost labels might have excluded the volume from pruning
         and is_selected(call.filter, volume.labels, unix_ms(volume.created))
         and not any(fnmatchcase(volume.name, pattern) for pattern in call.keep)
     )

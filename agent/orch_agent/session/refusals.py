@@ -1,4 +1,4 @@
-"""Sends the requests that this node refuses on its own sockets to the cluster's audit log."""
+"""Reports requests that were denied on this node's local sockets to the cluster's audit log."""
 
 from __future__ import annotations
 

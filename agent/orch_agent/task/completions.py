@@ -1,7 +1,7 @@
-"""Keeps the completions of job tasks on disk.
+"""Records on disk which job tasks have completed.
 
-Task records do not survive a reboot. Without this, a job that completes while no manager is reachable would be
-reported as lost after a reboot, and run again.
+Task records do not survive a reboot. Without this module, a job that completed while no manager was reachable would be
+reported as lost after a reboot and run again.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ log = logs.get("task")
 
 
 class Completions:
-    """One empty file per completed task, so that a power loss cannot leave a partial entry."""
+    """The set of completed tasks. Each is stored as an empty file, so a power loss cannot leave a partial entry."""
 
     def __init__(self, root: Path) -> None:
         self._root = root
@@ -37,12 +37,13 @@ class Completions:
             log.warning("task.completion_not_saved", task=task_id, why=str(error))
 
     def discard(self, task_id: str) -> None:
-        """Forgets a task; an entry that cannot be removed is left to `retain`."""
+        """Removes a task's entry. If that fails, `retain` cleans it up later."""
         with contextlib.suppress(OSError):
             (self._root / task_id).unlink()
 
     def retain(self, task_ids: Container[str]) -> None:
-        """Forgets all other tasks, such as those that were removed while the node was down."""
+        """Removes the entries of all other tasks, such as those deleted while the node was down."""
         for path in list(self._root.glob("*")):
-            if path.name.lstrip(".").partition(".")[0] not in task_ids:  # Keeps a write that is in progress.
+            # Do not remove a file that is still being written.
+            if path.name.lstrip(".").partition(".")[0] not in task_ids:
                 self.discard(path.name)

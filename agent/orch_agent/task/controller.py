@@ -256,7 +256,7 @@ class TaskController:
     def _was_about_to_start(self) -> bool:
         """Returns whether the previous agent died just before the runtime created the container.
 
-        The runtime records a container before running it, so a container that it does not know has never run.
+        The runtime records a container before running it, so a container without a record has never run.
         """
         return self.status.state == types.TASK_STATE_STARTING and not self.status.container.container_id
 
@@ -328,7 +328,7 @@ class TaskController:
                 raise
 
     async def _sync_limits(self) -> None:
-        """Applies changes of the task's resource limits, or of a standalone container's networks, while it runs."""
+        """Applies changes to a running task's resource limits or to a standalone container's networks."""
         while True:
             while self.task.limits_version == self.status.limits.version:
                 self._desired_changed.clear()

@@ -39,7 +39,10 @@ def limits_of(task: objects.Task) -> LimitsPlan:
 
 
 async def set_limits(runtime: Runtime, task: objects.Task) -> types.LimitsStatus:
-    """Applies a task's limits to its container. On failure, the old limits remain and the status has the error."""
+    """Applies a task's limits to its container.
+
+    On failure, keeps the old limits and reports the error in the status.
+    """
     status = types.LimitsStatus(version=task.limits_version)
     try:
         await runtime.update(task.id, limits_of(task))

@@ -187,7 +187,7 @@ class TaskPreparer:
             await self._mount_points.release(lambda task_id: task_id == task.id)
 
     async def sweep_mounts(self, live: Collection[str]) -> None:
-        """Unmounts what an earlier agent mounted for tasks that are gone. `live` may grow in the meantime."""
+        """Removes the mounts that a previous agent left behind for deleted tasks. `live` may grow while this runs."""
         await self._mount_points.release(lambda task_id: task_id not in live)
 
     def sweep(self, live: Collection[str]) -> None:
@@ -270,7 +270,10 @@ class TaskPreparer:
         return await mounts.mount_volumes(task, layers, node=self._node, points=self._mount_points)
 
     async def _mount_layer(self, task: objects.Task) -> dict[str, Path]:
-        """Mounts a file system of `storage_opt.size` for the target "/". Without one, the layer is monitored."""
+        """Mounts a file system of size `storage_opt.size` for the writable layer, which has the target "/".
+
+        If none is mounted, the size limit is enforced by monitoring the layer instead.
+        """
         if size_bytes := task.spec.container.storage_size_bytes:
             backing_file = self._snapshots.backing_file(task.id)
             try:
@@ -351,13 +354,13 @@ class TaskPreparer:
         return await self._send_networks(network_protocol.OP_ATTACH, task, dependencies)
 
     async def reattach(self, task: objects.Task, dependencies: TaskDependencies, previous: Collection[str]) -> None:
-        """Applies changed networks to a running task. `previous` has the IDs of its networks until now.
+        """Updates a running task's networks. `previous` holds the IDs of the networks it was attached to.
 
         Raises:
             TaskFailure: the network process refused them.
         """
         await self._send_networks(network_protocol.OP_REATTACH, task, dependencies)
-        # The task's link has kept these networks from being removed with their assignment.
+        # These networks could not be removed when they were unassigned, because the task was still attached to them.
         for network_id in previous:
             if network_id not in self._assigned_objects().networks:
                 with contextlib.suppress(LinkRefused, LinkLost):  # reconciliation retries

@@ -48,7 +48,8 @@ class TaskRecords:
         self._root = root
         root.mkdir(mode=0o700, parents=True, exist_ok=True)
         self._policy_file = root.with_name(f"{root.name}-policy.pb")
-        #: The policy rules that the leader sent last. They also apply after a restart without a leader.
+        #: The most recent policy rules from the leader. They are saved so that they still apply after an offline
+        #: restart.
         self.policy = AssignedPolicy()
         try:
             self.policy = AssignedPolicy.FromString(self._policy_file.read_bytes())
@@ -61,7 +62,7 @@ class TaskRecords:
     def set_policy(self, policy: AssignedPolicy) -> None:
         """Applies and stores new policy rules."""
         data = policy.SerializeToString()
-        self.policy = AssignedPolicy.FromString(data)  # a copy, which does not keep the assignment set alive
+        self.policy = AssignedPolicy.FromString(data)  # Copy the rules, so that the assignment set can be freed.
         try:
             _replace(self._policy_file, data)
         except OSError as error:
@@ -141,7 +142,10 @@ class TaskRecords:
 
 
 def _read_status(path: Path) -> types.TaskStatus | None:
-    """Returns the stored status; None if there is none. A damaged one must not let the task start a second time."""
+    """Returns the stored status, or None.
+
+    If it is damaged, the task is treated as started so that it never runs twice.
+    """
     if not path.exists():
         return None
     with contextlib.suppress(OSError, DecodeError):

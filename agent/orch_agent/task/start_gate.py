@@ -8,7 +8,7 @@ from contextlib import asynccontextmanager
 
 
 class StartGate:
-    """The meeting point of a task's controller and the clients that arrived before its container."""
+    """Synchronises a task's controller with clients that connect before the container exists."""
 
     def __init__(self) -> None:
         self._opened = asyncio.Event()
@@ -21,7 +21,10 @@ class StartGate:
 
     @asynccontextmanager
     async def hold(self) -> AsyncIterator[asyncio.Event]:
-        """Delays the start until the block ends. The event is set once the container exists or never will."""
+        """Delays the start until the block exits.
+
+        The event is set once the container is created or the start is abandoned.
+        """
         done = asyncio.get_running_loop().create_future()
         self._clients.add(done)
         try:

@@ -165,5 +165,5 @@ class StatusTracker:
 
     @cached_property
     def _started_at_s(self) -> float:
-        """The container's start on the monotonic clock. Converted once, so that later clock steps have no effect."""
+        """The container's start time on the monotonic clock. It is computed once, so clock jumps do not affect it."""
         return time.monotonic() - max(now_ms() - self.status.container.started_at_unix_ms, 0) / 1000

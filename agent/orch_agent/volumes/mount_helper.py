@@ -1,4 +1,4 @@
-"""A short-lived process for one operation on a mount point, which an unreachable file server may block for ever.
+"""Runs one mount operation in a separate process, because an unreachable file server can block it indefinitely.
 
 The request is JSON on standard input, which keeps passwords out of the process list. On failure, the process prints the
 reason and exits with status 1.
@@ -20,8 +20,8 @@ from typing import Final
 from orch_kernel import KernelError, mounts
 from orch_kernel.user_namespace import in_user_namespace
 
-#: Flags of mount(2), with the options that set and clear them. "bind", "move" and "remount" are left out on purpose:
-#: they make the kernel ignore the type, which is what the node's policy judges.
+#: The mount(2) flags, with the options that set and clear them. "bind", "move" and "remount" are deliberately omitted.
+#: They make the kernel ignore the file system type, which would bypass the node's policy.
 _FLAGS: Final = (
     (mounts.MS_RDONLY, "ro", "rw"),
     (mounts.MS_NOSUID, "nosuid", "suid"),
@@ -34,7 +34,7 @@ _FLAGS: Final = (
 )
 _SETS: Final = {name: flag for flag, name, _ in _FLAGS}
 _CLEARS: Final = {name: flag for flag, _, name in _FLAGS}
-#: Options that only fstab knows, and those on device nodes, which never work in a volume.
+#: Options that are specific to fstab, and options for device nodes, which are always disabled in volumes.
 _IGNORED: Final = frozenset({"defaults", "auto", "noauto", "nofail", "_netdev", "dev", "nodev"})
 _SYSTEM_PATH: Final = "/usr/sbin:/usr/bin:/sbin:/bin"
 _HINTS: Final = {
@@ -139,7 +139,7 @@ _OPERATIONS: Final[dict[str, Callable[..., None]]] = {
 
 
 def main() -> None:
-    """Carries out the request on standard input."""
+    """Executes the request read from standard input."""
     request = json.load(sys.stdin)
     signal.alarm(int(request["timeout_s"]) + 2)  # in case the agent dies before it can kill this process
     try:

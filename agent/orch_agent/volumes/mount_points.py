@@ -1,4 +1,4 @@
-"""File systems that the node mounts for tasks: mounted for their first user and unmounted after their last.
+"""Mounts file systems for tasks on first use, and unmounts them when the last task releases them.
 
 Each has a directory ``KEY`` with the mount point ``KEY/data`` and one file ``KEY/users/TASK`` per user, so the state
 survives a restart of the agent. They live outside the volume store and are never removed recursively, so nothing here
@@ -40,7 +40,7 @@ class MountPoints:
         self._locks: defaultdict[str, asyncio.Lock] = defaultdict(asyncio.Lock)
 
     async def mount_volume(self, task_id: str, name: str, file_system: FileSystem) -> Path:
-        """Mounts a volume for a task and returns its mount point. Changed options get a mount of their own.
+        """Mounts a volume for a task and returns its mount point. Each set of options is mounted separately.
 
         Raises:
             VolumeError: the mount failed or timed out.
@@ -50,7 +50,7 @@ class MountPoints:
         return await self._acquire(task_id, f"volume-{key}", "mount", arguments)
 
     async def mount_image(self, task_id: str, image_id: str, layers: Sequence[str]) -> Path:
-        """Mounts the layers of an image, topmost first, read-only for a task and returns the mount point.
+        """Mounts an image read-only for a task and returns the mount point. Layers are listed topmost first.
 
         Raises:
             VolumeError: the mount failed or timed out.
@@ -61,7 +61,7 @@ class MountPoints:
         """Creates a file system of a fixed size for a task's writable layer and returns its mount point.
 
         Raises:
-            VolumeError: the node lacks mkfs.ext4, loop devices or the right to use them.
+            VolumeError: the node lacks mkfs.ext4, loop devices or permission to use them.
         """
         return await self._acquire(task_id, f"layer-{task_id}", "mount_layer", (str(backing_file), size_bytes))
 
@@ -82,7 +82,7 @@ class MountPoints:
         """Checks that a path exists in a mounted file system.
 
         Raises:
-            VolumeError: it does not, or the check timed out.
+            VolumeError: the path does not exist, or the check timed out.
         """
         await _run_helper("check_subpath", (str(point), subpath), self._timeout_s)
 
@@ -91,7 +91,7 @@ class MountPoints:
         return {directory.name.removeprefix(_IMAGE_PREFIX) for directory in self._root.glob(f"{_IMAGE_PREFIX}*")}
 
     async def release(self, has_ended: Callable[[str], bool]) -> None:
-        """Drops the users for whose task ID `has_ended` is true, and unmounts what is unused. Logs failures."""
+        """Releases the mounts of tasks for which `has_ended` is true, and unmounts unused ones. Failures are logged."""
         for directory in list(self._root.iterdir()):
             for user in _users(directory):
                 if has_ended(user.name):
@@ -116,7 +116,7 @@ class MountPoints:
     async def _remove(self, directory: Path) -> None:
         point = directory / "data"
         async with self._locks[directory.name]:
-            # The helper of an agent that was killed may have mounted it a second time.
+            # A helper left over from a killed agent may have mounted it a second time.
             for _ in range(await asyncio.to_thread(_mount_count, point)):
                 await _run_helper("unmount", (str(point),), self._timeout_s)
             if not _users(directory):

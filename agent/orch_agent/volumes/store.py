@@ -181,7 +181,7 @@ class VolumeStore:
             raise VolumeError(f"cannot populate volume {name} from {path} in the image: {error}") from error
         if durable and marker.exists():
             files.sync_tree(directory)
-            remove_file(marker)  # if a power loss brought it back, the next task would wipe the volume
+            remove_file(marker)  # If the marker reappeared after a power loss, the next task would wipe the volume.
         else:
             marker.unlink(missing_ok=True)
 

@@ -91,7 +91,7 @@ def due_to_start(tasks: Sequence[objects.Task], *, offline_since_ms: int, now_ms
             if task.desired_state >= types.TASK_STATE_RUNNING or _has_ended(task):
                 continue
             if is_standalone(task) and not task.not_before_unix_ms:
-                continue  # it has only been created, and waits for its user
+                continue  # the container has been created and is waiting for the user to start it
             others = [other for other in history if other.id != task.id]
             all_ended = bool(others) and all(_has_ended(other) for other in others)
             waits_ms = 0 if all_ended else max(map(restart.stop_wait_ms, history))

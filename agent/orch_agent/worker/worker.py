@@ -57,7 +57,7 @@ class Worker:
         clock_ms: Callable[[], int] = now_ms,
     ) -> None:
         self.controllers: dict[str, TaskController] = {}
-        #: Called with each task that the node forgets.
+        #: Called for each task that is removed from the node.
         self.on_removed: Callable[[objects.Task], None] = lambda _task: None
         #: Tasks that are no longer assigned and have not stopped yet.
         self._abandoned: dict[str, objects.Task] = {}
@@ -86,7 +86,7 @@ class Worker:
 
     @property
     def has_adopted_tasks(self) -> bool:
-        """Whether the containers that ran before this agent started have their controllers."""
+        """Whether all containers that predate this agent have been adopted by a controller."""
         return self._adopted.is_set()
 
     # ---- from the leader ---------------------------------------------------------------------------
@@ -95,7 +95,7 @@ class Worker:
         """Applies an assignment set: starts new tasks, updates existing ones and stops removed ones.
 
         Raises:
-            OutOfStep: the set does not apply to the current state.
+            AssignmentSequenceError: the set does not apply to the current state.
         """
         delta = self._assignments.apply(received)
         if delta is None:
@@ -169,7 +169,10 @@ class Worker:
             self._run_finished.set()
 
     async def _wait_for_abandoned(self, controller: TaskController) -> None:
-        """Delays a new task while its slot has a stopping task that the leader no longer knows and cannot wait for."""
+        """Delays a new task until any abandoned task in its slot has stopped.
+
+        The leader no longer tracks such tasks.
+        """
         new = controller.task
         if controller.status.state >= types.TASK_STATE_STARTING or new.id in self._abandoned:
             return
@@ -267,7 +270,8 @@ class Worker:
         now = self._clock_ms()
         for waiting in tasks:
             if waiting.not_before_unix_ms:
-                # Only the length of the delay is reliable: its end was computed on another clock, or before a step.
+                # Rely only on the length of the delay. The deadline may have been computed on another node's clock or
+                # before a clock jump.
                 known_for_ms = int((time.monotonic() - self.controllers[waiting.id].known_since_s) * 1000)
                 waiting.not_before_unix_ms += now - known_for_ms - waiting.meta.created_at_unix_ms
         for task_id in offline_restarts.due_to_start(tasks, offline_since_ms=now - lost_for_ms, now_ms=now):
@@ -370,7 +374,8 @@ class Worker:
                     for container_id in now - self.controllers.keys()
                     if not step_containers.is_in_use(container_id)
                 }
-                for container_id in unowned & strays:  # Seen twice, so it is not just being created.
+                # The container was seen in two sweeps, so it is not one that is still being created.
+                for container_id in unowned & strays:
                     log.warning("container.stray_removed", container=container_id)
                     await self._context.runtime.delete(container_id)
                 strays = unowned

@@ -176,7 +176,7 @@ class Builder:
         """Registers the final stage as an image."""
         step = job.log.start_step("exporting to image")
         config = replace(state.config, labels={**state.config.labels, **labels})
-        if job.platform:  # as in BuildKit, also if the last stage starts from another platform
+        if job.platform:  # As in BuildKit, this applies even if the last stage is based on another platform.
             target = parse_platform(job.platform)
             config = replace(config, architecture=target.architecture, variant=target.variant)
         created, history = state.created, state.history

@@ -24,9 +24,10 @@ from orch_images.dockerfile.mount_specs import MountSpec
 
 #: The least recently used caches are evicted above this count.
 CACHES_MAX = 100
-#: The total for all caches. The agent enforces it once a minute, because measuring would slow builds down.
+#: The size limit for all caches combined. The agent enforces it once a minute, because measuring during builds would
+#: slow them down.
 BYTES_MAX = 10 * 1024**3
-#: Steps that may use one private cache at once.
+#: The maximum number of steps that can use one private cache concurrently.
 PRIVATE_MAX = 16
 #: How long a step waits for a locked cache. This matches the timeout of a RUN command.
 WAIT_S = 3600.0

@@ -27,7 +27,7 @@ from orch_model.support.state_files import write_file
 
 #: The least recently used contexts are evicted above this count.
 CONTEXTS_MAX = 50
-#: The total for all contexts. A context in use is never evicted.
+#: The size limit for all contexts combined. A context that is in use is never evicted.
 CACHE_BYTES_MAX = 4 * 1024**3
 _KEY = re.compile(r"[0-9a-f]{64}\Z")
 _LOCK, _INDEX, _SIZE, _TREE = "lock", "index.json", "bytes", "tree"
@@ -46,7 +46,7 @@ class BuildContext:
     """A build context that is ready to be read."""
 
     path: Path
-    #: SHA-256 of each file, by its path, where known.
+    #: The known SHA-256 digests of files, by path.
     digests: Mapping[str, str] = field(default_factory=dict)
     label: str = "the build context"
 

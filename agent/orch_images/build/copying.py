@@ -24,7 +24,7 @@ _ACCOUNTS_BYTES_MAX = 4 * 1024 * 1024
 
 @dataclass(frozen=True, slots=True)
 class CopyPlan:
-    """One COPY or ADD with everything resolved."""
+    """A fully resolved COPY or ADD instruction."""
 
     tree: SourceTree
     sources: tuple[Source, ...]
@@ -119,7 +119,7 @@ def _account(tree: MergedTree, file: str, name: str) -> tuple[int, int]:
         node = tree.lookup(file)
     except PathProblem as error:
         raise ContextError(f"--chown={name}: {error}") from error
-    # A build step can put a device node here, which would open a device of the host.
+    # A build step could put a device node here, and opening it would access a host device.
     if node and stat.S_ISREG(node.status.st_mode):
         with Path(node.source).open("rb") as accounts:
             text = accounts.read(_ACCOUNTS_BYTES_MAX).decode("utf-8", "replace")

@@ -19,7 +19,7 @@ from pathlib import Path
 from orch_images.build_errors import BuildError
 
 FETCH_BYTES_MAX = 4 * 1024**3
-#: The longest a server may stay silent.
+#: How long to wait for data from the server.
 FETCH_TIMEOUT_S = 60.0
 _CHUNK_BYTES = 1024 * 1024
 _CHECKSUM = re.compile(r"sha256:[0-9a-f]{64}\Z")
@@ -43,7 +43,7 @@ def is_remote(word: str) -> bool:
 
 
 def is_checksum(text: str) -> bool:
-    """Returns whether a value of --checksum can be checked."""
+    """Returns whether a --checksum value is in a supported format."""
     return bool(_CHECKSUM.match(text))
 
 

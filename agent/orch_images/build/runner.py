@@ -16,7 +16,7 @@ Output = Callable[[str], None]
 class StepMount:
     """A mount that exists only while the command runs."""
 
-    #: Absolute, within the container.
+    #: An absolute path inside the container.
     target: str
     #: A path on the host; empty for a tmpfs.
     source: str
@@ -32,19 +32,19 @@ class BuildNetwork(Protocol):
     host_gateway: str
 
     def namespace(self) -> str:
-        """Returns the path of its network namespace."""
+        """Returns the path of the network namespace."""
         ...
 
     def resolv_conf(self) -> str:
-        """Returns the text of /etc/resolv.conf inside it."""
+        """Returns the contents of /etc/resolv.conf for this network."""
         ...
 
     def call(self, function: Callable[[], _Result]) -> _Result:
-        """Calls a function inside it."""
+        """Calls a function inside the network namespace."""
         ...
 
     def close(self) -> None:
-        """Removes it."""
+        """Removes the network."""
         ...
 
 
@@ -60,7 +60,7 @@ class RunSettings:
     shm_bytes: int | None = None
     #: Soft and hard limits by name, such as nofile. Negative values mean unlimited.
     ulimits: Mapping[str, tuple[int, int]] = field(default_factory=dict)
-    #: Whether --security=insecure is granted, by the client and the node.
+    #: Whether both the client and the node allow --security=insecure.
     may_be_insecure: bool = False
     #: The network for the mode `default`. If None, steps use the host's network.
     own_network: BuildNetwork | None = None
@@ -89,7 +89,7 @@ class RunSettings:
 class StepCommand:
     """A command and the root file system it runs in."""
 
-    #: Layers below, topmost first; at least one.
+    #: The lower layers, topmost first. There is always at least one.
     lower_dirs: tuple[str, ...]
     upper_dir: str
     work_dir: str

@@ -22,7 +22,7 @@ _PREFIX = "orch-build-secrets-"
 
 
 class SecretFiles:
-    """The secrets that one build was given."""
+    """The secrets provided to one build."""
 
     def __init__(self, contents: Mapping[str, bytes], directory: Path) -> None:
         """Holds `contents` by secret ID. Files are created in `directory`."""

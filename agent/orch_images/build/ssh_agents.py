@@ -16,7 +16,7 @@ from orch_model.build import session as protocol
 
 #: The agent ID used when a mount specifies none.
 DEFAULT_AGENT = "default"
-#: Connections to agents that one build may have open.
+#: The maximum number of open agent connections per build.
 CONNECTIONS_MAX = 32
 _READ_BYTES = 64 * 1024
 _NUMBER_BYTES = 4
@@ -25,7 +25,7 @@ Send = Callable[[bytes, bytes], None]
 
 
 class SshAgents:
-    """The agents that a client offers a build, by their IDs."""
+    """The SSH agents that a client forwards to a build, by ID."""
 
     def __init__(self, ids: Collection[str], send: Send) -> None:
         """Forwards the agents in `ids`. `send` takes a frame's kind and content, and must be thread-safe."""
@@ -57,7 +57,7 @@ class SshAgents:
                 yield path
             finally:
                 with contextlib.suppress(OSError):
-                    listener.shutdown(socket.SHUT_RDWR)  # wakes the thread that accepts
+                    listener.shutdown(socket.SHUT_RDWR)  # wakes the thread that is blocked in accept
                 path.unlink(missing_ok=True)
 
     def _accept(self, listener: socket.socket, name: str) -> None:

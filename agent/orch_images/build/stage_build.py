@@ -208,7 +208,8 @@ class _StageBuild:
         record: dict[str, object] = {"version": _KEY_VERSION, "parent": state.parent_chain, **prepared.key}
         if epoch_s is not None:
             record["epoch"] = epoch_s
-        if store.scope.prefix:  # secrets, proxies and cache mounts shape a layer without being part of its key
+        # Secrets, proxies and cache mounts affect a layer's content but are not part of its cache key.
+        if store.scope.prefix:
             record["scope"] = store.scope.prefix
         key = hashlib.sha256(json.dumps(record, sort_keys=True).encode("utf-8", "surrogateescape")).hexdigest()
         used_ns = next(self._job.uses_ns)
@@ -248,7 +249,7 @@ class _StageBuild:
             return state, None
         owner = (0, 0)
         if state.config.user:
-            # As in BuildKit, the current USER owns the directory. Root does if the image has no such user.
+            # As in BuildKit, the directory is owned by the current USER, or by root if the image has no such user.
             with contextlib.suppress(ContextError):
                 owner = copying.owner(state.config.user, tree)
 

@@ -13,7 +13,7 @@ KEY_CHARACTERS = 64
 
 @dataclass(frozen=True, slots=True)
 class StageState:
-    """A stage's image so far; each step returns a new one."""
+    """The image that a stage has built so far. Each step returns a new state."""
 
     config: ImageConfig
     diff_ids: tuple[str, ...] = ()

@@ -12,7 +12,7 @@ from orch_model.build.expand import ExpansionError, expand
 from orch_model.support.text import is_decimal
 
 DEFAULT_SHELL = ("/bin/sh", "-c")
-#: Limits the total size of the environment, which the kernel restricts, and separately that of the labels.
+#: The size limit for the environment, which the kernel also restricts. The same limit applies separately to the labels.
 SETTINGS_CHARACTERS_MAX = 1024 * 1024
 _PORT = re.compile(r"(\d{1,5})(?:-(\d{1,5}))?(?:/(tcp|udp|sctp))?\Z", re.IGNORECASE)
 _DURATION = re.compile(r"(?:\d+(?:\.\d+)?(?:ns|us|ms|s|m|h))+\Z")

@@ -31,7 +31,7 @@ class MountSpec:
     """One `--mount` with its defaults filled in."""
 
     kind: str
-    #: Absolute; empty for a secret that is only an environment variable.
+    #: An absolute path. Empty for a secret that is exposed only as an environment variable.
     target: str
     source: str = "/"
     #: A stage or image; empty for the build context.

@@ -22,7 +22,7 @@ _FLAGS: Mapping[str, frozenset[str]] = {
 }
 _REPEATED = frozenset({"mount", "exclude"})
 INSTRUCTIONS_MAX = 10_000
-#: Per instruction.
+#: The maximum number of options per instruction.
 _OPTIONS_MAX = 200
 _SWITCHES = frozenset({"link", "parents", "unpack", "keep-git-dir"})
 _BOOLEANS = {"true": "true", "1": "true", "false": "", "0": ""}
@@ -42,7 +42,7 @@ _NEVER_JSON = frozenset({*_SINGLE, *_PAIRS, "FROM", "ARG", "EXPOSE", "HEALTHCHEC
 
 @dataclass(frozen=True, slots=True)
 class Instruction:
-    """One instruction; words still hold their variables and quotes, except in the JSON form."""
+    """A parsed instruction. Variables and quotes are left unprocessed, except in the JSON form."""
 
     keyword: str
     line: int
@@ -51,7 +51,7 @@ class Instruction:
     #: The words. ENV and LABEL alternate keys and values; a shell-form command is a single item.
     args: tuple[str, ...]
     json_form: bool = False
-    #: Options given once; a switch is `true` or empty.
+    #: Options that may appear only once. A boolean option is either `true` or empty.
     flags: Mapping[str, str] = field(default_factory=dict)
     #: Options that may be given several times: --mount and --exclude.
     repeated: Mapping[str, tuple[str, ...]] = field(default_factory=dict)

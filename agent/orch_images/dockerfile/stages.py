@@ -13,7 +13,7 @@ from orch_model.support.text import is_decimal
 
 SCRATCH = "scratch"
 STAGES_MAX = 500
-#: Per stage.
+#: The maximum number of build arguments per stage.
 ARGS_MAX = 1000
 _PROXY_ARGS = ("HTTP_PROXY", "HTTPS_PROXY", "FTP_PROXY", "NO_PROXY", "ALL_PROXY")
 #: Build arguments that need no ARG (Docker's reference, Predefined ARGs).

@@ -19,7 +19,7 @@ from orch_images.layers import xattrs
 from orch_images.layers.safe_path import OPAQUE_XATTR, SafeRoot, is_whiteout
 
 _LINKS_MAX = 40  # the kernel's limit on links in one path
-#: Components of all link targets in one path. Each costs a lookup, for every entry of an archive.
+#: The limit on the total number of components in a path's link targets. Each one costs a lookup per archive entry.
 _LINK_STEPS_MAX = 512
 
 
@@ -190,7 +190,7 @@ class LayerWriter:
         self._last: tuple[str, Node] | None = None
 
     def forget_paths(self) -> None:
-        """Drops cached paths. Call this after other code has written into the upper directory: links may differ."""
+        """Drops cached paths. Call this after other code writes to the upper directory, as links may have changed."""
         self._last = None
 
     def make_directory(self, path: str, attributes: Attributes) -> str:
@@ -283,7 +283,7 @@ class LayerWriter:
 def copy_into_shared(tree: MergedTree, top: Node, target: str) -> None:
     """Copies the content of the directory `top` into a directory that containers may change at the same time.
 
-    Unlike `LayerWriter`, this goes through descriptors and follows no link in `target`. Existing files are kept.
+    Unlike `LayerWriter`, this uses descriptors and never follows links in `target`. Existing files are kept.
 
     Raises:
         PathProblem: something replaced an entry during the copy.
@@ -305,14 +305,14 @@ def copy_into_shared(tree: MergedTree, top: Node, target: str) -> None:
             try:
                 if stat.S_IFMT(os.fstat(created).st_mode) != stat.S_IFMT(node.status.st_mode):
                     raise replaced
-                # This path ends at the descriptor's own inode, even if that is a link.
+                # This path resolves to the descriptor's own inode, even if that is a symbolic link.
                 copy_attributes(f"/proc/self/fd/{created}", node, Attributes(), follow=True)
             finally:
                 os.close(created)
 
 
 def _create_copy(node: Node, target: str) -> None:
-    """Creates `target`, which must not exist, like `node` but without attributes or children."""
+    """Creates `target` as a copy of `node`, without attributes or children. The target must not exist."""
     if node.is_directory:
         os.mkdir(target, 0o755)  # noqa: PTH102
     elif node.is_symlink:

@@ -26,7 +26,7 @@ class PackResult:
     """The entry count and size of a packed layer."""
 
     entries: int
-    #: Bytes of the files, hard links counted once.
+    #: The total size of the files, counting hard links once.
     size_bytes: int
 
 

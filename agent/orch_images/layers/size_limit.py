@@ -1,6 +1,6 @@
-"""Detects that a running container's writable layer has outgrown its limit, on any file system.
+"""Detects when a running container's writable layer exceeds its size limit. Works on any file system.
 
-The container controls the measured tree and changes it meanwhile, so the walk uses descriptors and follows no link.
+The container can modify the tree while it is being measured, so the walk uses file descriptors and never follows links.
 """
 
 import contextlib
@@ -13,7 +13,7 @@ from pathlib import Path
 
 #: How often callers should check. Most checks cost one statvfs(2).
 CHECK_INTERVAL_S = 1.0
-#: Directories that are nested deeper count as a violation, because each level holds a descriptor.
+#: Deeper nesting is treated as a violation, because the walk holds one file descriptor per level.
 DEPTH_MAX = 256
 _MEASURE_INTERVAL_S = 60.0
 _BLOCK_BYTES = 512  # the unit of st_blocks (stat(2))
@@ -37,10 +37,10 @@ class LayerLimit:
         self._measure_at_s = 0.0
 
     def violation(self) -> str:
-        """Returns how the layer breaks its limit, or "" if it does not. Blocking.
+        """Describes how the layer exceeds its limit, or returns "" if it does not. This call blocks.
 
-        The layer is measured when the whole file system has grown by the layer's remaining room. It is also measured
-        once a minute, because deletions elsewhere can hide growth.
+        The layer is measured whenever usage of the whole file system has grown by the layer's remaining allowance. It
+        is also measured once a minute, because deletions elsewhere can hide growth.
         """
         try:
             disk = os.statvfs(self._upper)
@@ -77,7 +77,7 @@ class LayerLimit:
 def _walk(name: str, parent_fd: int | None, depth: int) -> Iterator[os.stat_result]:
     if depth > DEPTH_MAX:
         raise _TooDeepError
-    with contextlib.suppress(OSError), contextlib.ExitStack() as stack:  # removed or replaced meanwhile
+    with contextlib.suppress(OSError), contextlib.ExitStack() as stack:  # removed or replaced during the walk
         fd = os.open(name, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW, dir_fd=parent_fd)
         stack.callback(os.close, fd)
         for entry in stack.enter_context(os.scandir(fd)):
@@ -97,14 +97,14 @@ def _deleted_files(pid: int, upper: str) -> Iterator[os.stat_result]:
             if not str(link.readlink()).endswith(" (deleted)"):
                 continue
             status = link.stat()
-            # An overlay reports the size of its upper file system but, unlike a volume, another device number.
+            # An overlay reports the same size as its upper file system but, unlike a volume, a different device number.
             same_disk = os.statvfs(link).f_blocks == os.statvfs(upper).f_blocks
             if same_disk and status.st_nlink == 0 and status.st_dev != Path(upper).stat().st_dev:
                 yield status
 
 
 def _file_links(pid: int) -> Iterator[Path]:
-    # The container's own procfs lists just its processes, which saves a scan of all processes of the node.
+    # The container's procfs lists only its own processes, which avoids scanning every process on the node.
     for process in _entries(Path(f"/proc/{pid}/root/proc")):
         if process.name.isdigit():
             yield from _entries(process / "fd")

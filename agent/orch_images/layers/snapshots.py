@@ -90,7 +90,7 @@ class Snapshots:
             return self._wake.wait_for(lambda: not self._pending, timeout_s)
 
     def close(self) -> None:
-        """Stops deleting; what is left is deleted after the next start."""
+        """Stops the background deletion. Any remaining trash is deleted after the next start."""
         with self._wake:
             self._closing = True
             self._wake.notify_all()

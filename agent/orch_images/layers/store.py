@@ -53,10 +53,12 @@ class LayerStore:
     """The unpacked layers under one directory. Callers must hold the ingest lock while adding layers."""
 
     def __init__(self, root: Path, staging: Path, *, durable: bool, repack: bool = False) -> None:
-        """Keeps layers in `root`; `staging` is a directory on the same file system, swept by the owner.
+        """Stores layers in `root`.
 
-        With `repack`, built and imported layers are unpacked again from their tar. A directory can hold more than its
-        digest covers (sockets, the root's mode, files named like whiteouts), and all users share a layer by digest.
+        `staging` must be on the same file system, and the caller is responsible for clearing it.
+        With `repack`, built and imported layers are packed and then unpacked again. This discards anything that the
+        digest does not cover (sockets, the root's mode, files named like whiteouts), which matters because layers with
+        the same digest are shared between users.
         """
         self._repack = repack
         self._root = root
@@ -70,7 +72,7 @@ class LayerStore:
         return directory
 
     def tree(self, chain_id: str) -> Path:
-        """Returns the directory with the layer's files, for the lower side of an overlay."""
+        """Returns the directory that holds the layer's files, for use as an overlay's lower directory."""
         return self._directory(chain_id) / _TREE
 
     def get(self, chain_id: str) -> Layer | None:
@@ -252,7 +254,7 @@ class LayerStore:
             if not (directory / _TREE).is_dir():
                 raise
             if self.get(layer.chain_id) is None:
-                # Repair only the description: containers may be running on the tree.
+                # Repair only the metadata, because running containers may be using the tree.
                 write_file(directory / _DESCRIPTION, (stage / _DESCRIPTION).read_bytes(), durable=self._durable)
         if self._durable:
             sync_directory(self._root)

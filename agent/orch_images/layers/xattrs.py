@@ -10,12 +10,12 @@ _UNSUPPORTED = (errno.ENOTSUP, errno.EPERM)
 
 
 def is_kept(name: str) -> bool:
-    """Returns whether an attribute belongs to the file, as opposed to overlayfs or the security module of some host."""
+    """Returns whether to preserve an attribute. Those specific to overlayfs or a host's security module are dropped."""
     return name.startswith(_KEPT) and not name.startswith("user.overlay.") and "\0" not in name
 
 
 def apply(descriptor: int, attributes: Mapping[str, bytes]) -> None:
-    """Sets the attributes that are kept and supported on an open file or directory."""
+    """Sets extended attributes on an open file or directory, skipping excluded and unsupported ones."""
     for name, value in attributes.items():
         if is_kept(name):
             try:

@@ -14,7 +14,7 @@ _ESCAPE = re.compile(r"\\(.)")
 
 @dataclass(frozen=True, slots=True)
 class Challenge:
-    """One way to authenticate that a server offers. The scheme and the parameter names are lower case."""
+    """An authentication method offered by a server. The scheme and parameter names are in lower case."""
 
     scheme: str
     parameters: Mapping[str, str]

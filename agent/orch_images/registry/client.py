@@ -30,7 +30,7 @@ from orch_images.registry.settings import RegistryEndpoint, Settings
 
 T = TypeVar("T")
 _ACCEPT = ", ".join((*manifests.INDEX_TYPES, *manifests.MANIFEST_TYPES))
-#: The specification asks for 201; some registries confirm an upload with another of these.
+#: The specification requires 201, but some registries confirm an upload with one of the other codes.
 _HTTP_STORED = (200, 201, 202, 204)
 
 

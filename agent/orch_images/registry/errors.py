@@ -20,7 +20,7 @@ class NotInRegistry(RegistryError):
 
 
 class RegistryDenied(RegistryError):
-    """Raised for 401 and 403 although credentials were sent."""
+    """Raised when the registry responds with 401 or 403 even though credentials were sent."""
 
 
 class RegistryBusy(RegistryError):

@@ -12,7 +12,7 @@ from orch_proto import defaults
 
 
 class Phase(enum.StrEnum):
-    """What a transfer is doing. The values are the names in `ImageTransfer.Phase`."""
+    """The current phase of a transfer. The values match the names in `ImageTransfer.Phase`."""
 
     PULLING = "PHASE_PULLING"
     UNPACKING = "PHASE_UNPACKING"
@@ -51,7 +51,7 @@ class Meter:
         self._lock = threading.Lock()
 
     def add(self, count: int) -> None:
-        """Counts transferred bytes. A negative count takes back bytes that must be transferred again."""
+        """Counts transferred bytes. A negative count subtracts bytes that must be transferred again."""
         with self._lock:
             self._done_bytes += count
             done_bytes = min(self._done_bytes, self._transfer.total_bytes)
@@ -76,7 +76,7 @@ class MeteredReader(io.BufferedReader):
         self._position = 0
 
     def read(self, size: int | None = -1, /) -> bytes:
-        """Reads from the file. The count follows the position, so a repeated upload starts at zero again."""
+        """Reads from the file. The count tracks the file position, so it resets when an upload is retried."""
         data = super().read(size)
         position = self.tell()
         self._meter.add(position - self._position)

@@ -19,7 +19,7 @@ _DEFAULT_PORTS = {"http": 80, "https": 443}
 class HttpProxy:
     """An HTTP proxy."""
 
-    #: Scheme, host and port, without the login.
+    #: The scheme, host and port, without credentials.
     url: str
     credentials: Credentials | None = field(repr=False)
 

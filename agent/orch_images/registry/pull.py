@@ -175,7 +175,7 @@ def _choose(client: RegistryClient, named: FetchedManifest, platform: str) -> _C
 
 
 def name_to_pull(store: ImageStore, name: str, login: Login | None) -> str:
-    """Returns what to pull for a name. A limited user pulls by digest, which moves no tag that others rely on."""
+    """Returns the reference to pull. Users with a stack prefix pull by digest, so they cannot move shared tags."""
     return resolve(name, login=login) if store.scope.prefix else name
 
 

@@ -44,7 +44,7 @@ class RegistrySession:
         self._pushes = pushes
         self._transport = RegistryTransport(name.registry)
         self._find_credentials = find_credentials
-        #: The source repository of a blob mount, which tokens must also allow reading.
+        #: The source repository of a blob mount. Tokens must also grant read access to it.
         self.mount_source = ""
         #: The Authorization header, by endpoint.
         self._authorization: dict[str, str] = {}
@@ -90,7 +90,8 @@ class RegistrySession:
             )
         is_redirected = response.status == HTTPStatus.UNAUTHORIZED and not is_same_origin(final_url, endpoint.url)
         if is_redirected and (bearer := challenges.bearer(_challenges(response))):
-            # A vanity domain redirects to the real registry. That host gets an anonymous token, never the login.
+            # A vanity domain redirects to the real registry. Use an anonymous token there, and never forward the
+            # credentials.
             release_response(response)
             other = replace(endpoint, url=final_url)
             try:

@@ -16,7 +16,7 @@ from orch_images.limits import EXPANSION_ALLOWANCE_BYTES, EXPANSION_RATIO, XZ_ME
 
 _GZIP = b"\x1f\x8b"
 _XZ = b"\xfd7zXZ\x00"
-#: With the start of a block, so that a plain tar whose first name starts with "BZh" does not match.
+#: Includes the start of the first block, to avoid matching a plain tar whose first file name starts with "BZh".
 _BZIP2 = re.compile(rb"BZh[1-9](1AY&SY|\x17rE8P\x90)")
 #: A data frame or a skippable frame (RFC 8878, section 3.1).
 _ZSTD = re.compile(rb"\x28\xb5\x2f\xfd|[\x50-\x5f]\x2a\x4d\x18")
@@ -46,7 +46,7 @@ class _Decoder(Protocol):
 
 
 class _DecoderReader:
-    """Reads concatenated streams through an incremental decoder of the standard library, in bounded memory."""
+    """Decodes concatenated streams in bounded memory, using an incremental decoder from the standard library."""
 
     def __init__(self, source: ByteSource, make: Callable[[], _Decoder]) -> None:
         self._source = source
@@ -71,7 +71,7 @@ class _DecoderReader:
 
 
 class _Guarded:
-    """Turns each library's own failure into `ArchiveRefused`, and stops compression bombs."""
+    """Converts library-specific errors to `ArchiveRefused` and rejects compression bombs."""
 
     def __init__(self, source: ByteSource, kind: str, compressed: "_Prefixed") -> None:
         self._compressed = compressed
@@ -102,7 +102,7 @@ class _Guarded:
         except OSError as error:
             if error.errno is not None:
                 raise
-            raise self._refusal(error) from error  # bz2 reports bad data as an OSError without a number
+            raise self._refusal(error) from error  # bz2 reports bad data as an OSError without an errno
 
     def _refusal(self, error: BaseException) -> ArchiveRefused:
         return ArchiveRefused(f"the archive's {self._kind} data is damaged ({error}); copy or create the archive again")

@@ -53,7 +53,7 @@ _KINDS = {
 
 @dataclass(frozen=True, slots=True)
 class TarEntry:
-    """One entry; `name` and `target` are as in the archive (surrogate escapes for bytes that are not UTF-8)."""
+    """An archive entry. `name` and `target` are unmodified, with surrogate escapes for invalid UTF-8."""
 
     name: str
     kind: TarEntryKind
@@ -70,7 +70,7 @@ class TarEntry:
 
 
 class TarStream:
-    """Iterates over the entries of a tar stream; `read` gives the content of the current one."""
+    """Iterates over the entries of a tar stream. `read` returns the content of the current entry."""
 
     def __init__(
         self,
@@ -82,7 +82,7 @@ class TarStream:
         """Reads from `source`, which is already decompressed.
 
         The archive may end after any entry without an end marker, as Docker and containerd allow.
-        `rest` gets every byte that `read` does not give to the caller, in order.
+        `rest` receives, in order, every byte that `read` does not return to the caller.
         """
         self._source = source
         self._limits = limits
@@ -101,7 +101,7 @@ class TarStream:
         return self._entries
 
     def __iter__(self) -> Iterator[TarEntry]:
-        """Yields each entry; unread content of the last one is skipped.
+        """Yields each entry, skipping any unread content of the previous one.
 
         Raises:
             ArchiveRefused: the archive is malformed or ends early.
@@ -163,7 +163,7 @@ class TarStream:
         self.count_unpacked(len(self._buffer))
 
     def count_unpacked(self, size: int) -> None:
-        """Adds `size` bytes to what the archive unpacks to.
+        """Adds `size` bytes to the archive's total unpacked size.
 
         Raises:
             LimitExceeded: the total is above the limit.
@@ -215,7 +215,7 @@ class TarStream:
         return block
 
     def _drain(self) -> None:
-        """Reads what follows the end mark (padding), so that a digest covers it."""
+        """Reads the padding after the end marker, so that it is included in the digest."""
         while True:
             self._rest(self._buffer[self._position :])
             self._fill()
@@ -275,7 +275,7 @@ class TarStream:
         raw_target = pax.get("linkpath") or long_target or _text(header[157:257])
         kind = _KINDS[flag]
         if kind is TarEntryKind.FILE and raw_name.endswith(b"/") and flag != b"7":
-            kind = TarEntryKind.DIRECTORY  # how archives older than ustar write directories
+            kind = TarEntryKind.DIRECTORY  # pre-ustar archives mark directories this way
         size = _pax_int(pax, "size", _number(header[124:136], "size"), _SIZE_MAX)
         for raw in (raw_name, raw_target):
             if b"\0" in raw or len(raw) > self._limits.path_bytes:

@@ -213,7 +213,7 @@ class LoadBalancer:
         }
 
     def take_stale(self) -> set[bytes]:
-        """Returns the backends that were removed since the last call and serve nothing else."""
+        """Returns the backends that were removed since the last call and are no longer in use."""
         if not self._stale_backends:
             return set()
         stale = {address for address in self._stale_backends if address not in self._hairpin}

@@ -131,7 +131,7 @@ class DirectNetwork(Router):
         return True
 
     def has_link(self, task_id: str) -> bool:
-        """Returns whether the task is attached. Its link has no end in the router that could be checked."""
+        """Returns whether the task is attached. The link itself cannot be checked, as it does not end in the router."""
         return task_id in self.tasks
 
     def delete_link(self, task_id: str) -> None:

@@ -222,8 +222,8 @@ def router_ruleset(
         for address in _METADATA
         if family_of(address) is family and not cloud_metadata
     ]
-    # A node would unwrap such a packet into whichever network it names. Replies are dropped too: a task can be the
-    # client as well, and choose this port.
+    # A node would decapsulate such a packet into whichever network its header specifies. Replies are dropped too,
+    # because a task acting as the client could choose this as its source port.
     is_udp = (x.layer4_protocol(R0), x.equals(R0, bytes((x.PROTOCOL_UDP,))))
     to_overlay_port = (x.destination_port(R0), x.equals(R0, vxlan_port.to_bytes(2, "big")))
     egress.append(_rule(*is_udp, *to_uplink, *to_overlay_port, x.drop()))

@@ -12,7 +12,7 @@ from orch_network.kernel.nftables import Nftables, NftBatch
 from orch_network.limits import TABLE
 
 _TRIES: Final = 5
-#: Elements per batch. A batch must fit into the socket buffer, and 1,000 services have 120,000 elements.
+#: The number of elements per batch. A batch must fit in the socket buffer, and 1,000 services need 120,000 elements.
 _ELEMENTS_PER_BATCH: Final = 4096
 
 

@@ -110,7 +110,7 @@ class Zone:
         return [value for owner, value in owners.items() if not stack_id or self._stack_ids[owner] == stack_id]
 
     def belongs_to(self, name: str, stack_id: str) -> bool:
-        """Returns whether a stack has the name. It has every ``SLOT.NAME`` of its services, even for empty slots."""
+        """Returns whether a name belongs to a stack. This includes any ``SLOT.NAME`` of its services, even if empty."""
         slot, _, service_name = name.partition(".")
         return bool(
             self._find(self._names, name, stack_id)
@@ -214,7 +214,7 @@ def _scope(zones: Sequence[Zone], name: str, stack_id: str) -> str:
 
 
 def lookup(zones: Sequence[Zone], name: str, stack_id: str = "") -> Addresses | None:
-    """Resolves a name for a task of a stack that is in ``zones``. Returns None if the name is unknown."""
+    """Resolves a name in ``zones`` on behalf of a task in the given stack. Returns None if the name is unknown."""
     matches: Addresses | None = None
     scope = _scope(zones, name, stack_id)
     for zone in zones:

@@ -80,7 +80,7 @@ class PortPublisher:
     def set_all(self, ports: tuple[PublishedPort, ...]) -> None:
         """Replaces all published ports."""
         if ports and len(ports) == len(self.ports) and {port.key: port for port in ports} == self.ports:
-            return  # The agent repeats the complete state periodically.
+            return  # The agent periodically resends the complete state.
         desired: dict[tuple[str, str, int], PublishedPort] = {}
         by_number: dict[int, list[PublishedPort]] = {}
         for port in ports:
@@ -131,7 +131,7 @@ class PortPublisher:
         if current is None or _proxy_settings(current) != _proxy_settings(port):
             self._configure_proxy()
         if current is not None and current.network_id != port.network_id:
-            self._withdraw(current)  # last, because clients use the old router until the host is updated
+            self._withdraw(current)  # Do this last, because clients use the old router until the host is updated.
         self._flush_flows()
 
     def _is_fully_proxied(self, port: PublishedPort) -> bool:

@@ -122,7 +122,7 @@ def flush_flows(
 
 
 def flush_untranslated(netlink: NetlinkSocket, family: Family, matches: Callable[[Direction], bool]) -> None:
-    """Deletes the entries without NAT and without a reply whose original direction ``matches``."""
+    """Deletes unanswered, untranslated entries whose original direction satisfies ``matches``."""
     header = struct.pack(">BBH", family.number, 0, 0)
     entries = (parse_attributes(body, 4) for body in _list(netlink, family))
     netlink.execute(

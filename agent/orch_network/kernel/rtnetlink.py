@@ -305,7 +305,10 @@ def list_routes(family: Family = IPV4) -> Request:
 
 
 def read_destination(body: bytes) -> tuple[bytes, int] | None:
-    """Returns the address and prefix length of a route of any owner, or None for a default or cached route."""
+    """Returns the address and prefix length of any route, not only orch's.
+
+    Returns None for default and cached routes.
+    """
     family, prefix_length, *_, flags = _ROUTE.unpack_from(body)
     if family not in (IPV4.number, IPV6.number) or not prefix_length or flags & RTM_F_CLONED:
         return None

@@ -34,7 +34,7 @@ from orch_network.proxy.header import header
 from orch_network.proxy.relay import Pipes, ProxiedConnection
 from orch_network.version import PROXY_VERSION_FILE, installed_version
 
-#: Concurrent connections. Additional clients wait in the listen backlog.
+#: The maximum number of concurrent connections. Additional clients wait in the listen backlog.
 MAX_CONNECTIONS: Final = 16_384
 #: Two sockets, and two pipes when both receivers are slow.
 _FDS_PER_CONNECTION: Final = 6

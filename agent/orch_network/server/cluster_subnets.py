@@ -52,4 +52,4 @@ def _read_subnet(value: object, where: str) -> Subnet | None:
     try:
         return parse_subnet(text, where, IPV6 if ":" in text else IPV4)
     except InvalidRequest:
-        return None  # no node can create this network, and it must not disable the isolation of the others
+        return None  # No node can create this network. Skip it so that the other networks stay isolated.

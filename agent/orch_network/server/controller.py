@@ -304,7 +304,7 @@ class NetworkController:
         netns.release(self.paths.task(task.task_id))
 
     def refill_pool(self) -> None:
-        """Refills the pool once attaches pause, so that creating namespaces does not delay requests."""
+        """Refills the pool during a lull in attach requests, so that creating namespaces does not delay them."""
         if self._refill is not None:
             self._refill.cancel()
         self._refill = self.loop.after(_REFILL_AFTER_S, self._refill_some)

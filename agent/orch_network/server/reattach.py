@@ -19,9 +19,9 @@ from orch_network.server.controller import KIND_TASK, NetworkController
 
 
 def reattach(controller: NetworkController, task: Task) -> None:
-    """Gives an attached task other networks. A link that moves to another position is recreated with its address.
+    """Changes the networks of an attached task. A link whose position changes is recreated with the same address.
 
-    After an interruption, reconciliation restores the links of whichever state was saved.
+    If this is interrupted, reconciliation restores the links from the last saved state.
     """
     old = controller.tasks.get(task.task_id)
     if old is None:

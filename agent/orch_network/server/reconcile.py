@@ -286,7 +286,7 @@ def _repair_sockets(controller: NetworkController, task: Task, fd: int, repairs:
 
 
 def remove_everything(controller: NetworkController) -> None:
-    """Removes everything that the process created. An error in detaching a task is raised only at the end."""
+    """Removes everything that the process created. If detaching a task fails, the error is raised at the end."""
     first: KernelError | None = None
     for task_id in list(controller.tasks):
         try:

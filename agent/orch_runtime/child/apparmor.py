@@ -9,7 +9,7 @@ from orch_runtime.errors import SetupFailed
 
 
 def request_profile(name: str | None) -> None:
-    """Confines the next program that this process or a fork of it executes. Call this while /proc is the host's.
+    """Confines the next program that this process or a fork of it executes. Requires the host's /proc.
 
     Raises:
         SetupFailed: The kernel has no AppArmor, or no such profile.

@@ -56,10 +56,10 @@ class PreparedChild:
         self._hidden: socket.socket | None = None
 
     def hide_host_directories(self) -> None:
-        """Closes host directories, through which execve could otherwise reach a program via /proc/self/fd/N.
+        """Closes host directory descriptors, so that execve cannot reach a host program through /proc/self/fd/N.
 
-        The state directory is still needed to record a failure. It is parked in a socket's queue, where no path can
-        reach it.
+        The state directory is still needed to record failures. Its descriptor is parked in a socket's queue, where it
+        cannot be reached by path.
         """
         sender, self._hidden = socket.socketpair()
         with sender:
@@ -189,7 +189,7 @@ def _start_container(prepared: PreparedChild, plan: Plan, fds: list[int]) -> Non
     identity.set_rlimits(process["rlimits"], warnings)
     env = execute.environment(process["env"], home)
     master = -1
-    size = plan.get("terminal")  # plans of older versions have none
+    size = plan.get("terminal")  # missing in plans from older versions
     if size is not None:
         master, stdin = terminal.open_terminal(*size)
         terminal.mount_console(stdin)

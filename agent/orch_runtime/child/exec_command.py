@@ -49,8 +49,7 @@ def run_exec_child(  # noqa: PLR0917 -- called once, in a fork
 
     With `is_streaming`, the command may outlive the supervisor. `status` is then a socket, and the child waits on it
     until the supervisor has recorded the command. With `reap`, this process becomes a reaper and runs the command as
-    its
-    child.
+    its child.
     """
     exit_code = 126
     try:

@@ -97,7 +97,10 @@ def replace_host_null() -> None:
 
 
 def reset_signals() -> None:
-    """Resets and unblocks all signals. Python ignores some, and both that and the signal mask survive execve."""
+    """Resets and unblocks all signals.
+
+    Python ignores some, and ignored or blocked signals stay that way across execve.
+    """
     for number in range(1, _signal.NSIG):
         if number not in (9, 19, 32, 33):
             try:

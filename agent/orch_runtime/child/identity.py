@@ -18,7 +18,8 @@ if TYPE_CHECKING:
 
 _MAX_FILE_BYTES = 1 << 20
 _CAP_SETGID = 6
-_MAX_ID = (1 << 32) - 2  # to setresuid(2), the next value means "keep the current ID", which is root
+# setresuid(2) treats the next value as "keep the current ID", which would leave the process running as root.
+_MAX_ID = (1 << 32) - 2
 
 
 def _lines(path: str) -> list[list[str]]:
@@ -166,6 +167,6 @@ def load_deferred_filter(process: ProcessPlan) -> None:
 
 
 def _load_seccomp(process: ProcessPlan) -> None:
-    seccomp = process.get("seccomp")  # plans of older containers have none
+    seccomp = process.get("seccomp")  # missing in plans from older versions
     if seccomp is not None:
         load_filter(binascii.a2b_base64(seccomp["program"]), seccomp["flags"])

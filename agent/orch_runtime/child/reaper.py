@@ -24,7 +24,7 @@ _PARENT, _ARGUMENTS_START, _ARGUMENTS_END = 1, 45, 46
 def rename_process() -> None:
     """Replaces this process's name and command line, so that a check such as `pgrep python` does not match it.
 
-    Call this while /proc is still the host's.
+    Call this while the host's /proc is still visible.
     """
     fields = _stat_fields("self")
     start, end = int(fields[_ARGUMENTS_START]), int(fields[_ARGUMENTS_END])

@@ -144,7 +144,8 @@ def _attach_mount(mount: MountPlan, tree: int, root_fd: int) -> None:
     fd = mounts.open_target(root_fd, target, directory=mounts.is_directory(tree), no_symlinks=target in _STRICT_TARGETS)
     mounts.move_mount_fd(tree, fd, f"{mount['source']} on {target}")
     for path in mount.get("hidden", ()):
-        _mask(tree, path)  # by descriptor: links in the image could redirect a second lookup of the target
+        # Use the descriptor, because links in the image could redirect a second lookup of the target.
+        _mask(tree, path)
     os.close(fd)
     os.close(tree)
 

@@ -74,9 +74,10 @@ def _make_character_device(path: str, name: str, number: int) -> None:
 
 
 def open_host_device(path: str) -> int:
-    """Returns a device of the host as a detached mount that allows I/O, but not chmod or chown."""
+    """Returns a host device as a detached mount that allows I/O but not chmod or chown."""
     tree = mounts.open_tree(mounts.AT_FDCWD, path, mounts.OPEN_TREE_CLONE)
-    # An owner outside the user namespace protects it already, and `touch /dev/null` then keeps working.
+    # A device owned by an unmapped user is already protected. Leaving its mount writable keeps `touch /dev/null`
+    # working.
     if os.fstat(tree).st_uid != _UNMAPPED_UID:
         mounts.set_mount_attributes(tree, mounts.MOUNT_ATTR_RDONLY, name=path)
     return tree

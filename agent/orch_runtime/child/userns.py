@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 
 
 def host_id(ids: IdRange, inside: int) -> int:
-    """Returns the host's ID for a user or group ID of the container.
+    """Translates a user or group ID in the container to the corresponding host ID.
 
     Raises:
         SetupFailed: The ID is not mapped.
@@ -125,7 +125,7 @@ def _shift_staged(mount: MountPlan, mount_point: str, ids: IdRange) -> None:
 
 
 def enter(fd: int, ids: IdRange | None, groups: list[int]) -> None:
-    """Becomes root of the user namespace that a namespace file or pidfd refers to; this ends all host privileges.
+    """Becomes root of the user namespace that a namespace file or pidfd refers to, giving up all host privileges.
 
     Does nothing without `ids`.
 

@@ -7,8 +7,7 @@ from typing import Any
 
 from orch_kernel.user_namespace import highest_group
 
-# Docker's default set. Device rules limit the risk of MKNOD, and each network's router that of NET_RAW
-# (docs/runtime.md).
+# Docker's default set. MKNOD is mitigated by device rules, and NET_RAW by each network's router (docs/runtime.md).
 DEFAULT_CAPABILITIES: tuple[str, ...] = (
     "CAP_CHOWN",
     "CAP_DAC_OVERRIDE",

@@ -44,7 +44,8 @@ FILESYSTEMS = {"proc", "sysfs", "tmpfs", "devpts", "mqueue", "cgroup", "cgroup2"
 # Kernel file systems that do not depend on the rootfs. /sys is excluded because sysfs is tied to the network namespace
 # at mount time, which is unknown until the request arrives.
 STAGED_ROOTS = ("/proc", "/dev", "/sys/fs/cgroup")
-# Staging mounts by path while the host's files are visible. Other targets could pass a link such as /proc/self/root.
+# Staged file systems are mounted by path while the host's files are still visible. Only these targets are safe, because
+# others could traverse a link such as /proc/self/root.
 _STAGED_CHILDREN = ("/dev/pts", "/dev/shm", "/dev/mqueue")  # noqa: S108 -- a mount target
 
 
@@ -113,7 +114,10 @@ def is_within(path: str, root: str) -> bool:
 
 
 def _stage_key(stages: list[StagePlan]) -> str:
-    """Returns a collision-resistant key: an equal key claims a process that may have a privileged task's mounts."""
+    """Returns a key for the stages.
+
+    It must resist collisions, or a task could get a privileged task's staged mounts.
+    """
     return blake2b(json.dumps(stages, sort_keys=True).encode(), digest_size=32).hexdigest()
 
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from _collections_abc import Mapping  # `collections` stays unloaded where a container waits for this
+from _collections_abc import Mapping  # avoids importing `collections`, which would slow down container start-up
 
 from orch_runtime.errors import InvalidConfig
 

@@ -1,4 +1,4 @@
-"""Keeps the mounts of a container that has no mount namespace of its own.
+"""Keeps the mounts alive for a container that has no mount namespace of its own.
 
 Such a container's root is a detached mount tree. Recent kernels (seen on 7.3) disconnect the mounts of that tree when
 the descriptor from open_tree(2) is closed, so the container would lose /proc, /dev and its volumes. The container's

@@ -41,7 +41,7 @@ class ExitJournal:
             data = os.pread(self._fd, _READ_BYTES, self._offset)
             end = data.rfind(b"\n") + 1
             if not end and len(data) == _READ_BYTES:
-                end = len(data)  # garbage must not block the entries behind it
+                end = len(data)  # a corrupt entry must not block later ones
             if not end:
                 return
             self._offset += end

@@ -57,7 +57,7 @@ def check_plan(plan: object, descriptors: list[int]) -> str:
 
 
 def restrict_mknod(process: ProcessPlan, cgroups: CgroupBackend) -> ProcessPlan:
-    """Removes CAP_MKNOD where no device rules would stop the process from opening the host's disks with it.
+    """Removes CAP_MKNOD if device rules are not enforced, since the process could use it to open the host's disks.
 
     A process with CAP_SYS_ADMIN keeps it: it can mount the host's devices anyway.
     """
@@ -143,7 +143,7 @@ def _fill_streams(plan: Plan, streams: list[int], readers: list[int]) -> int:
         for position in (1, 2):
             reader, streams[position] = _create_pipe()
             readers.append(reader)
-            # A program can reopen /dev/stdout also after its entry point has switched to another user.
+            # Lets a program reopen /dev/stdout even after its entry point has switched to another user.
             os.fchmod(reader, 0o622)
     if not plan.get("stdin"):
         return -1

@@ -126,7 +126,7 @@ def split_lines(data: bytes, *, at_end: bool) -> tuple[list[bytes], int]:
 
 
 class AttachedClient:
-    """An attached client. If it reads too slowly, it loses output, or slows the container down if it is `lossless`."""
+    """An attached client. A slow client misses output or, if `lossless` is set, slows the container down."""
 
     def __init__(
         self, loop: Loop, descriptors: list[int], on_close: Callable[[AttachedClient], None], *, lossless: bool = False
@@ -142,7 +142,10 @@ class AttachedClient:
             loop.watch(fd, lambda _events: self.close(), 0)
 
     def is_congested(self) -> bool:
-        """Returns whether output must wait. The rest of the pipe is reserved for the final flush, which cannot."""
+        """Returns whether output must be held back.
+
+        Some pipe space is reserved for the final flush, which cannot wait.
+        """
         return self._lossless and any(
             int.from_bytes(fcntl.ioctl(fd, termios.FIONREAD, bytes(4)), sys.byteorder)
             > fcntl.fcntl(fd, fcntl.F_GETPIPE_SZ) // 4
@@ -228,7 +231,7 @@ class LogPump:
         return lambda _events: self._pump(fd, at_end=False)
 
     def _postpone(self, fd: int, read: Callable[[], None]) -> bool:
-        """Schedules `read` for later if a client is congested, and returns whether one is."""
+        """Postpones `read` if any client is congested. Returns whether it was postponed."""
         if not any(client.is_congested() for client in self.clients):
             return False
 
@@ -244,7 +247,7 @@ class LogPump:
     def _recheck(self, fd: int, delay_s: float) -> None:
         """Polls a pipe that holds an incomplete line, with a growing delay.
 
-        A write that fills a pipe that was not empty blocks without causing an event (Linux: fs/pipe.c, pipe_write).
+        A write that fills a non-empty pipe blocks without triggering an event (Linux: fs/pipe.c, pipe_write).
         """
         if fd in self._rechecks:
             self._rechecks[fd].cancel()

@@ -120,7 +120,7 @@ class Operations:
         self, connection: SupervisorPeer, seq: int, message: dict[str, object], _raw: bytes, _fds: list[int]
     ) -> None:
         containers = [container.to_wire() for container in self.supervisor.containers.values()]
-        if message.get("brief"):  # annotations are user data, and may add up to more than a packet
+        if message.get("brief"):  # annotations are user data and may not all fit in one packet
             containers = [{**container, "annotations": {}} for container in containers]
         self._respond(connection, seq, {"containers": containers})
 

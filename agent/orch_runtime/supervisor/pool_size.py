@@ -51,7 +51,7 @@ class StartRate:
         return (self._minimum if now - self._last < BURST_GAP_S else maximum), maximum
 
     def next_change_s(self, now: float) -> float | None:
-        """Returns the time in seconds until the target size changes if nothing else starts, or None if never."""
+        """Returns the seconds until the target size next changes, or None. Assumes that no more containers start."""
         if not self._minimum or now >= self._until:
             return None
         return self._last + BURST_GAP_S - now if now - self._last < BURST_GAP_S else self._until - now

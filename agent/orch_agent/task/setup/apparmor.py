@@ -1,4 +1,4 @@
-"""The default AppArmor profile, and the choice of a task's profile."""
+"""Defines the default AppArmor profile and selects the profile for each task."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ log = logs.get("task")
 
 _PARSER_TIMEOUT_S = 60
 
-#: In the syntax of apparmor.d(5). It includes no files, because they differ between distributions.
+#: The profile, in apparmor.d(5) syntax. It avoids include files, because they differ between distributions.
 PROFILE_TEXT = f"""
 profile {APPARMOR_PROFILE} flags=(attach_disconnected, mediate_deleted) {{
   # Namespaces, the capability sets and seccomp limit these.

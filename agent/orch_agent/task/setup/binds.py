@@ -1,4 +1,4 @@
-"""Bind mounts: resolves a source once, checks the result against the node's policy, and mounts exactly that.
+"""Resolves a bind mount's source once, checks it against the node's policy, and mounts the checked path.
 
 Containers can replace anything below a writable directory with a symbolic link at any time. The checked path contains
 no links, and every later use opens it with ``RESOLVE_NO_SYMLINKS``, so a swapped link fails the task.
@@ -33,11 +33,11 @@ class BindRefused(Exception):  # noqa: N818 - named for the condition
 class BindSource:
     """A source that the policy allows."""
 
-    #: Absolute, and free of symbolic links when it was checked.
+    #: An absolute path that contained no symbolic links when it was checked.
     path: str
     #: Whether the policy would also allow writing.
     may_write: bool
-    #: The daemon's directories below `path`, relative to it. The container sees them empty.
+    #: The daemon's directories under `path`, as relative paths. They appear empty in the container.
     hidden: tuple[str, ...] = ()
 
 
@@ -45,7 +45,7 @@ def check_source(source: str, policy: Policy, daemon_dirs: Collection[str], *, r
     """Resolves the source of a bind mount. `daemon_dirs` hold the daemon's state, keys and sockets.
 
     Raises:
-        BindRefused: the message says why, and how to allow it.
+        BindRefused: the source is not allowed. The message explains why, and how to allow it.
     """
     if not source.startswith("/") or "\0" in source:
         raise BindRefused(f"the bind source {source!r}; use an absolute path")
@@ -93,7 +93,7 @@ def _protected(path: str, policy: Policy, directories: Collection[str], *, read_
 
 
 def _resolve_rules(rules: Rules, shared: Collection[str]) -> Rules:
-    """Extends rules to the targets of the administrator's links, such as /var/run and /etc/localtime."""
+    """Extends the rules to cover the targets of trusted symbolic links, such as /var/run and /etc/localtime."""
     allow = (kind + _follow_trusted_links(path, shared) for kind, path in map(split_path, rules.allow) if path)
     deny = (kind + os.path.realpath(path) for kind, path in map(split_path, rules.deny) if path)
     return Rules((*rules.allow, *allow), (*rules.deny, *deny))
@@ -140,7 +140,7 @@ def bind_mount(mount: types.Mount, source: BindSource, target: str) -> dict[str,
         finally:
             os.close(root)
     options = ["bind" if mount.bind.non_recursive else "rbind", "ro" if mount.read_only else "rw", NO_SYMLINKS_OPTION]
-    # File systems that the node mounts later would propagate into the container writable.
+    # File systems that the node mounts later would propagate into the container as writable mounts.
     options += [propagation] if source.may_write else ["rprivate"]
     options += [HIDE_OPTION + directory for directory in source.hidden]
     return {"destination": target, "type": "bind", "source": source.path, "options": options}

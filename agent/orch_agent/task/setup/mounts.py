@@ -27,7 +27,10 @@ OciMount = dict[str, Any]
 
 
 def bind_file(bind: BindFile) -> OciMount:
-    """Returns the OCI mount for a task file. A writable file is a private copy, so the task cannot fill the node."""
+    """Returns the OCI mount for a task file.
+
+    Writable files are private copies, so they cannot use up the node's space.
+    """
     access = "ro" if bind.read_only else COPY_OPTION
     return {
         "destination": bind.target,

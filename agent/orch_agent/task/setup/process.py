@@ -32,7 +32,7 @@ def environment(task: objects.Task, image: ImageConfig, node: NodeFacts) -> list
         if separator:
             variables[name] = value
         else:
-            variables.pop(name, None)  # a bare name unsets, as in Docker
+            variables.pop(name, None)  # as in Docker, a name without a value unsets the variable
     for kind, value in values_by_kind(task.assigned_resources).items():
         variables[f"DOCKER_RESOURCE_{kind.upper()}"] = value
     return [f"{name}={value}" for name, value in variables.items()]

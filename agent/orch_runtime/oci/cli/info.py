@@ -135,8 +135,8 @@ def _make_rootless(config: dict[str, Any]) -> None:
 def _spec(arguments: Arguments, log: CommandLog) -> int:  # noqa: ARG001 -- common handler signature
     from orch_runtime.config.defaults import DEFAULT_CAPABILITIES, default_config  # noqa: PLC0415 -- start-up time
 
-    # As in runc's template. For tasks, the supervisor and the routers make these two safe, but neither is involved
-    # here.
+    # Omit these two capabilities, as runc's template does. They are safe for tasks only because of the supervisor and
+    # the routers, and neither is involved here.
     capabilities = [name for name in DEFAULT_CAPABILITIES if name not in ("CAP_MKNOD", "CAP_NET_RAW")]
     config = default_config(args=["sh"], capabilities=capabilities)
     config["process"]["terminal"] = True
