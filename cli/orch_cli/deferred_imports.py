@@ -6,7 +6,8 @@ import _thread
 import sys
 
 _MODULES = (
-    "google.protobuf.internal.python_message",  # the pure-Python backend, which is imported even beside the native one
+    # the pure-Python backend, which is imported even when the native one is used
+    "google.protobuf.internal.python_message",
     "pickle",  # protobuf needs it for one exception class
     "calendar",  # protobuf needs it for Timestamp
     "base64",  # protobuf and yaml need it for binary values

@@ -1,7 +1,8 @@
-"""A channel that notices when its manager stops working, and moves to another manager of the context.
+"""A channel that detects manager failures and fails over to another manager in the context.
 
-A dead manager closes the connection, but a frozen or partitioned one just falls silent. So while a call is silent, the
-manager is probed with an empty linearizable read, which succeeds only if it can reach a quorum.
+A crashed manager closes the connection, but a frozen or partitioned one just stops responding. While a call is idle,
+the channel therefore probes the manager with an empty linearizable read, which succeeds only if the manager can reach a
+quorum.
 """
 
 from __future__ import annotations
@@ -23,9 +24,9 @@ from orch_rpc.errors import OutcomeUnknown, Unavailable
 from orch_rpc.tls_failures import explain_connection, never_connected
 
 PROBE_INTERVAL_S: Final = defaults.CLIENT_PROBE_INTERVAL_MS / 1000
-#: After this many missed probes, a call that can continue elsewhere ends. Other calls print a warning.
+#: After this many missed probes, calls that can fail over are cancelled. Other calls print a warning.
 _MISSES_SUSPECT: Final = 2
-#: After this many, every call ends.
+#: After this many missed probes, all calls are cancelled.
 _MISSES_LOST: Final = 8
 _BULK_BYTES: Final = 4096
 _NO_RESPONSE: Final = (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.DEADLINE_EXCEEDED)
@@ -37,7 +38,7 @@ class ContactLost(Unavailable):
 
     Args:
         manager: its socket or address.
-        why: how that was noticed.
+        why: how the loss was detected.
     """
 
     def __init__(self, manager: str, why: str) -> None:
@@ -45,7 +46,10 @@ class ContactLost(Unavailable):
 
 
 async def _probe(channel: grpc.aio.Channel, *, stale: bool) -> bool:
-    """Returns whether a manager answers and, unless ``stale`` is set, has a quorum. A denial is an answer."""
+    """Returns whether a manager responds and, unless ``stale`` is set, has a quorum.
+
+    A permission error counts as a response.
+    """
     try:
         await ControlStub(channel).List(probe_request(stale=stale), timeout=PROBE_TIMEOUT_S)
     except grpc.aio.AioRpcError as error:
@@ -82,7 +86,7 @@ class _Watchdog:
             raise ContactLost(self._manager, f"it {self._symptom}") from None
         except grpc.aio.AioRpcError as error:
             details = error.details() or ""
-            # A manager's own errors have several lines. They and TLS failures have better explanations.
+            # Errors sent by a manager span several lines. Those and TLS failures are explained better elsewhere.
             if error.code() is not grpc.StatusCode.UNAVAILABLE or "\n" in details or explain_connection(details):
                 raise
             if never_connected(details):
@@ -134,7 +138,7 @@ class FailoverChannel:
         self._failed = ""
 
     async def select(self) -> bool:
-        """Chooses a manager with a quorum, or else one that answers at all. Returns whether there is one."""
+        """Selects a manager with a quorum, falling back to any that responds. Returns whether one was found."""
         if len(self._channels) == 1:
             return True
         found = await self._first_working(stale=self._stale) or await self._first_working(stale=True)
@@ -167,7 +171,7 @@ class FailoverChannel:
         async def attempt(manager: str, request: Any, options: dict[str, Any]) -> Any:
             can_repeat = is_read(path, request)
             channel = self._channels[manager]
-            # A manager without a quorum ends a unary call by itself, with a better explanation.
+            # A manager without a quorum fails a unary call on its own, with a more helpful error.
             watchdog = _Watchdog(manager, channel, stale=True, can_resume=can_repeat and len(self._channels) > 1)
             call = channel.unary_unary(path, **codecs)(request, **options)
             try:
@@ -248,7 +252,7 @@ def _is_unavailable(error: Unavailable | grpc.aio.AioRpcError) -> bool:
 
 
 def _is_subscription(request: object) -> bool:
-    """Returns whether a stream has no natural end. Its caller opens it again after a failure."""
+    """Returns whether a stream runs indefinitely. Callers reopen such streams after a failure."""
     return (
         request.options.follow
         if isinstance(request, LogsRequest)

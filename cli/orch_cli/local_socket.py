@@ -14,7 +14,10 @@ _SCHEME = "unix://"
 
 
 def own_socket() -> str:
-    """Returns the local manager's socket. A non-root user gets their own daemon's, if it runs or is the only choice."""
+    """Returns the local manager's socket.
+
+    For a non-root user, this is the socket of their rootless daemon if it is running or there is no alternative.
+    """
     runtime = os.environ.get("XDG_RUNTIME_DIR", "")
     if os.geteuid() != 0 and runtime.startswith("/"):
         own = os.path.join(runtime, "orch")

@@ -1,4 +1,4 @@
-"""Explains why a node whose daemon runs has no manager to talk to."""
+"""Explains why no manager is available on a node whose daemon is running."""
 
 from __future__ import annotations
 

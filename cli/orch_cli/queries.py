@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 
     from orch_proto.control_pb2_grpc import ControlAsyncStub
 
-#: Longer than the manager's own limits, so that its explanation arrives before we give up.
+#: Longer than the manager's own timeouts, so that its error arrives before the client gives up.
 CALL_TIMEOUT_S: Final = defaults.RPC_TIMEOUT_MS / 1000 + 5
 
 
@@ -36,7 +36,10 @@ def unwrap(item: Object) -> Message:
 
 
 async def fetch(stub: ControlAsyncStub, kind: ObjectKind.ValueType, filters: Sequence[Filter] = ()) -> list[Message]:
-    """Returns all objects of a kind that match. Tasks and configs are brief (see `ListRequest`); `get` has all."""
+    """Returns all matching objects of a kind.
+
+    Tasks and configs are abridged (see `ListRequest`). Use `get` to fetch a complete object.
+    """
     items: list[Message] = []
     token = ""
     while True:

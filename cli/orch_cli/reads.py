@@ -1,4 +1,4 @@
-"""Which calls only read, and the read with which clients probe a manager."""
+"""Identifies read-only calls, and builds the request that clients use to probe a manager."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ _READS: Final = frozenset({"Get", "List", "ClusterInfo", "NodeInfo", "PlanStack"
 
 
 def probe_request(*, stale: bool = False) -> ListRequest:
-    """Returns a read that matches nothing and that every role may make."""
+    """Returns a read request that matches nothing and is permitted for every role."""
     return ListRequest(kind=OBJECT_KIND_STACK, filters=[Filter(key="name", values=["-"])], stale=stale)
 
 

@@ -27,10 +27,10 @@ T = TypeVar("T")
 
 
 class Outage:
-    """A period without contact. It paces the attempts to reconnect and limits their duration.
+    """A loss of contact with the managers. It spaces out reconnection attempts and enforces a deadline.
 
     Args:
-        cause: the error that began it.
+        cause: the error that started the outage.
     """
 
     def __init__(self, cause: OrchError) -> None:
@@ -164,7 +164,7 @@ class LogCursor:
 
 
 async def read_logs(stub: ControlAsyncStub, request: LogsRequest) -> AsyncIterator[LogLines]:
-    """Yields the response to ``request``. Followed logs continue after an outage where they stopped."""
+    """Yields the responses to ``request``. After an outage, followed logs resume where they left off."""
     if not request.options.follow:
         async for batch in stub.Logs(request):
             yield batch

@@ -14,7 +14,7 @@ _CONTAINER: Final = {
     "update": "use `orch service update`",
     "wait": "use `orch attach`, which returns the exit status",
 }
-#: Advice by the words after ``orch``, with the canonical names of groups.
+#: Advice keyed by the words after ``orch``, using canonical group names.
 SUBSTITUTES: Final = {
     **_CONTAINER,
     **{f"task {verb}": advice for verb, advice in _CONTAINER.items()},

@@ -61,7 +61,7 @@ class Project:
     volume_drivers: dict[str, VolumeDriverConfig] = field(default_factory=dict, repr=False)
     used_networks: set[str] = field(default_factory=set)
     used_volumes: set[str] = field(default_factory=set)
-    #: The stack is only checked, so secrets and configs need not be available.
+    #: Whether the stack is only being validated, in which case secrets and configs need not be available.
     check_only: bool = False
     budget: Budget = field(default_factory=Budget)
 
@@ -279,7 +279,7 @@ def read_volumes(root: MappingView, project: Project) -> dict[str, VolumeSpec]:
 
 
 def _read_volume_driver(view: MappingView, key: str, project: Project) -> VolumeDriverConfig:
-    """Reads ``driver`` and ``driver_opts``. A volume that binds a directory goes to `Project.bound_volumes`."""
+    """Reads ``driver`` and ``driver_opts``. Volumes that bind a directory are added to `Project.bound_volumes`."""
     name = view.text("driver", empty=True) or ""
     options = view.label_pairs("driver_opts")
     if not volume_drivers.is_local_driver(name):

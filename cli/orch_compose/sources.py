@@ -195,7 +195,7 @@ class SourceReader:
 
 
 def _make_explicit(variables: Mapping[str, str], service: MapNode) -> MapNode:
-    """Fills in what an included service takes from its own project: bare variables and the default build context."""
+    """Resolves an included service's bare variables and default build context against its own project."""
 
     def fill(node: Node) -> Node:
         pairs = as_pairs(node)

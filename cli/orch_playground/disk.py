@@ -84,7 +84,7 @@ def sync(node: NodeLayout) -> None:
 
 
 def remount(node: NodeLayout) -> None:
-    """Mounts a disk again that was shut down and unmounted, which replays its journal.
+    """Remounts a disk after it was shut down and unmounted, which replays its journal.
 
     Raises:
         OrchError: The mount failed.
@@ -95,7 +95,7 @@ def remount(node: NodeLayout) -> None:
         node.state_dir.rmdir()  # also detaches the copies of the mount in other mount namespaces
     wait_until(lambda: not _is_attached(node), _RELEASE_TIMEOUT_S)
     if _is_attached(node):
-        # Something keeps the dead file system open, such as a shell in the directory. Leave the old image to it.
+        # Something still has the old file system open, such as a shell in the directory. Let it keep the old image.
         copy = node.disk_image.with_suffix(".copy")
         tools.run("cp", "--sparse=always", str(node.disk_image), str(copy))
         copy.rename(node.disk_image)

@@ -17,7 +17,7 @@ DEFAULT_NAME: Final = "playground"
 DEFAULT_SUBNET: Final = IPv4Network("172.31.250.0/24")
 #: Nodes are numbered from 1 and take the addresses after this one.
 _FIRST_NODE_OFFSET: Final = 10
-#: "/run/orch-NAME/node-100/manager.sock" and deeper sockets stay below the 108 bytes of a unix socket's path.
+#: Keeps socket paths such as "/run/orch-NAME/node-100/manager.sock" within the 108-byte limit for Unix sockets.
 _NAME_PATTERN: Final = re.compile(r"[a-z][a-z0-9-]{0,19}")
 _SMALLEST_PREFIX: Final = 26
 

@@ -104,7 +104,7 @@ def down(name: str) -> bool:
     power.kill_processes(layout.nodes)
     kill_until_gone(lambda: in_network_namespace(layout.switch_path), _KILL_TIMEOUT_S)
     for node in layout.nodes:
-        disk.drop_unsynced_data(node)  # saves writing what is about to be deleted
+        disk.drop_unsynced_data(node)  # avoids flushing data that is about to be deleted
     stuck = [str(path) for path in cleanup.remove_cgroups(layout.cgroup_root)]
     network.remove(layout)
     stuck += cleanup.remove_directories(layout.run_root, layout.state_root)

@@ -22,7 +22,7 @@ from orch_rpc.errors import FailedPrecondition, Internal, InvalidArgument
 
 #: Seconds from SIGTERM to SIGKILL, as when a host shuts down.
 SHUTDOWN_GRACE_S: Final = 10.0
-#: orchd limits its own shutdown. This is systemd's limit for a whole reboot.
+#: systemd's timeout for a whole reboot. orchd enforces its own shutdown timeout.
 _SHUTDOWN_TIMEOUT_S: Final = 1800.0
 _KILL_TIMEOUT_S: Final = 20.0
 _SETTLE_TIMEOUT_S: Final = 5.0

@@ -1,7 +1,7 @@
-"""Which nodes are trusted to say what an image name means.
+"""Tracks which nodes are trusted to resolve an image name.
 
-A compromised worker can claim any image under any name, with any time. So only managers are trusted, and workers on
-which a user chose to build, load, import or pull.
+A compromised worker can report any image under any name and with any timestamp. The only trusted nodes are therefore
+managers, and workers on which a user chose to build, load, import or pull the image.
 """
 
 from __future__ import annotations
@@ -15,13 +15,13 @@ from orch_proto.node_pb2 import ImageSummary, RelayCall
 from orch_proto.objects_pb2 import Node
 from orch_proto.specs_pb2 import NodeRole
 
-#: Ends an entry of `Node.image_sources` that is a stack prefix and not a repository.
+#: The suffix that marks an entry in `Node.image_sources` as a stack prefix rather than a repository.
 _ANY: Final = "*"
 _ENTRIES_MAX: Final = 256
 
 
 async def record_source(store: Store, node_id: str, call: RelayCall) -> None:
-    """Records the names that a user's call lets a worker assign."""
+    """Records the image names that a user's call authorises a worker to assign."""
     if call.HasField("image_build") or call.HasField("image_load"):
         entry = call.stack_prefix + _ANY  # only the node sees the names
     elif call.stack_prefix:
@@ -41,7 +41,7 @@ async def record_source(store: Store, node_id: str, call: RelayCall) -> None:
 
 
 def mark_unconfirmed(node: Node, reference: str, image: ImageSummary) -> None:
-    """Marks a node's answer about a name, and drops its tag time, unless the node is trusted for that name."""
+    """Marks a node's response as unconfirmed and clears its tag time, unless the node is trusted for that name."""
     image.node_hostname = node.description.hostname
     image.unconfirmed = node.role != NodeRole.NODE_ROLE_MANAGER and not any(
         ImageScope(entry[:-1]).refusal(reference) is None if entry.endswith(_ANY) else entry == repository_of(reference)

@@ -11,7 +11,7 @@ from orch_proto.objects_pb2 import Node
 from orch_rpc.errors import InvalidArgument, PermissionDenied
 
 _HOST_NAME: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]*", re.ASCII)
-#: Shorter names, such as "db", are too often the start of a random ID.
+#: Shorter names, such as "db", would too often match the prefix of a random ID.
 _SHORTEST_ID_PREFIX: Final = 4
 
 
@@ -40,7 +40,7 @@ def check_node_name(reader: StoreReader, node_id: str, name: str, what: str) -> 
 
 
 def rename_notice(node: Node, reported: str) -> str:
-    """Returns the status message of a node that reports a name other than its own; empty if the names agree."""
+    """Returns a status message if a node's reported name differs from its registered name, or an empty string."""
     if reported == node.description.hostname:
         return ""
     if not _HOST_NAME.fullmatch(reported):

@@ -25,7 +25,7 @@ def referenced_ids(spec: TaskSpec) -> set[str]:
 
 
 def missing_references(reader: StoreReader, spec: TaskSpec) -> list[str]:
-    """Returns what a template uses that no longer exists, such as "secret shop_key"."""
+    """Returns a template's references to objects that no longer exist, such as "secret shop_key"."""
     return [
         *(
             f"secret {secret.secret_name}"

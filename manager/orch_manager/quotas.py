@@ -13,7 +13,7 @@ from orch_proto.specs_pb2 import Quota, TaskSpec
 
 @dataclass(frozen=True, slots=True)
 class Usage:
-    """An amount of what quotas limit."""
+    """The task count and memory that are charged against a quota."""
 
     tasks: int = 0
     memory_bytes: int = 0
@@ -44,7 +44,7 @@ def has_memory_quota(reader: StoreReader, service: Service) -> bool:
 
 
 def charged_memory_bytes(spec: TaskSpec) -> int:
-    """Returns the memory that one task counts for."""
+    """Returns the memory that is charged for one task."""
     return max(spec.resources.limits.memory_bytes, spec.resources.reservations.memory_bytes, 0)
 
 
@@ -54,7 +54,7 @@ def lacks_memory_limit(quota: Quota, spec: TaskSpec) -> bool:
 
 
 def exceeded_reason(quota: Quota, before: Usage, after: Usage) -> str:
-    """Describes the limit that a change exceeds; empty if there is none. Usage that does not grow always passes."""
+    """Describes the limit that a change exceeds, or returns "". Changes that do not increase usage always pass."""
     if quota.HasField("tasks") and after.tasks > max(quota.tasks, before.tasks):
         return f"the quota for {quota.prefix}* allows {quota.tasks} tasks, and {after.tasks} are needed"
     if quota.HasField("memory_bytes") and after.memory_bytes > max(quota.memory_bytes, before.memory_bytes):

@@ -116,7 +116,8 @@ def comparable_spec(spec: TaskSpec) -> bytes:
     stripped.CopyFrom(spec)
     stripped.ClearField("placement")
     if "@" in spec.container.image_digest and spec.placement.platforms:
-        stripped.placement.platforms.extend(spec.placement.platforms)  # they select the image of an index
+        # they select the image from a multi-platform index
+        stripped.placement.platforms.extend(spec.placement.platforms)
     stripped.ClearField("disconnect_grace_ms")
     return stripped.SerializeToString(deterministic=True)
 

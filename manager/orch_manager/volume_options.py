@@ -1,4 +1,4 @@
-"""Driver options of volumes in the manager: inherited by external volumes, and shown without passwords."""
+"""Handles volume driver options: passes them on to mounts of external volumes, and redacts passwords."""
 
 from __future__ import annotations
 

@@ -1,11 +1,11 @@
-"""How certificates state rights. The gateway reads them without loading the cryptography library."""
+"""How certificates encode roles. The gateway uses this module to avoid loading the cryptography library."""
 
 from __future__ import annotations
 
 from enum import StrEnum
 from typing import Final
 
-#: The start of the alternative name that holds a user's stack prefix.
+#: The prefix of the subject alternative name that holds a user's stack prefix.
 STACK_PREFIX_URI: Final = "orch://stack-prefix/"
 
 

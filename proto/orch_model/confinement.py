@@ -21,7 +21,7 @@ def _unconfined_mounts(container: ContainerSpec) -> Iterable[str]:
     if any(mount.type not in _CONFINED_MOUNTS and not is_api_socket(mount) for mount in container.mounts):
         yield "a bind mount of the node's files"
     for file_system in filter(None, map(file_system_of, container.mounts)):
-        if file_system.type != "tmpfs":  # a file server trusts the node's address, whichever stack asks
+        if file_system.type != "tmpfs":  # a file server trusts the node's address, regardless of which stack mounts it
             yield f"a volume of type {file_system.type}"
     for driver in (mount.volume.driver for mount in container.mounts):
         if driver.options and not is_local_driver(driver.name):
@@ -29,7 +29,7 @@ def _unconfined_mounts(container: ContainerSpec) -> Iterable[str]:
 
 
 def _excessive_resources(container: ContainerSpec) -> Iterable[str]:
-    """Yields the settings with which a container can starve others."""
+    """Yields the settings that would let a container starve others of resources."""
     if container.oom_score_adj < 0:
         yield "a negative oom_score_adj"
     yield from filter(None, (excessive_ulimit(limit.name, limit.soft, limit.hard) for limit in container.ulimits))

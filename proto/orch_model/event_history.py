@@ -1,4 +1,4 @@
-"""The recent events of a process, kept in memory so that clients can ask for the past and then follow."""
+"""Keeps a process's recent events in memory, so that clients can replay them and then follow new ones."""
 
 from __future__ import annotations
 

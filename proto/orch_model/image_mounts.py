@@ -12,7 +12,7 @@ def image_mounts(container: ContainerSpec) -> list[Mount]:
 
 
 def mounted_image(container: ContainerSpec, mount: Mount) -> ContainerSpec:
-    """Describes a mounted image in the fields of a container, so that it is resolved and pulled in the same way."""
+    """Wraps a mounted image in a container spec, so that it is resolved and pulled like a container's image."""
     return ContainerSpec(image=mount.source, image_digest=mount.image.digest, pull_policy=container.pull_policy)
 
 

@@ -9,7 +9,7 @@ from orch_model.stack_prefix import covered_stacks, prefix_covers
 
 
 def repository_of(reference: str) -> str:
-    """Returns the short spelling of a reference's repository: `web` for `docker.io/library/web:1`."""
+    """Returns the short form of a reference's repository: `web` for `docker.io/library/web:1`."""
     path, slash, last = reference.partition("@")[0].rpartition("/")
     name = path + slash + last.partition(":")[0]
     registry, _, rest = name.partition("/")
@@ -20,10 +20,11 @@ def repository_of(reference: str) -> str:
 
 @dataclass(frozen=True, slots=True)
 class ImageScope:
-    """The image names of a caller.
+    """The image names that a caller may assign.
 
-    A limited user owns names of the form `STACK_NAME`, which is also what a stack file's builds get by default. The
-    prefix alone would not do: `red` would cover `red-cache` and `red.example/web`, which others expect from a registry.
+    A limited user owns names of the form `STACK_NAME`, which is also the default for images built from a stack file.
+    Matching on the prefix alone would be unsafe: `red` would cover `red-cache` and `red.example/web`, which other users
+    expect to pull from a registry.
     """
 
     #: The caller's stack prefix; empty for a caller without limits.

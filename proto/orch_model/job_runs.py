@@ -56,7 +56,7 @@ def count_slots(service: Service, tasks: Iterable[Task]) -> Counter[SlotState]:
 
 
 def retry_decision(task: Task, attempts: Sequence[Task]) -> restart.RestartDecision:
-    """Applies the restart policy as of the task's end, so that a failure stays permanent when ``window`` passes."""
+    """Applies the restart policy as of the task's exit, so that a failure stays final after ``window`` expires."""
     return restart.decide_restart(task, attempts, task.spec.restart, task.status.timestamp_unix_ms)
 
 

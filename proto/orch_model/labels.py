@@ -1,4 +1,4 @@
-"""Labels that have a meaning for both the manager and its clients."""
+"""Labels shared by the manager and its clients."""
 
 from typing import Final
 

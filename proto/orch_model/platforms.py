@@ -22,7 +22,8 @@ _ALIASES = {
     "armv8l": ("arm", "v8"),
 }
 _ARCHITECTURE = re.compile(r"386|amd64|arm(64)?|loong64|mips(64)?(le)?|ppc64(le)?|riscv64|s390x")
-#: Variants, oldest first. Each runs the ones before it. The baselines amd64/v1 and arm64/v8 are written without one.
+#: Variants, oldest first. Each can run images for the earlier ones. The baselines amd64/v1 and arm64/v8 are written
+#: without a variant.
 _VARIANTS = {
     "amd64": ("", "v2", "v3", "v4"),
     "arm": ("v5", "v6", "v7", "v8"),

@@ -16,7 +16,7 @@ from orch_proto.types_pb2 import FAILURE_REASON_LOST, RestartCondition, RestartP
 
 #: `Task.restart_count` has 32 bits, and a node can report any value.
 _MAX_RESTART_COUNT = 2**32 - 1
-#: In any other state the task was interrupted from outside, which neither delays its replacement nor uses an attempt.
+#: Any other state means an external interruption, which causes no restart delay and does not count as an attempt.
 _EXIT_STATES = (TaskState.TASK_STATE_COMPLETE, TaskState.TASK_STATE_FAILED, TaskState.TASK_STATE_REJECTED)
 
 

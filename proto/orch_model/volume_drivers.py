@@ -35,7 +35,7 @@ VOLUME_NAME = re.compile(r"[a-zA-Z0-9][a-zA-Z0-9_.-]{0,254}\Z")
 
 @dataclass(frozen=True, slots=True)
 class FileSystem:
-    """A file system that backs a volume, as mount(8) would be given it."""
+    """A file system that backs a volume, described by the arguments to mount(8)."""
 
     type: str
     device: str

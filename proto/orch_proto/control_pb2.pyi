@@ -528,12 +528,16 @@ class ListResponse(_message.Message):
     index: _builtins.int
     """The Raft index that the response reflects."""
     revision: _builtins.str
-    """With changed_since: identifies the state. If the two are equal, no object of any kind has changed."""
+    """Set if changed_since is set. Identifies the current state; if it equals changed_since, no object of any kind has
+    changed.
+    """
     @_builtins.property
     def objects(self) -> _containers.RepeatedCompositeFieldContainer[_objects_pb2.Object]: ...
     @_builtins.property
     def ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """With changed_since, on the first page, if the revision differs: the IDs of all matching objects, oldest first."""
+        """The IDs of all matching objects, oldest first. Set only on the first page, if changed_since is set and differs from
+        the revision.
+        """
 
     def __init__(
         self,
@@ -671,7 +675,7 @@ class UpdateRequest(_message.Message):
     restart: _builtins.bool
     """Services only: replace all tasks in a rolling update without changing the spec. Leave `spec` unset."""
     force: _builtins.bool
-    """Nodes: drain even if tasks leave the data of their local volumes behind. Services: roll back even a rollback."""
+    """Nodes: drain even if data in local volumes would be left behind. Services: allow reverting a rollback."""
     @_builtins.property
     def spec(self) -> Global___Spec: ...
     @_builtins.property
@@ -1442,7 +1446,7 @@ Global___ClusterInfoResponse: _TypeAlias = ClusterInfoResponse  # noqa: Y015
 
 @_typing.final
 class QuotaUsage(_message.Message):
-    """What the services under a quota request in total."""
+    """The total resources requested by the services under a quota."""
 
     DESCRIPTOR: _descriptor.Descriptor
 

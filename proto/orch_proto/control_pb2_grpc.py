@@ -215,7 +215,7 @@ class ControlServicer:
         raise NotImplementedError('Method not implemented!')
 
     def ObjectEvents(self, request, context):
-        """Streams this manager's recent events of services, nodes, networks, secrets and configs. Needs no quorum.
+        """Streams this manager's recent service, node, network, secret and config events. Does not require a quorum.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

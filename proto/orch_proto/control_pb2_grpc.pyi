@@ -51,7 +51,7 @@ class ControlStub:
     """Streams the current objects, an end-of-snapshot marker, and then every change."""
     Events: _grpc.UnaryStreamMultiCallable[_control_pb2.EventsRequest, _control_pb2.ClusterEvent]
     ObjectEvents: _grpc.UnaryStreamMultiCallable[_control_pb2.ObjectEventsRequest, _control_pb2.ObjectEvent]
-    """Streams this manager's recent events of services, nodes, networks, secrets and configs. Needs no quorum."""
+    """Streams this manager's recent service, node, network, secret and config events. Does not require a quorum."""
     AuditLog: _grpc.UnaryUnaryMultiCallable[_control_pb2.AuditLogRequest, _control_pb2.AuditLogResponse]
     """Returns one page of the audit records of all managers, oldest first. Needs no quorum."""
     ReportRefusal: _grpc.UnaryUnaryMultiCallable[_control_pb2.ReportRefusalRequest, _control_pb2.ReportRefusalResponse]
@@ -87,7 +87,7 @@ class ControlAsyncStub(ControlStub):
     """Streams the current objects, an end-of-snapshot marker, and then every change."""
     Events: _aio.UnaryStreamMultiCallable[_control_pb2.EventsRequest, _control_pb2.ClusterEvent]  # type: ignore[assignment]
     ObjectEvents: _aio.UnaryStreamMultiCallable[_control_pb2.ObjectEventsRequest, _control_pb2.ObjectEvent]  # type: ignore[assignment]
-    """Streams this manager's recent events of services, nodes, networks, secrets and configs. Needs no quorum."""
+    """Streams this manager's recent service, node, network, secret and config events. Does not require a quorum."""
     AuditLog: _aio.UnaryUnaryMultiCallable[_control_pb2.AuditLogRequest, _control_pb2.AuditLogResponse]  # type: ignore[assignment]
     """Returns one page of the audit records of all managers, oldest first. Needs no quorum."""
     ReportRefusal: _aio.UnaryUnaryMultiCallable[_control_pb2.ReportRefusalRequest, _control_pb2.ReportRefusalResponse]  # type: ignore[assignment]
@@ -192,7 +192,7 @@ class ControlServicer(metaclass=_abc_1.ABCMeta):
         request: _control_pb2.ObjectEventsRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_abc.Iterator[_control_pb2.ObjectEvent], _abc.AsyncIterator[_control_pb2.ObjectEvent]]:
-        """Streams this manager's recent events of services, nodes, networks, secrets and configs. Needs no quorum."""
+        """Streams this manager's recent service, node, network, secret and config events. Does not require a quorum."""
 
     @_abc_1.abstractmethod
     def AuditLog(

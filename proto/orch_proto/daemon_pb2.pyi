@@ -50,7 +50,7 @@ class NodeInfoRequest(_message.Message):
 
     WITH_HOST_FIELD_NUMBER: _builtins.int
     with_host: _builtins.bool
-    """Also describe the host, which reads the disk."""
+    """Also describe the host. This requires disk reads."""
     def __init__(
         self,
         *,

@@ -1735,7 +1735,7 @@ class ImagePullCall(_message.Message):
     PLATFORM_FIELD_NUMBER: _builtins.int
     reference: _builtins.str
     platform: _builtins.str
-    """"linux/386"; empty: the best platform that the node runs."""
+    """For example "linux/386". Defaults to the best match for the node."""
     @_builtins.property
     def login(self) -> Global___RegistryLogin:
         """If unset, the manager fills in the cluster's credentials."""
@@ -1855,7 +1855,7 @@ class ImageImportCall(_message.Message):
     PLATFORM_FIELD_NUMBER: _builtins.int
     reference: _builtins.str
     platform: _builtins.str
-    """OS/ARCH[/VARIANT] of the image. Empty: that of the node."""
+    """The image's OS/ARCH[/VARIANT]. Defaults to the node's platform."""
     @_builtins.property
     def changes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """Dockerfile instructions applied to the configuration: 'CMD ["/bin/sh"]'."""

@@ -474,7 +474,7 @@ class NodeDescription(_message.Message):
     data_path_key: _builtins.bytes
     """The WireGuard public key for encrypted networks. Empty if the kernel lacks WireGuard."""
     stop_reason: Global___NodeStopReason.ValueType
-    """Set from the moment the node starts to stop all its tasks until it attaches again after a restart."""
+    """Set when the node starts stopping all its tasks, and cleared when it reattaches after a restart."""
     @_builtins.property
     def platform(self) -> _types_pb2.Platform: ...
     @_builtins.property
@@ -495,7 +495,9 @@ class NodeDescription(_message.Message):
 
     @_builtins.property
     def problems(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """Why the node cannot start tasks now: "network process keeps crashing". It gets no new tasks while there is one."""
+        """Problems that prevent the node from starting tasks, such as "network process keeps crashing". A node with problems
+        receives no new tasks.
+        """
 
     def __init__(
         self,
@@ -661,7 +663,7 @@ class Node(_message.Message):
 
     @_builtins.property
     def image_sources(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """The image names that users let this worker assign: repositories, and stack prefixes followed by "*"."""
+        """The image names that this worker is authorised to assign: repositories, and stack prefixes followed by "*"."""
 
     def __init__(
         self,
@@ -1088,7 +1090,9 @@ class Secret(_message.Message):
     id: _builtins.str
     stack_id: _builtins.str
     content_digest: _builtins.str
-    """No longer set or returned: a digest lets a reader test guesses. State of earlier versions may hold one."""
+    """No longer set or returned, because a digest would let a reader verify guesses. May be present in state written by
+    earlier versions.
+    """
     @_builtins.property
     def meta(self) -> _types_pb2.Meta: ...
     @_builtins.property
@@ -1311,7 +1315,7 @@ class StoreSnapshotHeader(_message.Message):
     object_count: _builtins.int
     @_builtins.property
     def fragments(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
-        """The fragments so far of a transaction that spans several log entries."""
+        """The fragments received so far for a transaction that spans several log entries."""
 
     def __init__(
         self,

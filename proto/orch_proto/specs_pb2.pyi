@@ -463,7 +463,7 @@ class ContainerSpec(_message.Message):
     read_only_root: _builtins.bool
     init: _builtins.bool
     stop_signal: _builtins.str
-    """Name or number; empty: the image's, else SIGTERM."""
+    """A signal name or number. Defaults to the image's stop signal, or SIGTERM."""
     stop_grace_ms: _builtins.int
     stop_delay_ms: _builtins.int
     """Time between leaving the load balancer and the stop signal."""

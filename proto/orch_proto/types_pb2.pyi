@@ -752,9 +752,9 @@ class Limits(_message.Message):
     nano_cpus: _builtins.int
     memory_bytes: _builtins.int
     pids: _builtins.int
-    """Absent: the cluster's default; 0: unlimited."""
+    """Unset means the cluster default, and 0 means unlimited."""
     memory_swap_bytes: _builtins.int
-    """Memory plus swap; absent: as much swap as memory, as Docker does; -1: unlimited."""
+    """Memory plus swap, or -1 for unlimited. If unset, swap equals the memory limit, as in Docker."""
     cpu_shares: _builtins.int
     cpu_quota_us: _builtins.int
     cpu_period_us: _builtins.int
@@ -949,7 +949,7 @@ class UpdateConfig(_message.Message):
     """The fraction of this update's slots that may fail, from 0 to 1. Exceeding it triggers the failure action."""
     order: Global___UpdateOrder.ValueType
     progress_deadline_ms: _builtins.int
-    """Longest time a slot may need to reach RUNNING before it counts as failed."""
+    """How long a slot may take to reach RUNNING before it counts as failed."""
     delay_remainder_ns: _builtins.int
     """The part of the delay below 1 ms. It has no effect, but Docker's clients expect to read back what they wrote."""
     def __init__(
@@ -1051,7 +1051,7 @@ class Placement(_message.Message):
     ignore_volume_location: _builtins.bool
     """`x-orch.volume: any`: tasks need not stay on the node that holds their named local volumes."""
     platforms_from_image: _builtins.bool
-    """`platforms` only lists what the image offers, as `docker stack deploy` sends it. The user did not choose them."""
+    """Whether `platforms` lists the image's platforms, as sent by `docker stack deploy`, rather than the user's choice."""
     @_builtins.property
     def constraints(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """Expressions such as "node.role == manager". A node must satisfy all of them."""
@@ -1100,7 +1100,7 @@ class PortConfig(_message.Message):
     """0: chosen by the allocator."""
     mode: Global___PublishMode.ValueType
     host_ip: _builtins.str
-    """Listen on this address only; empty: on all."""
+    """The address to listen on. Empty means all addresses."""
     app_protocol: _builtins.str
     def __init__(
         self,

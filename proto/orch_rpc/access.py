@@ -308,7 +308,7 @@ def describe_allowed_callers(callers: Callers) -> str:
 
 
 def require_grantable(caller: Caller, container: ContainerSpec, failure: str) -> None:
-    """Checks that controlling a container gives a deployer no further rights through its Docker API socket.
+    """Checks that controlling a container cannot escalate a deploy user's privileges through its Docker socket.
 
     Raises:
         PermissionDenied: the socket has a higher role or a wider prefix. `failure` says what was tried.

@@ -32,10 +32,10 @@ class AuditEntry:
     subject: str
     #: The name of a gRPC status code, or STARTED, REJECTED or SUPPRESSED.
     outcome: str
-    #: Why it was denied. Other errors have no reason here, because they may quote the request.
+    #: Why the call was denied. Omitted for other errors, because their messages may quote the request.
     reason: str = ""
     duration_s: float = 0.0
-    #: A role, a policy or a quota refused it.
+    #: Whether a role, policy or quota denied the call.
     denied: bool = False
 
 

@@ -106,7 +106,8 @@ class ServerPolicy:
     #: Raises PermissionDenied if a request is outside a limited user's stacks. Takes the caller, the method
     #: ("Control/ApplyStack") and the request. Also called for reads and for every message of a stream.
     check_scope: Callable[[Caller, str, Any], None] = _no_scope
-    #: Raises PermissionDenied if a deployer's request concerns a task whose Docker API socket has more rights.
+    #: Raises PermissionDenied if a deploy user's request involves a task whose Docker API socket has more privileges
+    #: than the user.
     check_grants: Callable[[Caller, Any], None] = lambda _caller, _request: None
     #: Receives the audit entries.
     audit: Callable[[AuditEntry], None] = record
@@ -173,7 +174,7 @@ def _require_member(caller: Caller, allowed: Callers, what: str) -> None:
 
 
 class _CheckedStream:
-    """Replaces both the request iterator and the context of a stream, so that a handler reads no unchecked message."""
+    """Wraps both the request iterator and the context of a stream, so that every message is checked."""
 
     def __init__(self, requests: AsyncIterator[Any], context: Any, check: Callable[[Any], None]) -> None:
         self._requests = requests

@@ -32,7 +32,7 @@ else:
 
 #: Slows down a client that retries in a loop.
 _REFUSAL_DELAY_S: Final = 0.5
-#: Workers open a relay for every exec, copy and log request of a user, so these calls are cheap.
+#: Workers open a relay for every exec, copy and log request, so these calls count less towards the rate limit.
 _RELAY_COST: Final = 0.02
 
 
@@ -94,7 +94,7 @@ class CallLimits(_Interceptor):
         continuation: Callable[[grpc.HandlerCallDetails], Awaitable[Any]],
         handler_call_details: grpc.HandlerCallDetails,
     ) -> Any:
-        """Serves every method as a request stream. Otherwise gRPC waits for the request, with no limit."""
+        """Serves every method as a request stream. Otherwise gRPC would wait indefinitely for the request."""
         handler = await continuation(handler_call_details)
         if handler is None:
             return None
@@ -159,7 +159,8 @@ class CallLimits(_Interceptor):
             self._refuse(call, Unavailable(call.what, "the request did not arrive in time", "check the connection"))
         if call.is_denied and len(data) > defaults.SMALL_REQUEST_BYTES:
             return b""  # Also keeps a follower from forwarding it to the leader.
-        limit = defaults.MESSAGE_BYTES if call.is_relay else defaults.SMALL_REQUEST_BYTES  # Relay has image lists.
+        # Relay requests carry image lists.
+        limit = defaults.MESSAGE_BYTES if call.is_relay else defaults.SMALL_REQUEST_BYTES
         if call.caller.is_node and len(data) > limit:
             self._refuse(call, InvalidArgument(call.what, f"a worker's request is limited to {limit} bytes"))
         return data

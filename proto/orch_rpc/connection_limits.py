@@ -27,7 +27,7 @@ from orch_rpc.rate_limit import RateLimit
 
 _SWEEP_DELAY_S: Final = 0.1
 _KNOWN_HOSTS: Final = 4096
-#: One thread for all ports, so that no scan sees the duplicated descriptors of another.
+#: All ports share one thread, so that a scan never sees the file descriptors that another scan duplicated.
 _THREAD: Final = ThreadPoolExecutor(1, "connection-limits")
 #: The remote IP address and port.
 Peer = tuple[str, int]
@@ -53,22 +53,23 @@ class Connection:
     descriptor: int
     inode: int
     peer: Peer
-    #: When it is closed unless it has an owner, on the event loop's clock.
+    #: The event loop time at which the connection is closed if it is still unauthenticated.
     deadline_s: float
-    #: The holder of the certificate that made a call on it; empty until then.
+    #: The authenticated peer. Empty until the first call with a certificate.
     owner: str = ""
 
 
 def excess(connections: Iterable[Connection], known_hosts: Container[str], now_s: float) -> list[Connection]:
     """Chooses the connections to close.
 
-    Old anonymous connections make room for new ones, so holding connections open locks nobody out. Above the total
-    limit, the addresses with the most connections lose first. Authenticated connections do not count towards it.
+    Old anonymous connections are evicted to make room for new ones, so holding connections open cannot lock others out.
+    Above the total limit, eviction starts with the addresses that have the most connections. Authenticated connections
+    do not count towards that limit.
 
     Args:
-        connections: oldest first.
-        known_hosts: addresses that have authenticated before. They lose last.
-        now_s: the time.
+        connections: the open connections, oldest first.
+        known_hosts: addresses that have authenticated before. Their connections are evicted last.
+        now_s: the current time.
     """
     closing: list[Connection] = []
     anonymous: list[tuple[tuple[bool, int], Connection]] = []

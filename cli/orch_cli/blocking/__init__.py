@@ -1,1 +1,1 @@
-"""Runs read-only commands on a local socket without grpc and asyncio, which take longer to import than the command."""
+"""Runs read-only commands on a local socket, avoiding the slow imports of grpc and asyncio."""

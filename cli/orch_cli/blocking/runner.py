@@ -7,7 +7,7 @@ from contextlib import closing
 from contextvars import ContextVar
 from typing import Any, Final
 
-#: Whether the current command has no event loop, so that its calls must block.
+#: Whether the current command runs without an event loop and must therefore make blocking calls.
 BLOCKING: Final = ContextVar("blocking", default=False)
 
 

@@ -1,4 +1,4 @@
-"""A stand-in for a generated gRPC stub whose calls block."""
+"""A blocking replacement for a generated gRPC stub."""
 
 from __future__ import annotations
 
@@ -90,7 +90,7 @@ class BlockingStub:
         return data
 
     def _is_frozen(self) -> bool:
-        """Tells a frozen manager from a slow call. As with gRPC, the daemon is not probed."""
+        """Distinguishes a frozen manager from a slow call. As with gRPC, the daemon is not probed."""
         if self._service.name != "Control":
             return False
         code, _ = self._exchange("List", probe_request(stale=True), PROBE_TIMEOUT_S)

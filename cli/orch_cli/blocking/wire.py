@@ -1,6 +1,6 @@
-"""The part of HTTP/2 (RFC 9113) and HPACK (RFC 7541) that one unary gRPC call on a new connection needs.
+"""The subset of HTTP/2 (RFC 9113) and HPACK (RFC 7541) needed for one unary gRPC call on a new connection.
 
-Everything else raises `ConnectionError`, upon which the caller repeats the call with the gRPC library.
+Anything outside this subset raises `ConnectionError`, and the caller then retries with the gRPC library.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ def exchange(
         The gRPC status code, and the serialized response if that is 0, or else the percent-encoded status text.
 
     Raises:
-        ConnectionError: the call was reset, or it needs more of the protocol.
+        ConnectionError: the call was reset, or it needs an unsupported protocol feature.
     """
     send(_encode_request(headers, request))
     body = bytearray()
@@ -90,7 +90,7 @@ def _outcome(trailers: Mapping[bytes, bytes], body: bytearray) -> tuple[int, byt
 
 
 def _literal_headers(block: bytes) -> dict[bytes, bytes]:
-    """Returns the headers whose names are spelled out. On a new connection, no table can hold the status yet."""
+    """Returns the headers with literal names. On a new connection, the gRPC status cannot be in an HPACK table yet."""
     headers = {}
     octets = iter(block)
     for first in octets:

@@ -84,7 +84,7 @@ def _start_agent(key: str, cleanup: ExitStack) -> str:
         )
         cleanup.callback(agent.terminate)
         assert agent.stdout is not None
-        agent.stdout.readline()  # The agent prints its address once it listens.
+        agent.stdout.readline()  # The agent prints its address once it is listening.
         environment = {**os.environ, "SSH_AUTH_SOCK": socket}
         subprocess.run(
             ["ssh-add", "-"],

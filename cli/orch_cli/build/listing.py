@@ -83,7 +83,7 @@ def _walk(
     directory: str, rules: IgnoreRules | None, used: Container[str] | None
 ) -> Iterator[tuple[str, os.stat_result, str]]:
     """Yields the path, status and link target of each entry to send. Skips sockets, pipes and devices."""
-    #: A stack of directories to scan, each with its ignored parents, which an exception pattern may bring back.
+    #: A stack of directories to scan, each with its ignored parents, which a negated pattern may include again.
     pending: list[tuple[str, tuple[tuple[str, os.stat_result], ...]]] = [("", ())]
     needed = set()
     while pending:

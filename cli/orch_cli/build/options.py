@@ -41,7 +41,7 @@ OPTIONS: tuple[tuple[tuple[str, ...], str, str, str, tuple[str, ...]], ...] = (
     (("--ulimit",), LIST, "NAME=SOFT[:HARD]", "set a resource limit for RUN", ()),
     (("--allow",), LIST, "security.insecure", "permit RUN --security=insecure, if the node allows it", ()),
     (("--progress",), TEXT, "HOW", f"progress style: {', '.join(STYLES)}", STYLES),
-    (("--iidfile",), TEXT, "FILE", "use the image ID to this file", ()),
+    (("--iidfile",), TEXT, "FILE", "write the image ID to this file", ()),
     (("-q", "--quiet"), SWITCH, "", "print only the image ID", ()),
     (("--node",), TEXT, "NODE", "target node (default: the manager's node)", ()),
 )

@@ -25,7 +25,7 @@ def joined_lines(dockerfile: str) -> str:
 
 
 def copied_patterns(dockerfile: str, name: str) -> list[str] | None:
-    """Returns the sources of every ``COPY --from=name``; None if the build may read more of that context."""
+    """Returns the sources of every ``COPY --from=name``, or None if the build may read other parts of that context."""
     text = joined_lines(dockerfile)
     if _INDIRECT.search(text):
         return None
@@ -73,10 +73,10 @@ class UsedPaths:
         try:
             return list(filter(component_regex(pattern).match, os.listdir(f"{self._directory}/{path}")))
         except (OSError, ValueError):
-            return []  # the listing reports an unreadable directory, and the node an invalid pattern
+            return []  # the listing reports unreadable directories, and the node reports invalid patterns
 
     def _resolve(self, path: str, name: str) -> str:
-        """Returns the path that an entry of a directory leads to, and records each step."""
+        """Resolves a directory entry to its final path, recording each path along the way."""
         pending, links = [name], 0
         while pending and links <= _LINKS_MAX:
             name = pending.pop()

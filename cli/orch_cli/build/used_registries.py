@@ -1,7 +1,7 @@
-"""Finds the registries that a build pulls from, so that a worker gets credentials for no others.
+"""Finds the registries that a build pulls from, so that a worker receives only the credentials it needs.
 
-The node parses the Dockerfile, but cannot be trusted with this. For a registry that the scan misses, it has only its
-own credentials.
+The node also parses the Dockerfile, but cannot be trusted to choose which credentials it receives. If the scan misses a
+registry, the node has to use its own credentials.
 """
 
 from __future__ import annotations

@@ -42,7 +42,7 @@ async def show_audit_log(arguments: argparse.Namespace, since_unix_ms: int) -> i
 
 
 def _as_json(record: AuditRecord) -> str:
-    """Uses the format of the managers' files."""
+    """Formats a record as it appears in the managers' audit files."""
     return json.dumps({field.name: getattr(record, field.name) for field in record.DESCRIPTOR.fields})
 
 

@@ -147,7 +147,7 @@ class LineWriter:
         self._unfinished = None if data.endswith(b"\n") else source
 
     def end_line(self) -> None:
-        """Ends an unfinished line, unless the exact bytes were asked for."""
+        """Terminates an incomplete line, unless raw output was requested."""
         if self._unfinished and (self._arguments.timestamps or not self._arguments.raw):
             self._file.write(b"\n")
         self._unfinished = None

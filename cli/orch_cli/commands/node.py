@@ -185,7 +185,7 @@ def _configure_update(parser: argparse.ArgumentParser) -> None:
 
 def _add_force(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
-        "-f", "--force", action="store_true", help="drain even if tasks leave the data of their local volumes behind"
+        "-f", "--force", action="store_true", help="drain even if data in local volumes would be left behind"
     )
 
 

@@ -97,7 +97,7 @@ class Unpacker:
         self._contents_only = contents_only
         self._keep_owners = keep_owners
         self._root = name
-        #: The trusted local directory, and the name in it that the first entry gets ("." for the directory itself).
+        #: The trusted local directory, and the first entry's name within it ("." for the directory itself).
         self._anchor, self._base = Path(), "."
         #: The destination itself is an existing file. It may be a mount point or a device, so it keeps its inode.
         self._in_place = False

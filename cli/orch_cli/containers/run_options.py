@@ -1,4 +1,4 @@
-"""The options of ``orch run``. They become Docker's request to create a container, so that both behave alike."""
+"""The options of ``orch run``. They map to Docker's container creation request, to match ``docker run``."""
 
 from __future__ import annotations
 

@@ -50,7 +50,7 @@ async def build_images(
 
 
 async def needed_builds(stub: ControlAsyncStub, builds: Sequence[Build], *, always: bool) -> list[Build]:
-    """Returns the builds that a deploy runs: all with ``always``, else those that are forced or that no node has."""
+    """Returns the builds to run: all of them with ``always``, otherwise forced builds and those of missing images."""
     if always:
         return list(builds)
     exists = await asyncio.gather(*(image_exists(stub, build.image) for build in builds))
@@ -58,7 +58,7 @@ async def needed_builds(stub: ControlAsyncStub, builds: Sequence[Build], *, alwa
 
 
 def sort_builds(builds: Sequence[Build]) -> list[Build]:
-    """Sorts builds so that each follows those that it uses in ``additional_contexts``."""
+    """Sorts builds so that each comes after its dependencies in ``additional_contexts``."""
     left, ordered = list(builds), []
     while left:
         missing = {f"{IMAGE}{build.image}" for build in left}
@@ -70,7 +70,7 @@ def sort_builds(builds: Sequence[Build]) -> list[Build]:
 
 
 async def image_exists(stub: ControlAsyncStub, image: str) -> bool:
-    """Returns whether a ready node has the image, and is trusted for its name."""
+    """Returns whether the image exists on a ready node that is a trusted source for that image name."""
     call = NodeCall(image_inspect=ImageInspectCall(reference=image))
     with calling(f"look for the image {image}"):
         response = await stub.CallNodes(CallNodesRequest(call=call), timeout=CALL_TIMEOUT_S)
@@ -99,7 +99,7 @@ async def tag_image(stub: ControlAsyncStub, source: str, target: str, node: str 
     with calling(f"tag the image {source}"):
         found = await stub.CallNodes(CallNodesRequest(node=node, call=inspect), timeout=CALL_TIMEOUT_S)
         holders = [item for item in found.answers if item.result.HasField("image_inspect")]
-        # By ID, or a node with an outdated image under the source name would give that one the newest tag.
+        # Tag by ID. Otherwise a node with an outdated image under the source name would give it the newest tag.
         image = tagged_last(holders).result.image_inspect.image.id if holders else source
         call = NodeCall(image_tag=ImageTagCall(source=image, target=target))
         response = await stub.CallNodes(CallNodesRequest(node=node, call=call), timeout=CALL_TIMEOUT_S)

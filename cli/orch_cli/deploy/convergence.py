@@ -60,7 +60,7 @@ class ServiceProgress:
 
     @property
     def achieved(self) -> int:
-        """How many tasks count towards `desired`: completed ones for a job, else running ones."""
+        """The number of tasks that count towards `desired`: completed tasks for a job, otherwise running tasks."""
         return self.running if self.completed is None else self.completed
 
     @property
@@ -95,7 +95,7 @@ def is_current(task: Task, service: Service) -> bool:
 
 
 def may_be_one_shot(service: Service) -> bool:
-    """Returns whether a service that is not a job looks like one: it may exit for good, and it publishes no port."""
+    """Returns whether a regular service looks like a job: it can exit without a restart and publishes no ports."""
     return (
         not is_job(service) and service.spec.task.restart.condition in _MAY_COMPLETE and not service.spec.endpoint.ports
     )
@@ -110,14 +110,14 @@ def evaluate_service(service: Service, tasks: Iterable[Task]) -> ServiceProgress
     for task in tasks:
         (live if task.desired_state <= TaskState.TASK_STATE_RUNNING else ended).append(task)
     if service.update_status.state in (UpdateState.UPDATE_STATE_COMPLETED, UpdateState.UPDATE_STATE_UNSPECIFIED):
-        # A start-first update that tolerates failures leaves the old task where the new one failed.
+        # A start-first update that tolerates failures keeps the old task if its replacement fails.
         failed = {slot_of(task) for task in _not_restarted(service, [], ended)[1]}
         live = [task for task in live if is_current(task, service) or slot_of(task) not in failed]
     current = [task for task in live if is_current(task, service)]
     if service.update_status.state in (UpdateState.UPDATE_STATE_UPDATING, UpdateState.UPDATE_STATE_ROLLBACK_STARTED):
         current = [task for task in current if task.spec.placement == service.spec.task.placement]
     if is_global(service) and service.update_status.state == UpdateState.UPDATE_STATE_COMPLETED:
-        current = live  # nodes that take no new tasks keep the old one
+        current = live  # nodes that do not accept new tasks keep running the old task
     running = sum(
         task.status.state == TaskState.TASK_STATE_RUNNING and task.desired_state == TaskState.TASK_STATE_RUNNING
         for task in current
@@ -237,7 +237,7 @@ def _verdict(
 
 
 def _is_verified(task: Task) -> bool:
-    """Returns whether a task is healthy and has its limits, so that it needs no further monitoring."""
+    """Returns whether a task is healthy with its resource limits applied, and so needs no further monitoring."""
     limits = task.status.limits
     has_limits = not task.limits_version or (limits.version == task.limits_version and not limits.error)
     return has_limits and task.status.health.state == HealthState.HEALTH_STATE_HEALTHY

@@ -42,19 +42,19 @@ class _Restart:
 
     @property
     def delay_ms(self) -> int:
-        """The restart delay that holds the replacement back; 0 once it may start."""
+        """The restart delay that the replacement is waiting for, or 0 once it may start."""
         task = self.replacement
         return task.not_before_unix_ms - task.meta.created_at_unix_ms if task.desired_state < TASK_STATE_RUNNING else 0
 
     @property
     def is_periodic(self) -> bool:
-        """Whether the program succeeded and its policy repeats it much later, which is Swarm's idiom for cron."""
+        """Whether the task succeeded and restarts after a long delay, the usual way to emulate cron in Swarm."""
         delay_ms = min(self.delay_ms, self.ended.spec.restart.delay_ms)
         return self.ended.status.state == TASK_STATE_COMPLETE and delay_ms > defaults.DEPLOY_RESTART_WAIT_MS
 
     @property
     def is_job_crash_loop(self) -> bool:
-        """Whether a job's retries are no longer worth waiting for: they are unlimited, and backing off or slow."""
+        """Whether a job retries indefinitely, with backoff or a long delay, and is no longer worth waiting for."""
         task = self.replacement
         if task.spec.restart.max_attempts or task.status.state >= TASK_STATE_RUNNING:
             return False
@@ -62,7 +62,7 @@ class _Restart:
 
     @property
     def reason(self) -> str:
-        """What happened, for the user."""
+        """A user-facing description of what happened."""
         name, status = short_name(self.ended), self.ended.status
         if status.state == TASK_STATE_COMPLETE:
             return f"{name} keeps exiting with code 0 (to run it once, set restart_policy.condition to on-failure)"
@@ -71,11 +71,11 @@ class _Restart:
 
 
 class TaskMonitor:
-    """Remembers when tasks were first seen during one wait, so that it does not depend on the clocks of nodes."""
+    """Records when each task is first seen during a wait, to avoid relying on node clocks."""
 
     def __init__(self) -> None:
         self._up_since_s: dict[str, float] = {}
-        #: Ended tasks that get another attempt, with the longest restart delay to wait for, in milliseconds.
+        #: Exited tasks that are allowed another attempt, with the maximum restart delay to wait for, in milliseconds.
         self._tolerated: dict[str, int] = {}
         #: IDs of the tasks that were not yet stable at some time during this wait.
         self._monitored: set[str] = set()
@@ -87,10 +87,10 @@ class TaskMonitor:
         """Returns the progress of each service, ordered by name.
 
         Args:
-            services: the services that are waited for.
+            services: the services to wait for.
             tasks: all their tasks, by service ID.
             now_s: monotonic time.
-            now_unix_s: wall-clock time; only gives the age of tasks that already run at the first call.
+            now_unix_s: wall-clock time, used only for the age of tasks that are already running at the first call.
         """
         found = evaluate_services(services, tasks)
         restarting: list[tuple[Service, list[_Restart]]] = []
@@ -157,7 +157,7 @@ class TaskMonitor:
         for crash in crashes:
             repeated = crash.ended.restart_count > 0 and crash.ended.id not in self._tolerated
             too_late = crash.delay_ms > self._tolerated.get(crash.ended.id, defaults.DEPLOY_RESTART_WAIT_MS)
-            # The first failure in an update is left to its failure action.
+            # The update's failure action handles the first failure.
             if repeated or (too_late and not is_updating):
                 return replace(
                     progress, verdict=ServiceConvergence.FAILED, reason=crash.reason, failing_task=crash.ended.id
@@ -166,7 +166,10 @@ class TaskMonitor:
 
 
 def _period_s(service: Service) -> float:
-    """Returns how long new tasks are monitored. Servers commonly use on-failure, so only none extends the default."""
+    """Returns how long new tasks are monitored.
+
+    Only the restart condition ``none`` extends the default period, because servers commonly use ``on-failure``.
+    """
     runs_once = may_be_one_shot(service) and service.spec.task.restart.condition == RESTART_CONDITION_NONE
     if runs_once and not service.spec.update.HasField("monitor_ms"):
         return defaults.DEPLOY_ONE_SHOT_WAIT_MS / 1000
@@ -174,7 +177,7 @@ def _period_s(service: Service) -> float:
 
 
 def _restarts(tasks: Sequence[Task], unstable: Sequence[Task]) -> list[_Restart]:
-    """Pairs each unstable task that is a restart with the task that ended before it."""
+    """Pairs each restarted task that is not yet stable with the task that it replaced."""
     last_ended: dict[Slot, Task] = {
         slot_of(task): task
         for task in sorted(tasks, key=lambda task: task.meta.created_at_unix_ms)

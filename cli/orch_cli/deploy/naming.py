@@ -42,7 +42,7 @@ async def check_directory_stack(stub: ControlAsyncStub, stack: LoadedStack) -> N
 
 
 async def _service_keys(stub: ControlAsyncStub, stack: str) -> set[str]:
-    """Returns the services of a stack, from whichever files it was deployed, without the stack's prefix."""
+    """Returns the unprefixed names of a stack's services, regardless of which file defined them."""
     services = await fetch(stub, OBJECT_KIND_SERVICE, [Filter(key="stack", values=[stack])])
     names = [each.spec.annotations.name for each in services if isinstance(each, Service) and not each.pending_delete]
     return {name.removeprefix(f"{stack}_") for name in names}

@@ -18,7 +18,7 @@ from orch_cli.output.units import format_elapsed
 
 STYLES: Final = ("auto", "tty", "plain", "json", "quiet")
 _BAR: Final = 12
-#: A log repeats an unchanged wait after this many seconds.
+#: Plain output repeats the line of a waiting service after this many seconds without a change.
 _REPEAT_S: Final = 10.0
 #: The image download that each service waits for, by service name.
 Transfers = Mapping[str, TaskTransfer]
@@ -34,7 +34,7 @@ class DeployProgress(Protocol):
         """Shows a new state."""
 
     def notify(self, text: str) -> None:
-        """Reports that contact was lost or restored. The figures shown so far are no longer current."""
+        """Reports that the connection was lost or restored. Any progress shown so far is out of date."""
 
     def close(self) -> None:
         """Finishes the display."""
@@ -60,7 +60,7 @@ class QuietProgress:
         """Does nothing."""
 
     def notify(self, text: str) -> None:
-        """Prints the message: like a warning, it is not progress."""
+        """Prints the message. Like warnings, it is shown even in quiet mode."""
         print(f"orch: {text}", file=sys.stderr)
 
     def close(self) -> None:
@@ -213,7 +213,7 @@ class TerminalProgress:
         return f"{mark} {name:<{width}}  {bar}{service.achieved}/{service.desired}  {_describe(service, transfers)}"
 
     def notify(self, text: str) -> None:
-        """Replaces the figures with the message."""
+        """Replaces the progress display with the message."""
         if self._lines:
             redraw(self._stream, self._lines, ())
         print(text, file=self._stream, flush=True)

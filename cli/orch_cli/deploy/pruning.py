@@ -39,7 +39,10 @@ async def wait_removed(stub: ControlAsyncStub, changes: Iterable[ObjectChange], 
 
 
 async def wait_for_removal(stub: ControlAsyncStub, spec: StackSpec, deadline: float) -> None:
-    """Waits for removed services to stop if the spec needs their names. A spec without a name is for no stack."""
+    """Waits for removed services to stop if the spec reuses their names.
+
+    A spec without a name describes services that do not belong to a stack.
+    """
     with suppress(Unavailable):  # the deploy itself retries and reports this
         wanted = [service.annotations.name for service in spec.services]
         selection = Filter(key="stack", values=[spec.name]) if spec.name else Filter(key="name", values=wanted)

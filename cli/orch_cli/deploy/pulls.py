@@ -57,7 +57,7 @@ class PullTracker:
             self._responses = {response.node_id: response for responses in found for response in responses}
 
     def slowest(self, services: Iterable[ServiceProgress]) -> dict[str, TaskTransfer]:
-        """Returns the download with the most bytes left for each service that has no failure to show, by name."""
+        """Returns each service's largest remaining download, by service name. Skips services that report a failure."""
         names = {each.name for each in services if each.verdict is ServiceConvergence.WORKING and not each.failing_task}
         found = []
         for task in self._preparing():

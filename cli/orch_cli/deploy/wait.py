@@ -40,7 +40,7 @@ class WaitResult:
 
     @property
     def warning(self) -> str:
-        """Names the possible one-shot tasks whose exit status is not known yet; empty if there are none."""
+        """A warning that lists possible one-shot tasks with no exit status yet, or an empty string."""
         names = ", ".join(service.name for service in self.services if service.unfinished)
         return names and (
             f"warning: still running, so the exit status is not known: {names}\n"

@@ -151,7 +151,7 @@ def _as_key(complaint: NodeFinding) -> tuple[str, str, str, str, bool]:
 
 
 def _forwarding(examination: Examination) -> tuple[list[Finding], set[str]]:
-    """Returns findings for nodes that drop outbound task traffic, and the firewall notes that they quote."""
+    """Returns findings for nodes that drop outbound task traffic, and the firewall notes quoted in those findings."""
     found, used = [], set()
     for node_id, result in examination.probed.items():
         reached = [probe for probe in result.probes if probe.answers_ping]
@@ -232,7 +232,11 @@ def _first_failure(probe: PeerProbe) -> str:
 
 
 def _culprits(paths: Collection[NodePair], tried: Collection[NodePair]) -> tuple[str, ...]:
-    """Returns the nodes whose paths all fail, if they explain every failure, or else both ends of each failing path."""
+    """Returns the nodes to blame for the failing paths.
+
+    If nodes with no working path account for every failure, only those are blamed. Otherwise both ends of each failing
+    path are.
+    """
     ends = sorted({name for path in paths for name in path})
     isolated = [
         name
@@ -277,7 +281,10 @@ def _no_overlay(examination: Examination, culprits: tuple[str, ...], paths: Mapp
 
 
 def _too_large(examination: Examination, culprits: tuple[str, ...], paths: Mapping[NodePair, PeerProbe]) -> Finding:
-    """Reports the loss of large packets. The MTU adapts to pings, so either large pings or only UDP are blocked."""
+    """Reports the loss of large packets.
+
+    The MTU is measured with pings, so such loss means that either large pings or large UDP packets are blocked.
+    """
     del examination
     mtu = min((probe.path_mtu_bytes for probe in paths.values()), default=0)
     size = f"pings of {mtu} bytes pass, but UDP packets of that size do not"

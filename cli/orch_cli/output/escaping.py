@@ -68,7 +68,7 @@ class EscapingStream:
 
 
 def write_control(stream: TextIO, sequence: str) -> None:
-    """Writes one of orch's own control sequences. It must contain no unescaped foreign text."""
+    """Writes one of orch's own control sequences. Any untrusted text in it must already be escaped."""
     getattr(stream, "unescaped", stream).write(sequence)
 
 

@@ -9,7 +9,7 @@ from typing import Any, Final
 
 from orch_cli.output.objects import print_values
 
-#: Top-level fields that only some objects have. Any other missing one is a mistake in the template.
+#: Optional top-level fields. Any other missing field is treated as an error in the template.
 _OPTIONAL: Final = {
     **dict.fromkeys(("PreviousSpec", "UpdateStatus", "JobStatus", "JobIteration", "ManagerStatus")),
     **dict.fromkeys(("NetworksAttachments", "GenericResources")),
@@ -28,7 +28,7 @@ def add_inspect_options(parser: argparse.ArgumentParser) -> None:
 def print_inspected(
     arguments: argparse.Namespace, values: Sequence[dict[str, Any]], documents: Iterable[dict[str, Any]] = ()
 ) -> None:
-    """Prints objects. `documents` has them in Docker's form, if that differs; templates see the fields of both.
+    """Prints objects. `documents` has them in Docker's format, if that differs; templates see the fields of both.
 
     Raises:
         UsageError: the format is invalid.

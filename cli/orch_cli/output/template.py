@@ -31,7 +31,7 @@ class Template:
             self._body = parse_template(text, lambda action: _check_functions(action.pipeline))
 
     def render(self, data: Mapping[str, Any], hidden: Mapping[str, Any] | None = None, *, header: bool = False) -> str:
-        """Renders one object, or a table's header. `hidden` has further fields, which ``{{json .}}`` leaves out."""
+        """Renders an object or a table header. `hidden` holds extra fields that ``{{json .}}`` omits."""
         fields = {**(hidden or {}), **data}
 
         def follow(value: Any, names: list[str]) -> Any:

@@ -68,7 +68,7 @@ FUNCTIONS: Final[Functions] = {
     "truncate": lambda text, length: text[:length],
     "upper": str.upper,
 }
-#: The header of a table keeps its text, whatever the template does to the values below it.
+#: Table headers are not affected by the functions that a template applies to the values.
 HEADER_FUNCTIONS: Final[Functions] = {
     **FUNCTIONS,
     **dict.fromkeys(

@@ -17,14 +17,14 @@ _UNITS: Final = ((10**9, "GB"), (10**6, "MB"), (10**3, "kB"))
 
 
 def phase_name(transfer: ImageTransfer) -> str:
-    """Returns a verb such as ``pulling``, also for a phase that only a newer node knows."""
+    """Returns a verb such as ``pulling``, even for an unknown phase from a newer node."""
     if not transfer.phase or transfer.phase not in ImageTransfer.Phase.values():
         return "transferring"
     return ImageTransfer.Phase.Name(transfer.phase).removeprefix("PHASE_").lower()
 
 
 def describe_transfer(transfer: ImageTransfer) -> str:
-    """Returns a text such as ``pulling image from node-1, 120 of 416 MB``."""
+    """Returns a description such as ``pulling image from node-1, 120 of 416 MB``."""
     text = f"{phase_name(transfer)} {f'layer {transfer.layer}' if transfer.layer else 'image'}"
     if transfer.peer and transfer.phase != ImageTransfer.PHASE_COMPRESSING:
         text += f" {'to' if transfer.phase == ImageTransfer.PHASE_PUSHING else 'from'} {transfer.peer}"
@@ -36,11 +36,13 @@ def describe_transfer(transfer: ImageTransfer) -> str:
 
 
 class TransferDisplay:
-    """Prints messages and byte counts. A terminal has one redrawn line per node, a log a line every few seconds.
+    """Prints messages and byte counts.
+
+    On a terminal, it redraws one line per node. Otherwise it prints a line every few seconds.
 
     Args:
-        stream: where to write.
-        quiet: write nothing.
+        stream: the output stream.
+        quiet: whether to suppress all output.
     """
 
     def __init__(self, stream: TextIO, *, quiet: bool = False) -> None:
@@ -56,7 +58,7 @@ class TransferDisplay:
         self._write(text.rstrip("\n") + "\n")
 
     def update(self, transfer: ImageTransfer, node: str = "") -> None:
-        """Shows new figures. ``node`` distinguishes concurrent transfers."""
+        """Updates the byte counts. ``node`` distinguishes concurrent transfers."""
         now_s = time.monotonic()
         line = f"{node}{': ' if node else ''}{describe_transfer(transfer)} ({format_elapsed(now_s - self._started_s)})"
         if self._stream.isatty():

@@ -1,1 +1,1 @@
-"""The flags of ``orch service create`` and ``update``, which edit a spec in Docker's form."""
+"""The flags of ``orch service create`` and ``update``, which edit a spec in Docker's format."""

@@ -34,7 +34,7 @@ def add_spec_flags(parser: argparse.ArgumentParser, command: str) -> None:
         if flag.type.metavar:
             options = {"action": "append" if flag.type.collection else "store", "metavar": flag.type.metavar}
         parser.add_argument(*flag.names.split(), dest=flag.names, default=None, help=flag.help, **options)
-    parser.add_argument("--no-healthcheck", action="store_true", help="disable the health check, also the image's")
+    parser.add_argument("--no-healthcheck", action="store_true", help="disable the health check, including the image's")
     if command == "update":
         parser.add_argument("--force", action="store_true", help="replace the tasks even if nothing changes")
         return
@@ -48,14 +48,14 @@ def add_spec_flags(parser: argparse.ArgumentParser, command: str) -> None:
 
 
 def given_flags(arguments: argparse.Namespace) -> dict[str, Any]:
-    """Returns the values of the table's flags that were given, by their names."""
+    """Returns the values of the flags given on the command line, by flag name."""
     return {name: value for name, value in vars(arguments).items() if name.startswith("-") and value is not None}
 
 
 def build_spec(
     arguments: argparse.Namespace, stored: ServiceSpec | None = None, networks: Sequence[Network] = ()
 ) -> tuple[ServiceSpec, list[str]]:
-    """Returns a new spec, or an updated copy of `stored`, and warnings about flags without an effect.
+    """Returns a new spec, or an updated copy of `stored`, and warnings about flags that have no effect.
 
     Raises:
         UsageError: a value is invalid, or flags conflict.

@@ -19,7 +19,7 @@ class FlagType(NamedTuple):
     parse: Callable[[Any], Any] = str
     #: `list` or `dict` if the flag can be repeated. For a list, `parse` returns one item or a list of them.
     collection: type | None = None
-    #: A new item of a list replaces those with the same identity.
+    #: A new list item replaces existing items with the same identity.
     identity: Callable[[Any], object] = lambda item: item
     #: Whether the value of ``--NAME-rm`` selects an item. By default, it must be the item's identity.
     selects: Callable[[str, Any], bool] | None = None
@@ -112,7 +112,7 @@ def _rollout_flags(name: str, actions: str) -> tuple[ServiceFlag, ...]:
             f"--{name}-max-failure-ratio",
             f"{path}.MaxFailureRatio",
             FlagType("RATIO", float),
-            "share of tasks that may fail",
+            "fraction of tasks that may fail",
         ),
         ServiceFlag(f"--{name}-monitor", f"{path}.Monitor", _TIME, "how long a new task must stay up"),
         ServiceFlag(f"--{name}-order", f"{path}.Order", _TEXT, "stop-first or start-first"),
@@ -120,14 +120,14 @@ def _rollout_flags(name: str, actions: str) -> tuple[ServiceFlag, ...]:
     )
 
 
-#: Flags apply in this order. `editing` moves the counts below ``Mode`` to the fields of the service's mode.
+#: Flags are applied in this order. `editing` moves the counts under ``Mode`` to the mode-specific fields.
 FLAGS: Final = (
     ServiceFlag("--name", "Name", _TEXT, "service name (default: a random one)", ("create",)),
     ServiceFlag("--image", f"{CONTAINER}.Image", _TEXT, "image to run", ("update",)),
     ServiceFlag("--args", f"{CONTAINER}.Args", _WORDS, "command and arguments", ("update",)),
     ServiceFlag("--entrypoint", f"{CONTAINER}.Command", _WORDS, "replace the image's entrypoint"),
-    ServiceFlag("--replicas", "Mode.Replicas", _NUMBER, "number of tasks, or of a job's completions"),
-    ServiceFlag("--max-concurrent", "Mode.MaxConcurrent", _NUMBER, "tasks of a job that run at once"),
+    ServiceFlag("--replicas", "Mode.Replicas", _NUMBER, "number of tasks, or total completions for a job"),
+    ServiceFlag("--max-concurrent", "Mode.MaxConcurrent", _NUMBER, "number of job tasks to run concurrently"),
     ServiceFlag("-l --label", "Labels", _MAP, "a service label"),
     ServiceFlag("--container-label", f"{CONTAINER}.Labels", _MAP, "a container label"),
     ServiceFlag("--env-file", f"{CONTAINER}.Env", _ENV_FILE, "a file of environment variables", ("create",)),
@@ -157,15 +157,19 @@ FLAGS: Final = (
     ServiceFlag("--isolation", f"{CONTAINER}.Isolation", _TEXT, "only default is supported"),
     ServiceFlag("--credential-spec", f"{CONTAINER}.Privileges.CredentialSpec", _CREDENTIALS, "refused: Windows only"),
     ServiceFlag("--stop-signal", f"{CONTAINER}.StopSignal", _TEXT, "signal that stops a task"),
-    ServiceFlag("--stop-grace-period", f"{CONTAINER}.StopGracePeriod", _TIME, "time from that signal to SIGKILL"),
+    ServiceFlag(
+        "--stop-grace-period", f"{CONTAINER}.StopGracePeriod", _TIME, "time between the stop signal and SIGKILL"
+    ),
     ServiceFlag("--health-cmd", f"{_HEALTH}.Test", _SHELL, "shell command that checks a task's health"),
     ServiceFlag("--health-interval", f"{_HEALTH}.Interval", _TIME, "time between checks"),
-    ServiceFlag("--health-timeout", f"{_HEALTH}.Timeout", _TIME, "time limit of a check"),
+    ServiceFlag("--health-timeout", f"{_HEALTH}.Timeout", _TIME, "timeout for each check"),
     ServiceFlag("--health-retries", f"{_HEALTH}.Retries", _NUMBER, "failures in a row that make a task unhealthy"),
     ServiceFlag(
-        "--health-start-period", f"{_HEALTH}.StartPeriod", _TIME, "initial time in which failures do not count"
+        "--health-start-period", f"{_HEALTH}.StartPeriod", _TIME, "start period during which failures do not count"
     ),
-    ServiceFlag("--health-start-interval", f"{_HEALTH}.StartInterval", _TIME, "time between checks in that period"),
+    ServiceFlag(
+        "--health-start-interval", f"{_HEALTH}.StartInterval", _TIME, "time between checks during the start period"
+    ),
     ServiceFlag("--limit-cpu", f"{_RESOURCES}.Limits.NanoCPUs", _CPUS, "CPU limit, such as 0.5"),
     ServiceFlag("--limit-memory", f"{_RESOURCES}.Limits.MemoryBytes", _SIZE, "memory limit, such as 256m"),
     ServiceFlag("--limit-pids", f"{_RESOURCES}.Limits.Pids", _NUMBER, "process limit"),

@@ -15,7 +15,7 @@ from orch_compose.syntax.units import parse_duration_ms, parse_size_bytes
 from orch_model.support.text import parse_boolean
 
 JsonObject = dict[str, Any]
-#: For each key of a long syntax, with its aliases: the path of its field, and its parser.
+#: Maps each long-syntax key and its aliases to a field path and a parser.
 _Keys = Mapping[str, tuple[str, Callable[[str], Any]]]
 
 

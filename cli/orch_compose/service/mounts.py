@@ -87,7 +87,7 @@ def _add(mounts: list[Mount], mount: Mount, node: Node, path: str, *, seen: dict
         )
         return
     if target in seen:
-        # Compose keeps the last entry of `volumes`. Swarm ignores `tmpfs`, so that never hides a volume.
+        # Compose keeps the last entry in `volumes`. Swarm ignores `tmpfs`, so a tmpfs must never hide a volume.
         keep_first = mount.type == MOUNT_TYPE_TMPFS
         why = f"{path if keep_first else seen[target]} is ignored"
         project.report.warn(node.mark, path, f"the target {target} is used twice", why, "remove one")

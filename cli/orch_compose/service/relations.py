@@ -40,7 +40,8 @@ def _check_dependencies(services: dict[str, MappingView], relations: Relations) 
 
     def reject(key: str, name: str, entry: MappingView, what: str, hint: str) -> None:
         relations.ignored_dependencies.add((key, name))
-        # Swarm ignores the list form and rejects the mapping, so working stack files have mistakes only in lists.
+        # Swarm ignores the list form and rejects the mapping form, so files that work on Swarm can only have mistakes
+        # in the list form.
         if isinstance(services[key].get("depends_on"), ListNode):
             entry.warn("", what, "this dependency is ignored, as in Swarm", hint)
         else:

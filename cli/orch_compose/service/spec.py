@@ -77,7 +77,10 @@ def read_service(
 
 
 def _avoid_port_deadlock(deploy: MappingView, spec: ServiceSpec) -> None:
-    """Swarm accepts start-first for a global service with host ports, although such an update cannot finish."""
+    """Falls back to stop-first for a global service with host ports.
+
+    Swarm accepts start-first here, although such an update can never finish.
+    """
     if not spec.mode.HasField("global") or all(port.mode != PUBLISH_MODE_HOST for port in spec.endpoint.ports):
         return
     for key, config in (("update_config", spec.update), ("rollback_config", spec.rollback)):

@@ -12,7 +12,7 @@ _CHARACTERS_PER_VALUE: Final = 32
 
 
 def text_size(text: str) -> int:
-    """Returns how many values a scalar counts as: long text counts as several."""
+    """Returns the cost of a scalar in values. A long string counts as several."""
     return 1 + len(text) // _CHARACTERS_PER_VALUE
 
 

@@ -57,7 +57,7 @@ def substitute(text: str, variables: Variables) -> str:
 
 
 def _expand(text: str, start: int, variables: Variables, depth: int, *, nested: bool) -> tuple[str, int]:
-    """Expands up to the end, or to the ``}`` that closes a nested part; returns the text and where it stopped."""
+    """Expands text up to its end or the ``}`` that closes a nested part. Returns the result and the end offset."""
     if depth > MAX_NESTING:
         raise InterpolationError("variables are nested too deeply", f"more than {MAX_NESTING} levels")
     parts: list[str] = []

@@ -31,7 +31,7 @@ class AuditFiles:
         self._directory = directory
         self._file_bytes = file_bytes
         self._current = {category: paths[-1] for category, paths in self._by_category().items()}
-        #: Sequence numbers follow the clock in microseconds, but never go back.
+        #: Sequence numbers track the clock in microseconds, but never decrease.
         self.last_sequence = max(map(_last_sequence, self._current.values()), default=0)
 
     def append(self, category: str, record: AuditRecord) -> None:

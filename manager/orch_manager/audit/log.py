@@ -1,4 +1,4 @@
-"""Writes a manager's audit entries, and counts instead of writing when a caller floods it with denied calls."""
+"""Writes a manager's audit entries. If a caller floods it with denied calls, the excess is only counted."""
 
 from __future__ import annotations
 
@@ -55,7 +55,7 @@ class AuditLog:
         self._last_suppressed.clear()
 
     async def run(self) -> None:
-        """Ends each window of the rate limit, until cancelled."""
+        """Resets the rate limit at the end of each window, until cancelled."""
         while True:
             try:
                 await asyncio.sleep(defaults.AUDIT_WINDOW_MS / 1000)

@@ -1,1 +1,1 @@
-"""What a user who is limited to a stack prefix may read and change."""
+"""Access control for users who are limited to a stack prefix."""

@@ -1,4 +1,4 @@
-"""Stops a user with the role `deploy` from gaining rights through a task's Docker API socket."""
+"""Prevents users with the `deploy` role from escalating privileges through a task's Docker API socket."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Keeps the image calls of a user with a stack prefix from changing what other stacks run."""
+"""Prevents users who are limited to a stack prefix from changing the images that other stacks run."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from orch_rpc.errors import PermissionDenied
 
 
 def confine_image_call(reader: StoreReader, prefix: str, call: RelayCall) -> None:
-    """Checks the names in a call, and attaches the scope by which the node checks those in archives and builds.
+    """Checks the image names in a call, and attaches the scope so that the node can check archives and builds.
 
     Raises:
         PermissionDenied: the call assigns a name outside the scope.
@@ -30,7 +30,7 @@ def confine_image_call(reader: StoreReader, prefix: str, call: RelayCall) -> Non
     if name and (refusal := scope.refusal(name)):
         raise PermissionDenied(*refusal)
     if call.HasField("image_fetch"):
-        # A time in the future would outrank an admin's later builds.
+        # A future timestamp would take precedence over an admin's later builds.
         call.image_fetch.tagged_at_unix_ms = min(call.image_fetch.tagged_at_unix_ms, time.time_ns() // 1_000_000)
 
 

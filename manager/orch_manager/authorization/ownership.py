@@ -1,7 +1,7 @@
-"""Which objects belong to a user who is limited to a stack prefix, and which objects that user sees.
+"""Object ownership and visibility for users who are limited to a stack prefix.
 
-An object of a stack belongs to whoever may deploy that stack, whatever its name and labels are. Only an object
-without a stack is judged by its own name.
+An object in a stack belongs to the users who may deploy that stack, regardless of its name and labels. An object's own
+name matters only if it is not part of a stack.
 """
 
 from __future__ import annotations
@@ -83,7 +83,7 @@ def visible_matches(reader: StoreReader, filters: Iterable[Filter]) -> Predicate
 
 
 def hide_other_stacks(reader: StoreReader, result: NodeCallResult) -> None:
-    """Removes the volumes and tasks that the current caller may not read from a node's answer."""
+    """Filters a node's response, removing the volumes and tasks that the current caller may not read."""
     if not (prefix := current_call().caller.stack_prefix):
         return
     for usage in result.disk_usage.usages:

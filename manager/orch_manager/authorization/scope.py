@@ -1,10 +1,10 @@
-"""What a user may touch whose role `deploy` is limited to stacks with a prefix.
+"""Authorises requests from users whose `deploy` role is limited to a stack prefix.
 
-A request may name only objects that the user owns (see `ownership`). That includes what a service uses, because
-mounting a secret reveals it. A service may not leave its container either: no bind mounts, host namespaces,
-capabilities, devices or privileges. A method without a check here is denied.
+A request may refer only to objects that the user owns (see `ownership`). This includes the objects that a service uses,
+because mounting a secret reveals it. Services must also stay isolated from the host: no bind mounts, host namespaces,
+capabilities, devices or privileges. Methods without a check here are denied.
 
-Each check looks a reference up exactly as its handler does. A handler that waits before its lookup uses `rechecked`.
+Each check resolves references exactly as its handler does. Handlers that wait before resolving them use `rechecked`.
 """
 
 from __future__ import annotations
@@ -54,7 +54,7 @@ _KINDS: Final[Mapping[type, Kind]] = {
 }
 #: The handlers of these methods return only visible objects (see `ownership`).
 _FILTERED: Final = ("Control/Get", "Control/List", "Control/Watch", "Control/Events", "Control/ObjectEvents")
-#: These methods concern no stack's objects.
+#: These methods do not access objects that belong to a stack.
 _UNSCOPED: Final = (
     "Control/ClusterInfo",
     "Control/ReportRefusal",
@@ -69,9 +69,9 @@ _UNSCOPED: Final = (
 
 
 def rechecked(request: Any, write: Callable[[Transaction], _Result]) -> Callable[[Transaction], _Result]:
-    """Returns a write that first repeats the current call's scope check in its own transaction.
+    """Wraps a write so that it repeats the current call's scope check inside its transaction.
 
-    While a write waits, a name can pass to another object, or turn into the prefix of another object's ID.
+    While a write is queued, a name can be reassigned to another object or start to match another object's ID prefix.
     """
     call = current_call()
 
@@ -150,7 +150,7 @@ class StackScope:
             # Other stacks find their external volumes, secrets and configs by name.
             self._definition(prefix, getattr(request.spec, field), present_name=name_of(current))
         if request.rollback and isinstance(current, Service):
-            # An admin may have deployed the previous version with rights that were since withdrawn.
+            # An admin may have deployed the previous version with privileges that have since been removed.
             self._services(prefix, [current.previous_spec])
         _check_volume(prefix, request.spec.volume)
         self._check_networks(prefix, [request.spec.network])
@@ -181,7 +181,7 @@ class StackScope:
     def _exec(self, prefix: str, request: control.ExecRequest) -> None:
         if not request.HasField("start"):
             return
-        # A command has all the rights of its task, which an admin may have deployed.
+        # A command inherits all the privileges of its task, which an admin may have deployed.
         for task in self._target(prefix, request.start.target):
             if task_states.should_run(task) or task.id == request.start.target:
                 self._task(prefix, task.spec, f"cannot access task {name_of(task)}")
@@ -226,7 +226,7 @@ class StackScope:
             self._require_object(prefix, item)
 
     def _volume_source(self, prefix: str, source: str) -> None:
-        """Checks the volume of a mount. A placeholder can expand to anything, so every possible volume counts."""
+        """Checks a mount's volume. A placeholder can expand to anything, so all possible matches are checked."""
         start, placeholder, _ = source.partition("{{")
         names = [source]
         if placeholder:
@@ -287,7 +287,7 @@ class StackScope:
             )
 
     def _check_ports(self, prefix: str, specs: Collection[ServiceSpec]) -> None:
-        """Refuses other stacks' ports. In host mode, a waiting task would take one over when its owner restarts."""
+        """Rejects ports used by other stacks. In host mode, a pending task could take one when its owner restarts."""
         foreign, current = PortIndex(), set()
         for service in self._reader.all(Service):
             is_own = owns(self._reader, prefix, service)
@@ -332,13 +332,13 @@ def _blocked_subnets(networks: Iterable[NetworkSpec]) -> set[tuple[str, str]]:
 
 
 def _check_labels(prefix: str, labels: Mapping[str, str]) -> None:
-    """Refuses the label of another stack, which filters, short service names and metrics rely on."""
+    """Rejects another stack's namespace label, because filters, short service names and metrics rely on it."""
     if NAMESPACE_LABEL in labels:
         _require(prefix, f"stack {labels[NAMESPACE_LABEL]} (label {NAMESPACE_LABEL})", labels[NAMESPACE_LABEL])
 
 
 def _check_volume(prefix: str, spec: VolumeSpec) -> None:
-    """Applies the limit on file systems to volume objects too, because mounts inherit their options."""
+    """Applies the file system restrictions to volume objects too, because mounts inherit their options."""
     if spec.driver_options and not (is_local_driver(spec.driver) and spec.driver_options.get("type") == "tmpfs"):
         raise PermissionDenied(
             f"cannot define volume {spec.annotations.name}",

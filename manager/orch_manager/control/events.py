@@ -30,7 +30,7 @@ def _task_action(old: Task | None, new: Task) -> tuple[str, str]:
 
 
 def _container_action(old: TaskStatus, new: TaskStatus) -> tuple[str, str]:
-    """Returns the action and reason of a status change that leaves the task's state as it is."""
+    """Returns the action and reason for a status update that does not change the task's state."""
     if old.paused != new.paused:
         return "paused" if new.paused else "resumed", new.notice
     if new.oom_kills not in (0, old.oom_kills):

@@ -1,4 +1,4 @@
-"""`Control.List`: the objects of a kind, oldest first, whole or in pages."""
+"""Serves `Control.List`: lists the objects of a kind, oldest first, with optional pagination."""
 
 from __future__ import annotations
 
@@ -64,7 +64,7 @@ def view_of(item: StoreObject, *, brief: bool) -> Object:
     else:
         for name in ("env", "entrypoint", "args", "labels", "oci_annotations"):
             view.task.spec.container.ClearField(name)
-    # A message keeps the memory of cleared fields for as long as it lives.
+    # A protobuf message does not release the memory of cleared fields until it is freed.
     return Object.FromString(view.SerializeToString())
 
 

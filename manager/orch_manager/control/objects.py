@@ -195,7 +195,7 @@ class ObjectApi:
         check_standalone(self._store, resolved, what)
         inherit_drivers(self._store, container)
         restore_passwords(container, stored.task.container)
-        # A tag that the service already runs from a registry is only sent without its pin to get the newest image.
+        # If the service already runs this tag from a registry, sending it without a pin requests the newest image.
         pulled = {image: pin for image, pin in pins_of(stored.task).items() if "@" in pin.digest}
         facts = await resolve_images(
             self._calls,

@@ -27,7 +27,7 @@ def check_quotas(reader: StoreReader, changed: Iterable[StoreObject], what: str,
     Args:
         reader: the state before the change.
         changed: the objects about to be written.
-        what: what fails, for the message.
+        what: the first part of the error message.
         stack: the name of their stack, if that may not be stored yet.
 
     Raises:

@@ -1,4 +1,4 @@
-"""Protects the references between objects: what is in use stays, and what was removed gets no new users."""
+"""Enforces referential integrity: objects in use cannot be deleted, and removed objects cannot be referenced."""
 
 from __future__ import annotations
 

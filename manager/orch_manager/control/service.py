@@ -167,7 +167,7 @@ class ControlService(ControlServicer):
     async def ObjectEvents(
         self, request: control.ObjectEventsRequest, context: _Context
     ) -> AsyncIterator[control.ObjectEvent]:
-        """Streams recent and new events in Docker's terms."""
+        """Streams recent and new events in Docker's format."""
         del context
         async for event in self.event_history.read(request, current_call().caller.stack_prefix):
             yield event

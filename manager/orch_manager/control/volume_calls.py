@@ -1,4 +1,4 @@
-"""The manager's part in node calls about volumes. Nodes hold the data, and the store holds the driver options."""
+"""The manager's side of volume calls to nodes. Nodes hold the data, and the store holds the driver options."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ from orch_rpc.errors import AlreadyExists, InvalidArgument, PolicyRefusal
 
 
 class VolumeCalls:
-    """Keeps the store in step with the volumes that users create on nodes and remove from them."""
+    """Keeps the store in sync as users create and remove volumes on nodes."""
 
     def __init__(self, store: Store, calls: NodeCallClient, ids: IdSource) -> None:
         self._store = store
@@ -72,7 +72,7 @@ class VolumeCalls:
         records = self._store.find(Volume, name=call.name)
         if any(record.spec.driver_options == spec.driver_options for record in records):
             return
-        # A file system would hide the data of an existing copy, on whichever node that is.
+        # Mounting a file system would hide the data of an existing copy on any node.
         if records or await self._may_exist(call.name, self._calls.ready_nodes()):
             raise AlreadyExists(what, "it exists with other options", "use another name, or run orch volume rm first")
         volume = Volume(id=self._ids.new(), spec=spec)

@@ -46,7 +46,7 @@ def _needs(reader: StoreReader, task: Task) -> frozenset[Key]:
     keys |= {(Secret, secret.secret_id) for secret in container.secrets}
     keys |= {(Config, config.config_id) for config in container.configs}
     if not task_states.should_run(task):
-        # A stopping task pulls nothing. Its node must not get new credentials by delaying the final status.
+        # A stopping task pulls no images. Its node must not obtain new credentials by delaying the final status.
         return frozenset(keys)
     for source in all_images(container):
         if login := credentials_secret(reader, source.image, stack_name(reader, task.stack_id) or task.service_name):

@@ -11,11 +11,12 @@ from orch_proto.specs_pb2 import NODE_ROLE_MANAGER
 
 
 def conflict_reason(reader: StoreReader, node_id: str, address: str, source: str = "") -> str:
-    """Returns why a node cannot have a data-path address; empty if it can.
+    """Returns why a node cannot use a data-path address, or an empty string.
 
-    A node that is up keeps its address. If it is down or known only from a backup, a machine that replaces it may take
-    over. A worker proves that by its `source` address: it connects from the data-path address, or from where the old
-    node did. Otherwise any worker could capture the traffic of a rebooting node and lock it out.
+    A node that is up keeps its address. If it is down or known only from a backup, a replacement machine may take the
+    address over. A worker must prove that it is the replacement through its `source` address, which must be the
+    data-path address or the one that the old node connected from. Otherwise any worker could capture a rebooting node's
+    traffic and lock it out.
     """
     desired = _canonical(address)
     if not desired:
@@ -32,7 +33,7 @@ def conflict_reason(reader: StoreReader, node_id: str, address: str, source: str
 
 
 def _canonical(address: str) -> str:
-    """Returns one spelling for each IP address; empty for names and loopback addresses, which nodes may share."""
+    """Returns an IP address in canonical form, or "" for names and loopback addresses, which nodes may share."""
     return _parsed(address.partition("%")[0][:64])
 
 

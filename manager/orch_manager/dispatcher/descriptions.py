@@ -22,7 +22,7 @@ def accepted_description(node_id: str, reported: NodeDescription) -> NodeDescrip
         raise FailedPrecondition(what, reason, "give orchd a shorter --hostname")
     accepted = NodeDescription()
     accepted.CopyFrom(reported)
-    # orchd has no engine labels. A node that reports some could only be trying to attract constrained services.
+    # orchd has no engine labels, so a node that reports any must be trying to attract constrained services.
     if accepted.engine.labels:
         accepted.engine.labels.clear()
     accepted.problems[:] = [

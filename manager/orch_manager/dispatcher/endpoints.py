@@ -116,7 +116,8 @@ def _add_task(task: Task, node: Node, on: dict[str, ServiceOnNetwork]) -> None:
     if is_standalone(task):
         hostname = hostname or short_id(task.service_id)
     if hostname_problem(hostname):
-        hostname = ""  # The node rejects the task and reports why. The name could be huge, so it is not sent around.
+        # The node rejects the task and reports why. The name could be huge, so it is not sent to other nodes.
+        hostname = ""
     for attachment in task.networks:
         entry = on.get(attachment.network_id)
         if entry is not None and attachment.addresses:

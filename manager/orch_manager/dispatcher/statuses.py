@@ -79,8 +79,8 @@ def apply(transaction: Transaction, node_id: str, updates: Iterable[TaskStatusUp
         current.status.CopyFrom(update.status)
         if current.status.reason not in FailureReason.values():
             current.status.ClearField("reason")
-        # The node's clock may have stepped since the events: none is in the future, and a known start time stands.
-        # The lower bound keeps later clock corrections from overflowing.
+        # The node's clock may have stepped since these events, so clamp future times and keep any known start time. The
+        # lower bound prevents later clock corrections from overflowing.
         _convert_times(current.status, lambda at_ms: max(1, min(at_ms, transaction.now_unix_ms)))
         if started_ms and current.status.container.started_at_unix_ms:
             current.status.container.started_at_unix_ms = started_ms

@@ -1,4 +1,4 @@
-"""Limits how fast a node can make the managers write. Reports above the limit are delayed, never dropped."""
+"""Rate-limits the store writes that each node causes. Excess reports are delayed, never dropped."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ _DESCRIPTION_BYTES: Final = 16 * _WRITE_BYTES
 
 
 class WriteBudget:
-    """The budgets of all nodes. They outlast sessions, so reconnecting gains nothing."""
+    """The write budgets of all nodes. They outlive sessions, so a node cannot reset its budget by reconnecting."""
 
     def __init__(self, store: Store, clock: Clock) -> None:
         self._store = store

@@ -94,7 +94,7 @@ class Forwarder:
                 # The presumed leader has died, is not ready yet, or has been replaced.
                 _log.debug("forwarding.retrying", method=method.path, address=found.address, reason=error)
                 last_failure = " ".join(str(error).split())
-                # A successor gets one attempt even if waiting for its predecessor has used up the time.
+                # Always try a new leader once, even if the deadline expired while waiting for the old one.
                 if asyncio.get_running_loop().time() >= until_s and self._leader.locate() == found:
                     raise self._leader.no_leader_error(_failure_summary(method), last_failure) from error
                 await asyncio.sleep(pause_s)

@@ -21,7 +21,7 @@ _TRANSFER_TIMEOUT_S: Final = 2.0
 
 
 class MembershipChanger:
-    """The serialised access to membership changes of a consensus engine."""
+    """Serialises the membership changes of a consensus engine."""
 
     def __init__(self, engine: ConsensusEngine) -> None:
         self._engine = engine

@@ -60,7 +60,7 @@ class JoinClient:
         own = own_member(status)
         known = [parse_address(member.address) for member in status.members if member.address and member != own]
         others = [item for item in dict.fromkeys((*self._first, *known)) if item != self._address]
-        # A member whose address changed asks itself first: if it leads, the others cannot forward to it yet.
+        # A member whose address changed tries itself first: if it is the leader, the others cannot forward to it yet.
         return others if own is None else [self._address, *others]
 
     async def run(self) -> None:

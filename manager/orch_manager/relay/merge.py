@@ -63,7 +63,7 @@ class LineMerger:
         return max(0.0, min(arrived_s for _, _, arrived_s, _ in self._held[:1]) + WINDOW_S - self._now_s())
 
     def take(self) -> list[LogLine]:
-        """Returns the lines that every open node has passed, and those that have waited long enough."""
+        """Returns the lines that no open stream can still precede, and those that have waited long enough."""
         lines = []
         now_s = self._now_s()
         passed_ns = min((self._newest_ns.get(node_id, 0) for node_id in self._open), default=math.inf)

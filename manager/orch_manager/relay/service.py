@@ -68,7 +68,7 @@ class RelayService(RelayServicer):
         del context
         call = current_call()
         call.require_node(request.node_id)
-        # The rate limit is per method, so the node must not choose that freely.
+        # The rate limit is per method, so the node must not be able to choose arbitrary method names.
         method = LOCAL_BUILD if request.method == LOCAL_BUILD else "Node/Request"
         subject = f"{request.caller} on node {request.node_id}: {request.object or request.method}"
         record_refusal(method, call.caller, subject, request.reason)

@@ -82,7 +82,7 @@ def apply_transaction(state: State, changes: StoreChanges, index: int) -> list[E
 
 
 def _net_events(events: list[Event]) -> list[Event]:
-    """Merges the events of each object. Its intermediate states share the final version, so nobody may see them."""
+    """Merges the events of each object. Intermediate states share the final version, so they must stay hidden."""
     merged: dict[tuple[Kind, str], Event] = {}
     for event in events:
         key = (event.kind, event.object_id)

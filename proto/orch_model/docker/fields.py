@@ -160,7 +160,7 @@ def children(key: str, name: str, *table: JsonField) -> JsonField:
 
 
 def group(key: str, *table: JsonField, when: Callable[[Any], object] = lambda _message: True) -> JsonField:
-    """Maps fields of the same message that Docker nests in an object, which is written `when` it applies."""
+    """Maps fields of one message to a nested Docker object. `when` decides whether that object is written."""
     return JsonField(
         key,
         lambda message: write_fields(table, message) if when(message) else None,

@@ -1,4 +1,4 @@
-"""Images in Docker's form."""
+"""Images in Docker's format."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ def tags_of(image: ImageSummary) -> list[str]:
 
 
 def image_summary_document(image: ImageSummary, version: tuple[int, int], *, shared_size: bool) -> Json:
-    """Returns an entry of the image list for an API version. -1 means that a figure was not computed."""
+    """Returns an image list entry for an API version. -1 means that a value was not computed."""
     return {
         **_common_fields(image, version),
         "Containers": -1,
@@ -56,7 +56,7 @@ def image_document(found: ImageInspectResult, version: tuple[int, int]) -> Json:
 
 
 def history_documents(config: Mapping[str, Any], layer_bytes: Iterable[int]) -> list[Json]:
-    """Returns the steps that made an image, newest first. Layers without a step are shown as ``<missing>``."""
+    """Returns an image's build steps, newest first. Layers without a step are shown as ``<missing>``."""
     sizes = iter(layer_bytes)
     steps = [_step(step, 0 if step.get("empty_layer") else next(sizes, 0)) for step in config.get("history") or []]
     steps += [_step({"created_by": "<missing>"}, size) for size in sizes]

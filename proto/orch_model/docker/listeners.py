@@ -16,7 +16,7 @@ _PACKET_BYTES: Final = 4096
 
 @dataclass(frozen=True, slots=True)
 class GatewayListener:
-    """Says how the clients of a listening socket are identified."""
+    """Specifies how the clients of a listening socket are identified."""
 
     #: By their user ID, by their certificate, or as the task that the other fields describe.
     kind: Literal["local", "tls", "task"]

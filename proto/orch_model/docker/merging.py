@@ -1,4 +1,4 @@
-"""A three-way merge of specs, which keeps whatever a client could not see."""
+"""A three-way merge of specs that preserves the fields that were not visible to the client."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def apply_changes(stored: Any, seen: Any, sent: Any) -> None:
 
     Args:
         stored: the complete message.
-        seen: what remains of `stored` after a round trip through Docker's form. Its lists of messages keep their order.
+        seen: what remains of `stored` after a round trip through Docker's format. Lists of messages stay in order.
         sent: the message that the client sent.
     """
     for field in stored.DESCRIPTOR.fields:
@@ -53,7 +53,7 @@ def apply_changes(stored: Any, seen: Any, sent: Any) -> None:
 
 
 def _merged_items(stored: Any, seen: Any, sent: Any, identity: tuple[str, ...]) -> list[Any]:
-    """Pairs equal items first, then items of the same identity. They keep their order, and new ones follow."""
+    """Matches items by equality first, then by identity. Existing items keep their order; new ones are appended."""
     merged = {}
     unpaired = list(sent)
     for names in ((), identity):

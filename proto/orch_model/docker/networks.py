@@ -1,4 +1,4 @@
-"""Networks in Docker's two forms: that of ``/networks``, and Swarm's own, which tasks contain."""
+"""Networks in Docker's two formats: one for ``/networks``, and the Swarm format that is embedded in tasks."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from orch_proto.specs_pb2 import NetworkSpec
 from orch_proto.types_pb2 import Annotations, Ipam, IpamPool
 
 _VNI_OPTION: Final = "com.docker.network.driver.overlay.vxlanid_list"
-#: orch publishes ports without an ingress network. Clients expect one, so they see this one, which has no addresses.
+#: A placeholder with no addresses. orch needs no ingress network to publish ports, but clients expect one.
 INGRESS: Final = Network(
     id="ingress".ljust(25, "0"), spec=NetworkSpec(annotations=Annotations(name="ingress"), ingress=True)
 )
@@ -63,7 +63,7 @@ def network_document(network: Network) -> Json:
 
 
 def swarm_network_document(network: Network) -> Json:
-    """Returns a network as a task's ``NetworksAttachments`` contain it."""
+    """Returns a network as it appears in a task's ``NetworksAttachments``."""
     spec = network.spec
     driver = {"Name": spec.driver or "overlay"}
     flags = {
@@ -99,7 +99,7 @@ def _options(network: Network) -> dict[str, str]:
 
 
 def read_network_spec(body: Document) -> tuple[NetworkSpec, list[str]]:
-    """Returns the spec for the body of ``POST /networks/create``, and warnings about options without an effect.
+    """Returns the spec for the body of ``POST /networks/create``, and warnings about ignored options.
 
     Raises:
         InvalidDocumentError: A field is malformed or unsupported.

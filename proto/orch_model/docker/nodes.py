@@ -1,4 +1,4 @@
-"""Nodes in Docker's form."""
+"""Nodes in Docker's format."""
 
 from __future__ import annotations
 

@@ -9,7 +9,7 @@ from orch_proto.objects_pb2 import Config, Secret
 
 
 def is_listed(item: Secret | Config) -> bool:
-    """Returns False for registry logins, and for replaced or removed objects, which the manager deletes by itself."""
+    """Returns False for registry credentials, and for replaced or removed objects that await automatic deletion."""
     return not is_obsolete(item) and not (isinstance(item, Secret) and item.spec.registry)
 
 

@@ -1,4 +1,4 @@
-"""Converts service specs to and from Docker's form, without losing what that form cannot express."""
+"""Converts service specs to and from Docker's format, preserving the fields that it cannot express."""
 
 from __future__ import annotations
 
@@ -27,25 +27,25 @@ _PREDEFINED: Final = {
 
 
 def service_spec_document(spec: ServiceSpec, *, insert_defaults: bool = False) -> Json:
-    """Returns a spec in Docker's form. `insert_defaults` adds the policies that apply where the spec has none."""
+    """Returns a spec in Docker's format. `insert_defaults` adds the policies that apply where the spec has none."""
     document = write_fields(SERVICE, _with_defaults(spec) if insert_defaults else spec)
     document["TaskTemplate"] |= _predefined_network(spec.task)
     return {"Name": spec.annotations.name, "Labels": dict(sorted(spec.annotations.labels.items())), **document}
 
 
 def task_spec_document(spec: TaskSpec) -> Json:
-    """Returns a task's spec in Docker's form."""
+    """Returns a task's spec in Docker's format."""
     return write_fields(TASK, spec) | _predefined_network(spec)
 
 
 def read_service_spec(
     body: Document, stored: ServiceSpec | None = None, networks: Iterable[Network] = ()
 ) -> tuple[ServiceSpec, list[str]]:
-    """Returns the spec for a request to create or update a service, and warnings about fields without an effect.
+    """Returns the spec for a request to create or update a service, and warnings about ignored fields.
 
     Args:
-        body: the whole spec in Docker's form.
-        stored: the spec to update. Everything that the client left as it saw it, or could not see, is kept.
+        body: the whole spec in Docker's format.
+        stored: the spec to update. Fields that the client did not change or could not see are preserved.
         networks: the cluster's networks, to recognise an existing attachment that the client refers to by name.
 
     Raises:
@@ -71,7 +71,7 @@ def read_service_spec(
 
 
 def _mark_image_platforms(spec: ServiceSpec, stored: ServiceSpec) -> None:
-    """Docker's stack files cannot choose a platform, so its client has taken new ones from the image."""
+    """Marks new platforms as derived from the image, because Docker's stack files cannot select a platform."""
     placement = spec.task.placement
     if IMAGE_LABEL in spec.annotations.labels and placement.platforms != stored.task.placement.platforms:
         placement.platforms_from_image = True

@@ -59,12 +59,12 @@ _HOST_FIELDS: Final = (
 
 
 def random_name(stack_prefix: str = "") -> str:
-    """Returns a name for a container whose user gave none."""
+    """Generates a name for an unnamed container."""
     return f"{stack_prefix or 'container'}-{secrets.token_hex(4)}"
 
 
 def read_standalone_spec(body: Document, name: str, node_id: str) -> tuple[ServiceSpec, list[str]]:
-    """Returns the spec of a container that waits to be started, and warnings about fields without an effect.
+    """Returns the spec of a container that has not been started yet, and warnings about ignored fields.
 
     Args:
         body: the request.
@@ -119,7 +119,7 @@ def read_attachment(target: str, endpoint: Document) -> types.NetworkAttachmentC
 
 
 def restart_policy_document(spec: TaskSpec) -> Json:
-    """Returns ``HostConfig.RestartPolicy``. The container of a service's task has none, because it is replaced."""
+    """Returns ``HostConfig.RestartPolicy``. Service tasks have none, because they are replaced, not restarted."""
     policy = spec.restart if spec.HasField("standalone") else types.RestartPolicy()
     names = {types.RESTART_CONDITION_ANY: "unless-stopped", types.RESTART_CONDITION_ON_FAILURE: "on-failure"}
     return {"Name": names.get(policy.condition, "no"), "MaximumRetryCount": policy.max_attempts}

@@ -1,4 +1,4 @@
-"""The rights of a task that mounts Docker's socket. The task gets a socket of its own instead of the node's."""
+"""The permissions of a task that mounts the Docker socket. It gets its own socket instead of the node's."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from orch_proto.specs_pb2 import ContainerSpec
 from orch_proto.types_pb2 import Mount, MountType
 
 API_ROLES: Final = ("read", "deploy", "admin")
-#: Container labels with the same meaning as the fields, for Docker's clients, which do not send ``x-orch``.
+#: Container labels that stand in for these fields, because Docker clients do not send ``x-orch``.
 ROLE_LABEL: Final = "orch.docker_api"
 PREFIX_LABEL: Final = "orch.docker_api_prefix"
 _SOCKET_PATHS: Final = ("var/run/docker.sock", "run/docker.sock", "run/orch/docker.sock")
@@ -29,7 +29,7 @@ def is_api_socket(mount: Mount) -> bool:
 
 
 def api_grant(container: ContainerSpec) -> ApiGrant | None:
-    """Returns the rights that a container asks for, or None if it does not mount the socket."""
+    """Returns the permissions that a container requests, or None if it does not mount the socket."""
     if not any(map(is_api_socket, container.mounts)):
         return None
     return ApiGrant(

@@ -1,4 +1,4 @@
-"""Volumes in Docker's form."""
+"""Volumes in Docker's format."""
 
 from __future__ import annotations
 

@@ -28,7 +28,7 @@ _LAST_VLAN: Final = 4094
 
 
 MTU_OPTION: Final = "com.docker.network.driver.mtu"
-#: Docker reads its mere presence as true.
+#: Docker treats this option as true whenever it is present.
 ENCRYPTED_OPTION: Final = "encrypted"
 
 

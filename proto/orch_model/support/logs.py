@@ -120,5 +120,5 @@ def configure(*, level: str = "info", stream: TextIO | None = None) -> None:
 
 @functools.lru_cache(maxsize=1024)
 def report_damage(path: Path, effect: str) -> None:
-    """Logs once per process that a file is damaged, and what follows from that."""
+    """Logs that a file is damaged, and the consequence, once per process."""
     get("state").warning("state.file_damaged", path=path, effect=effect)

@@ -1,4 +1,4 @@
-"""The part of Go's ``text/template`` that Swarm stacks use.
+"""The subset of Go's ``text/template`` that Swarm stacks use.
 
 Supported: fields, string literals, ``index .Service.Labels``, ``if``, ``else if``, ``else``, ``eq``, ``ne``, ``and``,
 ``or``, ``not``, parentheses, pipes, comments and trim markers. There are no loops, so rendering takes linear time.
@@ -28,7 +28,7 @@ class Templates(NamedTuple):
     functions: Collection[str] = ()
 
     def render(self, text: str, lookup: Lookup) -> str:
-        """Renders ``text``. Branches that are not taken are checked, but look nothing up.
+        """Renders ``text``. Branches that are not taken are validated but not evaluated.
 
         Raises:
             TemplateError: an action is invalid or unsupported. This never depends on the values.

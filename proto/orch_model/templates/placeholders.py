@@ -72,7 +72,7 @@ def _render(text: str, lookup: Lookup) -> str | None:
 
 
 def _fill(text: str, lookup: Lookup) -> str:
-    """Renders a template, or replaces only the simple placeholders if other braces are the program's own."""
+    """Renders a template. If some braces are meant for the program, replaces only the simple placeholders."""
     if (rendered := _render(text, lookup)) is not None:
         return rendered
     text = _LABEL.sub(lambda match: lookup("label", match[1]), text)

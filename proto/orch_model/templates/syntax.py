@@ -10,7 +10,8 @@ from typing import Final, NamedTuple
 _TOKEN: Final = re.compile(r""""(?:[^"\\]|\\.)*"?|`[^`]*`|:=|\)\.[\w.]+|[$-]?[\w.]+|\S""")
 _PATH: Final = re.compile(r"\.|\$\w*(?:\.\w+)*|(?:\.\w+)+")
 _CONSTANTS: Final = {"true": True, "false": False, "nil": None}
-#: Limits blocks, and parentheses per action. Python's recursion limit would make the result depend on the caller.
+#: The limit on nested blocks, and on parentheses per action. Relying on Python's recursion limit would make the result
+#: depend on the caller's stack depth.
 _NESTING_MAX: Final = 64
 
 

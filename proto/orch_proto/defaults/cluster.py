@@ -15,7 +15,7 @@ TASK_HISTORY: Final = _group.add("task history per slot", 5, "count", "default",
 
 _group = SettingGroup("Agents and managers")
 HEARTBEAT_PERIOD_MIN_MS: Final = _group.add(
-    "shortest heartbeat period", 500, "ms", "limit", "with less, a busy host would be marked as down"
+    "shortest heartbeat period", 500, "ms", "limit", "a shorter period would mark busy hosts as down"
 )
 HEARTBEAT_PERIOD_MAX_MS: Final = _group.add(
     "longest heartbeat period", 300_000, "ms", "limit", "detecting a dead node takes three periods"
@@ -40,7 +40,11 @@ CONNECT_TIMEOUT_MS: Final = _group.add(
     "connecting to a node", 2_000, "ms", "limit", "covers the TLS handshake with a distant or busy host"
 )
 SHUTDOWN_LEADER_WAIT_MS: Final = _group.add(
-    "a stopping node's wait for the leader", 3_000, "ms", "limit", "covers an election; then it proceeds alone"
+    "time that a stopping node waits for the leader",
+    3_000,
+    "ms",
+    "limit",
+    "allows for an election; then the node proceeds without a leader",
 )
 SYSTEMD_CALL_MS: Final = _group.add("wait for systemctl", 25_000, "ms", "limit", "the default timeout of D-Bus calls")
 ALONE_AFTER_MS: Final = _group.add(
@@ -76,7 +80,9 @@ NODE_FREE_STATE_BYTES: Final = _group.add(
 NODE_FREE_RUN_BYTES: Final = _group.add(
     "free space needed in the run directory", 1 << 20, "bytes", "limit", "the records and secrets of a task"
 )
-NODE_PROBLEMS: Final = _group.add("problems that a node reports", 8, "count", "limit", "pending tasks repeat them")
+NODE_PROBLEMS: Final = _group.add(
+    "problems that a node reports", 8, "count", "limit", "they are copied into the status of pending tasks"
+)
 NODE_TEXT_LENGTH: Final = _group.add(
     "characters in a node's name or problem", 253, "count", "limit", "the longest DNS name (RFC 1035)"
 )
@@ -105,7 +111,7 @@ DISK_CALL_TIMEOUT_MS: Final = _group.add(
     "call that scans a node's disk", 60_000, "ms", "default", "allows for millions of files"
 )
 WATCH_QUEUE_EVENTS: Final = _group.add(
-    "events a slow watcher may lag", 10_000, "count", "limit", "then it must restart its watch"
+    "events queued for a slow watcher", 10_000, "count", "limit", "beyond this, it must restart its watch"
 )
 RECONCILE_INTERVAL_MS: Final = _group.add(
     "reconciliation of kernel state", 30_000, "ms", "default", "drift is repaired within half a minute"

@@ -20,7 +20,7 @@ FALLBACK_ADDRESS_POOLS: Final = _group.add_text(
     "used when routes of the nodes leave no room in the default pool (RFC 1918, RFC 2544)",
 )
 NODE_ROUTES: Final = _group.add(
-    "routes that a node reports", 512, "count", "limit", "more are summarized by shorter prefixes"
+    "routes that a node reports", 512, "count", "limit", "additional routes are summarised with shorter prefixes"
 )
 HOSTNAME_BYTES: Final = _group.add("host name of a task", 64, "bytes", "limit", "HOST_NAME_MAX of Linux")
 HOSTNAME_TEMPLATE_LENGTH: Final = _group.add(

@@ -29,9 +29,13 @@ USER_CERTIFICATE_LIFETIME_MS: Final = _group.add(
 USER_CERTIFICATE_MAX_LIFETIME_MS: Final = _group.add(
     "longest user certificate lifetime", 31_622_400_000, "ms", "limit", "a leap year"
 )
-CONNECTIONS: Final = _group.add("connections to a gRPC port", 8192, "count", "limit", "also holds during a burst")
+CONNECTIONS: Final = _group.add("connections to a gRPC port", 8192, "count", "limit", "enforced even during a burst")
 ANONYMOUS_CONNECTIONS: Final = _group.add(
-    "unauthenticated connections to a port", 512, "count", "limit", "the busiest addresses lose theirs first"
+    "unauthenticated connections to a port",
+    512,
+    "count",
+    "limit",
+    "connections from the busiest addresses are closed first",
 )
 ANONYMOUS_CONNECTIONS_PER_ADDRESS: Final = _group.add(
     "unauthenticated connections from one address", 64, "count", "limit", "the oldest are closed"
@@ -46,7 +50,7 @@ JOIN_CALLS: Final = _group.add(
     "open calls on a connection to the join port", 2, "count", "limit", "a joining node needs one"
 )
 CALLS_PER_CERTIFICATE: Final = _group.add(
-    "open calls of one worker or user", 1024, "count", "limit", "each exec or log stream is one"
+    "open calls of one worker or user", 1024, "count", "limit", "each exec or log stream counts as one call"
 )
 UPLOADS_PER_CERTIFICATE: Final = _group.add(
     "requests read at once from a worker or user", 4, "count", "limit", "the others wait"
@@ -87,28 +91,44 @@ LIMITED_USER_LOCKED_BYTES: Final = _group.add(
 QUOTA_CLAIMS_BYTES: Final = _group.add("volume claims under a quota", 64 * KIB, "bytes", "limit", "on each node")
 AUDIT_FILE_BYTES: Final = _group.add("size of an audit file", 2 * MIB, "bytes", "limit", "about 6,000 records")
 AUDIT_FILES: Final = _group.add("audit files per category", 8, "count", "limit", "160 MiB for all ten categories")
-AUDIT_TEXT_CHARACTERS: Final = _group.add("length of an audit field", 400, "count", "limit", "callers choose names")
+AUDIT_TEXT_CHARACTERS: Final = _group.add(
+    "length of an audit field", 400, "count", "limit", "fields contain names chosen by callers"
+)
 AUDIT_PAGE_RECORDS: Final = _group.add("audit records per response", 500, "count", "limit", "fits in a message")
-AUDIT_DENIALS: Final = _group.add("denials per window", 60, "count", "limit", "per caller and method; then counted")
-AUDIT_PENDING_DENIALS: Final = _group.add("unreported denials on a node", 256, "count", "limit", "then only logged")
+AUDIT_DENIALS: Final = _group.add(
+    "denials per window", 60, "count", "limit", "per caller and method; further denials are only counted"
+)
+AUDIT_PENDING_DENIALS: Final = _group.add(
+    "unreported denials on a node", 256, "count", "limit", "further denials are only logged"
+)
 AUDIT_WINDOW_MS: Final = _group.add("window for denials", 60_000, "ms", "default", "one summary a minute in a flood")
 
 _group = SettingGroup("Gateway")
-GATEWAY_IDLE_MS: Final = _group.add("gateway exits after", 60_000, "ms", "default", "without any connection")
+GATEWAY_IDLE_MS: Final = _group.add(
+    "gateway idle timeout", 60_000, "ms", "default", "it exits after this long without connections"
+)
 DOCKER_TLS_PORT: Final = _group.add("TLS port of the Docker API", 2376, "count", "default", "only with --docker-tls")
-GATEWAY_TRUST_CACHE_MS: Final = _group.add("gateway reloads the roots after", 2_000, "ms", "default", "during TLS use")
-GATEWAY_CERTIFICATE_MS: Final = _group.add("gateway certificate", 3_600_000, "ms", "default", "tolerates clock skew")
-GATEWAY_CONNECTIONS: Final = _group.add("gateway connections", 2048, "count", "limit", "of tasks and remote users")
+GATEWAY_TRUST_CACHE_MS: Final = _group.add(
+    "gateway root certificate reload interval", 2_000, "ms", "default", "while TLS is in use"
+)
+GATEWAY_CERTIFICATE_MS: Final = _group.add(
+    "gateway certificate lifetime", 3_600_000, "ms", "default", "tolerates clock skew"
+)
+GATEWAY_CONNECTIONS: Final = _group.add(
+    "gateway connections", 2048, "count", "limit", "applies to tasks and remote users"
+)
 GATEWAY_CLIENT_CONNECTIONS: Final = _group.add(
     "gateway connections per client", 512, "count", "limit", "`docker stats` opens one per container"
 )
-GATEWAY_HANDSHAKES: Final = _group.add("TLS handshakes", 256, "count", "limit", "an eighth for each address")
+GATEWAY_HANDSHAKES: Final = _group.add("TLS handshakes", 256, "count", "limit", "each address may use an eighth")
 GATEWAY_READ_TIMEOUT_MS: Final = _group.add(
-    "time to send a handshake, a first request or a JSON body", 10_000, "ms", "limit", "against slow clients"
+    "time to send a handshake, a first request or a JSON body", 10_000, "ms", "limit", "protects against slow clients"
 )
-GATEWAY_EXECS: Final = _group.add("exec instances", 512, "count", "limit", "then idle ones are forgotten")
-GATEWAY_EXEC_BYTES: Final = _group.add("size of an exec instance", 64 * KIB, "bytes", "limit", "32 MiB for all")
-GATEWAY_DETACHED_EXECS: Final = _group.add("detached commands awaited", 32, "count", "limit", "others keep running")
+GATEWAY_EXECS: Final = _group.add("exec instances", 512, "count", "limit", "beyond this, idle instances are discarded")
+GATEWAY_EXEC_BYTES: Final = _group.add("size of an exec instance", 64 * KIB, "bytes", "limit", "32 MiB in total")
+GATEWAY_DETACHED_EXECS: Final = _group.add(
+    "detached commands tracked", 32, "count", "limit", "further commands run untracked"
+)
 GATEWAY_KEEPALIVE_MS: Final = _group.add("time between requests", 120_000, "ms", "limit", "Go clients wait 90 s")
 GATEWAY_BODY_BYTES: Final = _group.add("size of a JSON body", 2 * MIB, "bytes", "limit", "a config in Base64")
 GATEWAY_CLIENT_BODIES: Final = _group.add("JSON bodies in transit per client", 8, "count", "limit", "others wait")

@@ -84,7 +84,7 @@ BUILD_STEP_BYTES: Final = _group.add(
     "writable layer of a build step", 32768 * MIB, "bytes", "limit", "enough for GPU toolkits"
 )
 STORAGE_MIN_BYTES: Final = _group.add("smallest storage_opt.size", MIB, "bytes", "limit", "room for a file system")
-PIDS_LIMIT: Final = _group.add("resources.limits.pids", 4096, "count", "default", "contains a fork bomb")
+PIDS_LIMIT: Final = _group.add("resources.limits.pids", 4096, "count", "default", "limits the damage from a fork bomb")
 MIN_NANO_CPUS: Final = _group.add(
     "smallest CPU limit or reservation", 1_000_000, "nano CPUs", "limit", "as in Swarm: 0.001 CPU"
 )

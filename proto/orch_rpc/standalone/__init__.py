@@ -1,1 +1,1 @@
-"""The client side of containers outside any service."""
+"""Client-side operations on standalone containers."""

@@ -22,7 +22,7 @@ from orch_rpc.errors import AlreadyExists, FailedPrecondition, NotFound, OutOfDa
 if TYPE_CHECKING:
     from orch_proto.control_pb2_grpc import ControlAsyncStub
 
-#: Docker's exit code for a failure that is not the command's.
+#: Docker's exit code for failures that are not caused by the command itself.
 EXIT_NOT_RUN: Final = 125
 _FOREVER_S: Final = 2**31
 _UPDATE_ATTEMPTS: Final = 5
@@ -140,7 +140,7 @@ class StandaloneContainer:
             self._apply(event)
 
     async def close(self) -> None:
-        """Ends the watch. Cancelling a read cancels its call, also through a stub that wraps the call."""
+        """Ends the watch. Cancelling a read cancels its call, even if a stub wraps the call."""
         while not (self._next_event and self._next_event.cancel()):
             if self._next_event and (self._next_event.exception() or self._next_event.result() is None):
                 return
@@ -174,10 +174,10 @@ class StandaloneContainer:
         await self._wait_until_ready()
 
     async def start(self) -> None:
-        """Starts the container and waits until its command runs.
+        """Starts the container and waits until its command is running.
 
         Raises:
-            ContainerNotStarted: it does not.
+            ContainerNotStarted: the command could not be started.
         """
         await self.prepare()
         task_id = self.task.id
@@ -310,7 +310,7 @@ async def create_container(
     """Creates a container and yields it once it is ready to start.
 
     Raises:
-        ContainerNotStarted: it cannot run. It has been removed again.
+        ContainerNotStarted: it cannot run. It has already been removed.
     """
     for attachment in spec.task.networks:
         attachment.target = await resolve_network(stub, attachment.target, stack_prefix)

@@ -1,4 +1,4 @@
-"""``orch cluster policy``: lists the rules of the node policy, in the order of their precedence."""
+"""``orch cluster policy``: lists the node policy rules in order of precedence."""
 
 from __future__ import annotations
 

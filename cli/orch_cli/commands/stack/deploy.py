@@ -37,7 +37,7 @@ LOG_LINES: Final = 10
 
 
 def _add_shared_options(parser: argparse.ArgumentParser) -> None:
-    """Adds the options that decide what is deployed, which a plan must accept too."""
+    """Adds the options that determine what is deployed. Both deploy and plan accept them."""
     add_file_options(parser)
     parser.add_argument(
         "--monitor",

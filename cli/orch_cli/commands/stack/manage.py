@@ -211,7 +211,7 @@ async def _remove(stub: ControlAsyncStub, name: str, *, detach: bool) -> int:
 
 
 async def _wait_removed(stub: ControlAsyncStub, name: str, stack_id: str, deadline: float) -> int:
-    """Waits until the stack and its tasks are gone; returns how many tasks are left, 0 for none."""
+    """Waits until the stack and its tasks are gone. Returns the number of tasks that remain."""
     from contextlib import aclosing
 
     from orch_cli.deploy.watch import StackState, follow, stack_filter

@@ -25,7 +25,7 @@ from orch_proto.objects_pb2 import Network, Node, Service, Task
 
 
 def service_context(reader: StoreReader, service: Service, nodes: Mapping[str, Node], now_ms: int) -> ServiceContext:
-    """Returns what the orchestrator will see of a service once its dependencies are ready."""
+    """Returns the orchestrator's view of a service once its dependencies are ready."""
     ready = copy_of(service)
     ready.waits_for = ""
     return ServiceContext(ready, reader.find(Task, service_id=service.id), nodes, now_ms)
@@ -127,7 +127,7 @@ class _Rollout:
 
 
 class _JobRollout(_Rollout):
-    """The remaining tasks of a job's run. Each batch completes, and frees its room, before the next one."""
+    """The remaining tasks of a job run. Each batch completes and frees its resources before the next starts."""
 
     def __init__(self, context: ServiceContext, nodes: NodeSet, networks: Mapping[str, Network]) -> None:
         super().__init__(context, nodes, networks)
@@ -170,7 +170,7 @@ class DryRun:
         for task in reader.all(Task):
             if task_states.should_run(task) or task_states.is_terminal(
                 task
-            ):  # a task that is stopping is about to free its room
+            ):  # a stopping task is about to free its resources
                 nodes.put_task(task, now_ms)
         self._rollouts: dict[str, _Rollout] = {}
         for service in (services[service_id] for service_id in service_ids):
@@ -193,7 +193,7 @@ class DryRun:
             moving = {placement.task.service_id for placement in placements if placement.node_id}
             if not moving and len(active) == len(self._rollouts):
                 return
-            # Stalled services get another turn when the others are done, which may have freed room.
+            # Retry stalled services after the others finish, because resources may have been freed.
             active = [service_id for service_id in active if service_id in moving] or list(self._rollouts)
             yield
 

@@ -1,4 +1,4 @@
-"""Recognises specs that differ only in spelling, as when ``docker stack deploy`` and ``orch deploy`` read one file."""
+"""Recognises equivalent specs, such as those that ``docker stack deploy`` and ``orch deploy`` build from one file."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ _SERVICE_PARTS: Final = ("endpoint", "update", "rollback")
 
 
 def with_current_spelling(spec: ServiceSpec, current: ServiceSpec) -> ServiceSpec:
-    """Returns the spec with the current version of each part that means the same, so that it counts as unchanged."""
+    """Returns the spec with equivalent parts replaced by their stored form, so that they compare as unchanged."""
     if spec == current:
         return spec
     new, old, result = _canonical(spec), _canonical(current), copy_spec(spec)

@@ -1,4 +1,4 @@
-"""Keeps a stack's history, also when a client deploys it one object at a time."""
+"""Maintains a stack's history, even when a client deploys it one object at a time."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ class RequestSeries:
     step: DeployStep = DeployStep.REMOVE
     last_unix_ms: int = 0
     object_ids: set[str] = field(default_factory=set)
-    #: The stack version that the series has created, or 0 while it has changed nothing.
+    #: The stack version that the series created, or 0 if it has not changed anything yet.
     version: int = 0
 
 

@@ -19,7 +19,7 @@ from orch_rpc.errors import FailedPrecondition, OrchError, Unavailable
 
 #: How long a deploy waits for nodes to attach, for example after a manager restart or leader change.
 _ATTACH_WAIT_S: Final = 5.0
-#: How long it waits for them if every image was found. They may have newer ones, but they may also be dead.
+#: How long to wait for nodes if every image was found. Missing nodes may have newer images, but may also be down.
 _NEWER_WAIT_S: Final = 1.0
 _POLL_S: Final = 0.02
 #: The timeout of a registry lookup, and how many nodes try it in turn.
@@ -115,7 +115,7 @@ async def resolve_images(
         raise FailedPrecondition(
             what, f"image {never[0]} is on no node, and its pull_policy is never", _advice(never[0])
         )
-    # A name that only untrusted workers have must not shadow the registry's.
+    # An image found only on untrusted workers must not shadow the one in the registry.
     unconfirmed = [
         reference
         for reference, images in zip(desired, found, strict=True)
@@ -150,7 +150,8 @@ async def resolve_images(
 
 def _pin_latest(facts: ResolvedImages, reference: str, images: list[ImageSummary]) -> None:
     """Pins the most recently tagged image."""
-    # The creation time only decides between tags from older versions of orch: builds inherit it from the cache.
+    # Builds inherit their creation time from the cache, so it only breaks ties between tags from older versions of
+    # orch.
     latest = max(images, key=lambda image: (image.tagged_at_unix_ms, image.created_at_unix_ms, image.id))
     # A registry digest is preferred to the ID, because it also works on other platforms.
     pin = max((_pin(reference, image) for image in images if image.id == latest.id), key=lambda pin: "@" in pin)

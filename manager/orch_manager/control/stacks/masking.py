@@ -1,4 +1,4 @@
-"""Hides secret values from a plan, so that "unchanged" never confirms a reader's guess."""
+"""Hides secret values from a plan, so that a read-only user cannot confirm a guess by seeing "unchanged"."""
 
 from __future__ import annotations
 

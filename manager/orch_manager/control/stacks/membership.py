@@ -1,4 +1,4 @@
-"""Makes stacks out of individually written objects that carry Docker's stack label. See decision 0040."""
+"""Groups individually written objects into stacks by Docker's stack label. See decision 0040."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ def current_author() -> str:
 
 
 class StackMembership:
-    """Keeps stacks in step with their objects, inside the transaction that writes the object."""
+    """Keeps stacks in sync with their objects, within the transaction that writes each object."""
 
     def __init__(self, clock: Clock, ids: IdSource) -> None:
         self._clock = clock
@@ -132,7 +132,7 @@ def _label(item: _Member) -> str:
 
 
 def _is_declared(item: _Member) -> bool:
-    """Returns whether an object stands for an entry of a stack file, unlike logins and objects on their way out."""
+    """Returns whether an object corresponds to a stack file entry. Credentials and objects being removed do not."""
     if isinstance(item, Service | Network):
         return not item.pending_delete
     return is_listed(item)

@@ -20,7 +20,7 @@ def superseded_name(name: str, object_id: str) -> str:
 
 
 def is_marked(item: StoreObject) -> bool:
-    """Returns whether an object is a removed network, secret or config that waits for its last user."""
+    """Returns whether a network, secret or config is marked for deletion once it is no longer in use."""
     if isinstance(item, Secret | Config):
         return PRUNED_LABEL in item.spec.annotations.labels
     return isinstance(item, Network) and item.pending_delete
@@ -37,7 +37,7 @@ def marked(item: _Resource) -> _Resource:
 
 
 def renamed(item: _Resource) -> _Resource:
-    """Returns a copy that leaves its name to a successor."""
+    """Returns a renamed copy, which frees the original name for its replacement."""
     edited = copy_of(item)
     edited.spec.annotations.name = superseded_name(item.spec.annotations.name, item.id)
     return edited

@@ -37,7 +37,7 @@ def with_new_spec(service: Service, spec: ServiceSpec, now_ms: int) -> tuple[Ser
     is_reverting = new_tasks and has_previous and not task_states.needs_new_tasks(service.previous_spec, spec)
     edited.highest_spec_version = max(service.spec_version, service.previous_spec_version, service.highest_spec_version)
     if is_reverting:
-        edited.spec_version = service.previous_spec_version  # slots that still run that version stay
+        edited.spec_version = service.previous_spec_version  # slots that still run that version keep their tasks
     elif new_tasks:
         edited.spec_version = edited.highest_spec_version = edited.highest_spec_version + 1
     if rolls:
@@ -49,7 +49,7 @@ def with_new_spec(service: Service, spec: ServiceSpec, now_ms: int) -> tuple[Ser
             )
         )
     else:
-        # A change in place joins an unfinished update, which must still be able to roll back.
+        # An in-place change becomes part of an unfinished update, which must still be able to roll back.
         becomes_previous = spec != service.spec and state not in UNFINISHED and not service.waits_for
         if becomes_previous:
             edited.ClearField("update_status")
@@ -59,9 +59,9 @@ def with_new_spec(service: Service, spec: ServiceSpec, now_ms: int) -> tuple[Ser
         edited.previous_spec.CopyFrom(service.spec)
         edited.previous_spec_version = service.spec_version
     edited.spec.CopyFrom(spec)
-    edited.ClearField("global_nodes")  # counted again, since the constraints may differ
+    edited.ClearField("global_nodes")  # recounted, because the constraints may have changed
     if is_reverting and service.waits_for:
-        edited.waits_for = ""  # the desired version is the one that runs
+        edited.waits_for = ""  # the desired version is already running
     elif (new_tasks and not task_states.only_limits_differ(service.spec, spec)) or service.waits_for:
         start_waiting(edited, now_ms)
     return edited, rolls
@@ -82,7 +82,7 @@ def with_update_resumed(service: Service, now_ms: int) -> tuple[Service, FieldCh
 
 
 def rollback_spec(service: Service) -> ServiceSpec:
-    """Returns the previous spec. The replica count stays as it is, unless nothing else differs."""
+    """Returns the previous spec. The current replica count is kept unless it is the only difference."""
     spec = ServiceSpec()
     spec.CopyFrom(service.previous_spec)
     spec.mode.CopyFrom(service.spec.mode)

@@ -170,7 +170,7 @@ class NetworkAllocations:
         return " or ".join(str(allocations.subnet) for allocations in self._allocations)
 
     def extend(self, pools: Sequence[IpamPool]) -> bool:
-        """Takes the network's current pools, which are only ever appended to. Returns whether any is new."""
+        """Adopts the network's current pools, an append-only list. Returns whether any pool is new."""
         added = pools[len(self._allocations) :]
         self._allocations += map(SubnetAllocations, added)
         return bool(added)
@@ -208,7 +208,7 @@ class NetworkAllocations:
         Raises:
             AllocationError: one of the families is exhausted.
         """
-        # The newest subnet comes first: an older one is nearly full, and would reuse a released address at once.
+        # Try the newest subnet first. Older ones are nearly full and would reuse a released address immediately.
         return [
             max(
                 reversed(subnets), key=lambda allocations: (allocations.has_owner(owner), not allocations.is_full)

@@ -47,7 +47,7 @@ class Allocator:
         self._starved_tasks: dict[str, None] = {}
         #: Why a service has no virtual address yet, by service ID.
         self._vip_failures: dict[str, str] = {}
-        #: Full networks that cannot grow, until a network or a route goes away.
+        #: Full networks that cannot grow until a network or route is removed.
         self._cannot_grow: set[str] = set()
         self._data_path_port = 0
 
@@ -270,7 +270,7 @@ class Allocator:
             self._reconnect(transaction, edited)
 
     def _reconnect(self, transaction: Transaction, container: Service) -> None:
-        """Applies a change of a standalone container's networks to its task, which keeps running."""
+        """Applies a standalone container's network changes to its running task."""
         desired = container.spec.task.networks
         for task in transaction.find(Task, service_id=container.id):
             if task_states.is_terminal(task) or not is_current_run(task, container) or task.spec.networks == desired:

@@ -55,8 +55,8 @@ def pools_of(cluster: Cluster, version: int) -> tuple[list[str], int]:
 def automatic_subnet(reader: StoreReader, version: int, used: Sequence[Subnet], preferred_length: int = 0) -> Subnet:
     """Chooses a subnet from the cluster's pools that overlaps no network and no address or route of any node.
 
-    If routes cover all pools, the routes of workers are ignored; of the default pools, only in the last one. Otherwise
-    one compromised worker could prevent all new networks.
+    If routes cover all pools, workers' routes are ignored, so that one compromised worker cannot block all new
+    networks. With the default pools, this fallback uses only the last pool.
 
     Args:
         reader: the store.
@@ -86,7 +86,7 @@ def automatic_subnet(reader: StoreReader, version: int, used: Sequence[Subnet], 
 
 
 def cluster_range_check(reader: StoreReader) -> Callable[[Subnet], bool]:
-    """Returns a test for whether a subnet lies in one of the cluster's address pools and overlaps no node's route."""
+    """Returns a predicate that accepts subnets within the cluster's address pools that overlap no node's routes."""
     cluster, routes = next(iter(reader.all(Cluster)), Cluster()), nodes_by_route(reader.all(Node))
     pools = [ipaddress.ip_network(text) for version in (IPV4, IPV6) for text in pools_of(cluster, version)[0]]
 
@@ -98,7 +98,7 @@ def cluster_range_check(reader: StoreReader) -> Callable[[Subnet], bool]:
 
 
 def taken_subnets(reader: StoreReader) -> list[Subnet]:
-    """Returns the subnets that networks have, or have asked for and not yet received."""
+    """Returns the subnets that are allocated to networks or requested by them."""
     pools = (pool for network in reader.all(Network) for pool in network.ipam.pools or network.spec.ipam.pools)
     return [ipaddress.ip_network(pool.subnet, strict=False) for pool in pools if pool.subnet]
 

@@ -53,7 +53,7 @@ class PortAllocations:
         for port in current:
             if host_port_of(port)[1:] not in named:
                 retained.setdefault(_kind(port), []).append(port.published_port)
-        # A new dynamic port must not take the number that a later one keeps.
+        # A new dynamic port must not take a number that a later port in the list already has.
         kinds = {_kind(port) for port in desired if not port.published_port}
         reserved = named | {host_port_of(port)[1:] for port in current if _kind(port) in kinds}
         protocols = {port.protocol or PortProtocol.PORT_PROTOCOL_TCP for port in desired}
@@ -81,7 +81,7 @@ class PortAllocations:
     def _free_numbers(
         self, protocol: PortProtocol.ValueType, service_id: str, reserved: Container[tuple[int, int]]
     ) -> Iterator[int]:
-        """Yields the dynamic ports that no other service has in any mode."""
+        """Yields the dynamic ports that no other service uses in any publishing mode."""
         for number in range(defaults.DYNAMIC_PORT_FIRST, defaults.DYNAMIC_PORT_LAST + 1):
             candidate = PortConfig(protocol=protocol, published_port=number)
             if (protocol, number) not in reserved and not self.owner_of(candidate, service_id):

@@ -72,7 +72,7 @@ class TaskReaper:
 
 
 def _deletable(transaction: Transaction, task: Task) -> bool:
-    """Returns whether a task needs neither to be stopped nor to be kept as history."""
+    """Returns whether a task can be deleted: there is nothing to stop, and it is not needed as history."""
     if task.status.state < task_states.ASSIGNED:
         return True
     if task.desired_state != task_states.REMOVE:

@@ -96,7 +96,7 @@ class RemovalLoop:
                 self._dirty = True
 
     def _drop_superseded(self, transaction: Transaction) -> None:
-        """Deletes unused replaced and pruned secrets and configs. Replaced ones stay for a manual rollback."""
+        """Deletes replaced or pruned secrets and configs once unused, except those kept for a manual rollback."""
         left = False
         for kind in (Secret, Config):
             items: list[Any] = transaction.all(kind)

@@ -23,7 +23,7 @@ from orch_proto import defaults
 from orch_proto.objects_pb2 import Node, Service, Task
 
 _log = logs.get("manager")
-#: The past events from which deadlines are counted, and by which tasks are ordered.
+#: The timestamps that are used to compute deadlines and to order tasks.
 _FIELDS: Final[dict[Kind, tuple[str, ...]]] = {
     Node: ("status.since_unix_ms",),
     Service: (
@@ -54,7 +54,7 @@ class TimestampCorrector:
         self._offset_ms = 0
         self._offset_ms = self._step_ms()
         self._check_future = False
-        #: Objects written since a clock step that is not handled yet, as they were before it.
+        #: The earlier versions of objects that were written after a clock step but before its correction.
         self._before_step: dict[str, StoreObject | None] = {}
         #: The objects of the current correction, with their uncorrected timestamps.
         self._originals: list[StoreObject] = []
@@ -62,7 +62,7 @@ class TimestampCorrector:
         self._correct: Callable[[int], int] = int
 
     def reset(self, reader: StoreReader) -> None:  # noqa: ARG002 - every loop has the same methods
-        """Repeats the current correction, whose last writes may be lost, and looks for timestamps in the future."""
+        """Restarts any correction in progress, as its last writes may be lost, and checks for future timestamps."""
         self._done = 0
         self._check_future = True
 
@@ -113,7 +113,7 @@ class TimestampCorrector:
         self._before_step.clear()
 
     def _rewrite(self, transaction: Transaction, original: StoreObject) -> None:
-        """Corrects the timestamps that nobody has written since `original`."""
+        """Corrects the timestamps that are unchanged from `original`."""
         current = transaction.get(type(original), original.id)
         if current is None:
             return

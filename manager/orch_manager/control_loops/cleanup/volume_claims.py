@@ -1,4 +1,4 @@
-"""Records on each node which slots have used its named local volumes, so that the scheduler returns them there."""
+"""Records which slots have used a node's named local volumes, so that the scheduler places them there again."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ class VolumeClaimRecorder:
     def __init__(self) -> None:
         #: The node ID of each claim that is still to be recorded.
         self._pending: dict[_Key, str] = {}
-        #: The names of the jobs among them.
+        #: The names of the jobs that have pending claims.
         self._jobs: set[str] = set()
         #: By node ID: the version that was indexed, its claims, and its released volumes.
         self._indexed: dict[str, tuple[Node, set[_Key], set[str]]] = {}
@@ -56,7 +56,7 @@ class VolumeClaimRecorder:
                     self._jobs.add(new.service_name)
 
     def has_work(self) -> bool:
-        """Returns whether claims wait to be recorded."""
+        """Returns whether any claims are waiting to be recorded."""
         return bool(self._pending)
 
     def step(self, transaction: Transaction) -> int | None:
@@ -107,7 +107,7 @@ class VolumeClaimRecorder:
         counts = Counter((claim.volume, claim.service_name) for claim in retained)
         for volume, name, slot in added:
             counts[volume, name] += 1
-            # A job has a slot for every completion, and must not use up the node's room for claims.
+            # A job has one slot per completion, so it could otherwise exhaust the node's claim limit.
             if name not in self._jobs or counts[volume, name] <= defaults.JOB_VOLUME_CLAIMS:
                 desired.append((volume, name, slot))
         return retained + _fitting_claims(node.id, retained, desired, prefixes)

@@ -46,14 +46,14 @@ def is_in_progress(service: Service, tasks: Iterable[Task]) -> bool:
 
 
 def counted_nodes(context: ServiceContext) -> set[str]:
-    """Returns the IDs of the nodes that a global job counts: eligible ones, and those with a task or a result."""
+    """Returns the IDs of a global job's nodes: those that are eligible or already have a task or result."""
     run = current_run(context.service, context.tasks)
     started = {slot.task.node_id for slot in run.values() if slot.state is not SlotState.RETRY}
     return started.union(slots.eligible_nodes(context.service, context.nodes))
 
 
 def due_slots(context: ServiceContext, run: Mapping[Slot, JobSlot]) -> list[Slot]:
-    """Returns the slots that need a first or another attempt, in the order in which they start."""
+    """Returns the slots that need a first attempt or a retry, in start order."""
     service = context.service
     desired: Sequence[Slot] = range(1, service.spec.mode.replicated_job.total_completions + 1)
     if is_global(service):

@@ -255,7 +255,7 @@ def _check_dependencies(transaction: Transaction, service: Service) -> None:
 
 
 def _only_claims_differ(old: StoreObject | None, new: StoreObject | None) -> bool:
-    """Returns whether a node changed in nothing but its volume claims, which concern only the scheduler."""
+    """Returns whether only a node's volume claims changed. They matter only to the scheduler."""
     if not isinstance(old, Node) or not isinstance(new, Node) or old.volume_claims == new.volume_claims:
         return False
     others = (field.name for field in Node.DESCRIPTOR.fields if field.name not in ("meta", "volume_claims"))

@@ -91,12 +91,12 @@ def _up_since_ms(task: Task) -> int:
 
 
 def _delay_end_ms(slots: Slots, config: UpdateConfig, failures: list[Task]) -> int:
-    """Returns when the update moves on from a slot with these failed tasks: `delay` after the first failure."""
+    """Returns the time at which the update moves past a failed slot, which is `delay` after its first failure."""
     first = min(failures, key=lambda task: task.status.timestamp_unix_ms)
     end_ms = first.status.timestamp_unix_ms + config.delay_ms
     if not first.restart_count:
         return end_ms
-    # A crash loop has pushed the first failure out of the history, so `end_ms` recedes with every restart.
+    # A crash loop has pushed the first failure out of the history, so every restart would postpone `end_ms`.
     started = sum(not all(map(slots.is_outdated, tasks)) for tasks in slots.all.values())
     return min(end_ms, slots.context.service.update_status.started_at_unix_ms + started * config.delay_ms)
 
@@ -190,7 +190,7 @@ def decide(context: ServiceContext) -> tuple[Decisions, SetUpdateState | None]:
 
 
 def _stop_blocking_tasks(slots: Slots, decisions: Decisions) -> None:
-    """Frees a start-first update that found no room and was then changed to stop-first."""
+    """Unblocks a start-first update that ran out of capacity and was then changed to stop-first."""
     for live in (tasks for slot, tasks in slots.live.items() if slots.accepts_new_task(slot)):
         if any(task.status.state == task_states.PENDING and not slots.is_outdated(task) for task in live):
             reason = "making room for its replacement"

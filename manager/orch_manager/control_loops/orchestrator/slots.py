@@ -87,7 +87,7 @@ class ServiceContext:
     tasks: Sequence[Task]
     nodes: Mapping[str, Node]
     now_ms: int
-    #: When this leader took over. Time before that does not count against a task: it may be a clock difference.
+    #: When this leader took over. Earlier time does not count against a task, because it may be due to clock skew.
     leader_since_ms: int = 0
     #: If set, changing the memory limit requires new tasks, because the scheduler enforces the quota.
     has_memory_quota: bool = False
@@ -126,7 +126,7 @@ class Slots:
 
     @cached_property
     def misplaced(self) -> set[str]:
-        """IDs of the live tasks that a changed placement moves: their node does not meet it, or has too many."""
+        """IDs of the live tasks whose node no longer satisfies the placement or exceeds the per-node task limit."""
         placement = self.spec.task.placement
         live = [task for tasks in self.live.values() for task in tasks]
         changed = [task for task in live if task.spec.placement != placement]
@@ -230,7 +230,7 @@ def eviction_reason(task: Task, context: ServiceContext) -> tuple[str, int]:
     if node.spec.availability == NodeAvailability.NODE_AVAILABILITY_DRAIN:
         return f"node {name} is drained", 0
     if reason := node.description.stop_reason:
-        # The disconnect grace is for tasks that may still be running. These are known to stop.
+        # The disconnect grace period is for tasks that may still be running. These are known to be stopping.
         return f"node {name} {task_states.stop_phrase(reason, is_down=not task_states.node_is_up(node))}", 0
     broken = first_violated(tuple(task.spec.placement.constraints), node)
     if broken:
@@ -415,7 +415,7 @@ def _remove_slots(slots: Slots, decisions: Decisions, occupied: set[Slot], surpl
     idle = sorted(
         (slot for slot in occupied if slot not in best or best[slot].status.state != task_states.RUNNING), reverse=True
     )
-    # Scaling up fills the lowest slots, so those must be the ones whose volumes stayed in use.
+    # Scaling up fills the lowest slots first, so keep those slots and their volumes in use.
     first_to_go = sorted(occupied, reverse=True) if stays_with_volumes(slots.spec.task) else idle
     removed.update(first_to_go[:surplus])
     while len(removed) < surplus:

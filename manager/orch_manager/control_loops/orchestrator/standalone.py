@@ -1,4 +1,4 @@
-"""Decides about the tasks of a standalone container. Each run of the container is one task in slot 1."""
+"""Reconciles the tasks of a standalone container. Each run of the container is one task in slot 1."""
 
 from __future__ import annotations
 

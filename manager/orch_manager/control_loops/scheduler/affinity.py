@@ -19,7 +19,7 @@ _RULES: Final = tuple(check for name, check in FILTERS if name not in ("ready", 
 
 @dataclass(frozen=True, slots=True)
 class Affinity:
-    """The nodes that a task is restricted to. Without any, it may run anywhere."""
+    """The nodes that a task is restricted to. If there are none, it may run anywhere."""
 
     node_ids: tuple[str, ...] = ()
     #: The volumes that cause the restriction.
@@ -51,7 +51,11 @@ class Affinities:
         return task.slot in self._own
 
     def for_task(self, task: Task) -> Affinity:
-        """Returns the slot's own node, else nodes where other services have the volumes, else unused copies."""
+        """Returns the nodes to which a task is restricted.
+
+        In order of preference: the slot's previous node, nodes where other services use the volumes, and nodes with
+        unused copies.
+        """
         if self.has_claim(task):
             return _most_complete(self._own[task.slot])
         requirements, infos = self._requirements, self._nodes.infos
@@ -96,7 +100,7 @@ class Affinities:
 
 
 def _most_complete(claims: Iterable[Claim]) -> Affinity:
-    """Restricts to the nodes that hold the largest number of the claimed volumes."""
+    """Returns an affinity for the nodes that hold the most claimed volumes."""
     held: dict[str, set[str]] = {}
     for claim in claims:
         held.setdefault(claim.node_id, set()).add(claim.volume)

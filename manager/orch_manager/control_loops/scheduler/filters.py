@@ -171,7 +171,7 @@ def first_rejection(requirements: Requirements, info: NodeInfo) -> tuple[str, st
 
 
 def may_fit_after_stops(requirements: Requirements, info: NodeInfo) -> bool:
-    """Returns whether a node is stopping tasks and lacks nothing but what they may free: resources and host ports."""
+    """Returns whether a node lacks only resources or host ports that its stopping tasks may release."""
     permanent = (check for _, check in FILTERS if check not in (_resources, _host_ports))
     return info.has_stopping_tasks and not any(check(requirements, info) for check in permanent)
 

@@ -66,7 +66,7 @@ class _Branch:
         self.heap: list[_Rank] = []
 
     def empty(self) -> bool:
-        """Returns whether no node below can take a further task."""
+        """Returns whether all nodes in this branch are full."""
         return not self.heap and all(branch.empty() for branch in self.branches.values())
 
 

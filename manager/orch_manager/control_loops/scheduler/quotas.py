@@ -48,7 +48,10 @@ class _Account:
 
 
 def _slot_usage(memory_bytes: list[int]) -> Usage:
-    """Returns a slot's usage. The smallest of several tasks is free, so that updates work under a full quota."""
+    """Returns a slot's usage.
+
+    If it has several tasks, the smallest is not counted, so that updates can proceed when the quota is exhausted.
+    """
     charged = sorted(memory_bytes)[1:] or memory_bytes
     return Usage(len(charged), sum(charged))
 

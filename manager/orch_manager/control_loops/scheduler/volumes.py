@@ -19,7 +19,7 @@ _PER_TASK_OR_NODE: Final = re.compile(r"\{\{[^{}]*\.(?:Node\.|Task\.(?:ID|Name))
 
 @dataclass(frozen=True, slots=True)
 class Claim:
-    """A slot of a service uses a volume on a node."""
+    """A record that a service's slot uses a volume on a node."""
 
     volume: str
     service_name: str
