@@ -6,90 +6,23 @@ and docker/cli's stack loader.
 
 from __future__ import annotations
 
-import enum
-from collections.abc import Mapping
-from typing import Final, NamedTuple
+from typing import Final
 
+from orch_compose.schema import (
+    EXTENSION,
+    LABELS,
+    SCALAR,
+    STRING_OR_LIST,
+    Merge,
+    Shape,
+    Table,
+    accept,
+    not_yet,
+    reject,
+    supported,
+    warn,
+)
 
-class Support(enum.Enum):
-    """The level of support for an attribute."""
-
-    SUPPORTED = "supported"
-    ACCEPTED = "accepted, no effect"
-    WARNED = "ignored with a warning"
-    NOT_YET = "not supported yet"
-    REFUSED = "refused"
-
-
-class Shape(enum.Flag):
-    """The YAML types that a value may have."""
-
-    SCALAR = enum.auto()  # a single value
-    LIST = enum.auto()  # a list of scalars
-    PAIRS = enum.auto()  # a mapping from names to scalars
-    TABLE = enum.auto()  # a mapping with the fixed keys in ``children``
-    NAMED = enum.auto()  # a mapping from names to tables or null
-    ENTRIES = enum.auto()  # a list of tables
-    MULTI = enum.auto()  # with PAIRS: a name may have a list of values
-    ANY = enum.auto()  # not validated
-
-
-class Merge(enum.Enum):
-    """The rule for merging a value with the one from an earlier file."""
-
-    DEFAULT = "replace scalars, merge mappings by key, concatenate lists without duplicates"
-    REPLACE = "the later one replaces the earlier"
-    BY_TARGET = "entries with the same target replace each other"
-    BY_PORT = "entries with the same address, ports and protocol replace each other"
-    LOGGING = "merge options if the driver is the same, otherwise replace them"
-
-
-class Attribute(NamedTuple):
-    """A row of the table. ``note`` appears in messages and in the documentation."""
-
-    support: Support
-    shape: Shape
-    note: str = ""
-    children: Mapping[str, Attribute] | None = None
-    merge: Merge = Merge.DEFAULT
-
-
-Table = Mapping[str, Attribute]
-
-SCALAR: Final = Shape.SCALAR
-STRING_OR_LIST: Final = Shape.SCALAR | Shape.LIST
-LABELS: Final = Shape.LIST | Shape.PAIRS
-ANY: Final = Shape.ANY
-
-
-def supported(
-    shape: Shape = SCALAR, note: str = "", children: Table | None = None, merge: Merge = Merge.DEFAULT
-) -> Attribute:
-    """Declares a supported attribute."""
-    return Attribute(Support.SUPPORTED, shape, note, children, merge)
-
-
-def accept(note: str, shape: Shape = ANY) -> Attribute:
-    """Declares an attribute that is accepted but has no effect."""
-    return Attribute(Support.ACCEPTED, shape, note)
-
-
-def warn(note: str, shape: Shape = ANY) -> Attribute:
-    """Declares an attribute that is ignored with a warning."""
-    return Attribute(Support.WARNED, shape, note)
-
-
-def not_yet(note: str = "") -> Attribute:
-    """Declares an attribute that is rejected because it is not implemented yet."""
-    return Attribute(Support.NOT_YET, ANY, note)
-
-
-def reject(note: str) -> Attribute:
-    """Declares an attribute that is rejected by design."""
-    return Attribute(Support.REFUSED, ANY, note)
-
-
-_EXTENSION: Final = accept("extension fields are ignored")
 _GPUS: Final = (
     "docker stack deploy rejects it too; use reservations.generic_resources, and list the devices in `devices`"
 )
@@ -183,7 +116,7 @@ SERVICE_NETWORK: Final[Table] = {
     "link_local_ips": warn("not used"),
     "mac_address": warn("orch assigns MAC addresses itself, as Swarm does"),
     "ipv6_address": supported(note="same requirements as ipv4_address"),
-    "x-": _EXTENSION,
+    "x-": EXTENSION,
 }
 
 PORT: Final[Table] = {
@@ -233,7 +166,7 @@ UPDATE: Final[Table] = {
     "monitor": supported(note="default 5s"),
     "max_failure_ratio": supported(note="0 to 1"),
     "order": supported(note="stop-first, start-first"),
-    "x-": _EXTENSION,
+    "x-": EXTENSION,
 }
 
 LIMITS: Final[Table] = {
@@ -293,7 +226,7 @@ DEPLOY: Final[Table] = {
             "max_replicas_per_node": supported(),
         },
     ),
-    "x-": _EXTENSION,
+    "x-": EXTENSION,
 }
 
 X_ORCH: Final[Table] = {
@@ -469,7 +402,7 @@ SERVICE: Final[Table] = {
     ),
     "working_dir": supported(),
     "x-orch": supported(Shape.TABLE, "orch's own settings", X_ORCH),
-    "x-": _EXTENSION,
+    "x-": EXTENSION,
 }
 
 # ---- top level ---------------------------------------------------------------------------------------
@@ -507,7 +440,7 @@ NETWORK: Final[Table] = {
     "labels": supported(LABELS),
     "enable_ipv4": supported(note="false: IPv6 only"),
     "enable_ipv6": supported(note="implied by an IPv6 subnet in ipam"),
-    "x-": _EXTENSION,
+    "x-": EXTENSION,
 }
 
 VOLUME: Final[Table] = {
@@ -522,7 +455,7 @@ VOLUME: Final[Table] = {
     ),
     "labels": supported(LABELS),
     "x-cluster-spec": warn("cluster volumes (CSI) are not part of orch"),
-    "x-": _EXTENSION,
+    "x-": EXTENSION,
 }
 
 _SECRET_OR_CONFIG: Final[Table] = {
@@ -536,7 +469,7 @@ _SECRET_OR_CONFIG: Final[Table] = {
     "template_driver": supported(
         note='golang, with if but without range: {{.Service.Name}}, {{env "NAME"}}, {{secret "file"}} …'
     ),
-    "x-": _EXTENSION,
+    "x-": EXTENSION,
 }
 SECRET: Final[Table] = {
     **_SECRET_OR_CONFIG,
@@ -563,10 +496,5 @@ TOP: Final[Table] = {
         },
     ),
     "models": reject("models are not part of orch"),
-    "x-": _EXTENSION,
+    "x-": EXTENSION,
 }
-
-
-def find(table: Table, key: str) -> Attribute | None:
-    """Returns the row for ``key``. Unlisted ``x-`` keys share one row."""
-    return table.get(key) or (table.get("x-", _EXTENSION) if key.startswith("x-") else None)

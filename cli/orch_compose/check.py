@@ -5,7 +5,8 @@ Each file is checked before merging, so that every message points to a line that
 
 from __future__ import annotations
 
-from orch_compose.attributes import TOP, Attribute, Shape, Support, Table, find
+from orch_compose.attributes import TOP
+from orch_compose.schema import Attribute, Shape, Support, Table, find
 from orch_compose.syntax.nodes import ListNode, MapNode, Mark, Node, ScalarNode, describe, is_null, to_plain
 from orch_compose.syntax.report import Report, did_you_mean
 

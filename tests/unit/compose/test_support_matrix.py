@@ -7,7 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from orch_compose.attributes import TOP, Attribute, Shape, Support, Table
+from orch_compose.attributes import TOP
+from orch_compose.schema import Attribute, Shape, Support, Table
 from orch_compose.support_matrix import replace
 
 PAGE = Path(__file__).resolve().parents[3] / "docs" / "compose.md"
