@@ -20,6 +20,7 @@ from orch_model.docker.listeners import GatewayListener
 from orch_model.support import logs
 from orch_proto import defaults
 from orch_rpc.addresses import Address
+from orch_rpc.callers import share_of
 from orch_rpc.errors import OrchError
 from orch_rpc.rate_limit import RateLimit
 
@@ -104,7 +105,7 @@ class ConnectionTable:
                 del self._connections[protocol]
             elif now > connection.deadline or connection.listener not in self._listeners or not connection.is_trusted():
                 connection.abort()
-        self._counts = Counter(each.principal.name for each in self._connections.values())
+        self._counts = Counter(share_of(each.principal.name) for each in self._connections.values())
         return now - self._last_used
 
     def _resume(self, listener: GatewayListener) -> None:
@@ -174,7 +175,7 @@ class ConnectionTable:
             return
         protocol = self._new_protocol()
         self._connections[protocol] = connection
-        self._counts[connection.principal.name] += 1
+        self._counts[share_of(connection.principal.name)] += 1
         connection.transport, _ = await asyncio.get_running_loop().connect_accepted_socket(lambda: protocol, plain)
 
     async def follow_roots(self) -> None:
@@ -191,9 +192,10 @@ class ConnectionTable:
             log.warning(event, **fields)
 
     def _has_room(self, listener: GatewayListener, principal: Principal) -> bool:
-        # Tasks and remote users must not be able to lock out the node's administrators.
-        is_full = listener.kind != "local" and len(self._connections) >= defaults.GATEWAY_CONNECTIONS
-        return not is_full and self._counts[principal.name] < defaults.GATEWAY_CLIENT_CONNECTIONS
+        # Tasks and remote users leave as many connections free as they hold, and never lock out local administrators.
+        held = self._counts[share_of(principal.name)]
+        is_full = listener.kind != "local" and len(self._connections) + held >= defaults.GATEWAY_CONNECTIONS
+        return not is_full and held < defaults.GATEWAY_CLIENT_CONNECTIONS
 
 
 def _too_many_connections() -> bytes:

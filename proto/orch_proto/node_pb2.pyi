@@ -1371,6 +1371,7 @@ class NodeCall(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     CALL_ID_FIELD_NUMBER: _builtins.int
+    CLIENT_FIELD_NUMBER: _builtins.int
     IMAGE_LIST_FIELD_NUMBER: _builtins.int
     IMAGE_INSPECT_FIELD_NUMBER: _builtins.int
     IMAGE_REMOVE_FIELD_NUMBER: _builtins.int
@@ -1386,6 +1387,8 @@ class NodeCall(_message.Message):
     PORTS_TRY_FIELD_NUMBER: _builtins.int
     IMAGE_TRANSFERS_FIELD_NUMBER: _builtins.int
     call_id: _builtins.str
+    client: _builtins.str
+    """Whose share of the node's capacity the call uses (`Caller.share`). The server overwrites it."""
     @_builtins.property
     def image_list(self) -> Global___ImageListCall: ...
     @_builtins.property
@@ -1418,6 +1421,7 @@ class NodeCall(_message.Message):
         self,
         *,
         call_id: _builtins.str = ...,
+        client: _builtins.str = ...,
         image_list: Global___ImageListCall | None = ...,
         image_inspect: Global___ImageInspectCall | None = ...,
         image_remove: Global___ImageRemoveCall | None = ...,
@@ -1435,7 +1439,7 @@ class NodeCall(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["call", b"call", "disk_usage", b"disk_usage", "image_inspect", b"image_inspect", "image_list", b"image_list", "image_remove", b"image_remove", "image_resolve", b"image_resolve", "image_tag", b"image_tag", "image_transfers", b"image_transfers", "network_examine", b"network_examine", "ports_try", b"ports_try", "task_stats", b"task_stats", "volume_create", b"volume_create", "volume_list", b"volume_list", "volume_prune", b"volume_prune", "volume_remove", b"volume_remove"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["call", b"call", "call_id", b"call_id", "disk_usage", b"disk_usage", "image_inspect", b"image_inspect", "image_list", b"image_list", "image_remove", b"image_remove", "image_resolve", b"image_resolve", "image_tag", b"image_tag", "image_transfers", b"image_transfers", "network_examine", b"network_examine", "ports_try", b"ports_try", "task_stats", b"task_stats", "volume_create", b"volume_create", "volume_list", b"volume_list", "volume_prune", b"volume_prune", "volume_remove", b"volume_remove"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["call", b"call", "call_id", b"call_id", "client", b"client", "disk_usage", b"disk_usage", "image_inspect", b"image_inspect", "image_list", b"image_list", "image_remove", b"image_remove", "image_resolve", b"image_resolve", "image_tag", b"image_tag", "image_transfers", b"image_transfers", "network_examine", b"network_examine", "ports_try", b"ports_try", "task_stats", b"task_stats", "volume_create", b"volume_create", "volume_list", b"volume_list", "volume_prune", b"volume_prune", "volume_remove", b"volume_remove"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType_call: _TypeAlias = _typing.Literal["image_list", "image_inspect", "image_remove", "image_tag", "volume_list", "volume_remove", "volume_create", "volume_prune", "task_stats", "image_resolve", "disk_usage", "network_examine", "ports_try", "image_transfers"]  # noqa: Y015
     _WhichOneofArgType_call: _TypeAlias = _typing.Literal["call", b"call"]  # noqa: Y015
@@ -2219,6 +2223,7 @@ Global___AttachedStreams: _TypeAlias = AttachedStreams  # noqa: Y015
 class RelayCall(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
+    CLIENT_FIELD_NUMBER: _builtins.int
     STACK_PREFIX_FIELD_NUMBER: _builtins.int
     RESERVED_IMAGES_FIELD_NUMBER: _builtins.int
     COPY_OUT_FIELD_NUMBER: _builtins.int
@@ -2240,6 +2245,8 @@ class RelayCall(_message.Message):
     IMAGE_FETCH_FIELD_NUMBER: _builtins.int
     REGISTRY_CHECK_FIELD_NUMBER: _builtins.int
     IMAGE_PRUNE_FIELD_NUMBER: _builtins.int
+    client: _builtins.str
+    """Whose share of the node's capacity the call uses (`Caller.share`). The server overwrites it."""
     stack_prefix: _builtins.str
     """Set by the manager for the image calls of a limited user (orch_model/image_scope.py)."""
     @_builtins.property
@@ -2285,6 +2292,7 @@ class RelayCall(_message.Message):
     def __init__(
         self,
         *,
+        client: _builtins.str = ...,
         stack_prefix: _builtins.str = ...,
         reserved_images: _abc.Iterable[_builtins.str] | None = ...,
         copy_out: Global___CopyOutCall | None = ...,
@@ -2309,7 +2317,7 @@ class RelayCall(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["attach", b"attach", "call", b"call", "changes", b"changes", "copy_in", b"copy_in", "copy_out", b"copy_out", "exec", b"exec", "image_build", b"image_build", "image_fetch", b"image_fetch", "image_import", b"image_import", "image_load", b"image_load", "image_prune", b"image_prune", "image_pull", b"image_pull", "image_push", b"image_push", "image_save", b"image_save", "kill", b"kill", "logs", b"logs", "path_stat", b"path_stat", "pause", b"pause", "processes", b"processes", "registry_check", b"registry_check"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["attach", b"attach", "call", b"call", "changes", b"changes", "copy_in", b"copy_in", "copy_out", b"copy_out", "exec", b"exec", "image_build", b"image_build", "image_fetch", b"image_fetch", "image_import", b"image_import", "image_load", b"image_load", "image_prune", b"image_prune", "image_pull", b"image_pull", "image_push", b"image_push", "image_save", b"image_save", "kill", b"kill", "logs", b"logs", "path_stat", b"path_stat", "pause", b"pause", "processes", b"processes", "registry_check", b"registry_check", "reserved_images", b"reserved_images", "stack_prefix", b"stack_prefix"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["attach", b"attach", "call", b"call", "changes", b"changes", "client", b"client", "copy_in", b"copy_in", "copy_out", b"copy_out", "exec", b"exec", "image_build", b"image_build", "image_fetch", b"image_fetch", "image_import", b"image_import", "image_load", b"image_load", "image_prune", b"image_prune", "image_pull", b"image_pull", "image_push", b"image_push", "image_save", b"image_save", "kill", b"kill", "logs", b"logs", "path_stat", b"path_stat", "pause", b"pause", "processes", b"processes", "registry_check", b"registry_check", "reserved_images", b"reserved_images", "stack_prefix", b"stack_prefix"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType_call: _TypeAlias = _typing.Literal["copy_out", "copy_in", "processes", "pause", "attach", "kill", "path_stat", "changes", "logs", "exec", "image_load", "image_import", "image_build", "image_pull", "image_push", "image_save", "image_fetch", "registry_check", "image_prune"]  # noqa: Y015
     _WhichOneofArgType_call: _TypeAlias = _typing.Literal["call", b"call"]  # noqa: Y015

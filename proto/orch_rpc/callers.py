@@ -83,6 +83,11 @@ class Caller:
         """Whether the caller is a manager or a worker."""
         return self.kind in (CallerKind.MANAGER, CallerKind.WORKER)
 
+    @property
+    def share(self) -> str:
+        """The name under which the caller competes for streams and threads. Empty for administrators and nodes."""
+        return share_of(self.id) if self.user_role in (UserRole.READ, UserRole.DEPLOY) else ""
+
     def to_metadata(self) -> tuple[tuple[str, bytes], ...]:
         """Returns the metadata that a manager adds when it forwards a call for this caller."""
         values = {
@@ -99,6 +104,11 @@ class Caller:
 
 LOCAL: Final = Caller(CallerKind.LOCAL)
 ANONYMOUS: Final = Caller(CallerKind.ANONYMOUS)
+
+
+def share_of(user: str) -> str:
+    """Returns the name that a user's limits are counted under. The tasks of a service count as one client."""
+    return user.partition(".")[0] if user.startswith("task:") else user
 
 
 def act_as(name: str, role: UserRole, stack_prefix: str = "", address: str = "") -> tuple[tuple[str, bytes], ...]:

@@ -19,6 +19,7 @@ from orch_agent.errors import LinkRefused, RelayFailed
 from orch_agent.runtime import EventSink
 from orch_agent.task.controller import TaskController
 from orch_agent.task.stopping import KILL_WAIT_S
+from orch_model.support.fair_share import FairSlots
 from orch_proto import node_pb2 as calls
 from orch_runtime import names
 from orch_runtime.errors import InvalidConfig
@@ -48,7 +49,7 @@ class ContainerCalls:
         self._record_event = record_event
         self._runtime_socket = runtime_socket
         self._controllers = controllers
-        self._active_calls = 0
+        self._slots = FairSlots(MAX_CALLS)
 
     async def serve(self, call: calls.RelayCall, stream: Stream) -> None:
         """Serves a call until it completes.
@@ -65,18 +66,12 @@ class ContainerCalls:
             raise RelayFailed(
                 "NOT_FOUND", f"task {task_id} is no longer running on this node; check it with orch ps -a"
             )
-        if self._active_calls >= MAX_CALLS:
-            raise RelayFailed(
-                "RESOURCE_EXHAUSTED",
-                f"this node already has {MAX_CALLS} open container calls; close some and try again",
-            )
-        self._active_calls += 1
+        reason = "this node has too many open container calls; close some and try again"
         try:
-            await self._serve(kind, call, controller, ClientStream(stream))
+            with self._slots.hold(call.client, RelayFailed("RESOURCE_EXHAUSTED", reason)):
+                await self._serve(kind, call, controller, ClientStream(stream))
         except LinkRefused as error:
             raise RelayFailed("FAILED_PRECONDITION", str(error)) from error
-        finally:
-            self._active_calls -= 1
 
     async def _serve(self, kind: str, call: calls.RelayCall, controller: TaskController, client: ClientStream) -> None:
         task_id = controller.task.id

@@ -44,9 +44,10 @@ from orch_images.store import ImageStore
 from orch_model.build import session as protocol
 from orch_model.build.session import BuildSession, SessionBroken
 from orch_model.image_scope import ImageScope
+from orch_proto import defaults
 
 #: New builds are rejected while this many jobs are running.
-MAX_JOBS = 64
+MAX_JOBS = defaults.IMAGE_JOBS
 #: How long a cancelled job may spend cleaning up.
 CLEANUP_TIMEOUT_S = 5.0
 #: How long a client may stay silent while a build waits for its files.

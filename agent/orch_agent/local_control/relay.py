@@ -10,6 +10,7 @@ from typing import Any
 from orch_agent.local_control.view import LocalView
 from orch_proto.dispatcher_pb2 import RelayDown, RelayUp
 from orch_proto.node_pb2 import RelayCall, RelayOutput
+from orch_rpc.authorization import current_call
 from orch_rpc.errors import OrchError, Unavailable
 
 
@@ -69,6 +70,7 @@ async def relay_locally(
         Unavailable: the agent stopped during the call.
     """
     stream = _LoopbackStream()
+    call.client = current_call().caller.share
 
     async def serve() -> None:
         try:

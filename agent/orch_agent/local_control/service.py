@@ -90,6 +90,7 @@ class LocalControlService:
             raise needs_manager(f"run {kind.replace('_', ' ')}")
         if request.call.volume_create.options:
             raise needs_manager("create a volume with driver options")
+        request.call.client = current_call().caller.share
         result = await view.calls.handle(request.call)
         hide_other_stacks(result, (controller.task for controller in view.controllers.values()))
         answer = control.NodeResponse(node_id=view.node.id, node_hostname=view.node.description.hostname, result=result)

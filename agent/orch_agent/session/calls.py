@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import re
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
@@ -17,6 +16,7 @@ from orch_agent.network.port_conflicts import try_ports
 from orch_agent.observability.disk_usage import container_usage, disk_usage
 from orch_agent.observability.stats import StatsReader
 from orch_agent.packet_client import PacketLink
+from orch_agent.session.client_threads import run_for_client
 from orch_agent.volumes.store import InvalidVolumeName, Volume, VolumeError, VolumeInUse, VolumeNotFound, VolumeStore
 from orch_images import reference
 from orch_images.errors import ImageError, ImageInUse, ImageNotFound, InvalidReference
@@ -125,7 +125,7 @@ class NodeCallHandler:
             if call.WhichOneof("call") == "ports_try":
                 trials = await try_ports(self._network, call.ports_try.ports)
                 return calls.NodeCallResult(call_id=call.call_id, ports_try=calls.PortsTryResult(trials=trials))
-            return await asyncio.to_thread(self._handle_call, call)
+            return await run_for_client(call.client, lambda: self._handle_call(call))
         except Exception as error:
             failure = call_error(error)
             if failure.code == "INTERNAL":

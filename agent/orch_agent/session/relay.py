@@ -9,6 +9,7 @@ import asyncio
 import os
 import tempfile
 from collections.abc import AsyncIterator, Mapping
+from contextlib import AbstractContextManager, nullcontext
 from pathlib import Path
 
 import grpc
@@ -25,6 +26,7 @@ from orch_agent.observability import logs as container_logs
 from orch_agent.observability.log_order import merge_by_time
 from orch_agent.runtime import EventSink
 from orch_agent.session.calls import call_error, image_summary, unix_ms
+from orch_agent.session.client_threads import run_for_client
 from orch_agent.task.controller import TaskController
 from orch_agent.task.preparation import TaskPreparer
 from orch_images.model import ImageInfo
@@ -33,6 +35,7 @@ from orch_images.registry.pull import check_login
 from orch_images.store import ImageStore
 from orch_model.prune_filters import is_selected
 from orch_model.support import logs
+from orch_model.support.fair_share import FairSlots
 from orch_model.templates.placeholders import NodeFacts
 from orch_proto import defaults, dispatcher_pb2_grpc
 from orch_proto import dispatcher_pb2 as dispatcher
@@ -88,6 +91,7 @@ class RelayServer:
         self._peers = peers
         self._collection = collection
         self._containers = ContainerCalls(runtime_socket, controllers, record_event)
+        self._image_slots = FairSlots(defaults.IMAGE_JOBS)
 
     async def serve(self, relay_id: str, channel: grpc.aio.Channel) -> None:
         """Opens a relay stream and serves the call on it. Errors are sent to the client."""
@@ -113,7 +117,8 @@ class RelayServer:
     async def respond(self, call: calls.RelayCall, stream: Stream) -> None:
         """Serves a call on an open stream. Errors other than the loss of the stream are sent to the client."""
         try:
-            await self._serve_call(call, stream)
+            with self._image_slot(call):
+                await self._serve_call(call, stream)
         except (grpc.aio.AioRpcError, asyncio.InvalidStateError):
             raise
         except Exception as error:
@@ -123,6 +128,13 @@ class RelayServer:
             if failure.code == "INTERNAL":
                 log.exception("relay.failed", error, call=str(call.WhichOneof("call")))  # noqa: PLE1205, TRY401 -- not a standard logger
             await _send(stream, calls.RelayOutput(error=failure))
+
+    def _image_slot(self, call: calls.RelayCall) -> AbstractContextManager[None]:
+        """Limits the image jobs of users other than administrators, because each job has a process."""
+        if not (call.client and (call.WhichOneof("call") or "").startswith("image_")):
+            return nullcontext()
+        reason = "this node has too many open image transfers and builds; close some and try again"
+        return self._image_slots.hold(call.client, RelayFailed("RESOURCE_EXHAUSTED", reason))
 
     async def _serve_call(self, call: calls.RelayCall, stream: Stream) -> None:
         scope = {"stack_prefix": call.stack_prefix, "reserved_images": " ".join(call.reserved_images)}
@@ -146,7 +158,7 @@ class RelayServer:
             case "image_prune":
                 await self._serve_prune(call.image_prune, stream)
             case "registry_check":
-                await _check_login(call.registry_check.login)
+                await _check_login(call.client, call.registry_check.login)
                 await _send(stream, calls.RelayOutput(result=calls.RelayResult()))
             case "image_import":
                 changes = list(call.image_import.changes)
@@ -326,12 +338,12 @@ class RelayServer:
             await _send(stream, calls.RelayOutput(result=calls.RelayResult(images=images)))
 
 
-async def _check_login(login: calls.RegistryLogin) -> None:
+async def _check_login(client: str, login: calls.RegistryLogin) -> None:
     credentials = decode_login(encode_login(login))
     if credentials is None:
         raise RelayFailed("INVALID_ARGUMENT", "cannot check credentials without a registry; specify one")
     try:
-        await asyncio.to_thread(check_login, credentials)
+        await run_for_client(client, lambda: check_login(credentials))
     except RegistryDenied as error:
         raise RelayFailed("UNAUTHENTICATED", str(error)) from error
 

@@ -15,6 +15,9 @@ from orch_proto.node_pb2 import PruneFilter
 from orch_rpc.errors import InvalidArgument
 
 _MAX_PATTERN_LENGTH: Final = 256
+#: For all name filters of a request together.
+_MAX_PATTERN_COST: Final = 512
+_REPETITION_COST: Final = 32
 _UNIT_MS: Final = {"h": 3_600_000, "ms": 1, "m": 60_000, "s": 1000}
 _NUMBER: Final = r"[0-9]{1,11}(?:\.[0-9]{1,9})?"
 _DURATION_PART: Final = f"({_NUMBER})({'|'.join(_UNIT_MS)})"
@@ -48,6 +51,14 @@ def name_pattern(text: str) -> re.Pattern[str]:
         return re.compile(pattern)
     except (re.error, OverflowError) as error:
         raise InvalidArgument("invalid filter 'name'", str(error)) from error
+
+
+def _cost(pattern: str) -> int:
+    """Estimates the attempts at each position of a name. The alternatives of two groups multiply."""
+    alternatives = pattern.count("|") + 1
+    if pattern.count("(") > 1:
+        alternatives *= alternatives
+    return alternatives * (_REPETITION_COST if any(mark in pattern for mark in "*+{") else 1)
 
 
 class Filters:
@@ -97,6 +108,8 @@ class Filters:
 
     @cached_property
     def _name_patterns(self) -> list[re.Pattern[str]]:
+        if sum(map(_cost, self.values("name"))) > _MAX_PATTERN_COST:
+            raise InvalidArgument("invalid filter 'name'", "it has too many alternatives", "use simpler patterns")
         return [name_pattern(value) for value in self.values("name")]
 
     def flag(self, key: str) -> bool | None:

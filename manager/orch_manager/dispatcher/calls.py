@@ -11,6 +11,7 @@ from orch_model.nodes import call_timeout_s
 from orch_proto.control_pb2 import NodeResponse
 from orch_proto.node_pb2 import CallError, NodeCall, NodeCallResult
 from orch_proto.objects_pb2 import Node, NodeState
+from orch_rpc.authorization import current_call
 from orch_rpc.errors import OrchError, Unavailable
 
 
@@ -43,6 +44,7 @@ class NodeCallClient:
         query = NodeCall()
         query.CopyFrom(call)
         query.call_id = self._registry.ids.new()
+        query.client = current_call().caller.share
         return await session.call(query, call_timeout_s(call) if timeout_s is None else timeout_s)
 
     async def call_all(self, nodes: Sequence[Node], call: NodeCall) -> list[NodeResponse]:

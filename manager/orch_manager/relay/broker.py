@@ -12,6 +12,7 @@ import grpc.aio
 from orch_manager.dispatcher.registry import SessionRegistry
 from orch_manager.dispatcher.session import END_OF_STREAM
 from orch_model.support import logs
+from orch_model.support.fair_share import FairSlots
 from orch_proto import defaults
 from orch_proto.dispatcher_pb2 import ManagerMessage, RelayDirective, RelayDown
 from orch_proto.node_pb2 import CallError, RelayCall, RelayInput, RelayOutput
@@ -101,6 +102,7 @@ class RelayBroker:
     def __init__(self, registry: SessionRegistry) -> None:
         self._registry = registry
         self._relays: dict[str, Relay] = {}
+        self._slots = FairSlots(_MAX_RELAYS)
 
     def is_awaited(self, node_id: str) -> bool:
         """Returns whether a node counts as ready but has not connected to this leader yet."""
@@ -119,22 +121,23 @@ class RelayBroker:
         if session is None:
             advice = "check that orchd is running there: orch node ls"
             raise Unavailable(f"cannot reach node {node_id}", "its agent is not attached", advice)
-        if len(self._relays) >= _MAX_RELAYS:
-            raise ResourceExhausted(f"cannot reach node {node_id}", f"{_MAX_RELAYS} streams are open", "close some")
-        relay = Relay(self._registry.ids.new(), node_id, call)
-        self._relays[relay.relay_id] = relay
-        try:
-            session.send(ManagerMessage(relay=RelayDirective(relay_id=relay.relay_id)))
+        call.client = current_call().caller.share
+        refusal = ResourceExhausted(f"cannot reach node {node_id}", "too many streams are open", "close some")
+        with self._slots.hold(call.client, refusal):
+            relay = Relay(self._registry.ids.new(), node_id, call)
+            self._relays[relay.relay_id] = relay
             try:
-                async with asyncio.timeout(_OPEN_TIMEOUT_S):
-                    await relay.opened.wait()
-            except TimeoutError as error:
-                reason = f"its agent did not open a stream in {_OPEN_TIMEOUT_S:g} s"
-                raise Unavailable(f"cannot reach node {node_id}", reason, "check the node and try again") from error
-            yield relay
-        finally:
-            relay.done.set()
-            self._relays.pop(relay.relay_id, None)
+                session.send(ManagerMessage(relay=RelayDirective(relay_id=relay.relay_id)))
+                try:
+                    async with asyncio.timeout(_OPEN_TIMEOUT_S):
+                        await relay.opened.wait()
+                except TimeoutError as error:
+                    reason = f"its agent did not open a stream in {_OPEN_TIMEOUT_S:g} s"
+                    raise Unavailable(f"cannot reach node {node_id}", reason, "check the node and try again") from error
+                yield relay
+            finally:
+                relay.done.set()
+                self._relays.pop(relay.relay_id, None)
 
     async def serve(self, request_iterator: Any, context: _Context) -> None:
         """Serves a stream that an agent has opened, as defined in dispatcher.proto."""

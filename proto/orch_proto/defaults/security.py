@@ -120,6 +120,10 @@ GATEWAY_CONNECTIONS: Final = _group.add(
 GATEWAY_CLIENT_CONNECTIONS: Final = _group.add(
     "gateway connections per client", 512, "count", "limit", "`docker stats` opens one per container"
 )
+CLIENT_THREADS: Final = _group.add("threads per client on a node", 8, "count", "limit", "further calls wait")
+IMAGE_JOBS: Final = _group.add(
+    "image jobs on a node", 64, "count", "limit", "for administrators, only builds are refused"
+)
 GATEWAY_HANDSHAKES: Final = _group.add("TLS handshakes", 256, "count", "limit", "each address may use an eighth")
 GATEWAY_READ_TIMEOUT_MS: Final = _group.add(
     "time to send a handshake, a first request or a JSON body", 10_000, "ms", "limit", "protects against slow clients"

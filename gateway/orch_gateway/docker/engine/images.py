@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+import fnmatch
 import json
-from fnmatch import fnmatchcase
+import re
+from collections.abc import Callable, Sequence
+from functools import partial
 from typing import Final
 
 from aiohttp import web
@@ -18,7 +21,10 @@ from orch_model.image_scope import repository_of
 from orch_model.prune_filters import is_selected
 from orch_proto import node_pb2 as calls
 from orch_rpc.callers import UserRole
-from orch_rpc.errors import FailedPrecondition, NotFound
+from orch_rpc.errors import FailedPrecondition, InvalidArgument, NotFound
+
+#: For all patterns of a request together. Translating a pattern takes quadratic time.
+_MAX_PATTERN_CHARACTERS: Final = 512
 
 
 async def node_images(backend: Backend) -> list[calls.ImageSummary]:
@@ -59,8 +65,9 @@ async def list_images(request: ApiRequest) -> web.Response:
             limit_ms = (await find_image(request.backend, reference)).image.created_at_unix_ms
             images = [image for image in images if sign * (image.created_at_unix_ms - limit_ms) > 0]
     if patterns := filters.values("reference") or request.text("filter").split():
+        matchers = _matchers(patterns)
         for image in images:
-            image.references[:] = [name for name in image.references if any(_matches(name, each) for each in patterns)]
+            image.references[:] = [name for name in image.references if any(matches(name) for matches in matchers)]
         images = [image for image in images if image.references]
     shared_size = request.flag("shared-size")
     return web.json_response(
@@ -68,10 +75,16 @@ async def list_images(request: ApiRequest) -> web.Response:
     )
 
 
-def _matches(name: str, pattern: str) -> bool:
+def _matchers(patterns: Sequence[str]) -> list[Callable[[str], bool]]:
+    if len(" ".join(patterns)) > _MAX_PATTERN_CHARACTERS:
+        raise InvalidArgument("invalid filter 'reference'", f"it exceeds {_MAX_PATTERN_CHARACTERS} characters")
+    # `fnmatchcase` would keep 32,768 compiled patterns in memory.
+    return [partial(_matches, re.compile(fnmatch.translate(each)), each.count("/")) for each in patterns]
+
+
+def _matches(pattern: re.Pattern[str], slashes: int, name: str) -> bool:
     """Matches a reference or its repository. As in Go's path.Match, wildcards do not match a slash."""
-    is_match = fnmatchcase(name, pattern) or fnmatchcase(repository_of(name), pattern)
-    return is_match and name.count("/") == pattern.count("/")
+    return name.count("/") == slashes and bool(pattern.match(name) or pattern.match(repository_of(name)))
 
 
 async def inspect_image(request: ApiRequest) -> web.Response:

@@ -1,0 +1,31 @@
+"""Shares a limited number of slots so that no client can take them all."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterator
+from contextlib import contextmanager
+
+
+class FairSlots:
+    """Counts the slots that each client holds.
+
+    The empty name stands for administrators and the cluster itself, and a quarter of the slots is reserved for it.
+    Any other client gets half of what the others leave of the rest.
+    """
+
+    def __init__(self, limit: int) -> None:
+        self._limit = limit
+        self._held: Counter[str] = Counter()
+
+    @contextmanager
+    def hold(self, client: str, refusal: Exception) -> Iterator[None]:
+        """Holds one slot, or raises `refusal` if the client may not have another."""
+        must_stay_free = self._limit // 4 + self._held[client] if client else 0
+        if self._limit - self._held.total() <= must_stay_free:
+            raise refusal
+        self._held[client] += 1
+        try:
+            yield
+        finally:
+            self._held -= Counter([client])

@@ -1,0 +1,50 @@
+"""No client can take all of a node's streams or threads."""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+from contextlib import ExitStack, suppress
+
+from orch_agent.session.client_threads import run_for_client
+from orch_model.support.fair_share import FairSlots
+from orch_proto import defaults
+
+
+def take_all(slots: FairSlots, held: ExitStack, client: str) -> int:
+    count = 0
+    with suppress(OverflowError):
+        while count < 1000:
+            held.enter_context(slots.hold(client, OverflowError()))
+            count += 1
+    return count
+
+
+def test_slots_remain_for_others_and_for_administrators() -> None:
+    """Each greedy client gets half of what is left, none gets the reserve, and released slots return."""
+    slots = FairSlots(32)
+    for _ in range(2):
+        with ExitStack() as held:
+            assert [take_all(slots, held, client) for client in (*"abcdef", "")] == [12, 6, 3, 2, 1, 0, 8]
+
+
+def test_cancelled_calls_keep_their_threads() -> None:
+    """A client gets no fresh threads by hanging up, and other clients do not wait for it."""
+    release, started = threading.Event(), threading.Barrier(defaults.CLIENT_THREADS + 1, timeout=30)
+
+    def block() -> None:
+        started.wait()
+        release.wait(30)
+
+    async def scenario() -> None:
+        calls = [asyncio.create_task(run_for_client("a", block)) for _ in range(defaults.CLIENT_THREADS)]
+        await asyncio.to_thread(started.wait)
+        while calls:
+            calls.pop().cancel()
+        await asyncio.sleep(0)
+        waiting = asyncio.create_task(run_for_client("a", release.is_set))
+        assert not await run_for_client("b", release.is_set)
+        release.set()
+        assert await waiting
+
+    asyncio.run(scenario())
