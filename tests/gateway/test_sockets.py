@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import stat
 import time
 from pathlib import Path
@@ -45,3 +46,17 @@ def test_idle_exit_loses_no_connection(tmp_path: Path) -> None:
             await asyncio.to_thread(send_requests)
 
     asyncio.run(scenario())
+
+
+def test_clients_are_disconnected_if_the_gateway_cannot_start(tmp_path: Path) -> None:
+    """A broken installation does not leave clients waiting forever."""
+
+    async def scenario() -> bytes:
+        gateway = GatewayActivator(["false"])
+        open_node_sockets(gateway, tmp_path, "", None)
+        async with gateway.running(), asyncio.timeout(10):
+            reader, writer = await asyncio.open_unix_connection(tmp_path / "docker.sock")
+            with contextlib.closing(writer):
+                return await reader.read()
+
+    assert asyncio.run(scenario()) == b""

@@ -81,11 +81,20 @@ class GatewayActivator:
                 delay_s = RESTART_FIRST_S
             if failure:
                 log.warning("process.exited", name="gateway", why=failure, restart_in_s=delay_s)
+                if delay_s > 2 * RESTART_FIRST_S:  # at least three failures in a row
+                    self._disconnect_waiting_clients()
                 await asyncio.sleep(delay_s)
                 delay_s = min(delay_s * 2, RESTART_LAST_S)
             self._has_client.clear()
             for listening in self._listeners.values():
                 self._watch(listening)
+
+    def _disconnect_waiting_clients(self) -> None:
+        for listening in self._listeners.values():
+            listening.settimeout(0)
+            with contextlib.suppress(OSError):  # the queue is empty
+                for _ in range(socket.SOMAXCONN):
+                    listening.accept()[0].close()
 
     async def _run_process(self) -> str:
         """Runs the gateway once. Returns why it failed, or an empty string if it exited because it was idle."""
