@@ -239,6 +239,7 @@ GROUPS: Final[Mapping[str, CommandGroup]] = {
         {
             "df": Subcommand("system:DF", "Show disk usage on the nodes"),
             "events": Subcommand("system:EVENTS", "Follow cluster events", shortcuts=("events",), common=True),
+            "inspect": Subcommand("inspect:INSPECT", "Show details of any object", shortcuts=("inspect",), common=True),
             "prune": Subcommand("system:PRUNE", "Remove unused images and the build cache"),
             "version": Subcommand("system:SHOW_VERSION", "Show versions", shortcuts=("version",), common=True),
         },

@@ -12,7 +12,7 @@ _CONTAINER: Final = {
     "rename": "create it again with `orch run --name` or `orch service create --name`",
     "restart": "use `orch service restart`, or `orch stop` and `orch start`",
     "update": "use `orch service update`",
-    "wait": "use `orch attach`, which returns the exit status",
+    "wait": "use `orch attach` for the exit status of a running container, or `orch inspect -f '{{.State.ExitCode}}'`",
 }
 #: Advice keyed by the words after ``orch``, using canonical group names.
 SUBSTITUTES: Final = {
@@ -26,7 +26,6 @@ SUBSTITUTES: Final = {
     "compose": "use `orch up` and `orch down`; orch reads Compose files",
     "context show": "use `orch context inspect -f '{{.Name}}'`",
     "context update": "use `orch context rm`, then `orch context create`",
-    "inspect": "name the kind of object, as in `orch service inspect`, `orch task inspect` or `orch image inspect`",
     "manifest": "use `orch pull`, then `orch image inspect`",
     "plugin": "orch has no plugins; for network storage, use `orch volume create --opt`",
     "search": "search on the registry's website; `orch images` lists the cluster's images",

@@ -121,13 +121,13 @@ class Backend:
         """Whether a manager on this node serves the request."""
         return self._upstreams.has_manager and not self._bypasses_manager
 
-    def require_manager(self) -> None:
+    def require_manager(self, advice: str = "Run this command on a manager") -> None:
         """Raises `Unavailable` on other nodes than managers, with the sentence that Docker's clients look for."""
         if self._bypasses_manager:
             raise Unavailable("the cluster has no leader", "", "bring more than half of the managers online")
         if not self.is_manager:
             raise Unavailable(
-                "This node is not a swarm manager. Run this command on a manager, "
+                f"This node is not a swarm manager. {advice}, "
                 'or use "docker swarm init" or "docker swarm join" if the node is not in a cluster.'
             )
 

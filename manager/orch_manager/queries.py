@@ -12,7 +12,7 @@ from orch_manager.store.tables import StoreReader
 from orch_manager.volume_options import hide_passwords
 from orch_model.modes import is_standalone, slot_of
 from orch_model.stack_prefix import prefixes_overlap
-from orch_model.templates.placeholders import slot_name
+from orch_model.templates.placeholders import container_id, slot_name, task_name
 from orch_proto.control_pb2 import Filter
 from orch_proto.objects_pb2 import Cluster, Network, Node, Object, RootCa, Secret, Service, Stack, Task
 from orch_proto.specs_pb2 import NodeRole
@@ -90,8 +90,12 @@ def resolve(reader: StoreReader, kind: Kind, reference: str) -> Any:
         named = [
             task
             for task in reader.all(Task)
-            if task.service_name == service_name and host_name in _host_names(reader, task)
+            if (
+                task.service_name == service_name
+                and (host_name in _host_names(reader, task) or task_name(task) == reference)
+            )
         ]
+        named = named or [*_runs_of_container(reader, reference)]
     if kind is Task and named:
         # Old tasks share the slot's name. Prefer the live task, then the newest.
         newest = max(named, key=lambda item: item.meta.created_at_unix_ms)
@@ -102,6 +106,13 @@ def resolve(reader: StoreReader, kind: Kind, reference: str) -> Any:
     if len(found) > 1:
         raise InvalidArgument(what, f"{len(found)} {label}s match", f"use a longer ID prefix; {advice}")
     return found[0]
+
+
+def _runs_of_container(reader: StoreReader, prefix: str) -> list[Task]:
+    """Returns the tasks of the standalone container that an ID prefix identifies, unless it is ambiguous."""
+    tasks = [task for task in reader.all(Task) if task.id.startswith(prefix) or container_id(task).startswith(prefix)]
+    identifiers = {container_id(task) for task in tasks}
+    return tasks if len(identifiers) == 1 and identifiers.pop().startswith(prefix) else []
 
 
 def _host_names(reader: StoreReader, task: Task) -> list[str]:

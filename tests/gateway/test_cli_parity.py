@@ -115,3 +115,30 @@ def test_create_and_update_wait(playground: Playground) -> None:
     assert run("update --image test:1 by-orch") == first
     assert list(run("update --env-add V=2 --network-add parity by-orch").values()) == [["V=2"]]
     assert list(run("update --rollback by-orch").values()) == [["V=1"]]
+
+
+@pytest.mark.usefixtures("objects")
+def test_inspect_finds_any_kind_of_object(docker: DockerCli, playground: Playground) -> None:
+    """`orch inspect` shows what docker shows, and finds a container by the ID that `run` printed."""
+    container = docker("run", "-d", "--network", "none", "test:1", "sleep", "99").stdout.strip()
+    try:
+        for words in (
+            ("{{.Id}} {{.State.Status}} {{.Config.Env}} {{.Image}}", container[:12]),
+            ("{{.Id}}", "parity", "test:1"),
+            ("{{.ID}}", "--type", "secret", "parity"),
+        ):
+            assert playground.orch("inspect", "-f", *words).stdout == docker("inspect", "-f", *words).stdout
+        result = playground.orch("inspect", "no-such-thing", container, ok=False)
+        assert (result.status, len(json.loads(result.stdout))) == (1, 1)
+        assert "no object has this name or ID" in result.stderr
+    finally:
+        docker("rm", "-f", container)
+
+
+def test_info_and_version_take_templates(docker: DockerCli, playground: Playground) -> None:
+    """The templates of provisioning scripts give the same output with both commands."""
+    for verb, template in (
+        ("info", "{{.Name}} {{.NCPU}} {{.Swarm.LocalNodeState}} {{.Swarm.ControlAvailable}} {{.Swarm.Cluster.ID}}"),
+        ("version", "{{.Server.Version}}"),
+    ):
+        assert playground.orch(verb, "-f", template).stdout == docker(verb, "-f", template).stdout

@@ -121,6 +121,15 @@ def test_worker_may_log_in_for_a_base_image(pair: Playground, tmp_path: Path) ->
     assert "denied" in _audit_log(pair, "BuildLogin")
 
 
+def test_worker_says_how_to_run_a_container(pair: Playground) -> None:
+    """Refusals name the command that does the job, and `orch info` tells scripts that the node is a worker."""
+    docker = DockerCli(pair, node=2)
+    assert "orch run --node node-2" in docker("run", "test:1", ok=False).stderr
+    host = f"unix://{pair.node_layout(2).daemon_socket.with_name('manager.sock')}"
+    template = "{{.Swarm.LocalNodeState}} {{.Swarm.ControlAvailable}}"
+    assert pair.orch("--host", host, "info", "-f", template).stdout == "active false\n"
+
+
 def test_worker_serves_its_containers_without_a_manager(pair: Playground) -> None:
     """Lists, logs, exec, stats, images and live events need no manager, even after orchd has restarted."""
     docker, task = DockerCli(pair, node=2), pair.running("shop_web")[0].id

@@ -10,6 +10,7 @@ from typing import Final
 
 from orch_cli.connection import control
 from orch_cli.errors import EXIT_ERROR, EXIT_OK
+from orch_cli.output.inspection import chosen_template
 from orch_cli.output.units import format_time
 from orch_cli.queries import CALL_TIMEOUT_S, parse_filters
 from orch_cli.reconnect import retrying
@@ -23,6 +24,8 @@ _FILTERS: Final = ("caller", "address", "method", "object", "decision", "outcome
 async def show_audit_log(arguments: argparse.Namespace, since_unix_ms: int) -> int:
     """Prints the stored records, then new ones. With ``--no-follow``, fails if a manager's records are missing."""
     filters = parse_filters(arguments.filter, _FILTERS)
+    template = chosen_template(arguments.format)
+    render = template.render if template else json.dumps
     request = AuditLogRequest(since_unix_ms=since_unix_ms)
     missing: set[str] = set()
     async with control(arguments.host) as stub:
@@ -33,7 +36,7 @@ async def show_audit_log(arguments: argparse.Namespace, since_unix_ms: int) -> i
             missing = set(page.missing_managers)
             for record in page.records:
                 if all(any(value in getattr(record, each.key) for value in each.values) for each in filters):
-                    print(_as_json(record) if arguments.format == "json" else _as_text(record), flush=True)
+                    print(_as_text(record) if arguments.format == "text" else render(_fields(record)), flush=True)
             request.cursors.update(page.cursors)
             if len(page.records) < defaults.AUDIT_PAGE_RECORDS:
                 if arguments.no_follow:
@@ -41,9 +44,9 @@ async def show_audit_log(arguments: argparse.Namespace, since_unix_ms: int) -> i
                 await asyncio.sleep(_POLL_S)
 
 
-def _as_json(record: AuditRecord) -> str:
+def _fields(record: AuditRecord) -> dict[str, object]:
     """Formats a record as it appears in the managers' audit files."""
-    return json.dumps({field.name: getattr(record, field.name) for field in record.DESCRIPTOR.fields})
+    return {field.name: getattr(record, field.name) for field in record.DESCRIPTOR.fields}
 
 
 def _as_text(record: AuditRecord) -> str:

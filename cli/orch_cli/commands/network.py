@@ -7,9 +7,10 @@ import time
 from contextlib import suppress
 from typing import TYPE_CHECKING, Final
 
+from orch_cli.commands.inspect import run_inspect
 from orch_cli.errors import EXIT_OK, UsageError
 from orch_cli.handler import CommandHandler
-from orch_cli.output.inspection import add_inspect_options, print_inspected
+from orch_cli.output.inspection import add_inspect_options
 from orch_cli.output.listing import Listing, add_list_options, natural_key, print_listing, short_id
 from orch_model.network.features import ENCRYPTED_OPTION, MTU_OPTION
 from orch_model.support.text import is_decimal
@@ -210,7 +211,7 @@ async def _run_rm(arguments: argparse.Namespace) -> int:
     from orch_proto.types_pb2 import OBJECT_KIND_NETWORK
 
     for reference in arguments.references:
-        _refuse_predefined("remove", reference)
+        refuse_predefined("remove", reference)
     return await remove(arguments, OBJECT_KIND_NETWORK)
 
 
@@ -257,34 +258,7 @@ def _configure_inspect(parser: argparse.ArgumentParser) -> None:
     add_inspect_options(parser)
 
 
-async def _run_inspect(arguments: argparse.Namespace) -> int:
-    from orch_cli.connection import control
-    from orch_cli.output.networks import members
-    from orch_cli.output.objects import to_json
-    from orch_cli.queries import fetch, for_each, get, nodes_by_id
-    from orch_model.docker.networks import network_document
-    from orch_proto.objects_pb2 import Network, Service, Task
-    from orch_proto.types_pb2 import OBJECT_KIND_NETWORK, OBJECT_KIND_SERVICE, OBJECT_KIND_TASK
-
-    found: list[Network] = []
-    async with control(arguments.host) as stub:
-
-        async def handle(reference: str) -> None:
-            _refuse_predefined("inspect", reference)
-            network = await get(stub, OBJECT_KIND_NETWORK, reference)
-            assert isinstance(network, Network)
-            found.append(network)
-
-        status = await for_each(arguments.references, handle)
-        services = [each for each in await fetch(stub, OBJECT_KIND_SERVICE) if isinstance(each, Service)]
-        tasks = [each for each in await fetch(stub, OBJECT_KIND_TASK) if isinstance(each, Task)]
-        nodes = {node_id: node.description.hostname for node_id, node in (await nodes_by_id(stub)).items()}
-    values = [to_json(each) | {"services": members(each.id, services, tasks, nodes)} for each in found]
-    print_inspected(arguments, values, map(network_document, found))
-    return status
-
-
-def _refuse_predefined(verb: str, reference: str) -> None:
+def refuse_predefined(verb: str, reference: str) -> None:
     """Raises `InvalidArgument` for a predefined network, which exists on every node but not in the store."""
     from orch_model.network.features import PREDEFINED
     from orch_rpc.errors import InvalidArgument
@@ -298,6 +272,6 @@ def _refuse_predefined(verb: str, reference: str) -> None:
 
 LS: Final = CommandHandler(_configure_ls, _run_ls)
 CREATE: Final = CommandHandler(_configure_create, _run_create)
-INSPECT: Final = CommandHandler(_configure_inspect, _run_inspect)
+INSPECT: Final = CommandHandler(_configure_inspect, run_inspect)
 PRUNE: Final = CommandHandler(_configure_prune, _run_prune)
 RM: Final = CommandHandler(_configure_rm, _run_rm)

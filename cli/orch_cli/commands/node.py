@@ -6,10 +6,11 @@ import argparse
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Final
 
+from orch_cli.commands.inspect import run_inspect
 from orch_cli.commands.policy_flags import add_policy_flags, apply_policy_flags, has_policy_flags
 from orch_cli.errors import EXIT_OK, UsageError
 from orch_cli.handler import CommandHandler
-from orch_cli.output.inspection import add_inspect_options, print_inspected
+from orch_cli.output.inspection import add_inspect_options
 from orch_cli.output.listing import Listing, add_list_options, natural_key, print_listing
 
 if TYPE_CHECKING:
@@ -147,23 +148,6 @@ async def find_node(stub: ControlAsyncStub, reference: str) -> Node:
 def _configure_inspect(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("references", metavar="NODE", nargs="+", help="name, ID, ID prefix or self")
     add_inspect_options(parser)
-
-
-async def _run_inspect(arguments: argparse.Namespace) -> int:
-    from orch_cli.connection import control
-    from orch_cli.output.objects import to_json
-    from orch_cli.queries import for_each
-    from orch_model.docker.nodes import node_document
-
-    found: list[Node] = []
-    async with control(arguments.host) as stub:
-
-        async def handle(reference: str) -> None:
-            found.append(await find_node(stub, reference))
-
-        status = await for_each(arguments.references, handle)
-    print_inspected(arguments, list(map(to_json, found)), map(node_document, found))
-    return status
 
 
 # ---- changes -----------------------------------------------------------------------------------------
@@ -315,7 +299,7 @@ async def _run_info(arguments: argparse.Namespace) -> int:
 
 LS: Final = CommandHandler(_configure_ls, _run_ls)
 PS: Final = CommandHandler(_configure_ps, _run_ps)
-INSPECT: Final = CommandHandler(_configure_inspect, _run_inspect)
+INSPECT: Final = CommandHandler(_configure_inspect, run_inspect)
 UPDATE: Final = CommandHandler(_configure_update, _run_update)
 DRAIN: Final = CommandHandler(_configure_drain, _run_drain)
 ACTIVATE: Final = CommandHandler(_configure_references, _run_activate)

@@ -6,6 +6,7 @@ import argparse
 import sys
 from typing import TYPE_CHECKING, Final
 
+from orch_cli.commands.inspect import run_inspect
 from orch_cli.errors import EXIT_OK, CliError, UsageError
 from orch_cli.handler import CommandHandler
 from orch_cli.output.inspection import add_inspect_options
@@ -137,12 +138,6 @@ def _configure_inspect(parser: argparse.ArgumentParser) -> None:
     add_inspect_options(parser)
 
 
-async def _run_inspect(arguments: argparse.Namespace) -> int:
-    from orch_cli.commands.objects import inspect
-
-    return await inspect(arguments, _kind(arguments))
-
-
 async def _run_rm(arguments: argparse.Namespace) -> int:
     from orch_cli.commands.objects import remove
 
@@ -151,5 +146,5 @@ async def _run_rm(arguments: argparse.Namespace) -> int:
 
 LS: Final = CommandHandler(_configure_ls, _run_ls)
 CREATE: Final = CommandHandler(_configure_create, _run_create)
-INSPECT: Final = CommandHandler(_configure_inspect, _run_inspect)
+INSPECT: Final = CommandHandler(_configure_inspect, run_inspect)
 RM: Final = CommandHandler(_configure_references, _run_rm)

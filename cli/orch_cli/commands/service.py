@@ -7,6 +7,7 @@ import sys
 import time
 from typing import TYPE_CHECKING, Final
 
+from orch_cli.commands.inspect import run_inspect
 from orch_cli.errors import EXIT_OK, EXIT_TIMEOUT, EXIT_UNPLACEABLE, UsageError, format_error
 from orch_cli.handler import CommandHandler
 from orch_cli.output.inspection import add_inspect_options
@@ -174,7 +175,7 @@ async def wait_for_services(
         reasons = "; ".join(f"{item.name}: {item.reason or item.verdict.value}" for item in bad)
         late = {EXIT_TIMEOUT: f"have not converged within {timeout_s:g} s", EXIT_UNPLACEABLE: "cannot be placed"}
         what = f"{', '.join(sorted(names))} {late.get(outcome.status, 'did not converge')}"
-        note(format_error(what, reasons, "`orch service ps NAME --no-trunc` shows every task"))
+        note(format_error(what, reasons, f"`orch service ps {' '.join(sorted(names))} --no-trunc` shows every task"))
     return outcome.status
 
 
@@ -228,13 +229,6 @@ def _configure_inspect(parser: argparse.ArgumentParser) -> None:
     add_inspect_options(parser)
 
 
-async def _run_inspect(arguments: argparse.Namespace) -> int:
-    from orch_cli.commands.objects import inspect
-    from orch_proto.types_pb2 import OBJECT_KIND_SERVICE
-
-    return await inspect(arguments, OBJECT_KIND_SERVICE)
-
-
 async def _run_rm(arguments: argparse.Namespace) -> int:
     from orch_cli.commands.objects import remove
     from orch_proto.types_pb2 import OBJECT_KIND_SERVICE
@@ -244,7 +238,7 @@ async def _run_rm(arguments: argparse.Namespace) -> int:
 
 LS: Final = CommandHandler(_configure_ls, _run_ls)
 PS: Final = CommandHandler(_configure_ps, _run_ps)
-INSPECT: Final = CommandHandler(_configure_inspect, _run_inspect)
+INSPECT: Final = CommandHandler(_configure_inspect, run_inspect)
 SCALE: Final = CommandHandler(_configure_scale, _run_scale)
 ROLLBACK: Final = CommandHandler(_configure_change, _run_rollback)
 RESTART: Final = CommandHandler(_configure_change, _run_restart)

@@ -11,13 +11,16 @@ from typing import Any, Final
 
 from orch_cli.errors import EXIT_OK, CliError, UsageError
 from orch_cli.handler import CommandHandler
+from orch_cli.output.inspection import chosen_template
 from orch_cli.output.listing import Listing, add_list_options, natural_key, print_listing
 from orch_proto.version import VERSION
 
 
 def _configure_version(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--client", action="store_true", help="show only the client version")
-    parser.add_argument("--format", choices=("text", "json"), default="text", help="output format")
+    parser.add_argument(
+        "-f", "--format", default="text", help="text, json or a Go template, such as {{.Server.Version}}"
+    )
 
 
 def _run_version(arguments: argparse.Namespace) -> int | Coroutine[Any, Any, int]:
@@ -41,7 +44,9 @@ async def _query_version(arguments: argparse.Namespace) -> int:
 
 
 def _print_versions(arguments: argparse.Namespace, server: str) -> int:
-    if arguments.format == "json":
+    if template := chosen_template(arguments.format):
+        print(template.render({"Client": {"Version": VERSION}, **({"Server": {"Version": server}} if server else {})}))
+    elif arguments.format == "json":
         print(json.dumps({"client": VERSION, "daemon": server or None}))
     else:
         print(f"orch {VERSION}")
@@ -59,7 +64,7 @@ def _configure_events(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "-f", "--filter", metavar="KEY=VALUE", action="append", default=[], help="show only matching events"
     )
-    parser.add_argument("--format", choices=("text", "json"), default="text", help="output format")
+    parser.add_argument("--format", default="text", help="text, json or a Go template, such as {{.Action}}")
 
 
 async def _run_events(arguments: argparse.Namespace) -> int:
@@ -77,6 +82,7 @@ async def _run_events(arguments: argparse.Namespace) -> int:
         return await show_audit_log(arguments, since)
     if arguments.no_follow:
         raise UsageError("cannot show events", "--no-follow applies only to the audit log", "add --audit")
+    template = chosen_template(arguments.format)
     filters = parse_filters(arguments.filter, ("id", "name", "label", "stack", "service", "node"))
     async with control(arguments.host) as stub:
         from orch_cli.reconnect import resuming
@@ -84,7 +90,17 @@ async def _run_events(arguments: argparse.Namespace) -> int:
         request = EventsRequest(since_unix_ms=since, filters=filters)
         gap = "events that occurred while contact was lost are not shown"
         async for event in resuming(stub, lambda: stub.Events(request), "follow the events", gap_warning=gap):
-            if arguments.format == "json":
+            if template:
+                fields = {
+                    "Type": kind_name(event.kind),
+                    "Action": event.action,
+                    "Actor": {"ID": event.object_id, "Attributes": {**event.attributes, "name": event.object_name}},
+                    "Reason": event.reason,
+                    "Time": event.timestamp_unix_ms // 1000,
+                    "TimeNano": event.timestamp_unix_ms * 10**6,
+                }
+                print(template.render(fields), flush=True)
+            elif arguments.format == "json":
                 print(json.dumps(to_json(event), ensure_ascii=False), flush=True)
             else:
                 reason = f": {event.reason}" if event.reason else ""

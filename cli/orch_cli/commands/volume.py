@@ -8,9 +8,10 @@ from collections.abc import Sequence
 from contextlib import suppress
 from typing import TYPE_CHECKING, Final
 
+from orch_cli.commands.inspect import run_inspect
 from orch_cli.errors import EXIT_ERROR, EXIT_OK, UsageError, format_error
 from orch_cli.handler import CommandHandler
-from orch_cli.output.inspection import add_inspect_options, print_inspected
+from orch_cli.output.inspection import add_inspect_options
 from orch_cli.output.listing import Listing, add_list_options, natural_key, print_listing
 
 if TYPE_CHECKING:
@@ -97,39 +98,13 @@ async def _run_create(arguments: argparse.Namespace) -> int:
 
 
 def _configure_inspect(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument("names", metavar="NAME", nargs="+")
+    parser.add_argument("references", metavar="NAME", nargs="+")
     parser.add_argument("--node", default="", metavar="NODE", help="only this node (default: all nodes)")
     add_inspect_options(parser)
 
 
-async def _run_inspect(arguments: argparse.Namespace) -> int:
-
-    from orch_cli.commands.image.manage import call_nodes
-    from orch_cli.connection import control
-    from orch_cli.queries import for_each
-    from orch_model.docker.volumes import volume_document
-    from orch_proto.node_pb2 import NodeCall, VolumeListCall
-    from orch_rpc.errors import NotFound
-
-    async with control(arguments.host) as stub:
-        responses = await call_nodes(stub, NodeCall(volume_list=VolumeListCall()), arguments.node, "find the volumes")
-    documents: list[dict[str, object]] = []
-
-    async def handle(name: str) -> None:
-        if not (found := _copies(responses, name)):
-            raise NotFound(
-                f"cannot inspect the volume {name}", "it was not found", "`orch volume ls` lists the volumes"
-            )
-        documents.extend(
-            {**volume_document(each), "Node": each.node_hostname, "UsedBy": [*each.used_by]} for each in found
-        )
-
-    status = await for_each(arguments.names, handle)
-    print_inspected(arguments, documents)
-    return status
-
-
-def _copies(responses: Sequence[NodeResponse], name: str) -> list[LocalVolume]:
+def volume_copies(responses: Sequence[NodeResponse], name: str) -> list[LocalVolume]:
+    """Returns each node's volume of this name."""
     return [each for response in responses for each in response.result.volume_list.volumes if each.name == name]
 
 
@@ -185,7 +160,7 @@ async def _run_rm(arguments: argparse.Namespace) -> int:
         silent = [] if arguments.node else await _unreachable_nodes(stub, responses)
 
         async def handle(name: str) -> None:
-            found = _copies(responses, name)
+            found = volume_copies(responses, name)
             if not found and not arguments.force:
                 nowhere = "no reachable node has it" if silent else "no node has it"
                 why = f"node {arguments.node} does not have it" if arguments.node else nowhere
@@ -258,7 +233,7 @@ async def _remove_record(stub: ControlAsyncStub, name: str) -> None:
 
 
 CREATE: Final = CommandHandler(_configure_create, _run_create)
-INSPECT: Final = CommandHandler(_configure_inspect, _run_inspect)
+INSPECT: Final = CommandHandler(_configure_inspect, run_inspect)
 PRUNE: Final = CommandHandler(_configure_prune, _run_prune)
 LS: Final = CommandHandler(_configure_ls, _run_ls)
 RM: Final = CommandHandler(_configure_rm, _run_rm)

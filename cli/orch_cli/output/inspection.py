@@ -1,13 +1,17 @@
-"""The options and output of the ``inspect`` commands."""
+"""The options and output of ``inspect`` and other commands that describe single objects."""
 
 from __future__ import annotations
 
 import argparse
 import json
 from collections.abc import Iterable, Sequence
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
+from orch_cli.errors import UsageError
 from orch_cli.output.objects import print_values
+
+if TYPE_CHECKING:
+    from orch_cli.output.template import Template
 
 #: Optional top-level fields. Any other missing field is treated as an error in the template.
 _OPTIONAL: Final = {
@@ -16,6 +20,17 @@ _OPTIONAL: Final = {
     "NodeID": "",
     "Slot": 0,
 }
+
+
+def chosen_template(text: str) -> Template | None:
+    """Parses a ``--format``, or returns None for ``text`` and ``json``. Raises `UsageError` if it is invalid."""
+    if text in ("text", "json"):
+        return None
+    if "{{" not in text:
+        raise UsageError(f"invalid format {text!r}", "", "use text, json or a template such as '{{json .}}'")
+    from orch_cli.output.template import Template
+
+    return Template(text)
 
 
 def add_inspect_options(parser: argparse.ArgumentParser) -> None:

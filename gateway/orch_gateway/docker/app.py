@@ -105,6 +105,9 @@ def _authorize(route: ApiRoute, request: ApiRequest) -> None:
         raise PermissionDenied(
             f"{route.method} {request.http.path} is denied",
             f"it needs the role {route.role}, and {principal.name} has the role {principal.role}",
+            f"set x-orch.docker_api, or the container label orch.docker_api, to {route.role}"
+            if principal.name.startswith("task:")
+            else "ask an admin for a certificate with that role",
         )
     if route.managers_only:
         request.backend.require_manager()

@@ -11,10 +11,10 @@ from typing import Final
 from aiohttp import web
 
 from orch_gateway.backend import Backend
-from orch_gateway.docker.engine.containers.documents import swarm_labels
 from orch_gateway.docker.filters import Filters
 from orch_gateway.docker.routing import ApiRequest, ApiRoute
 from orch_gateway.docker.streams import stream_json
+from orch_model.docker.containers import swarm_labels
 from orch_model.docker.documents import Json
 from orch_model.image_scope import repository_of
 from orch_model.templates.placeholders import container_id, task_name

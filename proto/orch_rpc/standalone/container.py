@@ -11,6 +11,7 @@ from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager, suppress
 from typing import TYPE_CHECKING, Final
 
+from orch_model.docker.container_state import has_ended
 from orch_model.modes import is_current_run, is_standalone
 from orch_proto import control_pb2 as control
 from orch_proto import defaults
@@ -33,11 +34,6 @@ class ContainerNotStarted(FailedPrecondition):
     """Raised when a container's command could not be started."""
 
     exit_code = EXIT_NOT_RUN
-
-
-def has_ended(task: Task) -> bool:
-    """Returns whether a task has reached a final state."""
-    return task.status.state > types.TASK_STATE_RUNNING
 
 
 def exit_code_of(task: Task) -> int:

@@ -5,13 +5,14 @@ from __future__ import annotations
 import asyncio
 from typing import TYPE_CHECKING
 
+from orch_model.docker.container_state import has_ended
 from orch_model.modes import is_standalone
 from orch_proto import defaults
 from orch_proto import types_pb2 as types
 from orch_proto.objects_pb2 import Network, Service
 from orch_proto.specs_pb2 import ServiceSpec
 from orch_rpc.errors import AlreadyExists, FailedPrecondition
-from orch_rpc.standalone.container import StandaloneContainer, edit_service, has_ended, watch_container
+from orch_rpc.standalone.container import StandaloneContainer, edit_service, watch_container
 
 if TYPE_CHECKING:
     from orch_proto.control_pb2_grpc import ControlAsyncStub

@@ -29,3 +29,17 @@ def test_only_real_changes_remain(first: str, second: str, *, is_same: bool) -> 
     left, other = (text_format.Parse(f"task {{force_update: 1 {text}}}", ServiceSpec()) for text in (first, second))
     for new, current in ((left, other), (other, left)):
         assert with_current_spelling(new, current) == (current if is_same else new)
+
+
+def test_a_real_change_brings_no_changes_of_spelling() -> None:
+    """A plan for a new image does not also list secrets and signals that the other tool spelled differently."""
+    current, new = (
+        text_format.Parse(f"task {{container {{{text}}}}}", ServiceSpec())
+        for text in (
+            'image: "web:1" stop_signal: "INT" secrets {file {path: "a" mode: 292}}',
+            'image: "web:2" stop_signal: "SIGINT" secrets {file {path: "a"}}',
+        )
+    )
+    result = with_current_spelling(new, current)
+    current.task.container.image = "web:2"
+    assert result == current

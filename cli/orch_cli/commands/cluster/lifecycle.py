@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Final
 
 from orch_cli.errors import EXIT_OK
 from orch_cli.handler import CommandHandler
+from orch_cli.output.inspection import chosen_template
 
 if TYPE_CHECKING:
     from orch_proto.control_pb2 import ClusterInfoResponse, RaftMemberStatus
@@ -110,18 +111,18 @@ async def _run_leave(arguments: argparse.Namespace) -> int:
 
 
 def _configure_info(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument("--format", choices=("text", "json"), default="text", help="output format")
+    parser.add_argument("-f", "--format", default="text", help="text, json or a Go template, such as {{.Swarm.NodeID}}")
 
 
 async def _run_info(arguments: argparse.Namespace) -> int:
-    from orch_cli.connection import calling, control
+    from orch_cli.commands.cluster.info import cluster_info, docker_info
     from orch_cli.output.objects import to_json
-    from orch_cli.queries import CALL_TIMEOUT_S, note
-    from orch_proto.control_pb2 import ClusterInfoRequest
+    from orch_cli.queries import note
 
-    async with control(arguments.host) as stub:
-        with calling("read the cluster state"):
-            info = await stub.ClusterInfo(ClusterInfoRequest(), timeout=CALL_TIMEOUT_S)
+    if template := chosen_template(arguments.format):
+        print(template.render(await docker_info(arguments.host)))
+        return EXIT_OK
+    info = await cluster_info(arguments.host)
     if arguments.format == "json":
         print(json.dumps(to_json(info), indent=4, ensure_ascii=False))
         return EXIT_OK

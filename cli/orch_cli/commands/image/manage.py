@@ -9,9 +9,10 @@ from typing import TYPE_CHECKING, Final
 
 from orch_cli.build import options as build_options
 from orch_cli.commands.image import build
+from orch_cli.commands.inspect import run_inspect
 from orch_cli.errors import EXIT_OK, CliError, UsageError, format_error
 from orch_cli.handler import CommandHandler
-from orch_cli.output.inspection import add_inspect_options, print_inspected
+from orch_cli.output.inspection import add_inspect_options
 from orch_cli.output.listing import Listing, add_list_options, natural_key, print_listing, short_id
 from orch_model.nodes import call_timeout_s
 
@@ -132,35 +133,6 @@ def _configure_inspect(parser: argparse.ArgumentParser) -> None:
     add_inspect_options(parser)
 
 
-async def _run_inspect(arguments: argparse.Namespace) -> int:
-    import json
-
-    from orch_cli.connection import control
-    from orch_cli.output.objects import to_json
-    from orch_cli.queries import for_each
-    from orch_model.docker.images import image_document
-    from orch_proto.node_pb2 import ImageInspectCall, NodeCall
-
-    found: dict[tuple[str, str], dict[str, object]] = {}
-    results = {}
-    async with control(arguments.host) as stub:
-
-        async def handle(reference: str) -> None:
-            call = NodeCall(image_inspect=ImageInspectCall(reference=reference))
-            for response in await call_nodes(stub, call, arguments.node, f"inspect the image {reference}"):
-                result = response.result.image_inspect
-                results[reference, result.image.id] = result
-                entry = found.setdefault((reference, result.image.id), {**to_json(result.image), "nodes": []})
-                nodes = entry["nodes"]
-                assert isinstance(nodes, list)
-                nodes.append(response.node_hostname)
-                entry["config"] = json.loads(result.config_json or b"{}")
-
-        status = await for_each(arguments.references, handle)
-    print_inspected(arguments, list(found.values()), (image_document(each, (1, 45)) for each in results.values()))
-    return status
-
-
 # ---- rm, tag -----------------------------------------------------------------------------------------
 
 
@@ -270,7 +242,7 @@ async def _run_tag(arguments: argparse.Namespace) -> int:
 
 LS: Final = CommandHandler(_configure_ls, _run_ls)
 BUILD: Final = CommandHandler(build_options.configure, build.run)
-INSPECT: Final = CommandHandler(_configure_inspect, _run_inspect)
+INSPECT: Final = CommandHandler(_configure_inspect, run_inspect)
 TAG: Final = CommandHandler(_configure_tag, _run_tag)
 RM: Final = CommandHandler(_configure_rm, _run_rm)
 PRUNE: Final = CommandHandler(_configure_prune, _run_prune)

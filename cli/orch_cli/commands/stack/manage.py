@@ -8,6 +8,7 @@ import sys
 import time
 from typing import TYPE_CHECKING, Any, Final
 
+from orch_cli.commands.inspect import run_inspect
 from orch_cli.commands.stack.files import add_file_options, read_files
 from orch_cli.deferred_imports import preload_yaml
 from orch_cli.errors import EXIT_ERROR, EXIT_OK, EXIT_TIMEOUT, CliError, format_error
@@ -282,13 +283,6 @@ def _configure_inspect(parser: argparse.ArgumentParser) -> None:
     add_inspect_options(parser)
 
 
-async def _run_inspect(arguments: argparse.Namespace) -> int:
-    from orch_cli.commands.objects import inspect
-    from orch_proto.types_pb2 import OBJECT_KIND_STACK
-
-    return await inspect(arguments, OBJECT_KIND_STACK)
-
-
 def _configure_history(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("stack", metavar="STACK")
     add_list_options(parser)
@@ -322,5 +316,5 @@ PS: Final = CommandHandler(_configure_ps, _run_ps)
 SERVICES: Final = CommandHandler(_configure_services, _run_services)
 RM: Final = CommandHandler(_configure_rm, _run_rm)
 CONFIG: Final = CommandHandler(_configure_config, _run_config)
-INSPECT: Final = CommandHandler(_configure_inspect, _run_inspect)
+INSPECT: Final = CommandHandler(_configure_inspect, run_inspect)
 HISTORY: Final = CommandHandler(_configure_history, _run_history)

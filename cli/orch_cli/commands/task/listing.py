@@ -5,6 +5,7 @@ from __future__ import annotations
 import argparse
 from typing import Final
 
+from orch_cli.commands.inspect import run_inspect
 from orch_cli.errors import EXIT_OK
 from orch_cli.handler import CommandHandler
 from orch_cli.output.inspection import add_inspect_options
@@ -43,16 +44,9 @@ async def _run_ls(arguments: argparse.Namespace) -> int:
 
 
 def _configure_inspect(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument("references", metavar="TASK", nargs="+", help="ID or ID prefix")
+    parser.add_argument("references", metavar="TASK", nargs="+", help="name, ID or ID prefix")
     add_inspect_options(parser)
 
 
-async def _run_inspect(arguments: argparse.Namespace) -> int:
-    from orch_cli.commands.objects import inspect
-    from orch_proto.types_pb2 import OBJECT_KIND_TASK
-
-    return await inspect(arguments, OBJECT_KIND_TASK)
-
-
 LS: Final = CommandHandler(_configure_ls, _run_ls)
-INSPECT: Final = CommandHandler(_configure_inspect, _run_inspect)
+INSPECT: Final = CommandHandler(_configure_inspect, run_inspect)

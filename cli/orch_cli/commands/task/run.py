@@ -25,7 +25,7 @@ from orch_proto.control_pb2 import ExecStart
 from orch_proto.node_pb2 import AttachCall, RelayCall, RelayInput
 from orch_proto.objects_pb2 import Node
 from orch_proto.types_pb2 import OBJECT_KIND_NODE
-from orch_rpc.errors import OrchError
+from orch_rpc.errors import OrchError, Unavailable
 from orch_rpc.standalone.container import (
     EXIT_NOT_RUN,
     ContainerNotStarted,
@@ -79,8 +79,12 @@ async def _create_and_start(arguments: argparse.Namespace) -> int:
             rows, columns = terminal_size()
             call = RelayCall(attach=AttachCall(rows=rows, columns=columns, no_stdin=not arguments.interactive))
             start = ExecStart(target=container.task.id, task_call=call)
-            async with task_stream(stub, start, f"attach to {container.name}") as stream:
-                status = await _run_attached(container, stream, keys)
+            try:
+                async with task_stream(stub, start, f"attach to {container.name}") as stream:
+                    status = await _run_attached(container, stream, keys)
+            except Unavailable as error:
+                advice = f"the container may still be running; reconnect with `orch attach {container.name}`"
+                raise CliError(error.what, error.why, advice) from error
             if status == _DETACHED:
                 note(f"detached from {container.name}; stop it with: orch stop {container.name}")
                 return EXIT_OK

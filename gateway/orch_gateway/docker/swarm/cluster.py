@@ -8,7 +8,7 @@ from aiohttp import web
 
 from orch_gateway.docker.errors import ApiError
 from orch_gateway.docker.routing import ApiRequest, ApiRoute
-from orch_gateway.docker.swarm.settings import cluster_document, read_cluster_spec
+from orch_model.docker.cluster import cluster_document, read_cluster_spec
 from orch_model.docker.documents import Document
 from orch_model.docker.nodes import read_availability
 from orch_proto import control_pb2 as control

@@ -10,8 +10,8 @@ from aiohttp import web
 from orch_gateway.docker.filters import Filters
 from orch_gateway.docker.polling import polled
 from orch_gateway.docker.routing import ApiRequest, ApiRoute
-from orch_gateway.docker.swarm.settings import tls_info
 from orch_gateway.mirror import MirroredState
+from orch_model.docker.cluster import tls_info
 from orch_model.docker.documents import Json
 from orch_model.docker.nodes import node_document, read_node_spec
 from orch_proto.control_pb2 import RemoveRequest, Spec, UpdateRequest

@@ -16,6 +16,7 @@ from orch_proto import defaults
 from orch_proto import types_pb2 as types
 from orch_proto.specs_pb2 import ContainerSpec, ServiceSpec
 
+_CONTAINER_PARTS: Final = ("stop_signal", "cap_add", "cap_drop", "ulimits", "hosts", "mounts", "secrets", "configs")
 _TASK_PARTS: Final = ("container", "resources", "restart", "placement", "log_driver", "networks")
 _SERVICE_PARTS: Final = ("endpoint", "update", "rollback")
 
@@ -30,6 +31,10 @@ def with_current_spelling(spec: ServiceSpec, current: ServiceSpec) -> ServiceSpe
             if placement.platforms_from_image:
                 placement.platforms_from_image = False
                 placement.ClearField("platforms")
+    for name in _CONTAINER_PARTS:
+        is_respelled = getattr(spec.task.container, name) != getattr(current.task.container, name)
+        if is_respelled and getattr(new.task.container, name) == getattr(old.task.container, name):
+            _copy_field(current.task.container, result.task.container, name)
     for name in _TASK_PARTS:
         if getattr(new.task, name) == getattr(old.task, name):
             _copy_field(current.task, result.task, name)
@@ -42,7 +47,9 @@ def with_current_spelling(spec: ServiceSpec, current: ServiceSpec) -> ServiceSpe
 def _copy_field(source: Any, target: Any, name: str) -> None:
     target.ClearField(name)
     value = getattr(source, name)
-    if not isinstance(value, Message):
+    if isinstance(value, str):
+        setattr(target, name, value)
+    elif not isinstance(value, Message):
         getattr(target, name).extend(value)
     elif source.HasField(name):
         getattr(target, name).CopyFrom(value)

@@ -13,18 +13,12 @@ from aiohttp import web
 from orch_gateway.backend import Backend
 from orch_gateway.docker.engine.containers import standalone
 from orch_gateway.docker.engine.containers.calls import call_container
-from orch_gateway.docker.engine.containers.lookup import (
-    exit_code,
-    find_container,
-    has_container,
-    is_running,
-    running_container,
-    wait_until,
-)
+from orch_gateway.docker.engine.containers.lookup import find_container, has_container, running_container, wait_until
 from orch_gateway.docker.engine.containers.standalone import either
 from orch_gateway.docker.errors import ApiError
 from orch_gateway.docker.routing import ApiRequest, ApiRoute
 from orch_gateway.docker.streams import json_line, stream_bytes
+from orch_model.docker.container_state import exit_code, has_ended, is_running
 from orch_model.templates.placeholders import task_name
 from orch_proto.control_pb2 import RemoveRequest
 from orch_proto.node_pb2 import KillCall, PauseCall, RelayCall
@@ -32,7 +26,6 @@ from orch_proto.objects_pb2 import Task
 from orch_proto.types_pb2 import OBJECT_KIND_TASK, RESTART_CONDITION_NONE, RESTART_CONDITION_ON_FAILURE
 from orch_rpc.callers import UserRole
 from orch_rpc.errors import FailedPrecondition, InvalidArgument, NotFound, rpc_errors
-from orch_rpc.standalone.container import has_ended
 
 #: How long to wait until a change on the node is visible to the client's next request.
 _REPORT_TIMEOUT_S: Final = 5.0

@@ -10,11 +10,12 @@ from typing import Final
 from orch_gateway.backend import Backend
 from orch_gateway.docker.errors import ApiError
 from orch_gateway.docker.routing import ApiRequest
+from orch_model.docker.container_state import is_running
 from orch_model.modes import is_standalone
 from orch_model.templates.placeholders import container_id, short_id, task_name
 from orch_proto.objects_pb2 import Task
 from orch_rpc.errors import InvalidArgument, NotFound, PermissionDenied
-from orch_rpc.standalone.container import find_standalone, has_ended
+from orch_rpc.standalone.container import find_standalone
 
 _FIRST_POLL_S: Final = 0.02
 _LONGEST_POLL_S: Final = 0.5
@@ -23,26 +24,6 @@ _LONGEST_POLL_S: Final = 0.5
 def has_container(task: Task) -> bool:
     """Returns whether a task appears as a container."""
     return is_standalone(task) or (bool(task.status.container.container_id) and not task.container_removed)
-
-
-def container_state(task: Task) -> str:
-    """Returns ``created``, ``running``, ``paused`` or ``exited``."""
-    if has_ended(task):
-        return "exited"
-    if not task.status.container.container_id:
-        return "created"
-    return "paused" if task.status.paused else "running"
-
-
-def is_running(task: Task) -> bool:
-    """Returns whether the container has processes, which may be paused."""
-    return container_state(task) in {"running", "paused"}
-
-
-def exit_code(task: Task) -> int:
-    """Returns the exit status. As in Docker, it is 0 before the exit and 255 if it was lost."""
-    status = task.status.container
-    return status.exit_code if status.HasField("exit_code") or not has_ended(task) else 255
 
 
 async def local_containers(backend: Backend) -> list[Task]:

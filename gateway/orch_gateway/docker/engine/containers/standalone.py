@@ -10,10 +10,11 @@ from typing import Final
 from aiohttp import web
 
 from orch_gateway.backend import Backend
-from orch_gateway.docker.engine.containers.lookup import find_container, is_running, local_containers
+from orch_gateway.docker.engine.containers.lookup import find_container, local_containers
 from orch_gateway.docker.errors import ApiError
 from orch_gateway.docker.routing import ApiRequest, ApiRoute, Handler
 from orch_gateway.docker.streams import json_line, stream_bytes
+from orch_model.docker.container_state import has_ended, is_running
 from orch_model.docker.standalone import random_name, read_attachment, read_standalone_spec
 from orch_model.modes import is_standalone
 from orch_model.prune_filters import is_selected
@@ -28,7 +29,6 @@ from orch_rpc.standalone.container import (
     StandaloneContainer,
     create_container,
     exit_code_of,
-    has_ended,
     resolve_network,
     watch_container,
 )
@@ -59,8 +59,9 @@ def either(for_standalone: _Operation, for_task: Handler) -> Handler:
 
 async def create(request: ApiRequest) -> web.Response:
     """Creates a container on this node, and responds once it is ready to start."""
-    backend, body = request.backend, await request.document()
-    prefix, node_id = backend.principal.stack_prefix, (await backend.node_info()).node_id
+    backend, node = request.backend, await request.backend.node_info()
+    backend.require_manager(f'To run a container here, use "orch run --node {node.hostname} IMAGE" on a manager')
+    prefix, node_id, body = backend.principal.stack_prefix, node.node_id, await request.document()
     name = request.text("name").removeprefix("/") or random_name(prefix)
     spec, warnings = read_standalone_spec(body, name, node_id)
     if request.text("platform"):
@@ -225,7 +226,7 @@ async def _network_member(backend: Backend, reference: str) -> Service:
 
 
 ROUTES: Final = (
-    ApiRoute("POST", "/containers/create", create, UserRole.DEPLOY, managers_only=True),
+    ApiRoute("POST", "/containers/create", create, UserRole.DEPLOY),
     ApiRoute("POST", "/containers/prune", prune, UserRole.DEPLOY),
     ApiRoute("POST", "/containers/{id}/start", either(_start, _start_task), UserRole.DEPLOY),
     ApiRoute("POST", "/networks/{id}/connect", change_networks, UserRole.DEPLOY, managers_only=True),

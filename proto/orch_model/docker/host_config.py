@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Final
 
-from orch_gateway.docker.engine.containers.lookup import is_running
+from orch_model.docker.container_state import is_running
 from orch_model.docker.documents import Json
 from orch_model.docker.standalone import restart_policy_document
 from orch_model.templates.placeholders import NodeFacts, container_id, expand

@@ -5,7 +5,9 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass
 
-from orch_gateway.docker.engine.containers.host_config import (
+from orch_model.docker.container_state import container_state, exit_code, is_running
+from orch_model.docker.documents import Document, Json, omit_empty, timestamp_ms
+from orch_model.docker.host_config import (
     NO_BRIDGE,
     host_config,
     mount_points,
@@ -14,8 +16,6 @@ from orch_gateway.docker.engine.containers.host_config import (
     port_bindings,
     published_ports,
 )
-from orch_gateway.docker.engine.containers.lookup import container_state, exit_code, is_running
-from orch_model.docker.documents import Document, Json, omit_empty, timestamp_ms
 from orch_model.modes import is_standalone
 from orch_model.support.text import format_duration, is_decimal
 from orch_model.templates.placeholders import NodeFacts, container_id, expand, task_hostname, task_name
