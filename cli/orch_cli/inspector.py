@@ -8,6 +8,7 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from orch_cli.errors import CliError
+from orch_cli.lookups import call_nodes, find_node, refuse_predefined, volume_copies
 from orch_cli.output.objects import to_json
 from orch_cli.queries import fetch, get
 from orch_proto import types_pb2 as types
@@ -68,8 +69,6 @@ class ObjectInspector:
             return [await self._network(reference)]
         item: Any
         if kind == "node":
-            from orch_cli.commands.node import find_node
-
             item = await find_node(self._stub, reference)
         else:
             stored_as = "task" if kind == "container" else kind
@@ -114,7 +113,6 @@ class ObjectInspector:
         return DescribedContainer(task, facts, names, image.text("id"), image.child("config").child("config")).details()
 
     async def _network(self, reference: str) -> InspectedObject:
-        from orch_cli.commands.network import refuse_predefined
         from orch_cli.output.networks import members
         from orch_model.docker.networks import network_document
 
@@ -126,7 +124,6 @@ class ObjectInspector:
         return InspectedObject(value, network_document(network), reference in _full_names(network))
 
     async def _images(self, reference: str, node: str) -> list[InspectedObject]:
-        from orch_cli.commands.image.manage import call_nodes
         from orch_model.docker.images import image_document
 
         call = NodeCall(image_inspect=ImageInspectCall(reference=reference))
@@ -141,8 +138,6 @@ class ObjectInspector:
         return list(found.values())
 
     async def _volumes(self, name: str) -> list[InspectedObject]:
-        from orch_cli.commands.image.manage import call_nodes
-        from orch_cli.commands.volume import volume_copies
         from orch_model.docker.volumes import volume_document
 
         responses = await call_nodes(self._stub, NodeCall(volume_list=VolumeListCall()), self._node, "find the volumes")

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Final
 from orch_cli.commands.inspect import run_inspect
 from orch_cli.errors import EXIT_OK, UsageError
 from orch_cli.handler import CommandHandler
+from orch_cli.lookups import refuse_predefined
 from orch_cli.output.inspection import add_inspect_options
 from orch_cli.output.listing import Listing, add_list_options, natural_key, print_listing, short_id
 from orch_model.network.features import ENCRYPTED_OPTION, MTU_OPTION
@@ -256,18 +257,6 @@ async def _run_prune(arguments: argparse.Namespace) -> int:
 def _configure_inspect(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("references", metavar="NETWORK", nargs="+", help="name, ID or ID prefix")
     add_inspect_options(parser)
-
-
-def refuse_predefined(verb: str, reference: str) -> None:
-    """Raises `InvalidArgument` for a predefined network, which exists on every node but not in the store."""
-    from orch_model.network.features import PREDEFINED
-    from orch_rpc.errors import InvalidArgument
-
-    if reference in PREDEFINED:
-        why = "it is predefined on every node and has no settings"
-        raise InvalidArgument(
-            f"cannot {verb} the network {reference}", why, "orch network ls lists the cluster's networks"
-        )
 
 
 LS: Final = CommandHandler(_configure_ls, _run_ls)

@@ -10,6 +10,7 @@ from orch_cli.commands.inspect import run_inspect
 from orch_cli.commands.policy_flags import add_policy_flags, apply_policy_flags, has_policy_flags
 from orch_cli.errors import EXIT_OK, UsageError
 from orch_cli.handler import CommandHandler
+from orch_cli.lookups import find_node
 from orch_cli.output.inspection import add_inspect_options
 from orch_cli.output.listing import Listing, add_list_options, natural_key, print_listing
 
@@ -127,22 +128,6 @@ async def _run_ps(arguments: argparse.Namespace) -> int:
         TASKS, task_rows(own, nodes, no_trunc=arguments.no_trunc, resolve=not arguments.no_resolve), arguments
     )
     return status
-
-
-async def find_node(stub: ControlAsyncStub, reference: str) -> Node:
-    """Looks up a node. The reference ``self`` means the manager that serves the request."""
-    from orch_cli.connection import calling
-    from orch_cli.queries import CALL_TIMEOUT_S, get
-    from orch_proto.control_pb2 import ClusterInfoRequest
-    from orch_proto.objects_pb2 import Node
-    from orch_proto.types_pb2 import OBJECT_KIND_NODE
-
-    if reference == "self":
-        with calling("read this node's ID"):
-            reference = (await stub.ClusterInfo(ClusterInfoRequest(), timeout=CALL_TIMEOUT_S)).node_id
-    node = await get(stub, OBJECT_KIND_NODE, reference)
-    assert isinstance(node, Node)
-    return node
 
 
 def _configure_inspect(parser: argparse.ArgumentParser) -> None:

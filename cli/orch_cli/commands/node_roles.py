@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Final
 
 from orch_cli.errors import EXIT_OK
 from orch_cli.handler import CommandHandler
+from orch_cli.lookups import find_node
 
 if TYPE_CHECKING:
     from orch_proto.control_pb2_grpc import ControlAsyncStub
@@ -51,7 +52,6 @@ async def _set_roles(arguments: argparse.Namespace, role: NodeRole.ValueType, wo
 
 async def _set_role(stub: ControlAsyncStub, reference: str, role: NodeRole.ValueType) -> tuple[bool, list[str]]:
     """Sets the desired role. Returns whether it changed, and the manager's warnings."""
-    from orch_cli.commands.node import find_node
     from orch_cli.connection import calling
     from orch_cli.queries import CALL_TIMEOUT_S
     from orch_proto.control_pb2 import Spec, UpdateRequest

@@ -11,6 +11,7 @@ from typing import Any, Final
 
 from orch_cli.errors import EXIT_OK, CliError, UsageError
 from orch_cli.handler import CommandHandler
+from orch_cli.lookups import call_nodes
 from orch_cli.output.inspection import chosen_template
 from orch_cli.output.listing import Listing, add_list_options, natural_key, print_listing
 from orch_proto.version import VERSION
@@ -143,7 +144,7 @@ def _configure_df(parser: argparse.ArgumentParser) -> None:
 
 
 async def _run_df(arguments: argparse.Namespace) -> int:
-    from orch_cli.commands.image.manage import call_nodes, image_rows
+    from orch_cli.commands.image.manage import image_rows
     from orch_cli.connection import control
     from orch_cli.output.units import format_size
     from orch_proto.node_pb2 import DiskUsageCall, ImageListCall, NodeCall

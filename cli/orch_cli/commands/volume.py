@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Final
 from orch_cli.commands.inspect import run_inspect
 from orch_cli.errors import EXIT_ERROR, EXIT_OK, UsageError, format_error
 from orch_cli.handler import CommandHandler
+from orch_cli.lookups import call_nodes, volume_copies
 from orch_cli.output.inspection import add_inspect_options
 from orch_cli.output.listing import Listing, add_list_options, natural_key, print_listing
 
@@ -35,7 +36,6 @@ def _configure_ls(parser: argparse.ArgumentParser) -> None:
 
 
 async def _run_ls(arguments: argparse.Namespace) -> int:
-    from orch_cli.commands.image.manage import call_nodes
     from orch_cli.connection import control
     from orch_cli.output.units import format_time
     from orch_proto.node_pb2 import NodeCall, VolumeListCall
@@ -76,7 +76,6 @@ def _configure_create(parser: argparse.ArgumentParser) -> None:
 
 
 async def _run_create(arguments: argparse.Namespace) -> int:
-    from orch_cli.commands.image.manage import call_nodes
     from orch_cli.connection import calling, control
     from orch_cli.queries import CALL_TIMEOUT_S, parse_pairs
     from orch_model.docker.documents import InvalidDocumentError
@@ -103,11 +102,6 @@ def _configure_inspect(parser: argparse.ArgumentParser) -> None:
     add_inspect_options(parser)
 
 
-def volume_copies(responses: Sequence[NodeResponse], name: str) -> list[LocalVolume]:
-    """Returns each node's volume of this name."""
-    return [each for response in responses for each in response.result.volume_list.volumes if each.name == name]
-
-
 def _configure_prune(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("-a", "--all", action="store_true", help="also remove named volumes that no service mounts")
     parser.add_argument("--filter", action="append", default=[], help="label=NAME[=VALUE] or label!=NAME[=VALUE]")
@@ -116,7 +110,6 @@ def _configure_prune(parser: argparse.ArgumentParser) -> None:
 
 
 async def _run_prune(arguments: argparse.Namespace) -> int:
-    from orch_cli.commands.image.manage import call_nodes
     from orch_cli.connection import control
     from orch_cli.output.units import format_size
     from orch_proto.node_pb2 import NodeCall, VolumePruneCall
@@ -149,7 +142,6 @@ def _configure_rm(parser: argparse.ArgumentParser) -> None:
 
 
 async def _run_rm(arguments: argparse.Namespace) -> int:
-    from orch_cli.commands.image.manage import call_nodes
     from orch_cli.connection import control
     from orch_cli.queries import for_each
     from orch_proto.node_pb2 import NodeCall, VolumeListCall
@@ -193,7 +185,6 @@ async def _remove(stub: ControlAsyncStub, name: str, found: Sequence[LocalVolume
     Raises:
         FailedPrecondition: the volume is in use, or a node failed to remove it.
     """
-    from orch_cli.commands.image.manage import call_nodes
     from orch_proto.node_pb2 import NodeCall, VolumeRemoveCall
     from orch_rpc.errors import FailedPrecondition, NotFound, OrchError
 

@@ -9,6 +9,7 @@ from typing import Any, Final
 
 from orch_cli.errors import EXIT_OK
 from orch_cli.handler import CommandHandler
+from orch_cli.lookups import call_nodes
 from orch_cli.output.listing import Listing, add_list_options, print_listing
 
 _HISTORY_COLUMNS: Final = Listing(
@@ -26,7 +27,6 @@ def _configure_history(parser: argparse.ArgumentParser) -> None:
 
 
 async def _run_history(arguments: argparse.Namespace) -> int:
-    from orch_cli.commands.image.manage import call_nodes
     from orch_cli.connection import control
     from orch_proto.node_pb2 import ImageInspectCall, NodeCall
 

@@ -3,23 +3,20 @@
 from __future__ import annotations
 
 import argparse
-import sys
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Final
 
 from orch_cli.build import options as build_options
 from orch_cli.commands.image import build
 from orch_cli.commands.inspect import run_inspect
-from orch_cli.errors import EXIT_OK, CliError, UsageError, format_error
+from orch_cli.errors import EXIT_OK, UsageError
 from orch_cli.handler import CommandHandler
+from orch_cli.lookups import call_nodes
 from orch_cli.output.inspection import add_inspect_options
 from orch_cli.output.listing import Listing, add_list_options, natural_key, print_listing, short_id
-from orch_model.nodes import call_timeout_s
 
 if TYPE_CHECKING:
-    from orch_proto.control_pb2 import NodeResponse
-    from orch_proto.control_pb2_grpc import ControlAsyncStub
-    from orch_proto.node_pb2 import ImagePruneCall, ImageSummary, NodeCall
+    from orch_proto.node_pb2 import ImagePruneCall, ImageSummary
 
 IMAGES: Final = Listing(
     columns=(
@@ -38,32 +35,6 @@ IMAGES: Final = Listing(
         ("Digest", "DIGEST"),
     ),
 )
-
-
-async def call_nodes(stub: ControlAsyncStub, call: NodeCall, node: str, action: str) -> list[NodeResponse]:
-    """Calls one node or all nodes and returns the successful responses. Prints failures to standard error.
-
-    Raises:
-        OrchError: the call failed on every node.
-        CliError: no node is ready.
-    """
-    from orch_cli.connection import calling
-    from orch_proto.control_pb2 import CallNodesRequest
-    from orch_rpc.errors import from_call_error
-
-    with calling(action):
-        response = await stub.CallNodes(CallNodesRequest(node=node, call=call), timeout=call_timeout_s(call) + 5)
-    succeeded = [item for item in response.answers if not item.result.HasField("error")]
-    failed = [item for item in response.answers if item.result.HasField("error")]
-    if failed and not succeeded:
-        raise from_call_error(failed[0].result.error.code, failed[0].result.error.message)
-    if not succeeded:
-        raise CliError(f"cannot {action}", "no node is ready", "`orch node ls` shows the nodes")
-    for item in failed:
-        if item.result.error.code != "NOT_FOUND":
-            error = from_call_error(item.result.error.code, item.result.error.message)
-            print(format_error(f"node {item.node_hostname}: {error.what}", error.why, error.advice), file=sys.stderr)
-    return succeeded
 
 
 # ---- ls, inspect -------------------------------------------------------------------------------------

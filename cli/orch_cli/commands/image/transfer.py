@@ -10,9 +10,9 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import TYPE_CHECKING, BinaryIO, Final
 
-from orch_cli.commands.image.manage import call_nodes
 from orch_cli.errors import EXIT_ERROR, EXIT_OK, CliError, UsageError
 from orch_cli.handler import CommandHandler
+from orch_cli.lookups import call_nodes
 from orch_proto import defaults
 
 if TYPE_CHECKING:

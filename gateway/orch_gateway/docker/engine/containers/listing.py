@@ -11,8 +11,7 @@ from typing import Final
 from aiohttp import web
 
 from orch_gateway.backend import Backend
-from orch_gateway.docker.engine.containers.lookup import find_container
-from orch_gateway.docker.engine.containers.lookup import local_containers
+from orch_gateway.docker.engine.containers.lookup import find_container, local_containers
 from orch_gateway.docker.engine.containers.sizes import ContainerSizes
 from orch_gateway.docker.engine.node_calls import call_node
 from orch_gateway.docker.filters import Filters
