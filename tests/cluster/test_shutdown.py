@@ -132,7 +132,7 @@ def test_a_leader_hands_over_when_it_shuts_down(healthy_cluster: Playground, tmp
     log = healthy_cluster.node_layout(leader).log_file
     before = log.stat().st_size
     shut_down(healthy_cluster, leader)
-    assert b"leadership handed over" in log.read_bytes()[before:]
+    assert b"leader.transferred" in log.read_bytes()[before:]
     node = node_object(healthy_cluster, leader)
     assert node.status.state == objects_pb2.NODE_STATE_DOWN
     assert [
