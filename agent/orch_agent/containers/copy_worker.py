@@ -28,7 +28,8 @@ from orch_kernel.mounts import filesystem_magic, open_in_root
 from orch_model.support.text import base_name
 
 MAX_DEPTH = 400
-COPY_BYTES = 1 << 20
+#: tarfile copies its whole stream buffer on every read and write, so a larger one is slower.
+COPY_BYTES = 128 * 1024
 # include/uapi/linux/magic.h: procfs, sysfs, cgroup v1 and v2, devpts, debugfs, tracefs, bpf
 _KERNEL_FILESYSTEMS = {0x9FA0, 0x62656572, 0x27E0EB, 0x63677270, 0x1CD1, 0x64626720, 0x74726163, 0xCAFE4A11}
 

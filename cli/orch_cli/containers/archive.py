@@ -13,7 +13,8 @@ from typing import BinaryIO
 
 from orch_cli.errors import CliError
 
-COPY_BYTES = 1 << 20
+#: tarfile copies its whole stream buffer on every read and write, so a larger one is slower.
+COPY_BYTES = 128 * 1024
 _SEARCH = getattr(os, "O_PATH", os.O_RDONLY)  # O_PATH needs no read permission, but only Linux has it
 _ATTRIBUTE = "SCHILY.xattr."  # prefix of the PAX headers for extended attributes
 
