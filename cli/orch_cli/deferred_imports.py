@@ -40,8 +40,8 @@ def _defer(name: str) -> None:
     sys.modules[name] = placeholder
 
 
-def preload_yaml() -> None:
-    """Imports yaml in half the time, by compiling its patterns on first use. Call it before starting threads."""
+def preload(*modules: str) -> None:
+    """Imports modules, but compiles their regular expressions only on first use. Call it before starting threads."""
     import re
 
     compile_now = re.compile
@@ -55,6 +55,7 @@ def preload_yaml() -> None:
 
     vars(re)["compile"] = DeferredPattern
     try:
-        __import__("yaml")
+        for module in modules:
+            __import__(module)
     finally:
         re.compile = compile_now

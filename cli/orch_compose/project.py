@@ -7,7 +7,7 @@ import os
 import re
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
-from typing import Final
+from typing import Final, NamedTuple
 
 from orch_compose.syntax.budget import Budget
 from orch_compose.syntax.nodes import MapNode, Node, ScalarNode
@@ -31,13 +31,12 @@ _OBJECT_NAME = re.compile(r"[A-Za-z0-9](?:[A-Za-z0-9_.-]*[A-Za-z0-9])?")
 ReadFile = Callable[[str, int], bytes]
 
 
-@dataclass(frozen=True, slots=True)
-class Definition:
+class Definition(NamedTuple):
     """A top-level network, volume, secret or config, with its full name."""
 
     name: str
     external: bool
-    labels: Mapping[str, str] = field(default_factory=dict)
+    labels: Mapping[str, str] = {}
     subnets: frozenset[int] = frozenset()
 
 

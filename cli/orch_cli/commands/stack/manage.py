@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from orch_cli.commands.inspect import run_inspect
 from orch_cli.commands.stack.files import add_file_options, read_files
-from orch_cli.deferred_imports import preload_yaml
+from orch_cli.deferred_imports import preload
 from orch_cli.errors import EXIT_ERROR, EXIT_OK, EXIT_TIMEOUT, CliError, format_error
 from orch_cli.handler import CommandHandler
 from orch_cli.output.inspection import add_inspect_options
@@ -239,7 +239,7 @@ def _configure_config(parser: argparse.ArgumentParser) -> None:
 
 def _run_config(arguments: argparse.Namespace) -> int:
     """Validates the stack files and prints the merged, interpolated result."""
-    preload_yaml()
+    preload("yaml", "orch_compose.loader", "orch_compose.service.spec")
     import yaml
 
     from orch_compose.loader import build_stack, load_model
