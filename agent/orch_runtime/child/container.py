@@ -53,6 +53,8 @@ class PreparedChild:
         self.has_netns = False
         #: The container's state directory on the host; -1 before the plan arrives and while it is hidden.
         self.directory_fd = -1
+        #: The sockets that hold the hidden state directory. A pooled child creates them before its plan arrives.
+        self.socket_pair: tuple[socket.socket, socket.socket]
         self._hidden: socket.socket | None = None
 
     def hide_host_directories(self) -> None:
@@ -61,9 +63,8 @@ class PreparedChild:
         The state directory is still needed to record failures. Its descriptor is parked in a socket's queue, where it
         cannot be reached by path.
         """
-        sender, self._hidden = socket.socketpair()
-        with sender:
-            socket.send_fds(sender, [b"."], [self.directory_fd])
+        sender, self._hidden = self.socket_pair
+        sender.sendmsg([b"."], [(socket.SOL_SOCKET, socket.SCM_RIGHTS, array.array("i", [self.directory_fd]))])
         os.close(self.directory_fd)
         self.directory_fd = -1
         if self.sysctl_fd >= 0:
@@ -97,6 +98,7 @@ def run_container_child(
         # The keeper may be protected from the kernel's out-of-memory killer; a container must not inherit that.
         set_oom_score(0, [])
         prepared.own_mounts_fd, prepared.sysctl_fd = stage.prepare(stages, prepared.base, controllers)
+        prepared.socket_pair = socket.socketpair()
         _notify(channel, PREPARED)
         plan, fds = _receive_plan(channel)
         prepared.directory_fd = fds[0]
@@ -179,7 +181,8 @@ def _start_container(prepared: PreparedChild, plan: Plan, fds: list[int]) -> Non
     warnings: list[str] = []
     process = plan["process"]
     kernel.setns(prepared.host_mounts_fd, kernel.CLONE_NEWNS, "the host's mount namespace")
-    set_oom_score(plan["oom_score_adj"], warnings)
+    if plan["oom_score_adj"]:
+        set_oom_score(plan["oom_score_adj"], warnings)
     _enter_network(prepared, plan, netns_fd)  # before mounting sysfs, which is tied to the network namespace
     apparmor.request_profile(process.get("apparmor"))
     _enter_root(prepared, plan, idmap_fd)
@@ -229,7 +232,8 @@ def _notify(channel: socket.socket, message: bytes) -> None:
 
 
 def _await_start(channel: socket.socket, directory_fd: int, warnings: list[str], master: int) -> None:
-    ready = READY + json.dumps(warnings).encode()
+    # In a forked child, the first use of the JSON encoder copies many pages.
+    ready = READY + (json.dumps(warnings).encode() if warnings else b"[]")
     try:
         if master < 0:
             channel.send(ready)

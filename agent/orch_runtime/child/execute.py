@@ -102,7 +102,7 @@ def reset_signals() -> None:
     Python ignores some, and ignored or blocked signals stay that way across execve.
     """
     for number in range(1, _signal.NSIG):
-        if number not in (9, 19, 32, 33):
+        if number not in (9, 19, 32, 33) and _signal.getsignal(number) != _signal.SIG_DFL:
             try:
                 _signal.signal(number, _signal.SIG_DFL)
             except (OSError, ValueError):
