@@ -2,8 +2,8 @@
 
 from pathlib import Path
 
-from orch_images.build.builder import Builder
-from orch_images.build.contexts import BuildContext
+from orch_builder.builder import Builder
+from orch_builder.contexts import BuildContext
 from orch_images.model import ImageInfo
 
 

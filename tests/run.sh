@@ -60,8 +60,8 @@ check "lint" ruff check --quiet .
 check "format" ruff format --quiet --check .
 check "types" mypy
 check "imports" lint-imports
-check "generated code" python proto/orch_proto/generate.py --check
-check "defaults page" python proto/orch_proto/defaults_page.py --check
+check "generated code" python tools/generate.py --check
+check "defaults page" python tools/defaults_page.py --check
 [ -n "$quick" ] || check "all tests collected" python tests/check_collected.py "${all_directories[@]}"
 failed=()
 for i in "${!names[@]}"; do

@@ -38,8 +38,6 @@ from orch_agent.local_control.service import LocalControlService
 from orch_agent.network.data_path import check_data_path_port, resolve_data_path_address
 from orch_agent.rootless import RootlessError, outside
 from orch_kernel.mounts import unmount
-from orch_model.support import logs
-from orch_model.support.state_files import remove_file, write_file
 from orch_proto import daemon_pb2 as daemon
 from orch_proto import daemon_pb2_grpc, defaults
 from orch_proto import specs_pb2 as specs
@@ -48,8 +46,10 @@ from orch_rpc.addresses import parse_address
 from orch_rpc.authorization import Authorization, ServerPolicy
 from orch_rpc.errors import FailedPrecondition, InvalidArgument, Unavailable
 from orch_rpc.identity import IdentityStore
+from orch_support import loggers
+from orch_support.state_files import remove_file, write_file
 
-log = logs.get("orchd")
+log = loggers.get("orchd")
 SOCKET_GROUP = "orch"
 GARBAGE_THRESHOLD = 20_000  # Measured in allocations. Messages are numerous and short-lived, and rarely form cycles.
 
@@ -411,7 +411,7 @@ def main() -> None:
         options = read_options(sys.argv[1:])
     except RootlessError as error:
         sys.exit(f"orchd: {error}")
-    logs.configure(level=options.log_level)
+    loggers.configure(level=options.log_level)
     if os.geteuid() != 0:
         # The rootless parent must be small and single-threaded, so it replaces this process.
         command = outside.command(options.state_dir, options.run_dir, sys.argv[1:])

@@ -22,7 +22,7 @@ from typing import Any
 
 from orch_agent.errors import LinkLost, LinkRefused
 from orch_kernel.buffers import enlarge_buffers
-from orch_model.support import logs
+from orch_support import loggers
 
 MAX_PACKET_BYTES = 8 * 1024 * 1024
 MAX_IN_FLIGHT = 4096
@@ -32,7 +32,7 @@ RECONNECT_LAST_S = 1.0
 _SEND_RESERVE_BYTES = 32
 
 JsonObject = dict[str, Any]
-log = logs.get("packets")
+log = loggers.get("packets")
 
 
 class PacketLink:

@@ -10,8 +10,8 @@ from orch_images.errors import (
     ImageDamaged,
     StoreCorrupt,
 )
-from orch_model.support.logs import report_damage
-from orch_model.support.state_files import write_file
+from orch_support.loggers import report_damage
+from orch_support.state_files import write_file
 
 REPAIR_ADVICE = "pull, load or build the image again"
 

@@ -8,7 +8,7 @@ from pathlib import Path
 
 from orch_images.errors import InvalidReference
 from orch_images.model import ImageConfig
-from orch_model.platforms import ImagePlatform, normal_architecture
+from orch_model.images.platforms import ImagePlatform, normal_architecture
 
 #: Requests an image that runs on every CPU of this architecture. Builds use it for base images.
 PORTABLE = "local"

@@ -7,8 +7,8 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 
 from orch_images.errors import StoreCorrupt
-from orch_model.support.logs import report_damage
-from orch_model.support.state_files import write_file
+from orch_support.loggers import report_damage
+from orch_support.state_files import write_file
 
 _VERSION = 1
 _BACKUP_SUFFIX = ".backup"

@@ -11,7 +11,7 @@ from typing import Any
 from orch_images import digests
 from orch_images.errors import ArchiveRefused, LimitExceeded
 from orch_images.limits import DEFAULT_ARCHIVE_LIMITS, DEFAULT_UNPACK_LIMITS
-from orch_model.platforms import ImagePlatform
+from orch_model.images.platforms import ImagePlatform
 
 INDEX_TYPES = (
     "application/vnd.oci.image.index.v1+json",

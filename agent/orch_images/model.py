@@ -11,7 +11,7 @@ from datetime import UTC, datetime
 from typing import Any
 
 from orch_images.errors import ArchiveRefused
-from orch_model.platforms import ImagePlatform
+from orch_model.images.platforms import ImagePlatform
 
 NANOSECONDS = 1_000_000_000
 _SURROGATE = re.compile(r"[\ud800-\udfff]")

@@ -1,31 +1,30 @@
 """Creates an image from a root file system archive, such as the output of debootstrap."""
 
-from collections.abc import Collection
+from collections.abc import Callable
 from pathlib import Path
 from typing import BinaryIO
 
-from orch_images.dockerfile.changes import apply_changes
 from orch_images.host_platform import parse_platform
 from orch_images.layers.store import LayerStore
 from orch_images.limits import UnpackLimits
 from orch_images.model import ConfigDocument, HistoryEntry, ImageConfig, timestamp
 
 DEFAULT_PATH = "PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
+ConfigEdit = Callable[[ImageConfig], ImageConfig]
 
 
 def import_rootfs(
-    tar: BinaryIO | Path, layers: LayerStore, limits: UnpackLimits, changes: Collection[str], platform: str
+    tar: BinaryIO | Path, layers: LayerStore, limits: UnpackLimits, configure: ConfigEdit | None, platform: str
 ) -> ConfigDocument:
     """Unpacks the tar as an image's only layer and returns the image's config.
 
     Raises:
         ArchiveRefused: the tar is malformed, unsafe or too large.
-        DockerfileError: a change is not a configuration instruction.
         InvalidReference: the platform is not valid.
     """
     target = parse_platform(platform)
     empty = ImageConfig(env=(DEFAULT_PATH,), os=target.os, architecture=target.architecture, variant=target.variant)
-    config = apply_changes(empty, changes)
+    config = configure(empty) if configure else empty
     if isinstance(tar, Path):
         with tar.open("rb") as file:
             layer = layers.unpack_rootfs(file, limits=limits)

@@ -12,7 +12,7 @@ from orch_images.errors import ArchiveRefused, ImageNotFound, InvalidReference
 from orch_images.host_platform import accepted_platforms, is_accepted
 from orch_images.model import ImageInfo
 from orch_images.store import ImageStore
-from orch_model.platforms import ImagePlatform
+from orch_model.images.platforms import ImagePlatform
 
 
 def select(store: ImageStore, name: str, platform: str = "", *, best_only: bool = False) -> ImageInfo:

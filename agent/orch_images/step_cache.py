@@ -12,7 +12,7 @@ from dataclasses import asdict, dataclass
 from pathlib import Path
 
 from orch_images import files
-from orch_model.support.state_files import write_file
+from orch_support.state_files import write_file
 
 #: Above this count, the least recently used steps are evicted along with their layers.
 STEPS_MAX = 1000

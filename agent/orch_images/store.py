@@ -41,7 +41,7 @@ from orch_images.layers.store import LayerStore
 from orch_images.limits import DEFAULT_ARCHIVE_LIMITS, DEFAULT_UNPACK_LIMITS, ArchiveLimits, UnpackLimits
 from orch_images.model import ConfigDocument, ImageInfo, read_config, write_config
 from orch_images.step_cache import StepCache
-from orch_model.image_scope import UNLIMITED, ImageScope
+from orch_model.access.image_scope import UNLIMITED, ImageScope
 
 
 @dataclass(frozen=True, slots=True)
@@ -269,12 +269,12 @@ class ImageStore:
         return info
 
     def import_rootfs(
-        self, tar: BinaryIO | Path, name: str | None, *, changes: Collection[str] = (), platform: str = ""
+        self, tar: BinaryIO | Path, name: str | None, *, configure: rootfs.ConfigEdit | None = None, platform: str = ""
     ) -> ImageInfo:
         """Creates a single-layer image from a root file system archive (plain, gzip, xz, bzip2 or zstd).
 
-        `changes` are Dockerfile lines such as `ENV A=1` that set the image's configuration. `platform` is
-        OS/ARCH[/VARIANT]; the default is this node's.
+        `configure` changes the image's default configuration. `platform` is OS/ARCH[/VARIANT]; the default is this
+        node's.
 
         Raises:
             ArchiveRefused: the tar is malformed, unsafe or too large.
@@ -282,7 +282,7 @@ class ImageStore:
         """
         names = self.permitted((reference.parse(name),) if name else ())
         with self.ingesting():
-            document = rootfs.import_rootfs(tar, self.layers, self._unpack_limits, changes, platform)
+            document = rootfs.import_rootfs(tar, self.layers, self._unpack_limits, configure, platform)
             info = self.register(write_config(document), references=names)
         self.collect_garbage()
         return info

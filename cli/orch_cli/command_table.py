@@ -34,9 +34,6 @@ class CommandGroup(NamedTuple):
     default: str = ""
 
 
-#: Commands with these names make only unary reads and do not use asyncio. See `orch_cli.blocking`.
-READ_VERBS: Final = frozenset({"ls", "ps", "services", "inspect", "history", "info", "version", "df", "policy"})
-
 GROUPS: Final[Mapping[str, CommandGroup]] = {
     "stack": CommandGroup(
         "Manage stacks: services that are deployed together",
@@ -53,7 +50,7 @@ GROUPS: Final[Mapping[str, CommandGroup]] = {
             ),
             "ls": Subcommand("stack.manage:LS", "List stacks", aliases=("list",)),
             "ps": Subcommand("stack.manage:PS", "List the tasks of a stack"),
-            "services": Subcommand("stack.manage:SERVICES", "List the services of a stack"),
+            "services": Subcommand("stack.manage:LIST_SERVICES", "List the services of a stack"),
             "rm": Subcommand(
                 "stack.manage:RM", "Remove stacks (alias: down)", aliases=("remove", "down"), shortcuts=("down",)
             ),

@@ -3,28 +3,38 @@
 The target is the first of ``--host``, ``ORCH_HOST``, ``ORCH_CONTEXT``, the current context and the local Unix socket. A
 user's own rootless daemon takes precedence over the system daemon. A host is ``unix:///path``, ``tcp://HOST:PORT`` or a
 context name. TCP connections authenticate with the certificate of a context.
-
-grpc and asyncio dominate start-up time, so they are imported late, and not at all for `orch_cli.blocking`.
 """
 
 from __future__ import annotations
 
-import _socket  # the socket module takes 3 ms to import
+import asyncio
 import os
+import socket
 import time
 from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager, contextmanager
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, cast
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
-from orch_cli.blocking.runner import BLOCKING
+import grpc.aio
+
+from orch_cli.contexts import DEFAULT, Context, ContextStore
 from orch_cli.errors import CliError, UsageError
+from orch_cli.failover import FailoverChannel
 from orch_cli.local_socket import CONTEXT_VARIABLE, DAEMON_SOCKET, HOST_VARIABLE, own_socket, plain_socket
+from orch_cli.missing_manager import missing_manager_error
+from orch_cli.stale import StaleChannel, allows_stale_reads
+from orch_proto import daemon_pb2, defaults
+from orch_proto.ca_pb2_grpc import CAStub
+from orch_proto.control_pb2_grpc import ControlStub
+from orch_proto.daemon_pb2_grpc import DaemonStub
+from orch_rpc.addresses import parse_address
+from orch_rpc.channels import unix_channel
+from orch_rpc.errors import OrchError, rpc_errors
+from orch_rpc.identity import Identity
+from orch_rpc.tls import manager_channel
 
 if TYPE_CHECKING:
-    import grpc.aio
-
-    from orch_cli.contexts import Context
     from orch_proto.ca_pb2_grpc import CAAsyncStub
     from orch_proto.control_pb2_grpc import ControlAsyncStub
     from orch_proto.daemon_pb2_grpc import DaemonAsyncStub
@@ -55,7 +65,6 @@ def find_target(host: str = "") -> Target:
     text = plain_socket(host) or host or os.environ.get(HOST_VARIABLE, "")
     if text:
         return _read_host(text)
-    from orch_cli.contexts import DEFAULT, ContextStore
 
     contexts = ContextStore()
     name = os.environ.get(CONTEXT_VARIABLE, "") or contexts.current()
@@ -73,7 +82,6 @@ def _read_host(text: str) -> Target:
     advice = "use unix:///path/to/manager.sock, tcp://HOST:2377 or the name of a context"
     if separator:
         raise UsageError(f"cannot use the host {text!r}", f"{scheme} is not supported", advice)
-    from orch_cli.contexts import ContextStore
 
     contexts = ContextStore()
     if text not in contexts.names():
@@ -83,9 +91,6 @@ def _read_host(text: str) -> Target:
 
 def _context_for(address: str) -> Context:
     """Returns the context for an address: one that lists it, or else the current one, or else the only one."""
-    from orch_cli.contexts import DEFAULT, ContextStore
-    from orch_rpc.addresses import parse_address
-
     endpoint = str(parse_address(address))
     contexts = ContextStore()
     candidates = contexts.load_intact()
@@ -133,7 +138,7 @@ def check_socket(path: str, peer: str, advice: str) -> None:
     Raises:
         CliError: nothing is listening, or access is denied.
     """
-    probe = _socket.socket(_socket.AF_UNIX, _socket.SOCK_STREAM)
+    probe = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
     probe.settimeout(_CONNECT_TIMEOUT_S)
     try:
         probe.connect(path)
@@ -163,9 +168,6 @@ async def _check_manager_socket(path: str) -> None:
     except CliError as error:
         if os.path.basename(path) != os.path.basename(own_socket()) or not os.access(daemon_socket(path), os.W_OK):
             raise
-        from orch_cli.missing_manager import missing_manager_error
-        from orch_proto import daemon_pb2, defaults
-        from orch_rpc.errors import OrchError
 
         timeout_s = defaults.CLIENT_PROBE_TIMEOUT_MS / 1000
         try:
@@ -184,8 +186,6 @@ async def _manager_channel(host: str) -> AsyncIterator[Any]:
     if target.socket is not None:
         await _check_manager_socket(target.socket)
     channels = _open_channels(target)  # first: orch_rpc restricts grpc to TLS 1.3 when it is imported
-    from orch_cli.failover import FailoverChannel
-    from orch_cli.stale import allows_stale_reads
 
     try:
         failover = FailoverChannel(channels, stale=allows_stale_reads())
@@ -198,14 +198,9 @@ async def _manager_channel(host: str) -> AsyncIterator[Any]:
 
 def _open_channels(target: Target) -> dict[str, grpc.aio.Channel]:
     if target.socket is not None:
-        from orch_rpc.channels import unix_channel
-
         return {target.socket: unix_channel(target.socket)}
     context = target.context
     assert context is not None, "a target has a socket or a context"
-    from orch_rpc.addresses import parse_address
-    from orch_rpc.identity import Identity
-    from orch_rpc.tls import manager_channel
 
     identity = Identity(context.certificate.encode(), context.key.encode(), context.roots.encode())
     return {endpoint: manager_channel(parse_address(endpoint), identity) for endpoint in context.endpoints}
@@ -219,26 +214,7 @@ async def control(host: str = "") -> AsyncIterator[ControlAsyncStub]:
         CliError: no manager is reachable.
         OrchError: a call fails.
     """
-    if not BLOCKING.get():
-        async with _grpc_control(host) as stub:
-            yield stub
-        return
-    from orch_cli.blocking.stub import BlockingStub
-    from orch_proto.control_pb2 import DESCRIPTOR
-
-    path = manager_socket(host)
-    await _check_manager_socket(path)
-    yield cast(
-        "ControlAsyncStub", BlockingStub(path, DESCRIPTOR.services_by_name["Control"], lambda: _grpc_control(path))
-    )
-
-
-@asynccontextmanager
-async def _grpc_control(host: str) -> AsyncIterator[ControlAsyncStub]:
     async with _manager_channel(host) as channel:
-        from orch_cli.stale import StaleChannel, allows_stale_reads
-        from orch_proto.control_pb2_grpc import ControlStub
-
         chosen: Any = StaleChannel(channel) if allows_stale_reads() else channel
         yield ControlStub(chosen)
 
@@ -252,8 +228,6 @@ async def authority(host: str = "") -> AsyncIterator[CAAsyncStub]:
         OrchError: a call fails.
     """
     async with _manager_channel(host) as channel:
-        from orch_proto.ca_pb2_grpc import CAStub
-
         yield CAStub(channel)
 
 
@@ -265,8 +239,6 @@ def _start_advice() -> str:
 
 async def wait_for_daemon(host: str = "") -> None:
     """Waits briefly for the daemon's socket to appear, so that a command can directly follow `orchd &`."""
-    import asyncio
-
     deadline = time.monotonic() + _DAEMON_START_S
     while time.monotonic() < deadline:
         # Resolve the path each time: it changes when a rootless daemon starts.
@@ -285,30 +257,13 @@ async def daemon(host: str = "") -> AsyncIterator[DaemonAsyncStub]:
     """
     path = daemon_socket(host)
     check_socket(path, "the node's daemon", _start_advice())
-    if not BLOCKING.get():
-        async with _grpc_daemon(path) as stub:
-            yield stub
-        return
-    from orch_cli.blocking.stub import BlockingStub
-    from orch_proto.daemon_pb2 import DESCRIPTOR
-
-    yield cast("DaemonAsyncStub", BlockingStub(path, DESCRIPTOR.services_by_name["Daemon"], lambda: _grpc_daemon(path)))
-
-
-@asynccontextmanager
-async def _grpc_daemon(path: str) -> AsyncIterator[DaemonAsyncStub]:
-    from orch_rpc.channels import unix_channel  # first: orch_rpc restricts grpc to TLS 1.3
 
     async with unix_channel(path) as channel:
-        from orch_proto.daemon_pb2_grpc import DaemonStub
-
         yield DaemonStub(channel)
 
 
 @contextmanager
 def calling(action: str) -> Iterator[None]:
     """Translates gRPC errors into `OrchError`. ``action`` completes the message "cannot ..."."""
-    from orch_rpc.errors import rpc_errors
-
     with rpc_errors(action):
         yield

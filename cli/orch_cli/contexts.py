@@ -20,7 +20,7 @@ from typing import Final
 
 from orch_cli.errors import CliError, UsageError
 from orch_cli.local_socket import DEFAULT_CONTEXT, config_directory
-from orch_model.support.state_files import write_file
+from orch_support.state_files import write_file
 
 _NAME: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.-]{0,62}", re.ASCII)
 _FORMAT: Final = 1

@@ -7,19 +7,17 @@ from collections.abc import Coroutine, Mapping, Sequence
 from importlib import import_module
 from typing import Any
 
-from orch_cli.blocking.runner import run_blocking
-from orch_cli.command_table import GROUPS, READ_VERBS, CommandGroup, Subcommand
+from orch_cli.command_table import GROUPS, CommandGroup, Subcommand
 from orch_cli.errors import EXIT_ERROR, EXIT_OK, EXIT_UNKNOWN_FLAG, UsageError
 from orch_cli.handler import CommandHandler, Parser
-from orch_cli.local_socket import plain_socket
+from orch_cli.substitutes import SUBSTITUTES
+from orch_support.text import did_you_mean
 
 _HELP = ("help", "-h", "--help")
 
 
-def dispatch(words: Sequence[str], host: str, *, may_block: bool = False) -> int | Coroutine[Any, Any, int]:
+def dispatch(words: Sequence[str], host: str) -> int | Coroutine[Any, Any, int]:
     """Calls the handler of the command in ``words``, or prints help.
-
-    With ``may_block``, a read-only command on a local socket runs to its end without an event loop.
 
     Raises:
         UsageError: the command is unknown or its arguments are invalid.
@@ -47,10 +45,7 @@ def dispatch(words: Sequence[str], host: str, *, may_block: bool = False) -> int
     if name is None:
         raise _unknown(rest[0], list(group.commands), f"orch {group_name}")
     handler, arguments = parse(group_name, name, rest[1:], host)
-    result = handler.run(arguments)
-    if may_block and not isinstance(result, int) and name in READ_VERBS and plain_socket(host):
-        return run_blocking(result)
-    return result
+    return handler.run(arguments)
 
 
 def _canonical_name(word: str, table: Mapping[str, CommandGroup | Subcommand]) -> str | None:
@@ -74,9 +69,6 @@ def parse(group_name: str, name: str, words: Sequence[str], host: str) -> tuple[
 
 
 def _unknown(word: str, known: list[str], where: str) -> UsageError:
-    from orch_cli.substitutes import SUBSTITUTES
-    from orch_compose.syntax.report import did_you_mean
-
     flag = word.startswith("-")
     prefix = "" if where == "orch" else f"{where}: "  # every error already starts with "orch"
     what = f"{prefix}{'flag' if flag else 'command'} {word!r} is unknown"

@@ -3,15 +3,11 @@
 from __future__ import annotations
 
 import argparse
-import os
 from collections.abc import Callable, Coroutine
-from functools import partial
 from typing import Any, NamedTuple, NoReturn
 
 from orch_cli.errors import EXIT_ERROR, EXIT_UNKNOWN_FLAG, UsageError
-from orch_model.support.text import parse_boolean
-
-_DEFAULT_COLUMNS = 80
+from orch_support.text import parse_boolean
 
 
 class CommandHandler(NamedTuple):
@@ -25,19 +21,8 @@ class CommandHandler(NamedTuple):
     options_first: bool = False
 
 
-def _terminal_columns() -> int:
-    try:
-        return int(os.environ.get("COLUMNS") or os.get_terminal_size().columns) or _DEFAULT_COLUMNS
-    except (OSError, ValueError):
-        return _DEFAULT_COLUMNS
-
-
 class Parser(argparse.ArgumentParser):
     """An argument parser that raises `UsageError` with Docker's exit statuses."""
-
-    def __init__(self, **options: Any) -> None:
-        # argparse creates a formatter for every argument. Without a width, that imports shutil to find one.
-        super().__init__(formatter_class=partial(argparse.HelpFormatter, width=_terminal_columns() - 2), **options)
 
     def parse_words(self, words: list[str], *, options_first: bool) -> argparse.Namespace:
         """Parses arguments. As in Docker, switches take ``=true`` or ``=false``, and values may start with a dash."""

@@ -7,18 +7,28 @@ from collections.abc import Sequence
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, NamedTuple
 
+from google.protobuf.message import Message
+
 from orch_cli.errors import CliError
 from orch_cli.lookups import call_nodes, find_node, refuse_predefined, volume_copies
+from orch_cli.output.networks import members
 from orch_cli.output.objects import to_json
 from orch_cli.queries import fetch, get
+from orch_docker.containers import DescribedContainer
+from orch_docker.documents import Document
+from orch_docker.images import image_document
+from orch_docker.networks import network_document
+from orch_docker.nodes import node_document
+from orch_docker.secrets_configs import data_document
+from orch_docker.services import service_document, task_document
+from orch_docker.volumes import volume_document
+from orch_model.templates.placeholders import NodeFacts, container_id, slot_name, task_name
 from orch_proto import types_pb2 as types
 from orch_proto.node_pb2 import ImageInspectCall, NodeCall, VolumeListCall
 from orch_proto.objects_pb2 import Config, Node, Secret, Service, Task
 from orch_rpc.errors import InvalidArgument, NotFound, OrchError, PermissionDenied
 
 if TYPE_CHECKING:
-    from google.protobuf.message import Message
-
     from orch_proto.control_pb2_grpc import ControlAsyncStub
 
 
@@ -87,9 +97,6 @@ class ObjectInspector:
         return self._lists[kind]
 
     async def _document(self, item: Message) -> dict[str, Any]:
-        from orch_model.docker.nodes import node_document
-        from orch_model.docker.secrets_configs import data_document
-        from orch_model.docker.services import service_document, task_document
 
         if isinstance(item, Node):
             return node_document(item)
@@ -100,9 +107,6 @@ class ObjectInspector:
         return data_document(item) if isinstance(item, Secret | Config) else to_json(item)
 
     async def _container(self, task: Task) -> dict[str, Any]:
-        from orch_model.docker.containers import DescribedContainer
-        from orch_model.docker.documents import Document
-        from orch_model.templates.placeholders import NodeFacts
 
         node = (await self._all(types.OBJECT_KIND_NODE)).get(task.node_id)
         facts = NodeFacts.of(node) if node else NodeFacts(task.node_id, "")
@@ -113,8 +117,6 @@ class ObjectInspector:
         return DescribedContainer(task, facts, names, image.text("id"), image.child("config").child("config")).details()
 
     async def _network(self, reference: str) -> InspectedObject:
-        from orch_cli.output.networks import members
-        from orch_model.docker.networks import network_document
 
         refuse_predefined("inspect", reference)
         network: Any = await get(self._stub, types.OBJECT_KIND_NETWORK, reference)
@@ -124,7 +126,6 @@ class ObjectInspector:
         return InspectedObject(value, network_document(network), reference in _full_names(network))
 
     async def _images(self, reference: str, node: str) -> list[InspectedObject]:
-        from orch_model.docker.images import image_document
 
         call = NodeCall(image_inspect=ImageInspectCall(reference=reference))
         found: dict[str, InspectedObject] = {}
@@ -138,7 +139,6 @@ class ObjectInspector:
         return list(found.values())
 
     async def _volumes(self, name: str) -> list[InspectedObject]:
-        from orch_model.docker.volumes import volume_document
 
         responses = await call_nodes(self._stub, NodeCall(volume_list=VolumeListCall()), self._node, "find the volumes")
         if not (found := volume_copies(responses, name)):
@@ -151,8 +151,6 @@ class ObjectInspector:
 
 def _full_names(item: Any) -> tuple[str, ...]:
     if isinstance(item, Task):
-        from orch_model.templates.placeholders import container_id, slot_name, task_name
-
         return item.id, container_id(item), slot_name(item), task_name(item)
     if isinstance(item, Node):
         return item.id, item.spec.annotations.name, item.description.hostname

@@ -6,13 +6,19 @@ import sys
 from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
+from orch_cli.connection import calling
 from orch_cli.errors import CliError, format_error
+from orch_cli.queries import CALL_TIMEOUT_S, get
+from orch_model.network.features import PREDEFINED
+from orch_model.nodes import call_timeout_s
+from orch_proto.control_pb2 import CallNodesRequest, ClusterInfoRequest, NodeResponse
+from orch_proto.node_pb2 import LocalVolume, NodeCall
+from orch_proto.objects_pb2 import Node
+from orch_proto.types_pb2 import OBJECT_KIND_NODE
+from orch_rpc.errors import InvalidArgument, from_call_error
 
 if TYPE_CHECKING:
-    from orch_proto.control_pb2 import NodeResponse
     from orch_proto.control_pb2_grpc import ControlAsyncStub
-    from orch_proto.node_pb2 import LocalVolume, NodeCall
-    from orch_proto.objects_pb2 import Node
 
 
 async def call_nodes(stub: ControlAsyncStub, call: NodeCall, node: str, action: str) -> list[NodeResponse]:
@@ -22,11 +28,6 @@ async def call_nodes(stub: ControlAsyncStub, call: NodeCall, node: str, action: 
         OrchError: the call failed on every node.
         CliError: no node is ready.
     """
-    from orch_cli.connection import calling
-    from orch_model.nodes import call_timeout_s
-    from orch_proto.control_pb2 import CallNodesRequest
-    from orch_rpc.errors import from_call_error
-
     with calling(action):
         response = await stub.CallNodes(CallNodesRequest(node=node, call=call), timeout=call_timeout_s(call) + 5)
     succeeded = [item for item in response.answers if not item.result.HasField("error")]
@@ -44,12 +45,6 @@ async def call_nodes(stub: ControlAsyncStub, call: NodeCall, node: str, action: 
 
 async def find_node(stub: ControlAsyncStub, reference: str) -> Node:
     """Looks up a node. The reference ``self`` means the manager that serves the request."""
-    from orch_cli.connection import calling
-    from orch_cli.queries import CALL_TIMEOUT_S, get
-    from orch_proto.control_pb2 import ClusterInfoRequest
-    from orch_proto.objects_pb2 import Node
-    from orch_proto.types_pb2 import OBJECT_KIND_NODE
-
     if reference == "self":
         with calling("read this node's ID"):
             reference = (await stub.ClusterInfo(ClusterInfoRequest(), timeout=CALL_TIMEOUT_S)).node_id
@@ -65,9 +60,6 @@ def volume_copies(responses: Sequence[NodeResponse], name: str) -> list[LocalVol
 
 def refuse_predefined(verb: str, reference: str) -> None:
     """Raises `InvalidArgument` for a predefined network, which exists on every node but not in the store."""
-    from orch_model.network.features import PREDEFINED
-    from orch_rpc.errors import InvalidArgument
-
     if reference in PREDEFINED:
         why = "it is predefined on every node and has no settings"
         raise InvalidArgument(

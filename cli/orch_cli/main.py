@@ -2,33 +2,25 @@
 
 from __future__ import annotations
 
-import gc
 import os
 import sys
+import traceback
+from collections.abc import Coroutine, Sequence
+from typing import Any
 
-from orch_cli.deferred_imports import defer_imports
+from orch_cli.dispatch import dispatch
 from orch_cli.errors import EXIT_ERROR, CliError, UsageError, format_error
 from orch_cli.output.escaping import EscapingStream
 
-TYPE_CHECKING = False
-if TYPE_CHECKING:  # typing is too slow to import at start-up
-    from collections.abc import Coroutine, Sequence
-    from typing import Any
-
-_GARBAGE_THRESHOLD = 500_000  # allocations; long-running commands still collect occasionally
 _INTERRUPTED = 130  # 128 + SIGINT, by shell convention
 
 
 def main(argv: Sequence[str] | None = None) -> int:
     """Runs a command and returns its exit status. ``argv`` defaults to ``sys.argv[1:]``."""
-    if argv is None:
-        # Imports create many long-lived objects. Scanning them for garbage took a third of a short command's time.
-        gc.set_threshold(_GARBAGE_THRESHOLD)
-        defer_imports()
     streams = sys.stdout, sys.stderr
     sys.stdout, sys.stderr = (stream and EscapingStream(stream) for stream in streams)  # None if closed
     try:
-        return _finish(resolve(list(sys.argv[1:] if argv is None else argv), may_block=True))
+        return _finish(resolve(list(sys.argv[1:] if argv is None else argv)))
     except KeyboardInterrupt:
         return _INTERRUPTED
     except BrokenPipeError:
@@ -39,15 +31,11 @@ def main(argv: Sequence[str] | None = None) -> int:
         return report(error)
     finally:
         sys.stdout, sys.stderr = streams
-        if argv is None and "grpc" not in sys.modules:
-            gc.freeze()  # skips the collection at exit, which only grpc needs
 
 
 def _debug() -> None:
     """Prints the traceback if ORCH_DEBUG is set."""
     if os.environ.get("ORCH_DEBUG", "") not in ("", "0"):
-        import traceback
-
         traceback.print_exc()
 
 
@@ -83,8 +71,8 @@ def report(error: Exception) -> int:
     return EXIT_ERROR
 
 
-def resolve(arguments: list[str], *, may_block: bool = False) -> int | Coroutine[Any, Any, int]:
-    """Finds a command and calls its handler. See `dispatch` for ``may_block``.
+def resolve(arguments: list[str]) -> int | Coroutine[Any, Any, int]:
+    """Finds a command and calls its handler.
 
     Returns:
         The exit status, or a coroutine that returns it.
@@ -95,17 +83,7 @@ def resolve(arguments: list[str], *, may_block: bool = False) -> int | Coroutine
     host, rest = _global_options(arguments)
     if rest and rest[0] == "playground":
         return _playground(rest[1:], host)
-    if rest and rest[0] == "build":
-        from orch_cli.build.options import parse_fast
-
-        if (build_arguments := parse_fast(rest[1:])) is not None:
-            from orch_cli.commands.image import build
-
-            build_arguments.host = host
-            return build.run(build_arguments)
-    from orch_cli.dispatch import dispatch
-
-    return dispatch(rest, host, may_block=may_block)
+    return dispatch(rest, host)
 
 
 def _finish(result: int | Coroutine[Any, Any, int]) -> int:

@@ -6,16 +6,18 @@ import sys
 from collections.abc import Awaitable, Callable, Collection, Sequence
 from typing import TYPE_CHECKING, Final
 
+from google.protobuf.message import Message
+
 from orch_cli.connection import calling
 from orch_cli.errors import EXIT_ERROR, EXIT_OK, UsageError, format_error
 from orch_proto import defaults
 from orch_proto.control_pb2 import Filter, GetRequest, ListRequest
 from orch_proto.objects_pb2 import Node, Object
 from orch_proto.types_pb2 import OBJECT_KIND_NODE, ObjectKind
+from orch_rpc.errors import OrchError
+from orch_support.text import did_you_mean
 
 if TYPE_CHECKING:
-    from google.protobuf.message import Message
-
     from orch_proto.control_pb2_grpc import ControlAsyncStub
 
 #: Longer than the manager's own timeouts, so that its error arrives before the client gives up.
@@ -76,8 +78,6 @@ def parse_filters(values: Sequence[str], known: Collection[str]) -> list[Filter]
         if not equals:
             raise UsageError(f"invalid filter {text!r}", "it has no =", "use KEY=VALUE")
         if key not in known:
-            from orch_compose.syntax.report import did_you_mean
-
             hint = did_you_mean(key, known) or f"known: {', '.join(sorted(known))}"
             raise UsageError(f"the filter {key!r} is not supported by this command", "", hint)
         found.setdefault(key, []).append(value)
@@ -101,8 +101,6 @@ def parse_pairs(values: Sequence[str], what: str) -> dict[str, str]:
 
 async def for_each(references: Sequence[str], work: Callable[[str], Awaitable[None]]) -> int:
     """Runs ``work`` for every reference, printing errors as they occur. Returns `EXIT_ERROR` if any failed."""
-    from orch_rpc.errors import OrchError
-
     status = EXIT_OK
     for reference in references:
         try:

@@ -4,10 +4,9 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
-if TYPE_CHECKING:
-    import grpc.aio
+import grpc.aio
 
 STALE_VARIABLE: Final = "ORCH_STALE"
 STALE_METADATA: Final = (("orch-stale", "1"),)

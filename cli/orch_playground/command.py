@@ -12,11 +12,11 @@ from ipaddress import AddressValueError, IPv4Network, NetmaskValueError
 from pathlib import Path
 from typing import Any, Final
 
-from orch_model.support.text import parse_boolean
 from orch_playground import cluster, delays, faults, lifecycle, partition, power, record, status, tools
 from orch_playground.layout import DEFAULT_NAME, DEFAULT_SUBNET, Layout, NodeLayout
 from orch_playground.record import PlaygroundRecord
 from orch_rpc.errors import FailedPrecondition, InvalidArgument, OrchError, PermissionDenied
+from orch_support.text import parse_boolean
 
 _NODE_HELP: Final = "node-1, or 1"
 _SWITCH: Final[dict[str, Any]] = {

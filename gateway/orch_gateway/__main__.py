@@ -10,8 +10,8 @@ import sys
 from pathlib import Path
 
 from orch_gateway.server import GatewayServer
-from orch_model.support import logs
 from orch_proto import defaults
+from orch_support import loggers
 
 
 async def _serve(options: argparse.Namespace) -> None:
@@ -27,7 +27,7 @@ def main() -> None:
     parser.add_argument("--log-level", default="info")
     parser.add_argument("--idle-ms", type=int, default=defaults.GATEWAY_IDLE_MS)
     options = parser.parse_args()
-    logs.configure(level=options.log_level)
+    loggers.configure(level=options.log_level)
     _, open_files = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (open_files, open_files))
     asyncio.run(_serve(options))

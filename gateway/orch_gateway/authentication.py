@@ -14,8 +14,8 @@ from pathlib import Path
 from typing import Any, Final
 
 from orch_gateway.backend import Principal
-from orch_model.certificate_roles import STACK_PREFIX_URI
-from orch_model.docker.listeners import GatewayListener
+from orch_model.access.certificate_roles import STACK_PREFIX_URI
+from orch_model.gateway_listeners import GatewayListener
 from orch_proto import defaults
 from orch_proto.ca_pb2 import IssueServerCertificateRequest, IssueServerCertificateResponse
 from orch_proto.ca_pb2_grpc import CAStub

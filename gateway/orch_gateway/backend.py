@@ -11,7 +11,6 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar, cast
 
 import grpc.aio
 
-from orch_model.support import logs
 from orch_proto import defaults
 from orch_proto.ca_pb2_grpc import CAStub
 from orch_proto.control_pb2 import Filter, GetRequest, ListRequest, ReportRefusalRequest
@@ -24,13 +23,14 @@ from orch_rpc.callers import UserRole, act_as
 from orch_rpc.channels import is_listening, unix_channel
 from orch_rpc.errors import OrchError, Unavailable, rpc_errors
 from orch_rpc.rate_limit import RateLimit
+from orch_support import loggers
 
 if TYPE_CHECKING:
     from orch_proto.ca_pb2_grpc import CAAsyncStub
     from orch_proto.control_pb2_grpc import ControlAsyncStub
     from orch_proto.daemon_pb2_grpc import DaemonAsyncStub
 
-log = logs.get("gateway")
+log = loggers.get("gateway")
 T = TypeVar("T", bound=Cluster | Config | Network | Node | Secret | Service | Stack | Task | Volume)
 
 #: Longer than the manager's own limits, so that its explanation arrives first.

@@ -16,15 +16,15 @@ from typing import Final
 from orch_gateway.authentication import TlsContexts, certificate_principal, unix_principal
 from orch_gateway.backend import Principal
 from orch_gateway.tls_stream import TlsStream
-from orch_model.docker.listeners import GatewayListener
-from orch_model.support import logs
+from orch_model.gateway_listeners import GatewayListener
 from orch_proto import defaults
 from orch_rpc.addresses import Address
 from orch_rpc.callers import share_of
 from orch_rpc.errors import OrchError
 from orch_rpc.rate_limit import RateLimit
+from orch_support import loggers
 
-log = logs.get("gateway")
+log = loggers.get("gateway")
 _READ_TIMEOUT_S: Final = defaults.GATEWAY_READ_TIMEOUT_MS / 1000
 _ACCEPT_RETRY_S: Final = 0.1
 

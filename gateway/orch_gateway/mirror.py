@@ -14,8 +14,8 @@ from dataclasses import dataclass, field
 from functools import cached_property
 from typing import Any, Final, TypeVar
 
+from orch_docker.documents import Json
 from orch_gateway.backend import Backend, T, kind_of
-from orch_model.docker.documents import Json
 from orch_proto.control_pb2 import ListRequest
 from orch_proto.objects_pb2 import Cluster, Network, Node, Service, Task
 from orch_rpc.errors import OrchError, rpc_errors

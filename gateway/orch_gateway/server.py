@@ -21,7 +21,7 @@ from orch_gateway.connections import ConnectionTable
 from orch_gateway.docker.app import add_docker_api
 from orch_gateway.docker.errors import error_response
 from orch_gateway.docker.polling import MIRRORS, Mirrors
-from orch_model.docker.listeners import receive_listener
+from orch_model.gateway_listeners import receive_listener
 from orch_proto import defaults
 from orch_rpc.errors import PermissionDenied
 

@@ -23,9 +23,8 @@ from pathlib import Path
 import uvloop
 
 from orch_manager.members.channels import consensus_channels
-from orch_manager.process import Manager, ManagerOptions
-from orch_manager.startup import StartupOptions, prepare_state
-from orch_model.support import logs
+from orch_manager.server.process import Manager, ManagerOptions
+from orch_manager.server.startup import StartupOptions, prepare_state
 from orch_proto import defaults
 from orch_proto.version import VERSION
 from orch_raft.errors import RaftError, Removed, StateLocked, StorageError
@@ -33,8 +32,9 @@ from orch_raft.transport.client import GrpcTransport
 from orch_rpc.addresses import Address, parse_address
 from orch_rpc.errors import OrchError
 from orch_rpc.identity import IdentitySource, IdentityStore
+from orch_support import loggers
 
-_log = logs.get("manager")
+_log = loggers.get("manager")
 EXIT_FAILED = 1
 EXIT_STATE_UNUSABLE = 3
 EXIT_LOCKED = 4
@@ -130,7 +130,7 @@ def main() -> None:
     arguments = _parser().parse_args()
     if arguments.parent_pid:
         _die_with(arguments.parent_pid)
-    logs.configure(level=arguments.log_level)
+    loggers.configure(level=arguments.log_level)
     # Imported modules live forever and store objects rarely form cycles, so the collector can run less often.
     gc.collect()
     gc.freeze()

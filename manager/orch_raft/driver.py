@@ -12,7 +12,6 @@ from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
-from orch_model.support import logs
 from orch_raft.core.config import CoreConfig
 from orch_raft.core.messages import Message
 from orch_raft.core.node import RaftNode
@@ -42,8 +41,9 @@ from orch_raft.log_worker import LogWorker
 from orch_raft.role_tracker import LeadershipFeed
 from orch_raft.storage import RecoveredState, Storage, open_storage
 from orch_raft.transport.interface import Transport
+from orch_support import loggers
 
-_log = logs.get("raft")
+_log = loggers.get("raft")
 #: How long a stopping leader waits for a leadership transfer.
 _HANDOVER_TIMEOUT_S = 1.0
 _READ_TIMEOUT_S = 10.0

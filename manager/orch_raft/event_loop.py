@@ -11,7 +11,6 @@ from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import AbstractContextManager
 from typing import BinaryIO
 
-from orch_model.support import logs
 from orch_raft.applier import Applier
 from orch_raft.barriers import ReadBarriers
 from orch_raft.core.messages import Message, MessageKind
@@ -46,8 +45,9 @@ from orch_raft.snapshotting import IncomingSnapshots, Snapshotter
 from orch_raft.storage import Storage
 from orch_raft.transport.interface import Transport
 from orch_raft.watchdog import LoopWatchdog
+from orch_support import loggers
 
-_log = logs.get("raft")
+_log = loggers.get("raft")
 
 
 class RaftLoop:

@@ -7,7 +7,6 @@ are rejected.
 
 from pathlib import Path
 
-from orch_model.support import logs
 from orch_raft.engine import Member, MembershipAction, MembershipChange, Observer, Suffrage
 from orch_raft.errors import MembershipError
 from orch_raft.limits import EngineOptions
@@ -15,8 +14,9 @@ from orch_raft.log.files import Files
 from orch_raft.log.records import Entry, EntryKind, HardState
 from orch_raft.membership import Membership, decode_change, encode_change
 from orch_raft.storage import RecoveredState, open_storage
+from orch_support import loggers
 
-_log = logs.get("raft")
+_log = loggers.get("raft")
 #: How far to advance the term. Agents reject a leader with an older term than they have seen, and the lost managers may
 #: have held elections that the survivor missed.
 TERMS_AHEAD = 1 << 20

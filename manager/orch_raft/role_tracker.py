@@ -3,12 +3,12 @@
 import asyncio
 from collections.abc import AsyncIterator
 
-from orch_model.support import logs
 from orch_raft.core.messages import NO_MEMBER
 from orch_raft.core.node import RaftNode
 from orch_raft.engine import LeadershipChange, Role
+from orch_support import loggers
 
-_log = logs.get("raft")
+_log = loggers.get("raft")
 
 
 class LeadershipFeed:

@@ -6,7 +6,6 @@ from collections.abc import AsyncIterator, Callable
 from contextlib import suppress
 from functools import partial
 
-from orch_model.support import logs
 from orch_raft.core.messages import Message
 from orch_raft.engine import Observer, SnapshotWriter, StateMachine
 from orch_raft.errors import FatalError, SnapshotRefused
@@ -15,8 +14,9 @@ from orch_raft.log.snapshots import SnapshotReceiver, SnapshotStore
 from orch_raft.log_worker import LogWorker
 from orch_raft.membership import SnapshotMeta
 from orch_raft.storage import Storage
+from orch_support import loggers
 
-_log = logs.get("raft")
+_log = loggers.get("raft")
 
 
 class Snapshotter:

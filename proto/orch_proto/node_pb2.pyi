@@ -1881,7 +1881,7 @@ Global___ImageImportCall: _TypeAlias = ImageImportCall  # noqa: Y015
 
 @_typing.final
 class ImageBuildCall(_message.Message):
-    """Followed by a build session (orch_model/build/session.py), carried in data frames in both directions."""
+    """Followed by a build session (orch_model/builds/session.py), carried in data frames in both directions."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -2248,7 +2248,7 @@ class RelayCall(_message.Message):
     client: _builtins.str
     """Whose share of the node's capacity the call uses (`Caller.share`). The server overwrites it."""
     stack_prefix: _builtins.str
-    """Set by the manager for the image calls of a limited user (orch_model/image_scope.py)."""
+    """Set by the manager for the image calls of a limited user (orch_model/access/image_scope.py)."""
     @_builtins.property
     def reserved_images(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     @_builtins.property

@@ -1186,7 +1186,7 @@ Global___StackSpec: _TypeAlias = StackSpec  # noqa: Y015
 
 @_typing.final
 class PolicyRules(_message.Message):
-    """Privileges that tasks may or may not have, such as "bind:/srv" (`orch_model.node_policy`)."""
+    """Privileges that tasks may or may not have, such as "bind:/srv" (`orch_model.access.node_policy`)."""
 
     DESCRIPTOR: _descriptor.Descriptor
 

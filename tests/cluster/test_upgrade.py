@@ -28,7 +28,7 @@ pytestmark = pytest.mark.skipif(sys.version_info >= (3, 14), reason="the previou
 #: Move this forward with each release.
 PREVIOUS_RELEASE = "15074c6"
 REPOSITORY = Path(__file__).parents[2]
-SOURCE_DIRECTORIES = ("agent", "cli", "manager", "proto")
+SOURCE_DIRECTORIES = ("agent", "cli", "client", "common", "gateway", "manager", "proto")
 STACK = """
 services:
   web:

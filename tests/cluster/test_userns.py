@@ -10,7 +10,7 @@ import pytest
 
 from cluster.playground_driver import Playground, wait_for
 from orch_agent.id_ranges import IdShift
-from orch_model.privileges import USERNS_DEFAULT
+from orch_model.access.privileges import USERNS_DEFAULT
 from orch_proto.types_pb2 import OBJECT_KIND_NODE
 
 STACK = """

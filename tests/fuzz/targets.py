@@ -16,6 +16,8 @@ import yaml
 from google.protobuf.message import DecodeError
 
 from fuzz.mutator import encode
+from orch_builder.dockerfile import mount_specs, parser, stages
+from orch_builder.errors import BuildError
 from orch_cli.containers.archive import Unpacker
 from orch_cli.errors import CliError
 from orch_compose import loader
@@ -23,8 +25,6 @@ from orch_compose.sources import SourceFile
 from orch_compose.syntax import dotenv
 from orch_compose.syntax.report import ComposeError
 from orch_images import manifests, model, reference
-from orch_images.build_errors import BuildError
-from orch_images.dockerfile import mount_specs, parser, stages
 from orch_images.errors import ImageError
 from orch_images.limits import UnpackLimits
 from orch_images.registry import challenges
@@ -33,8 +33,8 @@ from orch_images.tar import compression
 from orch_images.tar.reader import TarStream
 from orch_manager.control import validation
 from orch_manager.control_loops.scheduler import constraints
-from orch_model import platforms
-from orch_model.build import expand, file_patterns, git_checkout, session
+from orch_model.builds import expand, file_patterns, git_checkout, session
+from orch_model.images import platforms
 from orch_model.templates import go_template
 from orch_model.templates.syntax import TemplateError
 from orch_network.dns import message

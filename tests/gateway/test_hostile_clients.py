@@ -17,8 +17,8 @@ from urllib.parse import quote, urlencode
 
 import pytest
 
+import orch_docker
 import orch_gateway
-import orch_model.docker
 from cluster.playground_driver import Playground, unique_subnet, wait_for
 from cluster.shared_playgrounds import build_test_image, running_playground
 from gateway.clients import ApiClient
@@ -47,7 +47,7 @@ TEXTS = [
 ]
 VALUES = [*TEXTS, "\ud800", None, True, -1, 2**31, 2**63, 10**400, 0.5, float("inf"), [], {}, [None], [{}], {"a": None}]
 RAW_BODIES = [b"", b"{", b"\xff", b"[" * 100_000]
-PACKAGES = (*orch_gateway.__path__, *orch_model.docker.__path__)
+PACKAGES = (*orch_gateway.__path__, *orch_docker.__path__)
 SOURCE = "".join(path.read_text() for package in PACKAGES for path in sorted(Path(package).rglob("*.py")))
 PARAMETERS = sorted({"since", "until", *re.findall(r'request\.(?:text|flag|integer)\("([\w-]+)"', SOURCE)})
 FIELDS = sorted(set(re.findall(r'\("([A-Z]\w+)"', SOURCE)))

@@ -17,8 +17,8 @@ from cluster.playground_driver import Playground, on_node, wait_for
 from gateway.clients import ApiClient, DockerCli
 from orch_gateway.backend import Backend, Principal, Upstreams
 from orch_gateway.docker.app import add_docker_api
+from orch_model.images.registries import stack_of
 from orch_model.labels import NAMESPACE_LABEL
-from orch_model.registries import stack_of
 from orch_proto.types_pb2 import OBJECT_KIND_SECRET
 from orch_rpc.callers import UserRole
 from unit.images.archives import entry, tar

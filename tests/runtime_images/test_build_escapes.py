@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from building import DirectoryBuilder
-from orch_images.build_errors import BuildError
+from orch_builder.errors import BuildError
 from orch_images.layers.merged import MergedTree
 from orch_images.store import ImageStore
 

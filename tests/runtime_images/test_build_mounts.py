@@ -15,15 +15,15 @@ import pytest
 from building import DirectoryBuilder
 from orch_agent.image_jobs import build_session
 from orch_agent.image_jobs.build_session import BuildEnvironment
-from orch_cli.build import client
-from orch_images.build.events import BuildEvent, EventKind
-from orch_images.build.runner import RunSettings
-from orch_images.build_errors import BuildError, DockerfileError, StepFailed
+from orch_builder.errors import BuildError, DockerfileError, StepFailed
+from orch_builder.events import BuildEvent, EventKind
+from orch_builder.runner import RunSettings
+from orch_cli.builds import client
 from orch_images.layers.merged import MergedTree
 from orch_images.model import ImageInfo
 from orch_images.store import ImageStore
-from orch_model.build.session import BuildSession
-from orch_model.build.spec import Build
+from orch_model.builds.session import BuildSession
+from orch_model.builds.spec import Build
 
 Context = Callable[..., Path]
 

@@ -14,7 +14,7 @@ import pytest
 from orch_agent.volumes.mount_points import MountPoints
 from orch_agent.volumes.store import VolumeError
 from orch_kernel.mounts import mount
-from orch_model.volume_drivers import FileSystem
+from orch_model.volumes.drivers import FileSystem
 from orch_proto import defaults
 
 pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="mounting needs root")

@@ -11,9 +11,9 @@ import pytest
 from orch_agent.image_jobs.build_runner import RuntimeStepRunner
 from orch_agent.observability.disk_usage import disk_usage
 from orch_agent.volumes.store import VolumeStore
+from orch_builder.errors import BuildError
+from orch_builder.runner import StepCommand
 from orch_images import files
-from orch_images.build.runner import StepCommand
-from orch_images.build_errors import BuildError
 from orch_images.layers.snapshots import Snapshots
 from orch_images.store import ImageStore
 from unit.images.archives import directory_entry, entry, tar

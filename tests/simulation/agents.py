@@ -8,11 +8,11 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 
 from orch_agent.worker import offline_restarts
-from orch_manager import task_states
 from orch_manager.clock import IdSource
 from orch_manager.dispatcher import statuses
 from orch_manager.dispatcher.registry import SessionRegistry
 from orch_manager.dispatcher.session import AgentSession
+from orch_manager.state import task_states
 from orch_manager.store.errors import StoreError
 from orch_model.compatibility import AGENT_PROTOCOL_VERSION
 from orch_proto import defaults

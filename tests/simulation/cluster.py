@@ -7,12 +7,12 @@ import random
 from contextlib import suppress
 from pathlib import Path
 
-from orch_manager import task_states
 from orch_manager.clock import IdSource
-from orch_manager.process import Manager, ManagerOptions
+from orch_manager.server.process import Manager, ManagerOptions
+from orch_manager.state import task_states
 from orch_manager.store.schema import unwrap
 from orch_manager.store.watch import Watch
-from orch_model.modes import is_global, slot_of
+from orch_model.services.modes import is_global, slot_of
 from orch_proto.control_pb2 import ApplyStackRequest, RemoveStackRequest, ScaleServicesRequest, ServiceScale
 from orch_proto.objects_pb2 import Cluster, Node, Object, Service, Task
 from orch_proto.specs_pb2 import NodeAvailability, NodeRole, ServiceSpec, StackSpec

@@ -5,11 +5,11 @@ from __future__ import annotations
 import ipaddress
 from collections import Counter
 
-from orch_manager import task_states
+from orch_manager.state import task_states
 from orch_manager.store.changes import Event
 from orch_manager.store.tables import StoreReader
 from orch_manager.store.watch import Resync, Watch
-from orch_model.modes import slot_of
+from orch_model.services.modes import slot_of
 from orch_proto.objects_pb2 import Network, Node, Service, Task
 from orch_proto.types_pb2 import UpdateOrder
 

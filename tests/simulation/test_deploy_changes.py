@@ -10,7 +10,7 @@ from contextlib import asynccontextmanager
 import pytest
 from google.protobuf import text_format
 
-from orch_manager import task_states
+from orch_manager.state import task_states
 from orch_proto import types_pb2 as types
 from orch_proto.control_pb2 import CHANGE_KIND_REPLACE, ApplyStackRequest, PlacementPlan, UpdateRequest
 from orch_proto.objects_pb2 import Config, Network, Secret, Service, Task

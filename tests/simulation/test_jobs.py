@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Awaitable, Callable
 
 from orch_cli.output.services import replicas_text
-from orch_manager import task_states
+from orch_manager.state import task_states
 from orch_manager.store.transaction import Transaction
 from orch_model.generic_resources import parse_offers
 from orch_proto.control_pb2 import ApplyStackRequest

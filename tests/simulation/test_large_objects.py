@@ -5,7 +5,7 @@ from operator import methodcaller
 
 import pytest
 
-from orch_manager import task_states
+from orch_manager.state import task_states
 from orch_manager.store import store
 from orch_proto.control_pb2 import RemoveRequest, UpdateRequest
 from orch_proto.objects_pb2 import Node, Stack, Task

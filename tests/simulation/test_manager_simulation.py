@@ -9,7 +9,7 @@ from itertools import pairwise
 
 import pytest
 
-from orch_manager import task_states
+from orch_manager.state import task_states
 from orch_manager.store.errors import StoreError
 from orch_manager.store.transaction import Transaction
 from orch_proto.objects_pb2 import Cluster, Config, Node, NodeState, Service, Stack, Task

@@ -8,8 +8,8 @@ from collections.abc import Iterable
 
 import pytest
 
-from orch_manager import task_states
 from orch_manager.dispatcher.endpoints import describe
+from orch_manager.state import task_states
 from orch_manager.store.transaction import Transaction
 from orch_proto import defaults
 from orch_proto.objects_pb2 import Node, NodeState, Service, Task

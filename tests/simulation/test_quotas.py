@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from orch_manager import task_states
+from orch_manager.state import task_states
 from orch_manager.store.schema import copy_of
 from orch_proto import defaults
 from orch_proto import types_pb2 as types

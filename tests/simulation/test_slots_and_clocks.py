@@ -7,9 +7,9 @@ from operator import methodcaller
 
 import pytest
 
-from orch_manager import task_states
 from orch_manager.dispatcher.statuses import to_leader_time
-from orch_model import restart
+from orch_manager.state import task_states
+from orch_model.services import restart
 from orch_proto import types_pb2 as types
 from orch_proto.dispatcher_pb2 import StatusBatch
 from orch_proto.objects_pb2 import Node, Task

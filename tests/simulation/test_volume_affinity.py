@@ -8,9 +8,9 @@ from collections.abc import Awaitable, Callable
 import pytest
 
 from orch_cli.deploy.convergence import is_unplaced
-from orch_manager import task_states
 from orch_manager.control.volume_claims import drop_claims
 from orch_manager.control_loops.scheduler.volumes import stays_with_volumes
+from orch_manager.state import task_states
 from orch_manager.store.transaction import Transaction
 from orch_proto import defaults
 from orch_proto.control_pb2 import ApplyStackRequest, RemoveRequest, Spec, UpdateRequest

@@ -11,7 +11,10 @@ from pathlib import Path
 import pytest
 
 ROOT = Path(__file__).resolve().parents[2]
-SOURCE_ROOTS = ("agent", "cli", "compose-examples", "deploy", "docs", "gateway", "manager", "proto", "tests")
+SOURCE_ROOTS = (
+    *("agent", "cli", "client", "common", "gateway", "manager", "proto"),
+    *("compose-examples", "deploy", "docs", "tests", "tools"),
+)
 #: A relative path that is not part of a URL, a variable or a pattern, with an optional ``:name``.
 REFERENCE = re.compile(r"(?<![^\s`(\[])(\w[\w./-]*[\w/])(?:::?([A-Za-z_][\w.]*\w))?(?=[.,:;]?(?:[\s`)\]]|$))")
 #: Placeholders and runtime paths that look like paths in the repository.

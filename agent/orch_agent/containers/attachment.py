@@ -18,13 +18,13 @@ from orch_agent.containers.streams import StreamForwarder
 from orch_agent.containers.supervisor_connection import SupervisorConnection
 from orch_agent.errors import LinkLost, LinkRefused
 from orch_agent.task.controller import TaskController
-from orch_model.modes import is_standalone
-from orch_model.support import logs
+from orch_model.services.modes import is_standalone
 from orch_proto import node_pb2 as calls
 from orch_proto.types_pb2 import TASK_STATE_STARTING
 from orch_runtime import names
+from orch_support import loggers
 
-log = logs.get("containers")
+log = loggers.get("containers")
 PIPE_BYTES = 1 << 20
 EXIT_TIMEOUT_S = 15.0
 

@@ -25,7 +25,7 @@ from orch_agent.containers import attributes
 from orch_agent.id_ranges import IdShift
 from orch_kernel import KernelError
 from orch_kernel.mounts import filesystem_magic, open_in_root
-from orch_model.support.text import base_name
+from orch_support.text import base_name
 
 MAX_DEPTH = 400
 #: tarfile copies its whole stream buffer on every read and write, so a larger one is slower.

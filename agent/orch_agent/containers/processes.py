@@ -10,8 +10,8 @@ from pathlib import Path
 from orch_agent.id_ranges import IdShift
 from orch_kernel import KernelError
 from orch_kernel.mounts import open_in_root
-from orch_model.support.text import is_decimal
 from orch_proto import node_pb2 as calls
+from orch_support.text import is_decimal
 
 MAX_PASSWD_BYTES = 1 << 20
 MAX_COMMAND_BYTES = 4096

@@ -19,11 +19,11 @@ from orch_agent.errors import LinkRefused, RelayFailed
 from orch_agent.runtime import EventSink
 from orch_agent.task.controller import TaskController
 from orch_agent.task.stopping import KILL_WAIT_S
-from orch_model.support.fair_share import FairSlots
 from orch_proto import node_pb2 as calls
 from orch_runtime import names
 from orch_runtime.errors import InvalidConfig
 from orch_runtime.signals import signal_number
+from orch_support.fair_share import FairSlots
 
 #: The kinds of RelayCall that are served here.
 KINDS = frozenset({"exec", "copy_out", "copy_in", "path_stat", "changes", "processes", "pause", "kill", "attach"})

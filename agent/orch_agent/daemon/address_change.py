@@ -15,12 +15,12 @@ from pathlib import Path
 
 from orch_agent.host.membership import NodeMembership
 from orch_kernel import KernelError
-from orch_model.support import logs
-from orch_model.support.state_files import write_file
 from orch_network.host.features import addresses_by_link
 from orch_rpc.addresses import parse_address
+from orch_support import loggers
+from orch_support.state_files import write_file
 
-log = logs.get("network")
+log = loggers.get("network")
 #: The host's addresses by interface name.
 Interfaces = Mapping[str, Sequence[str]]
 

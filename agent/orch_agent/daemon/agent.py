@@ -61,9 +61,8 @@ from orch_agent.worker.worker import Worker
 from orch_images import files
 from orch_images.layers.snapshots import Snapshots
 from orch_images.store import ImageStore
-from orch_model.build.session import SOCKET_NAME
-from orch_model.node_policy import Policy
-from orch_model.support import logs
+from orch_model.access.node_policy import Policy
+from orch_model.builds.session import SOCKET_NAME
 from orch_model.templates.placeholders import NodeFacts, slot_name
 from orch_network import limits as network_limits
 from orch_network import protocol
@@ -74,8 +73,9 @@ from orch_proto.daemon_pb2 import HostSummary
 from orch_proto.types_pb2 import GenericResource, TaskStatus
 from orch_proto.version import VERSION
 from orch_runtime import names as runtime_names
+from orch_support import loggers
 
-log = logs.get("agent")
+log = loggers.get("agent")
 
 
 @dataclass(frozen=True, slots=True)
@@ -89,7 +89,7 @@ class NodePaths:
     manager_socket: Path
     #: The slirp4netns API socket in rootless mode, otherwise None.
     slirp_socket: Path | None = None
-    #: The privileges that this node allows containers to have. See `orch_model.privileges`.
+    #: The privileges that this node allows containers to have. See `orch_model.access.privileges`.
     policies: tuple[str, ...] = ()
     #: The resources that the node offers besides CPU and memory.
     generic_resources: tuple[GenericResource, ...] = ()

@@ -14,7 +14,6 @@ from collections.abc import Awaitable, Callable, Iterable
 from dataclasses import dataclass
 from typing import Final
 
-from orch_model.support import logs
 from orch_proto import ca_pb2 as ca
 from orch_proto import defaults
 from orch_proto.ca_pb2_grpc import CAStub
@@ -25,8 +24,9 @@ from orch_rpc.errors import Internal, OrchError, Unauthenticated, Unavailable, r
 from orch_rpc.identity import Identity, IdentitySource, IdentityStore
 from orch_rpc.tls import fetch_root, joining_channel, manager_channel
 from orch_rpc.tokens import parse_token
+from orch_support import loggers
 
-log = logs.get("certificates")
+log = loggers.get("certificates")
 _CALL_TIMEOUT_S: Final = defaults.RPC_TIMEOUT_MS / 1000
 _JOIN_ATTEMPTS: Final = 3
 _RETRY_FIRST_S: Final = 1.0

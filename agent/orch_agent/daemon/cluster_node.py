@@ -23,7 +23,6 @@ from orch_agent.host.membership import NodeMembership, NodeStateFile
 from orch_agent.host.processes import network_command, proxy_command
 from orch_agent.host.systemd_scope import ContainerScope
 from orch_kernel import KernelError
-from orch_model.support import logs
 from orch_network.limits import NETWORK_PROCESS, PROXY_PROCESS
 from orch_proto import objects_pb2 as objects
 from orch_proto import specs_pb2 as specs
@@ -35,8 +34,9 @@ from orch_rpc.tls import ManagerChannels
 from orch_rpc.tokens import parse_token
 from orch_runtime.daemon import ensure_keeper, is_keeper_running
 from orch_runtime.errors import RuntimeFailure
+from orch_support import loggers
 
-log = logs.get("member")
+log = loggers.get("member")
 KEEPER_CHECK_S = 1.0
 LEAVE_WAIT_S = 30.0
 READY_WAIT_S = 20.0

@@ -6,9 +6,9 @@ import time
 from pathlib import Path
 
 from orch_kernel.mounts import MS_NODEV, MS_NOSUID, filesystem_magic, mount
-from orch_model.support import logs
+from orch_support import loggers
 
-log = logs.get("orchd")
+log = loggers.get("orchd")
 TMPFS_MAGIC = 0x01021994  # include/uapi/linux/magic.h
 LOCK_WAIT_S = 5.0
 LOCK_POLL_S = 0.02

@@ -7,18 +7,18 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
 from orch_agent.host.membership import NodeMembership
-from orch_model.support import logs
 from orch_proto import control_pb2 as control
 from orch_proto import specs_pb2 as specs
 from orch_proto import types_pb2 as types
 from orch_proto.control_pb2_grpc import ControlStub
 from orch_rpc.channels import unix_channel
 from orch_rpc.errors import FailedPrecondition, OrchError, Unavailable, rpc_errors
+from orch_support import loggers
 
 if TYPE_CHECKING:
     from orch_proto.control_pb2_grpc import ControlAsyncStub
 
-log = logs.get("leaving")
+log = loggers.get("leaving")
 _CALL_TIMEOUT_S: Final = 10.0
 _WAIT_S: Final = 30.0
 _POLL_S: Final = 0.1

@@ -13,7 +13,7 @@ from pathlib import Path
 from orch_agent.host.systemd_scope import SCOPE_VARIABLE, ContainerScope
 from orch_agent.image_jobs.gc import Watermarks
 from orch_agent.rootless import directories
-from orch_model import privileges
+from orch_model.access import privileges
 from orch_model.generic_resources import parse_offers
 from orch_proto import defaults
 from orch_proto.types_pb2 import GenericResource

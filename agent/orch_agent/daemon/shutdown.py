@@ -22,12 +22,12 @@ from orch_agent.session.client import CLOSE_TIMEOUT_S, SessionClient
 from orch_agent.task.stopping import KILL_WAIT_S, LAST_GRACE_S
 from orch_agent.worker.reporter import StatusReporter
 from orch_agent.worker.worker import Worker
-from orch_model.support import logs
 from orch_proto import defaults
 from orch_proto import objects_pb2 as objects
 from orch_proto import types_pb2 as types
+from orch_support import loggers
 
-log = logs.get("node")
+log = loggers.get("node")
 _POLL_S = 0.02
 _LEADER_WAIT_S = defaults.SHUTDOWN_LEADER_WAIT_MS / 1000
 

@@ -12,14 +12,14 @@ from typing import Final
 
 from orch_agent.host.processes import NETWORK_MODULE, PROXY_MODULE, STOP_WAIT_S
 from orch_kernel import descriptors
-from orch_model.support import logs
 from orch_network.client import NetworkClient
 from orch_network.errors import NetworkError
 from orch_network.limits import PROXY_DIRECTORY
 from orch_network.protocol import OP_VERSION
 from orch_network.version import PROXY_VERSION_FILE, installed_version
+from orch_support import loggers
 
-log = logs.get("processes")
+log = loggers.get("processes")
 _PROC: Final = Path("/proc")
 
 

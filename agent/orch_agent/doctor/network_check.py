@@ -25,12 +25,12 @@ from orch_agent.network.mtu import interface_with, overhead_bytes, overlay_mtu
 from orch_agent.network.probe_packets import SMALL_BYTES, Packet
 from orch_agent.packet_client import PacketLink
 from orch_kernel import KernelError
-from orch_model.support import logs
 from orch_network import protocol
 from orch_proto import node_pb2 as calls
 from orch_rpc.addresses import Address, parse_address
+from orch_support import loggers
 
-log = logs.get("doctor")
+log = loggers.get("doctor")
 #: A check is closed automatically after this time if the client abandons it.
 _ABANDONED_S: Final = 20.0
 _CONNECT_S: Final = 1.0

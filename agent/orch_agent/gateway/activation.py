@@ -11,10 +11,10 @@ from collections.abc import AsyncIterator, Iterable
 from pathlib import Path
 
 from orch_agent.host.processes import RESTART_FIRST_S, RESTART_LAST_S, STEADY_S, python_module, stop_process
-from orch_model.docker.listeners import GatewayListener, send_listener
-from orch_model.support import logs
+from orch_model.gateway_listeners import GatewayListener, send_listener
+from orch_support import loggers
 
-log = logs.get("gateway")
+log = loggers.get("gateway")
 #: These settings save memory. Without them, aiohttp loads the public root certificates and each gRPC thread gets its
 #: own heap.
 _ENVIRONMENT = {"SSL_CERT_FILE": os.devnull, "MALLOC_ARENA_MAX": "1"}

@@ -6,12 +6,12 @@ import socket
 from pathlib import Path
 
 from orch_agent.gateway.activation import GatewayActivator
-from orch_model.docker.listeners import GatewayListener
-from orch_model.support import logs
+from orch_model.gateway_listeners import GatewayListener
 from orch_rpc.addresses import Address
 from orch_rpc.servers import unix_listener
+from orch_support import loggers
 
-log = logs.get("gateway")
+log = loggers.get("gateway")
 DOCKER_SOCKET = "docker.sock"
 
 

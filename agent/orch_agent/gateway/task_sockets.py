@@ -9,8 +9,8 @@ from typing import Any, Final
 
 from orch_agent.errors import TaskFailure
 from orch_agent.gateway.activation import GatewayActivator
-from orch_model.docker.listeners import GatewayListener
-from orch_model.docker.task_access import api_grant, is_api_socket
+from orch_model.access.task_access import api_grant, is_api_socket
+from orch_model.gateway_listeners import GatewayListener
 from orch_model.templates.placeholders import NodeFacts, expand, task_name
 from orch_proto.objects_pb2 import Task
 from orch_proto.types_pb2 import FAILURE_REASON_MOUNT

@@ -10,15 +10,15 @@ from pathlib import Path
 from orch_agent.host.routes import host_routes
 from orch_kernel import KernelError
 from orch_model.compatibility import AGENT_PROTOCOL_VERSION
+from orch_model.images.platforms import normal_architecture
 from orch_model.network.features import WIREGUARD
-from orch_model.platforms import normal_architecture
-from orch_model.support import logs
 from orch_network.host.features import node_features
 from orch_proto import objects_pb2 as objects
 from orch_proto import types_pb2 as types
 from orch_proto.version import VERSION
+from orch_support import loggers
 
-log = logs.get("node")
+log = loggers.get("node")
 
 
 def memory_total_bytes(meminfo: str) -> int:
@@ -61,7 +61,7 @@ def describe_node(
     Args:
         hostname: the node's name.
         data_path_address: the address for overlay traffic. Empty if the node cannot carry any.
-        policies: the privileges that the node allows (`orch_model.privileges`).
+        policies: the privileges that the node allows (`orch_model.access.privileges`).
         data_path_key: the public key for encrypted networks. Empty if the node cannot encrypt.
         generic_resources: the resources that the node offers besides CPU and memory.
         problems: the reasons why the node currently cannot start tasks.

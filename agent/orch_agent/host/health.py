@@ -11,12 +11,12 @@ from pathlib import Path
 
 from orch_agent.errors import LinkLost, LinkRefused
 from orch_agent.packet_client import PacketLink
-from orch_model.support import logs
 from orch_network.protocol import OP_PING
 from orch_proto import defaults
 from orch_runtime.protocol import OP_VERSION
+from orch_support import loggers
 
-log = logs.get("node")
+log = loggers.get("node")
 _INTERVAL_S = defaults.NODE_CHECK_INTERVAL_MS / 1000
 _STABLE_S = defaults.NODE_PROCESS_STABLE_MS / 1000
 #: Every task writes to these subdirectories of the state directory. Each may be on a separate file system.

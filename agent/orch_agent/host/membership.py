@@ -7,10 +7,10 @@ import secrets
 from dataclasses import asdict, dataclass
 from pathlib import Path
 
-from orch_model.support.state_files import remove_file, write_file
 from orch_rpc.addresses import parse_address
 from orch_rpc.errors import FailedPrecondition, InvalidArgument
 from orch_rpc.identity import RESTORE_OR_LEAVE, IdentityStore
+from orch_support.state_files import remove_file, write_file
 
 _ALPHABET = "0123456789abcdefghijklmnopqrstuvwxyz"
 ID_LENGTH = 25

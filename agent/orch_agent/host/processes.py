@@ -8,10 +8,10 @@ import time
 from collections.abc import Sequence
 from pathlib import Path
 
-from orch_model.support import logs
 from orch_network.limits import PROXY_DIRECTORY
+from orch_support import loggers
 
-log = logs.get("processes")
+log = loggers.get("processes")
 RESTART_FIRST_S = 0.05
 RESTART_LAST_S = 2.0
 STEADY_S = 10.0

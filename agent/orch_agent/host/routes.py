@@ -11,13 +11,13 @@ from typing import Final
 
 from orch_kernel import KernelError
 from orch_model.network.routes import summarize
-from orch_model.support import logs
 from orch_network import limits
 from orch_network.addresses import IPV4, IPV6, Subnet
 from orch_network.kernel import rtnetlink as rt
 from orch_network.kernel.netlink import NETLINK_ROUTE, NetlinkSocket
+from orch_support import loggers
 
-log = logs.get("node")
+log = loggers.get("node")
 #: RTMGRP_IPV4_ROUTE and RTMGRP_IPV6_ROUTE of linux/rtnetlink.h.
 _ROUTE_GROUPS: Final = 0x40 | 0x400
 #: Routes change in bursts. Changes within this time are reported together.

@@ -7,9 +7,9 @@ import functools
 import os
 import socket
 
-from orch_model.support import logs
+from orch_support import loggers
 
-log = logs.get("systemd")
+log = loggers.get("systemd")
 _SEND_TIMEOUT_S = 1.0
 _PINGS_PER_TIMEOUT = 4
 

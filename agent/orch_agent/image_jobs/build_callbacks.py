@@ -14,15 +14,15 @@ from pathlib import Path
 import grpc
 
 from orch_agent.image_jobs.registry_logins import encode_login
-from orch_model.support import logs
 from orch_proto import dispatcher_pb2 as dispatcher
 from orch_proto import dispatcher_pb2_grpc
 from orch_rpc import servers
 from orch_rpc.audit import LOCAL_BUILD, record_refusal
 from orch_rpc.callers import Caller, CallerKind
 from orch_rpc.errors import from_status
+from orch_support import loggers
 
-log = logs.get("build")
+log = loggers.get("build")
 SOCKET_NAME = "build-calls.sock"
 RPC_TIMEOUT_S = 5.0
 

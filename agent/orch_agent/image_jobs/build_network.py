@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import TypeVar
 
 from orch_agent.image_jobs import step_containers
-from orch_images.build_errors import BuildError
+from orch_builder.errors import BuildError
 from orch_kernel import KernelError, mounts
 from orch_kernel.process import CLONE_NEWNET, CLONE_NEWNS, setns, unshare
 from orch_network import limits

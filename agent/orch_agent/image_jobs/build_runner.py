@@ -15,8 +15,8 @@ from pathlib import Path
 
 from orch_agent.image_jobs import step_containers
 from orch_agent.unconfined import unconfine
-from orch_images.build.runner import Output, StepCommand, StepMount
-from orch_images.build_errors import BuildError
+from orch_builder.errors import BuildError
+from orch_builder.runner import Output, StepCommand, StepMount
 from orch_images.layers.merged import MergedTree, PathProblem
 from orch_images.layers.size_limit import LayerLimit
 from orch_kernel import KernelError

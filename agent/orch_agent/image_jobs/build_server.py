@@ -16,19 +16,19 @@ from typing import TYPE_CHECKING
 
 from orch_agent.client_stream import ClientStream, Stream
 from orch_agent.image_jobs.pool import ImageWorkers
-from orch_model import privileges
-from orch_model.build.session import FailureFinder
-from orch_model.node_policy import Policy
-from orch_model.support import logs
+from orch_model.access import privileges
+from orch_model.access.node_policy import Policy
+from orch_model.builds.session import FailureFinder
 from orch_proto import defaults
 from orch_proto import dispatcher_pb2 as dispatcher
 from orch_proto import node_pb2 as calls
 from orch_rpc import servers
+from orch_support import loggers
 
 if TYPE_CHECKING:
     import socket as sockets
 
-log = logs.get("build")
+log = loggers.get("build")
 SOCKET_GROUP = "orch"
 _PEER = struct.Struct("3i")
 

@@ -1,4 +1,4 @@
-"""The node's side of the build protocol defined in `orch_model.build.session`."""
+"""The node's side of the build protocol defined in `orch_model.builds.session`."""
 
 import contextlib
 import threading
@@ -8,19 +8,19 @@ from pathlib import Path
 
 from orch_agent.image_jobs.build_runner import RuntimeStepRunner
 from orch_agent.image_jobs.callback_client import cluster_login
-from orch_images.build.builder import Builder
-from orch_images.build.contexts import BuildContext, BuildContextStore, context_key
-from orch_images.build.events import BuildEvent, EventKind
-from orch_images.build.request import BuildRequestReader, ContextListing
-from orch_images.build.runner import BuildNetwork, RunSettings
-from orch_images.build.ssh_agents import SshAgents
+from orch_builder.builder import Builder
+from orch_builder.contexts import BuildContext, BuildContextStore, context_key
+from orch_builder.events import BuildEvent, EventKind
+from orch_builder.request import BuildRequestReader, ContextListing
+from orch_builder.runner import BuildNetwork, RunSettings
+from orch_builder.ssh_agents import SshAgents
 from orch_images.errors import NotPermitted
 from orch_images.registry.pull import name_to_pull, pull
 from orch_images.store import ImageStore
-from orch_model.build import session as protocol
-from orch_model.build.session import BuildSession, SessionBroken
-from orch_model.image_scope import UNLIMITED, ImageScope
-from orch_model.ulimits import excessive_ulimit
+from orch_model.access.image_scope import UNLIMITED, ImageScope
+from orch_model.access.ulimits import excessive_ulimit
+from orch_model.builds import session as protocol
+from orch_model.builds.session import BuildSession, SessionBroken
 
 
 @dataclass(frozen=True, slots=True)

@@ -18,16 +18,16 @@ from pathlib import Path
 
 import grpc
 
-from orch_images.build.build_cache import BuildCache
+from orch_builder.build_cache import BuildCache
 from orch_images.errors import ImageError, ImageInUse, ImageNotFound
 from orch_images.model import ImageInfo
 from orch_images.store import ImageStore
-from orch_model.support import logs
 from orch_proto import defaults, dispatcher_pb2_grpc
 from orch_proto import dispatcher_pb2 as dispatcher
 from orch_rpc.errors import from_status
+from orch_support import loggers
 
-log = logs.get("images")
+log = loggers.get("images")
 CHECK_PERIOD_S = 60.0
 RPC_TIMEOUT_S = 10.0
 #: A recently added or used image may belong to a task that is still being prepared.

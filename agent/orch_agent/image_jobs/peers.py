@@ -19,13 +19,13 @@ from orch_agent.errors import RelayFailed
 from orch_agent.image_jobs.pool import ImageWorkers, run_job
 from orch_images.errors import ImageError
 from orch_images.store import ImageStore
-from orch_model.support import logs
 from orch_proto import defaults, dispatcher_pb2_grpc
 from orch_proto import dispatcher_pb2 as dispatcher
 from orch_proto import node_pb2 as calls
 from orch_rpc.errors import from_status
+from orch_support import loggers
 
-log = logs.get("images")
+log = loggers.get("images")
 #: The maximum number of concurrent fetches.
 MAX_FETCHES = 3
 FETCH_TIMEOUT_S = 3600.0

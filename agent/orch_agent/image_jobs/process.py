@@ -3,7 +3,7 @@
 The server is single-threaded, imports everything once and forks for each job. A fork takes a few milliseconds, whereas
 a new interpreter takes hundreds. Standard input is a socket over which `ImageWorkers` passes one connection per job:
 
-- For a build, it leads to the client or a relay and uses the protocol in `orch_model.build.session`.
+- For a build, it leads to the client or a relay and uses the protocol in `orch_model.builds.session`.
 - For other jobs, it leads to the daemon, which sends one line of JSON. The worker responds with JSON lines: any number
   of ``progress``, ``transfer`` and ``pushed`` events, then ``{"images": [ids]}`` or ``{"error": …, "code": …}``.
 
@@ -31,7 +31,8 @@ from orch_agent.image_jobs import build_session
 from orch_agent.image_jobs.build_network import RoutedBuildNetwork
 from orch_agent.image_jobs.callback_client import report_refusal
 from orch_agent.image_jobs.registry_logins import decode_login
-from orch_images.build_errors import BuildError
+from orch_builder.dockerfile.changes import apply_changes
+from orch_builder.errors import BuildError
 from orch_images.errors import ImageError, ImageNotFound, InvalidReference, NotPermitted
 from orch_images.export import ArchiveWriter
 from orch_images.manifests import Descriptor
@@ -41,9 +42,9 @@ from orch_images.registry.meter import Transfer
 from orch_images.registry.pull import name_to_pull, pull
 from orch_images.registry.push import push
 from orch_images.store import ImageStore
-from orch_model.build import session as protocol
-from orch_model.build.session import BuildSession, SessionBroken
-from orch_model.image_scope import ImageScope
+from orch_model.access.image_scope import ImageScope
+from orch_model.builds import session as protocol
+from orch_model.builds.session import BuildSession, SessionBroken
 from orch_proto import defaults
 
 #: New builds are rejected while this many jobs are running.
@@ -170,7 +171,7 @@ def _execute(request: dict[str, Any], emit: Callable[..., None]) -> list[ImageIn
                 store.import_rootfs(
                     Path(request["upload"]),
                     request["reference"],
-                    changes=request["changes"],
+                    configure=lambda config: apply_changes(config, request["changes"]),
                     platform=request.get("platform", ""),
                 )
             ]

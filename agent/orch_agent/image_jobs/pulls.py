@@ -9,10 +9,10 @@ from orch_agent.errors import RelayFailed
 from orch_agent.image_jobs.pool import ImageWorkers, parse_transfer, run_job
 from orch_agent.image_jobs.registry_logins import encode_login
 from orch_images.errors import ImageError
-from orch_model.support import logs
 from orch_proto import node_pb2 as calls
+from orch_support import loggers
 
-log = logs.get("images")
+log = loggers.get("images")
 #: The maximum number of concurrent pulls. Each downloads up to three layers at a time.
 MAX_PULLS = 3
 PULL_TIMEOUT_S = 3600.0

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 
 from orch_images.registry.credentials import Credentials, Login
-from orch_model.registries import is_cluster_login, login_name, registry_of, stack_of
+from orch_model.images.registries import is_cluster_login, login_name, registry_of, stack_of
 from orch_proto import node_pb2 as calls
 from orch_proto import objects_pb2 as objects
 

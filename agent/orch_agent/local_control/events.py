@@ -9,7 +9,7 @@ from typing import Final
 from orch_agent.local_control.scope import stack_of
 from orch_agent.task.status import now_ms
 from orch_model.event_history import EventHistory
-from orch_model.modes import is_standalone
+from orch_model.services.modes import is_standalone
 from orch_model.templates.placeholders import container_id
 from orch_proto import types_pb2 as types
 from orch_proto.control_pb2 import ObjectEvent

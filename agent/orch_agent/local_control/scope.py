@@ -9,11 +9,11 @@ from collections.abc import Iterable, Mapping
 from typing import Any, Final
 
 from orch_agent.task.controller import TaskController
-from orch_model.confinement import escalations
+from orch_model.access.confinement import escalations
+from orch_model.access.stack_prefix import covered_stacks, is_surely_owned
 from orch_model.labels import NAMESPACE_LABEL
 from orch_model.nodes import READ_ONLY_CALLS
-from orch_model.stack_prefix import covered_stacks, is_surely_owned
-from orch_model.volume_drivers import ANONYMOUS_PREFIX
+from orch_model.volumes.drivers import ANONYMOUS_PREFIX
 from orch_proto.node_pb2 import NodeCallResult
 from orch_proto.objects_pb2 import Config, Network, Node, Secret, Task
 from orch_proto.types_pb2 import MOUNT_TYPE_VOLUME

@@ -12,7 +12,7 @@ from orch_agent.session.calls import NodeCallHandler
 from orch_agent.session.relay import RelayServer
 from orch_agent.task.controller import TaskController
 from orch_model.templates.placeholders import slot_name
-from orch_model.volume_drivers import redact
+from orch_model.volumes.drivers import redact
 from orch_proto import types_pb2 as types
 from orch_proto.control_pb2 import Filter
 from orch_proto.objects_pb2 import Network, Node, Object, Task

@@ -19,12 +19,12 @@ from orch_agent.network.desired_state import LocalNode
 from orch_agent.network.mtu import interface_with, overhead_bytes
 from orch_kernel import KernelError
 from orch_model.network.addressing import data_path_ports, port_problem
-from orch_model.support import logs
 from orch_network import limits
 from orch_network.host.features import addresses_by_link
 from orch_rpc.errors import InvalidArgument
+from orch_support import loggers
 
-log = logs.get("network")
+log = loggers.get("network")
 #: The interval between checks of the interface and routes. A check costs a few system calls.
 POLL_INTERVAL_S: Final = 5.0
 #: The interval between path probes. A probe sends a full-size packet to every peer.

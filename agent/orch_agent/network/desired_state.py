@@ -9,7 +9,6 @@ from dataclasses import dataclass
 from orch_agent.network.mtu import encryption_bytes, overlay_mtu
 from orch_agent.network.port_conflicts import PROTOCOLS
 from orch_model.network.features import DIRECT_DRIVERS, MACVLAN, allows_cloud_metadata
-from orch_model.support import logs
 from orch_model.templates.placeholders import short_id
 from orch_network import limits, protocol
 from orch_network.direct_settings import DirectSettings
@@ -18,8 +17,9 @@ from orch_proto import defaults
 from orch_proto import dispatcher_pb2 as dispatcher
 from orch_proto import objects_pb2 as objects
 from orch_proto import types_pb2 as types
+from orch_support import loggers
 
-log = logs.get("network")
+log = loggers.get("network")
 
 
 @dataclass(frozen=True, slots=True)

@@ -12,9 +12,9 @@ from collections.abc import Callable, Collection
 from typing import Final
 
 from orch_agent.network import probe_packets
-from orch_model.support import logs
+from orch_support import loggers
 
-log = logs.get("network")
+log = loggers.get("network")
 PING_INTERVAL_S: Final = 1.0
 #: A node counts as unresponsive after this many consecutive failed rounds of several packets each.
 MAX_MISSES: Final = 2

@@ -8,14 +8,14 @@ from typing import Final
 from orch_agent.packet_client import PacketLink
 from orch_kernel import KernelError
 from orch_model.network.published_ports import is_interface_name
-from orch_model.support import logs
 from orch_network import protocol
 from orch_network.host.features import addresses_by_link
 from orch_proto import node_pb2 as calls
 from orch_proto import objects_pb2 as objects
 from orch_proto import types_pb2 as types
+from orch_support import loggers
 
-log = logs.get("network")
+log = loggers.get("network")
 #: An address that no node has (RFC 5737).
 NO_ADDRESS: Final = "192.0.2.0"
 #: The network process's names for port protocols.

@@ -27,11 +27,11 @@ from orch_agent.network.port_conflicts import addresses_at
 from orch_agent.packet_client import JsonObject, PacketLink
 from orch_model.network.features import DIRECT_DRIVERS
 from orch_model.network.published_ports import is_interface_name
-from orch_model.support import logs
 from orch_network import limits, protocol
 from orch_proto import dispatcher_pb2 as dispatcher
 from orch_proto import objects_pb2 as objects
 from orch_proto import types_pb2 as types
+from orch_support import loggers
 
 #: The minimum interval between service updates. During a deploy, every task that becomes healthy changes its service,
 #: and each update lists all endpoints. The first change after a quiet period is sent immediately.
@@ -39,7 +39,7 @@ SEND_INTERVAL_S = 0.02
 _SETTLE_INTERVAL_S = 0.005
 #: The interval between address checks for interfaces that have published ports.
 POLL_INTERVAL_S = 5.0
-log = logs.get("network")
+log = loggers.get("network")
 _PortKey = tuple[str, str, int]
 
 

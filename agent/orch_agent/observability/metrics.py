@@ -22,14 +22,14 @@ from orch_agent.observability.stats import StatsReader
 from orch_agent.packet_client import JsonObject, PacketLink
 from orch_agent.task.controller import TaskController
 from orch_model.labels import NAMESPACE_LABEL
-from orch_model.support import logs
 from orch_model.templates.placeholders import task_name
 from orch_proto import types_pb2 as types
 from orch_proto.version import VERSION
 from orch_rpc.connection_limits import ConnectionLimiter
 from orch_runtime.protocol import ContainerStats
+from orch_support import loggers
 
-log = logs.get("metrics")
+log = loggers.get("metrics")
 SCRAPE_WAIT_S = 5.0
 _LABELS = (
     "id",

@@ -12,10 +12,10 @@ from collections.abc import Callable, Collection, Mapping
 from pathlib import Path
 
 from orch_agent.rootless import slirp
-from orch_model.support import logs
 from orch_network.protocol import PublishedPort
+from orch_support import loggers
 
-log = logs.get("rootless")
+log = loggers.get("rootless")
 POLL_INTERVAL_S = 0.2  # Cheap: a check compares two sets in memory.
 RECONCILE_INTERVAL_S = 30.0
 ANY_ADDRESS = "0.0.0.0"  # noqa: S104 -- the default for published ports

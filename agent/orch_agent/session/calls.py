@@ -27,13 +27,13 @@ from orch_images.registry.errors import NotInRegistry
 from orch_images.registry.pull import describe, resolve
 from orch_images.store import ImageStore
 from orch_model.prune_filters import is_selected
-from orch_model.support import logs
 from orch_model.templates.placeholders import NodeFacts
-from orch_model.volume_drivers import ANONYMOUS_LABEL, ANONYMOUS_PREFIX
+from orch_model.volumes.drivers import ANONYMOUS_LABEL, ANONYMOUS_PREFIX
 from orch_proto import node_pb2 as calls
 from orch_proto import types_pb2 as types
+from orch_support import loggers
 
-log = logs.get("calls")
+log = loggers.get("calls")
 #: The name of a task's anonymous volume. A named volume may start with the same prefix.
 _TASK_VOLUME = re.compile(ANONYMOUS_PREFIX + "[0-9a-z]{25}-[0-9a-f]{8}")
 

@@ -21,14 +21,14 @@ from orch_agent.session.managers import ManagerQueue
 from orch_agent.session.relay import RelayServer
 from orch_agent.worker.reporter import StatusReporter
 from orch_agent.worker.worker import Worker
-from orch_model.support import logs
 from orch_proto import defaults, dispatcher_pb2_grpc
 from orch_proto import dispatcher_pb2 as dispatcher
 from orch_proto import node_pb2 as node_calls
 from orch_proto import objects_pb2 as objects
 from orch_rpc.errors import OrchError
+from orch_support import loggers
 
-log = logs.get("session")
+log = loggers.get("session")
 MAX_OUTGOING = 256
 ATTACH_WAIT_S = 3.0  # A partitioned manager never responds, not even with an error.
 MAX_REDIRECTS = 3  # Breaks the loop if two managers each consider the other the leader.

@@ -9,14 +9,14 @@ from typing import Final
 
 import grpc.aio
 
-from orch_model.support import logs
 from orch_proto import defaults
 from orch_proto.dispatcher_pb2 import NodeRefusal
 from orch_proto.dispatcher_pb2_grpc import RelayStub
 from orch_rpc.audit import AuditEntry, recording_to, write_audit_line
 from orch_rpc.rate_limit import RateLimit
+from orch_support import loggers
 
-log = logs.get("audit")
+log = loggers.get("audit")
 _RETRY_S: Final = 1.0
 
 

@@ -22,7 +22,7 @@ from orch_agent.image_jobs.gc import ImageGarbageCollector
 from orch_agent.image_jobs.peers import ImagePeers, archive_pipe, read_chunks
 from orch_agent.image_jobs.pool import ImageWorkers, parse_transfer, run_job
 from orch_agent.image_jobs.registry_logins import decode_login, encode_login
-from orch_agent.observability import logs as container_logs
+from orch_agent.observability import log_reader as container_logs
 from orch_agent.observability.log_order import merge_by_time
 from orch_agent.runtime import EventSink
 from orch_agent.session.calls import call_error, image_summary, unix_ms
@@ -34,15 +34,15 @@ from orch_images.registry.errors import RegistryDenied
 from orch_images.registry.pull import check_login
 from orch_images.store import ImageStore
 from orch_model.prune_filters import is_selected
-from orch_model.support import logs
-from orch_model.support.fair_share import FairSlots
 from orch_model.templates.placeholders import NodeFacts
 from orch_proto import defaults, dispatcher_pb2_grpc
 from orch_proto import dispatcher_pb2 as dispatcher
 from orch_proto import node_pb2 as calls
-from orch_rpc.log_batches import log_batches
+from orch_rpc.batching import log_batches
+from orch_support import loggers
+from orch_support.fair_share import FairSlots
 
-log = logs.get("relay")
+log = loggers.get("relay")
 FIRST_CALL_WAIT_S = 10.0
 MAX_UPLOAD_BYTES = 64 << 30
 LOG_QUEUE_CHUNKS = 16

@@ -11,10 +11,10 @@ import os
 from collections.abc import Container
 from pathlib import Path
 
-from orch_model.support import logs
-from orch_model.support.state_files import sync_directory, write_file
+from orch_support import loggers
+from orch_support.state_files import sync_directory, write_file
 
-log = logs.get("task")
+log = loggers.get("task")
 
 
 class Completions:

@@ -19,8 +19,8 @@ from orch_agent.errors import LinkLost, LinkRefused, TaskFailure
 from orch_agent.network.port_conflicts import ports_in_host_mode
 from orch_agent.runtime import ContainerExit, ContainerView, Runtime
 from orch_agent.task.completions import Completions
+from orch_agent.task.connection_draining import ConnectionDrain
 from orch_agent.task.dependencies import TaskDependencies
-from orch_agent.task.draining import ConnectionDrain
 from orch_agent.task.health import HealthView, run_next_probe
 from orch_agent.task.hooks import run_hooks
 from orch_agent.task.limits import set_limits
@@ -29,14 +29,14 @@ from orch_agent.task.record import TaskRecord, TaskRecords
 from orch_agent.task.start_gate import StartGate
 from orch_agent.task.status import OOM_NOTICE, StatusTracker, exit_failure, now_ms
 from orch_agent.task.stopping import send_signal, terminate, thaw
-from orch_model.modes import is_standalone
-from orch_model.support import logs
+from orch_model.services.modes import is_standalone
 from orch_proto import defaults
 from orch_proto import objects_pb2 as objects
 from orch_proto import types_pb2 as types
 from orch_runtime.errors import InvalidConfig
+from orch_support import loggers
 
-log = logs.get("task")
+log = loggers.get("task")
 _T = TypeVar("_T")
 RECORD_RETRY_S = 5.0
 

@@ -37,13 +37,12 @@ from orch_images.layers.snapshots import Snapshots
 from orch_images.model import ImageInfo
 from orch_images.selection import select
 from orch_images.store import ImageStore
-from orch_model.image_mounts import image_mounts, mounted_image
+from orch_model.access.node_policy import Policy
+from orch_model.images.image_mounts import image_mounts, mounted_image
+from orch_model.images.platforms import ImagePlatform, can_run
 from orch_model.network.addressing import by_family
-from orch_model.node_policy import Policy
-from orch_model.platforms import ImagePlatform, can_run
-from orch_model.support import logs
 from orch_model.templates.placeholders import NodeFacts, hostname_problem
-from orch_model.volume_drivers import file_system_of
+from orch_model.volumes.drivers import file_system_of
 from orch_network import protocol as network_protocol
 from orch_proto import defaults
 from orch_proto import node_pb2 as calls
@@ -51,8 +50,9 @@ from orch_proto import objects_pb2 as objects
 from orch_proto import types_pb2 as types
 from orch_proto.objects_pb2 import Task
 from orch_runtime.plan import OverlayRootfs
+from orch_support import loggers
 
-log = logs.get("task")
+log = loggers.get("task")
 
 
 @dataclass(frozen=True, slots=True)

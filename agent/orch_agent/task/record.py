@@ -17,13 +17,13 @@ from google.protobuf.message import DecodeError
 from orch_agent.task import dependencies as task_dependencies
 from orch_agent.task.dependencies import TaskDependencies
 from orch_agent.task.setup import files
-from orch_model.support import logs
-from orch_model.support.logs import report_damage
 from orch_proto import objects_pb2 as objects
 from orch_proto import types_pb2 as types
 from orch_proto.dispatcher_pb2 import AssignedPolicy
+from orch_support import loggers
+from orch_support.loggers import report_damage
 
-log = logs.get("worker")
+log = loggers.get("worker")
 _TASK_FILE = "task.pb"
 _STATUS_FILE = "status.pb"
 _DEPENDENCIES_FILE = "needs.pb"

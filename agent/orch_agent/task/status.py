@@ -11,11 +11,11 @@ from orch_agent.errors import TaskFailure
 from orch_agent.runtime import ContainerExit, ContainerView
 from orch_agent.task.health import HealthView
 from orch_agent.task.record import TaskRecord
-from orch_model.support import logs
 from orch_proto import objects_pb2 as objects
 from orch_proto import types_pb2 as types
+from orch_support import loggers
 
-log = logs.get("task")
+log = loggers.get("task")
 OOM_NOTICE = "out of memory: a process of the container was killed"
 
 

@@ -10,10 +10,10 @@ from orch_agent.errors import LinkLost, LinkRefused, TaskFailure
 from orch_agent.runtime import ContainerExit, Runtime
 from orch_agent.task.hooks import run_hooks
 from orch_agent.task.preparation import PreparedTask
-from orch_model.support import logs
 from orch_proto import objects_pb2 as objects
+from orch_support import loggers
 
-log = logs.get("task")
+log = loggers.get("task")
 KILL_WAIT_S = 10.0
 LAST_GRACE_S = 2.0  # The minimum grace period after pre_stop, as in Kubernetes.
 

@@ -19,11 +19,11 @@ from pathlib import Path
 from typing import Final
 
 from orch_agent.volumes.store import VolumeError
-from orch_model.support import logs
-from orch_model.volume_drivers import FileSystem
+from orch_model.volumes.drivers import FileSystem
 from orch_proto import defaults
+from orch_support import loggers
 
-log = logs.get("volumes")
+log = loggers.get("volumes")
 _HELPER: Final = (sys.executable, "-P", "-m", "orch_agent.volumes.mount_helper")
 _IMAGE_PREFIX: Final = "image-"
 #: How long a killed helper gets to exit. A process that is stuck in the kernel may never do so.

@@ -15,9 +15,9 @@ from pathlib import Path
 from orch_images import files
 from orch_images.layers.merged import MergedTree, PathProblem, copy_into_shared
 from orch_images.model import timestamp
-from orch_model.support.logs import report_damage
-from orch_model.support.state_files import remove_file, sync_directory, write_file
-from orch_model.volume_drivers import VOLUME_NAME
+from orch_model.volumes.drivers import VOLUME_NAME
+from orch_support.loggers import report_damage
+from orch_support.state_files import remove_file, sync_directory, write_file
 
 _DATA = "_data"
 _METADATA_FILE = "volume.json"

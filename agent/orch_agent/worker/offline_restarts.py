@@ -1,16 +1,16 @@
 """Decides which tasks an agent restarts on its own while it has no leader. Performs no I/O.
 
 A finished task is replaced in the same slot and at the same address, following the leader's rules
-(`orch_model.restart`). A task in READY starts once its delay has passed. A task whose final status a leader has
-acknowledged is left alone, because the leader may have moved the slot to another node.
+(`orch_model.services.restart`). A task in READY starts once its delay has passed. A task whose final status a
+leader has acknowledged is left alone, because the leader may have moved the slot to another node.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 
-from orch_model import restart
-from orch_model.modes import is_standalone
+from orch_model.services import restart
+from orch_model.services.modes import is_standalone
 from orch_proto import defaults
 from orch_proto import dispatcher_pb2 as dispatcher
 from orch_proto import objects_pb2 as objects

@@ -11,10 +11,10 @@ from collections.abc import Callable, Collection, Iterable
 from itertools import islice
 from typing import TypeVar
 
-from orch_model.support.batching import by_size
 from orch_proto import defaults
 from orch_proto import dispatcher_pb2 as dispatcher
 from orch_proto import types_pb2 as types
+from orch_rpc.batching import by_size
 
 _T = TypeVar("_T")
 

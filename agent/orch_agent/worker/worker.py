@@ -20,16 +20,16 @@ from orch_agent.task.record import TaskRecord, TaskRecords
 from orch_agent.task.status import now_ms
 from orch_agent.worker import offline_restarts
 from orch_agent.worker.reporter import StatusReporter
-from orch_model.restart import stop_wait_ms
-from orch_model.support import logs
+from orch_model.services.restart import stop_wait_ms
 from orch_proto import defaults
 from orch_proto import dispatcher_pb2 as dispatcher
 from orch_proto import objects_pb2 as objects
 from orch_proto import types_pb2 as types
 from orch_runtime import protocol as runtime_protocol
+from orch_support import loggers
 
 OFFLINE_POLL_S = 0.5
-log = logs.get("worker")
+log = loggers.get("worker")
 
 
 class Worker:

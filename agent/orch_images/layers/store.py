@@ -25,8 +25,8 @@ from orch_images.limits import DEFAULT_UNPACK_LIMITS, UnpackLimits
 from orch_images.tar.compression import open_decompressed
 from orch_images.tar.read_ahead import ReadAhead
 from orch_images.tar.reader import TarStream
-from orch_model.support.logs import report_damage
-from orch_model.support.state_files import sync_directory, write_file
+from orch_support.loggers import report_damage
+from orch_support.state_files import sync_directory, write_file
 
 _NAME_CHARACTERS = 13  # 65 bits in base 32; `get` detects collisions
 _DESCRIPTION = "layer.json"

@@ -5,8 +5,8 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from orch_images.registry.errors import SettingsInvalid
-from orch_model.support import docker_credentials
-from orch_model.support.docker_credentials import Credentials, DockerConfigError
+from orch_support import docker_credentials
+from orch_support.docker_credentials import Credentials, DockerConfigError
 
 __all__ = ["Credentials", "Login", "find", "preferring"]
 

@@ -24,7 +24,7 @@ from orch_images.manifests import Descriptor
 from orch_images.registry.client import RegistryClient
 from orch_images.registry.errors import RegistryUnreachable
 from orch_images.registry.pace import TooSlow, iter_body
-from orch_model.support.text import is_decimal
+from orch_support.text import is_decimal
 
 #: A download fails after this many consecutive attempts without progress.
 ATTEMPTS = 5

@@ -26,7 +26,7 @@ from orch_images.registry.meter import Meter, OnTransfer, Phase, Transfer
 from orch_images.registry.pace import BUSY_WAIT_S, BusyBackoff
 from orch_images.registry.settings import Settings, read_settings
 from orch_images.store import ImageStore
-from orch_model.platforms import ImagePlatform
+from orch_model.images.platforms import ImagePlatform
 
 #: The number of concurrent blob downloads, as in Docker.
 PARALLEL = 3

@@ -12,7 +12,7 @@ import socket
 
 from orch_runtime import names
 from orch_runtime.errors import InvalidConfig, SupervisorRefused, WrongState
-from orch_runtime.supervisor.logs import AttachedClient
+from orch_runtime.supervisor.log_writer import AttachedClient
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:

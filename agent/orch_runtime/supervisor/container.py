@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from orch_kernel.loop import Loop
     from orch_runtime.plan import Plan
     from orch_runtime.supervisor.children import Child
-    from orch_runtime.supervisor.logs import LogPump
+    from orch_runtime.supervisor.log_writer import LogPump
 
 #: Increment this for any change that an older supervisor would misread. Unknown keys are ignored. tests/runtime/states
 #: has a file of each version, which all later versions must adopt. Version 0 had no version key.

@@ -30,7 +30,7 @@ from orch_runtime.supervisor.container import Container, StateWriter
 from orch_runtime.supervisor.exits import ExitJournal
 from orch_runtime.supervisor.failures import RETRY_S, log_failure
 from orch_runtime.supervisor.launch import assign_child, check_plan, restrict_mknod
-from orch_runtime.supervisor.logs import LogPump
+from orch_runtime.supervisor.log_writer import LogPump
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:

@@ -17,7 +17,7 @@ from orch_runtime.supervisor.container import Container, load_container
 from orch_runtime.supervisor.core import Supervisor, unix_ms
 from orch_runtime.supervisor.failures import log_failure
 from orch_runtime.supervisor.files import close_all
-from orch_runtime.supervisor.logs import LogPump
+from orch_runtime.supervisor.log_writer import LogPump
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:

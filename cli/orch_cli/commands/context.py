@@ -4,20 +4,25 @@ from __future__ import annotations
 
 import argparse
 import os
+import shlex
 import sys
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from orch_cli.connection import default_host
 from orch_cli.contexts import DEFAULT, Context, ContextStore, check_name, from_json
 from orch_cli.errors import EXIT_ERROR, EXIT_OK, CliError, UsageError, format_error
 from orch_cli.handler import CommandHandler
+from orch_cli.local_socket import CONTEXT_VARIABLE, HOST_VARIABLE
 from orch_cli.output.inspection import add_inspect_options, print_inspected
 from orch_cli.output.listing import Listing, add_list_options, natural_key, print_listing
-from orch_model.support.state_files import write_file
-
-if TYPE_CHECKING:
-    from orch_rpc.identity import Identity
+from orch_cli.output.units import format_time
+from orch_cli.queries import note
+from orch_proto import defaults
+from orch_rpc.addresses import Address, parse_address
+from orch_rpc.errors import OrchError
+from orch_rpc.identity import Identity
+from orch_support.state_files import write_file
 
 CONTEXTS: Final = Listing(
     columns=(
@@ -40,8 +45,6 @@ def _row(store: ContextStore, name: str, current: str) -> dict[str, str]:
     row.update({"Id": name, "Name": f"{name} *" if name == current else name, "Current": str(name == current).lower()})
     if name == DEFAULT:
         return row | {"Description": "the manager on this host", "Endpoint": default_host()}
-    from orch_cli.output.units import format_time
-    from orch_rpc.errors import OrchError
 
     try:
         context = store.load(name)
@@ -58,7 +61,6 @@ def _row(store: ContextStore, name: str, current: str) -> dict[str, str]:
 
 
 def _identity(context: Context) -> Identity:
-    from orch_rpc.identity import Identity
 
     return Identity(context.certificate.encode(), context.key.encode(), context.roots.encode())
 
@@ -92,7 +94,6 @@ def _configure_create(parser: argparse.ArgumentParser) -> None:
 
 
 def _run_create(arguments: argparse.Namespace) -> int:
-    from orch_rpc.addresses import parse_address
 
     context = Context(
         name=check_name(arguments.name),
@@ -109,7 +110,6 @@ def _save(context: Context, *, replace: bool) -> int:
     identity = _identity(context)  # checks that the key, certificate and roots match
     ContextStore().save(context, replace=replace)
     print(context.name)
-    from orch_cli.queries import note
 
     note(f"{identity.name} of cluster {identity.cluster_id}; use it with: orch context use {context.name}")
     return EXIT_OK
@@ -142,8 +142,6 @@ def _configure_name(parser: argparse.ArgumentParser) -> None:
 
 
 def _run_use(arguments: argparse.Namespace) -> int:
-    from orch_cli.local_socket import CONTEXT_VARIABLE, HOST_VARIABLE
-    from orch_cli.queries import note
 
     ContextStore().use(arguments.name)
     print(arguments.name)
@@ -175,7 +173,6 @@ def _configure_inspect(parser: argparse.ArgumentParser) -> None:
 
 
 def _run_inspect(arguments: argparse.Namespace) -> int:
-    from orch_cli.output.units import format_time
 
     store = ContextStore()
     shown = []
@@ -222,10 +219,6 @@ def _configure_docker_env(parser: argparse.ArgumentParser) -> None:
 
 
 def _run_docker_env(arguments: argparse.Namespace) -> int:
-    import shlex
-
-    from orch_proto import defaults
-    from orch_rpc.addresses import Address, parse_address
 
     context, directory = ContextStore().load(arguments.name), arguments.directory.absolute()
     files = {
@@ -255,8 +248,6 @@ def write_context(context: Context, path: str) -> None:
     Raises:
         UsageError: standard output is a terminal, or the file exists.
     """
-    from orch_cli.queries import note
-
     if path == "-":
         if sys.stdout.isatty():
             raise UsageError(

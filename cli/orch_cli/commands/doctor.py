@@ -10,13 +10,22 @@ from collections.abc import Sequence
 from dataclasses import asdict
 from typing import TYPE_CHECKING, Final
 
+from orch_cli.connection import calling, control
+from orch_cli.doctor.diagnosis import Examination, Finding, diagnose
+from orch_cli.doctor.subnets import subnet_clashes
 from orch_cli.errors import EXIT_ERROR, EXIT_OK, CliError, format_error
 from orch_cli.handler import CommandHandler
+from orch_cli.output.listing import natural_key
+from orch_cli.queries import fetch
+from orch_model.nodes import node_problems
+from orch_proto import defaults, node_pb2
+from orch_proto.control_pb2 import CallNodesRequest
+from orch_proto.node_pb2 import ExaminationStep, ExaminedNode, NetworkExamineCall, NodeCall, NodeCallResult
+from orch_proto.objects_pb2 import Cluster, Network, Node, NodeState
+from orch_proto.types_pb2 import OBJECT_KIND_CLUSTER, OBJECT_KIND_NETWORK, OBJECT_KIND_NODE
 
 if TYPE_CHECKING:
-    from orch_cli.doctor.diagnosis import Examination, Finding
     from orch_proto.control_pb2_grpc import ControlAsyncStub
-    from orch_proto.node_pb2 import ExaminationStep, ExaminedNode, NodeCallResult
 
 
 def _configure(parser: argparse.ArgumentParser) -> None:
@@ -24,9 +33,6 @@ def _configure(parser: argparse.ArgumentParser) -> None:
 
 
 async def _run(arguments: argparse.Namespace) -> int:
-    from orch_cli.connection import control
-    from orch_cli.doctor.diagnosis import diagnose
-    from orch_cli.output.listing import natural_key
 
     async with control(arguments.host) as stub:
         examination = await examine(stub)
@@ -44,10 +50,6 @@ async def _run(arguments: argparse.Namespace) -> int:
 
 
 async def _subnet_clashes(stub: ControlAsyncStub) -> list[Finding]:
-    from orch_cli.doctor.subnets import subnet_clashes
-    from orch_cli.queries import fetch
-    from orch_proto.objects_pb2 import Network, Node
-    from orch_proto.types_pb2 import OBJECT_KIND_NETWORK, OBJECT_KIND_NODE
 
     networks = [each for each in await fetch(stub, OBJECT_KIND_NETWORK) if isinstance(each, Network)]
     return subnet_clashes(networks, [each for each in await fetch(stub, OBJECT_KIND_NODE) if isinstance(each, Node)])
@@ -69,13 +71,6 @@ async def examine(stub: ControlAsyncStub) -> Examination:
     Raises:
         CliError: no node responds.
     """
-    from orch_cli.doctor.diagnosis import Examination
-    from orch_cli.queries import fetch
-    from orch_model.nodes import node_problems
-    from orch_proto import defaults, node_pb2
-    from orch_proto.objects_pb2 import Cluster, Node, NodeState
-    from orch_proto.types_pb2 import OBJECT_KIND_CLUSTER, OBJECT_KIND_NODE
-
     members = [node for node in await fetch(stub, OBJECT_KIND_NODE) if isinstance(node, Node)]
     nodes = [
         node_pb2.ExaminedNode(
@@ -132,11 +127,6 @@ async def _step(
     data_path_port: int = 0,
 ) -> dict[str, NodeCallResult]:
     """Runs one step on every ready node and returns the results by node ID."""
-    from orch_cli.connection import calling
-    from orch_proto import defaults
-    from orch_proto.control_pb2 import CallNodesRequest
-    from orch_proto.node_pb2 import NetworkExamineCall, NodeCall
-
     call = NetworkExamineCall(examination_id=identifier, step=step, nodes=nodes, data_path_port=data_path_port)
     with calling("examine the network"):
         reply = await stub.CallNodes(

@@ -5,8 +5,11 @@ from __future__ import annotations
 import argparse
 from typing import Final
 
+from orch_cli.connection import control
 from orch_cli.handler import CommandHandler
+from orch_cli.inspector import InspectedObject, ObjectInspector
 from orch_cli.output.inspection import add_inspect_options, print_inspected
+from orch_cli.queries import for_each
 
 #: In the order of the search. Images and volumes come last because every node must be asked for them.
 _KINDS: Final = ("container", "service", "node", "network", "secret", "config", "stack", "image", "volume")
@@ -20,10 +23,6 @@ def _configure(parser: argparse.ArgumentParser) -> None:
 
 async def run_inspect(arguments: argparse.Namespace) -> int:
     """Prints the objects that exist and reports those that do not. The command's group gives their kind."""
-    from orch_cli.connection import control
-    from orch_cli.inspector import InspectedObject, ObjectInspector
-    from orch_cli.queries import for_each
-
     kind = getattr(arguments, "type", arguments.command_group)
     found: list[InspectedObject] = []
     async with control(arguments.host) as stub:

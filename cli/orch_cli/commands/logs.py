@@ -8,15 +8,17 @@ import os
 import re
 import sys
 import time
-from typing import TYPE_CHECKING, BinaryIO, Final
+from datetime import UTC, datetime
+from typing import BinaryIO, Final
 
+from orch_cli.connection import calling, control
 from orch_cli.errors import EXIT_OK, UsageError
 from orch_cli.handler import CommandHandler
 from orch_cli.output.escaping import escape, escape_except_colours, escape_line
+from orch_cli.reconnect import read_logs
 from orch_compose.syntax.units import parse_duration_ms
-
-if TYPE_CHECKING:
-    from orch_proto.node_pb2 import LogLine
+from orch_proto.control_pb2 import LogsRequest
+from orch_proto.node_pb2 import LogLine, LogsOptions
 
 _TIME = re.compile(r"\d{4}-\d\d-\d\d(?:T\d\d:\d\d(?::\d\d(?:\.\d+)?)?(?:Z|[+-]\d\d:?\d\d)?)?")
 _COLOURS = (36, 33, 32, 35, 34, 96, 93, 92, 95, 94)
@@ -50,8 +52,6 @@ def parse_time_ms(text: str, now_ms: int) -> int:
     if re.fullmatch(r"\d+(\.\d+)?", text):
         return int(float(text) * 1000)
     if _TIME.fullmatch(text):
-        from datetime import UTC, datetime
-
         try:
             parsed = datetime.fromisoformat(text)
         except ValueError as error:
@@ -85,10 +85,6 @@ async def _run(arguments: argparse.Namespace) -> int:
     now_ms = time.time_ns() // 1_000_000
     tail = parse_tail(arguments.tail)
     since, until = parse_time_ms(arguments.since, now_ms), parse_time_ms(arguments.until, now_ms)
-    from orch_cli.connection import calling, control
-    from orch_cli.reconnect import read_logs
-    from orch_proto.control_pb2 import LogsRequest
-    from orch_proto.node_pb2 import LogsOptions
 
     options = LogsOptions(
         follow=arguments.follow, since_unix_ms=since, until_unix_ms=until, tail_lines=tail, stdout=True, stderr=True

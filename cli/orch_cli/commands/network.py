@@ -3,23 +3,33 @@
 from __future__ import annotations
 
 import argparse
+import ipaddress
 import time
 from contextlib import suppress
-from typing import TYPE_CHECKING, Final
+from ipaddress import IPv4Network, IPv6Network
+from typing import Final
 
 from orch_cli.commands.inspect import run_inspect
+from orch_cli.commands.logs import parse_time_ms
+from orch_cli.commands.objects import remove
+from orch_cli.connection import calling, control
 from orch_cli.errors import EXIT_OK, UsageError
 from orch_cli.handler import CommandHandler
 from orch_cli.lookups import refuse_predefined
 from orch_cli.output.inspection import add_inspect_options
 from orch_cli.output.listing import Listing, add_list_options, natural_key, print_listing, short_id
+from orch_cli.output.units import format_time
+from orch_cli.queries import CALL_TIMEOUT_S, fetch, note, parse_filters, parse_pairs, unwrap
 from orch_model.network.features import ENCRYPTED_OPTION, MTU_OPTION
-from orch_model.support.text import is_decimal
-
-if TYPE_CHECKING:
-    from ipaddress import IPv4Network, IPv6Network
-
-    from orch_proto.types_pb2 import IpamPool
+from orch_model.network.pruning import unused_networks
+from orch_proto import defaults
+from orch_proto.control_pb2 import CreateRequest, RemoveRequest, Spec
+from orch_proto.node_pb2 import PruneFilter
+from orch_proto.objects_pb2 import Network, Service
+from orch_proto.specs_pb2 import NetworkSpec
+from orch_proto.types_pb2 import OBJECT_KIND_NETWORK, OBJECT_KIND_SERVICE, Annotations, Ipam, IpamPool
+from orch_rpc.errors import FailedPrecondition, NotFound
+from orch_support.text import is_decimal
 
 NETWORKS: Final = Listing(
     columns=(("ID", "NETWORK ID"), ("Name", "NAME"), ("Driver", "DRIVER"), ("Scope", "SCOPE")),
@@ -42,11 +52,6 @@ def _configure_ls(parser: argparse.ArgumentParser) -> None:
 
 
 async def _run_ls(arguments: argparse.Namespace) -> int:
-    from orch_cli.connection import control
-    from orch_cli.output.units import format_time
-    from orch_cli.queries import fetch, parse_filters
-    from orch_proto.objects_pb2 import Network
-    from orch_proto.types_pb2 import OBJECT_KIND_NETWORK
 
     filters = parse_filters(arguments.filter, (*NETWORK_FILTERS, "scope"))
     # The scope follows from the driver, so the client applies this filter. Docker calls the cluster scope "swarm".
@@ -122,7 +127,6 @@ def _configure_create(parser: argparse.ArgumentParser) -> None:
 
 
 def _take_mtu(options: dict[str, str]) -> int:
-    from orch_proto import defaults
 
     found = [value for name in ("mtu", MTU_OPTION) if (value := options.pop(name, None)) is not None]
     if not found:
@@ -139,9 +143,6 @@ def _take_mtu(options: dict[str, str]) -> int:
 
 def _pools(arguments: argparse.Namespace) -> list[IpamPool]:
     """Returns a pool for each ``--subnet``, with the gateway, range and auxiliary addresses that lie in it."""
-    from orch_cli.queries import parse_pairs
-    from orch_proto.types_pb2 import IpamPool
-
     pools = {_network("--subnet", text): IpamPool(subnet=text) for text in arguments.subnet}
 
     def pool_of(option: str, text: str) -> IpamPool:
@@ -161,7 +162,6 @@ def _pools(arguments: argparse.Namespace) -> list[IpamPool]:
 
 
 def _network(option: str, text: str) -> IPv4Network | IPv6Network:
-    import ipaddress
 
     try:
         return ipaddress.ip_network(text)
@@ -172,12 +172,6 @@ def _network(option: str, text: str) -> IPv4Network | IPv6Network:
 
 
 async def _run_create(arguments: argparse.Namespace) -> int:
-    from orch_cli.connection import calling, control
-    from orch_cli.queries import CALL_TIMEOUT_S, parse_pairs, unwrap
-    from orch_proto.control_pb2 import CreateRequest, Spec
-    from orch_proto.objects_pb2 import Network
-    from orch_proto.specs_pb2 import NetworkSpec
-    from orch_proto.types_pb2 import Annotations, Ipam
 
     pools = _pools(arguments)
     options = parse_pairs(arguments.opt, "option")
@@ -208,8 +202,6 @@ def _configure_rm(parser: argparse.ArgumentParser) -> None:
 
 
 async def _run_rm(arguments: argparse.Namespace) -> int:
-    from orch_cli.commands.objects import remove
-    from orch_proto.types_pb2 import OBJECT_KIND_NETWORK
 
     for reference in arguments.references:
         refuse_predefined("remove", reference)
@@ -224,15 +216,6 @@ def _configure_prune(parser: argparse.ArgumentParser) -> None:
 
 
 async def _run_prune(arguments: argparse.Namespace) -> int:
-    from orch_cli.commands.logs import parse_time_ms
-    from orch_cli.connection import calling, control
-    from orch_cli.queries import CALL_TIMEOUT_S, fetch, note, parse_filters
-    from orch_model.network.pruning import unused_networks
-    from orch_proto.control_pb2 import RemoveRequest
-    from orch_proto.node_pb2 import PruneFilter
-    from orch_proto.objects_pb2 import Network, Service
-    from orch_proto.types_pb2 import OBJECT_KIND_NETWORK, OBJECT_KIND_SERVICE
-    from orch_rpc.errors import FailedPrecondition, NotFound
 
     filters = {each.key: list(each.values) for each in parse_filters(arguments.filter, ("label", "label!", "until"))}
     limits_ms = [parse_time_ms(text, int(time.time() * 1000)) for text in filters.get("until", ())]

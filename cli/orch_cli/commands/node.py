@@ -6,18 +6,28 @@ import argparse
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Final
 
+from orch_cli.commands.cluster.lifecycle import print_node_info
 from orch_cli.commands.inspect import run_inspect
 from orch_cli.commands.policy_flags import add_policy_flags, apply_policy_flags, has_policy_flags
+from orch_cli.connection import calling, control
 from orch_cli.errors import EXIT_OK, UsageError
 from orch_cli.handler import CommandHandler
 from orch_cli.lookups import find_node
 from orch_cli.output.inspection import add_inspect_options
 from orch_cli.output.listing import Listing, add_list_options, natural_key, print_listing
+from orch_cli.output.tasks import TASK_FILTERS, TASKS, task_rows
+from orch_cli.output.units import format_memory
+from orch_cli.queries import CALL_TIMEOUT_S, fetch, for_each, nodes_by_id, note, parse_filters, parse_pairs
+from orch_model.generic_resources import values_by_kind
+from orch_model.nodes import node_problems, node_status
+from orch_proto.control_pb2 import ClusterInfoRequest, Spec, UpdateRequest
+from orch_proto.objects_pb2 import Node, Reachability, Task
+from orch_proto.specs_pb2 import NODE_ROLE_MANAGER, NodeAvailability
+from orch_proto.types_pb2 import OBJECT_KIND_NODE, OBJECT_KIND_TASK
+from orch_rpc.errors import OutOfDate
 
 if TYPE_CHECKING:
     from orch_proto.control_pb2_grpc import ControlAsyncStub
-    from orch_proto.objects_pb2 import Node
-    from orch_proto.specs_pb2 import NodeAvailability
 
 NODES: Final = Listing(
     columns=(
@@ -48,11 +58,6 @@ def _configure_ls(parser: argparse.ArgumentParser) -> None:
 
 
 async def _run_ls(arguments: argparse.Namespace) -> int:
-    from orch_cli.connection import calling, control
-    from orch_cli.queries import CALL_TIMEOUT_S, fetch, parse_filters
-    from orch_proto.control_pb2 import ClusterInfoRequest
-    from orch_proto.objects_pb2 import Node
-    from orch_proto.types_pb2 import OBJECT_KIND_NODE
 
     filters = parse_filters(arguments.filter, NODE_FILTERS)
     async with control(arguments.host) as stub:
@@ -69,12 +74,6 @@ async def _run_ls(arguments: argparse.Namespace) -> int:
 
 def node_row(node: Node, own_id: str) -> dict[str, str]:
     """Returns the table row of a node. An asterisk marks the manager that served the request."""
-    from orch_cli.output.units import format_memory
-    from orch_model.generic_resources import values_by_kind
-    from orch_model.nodes import node_problems, node_status
-    from orch_proto.objects_pb2 import Reachability
-    from orch_proto.specs_pb2 import NODE_ROLE_MANAGER, NodeAvailability
-
     manager = ""
     if node.role == NODE_ROLE_MANAGER or node.HasField("manager"):
         reach = Reachability.Name(node.manager.reachability).removeprefix("REACHABILITY_").capitalize()
@@ -107,11 +106,6 @@ def _configure_ps(parser: argparse.ArgumentParser) -> None:
 
 
 async def _run_ps(arguments: argparse.Namespace) -> int:
-    from orch_cli.connection import control
-    from orch_cli.output.tasks import TASK_FILTERS, TASKS, task_rows
-    from orch_cli.queries import fetch, for_each, nodes_by_id, parse_filters
-    from orch_proto.objects_pb2 import Task
-    from orch_proto.types_pb2 import OBJECT_KIND_TASK
 
     filters = parse_filters(arguments.filter, TASK_FILTERS)
     identifiers: set[str] = set()
@@ -159,8 +153,6 @@ def _add_force(parser: argparse.ArgumentParser) -> None:
 
 
 async def _run_update(arguments: argparse.Namespace) -> int:
-    from orch_cli.connection import control
-    from orch_cli.queries import parse_pairs
 
     labels = parse_pairs(arguments.label_add, "label")
     if not (
@@ -183,7 +175,6 @@ async def _run_update(arguments: argparse.Namespace) -> int:
 
 
 def _availability(word: str | None) -> NodeAvailability.ValueType | None:
-    from orch_proto.specs_pb2 import NodeAvailability
 
     return None if word is None else NodeAvailability.Value(f"NODE_AVAILABILITY_{word.upper()}")
 
@@ -200,12 +191,6 @@ async def _change(
     hostname: str = "",
 ) -> None:
     """Updates a node's spec, retrying on version conflicts."""
-    from orch_cli.connection import calling
-    from orch_cli.queries import CALL_TIMEOUT_S, note
-    from orch_proto.control_pb2 import Spec, UpdateRequest
-    from orch_proto.types_pb2 import OBJECT_KIND_NODE
-    from orch_rpc.errors import OutOfDate
-
     for attempt in range(3):
         node = await find_node(stub, reference)
         spec = node.spec
@@ -249,8 +234,6 @@ def _configure_drain(parser: argparse.ArgumentParser) -> None:
 
 
 async def _set_availability(arguments: argparse.Namespace, word: str, *, force: bool = False) -> int:
-    from orch_cli.connection import control
-    from orch_cli.queries import for_each
 
     async with control(arguments.host) as stub:
 
@@ -277,7 +260,6 @@ def _configure_info(parser: argparse.ArgumentParser) -> None:
 
 
 async def _run_info(arguments: argparse.Namespace) -> int:
-    from orch_cli.commands.cluster.lifecycle import print_node_info
 
     return await print_node_info(arguments.host, as_json=arguments.format == "json")
 

@@ -5,13 +5,18 @@ from __future__ import annotations
 import argparse
 from typing import TYPE_CHECKING, Final
 
+from orch_cli.connection import calling, control
 from orch_cli.errors import EXIT_OK
 from orch_cli.handler import CommandHandler
 from orch_cli.lookups import find_node
+from orch_cli.queries import CALL_TIMEOUT_S, for_each, note
+from orch_proto.control_pb2 import RemoveRequest, Spec, UpdateRequest
+from orch_proto.specs_pb2 import NODE_ROLE_MANAGER, NODE_ROLE_WORKER, NodeRole
+from orch_proto.types_pb2 import OBJECT_KIND_NODE
+from orch_rpc.errors import OutOfDate
 
 if TYPE_CHECKING:
     from orch_proto.control_pb2_grpc import ControlAsyncStub
-    from orch_proto.specs_pb2 import NodeRole
 
 _ATTEMPTS: Final = 5
 
@@ -21,20 +26,16 @@ def _configure(parser: argparse.ArgumentParser) -> None:
 
 
 async def _run_promote(arguments: argparse.Namespace) -> int:
-    from orch_proto.specs_pb2 import NODE_ROLE_MANAGER
 
     return await _set_roles(arguments, NODE_ROLE_MANAGER, "manager")
 
 
 async def _run_demote(arguments: argparse.Namespace) -> int:
-    from orch_proto.specs_pb2 import NODE_ROLE_WORKER
 
     return await _set_roles(arguments, NODE_ROLE_WORKER, "worker")
 
 
 async def _set_roles(arguments: argparse.Namespace, role: NodeRole.ValueType, word: str) -> int:
-    from orch_cli.connection import control
-    from orch_cli.queries import for_each, note
 
     last_warnings: list[str] = []
     async with control(arguments.host) as stub:
@@ -52,12 +53,6 @@ async def _set_roles(arguments: argparse.Namespace, role: NodeRole.ValueType, wo
 
 async def _set_role(stub: ControlAsyncStub, reference: str, role: NodeRole.ValueType) -> tuple[bool, list[str]]:
     """Sets the desired role. Returns whether it changed, and the manager's warnings."""
-    from orch_cli.connection import calling
-    from orch_cli.queries import CALL_TIMEOUT_S
-    from orch_proto.control_pb2 import Spec, UpdateRequest
-    from orch_proto.types_pb2 import OBJECT_KIND_NODE
-    from orch_rpc.errors import OutOfDate
-
     for attempt in range(_ATTEMPTS):
         node = await find_node(stub, reference)
         if (node.spec.desired_role or node.role) == role:
@@ -86,10 +81,6 @@ def _configure_rm(parser: argparse.ArgumentParser) -> None:
 
 
 async def _run_rm(arguments: argparse.Namespace) -> int:
-    from orch_cli.connection import calling, control
-    from orch_cli.queries import CALL_TIMEOUT_S, for_each, note
-    from orch_proto.control_pb2 import RemoveRequest
-    from orch_proto.types_pb2 import OBJECT_KIND_NODE
 
     last_warnings: list[str] = []
     async with control(arguments.host) as stub:

@@ -3,12 +3,10 @@
 from __future__ import annotations
 
 import argparse
-from typing import TYPE_CHECKING
 
 from orch_cli.errors import UsageError
-
-if TYPE_CHECKING:
-    from orch_proto.specs_pb2 import PolicyRules
+from orch_model.access.privileges import normalize
+from orch_proto.specs_pb2 import PolicyRules
 
 
 def add_policy_flags(parser: argparse.ArgumentParser) -> None:
@@ -32,8 +30,6 @@ def apply_policy_flags(arguments: argparse.Namespace, rules: PolicyRules) -> Non
     Raises:
         UsageError: a rule to remove does not exist.
     """
-    from orch_model.privileges import normalize
-
     allow, deny, remove = (set(map(normalize, each)) for each in (arguments.allow, arguments.deny, arguments.policy_rm))
     if missing := sorted(remove - {*rules.allow, *rules.deny}):
         present = ", ".join([*rules.allow, *rules.deny]) or "none"

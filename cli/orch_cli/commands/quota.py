@@ -6,15 +6,19 @@ import argparse
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Final
 
+from orch_cli.connection import calling, control
 from orch_cli.errors import EXIT_OK, CliError, UsageError
 from orch_cli.handler import CommandHandler
 from orch_cli.output.listing import Listing, add_list_options, print_listing
 from orch_cli.output.units import format_memory
+from orch_cli.queries import CALL_TIMEOUT_S
+from orch_compose.syntax.units import parse_size_bytes
+from orch_proto.control_pb2 import ClusterInfoRequest, ClusterInfoResponse, Spec, UpdateRequest
+from orch_proto.specs_pb2 import Quota
+from orch_proto.types_pb2 import OBJECT_KIND_CLUSTER
 
 if TYPE_CHECKING:
-    from orch_proto.control_pb2 import ClusterInfoResponse
     from orch_proto.control_pb2_grpc import ControlAsyncStub
-    from orch_proto.specs_pb2 import Quota
 
 _UNLIMITED: Final = "unlimited"
 _QUOTAS: Final = Listing(
@@ -30,9 +34,6 @@ _QUOTAS: Final = Listing(
 
 
 async def _info(stub: ControlAsyncStub) -> ClusterInfoResponse:
-    from orch_cli.connection import calling
-    from orch_cli.queries import CALL_TIMEOUT_S
-    from orch_proto.control_pb2 import ClusterInfoRequest
 
     with calling("read the quotas"):
         return await stub.ClusterInfo(ClusterInfoRequest(), timeout=CALL_TIMEOUT_S)
@@ -40,11 +41,6 @@ async def _info(stub: ControlAsyncStub) -> ClusterInfoResponse:
 
 async def _change(arguments: argparse.Namespace, edit: Callable[[dict[str, Quota]], None]) -> int:
     """Applies ``edit`` to the quotas by prefix, and stores the result."""
-    from orch_cli.connection import calling, control
-    from orch_cli.queries import CALL_TIMEOUT_S
-    from orch_proto.control_pb2 import Spec, UpdateRequest
-    from orch_proto.types_pb2 import OBJECT_KIND_CLUSTER
-
     async with control(arguments.host) as stub:
         cluster = (await _info(stub)).cluster
         quotas = {quota.prefix: quota for quota in cluster.spec.quotas}
@@ -71,8 +67,6 @@ def _configure_set(parser: argparse.ArgumentParser) -> None:
 
 
 async def _run_set(arguments: argparse.Namespace) -> int:
-    from orch_compose.syntax.units import parse_size_bytes
-    from orch_proto.specs_pb2 import Quota
 
     what = f"cannot set the quota for {arguments.prefix}"
     if arguments.tasks is None and arguments.memory is None:
@@ -106,7 +100,6 @@ async def _run_rm(arguments: argparse.Namespace) -> int:
 
 
 async def _run_ls(arguments: argparse.Namespace) -> int:
-    from orch_cli.connection import control
 
     async with control(arguments.host) as stub:
         info = await _info(stub)

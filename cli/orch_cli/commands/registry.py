@@ -3,13 +3,24 @@
 from __future__ import annotations
 
 import argparse
+import getpass
 import sys
 from typing import Final
 
+from orch_cli.connection import calling, control
+from orch_cli.deploy.transfer import send_to_node
 from orch_cli.errors import EXIT_OK, CliError, UsageError
 from orch_cli.handler import CommandHandler
 from orch_cli.output.listing import Listing, add_list_options, natural_key, print_listing
-from orch_model.registries import DEFAULT_REGISTRY, login_name, stack_of
+from orch_cli.output.units import format_ago
+from orch_cli.queries import CALL_TIMEOUT_S, fetch
+from orch_model.images.registries import DEFAULT_REGISTRY, login_name, stack_of
+from orch_proto.control_pb2 import CreateRequest, RemoveRequest, Spec, UpdateRequest
+from orch_proto.node_pb2 import RegistryCheckCall, RegistryLogin, RelayCall
+from orch_proto.objects_pb2 import Secret
+from orch_proto.specs_pb2 import SecretSpec
+from orch_proto.types_pb2 import OBJECT_KIND_SECRET, Annotations
+from orch_rpc.errors import NotFound
 
 CREDENTIALS: Final = Listing(
     columns=(("Registry", "REGISTRY"), ("Stack", "STACK"), ("UpdatedAt", "UPDATED")),
@@ -52,8 +63,6 @@ def _registry(arguments: argparse.Namespace, verb: str) -> str:
 
 def _read_credentials(arguments: argparse.Namespace) -> tuple[str, str]:
     """Returns the user name and password. The password is never an argument, which other users could see."""
-    import getpass
-
     username = arguments.username
     if arguments.password_stdin:
         if not username:
@@ -70,14 +79,6 @@ def _read_credentials(arguments: argparse.Namespace) -> tuple[str, str]:
 
 
 async def _run_login(arguments: argparse.Namespace) -> int:
-    from orch_cli.connection import calling, control
-    from orch_cli.deploy.transfer import send_to_node
-    from orch_cli.queries import CALL_TIMEOUT_S, fetch
-    from orch_proto.control_pb2 import CreateRequest, Spec, UpdateRequest
-    from orch_proto.node_pb2 import RegistryCheckCall, RegistryLogin, RelayCall
-    from orch_proto.objects_pb2 import Secret
-    from orch_proto.specs_pb2 import SecretSpec
-    from orch_proto.types_pb2 import OBJECT_KIND_SECRET, Annotations
 
     registry = _registry(arguments, "login")
     username, password = _read_credentials(arguments)
@@ -104,11 +105,6 @@ async def _run_login(arguments: argparse.Namespace) -> int:
 
 
 async def _run_logout(arguments: argparse.Namespace) -> int:
-    from orch_cli.connection import calling, control
-    from orch_cli.queries import CALL_TIMEOUT_S
-    from orch_proto.control_pb2 import RemoveRequest
-    from orch_proto.types_pb2 import OBJECT_KIND_SECRET
-    from orch_rpc.errors import NotFound
 
     registry = _registry(arguments, "logout")
     async with control(arguments.host) as stub:
@@ -130,11 +126,6 @@ def _configure_ls(parser: argparse.ArgumentParser) -> None:
 
 
 async def _run_ls(arguments: argparse.Namespace) -> int:
-    from orch_cli.connection import control
-    from orch_cli.output.units import format_ago
-    from orch_cli.queries import fetch
-    from orch_proto.objects_pb2 import Secret
-    from orch_proto.types_pb2 import OBJECT_KIND_SECRET
 
     async with control(arguments.host) as stub:
         secrets = await fetch(stub, OBJECT_KIND_SECRET)

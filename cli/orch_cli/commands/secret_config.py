@@ -4,18 +4,23 @@ from __future__ import annotations
 
 import argparse
 import sys
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from orch_cli.commands.inspect import run_inspect
+from orch_cli.commands.objects import remove
+from orch_cli.connection import calling, control
 from orch_cli.errors import EXIT_OK, CliError, UsageError
 from orch_cli.handler import CommandHandler
 from orch_cli.output.inspection import add_inspect_options
 from orch_cli.output.listing import Listing, add_list_options, natural_key, print_listing
+from orch_cli.output.units import format_ago
+from orch_cli.queries import CALL_TIMEOUT_S, fetch, kind_name, parse_filters, parse_pairs, unwrap
 from orch_model.templates import files
 from orch_proto import defaults
-
-if TYPE_CHECKING:
-    from orch_proto.types_pb2 import ObjectKind
+from orch_proto.control_pb2 import CreateRequest, Spec
+from orch_proto.objects_pb2 import Config, Secret
+from orch_proto.specs_pb2 import ConfigSpec, SecretSpec
+from orch_proto.types_pb2 import OBJECT_KIND_CONFIG, OBJECT_KIND_SECRET, Annotations, ObjectKind
 
 _FILTERS = ("id", "name", "label", "stack")
 SECRETS: Final = Listing(
@@ -30,7 +35,6 @@ CONFIGS: Final = Listing(
 
 
 def _kind(arguments: argparse.Namespace) -> ObjectKind.ValueType:
-    from orch_proto.types_pb2 import OBJECT_KIND_CONFIG, OBJECT_KIND_SECRET
 
     return OBJECT_KIND_SECRET if arguments.command_group == "secret" else OBJECT_KIND_CONFIG
 
@@ -41,11 +45,6 @@ def _configure_ls(parser: argparse.ArgumentParser) -> None:
 
 async def _run_ls(arguments: argparse.Namespace) -> int:
     """Lists secrets or configs by name."""
-    from orch_cli.connection import control
-    from orch_cli.output.units import format_ago
-    from orch_cli.queries import fetch, parse_filters
-    from orch_proto.objects_pb2 import Config, Secret
-
     filters = parse_filters(arguments.filter, _FILTERS)
     async with control(arguments.host) as stub:
         items = await fetch(stub, _kind(arguments), filters)
@@ -81,13 +80,6 @@ def _configure_create(parser: argparse.ArgumentParser) -> None:
 
 async def _run_create(arguments: argparse.Namespace) -> int:
     """Creates a secret or config and prints its ID."""
-    from orch_cli.connection import calling, control
-    from orch_cli.queries import CALL_TIMEOUT_S, kind_name, parse_pairs, unwrap
-    from orch_proto.control_pb2 import CreateRequest, Spec
-    from orch_proto.objects_pb2 import Config, Secret
-    from orch_proto.specs_pb2 import ConfigSpec, SecretSpec
-    from orch_proto.types_pb2 import OBJECT_KIND_SECRET, Annotations
-
     kind = _kind(arguments)
     secret = kind == OBJECT_KIND_SECRET
     data = read_data(arguments.file, defaults.SECRET_BYTES if secret else defaults.CONFIG_BYTES)
@@ -139,7 +131,6 @@ def _configure_inspect(parser: argparse.ArgumentParser) -> None:
 
 
 async def _run_rm(arguments: argparse.Namespace) -> int:
-    from orch_cli.commands.objects import remove
 
     return await remove(arguments, _kind(arguments))
 

@@ -8,15 +8,27 @@ import time
 from typing import TYPE_CHECKING, Final
 
 from orch_cli.commands.inspect import run_inspect
+from orch_cli.commands.objects import remove
+from orch_cli.commands.stack.deploy import parse_timeout_s, print_last_lines
+from orch_cli.connection import calling, control
+from orch_cli.deploy.convergence import ServiceConvergence
+from orch_cli.deploy.progress import make_progress
+from orch_cli.deploy.wait import wait_converged
 from orch_cli.errors import EXIT_OK, EXIT_TIMEOUT, EXIT_UNPLACEABLE, UsageError, format_error
 from orch_cli.handler import CommandHandler
 from orch_cli.output.inspection import add_inspect_options
 from orch_cli.output.listing import add_list_options, print_listing
+from orch_cli.output.services import SERVICE_FILTERS, SERVICES, service_rows
+from orch_cli.output.tasks import TASK_FILTERS, TASKS, task_rows
+from orch_cli.queries import CALL_TIMEOUT_S, fetch, for_each, get, nodes_by_id, note, parse_filters
+from orch_model.services.modes import desired_tasks
 from orch_proto import defaults
+from orch_proto.control_pb2 import Filter, ScaleServicesRequest, ServiceScale, UpdateRequest
+from orch_proto.objects_pb2 import Service, Task
+from orch_proto.types_pb2 import OBJECT_KIND_SERVICE, OBJECT_KIND_TASK
 
 if TYPE_CHECKING:
     from orch_proto.control_pb2_grpc import ControlAsyncStub
-    from orch_proto.objects_pb2 import Service
 
 
 def _configure_ls(parser: argparse.ArgumentParser) -> None:
@@ -24,11 +36,6 @@ def _configure_ls(parser: argparse.ArgumentParser) -> None:
 
 
 async def _run_ls(arguments: argparse.Namespace) -> int:
-    from orch_cli.connection import control
-    from orch_cli.output.services import SERVICE_FILTERS, SERVICES, service_rows
-    from orch_cli.queries import fetch, parse_filters
-    from orch_proto.objects_pb2 import Service, Task
-    from orch_proto.types_pb2 import OBJECT_KIND_SERVICE, OBJECT_KIND_TASK
 
     filters = parse_filters(arguments.filter, SERVICE_FILTERS)
     async with control(arguments.host) as stub:
@@ -48,12 +55,6 @@ def _configure_ps(parser: argparse.ArgumentParser) -> None:
 
 
 async def _run_ps(arguments: argparse.Namespace) -> int:
-    from orch_cli.connection import control
-    from orch_cli.output.tasks import TASK_FILTERS, TASKS, task_rows
-    from orch_cli.queries import fetch, for_each, get, nodes_by_id, parse_filters
-    from orch_proto.control_pb2 import Filter
-    from orch_proto.objects_pb2 import Service, Task
-    from orch_proto.types_pb2 import OBJECT_KIND_SERVICE, OBJECT_KIND_TASK
 
     filters = parse_filters(arguments.filter, TASK_FILTERS)
     found: list[Service] = []
@@ -103,11 +104,6 @@ def parse_scales(texts: list[str]) -> dict[str, int]:
 
 
 async def _run_scale(arguments: argparse.Namespace) -> int:
-    from orch_cli.commands.stack.deploy import parse_timeout_s
-    from orch_cli.connection import calling, control
-    from orch_cli.queries import CALL_TIMEOUT_S
-    from orch_model.modes import desired_tasks
-    from orch_proto.control_pb2 import ScaleServicesRequest, ServiceScale
 
     scales = parse_scales(arguments.scales)
     parse_timeout_s(arguments.timeout)  # fails before anything changes
@@ -142,12 +138,6 @@ async def wait_for_services(
     """Waits for convergence unless detached, and returns a deploy's exit status. `started` is in monotonic seconds."""
     if arguments.detach:
         return EXIT_OK
-    from orch_cli.commands.stack.deploy import parse_timeout_s, print_last_lines
-    from orch_cli.deploy.convergence import ServiceConvergence
-    from orch_cli.deploy.progress import make_progress
-    from orch_cli.deploy.wait import wait_converged
-    from orch_cli.queries import note
-    from orch_proto.control_pb2 import Filter
 
     names = frozenset(service.spec.annotations.name for service in services)
     filters = [Filter(key="service", values=[*(service.id for service in services), *names])]
@@ -197,12 +187,6 @@ async def _run_restart(arguments: argparse.Namespace) -> int:
 
 async def _change(arguments: argparse.Namespace, *, rollback: bool) -> int:
     """Rolls services back or restarts their tasks, as a rolling update."""
-    from orch_cli.commands.stack.deploy import parse_timeout_s
-    from orch_cli.connection import calling, control
-    from orch_cli.queries import CALL_TIMEOUT_S
-    from orch_proto.control_pb2 import UpdateRequest
-    from orch_proto.types_pb2 import OBJECT_KIND_SERVICE
-
     parse_timeout_s(arguments.timeout)  # fails before anything changes
     started = time.monotonic()
     services = []
@@ -230,8 +214,6 @@ def _configure_inspect(parser: argparse.ArgumentParser) -> None:
 
 
 async def _run_rm(arguments: argparse.Namespace) -> int:
-    from orch_cli.commands.objects import remove
-    from orch_proto.types_pb2 import OBJECT_KIND_SERVICE
 
     return await remove(arguments, OBJECT_KIND_SERVICE)
 

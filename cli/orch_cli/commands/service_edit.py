@@ -8,6 +8,7 @@ import time
 from contextlib import suppress
 from typing import TYPE_CHECKING, Final
 
+from orch._service_logins import login_secret
 from orch_cli.commands.service import add_wait_options, wait_for_services
 from orch_cli.commands.stack.deploy import APPLY_TIMEOUT_S, parse_timeout_s
 from orch_cli.connection import calling, control
@@ -17,12 +18,11 @@ from orch_cli.errors import UsageError
 from orch_cli.handler import CommandHandler
 from orch_cli.queries import fetch, get, note
 from orch_cli.service_flags.editing import add_spec_flags, build_spec, given_flags
-from orch_model.registries import registry_of
+from orch_model.images.registries import registry_of
 from orch_proto.control_pb2 import CreateRequest, Spec, UpdateRequest, UpdateResponse
 from orch_proto.objects_pb2 import Network, Service
 from orch_proto.specs_pb2 import SecretSpec, ServiceSpec, StackSpec
 from orch_proto.types_pb2 import OBJECT_KIND_NETWORK, OBJECT_KIND_SERVICE
-from orch_rpc.clients.service_logins import login_secret
 from orch_rpc.errors import OutOfDate
 
 if TYPE_CHECKING:

@@ -9,11 +9,22 @@ import time
 from collections.abc import Coroutine
 from typing import Any, Final
 
+from orch_cli.commands.audit import show_audit_log
+from orch_cli.commands.image.manage import image_rows, prune_nodes
+from orch_cli.commands.logs import parse_time_ms
+from orch_cli.connection import calling, control, daemon
 from orch_cli.errors import EXIT_OK, CliError, UsageError
 from orch_cli.handler import CommandHandler
 from orch_cli.lookups import call_nodes
 from orch_cli.output.inspection import chosen_template
 from orch_cli.output.listing import Listing, add_list_options, natural_key, print_listing
+from orch_cli.output.objects import to_json
+from orch_cli.output.units import format_size, format_time
+from orch_cli.queries import kind_name, parse_filters
+from orch_cli.reconnect import resuming
+from orch_proto.control_pb2 import EventsRequest
+from orch_proto.daemon_pb2 import NodeInfoRequest
+from orch_proto.node_pb2 import DiskUsageCall, ImageListCall, ImagePruneCall, NodeCall
 from orch_proto.version import VERSION
 
 
@@ -31,9 +42,6 @@ def _run_version(arguments: argparse.Namespace) -> int | Coroutine[Any, Any, int
 
 async def _query_version(arguments: argparse.Namespace) -> int:
     """Queries the daemon and prints both versions. A missing daemon is not an error."""
-    from orch_cli.connection import calling, daemon
-    from orch_proto.daemon_pb2 import NodeInfoRequest
-
     server = ""
     try:
         async with daemon(arguments.host) as stub:
@@ -69,25 +77,15 @@ def _configure_events(parser: argparse.ArgumentParser) -> None:
 
 
 async def _run_events(arguments: argparse.Namespace) -> int:
-    from orch_cli.commands.logs import parse_time_ms
-    from orch_cli.connection import control
-    from orch_cli.output.objects import to_json
-    from orch_cli.output.units import format_time
-    from orch_cli.queries import kind_name, parse_filters
-    from orch_proto.control_pb2 import EventsRequest
 
     since = parse_time_ms(arguments.since, time.time_ns() // 1_000_000)
     if arguments.audit:
-        from orch_cli.commands.audit import show_audit_log
-
         return await show_audit_log(arguments, since)
     if arguments.no_follow:
         raise UsageError("cannot show events", "--no-follow applies only to the audit log", "add --audit")
     template = chosen_template(arguments.format)
     filters = parse_filters(arguments.filter, ("id", "name", "label", "stack", "service", "node"))
     async with control(arguments.host) as stub:
-        from orch_cli.reconnect import resuming
-
         request = EventsRequest(since_unix_ms=since, filters=filters)
         gap = "events that occurred while contact was lost are not shown"
         async for event in resuming(stub, lambda: stub.Events(request), "follow the events", gap_warning=gap):
@@ -144,10 +142,6 @@ def _configure_df(parser: argparse.ArgumentParser) -> None:
 
 
 async def _run_df(arguments: argparse.Namespace) -> int:
-    from orch_cli.commands.image.manage import image_rows
-    from orch_cli.connection import control
-    from orch_cli.output.units import format_size
-    from orch_proto.node_pb2 import DiskUsageCall, ImageListCall, NodeCall
 
     async with control(arguments.host) as stub:
         if arguments.verbose:
@@ -189,8 +183,6 @@ def _configure_prune(parser: argparse.ArgumentParser) -> None:
 
 
 async def _run_prune(arguments: argparse.Namespace) -> int:
-    from orch_cli.commands.image.manage import prune_nodes
-    from orch_proto.node_pb2 import ImagePruneCall
 
     prune_calls = [ImagePruneCall(all=arguments.all), ImagePruneCall(only_build_cache=True)]
     return await prune_nodes(arguments, prune_calls, "free disk space")

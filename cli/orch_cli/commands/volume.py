@@ -9,16 +9,24 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, Final
 
 from orch_cli.commands.inspect import run_inspect
+from orch_cli.connection import calling, control
 from orch_cli.errors import EXIT_ERROR, EXIT_OK, UsageError, format_error
 from orch_cli.handler import CommandHandler
 from orch_cli.lookups import call_nodes, volume_copies
 from orch_cli.output.inspection import add_inspect_options
 from orch_cli.output.listing import Listing, add_list_options, natural_key, print_listing
+from orch_cli.output.units import format_size, format_time
+from orch_cli.queries import CALL_TIMEOUT_S, fetch, for_each, nodes_by_id, parse_pairs
+from orch_docker.documents import InvalidDocumentError
+from orch_docker.volumes import volume_create_call
+from orch_proto.control_pb2 import ClusterInfoRequest, Filter, NodeResponse, RemoveRequest
+from orch_proto.node_pb2 import LocalVolume, NodeCall, VolumeListCall, VolumePruneCall, VolumeRemoveCall
+from orch_proto.objects_pb2 import Volume
+from orch_proto.types_pb2 import OBJECT_KIND_VOLUME
+from orch_rpc.errors import FailedPrecondition, NotFound, OrchError
 
 if TYPE_CHECKING:
-    from orch_proto.control_pb2 import NodeResponse
     from orch_proto.control_pb2_grpc import ControlAsyncStub
-    from orch_proto.node_pb2 import LocalVolume
 
 VOLUMES: Final = Listing(
     columns=(("Driver", "DRIVER"), ("Name", "VOLUME NAME"), ("Node", "NODE")),
@@ -36,9 +44,6 @@ def _configure_ls(parser: argparse.ArgumentParser) -> None:
 
 
 async def _run_ls(arguments: argparse.Namespace) -> int:
-    from orch_cli.connection import control
-    from orch_cli.output.units import format_time
-    from orch_proto.node_pb2 import NodeCall, VolumeListCall
 
     async with control(arguments.host) as stub:
         responses = await call_nodes(stub, NodeCall(volume_list=VolumeListCall()), arguments.node, "list the volumes")
@@ -76,11 +81,6 @@ def _configure_create(parser: argparse.ArgumentParser) -> None:
 
 
 async def _run_create(arguments: argparse.Namespace) -> int:
-    from orch_cli.connection import calling, control
-    from orch_cli.queries import CALL_TIMEOUT_S, parse_pairs
-    from orch_model.docker.documents import InvalidDocumentError
-    from orch_model.docker.volumes import volume_create_call
-    from orch_proto.control_pb2 import ClusterInfoRequest
 
     labels, options = parse_pairs(arguments.label, "label"), parse_pairs(arguments.opt, "option")
     try:
@@ -110,9 +110,6 @@ def _configure_prune(parser: argparse.ArgumentParser) -> None:
 
 
 async def _run_prune(arguments: argparse.Namespace) -> int:
-    from orch_cli.connection import control
-    from orch_cli.output.units import format_size
-    from orch_proto.node_pb2 import NodeCall, VolumePruneCall
 
     if arguments.all and not arguments.force:
         why = f"--all deletes the data of all unused volumes on {arguments.node or 'every node'}"
@@ -142,10 +139,6 @@ def _configure_rm(parser: argparse.ArgumentParser) -> None:
 
 
 async def _run_rm(arguments: argparse.Namespace) -> int:
-    from orch_cli.connection import control
-    from orch_cli.queries import for_each
-    from orch_proto.node_pb2 import NodeCall, VolumeListCall
-    from orch_rpc.errors import NotFound
 
     async with control(arguments.host) as stub:
         responses = await call_nodes(stub, NodeCall(volume_list=VolumeListCall()), arguments.node, "find the volumes")
@@ -172,8 +165,6 @@ async def _run_rm(arguments: argparse.Namespace) -> int:
 
 async def _unreachable_nodes(stub: ControlAsyncStub, responses: Sequence[NodeResponse]) -> list[str]:
     """Returns the names of the nodes that are down or did not respond."""
-    from orch_cli.queries import nodes_by_id
-
     responded = {response.node_id for response in responses}
     nodes = await nodes_by_id(stub)
     return sorted(node.description.hostname or key for key, node in nodes.items() if key not in responded)
@@ -185,9 +176,6 @@ async def _remove(stub: ControlAsyncStub, name: str, found: Sequence[LocalVolume
     Raises:
         FailedPrecondition: the volume is in use, or a node failed to remove it.
     """
-    from orch_proto.node_pb2 import NodeCall, VolumeRemoveCall
-    from orch_rpc.errors import FailedPrecondition, NotFound, OrchError
-
     what = f"cannot remove the volume {name}"
     users = [f"{task} on node {each.node_hostname}" for each in found for task in each.used_by]
     if users:
@@ -209,13 +197,6 @@ async def _remove(stub: ControlAsyncStub, name: str, found: Sequence[LocalVolume
 
 async def _remove_record(stub: ControlAsyncStub, name: str) -> None:
     """Removes the volume's record from the store, unless it still belongs to a stack."""
-    from orch_cli.connection import calling
-    from orch_cli.queries import CALL_TIMEOUT_S, fetch
-    from orch_proto.control_pb2 import Filter, RemoveRequest
-    from orch_proto.objects_pb2 import Volume
-    from orch_proto.types_pb2 import OBJECT_KIND_VOLUME
-    from orch_rpc.errors import FailedPrecondition, NotFound
-
     for volume in await fetch(stub, OBJECT_KIND_VOLUME, [Filter(key="name", values=[name])]):
         # The filter also matches partial names.
         if isinstance(volume, Volume) and volume.spec.annotations.name == name and not volume.stack_id:

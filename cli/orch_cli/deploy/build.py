@@ -7,20 +7,19 @@ import sys
 from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
-from orch_cli.build import local
-from orch_cli.build.progress import make_progress
-from orch_cli.build.relayed import build_through_manager
+from orch_cli.builds import local
+from orch_cli.builds.progress import make_progress
+from orch_cli.builds.relayed import build_through_manager
 from orch_cli.connection import calling
 from orch_cli.deploy.delivery import deliver_image, tagged_last
-from orch_model.build.git_checkout import without_credentials
-from orch_model.build.spec import IMAGE
+from orch_model.builds.git_checkout import without_credentials
+from orch_model.builds.spec import IMAGE, Build
 from orch_proto import defaults
 from orch_proto.control_pb2 import CallNodesRequest
 from orch_proto.node_pb2 import ImageInspectCall, ImageTagCall, NodeCall
 from orch_rpc.errors import from_call_error
 
 if TYPE_CHECKING:
-    from orch_model.build.spec import Build
     from orch_proto.control_pb2_grpc import ControlAsyncStub
 
 CALL_TIMEOUT_S = defaults.NODE_CALL_TIMEOUT_MS / 1000 + 5

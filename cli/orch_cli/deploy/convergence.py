@@ -13,8 +13,8 @@ from typing import Final
 
 from orch_cli.legacy_status import upgraded
 from orch_cli.output.tasks import state_name, task_name
-from orch_model.job_runs import SlotState, current_run
-from orch_model.modes import Slot, desired_tasks, is_global, is_job, slot_of
+from orch_model.services.job_completions import SlotState, current_run
+from orch_model.services.modes import Slot, desired_tasks, is_global, is_job, slot_of
 from orch_proto.objects_pb2 import Service, Task
 from orch_proto.types_pb2 import DependencyCondition, Endpoint, HealthState, RestartCondition, TaskState, UpdateState
 

@@ -19,7 +19,7 @@ from orch_cli.deploy.convergence import (
     may_be_one_shot,
     short_name,
 )
-from orch_model.modes import Slot, is_job, monitor_ms, slot_of
+from orch_model.services.modes import Slot, is_job, monitor_ms, slot_of
 from orch_proto import defaults
 from orch_proto.objects_pb2 import Service, Task
 from orch_proto.types_pb2 import (

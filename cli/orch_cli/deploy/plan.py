@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from orch_cli.output.listing import truncate
 from orch_proto.control_pb2 import (
@@ -11,11 +11,10 @@ from orch_proto.control_pb2 import (
     CHANGE_KIND_REMOVE,
     CHANGE_KIND_REPLACE,
     CHANGE_KIND_UPDATE,
+    PlacementPlan,
+    PlanStackResponse,
 )
 from orch_proto.types_pb2 import ObjectKind
-
-if TYPE_CHECKING:
-    from orch_proto.control_pb2 import PlacementPlan, PlanStackResponse
 
 _MARKS: Final = {
     CHANGE_KIND_CREATE: ("+", "create"),

@@ -9,16 +9,16 @@ from typing import TYPE_CHECKING, Final
 
 from orch_cli.connection import calling
 from orch_cli.deploy.convergence import ServiceConvergence, ServiceProgress
-from orch_model.image_mounts import all_images
+from orch_cli.deploy.watch import StackState
+from orch_model.images.image_mounts import all_images
 from orch_proto.control_pb2 import CallNodesRequest, NodeResponse
 from orch_proto.node_pb2 import ImageTransfer, ImageTransfersCall, NodeCall
+from orch_proto.objects_pb2 import Task
 from orch_proto.types_pb2 import TASK_STATE_PREPARING, TASK_STATE_RUNNING
 from orch_rpc.errors import OrchError
 
 if TYPE_CHECKING:
-    from orch_cli.deploy.watch import StackState
     from orch_proto.control_pb2_grpc import ControlAsyncStub
-    from orch_proto.objects_pb2 import Task
 
 _POLL_S: Final = 0.5
 _TIMEOUT_S: Final = 2.0

@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 from orch_cli.errors import CliError
-from orch_model.image_mounts import all_images
-from orch_model.registries import login_name, registry_of
-from orch_model.support import docker_credentials
+from orch_model.images.image_mounts import all_images
+from orch_model.images.registries import login_name, registry_of
 from orch_proto.node_pb2 import RegistryLogin
 from orch_proto.specs_pb2 import SecretSpec, StackSpec
 from orch_proto.types_pb2 import Annotations
+from orch_support import docker_credentials
 
 
 def local_login(registry: str) -> RegistryLogin | None:

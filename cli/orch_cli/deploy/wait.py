@@ -16,13 +16,13 @@ from orch_cli.deploy.progress import DeployProgress
 from orch_cli.deploy.pulls import PullTracker
 from orch_cli.deploy.watch import StackState, follow, read_current
 from orch_cli.errors import EXIT_ERROR, EXIT_OK, EXIT_ROLLED_BACK, EXIT_TIMEOUT, EXIT_UNPLACEABLE
+from orch_proto.control_pb2 import Filter
 from orch_proto.types_pb2 import (
     UPDATE_STATE_COMPLETED,
     UPDATE_STATE_ROLLBACK_COMPLETED,
 )
 
 if TYPE_CHECKING:
-    from orch_proto.control_pb2 import Filter
     from orch_proto.control_pb2_grpc import ControlAsyncStub
 
 TICK_S: Final = 0.1  # monitor periods end without an event from the manager

@@ -6,10 +6,9 @@ are covered too, because they usually end at a terminal. Only `write_control` an
 
 from __future__ import annotations
 
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Iterable
-    from typing import TextIO
+import re
+from collections.abc import Iterable
+from typing import TextIO
 
 #: C0, DEL, C1, and the surrogates that Python writes as raw bytes. The notation keeps JSON output valid and lossless.
 _IN_LINE = {code: f"\\u{code:04x}" for code in (*range(0x20), *range(0x7F, 0xA0), *range(0xDC80, 0xDD00))}
@@ -31,7 +30,6 @@ def escape_except_colours(text: str) -> str:
     """Like `escape`, but keeps colours (SGR sequences of ECMA-48) and resets them at the end."""
     if "\x1b" not in text:
         return escape(text)
-    import re  # Slow to import, and most commands do not need it.
 
     parts = re.split(_COLOUR, text)
     parts[::2] = map(escape, parts[::2])
@@ -42,7 +40,6 @@ def strip_sequences(text: str) -> str:
     """Returns a program's output without colours and cursor movements, which would be noise once escaped."""
     if "\x1b" not in text:
         return text
-    import re
 
     return re.sub(r"\x1b\[[0-?]*[ -/]*[@-~]", "", text)
 

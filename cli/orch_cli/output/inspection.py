@@ -5,13 +5,11 @@ from __future__ import annotations
 import argparse
 import json
 from collections.abc import Iterable, Sequence
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from orch_cli.errors import UsageError
 from orch_cli.output.objects import print_values
-
-if TYPE_CHECKING:
-    from orch_cli.output.template import Template
+from orch_cli.output.template import Template
 
 #: Optional top-level fields. Any other missing field is treated as an error in the template.
 _OPTIONAL: Final = {
@@ -28,7 +26,6 @@ def chosen_template(text: str) -> Template | None:
         return None
     if "{{" not in text:
         raise UsageError(f"invalid format {text!r}", "", "use text, json or a template such as '{{json .}}'")
-    from orch_cli.output.template import Template
 
     return Template(text)
 
@@ -55,7 +52,6 @@ def print_inspected(
     if arguments.format == "json":
         print(json.dumps(documents, ensure_ascii=False))
         return
-    from orch_cli.output.template import Template
 
     template = Template(arguments.format)
     for value, document in zip(values, documents, strict=True):

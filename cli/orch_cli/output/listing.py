@@ -2,17 +2,16 @@
 
 from __future__ import annotations
 
+import argparse
 import json
 import re
 import sys
 from collections.abc import Mapping, Sequence
-from typing import TYPE_CHECKING, NamedTuple, TextIO
+from typing import NamedTuple, TextIO
 
 from orch_cli.output.escaping import escape_line
-from orch_model.support.text import is_decimal
-
-if TYPE_CHECKING:
-    import argparse
+from orch_cli.output.template import Template
+from orch_support.text import is_decimal
 
 
 class Listing(NamedTuple):
@@ -81,7 +80,6 @@ def print_listing(
 
 
 def _print_templated(style: str, headers: Mapping[str, str], rows: Sequence[Mapping[str, str]], stream: TextIO) -> None:
-    from orch_cli.output.template import Template
 
     is_table = style.startswith(("table ", "table{"))
     text = style.removeprefix("table").strip() if is_table else style

@@ -4,16 +4,13 @@ from __future__ import annotations
 
 import json
 from collections.abc import Sequence
-from typing import TYPE_CHECKING
 
-if TYPE_CHECKING:
-    from google.protobuf.message import Message
+from google.protobuf.json_format import MessageToDict
+from google.protobuf.message import Message
 
 
 def to_json(message: Message) -> dict[str, object]:
     """Converts a protobuf message to JSON values, keeping the original field names."""
-    from google.protobuf.json_format import MessageToDict
-
     return MessageToDict(message, preserving_proto_field_name=True)
 
 

@@ -7,8 +7,8 @@ from typing import Final
 
 from orch_cli.output.listing import Listing, natural_key, short_id
 from orch_cli.output.tasks import format_ports
-from orch_model.job_runs import SlotState, count_slots
-from orch_model.modes import desired_tasks, is_job
+from orch_model.services.job_completions import SlotState, count_slots
+from orch_model.services.modes import desired_tasks, is_job
 from orch_proto.objects_pb2 import Service, Task
 from orch_proto.types_pb2 import TaskState
 

@@ -9,11 +9,11 @@ from typing import Final
 from orch_cli.legacy_status import upgraded
 from orch_cli.output.listing import Listing, natural_key, short_id, truncate
 from orch_cli.output.units import format_ago
-from orch_model.modes import Slot, slot_of
-from orch_model.support.text import format_duration
+from orch_model.services.modes import Slot, slot_of
 from orch_model.templates.placeholders import slot_name
 from orch_proto.objects_pb2 import Node, NodeState, Task
 from orch_proto.types_pb2 import PUBLISH_MODE_HOST, PortConfig, PortProtocol, TaskState
+from orch_support.text import format_duration
 
 TASKS: Final = Listing(
     columns=(

@@ -8,9 +8,9 @@ from typing import Any, Final
 
 from orch_cli.errors import UsageError
 from orch_cli.output.template_functions import FUNCTIONS, HEADER_FUNCTIONS
-from orch_compose.syntax.report import did_you_mean
 from orch_model.templates.evaluation import TemplateRenderer
 from orch_model.templates.syntax import FieldPath, Pipeline, TemplateError, parse_template
+from orch_support.text import did_you_mean
 
 #: Docker's JSON omits these fields when they are empty, but its templates see their zero values.
 _ZERO_VALUES: Final[Mapping[str, object]] = {

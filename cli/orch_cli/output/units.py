@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import time
 
-from orch_model.support.text import format_duration
+from orch_support.text import format_duration
 
 
 def format_ago(unix_ms: int, now_ms: int | None = None) -> str:

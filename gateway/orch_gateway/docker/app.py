@@ -9,6 +9,7 @@ from typing import Final
 import grpc
 from aiohttp import web
 
+from orch_docker.documents import InvalidDocumentError
 from orch_gateway.backend import Backend
 from orch_gateway.docker import events, system, unsupported
 from orch_gateway.docker.engine import disk_usage, image_transfers, images, volumes
@@ -19,10 +20,9 @@ from orch_gateway.docker.routing import ApiRequest, ApiRoute
 from orch_gateway.docker.streams import allow_tcp_upgrades
 from orch_gateway.docker.swarm import cluster, networks, nodes, secrets_configs, services, tasks
 from orch_gateway.docker.versions import API_HEADERS, API_VERSION, negotiate
-from orch_model.docker.documents import InvalidDocumentError
-from orch_model.support import logs
 from orch_rpc.callers import UserRole
 from orch_rpc.errors import Internal, InvalidArgument, NotFound, OrchError, PermissionDenied, rpc_errors
+from orch_support import loggers
 
 #: The endpoints for the objects of this node, most of which need no quorum.
 _NODE_ROUTES: Final = (
@@ -45,7 +45,7 @@ ROUTES: Final[tuple[ApiRoute, ...]] = (
     *unsupported.ROUTES,
     # The first route that matches wins.
 )
-_log = logs.get("gateway")
+_log = loggers.get("gateway")
 _RANK: Final = {role: rank for rank, role in enumerate(UserRole)}
 
 Authenticate = Callable[[web.Request], Backend]

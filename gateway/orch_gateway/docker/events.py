@@ -10,13 +10,13 @@ from typing import Final
 
 from aiohttp import web
 
+from orch_docker.containers import swarm_labels
+from orch_docker.documents import Json
 from orch_gateway.backend import Backend
 from orch_gateway.docker.filters import Filters
 from orch_gateway.docker.routing import ApiRequest, ApiRoute
 from orch_gateway.docker.streams import stream_json
-from orch_model.docker.containers import swarm_labels
-from orch_model.docker.documents import Json
-from orch_model.image_scope import repository_of
+from orch_model.access.image_scope import repository_of
 from orch_model.templates.placeholders import container_id, task_name
 from orch_proto.control_pb2 import ObjectEvent, ObjectEventsRequest
 from orch_proto.objects_pb2 import Task

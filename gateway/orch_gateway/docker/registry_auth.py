@@ -5,12 +5,12 @@ from __future__ import annotations
 import base64
 import json
 
+from orch._service_logins import login_secret
+from orch_docker.documents import Document
 from orch_gateway.docker.routing import ApiRequest
-from orch_model.docker.documents import Document
-from orch_model.registries import registry_of
+from orch_model.images.registries import registry_of
 from orch_proto.node_pb2 import RegistryLogin
 from orch_proto.specs_pb2 import SecretSpec, ServiceSpec
-from orch_rpc.clients.service_logins import login_secret
 from orch_rpc.errors import InvalidArgument
 
 

@@ -10,10 +10,10 @@ from typing import Final
 
 from aiohttp import web
 
+from orch_docker.documents import Document
 from orch_gateway.backend import Backend
 from orch_gateway.docker.bodies import read_body
 from orch_gateway.docker.filters import Filters
-from orch_model.docker.documents import Document
 from orch_rpc.callers import UserRole
 from orch_rpc.errors import InvalidArgument
 

@@ -16,10 +16,10 @@ from typing import Any, Final
 
 from aiohttp import http_parser, web, web_protocol
 
+from orch_docker.documents import Json
 from orch_gateway.docker.bodies import read_body
 from orch_gateway.docker.routing import ApiRequest
 from orch_gateway.docker.versions import API_VERSION
-from orch_model.docker.documents import Json
 from orch_rpc.errors import Cancelled, OrchError, rpc_errors
 
 _DISCONNECT_POLL_S: Final = 1.0

@@ -7,10 +7,10 @@ from typing import Final
 
 from aiohttp import web
 
+from orch_docker.info import info_document, manager_fields, membership_state
 from orch_gateway.docker.routing import ApiRequest, ApiRoute
 from orch_gateway.docker.versions import API_VERSION, MIN_API_VERSION
-from orch_model.docker.info import info_document, manager_fields, membership_state
-from orch_model.platforms import normal_architecture
+from orch_model.images.platforms import normal_architecture
 from orch_proto.control_pb2 import ClusterInfoRequest
 from orch_proto.daemon_pb2 import NodeInfoRequest
 from orch_proto.version import VERSION

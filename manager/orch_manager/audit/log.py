@@ -8,13 +8,13 @@ from collections.abc import Callable
 from dataclasses import replace
 
 from orch_manager.audit.files import AuditFiles
-from orch_model.support import logs
 from orch_proto import defaults
 from orch_proto.control_pb2 import AuditRecord
 from orch_rpc.audit import AuditEntry, write_audit_line
 from orch_rpc.callers import CallerKind, UserRole
+from orch_support import loggers
 
-_log = logs.get("audit")
+_log = loggers.get("audit")
 #: Caller and method. The address is excluded so that anonymous callers cannot create unlimited keys.
 _Key = tuple[str, str]
 

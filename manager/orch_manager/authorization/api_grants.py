@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Any
 
-from orch_manager import task_states
-from orch_manager.queries import find_target, kind_of, name_of, resolve
+from orch_manager.state import task_states
+from orch_manager.state.queries import find_target, kind_of, name_of, resolve
 from orch_manager.store.tables import StoreReader
 from orch_proto import control_pb2 as control
 from orch_proto.objects_pb2 import Service

@@ -6,9 +6,9 @@ import time
 
 from orch_manager.authorization.ownership import owns
 from orch_manager.store.tables import StoreReader
-from orch_model.image_mounts import all_images
-from orch_model.image_scope import ImageScope, repository_of
-from orch_model.stack_prefix import prefix_covers
+from orch_model.access.image_scope import ImageScope, repository_of
+from orch_model.access.stack_prefix import prefix_covers
+from orch_model.images.image_mounts import all_images
 from orch_proto.node_pb2 import RelayCall
 from orch_proto.objects_pb2 import Service
 from orch_rpc.errors import PermissionDenied

@@ -8,12 +8,12 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from orch_manager.queries import Predicate, name_of, predicate
+from orch_manager.state.queries import Predicate, name_of, predicate
 from orch_manager.store.schema import Kind, StoreObject
 from orch_manager.store.tables import StoreReader
-from orch_model.registries import is_cluster_login
-from orch_model.stack_prefix import covered_stacks, prefix_covers
-from orch_model.volume_drivers import ANONYMOUS_PREFIX
+from orch_model.access.stack_prefix import covered_stacks, prefix_covers
+from orch_model.images.registries import is_cluster_login
+from orch_model.volumes.drivers import ANONYMOUS_PREFIX
 from orch_proto.control_pb2 import Filter
 from orch_proto.node_pb2 import NodeCallResult
 from orch_proto.objects_pb2 import Cluster, Node, Secret, Stack, Task, Volume

@@ -13,20 +13,20 @@ import ipaddress
 from collections.abc import Callable, Collection, Iterable, Mapping
 from typing import Any, Final, TypeVar
 
-from orch_manager import task_states
 from orch_manager.authorization.api_grants import check_api_grants
 from orch_manager.authorization.ownership import out_of_scope, owns, owns_name
 from orch_manager.control_loops.allocator.planning import cluster_range_check
-from orch_manager.objects import NAMESPACE_LABEL
-from orch_manager.queries import find_target, kind_of, label_of, name_of, resolve
+from orch_manager.state import task_states
+from orch_manager.state.objects import NAMESPACE_LABEL
+from orch_manager.state.queries import find_target, kind_of, label_of, name_of, resolve
 from orch_manager.store.schema import Kind, StoreObject
 from orch_manager.store.tables import StoreReader
 from orch_manager.store.transaction import Transaction
-from orch_model.confinement import escalations
+from orch_model.access.confinement import escalations
+from orch_model.access.stack_prefix import prefix_covers
 from orch_model.network.features import CLOUD_METADATA, DIRECT_DRIVERS, allows_cloud_metadata
 from orch_model.network.published_ports import PortIndex, host_port_of
-from orch_model.stack_prefix import prefix_covers
-from orch_model.volume_drivers import ANONYMOUS_PREFIX, is_local_driver
+from orch_model.volumes.drivers import ANONYMOUS_PREFIX, is_local_driver
 from orch_proto import control_pb2 as control
 from orch_proto import defaults
 from orch_proto.objects_pb2 import Config, Network, Secret, Service, Stack, Task, Volume

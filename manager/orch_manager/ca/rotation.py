@@ -7,11 +7,11 @@ from orch_manager.ca import roots
 from orch_manager.store.schema import Kind, StoreObject, copy_of
 from orch_manager.store.tables import StoreReader
 from orch_manager.store.transaction import Transaction
-from orch_model.support import logs
 from orch_proto.ca_pb2 import RootPhase
 from orch_proto.objects_pb2 import Cluster, IssuanceState, Node
+from orch_support import loggers
 
-_log = logs.get("ca")
+_log = loggers.get("ca")
 
 
 class CertificateRotation:

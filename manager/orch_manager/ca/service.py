@@ -9,11 +9,10 @@ from typing import Any, Final
 from orch_manager.ca import roots
 from orch_manager.clock import Clock, IdSource
 from orch_manager.errors import translate_errors
-from orch_manager.node_names import check_node_name
+from orch_manager.state.node_names import check_node_name
 from orch_manager.store.store import Store
 from orch_manager.store.tables import StoreReader
 from orch_manager.store.transaction import Transaction
-from orch_model.support import logs
 from orch_proto import ca_pb2 as ca
 from orch_proto import defaults
 from orch_proto.ca_pb2_grpc import CAServicer
@@ -35,8 +34,9 @@ from orch_rpc.certificates import (
 )
 from orch_rpc.errors import FailedPrecondition, InvalidArgument, NotFound, OrchError, Unauthenticated
 from orch_rpc.tokens import parse_token, secrets_match
+from orch_support import loggers
 
-_log = logs.get("ca")
+_log = loggers.get("ca")
 _Context = Any
 _USER_NAME: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.@-]{0,62}", re.ASCII)
 _PEM_END: Final = b"-----END CERTIFICATE-----"

@@ -14,12 +14,12 @@ from typing import Final
 from orch_manager.errors import translate_errors
 from orch_manager.store.store import Store
 from orch_manager.store.transaction import Transaction
-from orch_model.support import logs
 from orch_proto.control_pb2 import UnlockKeyAction
 from orch_proto.objects_pb2 import Cluster, UnlockKey
 from orch_rpc.errors import FailedPrecondition, InvalidArgument
+from orch_support import loggers
 
-_log = logs.get("control")
+_log = loggers.get("control")
 SUBSYSTEM: Final = "manager"
 KEY_BYTES: Final = 32
 _PREFIX: Final = "ORCHKEY-1-"

@@ -10,7 +10,6 @@ from collections.abc import AsyncIterator, Sequence
 from dataclasses import replace
 from typing import Final
 
-from orch_manager import task_states
 from orch_manager.clock import Clock
 from orch_manager.control.autolock import UnlockKeys
 from orch_manager.control.quotas import quota_usage
@@ -18,18 +17,19 @@ from orch_manager.forwarding.leader import LeaderTracker
 from orch_manager.members import quorum
 from orch_manager.members.peers import Peers
 from orch_manager.members.view import MemberView, members_of
-from orch_manager.queries import redacted
+from orch_manager.state import task_states
+from orch_manager.state.queries import redacted
 from orch_manager.store.store import Store
-from orch_model.modes import is_standalone
 from orch_model.nodes import node_problems, node_status
-from orch_model.support import logs
+from orch_model.services.modes import is_standalone
 from orch_proto import control_pb2 as control
 from orch_proto.objects_pb2 import Cluster, Node, Service, Stack, Task
 from orch_raft.engine import Suffrage
 from orch_rpc.authorization import current_call
 from orch_rpc.errors import OrchError, Unavailable
+from orch_support import loggers
 
-_log = logs.get("control")
+_log = loggers.get("control")
 _PART_BYTES: Final = 1024 * 1024
 BACKUP_FORMAT: Final = 1
 

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator
 
-from orch_manager import task_states
 from orch_manager.authorization.ownership import visible_matches
-from orch_manager.objects import NAMESPACE_LABEL
-from orch_manager.queries import labels_of, name_of
+from orch_manager.state import task_states
+from orch_manager.state.objects import NAMESPACE_LABEL
+from orch_manager.state.queries import labels_of, name_of
 from orch_manager.store.changes import Action, Event
 from orch_manager.store.schema import SCHEMA
 from orch_manager.store.store import Store

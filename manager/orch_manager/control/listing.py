@@ -7,13 +7,13 @@ import secrets
 from typing import Any, Final
 
 from orch_manager.authorization.ownership import visible_matches
-from orch_manager.queries import kind_of, redacted
+from orch_manager.state.queries import kind_of, redacted
 from orch_manager.store.schema import StoreObject
 from orch_manager.store.store import Store
-from orch_model.support.batching import by_size
 from orch_proto import defaults
 from orch_proto.control_pb2 import ListRequest, ListResponse
 from orch_proto.objects_pb2 import Object
+from orch_rpc.batching import by_size
 from orch_rpc.errors import InvalidArgument, ResourceExhausted
 
 _TOKEN: Final = re.compile(r"([0-9]{1,19}):(.+)")

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from typing import Any
 
-from orch_manager import task_states
 from orch_manager.members.changes import MembershipChanger
 from orch_manager.members.roles import Roles, should_be_manager
-from orch_manager.node_names import check_node_name, rename_notice
+from orch_manager.state import task_states
+from orch_manager.state.node_names import check_node_name, rename_notice
 from orch_manager.store.tables import StoreReader
 from orch_proto.objects_pb2 import Node
 from orch_proto.specs_pb2 import NodeRole

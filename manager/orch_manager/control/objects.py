@@ -6,7 +6,6 @@ import hashlib
 from collections.abc import Callable
 from typing import Any, Final
 
-from orch_manager import task_states
 from orch_manager.authorization.scope import rechecked
 from orch_manager.ca.revocation import revoke_node
 from orch_manager.clock import Clock, IdSource
@@ -32,18 +31,18 @@ from orch_manager.control_loops.orchestrator.dependencies import start_waiting
 from orch_manager.control_loops.orchestrator.rolling_update import ROLLBACK_STATES
 from orch_manager.dispatcher.calls import NodeCallClient
 from orch_manager.errors import translate_errors
-from orch_manager.objects import missing_references
-from orch_manager.queries import kind_of, label_of, name_of, resolve
-from orch_manager.registry_credentials import check_mountable, credentials_for, credentials_owner, own_credentials
+from orch_manager.state import task_states
+from orch_manager.state.objects import missing_references
+from orch_manager.state.queries import kind_of, label_of, name_of, resolve
+from orch_manager.state.registry_credentials import check_mountable, credentials_for, credentials_owner, own_credentials
+from orch_manager.state.volume_options import inherit_drivers, restore_passwords
 from orch_manager.store.schema import Kind, StoreObject
 from orch_manager.store.store import Store
 from orch_manager.store.transaction import Transaction
-from orch_manager.volume_options import inherit_drivers, restore_passwords
-from orch_model.image_mounts import all_images
+from orch_model.images.image_mounts import all_images
+from orch_model.images.registries import login_name
 from orch_model.limits import spec_size_problems
-from orch_model.modes import is_global, is_job
-from orch_model.registries import login_name
-from orch_model.support import logs
+from orch_model.services.modes import is_global, is_job
 from orch_proto.control_pb2 import CreateRequest, RemoveRequest, ScaleServicesRequest, Spec, UpdateRequest
 from orch_proto.objects_pb2 import (
     Cluster,
@@ -58,8 +57,9 @@ from orch_proto.objects_pb2 import (
 from orch_proto.specs_pb2 import SecretSpec, ServiceSpec
 from orch_proto.types_pb2 import UpdateState
 from orch_rpc.errors import AlreadyExists, FailedPrecondition, InvalidArgument, OutOfDate
+from orch_support import loggers
 
-_log = logs.get("control")
+_log = loggers.get("control")
 _KINDS: Final[dict[str, Kind]] = {
     "service": Service,
     "network": Network,

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from orch_manager.objects import cluster_rules
+from orch_manager.state.objects import cluster_rules
 from orch_manager.store.tables import StoreReader
-from orch_model import privileges
+from orch_model.access import privileges
+from orch_model.access.node_policy import Policy, how_to_allow
 from orch_model.network.features import required_features
-from orch_model.node_policy import Policy, how_to_allow
-from orch_model.volume_drivers import file_system_of
+from orch_model.volumes.drivers import file_system_of
 from orch_proto.objects_pb2 import Network, Node
 from orch_proto.specs_pb2 import NetworkSpec, ServiceSpec
 from orch_rpc.errors import PolicyRefusal

@@ -6,11 +6,18 @@ from collections.abc import Iterable, Sequence
 from typing import Final
 
 from orch_manager.control_loops.scheduler.constraints import first_violated
-from orch_manager.quotas import Usage, all_quotas, charged_memory_bytes, exceeded_reason, lacks_memory_limit, owner_name
+from orch_manager.state.quotas import (
+    Usage,
+    all_quotas,
+    charged_memory_bytes,
+    exceeded_reason,
+    lacks_memory_limit,
+    owner_name,
+)
 from orch_manager.store.schema import StoreObject
 from orch_manager.store.tables import StoreReader
-from orch_model.modes import concurrent_tasks, is_global
-from orch_model.stack_prefix import prefix_covers, prefixes_overlap
+from orch_model.access.stack_prefix import prefix_covers, prefixes_overlap
+from orch_model.services.modes import concurrent_tasks, is_global
 from orch_proto.control_pb2 import QuotaUsage
 from orch_proto.objects_pb2 import Node, Service
 from orch_proto.specs_pb2 import Quota

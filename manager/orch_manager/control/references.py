@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Collection
 
-from orch_manager import task_states
 from orch_manager.control.nodes import removal_problem
 from orch_manager.control.stacks import pruning
-from orch_manager.objects import missing_references, referenced_ids
-from orch_manager.queries import label_of, name_of
+from orch_manager.state import task_states
+from orch_manager.state.objects import missing_references, referenced_ids
+from orch_manager.state.queries import label_of, name_of
 from orch_manager.store.schema import StoreObject
 from orch_manager.store.tables import StoreReader
 from orch_proto.objects_pb2 import Config, Network, Node, Secret, Service, Stack, Task, Volume

@@ -19,8 +19,8 @@ from orch_manager.control.volume_calls import VolumeCalls
 from orch_manager.control.watching import watch
 from orch_manager.dispatcher.calls import NodeCallClient
 from orch_manager.errors import translate_errors
-from orch_manager.queries import kind_of, redacted, resolve
-from orch_manager.registry_credentials import add_credentials
+from orch_manager.state.queries import kind_of, redacted, resolve
+from orch_manager.state.registry_credentials import add_credentials
 from orch_manager.store.store import Store
 from orch_model.event_history import EventHistory
 from orch_proto import control_pb2 as control

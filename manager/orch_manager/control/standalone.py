@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from orch_manager import task_states
+from orch_manager.state import task_states
 from orch_manager.store.tables import StoreReader
 from orch_proto.objects_pb2 import Network
 from orch_proto.specs_pb2 import ServiceSpec

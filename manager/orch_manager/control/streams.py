@@ -8,24 +8,24 @@ from collections.abc import AsyncIterator
 from contextlib import suppress
 from typing import Any, Final
 
-from orch_manager import task_states
 from orch_manager.authorization.image_scope import confine_image_call
 from orch_manager.control.log_targets import LogTargets
 from orch_manager.dispatcher.session import END_OF_STREAM
-from orch_manager.image_sources import record_source
-from orch_manager.queries import find_target, name_of, resolve
-from orch_manager.registry_credentials import add_credentials
 from orch_manager.relay.broker import Relay, RelayBroker
 from orch_manager.relay.grants import NodeGrants
 from orch_manager.relay.merge import LineMerger
+from orch_manager.state import task_states
+from orch_manager.state.image_sources import record_source
+from orch_manager.state.queries import find_target, name_of, resolve
+from orch_manager.state.registry_credentials import add_credentials
 from orch_manager.store.store import Store
-from orch_model.modes import is_standalone
+from orch_model.services.modes import is_standalone
 from orch_proto.control_pb2 import LogsRequest
 from orch_proto.node_pb2 import CallError, LogLine, LogLines, LogsCall, LogsOptions, RelayCall, RelayOutput
 from orch_proto.objects_pb2 import Node, Task
 from orch_rpc.authorization import current_call
+from orch_rpc.batching import log_batches
 from orch_rpc.errors import FailedPrecondition, InvalidArgument, OrchError, Unavailable
-from orch_rpc.log_batches import log_batches
 
 _Context = Any
 #: The number of log batches buffered for a slow client.

@@ -18,19 +18,19 @@ from google.protobuf.message import DecodeError
 from orch_manager.control import network_drivers
 from orch_manager.control_loops.allocator.addresses import AllocationError, check_subnet
 from orch_manager.control_loops.scheduler.constraints import ConstraintSyntaxError, parse, preference_problem
-from orch_model import privileges
-from orch_model.docker.task_access import API_ROLES, api_grant
+from orch_model.access import privileges
+from orch_model.access.task_access import API_ROLES, api_grant
 from orch_model.generic_resources import reservation_problems
+from orch_model.images.registries import login_name, stack_of
 from orch_model.limits import spec_size_problems, stack_size_problems
-from orch_model.modes import JOB_MODES
 from orch_model.network.addressing import port_problem
 from orch_model.network.published_ports import ClusterPorts, PortIndex, host_port_of, is_interface_name
 from orch_model.network.routes import Subnet
 from orch_model.nodes import NODE_ATTRIBUTES
-from orch_model.registries import login_name, stack_of
+from orch_model.services.modes import JOB_MODES
 from orch_model.templates.files import template_problem
 from orch_model.templates.placeholders import inserted_label_bytes
-from orch_model.volume_drivers import VOLUME_NAME, file_system_of, options_problem
+from orch_model.volumes.drivers import VOLUME_NAME, file_system_of, options_problem
 from orch_proto import defaults
 from orch_proto.node_pb2 import RegistryLogin
 from orch_proto.specs_pb2 import (

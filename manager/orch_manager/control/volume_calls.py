@@ -12,18 +12,18 @@ from orch_manager.control import validation
 from orch_manager.control.volume_claims import drop_claims
 from orch_manager.dispatcher.calls import NodeCallClient
 from orch_manager.errors import translate_errors
-from orch_manager.objects import cluster_rules
+from orch_manager.state.objects import cluster_rules
 from orch_manager.store.store import Store
 from orch_manager.store.transaction import Transaction
-from orch_model import privileges
-from orch_model.node_policy import Policy, how_to_allow
-from orch_model.support.batching import by_size
-from orch_model.volume_drivers import LOCAL, LOCAL_OPTIONS, FileSystem, options_problem, redact
+from orch_model.access import privileges
+from orch_model.access.node_policy import Policy, how_to_allow
+from orch_model.volumes.drivers import LOCAL, LOCAL_OPTIONS, FileSystem, options_problem, redact
 from orch_proto.control_pb2 import NodeResponse
 from orch_proto.node_pb2 import NodeCall, NodeCallResult, VolumeCreateCall, VolumeListCall
 from orch_proto.objects_pb2 import Node, Service, Volume
 from orch_proto.specs_pb2 import VolumeSpec
 from orch_proto.types_pb2 import MOUNT_TYPE_VOLUME, Annotations
+from orch_rpc.batching import by_size
 from orch_rpc.errors import AlreadyExists, InvalidArgument, PolicyRefusal
 
 

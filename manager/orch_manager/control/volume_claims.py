@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from orch_manager import task_states
 from orch_manager.control_loops.cleanup.volume_claims import set_claims
 from orch_manager.control_loops.scheduler.affinity import Affinities
 from orch_manager.control_loops.scheduler.nodes import NodeSet
 from orch_manager.control_loops.scheduler.volumes import local_volumes
-from orch_manager.objects import cluster_rules
+from orch_manager.state import task_states
+from orch_manager.state.objects import cluster_rules
 from orch_manager.store.tables import StoreReader
 from orch_manager.store.transaction import Transaction
 from orch_proto.objects_pb2 import Node, Service, Task

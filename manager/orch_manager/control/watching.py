@@ -7,7 +7,7 @@ from typing import Final
 
 from orch_manager.authorization.ownership import visible_matches
 from orch_manager.control.listing import view_of
-from orch_manager.queries import kind_of
+from orch_manager.state.queries import kind_of
 from orch_manager.store.changes import Action
 from orch_manager.store.schema import KINDS, Kind, StoreObject
 from orch_manager.store.store import Store

@@ -21,10 +21,10 @@ from orch_manager.store.store import Store
 from orch_manager.store.tables import StoreReader
 from orch_manager.store.transaction import Transaction
 from orch_manager.store.watch import Resync, Watch
-from orch_model.support import logs
 from orch_raft.errors import ProposalOutcomeUnknown, ProposalQueueFull
+from orch_support import loggers
 
-_log = logs.get("loops")
+_log = loggers.get("loops")
 #: The longest idle wait, which limits how long a clock step can go unnoticed.
 _LONGEST_WAIT_S: Final = 30.0
 #: The delay after a failed step. It doubles with each consecutive failure.

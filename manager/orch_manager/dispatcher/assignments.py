@@ -10,13 +10,13 @@ from collections import Counter
 from collections.abc import Iterator
 from typing import Final
 
-from orch_manager import task_states
 from orch_manager.dispatcher.endpoints import EndpointCache, routing_mesh_network
-from orch_manager.objects import cluster_rules
-from orch_manager.registry_credentials import credentials_secret, stack_name
+from orch_manager.state import task_states
+from orch_manager.state.objects import cluster_rules
+from orch_manager.state.registry_credentials import credentials_secret, stack_name
 from orch_manager.store.schema import Kind, StoreObject
 from orch_manager.store.tables import StoreReader
-from orch_model.image_mounts import all_images
+from orch_model.images.image_mounts import all_images
 from orch_proto import defaults
 from orch_proto.dispatcher_pb2 import (
     AssignedPolicy,

@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Sequence
 
 from orch_manager.dispatcher.registry import SessionRegistry
-from orch_manager.image_sources import mark_unconfirmed
+from orch_manager.state.image_sources import mark_unconfirmed
 from orch_model.nodes import call_timeout_s
 from orch_proto.control_pb2 import NodeResponse
 from orch_proto.node_pb2 import CallError, NodeCall, NodeCallResult

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from orch_manager import task_states
+from orch_manager.state import task_states
 from orch_manager.store.tables import StoreReader
-from orch_model.modes import is_standalone, slot_of
 from orch_model.network.addressing import by_family
 from orch_model.network.features import DIRECT_DRIVERS
+from orch_model.services.modes import is_standalone, slot_of
 from orch_model.templates.placeholders import NodeFacts, expand, hostname_problem, short_id
 from orch_proto.dispatcher_pb2 import ClusterSubnets, DataPathKey, ServiceEndpoints, ServiceOnNetwork, TaskEndpoint
 from orch_proto.objects_pb2 import Network, Node, Service, Stack, Task

@@ -7,24 +7,22 @@ from collections import Counter
 from collections.abc import Sequence
 from contextlib import suppress
 
-from orch_manager import task_states
 from orch_manager.clock import Clock, IdSource
 from orch_manager.dispatcher.assignments import NodeAssignments
+from orch_manager.dispatcher.connection_draining import DrainTracker
 from orch_manager.dispatcher.data_paths import conflict_reason
 from orch_manager.dispatcher.descriptions import accepted_description
-from orch_manager.dispatcher.draining import DrainTracker
 from orch_manager.dispatcher.endpoints import EndpointCache, changes_endpoints, gets_traffic
 from orch_manager.dispatcher.liveness import Liveness
 from orch_manager.dispatcher.session import AgentSession
 from orch_manager.dispatcher.write_budget import WriteBudget
-from orch_manager.node_names import check_node_name, rename_notice
+from orch_manager.state import task_states
+from orch_manager.state.node_names import check_node_name, rename_notice
 from orch_manager.store.changes import Event
 from orch_manager.store.errors import StoreError
 from orch_manager.store.store import Store
 from orch_manager.store.transaction import Transaction
 from orch_manager.store.watch import Resync, Watch
-from orch_model.support import logs
-from orch_model.support.batching import by_size
 from orch_proto import defaults
 from orch_proto.dispatcher_pb2 import ManagerMessage, TrafficDrained
 from orch_proto.objects_pb2 import (
@@ -45,10 +43,12 @@ from orch_proto.specs_pb2 import NODE_ROLE_MANAGER
 from orch_proto.types_pb2 import EndpointMode
 from orch_raft.errors import ProposalOutcomeUnknown, ProposalQueueFull
 from orch_rpc.audit import record_refusal
+from orch_rpc.batching import by_size
 from orch_rpc.callers import Caller, CallerKind
 from orch_rpc.errors import FailedPrecondition, NotFound, Unavailable
+from orch_support import loggers
 
-_log = logs.get("dispatcher")
+_log = loggers.get("dispatcher")
 _DRAINED_BATCH_ITEMS = 1_000
 
 

@@ -15,7 +15,6 @@ from orch_manager.dispatcher.registry import SessionRegistry
 from orch_manager.dispatcher.session import END_OF_STREAM, AgentSession, ended_error
 from orch_manager.errors import translate_errors
 from orch_manager.forwarding.leader import LeaderTracker
-from orch_model.support import logs
 from orch_proto import defaults
 from orch_proto.dispatcher_pb2 import (
     AssignmentChange,
@@ -33,8 +32,9 @@ from orch_proto.objects_pb2 import Cluster, Node
 from orch_rpc.authorization import current_call
 from orch_rpc.connection_limits import parse_peer
 from orch_rpc.errors import Cancelled, InvalidArgument
+from orch_support import loggers
 
-_log = logs.get("dispatcher")
+_log = loggers.get("dispatcher")
 _Context = Any
 #: The number of uncommitted status batches at which the manager stops reading the stream.
 _WAITING_BATCHES: Final = 16

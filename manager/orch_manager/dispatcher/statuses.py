@@ -10,18 +10,19 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 
-from orch_manager import task_states
 from orch_manager.clock import ID_LENGTH
 from orch_manager.control_loops.scheduler.constraints import first_violated
+from orch_manager.state import task_states
 from orch_manager.store.store import Store
 from orch_manager.store.transaction import Transaction
-from orch_model import generic_resources, restart
-from orch_model.support.batching import by_size
+from orch_model import generic_resources
+from orch_model.services import restart
 from orch_proto import defaults
 from orch_proto.dispatcher_pb2 import Replacement, StatusBatch, TaskStatusUpdate
 from orch_proto.objects_pb2 import Node, Service, Task
 from orch_proto.specs_pb2 import NODE_AVAILABILITY_DRAIN
 from orch_proto.types_pb2 import FailureReason, TaskState, TaskStatus
+from orch_rpc.batching import by_size
 
 
 def to_leader_time(batch: StatusBatch, now_ms: int) -> None:

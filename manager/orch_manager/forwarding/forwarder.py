@@ -17,15 +17,15 @@ import grpc.aio
 from orch_manager.errors import LeaderRequired
 from orch_manager.forwarding.leader import LeaderTracker
 from orch_manager.forwarding.methods import Method
-from orch_model.support import logs
 from orch_proto import defaults
 from orch_rpc.addresses import parse_address
 from orch_rpc.callers import caller_of
 from orch_rpc.errors import OutcomeUnknown, Unavailable
 from orch_rpc.tls import ManagerChannels
 from orch_rpc.tls_failures import never_connected
+from orch_support import loggers
 
-_log = logs.get("forwarding")
+_log = loggers.get("forwarding")
 _Context = Any
 #: Serves a serialised request on this manager and returns the serialised response.
 LocalHandler = Callable[[bytes, _Context], Awaitable[bytes]]

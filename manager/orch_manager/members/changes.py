@@ -7,12 +7,12 @@ from collections.abc import Collection
 from typing import Final
 
 from orch_manager.members.view import is_leader, members_of
-from orch_model.support import logs
 from orch_proto import defaults
 from orch_raft.engine import ConsensusEngine, Member, MembershipAction, MembershipChange
 from orch_raft.errors import MembershipError
+from orch_support import loggers
 
-_log = logs.get("members")
+_log = loggers.get("members")
 _TIMEOUT_S: Final = defaults.PROPOSAL_TIMEOUT_MS / 1000
 #: How long a change waits for the one before it, and for a new leader's first entry.
 _RETRY_TIMEOUT_S: Final = 5.0

@@ -12,7 +12,6 @@ from orch_manager.members.changes import MembershipChanger
 from orch_manager.members.roles import Roles, should_be_manager
 from orch_manager.store.store import Store
 from orch_manager.store.transaction import Transaction
-from orch_model.support import logs
 from orch_proto import defaults
 from orch_proto import raft_pb2 as raft
 from orch_proto.objects_pb2 import Node
@@ -24,8 +23,9 @@ from orch_rpc.addresses import Address, parse_address
 from orch_rpc.authorization import current_call
 from orch_rpc.errors import FailedPrecondition, InvalidArgument, NotFound, OrchError, PermissionDenied, rpc_errors
 from orch_rpc.tls import ManagerChannels
+from orch_support import loggers
 
-_log = logs.get("members")
+_log = loggers.get("members")
 _Context = Any
 _DIAL_TIMEOUT_S: Final = defaults.NODE_CALL_TIMEOUT_MS / 1000
 

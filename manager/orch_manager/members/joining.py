@@ -7,7 +7,6 @@ from collections.abc import Sequence
 from typing import Final
 
 from orch_manager.members.view import own_member
-from orch_model.support import logs
 from orch_proto import defaults
 from orch_proto.raft_pb2 import RaftJoinRequest
 from orch_proto.raft_pb2_grpc import RaftStub
@@ -15,8 +14,9 @@ from orch_raft.engine import ConsensusEngine
 from orch_rpc.addresses import Address, parse_address
 from orch_rpc.errors import OrchError, rpc_errors
 from orch_rpc.tls import ManagerChannels
+from orch_support import loggers
 
-_log = logs.get("members")
+_log = loggers.get("members")
 _MIN_BACKOFF_S: Final = 0.1
 _MAX_BACKOFF_S: Final = 3.0
 #: How long an admitted manager waits for the leader's first message before retrying.

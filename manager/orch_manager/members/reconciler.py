@@ -16,13 +16,13 @@ from orch_manager.members.view import MemberView, members_of
 from orch_manager.store.errors import StoreError
 from orch_manager.store.store import Store
 from orch_manager.store.transaction import Transaction
-from orch_model.support import logs
 from orch_proto.objects_pb2 import Cluster, ManagerStatus, Node, Reachability
 from orch_proto.specs_pb2 import NodeRole
 from orch_raft.engine import MembershipAction
 from orch_raft.errors import MembershipError, ProposalOutcomeUnknown, ProposalQueueFull
+from orch_support import loggers
 
-_log = logs.get("members")
+_log = loggers.get("members")
 _PERIOD_S: Final = 0.5
 #: The period while a learner is catching up.
 _SHORT_PERIOD_S: Final = 0.05

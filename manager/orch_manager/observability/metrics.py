@@ -13,16 +13,16 @@ from prometheus_client import CollectorRegistry, Histogram
 from prometheus_client import Counter as CounterMetric
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
 
-from orch_manager import task_states
 from orch_manager.clock import Clock
 from orch_manager.members import quorum
 from orch_manager.members.view import members_of
+from orch_manager.state import task_states
 from orch_manager.store.schema import SCHEMA
 from orch_manager.store.store import Store
 from orch_manager.store.tables import StoreReader
-from orch_model.job_runs import SlotState, count_slots
-from orch_model.modes import desired_tasks, is_job
 from orch_model.nodes import NODE_STATUSES, node_status
+from orch_model.services.job_completions import SlotState, count_slots
+from orch_model.services.modes import desired_tasks, is_job
 from orch_proto.objects_pb2 import Node, Service, Stack, Task
 from orch_proto.types_pb2 import FailureReason, TaskState, UpdateState
 from orch_raft.engine import Observer, Role, Suffrage

@@ -9,10 +9,10 @@ from typing import Final
 from prometheus_client import CollectorRegistry
 from prometheus_client.exposition import choose_encoder
 
-from orch_model.support import logs
 from orch_rpc.connection_limits import ConnectionLimiter
+from orch_support import loggers
 
-_log = logs.get("metrics")
+_log = loggers.get("metrics")
 _REQUEST_TIMEOUT_S: Final = 10.0
 _MAX_HEADERS: Final = 100
 

@@ -7,16 +7,16 @@ from contextlib import closing
 from typing import Final
 
 from orch_manager.errors import translate_errors
-from orch_manager.objects import NAMESPACE_LABEL
-from orch_manager.queries import labels_of, name_of
+from orch_manager.state.objects import NAMESPACE_LABEL
+from orch_manager.state.queries import labels_of, name_of
 from orch_manager.store.changes import Event
 from orch_manager.store.schema import SCHEMA, StoreObject
 from orch_manager.store.store import Store
 from orch_manager.store.watch import Resync
-from orch_model.docker.nodes import node_document
-from orch_model.docker.secrets_configs import is_listed
 from orch_model.event_history import EventHistory
-from orch_model.modes import is_standalone
+from orch_model.labels import is_listed
+from orch_model.nodes import node_availability, node_role, node_state
+from orch_model.services.modes import is_standalone
 from orch_proto.control_pb2 import ObjectEvent
 from orch_proto.objects_pb2 import Config, Network, Node, Secret, Service
 from orch_proto.types_pb2 import UpdateState
@@ -76,12 +76,7 @@ def _is_visible(item: StoreObject) -> bool:
 def _tracked_values(item: StoreObject) -> dict[str, str]:
     values = {}
     if isinstance(item, Node):
-        node = node_document(item)
-        values = {
-            "availability": node["Spec"]["Availability"],
-            "role": node["Spec"]["Role"],
-            "state": node["Status"]["State"],
-        }
+        values = {"availability": node_availability(item), "role": node_role(item), "state": node_state(item)}
     elif isinstance(item, Service):
         values = {"image": item.spec.task.container.image, "replicas": str(item.spec.mode.replicated.replicas)}
         if item.update_status.state:

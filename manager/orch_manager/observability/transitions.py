@@ -2,18 +2,18 @@
 
 from __future__ import annotations
 
-from orch_manager import task_states
+from orch_manager.state import task_states
 from orch_manager.store.changes import Event
 from orch_manager.store.store import Store
 from orch_manager.store.watch import Resync
 from orch_model.nodes import node_problems, node_status
-from orch_model.support import logs
 from orch_proto.objects_pb2 import Node, Task
 from orch_proto.types_pb2 import FAILURE_REASON_DISK_LIMIT, FAILURE_REASON_MOUNT, FAILURE_REASON_START
 from orch_rpc.audit import record_refusal
 from orch_rpc.callers import Caller, CallerKind
+from orch_support import loggers
 
-_log = logs.get("transitions")
+_log = loggers.get("transitions")
 
 
 def _task_line(old: Task | None, new: Task | None) -> None:

@@ -11,16 +11,16 @@ import grpc.aio
 
 from orch_manager.dispatcher.registry import SessionRegistry
 from orch_manager.dispatcher.session import END_OF_STREAM
-from orch_model.support import logs
-from orch_model.support.fair_share import FairSlots
 from orch_proto import defaults
 from orch_proto.dispatcher_pb2 import ManagerMessage, RelayDirective, RelayDown
 from orch_proto.node_pb2 import CallError, RelayCall, RelayInput, RelayOutput
 from orch_proto.objects_pb2 import NODE_STATE_READY, Node
 from orch_rpc.authorization import current_call
 from orch_rpc.errors import InvalidArgument, NotFound, ResourceExhausted, Unavailable
+from orch_support import loggers
+from orch_support.fair_share import FairSlots
 
-_log = logs.get("relay")
+_log = loggers.get("relay")
 #: The frames buffered in each direction. A full queue applies backpressure.
 _QUEUE_FRAMES: Final = 16
 #: The limit on concurrent relays.

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from typing import Final
 
-from orch_manager.registry_credentials import credentials_for
 from orch_manager.relay.grants import NodeGrants
+from orch_manager.state.registry_credentials import credentials_for
 from orch_manager.store.tables import StoreReader
-from orch_model.registries import registry_of
+from orch_model.images.registries import registry_of
 from orch_proto.dispatcher_pb2 import BuildLoginRequest
 from orch_proto.node_pb2 import RegistryLogin
 from orch_proto.objects_pb2 import Node

@@ -7,14 +7,13 @@ import re
 from collections.abc import AsyncIterator
 from typing import Final
 
-from orch_manager import task_states
 from orch_manager.dispatcher.calls import NodeCallClient
 from orch_manager.relay.broker import RelayBroker
 from orch_manager.relay.grants import NodeGrants
+from orch_manager.state import task_states
 from orch_manager.store.store import Store
-from orch_model.image_mounts import all_images
-from orch_model.platforms import can_run, normal_architecture
-from orch_model.support import logs
+from orch_model.images.image_mounts import all_images
+from orch_model.images.platforms import can_run, normal_architecture
 from orch_proto import defaults
 from orch_proto.control_pb2 import NodeResponse
 from orch_proto.dispatcher_pb2 import FetchImagePart, FetchImageRequest, ImageSource
@@ -22,8 +21,9 @@ from orch_proto.node_pb2 import ImageInspectCall, ImageSaveCall, ImageSummary, N
 from orch_proto.objects_pb2 import Node, Task
 from orch_rpc.authorization import current_call
 from orch_rpc.errors import InvalidArgument, NotFound, OrchError, PermissionDenied, Unavailable, from_call_error
+from orch_support import loggers
 
-_log = logs.get("images")
+_log = loggers.get("images")
 #: Enough for a 255-character name and a digest.
 _REFERENCE_CHARACTERS: Final = 512
 #: A pinned image: an ID, or a registry reference with a digest.

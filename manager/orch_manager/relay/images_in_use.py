@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from orch_manager import task_states
+from orch_manager.state import task_states
 from orch_manager.store.tables import StoreReader
-from orch_model.image_mounts import all_images
+from orch_model.images.image_mounts import all_images
 from orch_proto import defaults
 from orch_proto.dispatcher_pb2 import WantedImagesRequest, WantedImagesResponse
 from orch_proto.objects_pb2 import Service, Task

@@ -22,7 +22,6 @@ from orch_manager.store.tables import State, StoreReader
 from orch_manager.store.transaction import PendingState, Transaction
 from orch_manager.store.watch import ChangeFeed, ChangeSignal, Watch
 from orch_manager.store.writes import record_write
-from orch_model.support import logs
 from orch_proto.defaults import (
     ENTRY_BYTES,
     PROPOSAL_TIMEOUT_MS,
@@ -32,8 +31,9 @@ from orch_proto.defaults import (
 )
 from orch_raft.engine import ConsensusEngine, StateMachine
 from orch_raft.errors import EngineStopped, NotLeader, ProposalError, ProposalOutcomeUnknown
+from orch_support import loggers
 
-_log = logs.get("store")
+_log = loggers.get("store")
 R = TypeVar("R")
 
 #: The size of the write queue. Further writes are rejected.

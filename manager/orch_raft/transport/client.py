@@ -8,7 +8,6 @@ from typing import Any, BinaryIO, cast
 import grpc
 import grpc.aio
 
-from orch_model.support import logs
 from orch_proto import defaults, raft_pb2
 from orch_proto.raft_pb2_grpc import RaftStub
 from orch_raft.core.messages import Message, MessageKind
@@ -16,8 +15,9 @@ from orch_raft.engine import Member
 from orch_raft.transport.interface import Receiver, SnapshotOpener
 from orch_raft.transport.peer import Peer
 from orch_raft.transport.wire import Encoder, encode_meta
+from orch_support import loggers
 
-_log = logs.get("raft")
+_log = loggers.get("raft")
 #: Opens a channel to `host:port`, which the transport later closes. May raise OrchError.
 ChannelFactory = Callable[[str], grpc.aio.Channel]
 #: How long the stream to a removed member stays open, so that it can be notified of its removal.

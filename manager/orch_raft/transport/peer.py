@@ -12,13 +12,13 @@ from typing import Any, cast
 import grpc
 import grpc.aio
 
-from orch_model.support import logs
 from orch_proto import defaults, raft_pb2
 from orch_proto.raft_pb2_grpc import RaftStub
 from orch_raft.core.messages import Message, MessageKind
 from orch_raft.transport.wire import Encoder
+from orch_support import loggers
 
-_log = logs.get("raft")
+_log = loggers.get("raft")
 #: Maximum batch size. Leaves room for one more entry within gRPC's message size limit.
 _BATCH_BYTES = 1024 * 1024
 _BACKOFF_FIRST_S = 0.05

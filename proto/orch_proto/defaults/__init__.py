@@ -1,6 +1,6 @@
 """All of orch's defaults and limits, each with its value, unit and rationale.
 
-Code uses these constants instead of literals. ``python proto/orch_proto/defaults_page.py`` generates
+Code uses these constants instead of literals. ``python tools/defaults_page.py`` generates
 ``docs/defaults.md`` from the table. Defaults match Swarm's unless the rationale says otherwise.
 """
 

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from orch_agent.host.membership import NodeMembership, NodeStateFile
-from orch_agent.observability.logs import parse_record
+from orch_agent.observability.log_reader import parse_record
 from orch_agent.task.dependencies import TaskDependencies
 from orch_agent.task.record import TaskRecords
 from orch_agent.volumes.store import VolumeStore

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from orch_agent.task.draining import ConnectionDrain, has_clients
+from orch_agent.task.connection_draining import ConnectionDrain, has_clients
 from orch_agent.task.preparation import PreparedTask
 from orch_proto import objects_pb2 as objects
 from orch_proto import types_pb2 as types

@@ -12,7 +12,7 @@ import pytest
 
 from orch_agent.containers import processes
 from orch_agent.errors import TaskFailure
-from orch_agent.observability import logs
+from orch_agent.observability import log_reader
 from orch_agent.task.setup.templates import FileRenderer
 from orch_agent.volumes.store import VolumeStore
 from orch_images.layers.merged import MergedTree, Node
@@ -78,7 +78,7 @@ def test_an_endless_line_is_not_held_in_memory(tmp_path: Path, monkeypatch: pyte
     (tmp_path / "log").write_text(line("x" * 100, 1) * 400 + line("end", 2))
 
     async def chunk_sizes() -> list[int]:
-        chunks = logs.stream_records(tmp_path / "log", options(), is_finished=None)
+        chunks = log_reader.stream_records(tmp_path / "log", options(), is_finished=None)
         return [sum(len(record.line) for record in chunk) async for chunk in chunks]
 
     sizes = asyncio.run(chunk_sizes())

@@ -6,8 +6,8 @@ import asyncio
 import json
 from pathlib import Path
 
-from orch_agent.observability import logs
-from orch_agent.observability.logs import LogEntry, LogReader, log_files, parse_record, stream_records
+from orch_agent.observability import log_reader
+from orch_agent.observability.log_reader import LogEntry, LogReader, log_files, parse_record, stream_records
 from orch_proto import node_pb2 as calls
 
 
@@ -21,7 +21,7 @@ def options(**fields: object) -> calls.LogsOptions:
 
 def read_records(path: Path, request: calls.LogsOptions) -> list[LogEntry]:
     reader = LogReader(path)
-    found = list(logs.matching_records(reader, request))
+    found = list(log_reader.matching_records(reader, request))
     reader.close()
     return found
 

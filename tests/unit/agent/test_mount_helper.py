@@ -6,7 +6,7 @@ import pytest
 
 from orch_agent.volumes.mount_helper import kernel_arguments
 from orch_kernel.mounts import MS_NODEV, MS_NOEXEC, MS_RDONLY
-from orch_model.volume_drivers import FileSystem
+from orch_model.volumes.drivers import FileSystem
 
 
 @pytest.mark.parametrize(

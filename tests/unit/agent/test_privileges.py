@@ -11,8 +11,8 @@ from orch_agent.task.setup.container_config import container_config
 from orch_agent.task.setup.privileges import apply_privileges, check_policy
 from orch_agent.unconfined import own_capabilities
 from orch_images.model import ImageConfig
-from orch_model import privileges
-from orch_model.node_policy import Policy
+from orch_model.access import privileges
+from orch_model.access.node_policy import Policy
 from orch_model.templates.placeholders import NodeFacts
 from orch_proto.objects_pb2 import Task
 from orch_proto.specs_pb2 import ContainerSpec

@@ -11,13 +11,13 @@ import pytest
 
 _LOGGING = """
 from orch_network.log import INFO, write_event
-from orch_model.support import logs
+from orch_support import loggers
 from orch_runtime.log import WARNING, log
 
-logs.configure()
+loggers.configure()
 write_event(INFO, "started")
 log(WARNING, "keeper.slow")
-logs.get("agent").exception("failed", ValueError("why"))
+loggers.get("agent").exception("failed", ValueError("why"))
 """
 _WATCHDOG = """
 import asyncio, os, sys

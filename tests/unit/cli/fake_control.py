@@ -16,8 +16,8 @@ from typing import Any
 from google.protobuf.message import Message
 
 from orch_cli import main
-from orch_model.build import session as build_session
-from orch_model.build.session import BuildSession
+from orch_model.builds import session as build_session
+from orch_model.builds.session import BuildSession
 from orch_proto import control_pb2 as control
 from orch_proto.control_pb2_grpc import ControlServicer, add_ControlServicer_to_server
 from orch_proto.node_pb2 import LogLine, LogLines, NodeCallResult, RelayOutput, RelayResult

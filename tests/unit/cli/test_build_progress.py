@@ -5,8 +5,8 @@ import re
 
 import pytest
 
-from orch_cli.build.progress import plain_line
-from orch_cli.build.terminal import TerminalBuildProgress
+from orch_cli.builds.progress import plain_line
+from orch_cli.builds.terminal import TerminalBuildProgress
 
 EVENTS: list[list[object]] = [
     ["begun", 1, "[1/3] FROM base", 0],

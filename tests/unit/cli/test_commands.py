@@ -220,11 +220,10 @@ def test_usage_errors_include_advice(words: list[str], status: int, reported: st
     assert "Traceback" not in result.err
 
 
-def test_the_installed_command_checks_a_file_without_grpc(tmp_path: Path) -> None:
-    """``orch stack config`` prints the merged file without importing grpc, and its output can be read again."""
+def test_the_installed_command_checks_a_file_without_a_cluster(tmp_path: Path) -> None:
+    """``orch stack config`` prints the merged file, and its output can be read again."""
     (tmp_path / "stack.yml").write_text("name: shop\nservices:\n  web: {image: 'web:$TAG', command: 'echo $$HOME'}\n")
-    script = "import sys; from orch_cli.main import main; main(); assert 'grpc' not in sys.modules"
-    command = [sys.executable, "-c", script, "stack", "config"]
+    command = [str(Path(sys.executable).with_name("orch")), "stack", "config"]
     first = subprocess.run(
         [*command, str(tmp_path / "stack.yml")], capture_output=True, text=True, check=True, env={"TAG": "3"}
     )

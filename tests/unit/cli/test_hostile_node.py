@@ -11,11 +11,11 @@ from typing import Any
 
 import pytest
 
-from orch_cli.build.client import build
+from orch_cli.builds.client import build
 from orch_cli.containers.archive import Unpacker
 from orch_cli.errors import CliError
-from orch_model.build import session
-from orch_model.build.spec import Build
+from orch_model.builds import session
+from orch_model.builds.spec import Build
 from orch_proto import control_pb2
 from orch_proto.node_pb2 import RelayOutput
 from unit.cli.fake_control import FakeControl

@@ -13,9 +13,9 @@ from orch_cli.errors import UsageError
 from orch_cli.output.listing import Listing, natural_key, print_listing
 from orch_cli.output.tasks import format_ports, task_rows
 from orch_cli.output.units import format_ago, format_size
-from orch_model.support.text import format_duration
 from orch_proto.objects_pb2 import Node, NodeState, Task
 from orch_proto.types_pb2 import PORT_PROTOCOL_TCP, PUBLISH_MODE_INGRESS, PortConfig, TaskState
+from orch_support.text import format_duration
 
 LISTING = Listing(columns=(("Name", "NAME"), ("Size", "SIZE")), quiet="ID", extra=(("ID", "ID"),))
 ROWS = [{"ID": "1", "Name": "a", "Size": "10MB"}, {"ID": "2", "Name": "long", "Size": "1MB"}]

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from orch_model import privileges
+from orch_model.access import privileges
 from orch_proto.types_pb2 import DeviceMapping
 from unit.compose.loading import container, service, service_problems
 

@@ -6,10 +6,10 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
+from tools.support_matrix import replace
 
 from orch_compose.attributes import TOP
 from orch_compose.schema import Attribute, Shape, Support, Table
-from orch_compose.support_matrix import replace
 
 PAGE = Path(__file__).resolve().parents[3] / "docs" / "compose.md"
 
@@ -22,7 +22,7 @@ def rows(table: Table, prefix: str = "") -> Iterator[tuple[str, Attribute]]:
 
 
 def test_page_is_up_to_date() -> None:
-    """The page matches the table. Update it with: python -m orch_compose.support_matrix docs/compose.md."""
+    """The page matches the table. Update it with: python tools/support_matrix.py docs/compose.md."""
     page = PAGE.read_text()
     assert replace(page) == page
 

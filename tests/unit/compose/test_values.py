@@ -12,7 +12,7 @@ from orch_compose.service.deploy import check_constraint
 from orch_compose.syntax.dotenv import EnvFileError, parse_env_file, parse_raw_env_file
 from orch_compose.syntax.short_forms import parse_extra_host, parse_ports
 from orch_compose.syntax.units import parse_duration_ms, parse_nano_cpus, parse_size_bytes, split_command
-from orch_model.docker.short_volumes import parse_volume
+from orch_model.volumes.short_syntax import parse_volume
 
 MIB = 1024 * 1024
 

@@ -7,8 +7,8 @@ import threading
 from contextlib import ExitStack, suppress
 
 from orch_agent.session.client_threads import run_for_client
-from orch_model.support.fair_share import FairSlots
 from orch_proto import defaults
+from orch_support.fair_share import FairSlots
 
 
 def take_all(slots: FairSlots, held: ExitStack, client: str) -> int:

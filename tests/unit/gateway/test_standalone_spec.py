@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from orch_model.docker.documents import Document, InvalidDocumentError
-from orch_model.docker.standalone import read_standalone_spec
+from orch_docker.documents import Document, InvalidDocumentError
+from orch_docker.standalone import read_standalone_spec
 from orch_proto.specs_pb2 import ServiceSpec
 from orch_proto.types_pb2 import MOUNT_TYPE_BIND, MOUNT_TYPE_VOLUME
 

@@ -11,10 +11,10 @@ import pytest
 from aiohttp import ClientPayloadError, ClientResponse, ClientSession, web
 from aiohttp.test_utils import TestServer as LoopbackServer
 
+from orch_docker.documents import Json
 from orch_gateway.backend import Backend
 from orch_gateway.docker.routing import ApiRequest, Handler
 from orch_gateway.docker.streams import stream_bytes, stream_json
-from orch_model.docker.documents import Json
 from orch_rpc.errors import Unavailable
 
 

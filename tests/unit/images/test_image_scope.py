@@ -16,7 +16,7 @@ from orch_images.limits import UnpackLimits
 from orch_images.registry.pull import name_to_pull, pull
 from orch_images.store import ImageStore
 from orch_images.tar import compression
-from orch_model.image_scope import ImageScope
+from orch_model.access.image_scope import ImageScope
 from unit.images.archives import entry, tar
 from unit.images.registries import FaultyRegistry, image
 

@@ -5,7 +5,8 @@ from pathlib import Path
 
 import pytest
 
-from orch_images.build_errors import DockerfileError
+from orch_builder.dockerfile.changes import apply_changes
+from orch_builder.errors import DockerfileError
 from orch_images.errors import ArchiveRefused, ImageInUse, ImageNotFound, InvalidReference, StoreCorrupt
 from orch_images.layers.snapshots import Snapshots
 from orch_images.model import HealthCheck, read_config, write_config
@@ -28,7 +29,7 @@ def test_root_file_system_becomes_an_image(store: ImageStore) -> None:
         "HEALTHCHECK --interval=5s --retries=2 CMD true",
         "STOPSIGNAL SIGINT",
     ]
-    info = store.import_rootfs(io.BytesIO(ROOTFS), "base:12", changes=changes)
+    info = store.import_rootfs(io.BytesIO(ROOTFS), "base:12", configure=lambda config: apply_changes(config, changes))
     assert info.references == ("base:12",)
     assert len(info.diff_ids) == 1
     assert info.diff_ids == info.chain_ids
@@ -46,7 +47,7 @@ def test_root_file_system_becomes_an_image(store: ImageStore) -> None:
 def test_change_that_is_not_configuration_is_rejected(store: ImageStore, change: str) -> None:
     """Instructions that would change files, and malformed ones, are rejected before anything is kept."""
     with pytest.raises(DockerfileError, match="--change:1: "):
-        store.import_rootfs(io.BytesIO(ROOTFS), "base:12", changes=[change])
+        store.import_rootfs(io.BytesIO(ROOTFS), "base:12", configure=lambda config: apply_changes(config, [change]))
     assert store.list() == ()
 
 
@@ -61,7 +62,11 @@ def test_import_rejects_invalid_archives(store: ImageStore, raw: bytes) -> None:
 
 def test_config_round_trips(store: ImageStore) -> None:
     """Encoding and decoding a config is lossless, so image IDs are stable."""
-    document = store.document(store.import_rootfs(io.BytesIO(ROOTFS), "base", changes=["CMD a", "VOLUME /v"]))
+    document = store.document(
+        store.import_rootfs(
+            io.BytesIO(ROOTFS), "base", configure=lambda config: apply_changes(config, ["CMD a", "VOLUME /v"])
+        )
+    )
     raw = write_config(document)
     assert read_config(raw) == document
     assert write_config(read_config(raw)) == raw

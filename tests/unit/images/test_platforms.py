@@ -17,7 +17,7 @@ from orch_images.registry.pull import pull
 from orch_images.registry.settings import Settings
 from orch_images.selection import select
 from orch_images.store import ImageStore
-from orch_model.platforms import ImagePlatform, can_run
+from orch_model.images.platforms import ImagePlatform, can_run
 from unit.images.archives import OCI_INDEX, OCI_MANIFEST, config_of, digest, entry, tar
 from unit.images.registries import FaultyRegistry, image
 

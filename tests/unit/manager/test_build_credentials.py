@@ -9,7 +9,7 @@ import pytest
 from orch_manager.relay.build_credentials import build_credentials
 from orch_manager.relay.grants import NodeGrants
 from orch_manager.store.tables import State
-from orch_model.registries import login_name
+from orch_model.images.registries import login_name
 from orch_proto.dispatcher_pb2 import BuildLoginRequest
 from orch_proto.node_pb2 import ImageBuildCall, ImageFetchCall, RegistryLogin, RelayCall
 from orch_proto.objects_pb2 import Node, Secret

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from typing import Any
 
-from orch_manager import task_states
 from orch_manager.clock import IdSource
 from orch_manager.dispatcher import statuses
 from orch_manager.dispatcher.assignments import NodeAssignments, split_into_messages
 from orch_manager.dispatcher.data_paths import conflict_reason
 from orch_manager.dispatcher.endpoints import EndpointCache
 from orch_manager.dispatcher.liveness import Liveness
+from orch_manager.state import task_states
 from orch_manager.store.tables import State
 from orch_manager.store.transaction import PendingState, Transaction
 from orch_proto.dispatcher_pb2 import AssignmentChange, StatusBatch, TaskStatusUpdate

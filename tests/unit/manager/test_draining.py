@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from orch_manager.dispatcher.draining import DrainTracker
+from orch_manager.dispatcher.connection_draining import DrainTracker
 
 
 def test_task_may_stop_after_last_confirmation() -> None:

@@ -13,8 +13,8 @@ from orch_manager.control_loops.scheduler.filters import Requirements, first_rej
 from orch_manager.control_loops.scheduler.nodes import NodeInfo
 from orch_manager.store.tables import State
 from orch_manager.store.transaction import PendingState
+from orch_model.access.node_policy import Policy
 from orch_model.network.features import missing_feature_reason, required_features
-from orch_model.node_policy import Policy
 from orch_proto.objects_pb2 import Network, Node, NodeState, Task
 from orch_proto.specs_pb2 import NetworkSpec, NodeAvailability, ServiceSpec
 from orch_proto.types_pb2 import IpamPool

@@ -8,10 +8,10 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from orch_manager import task_states
 from orch_manager.control_loops.orchestrator import slots
 from orch_manager.control_loops.orchestrator.slots import Create, ServiceContext, SetDesired
-from orch_model import restart
+from orch_manager.state import task_states
+from orch_model.services import restart
 from orch_proto import defaults
 from orch_proto.objects_pb2 import Node, NodeState, NodeStopReason, Service, Task
 from orch_proto.specs_pb2 import NodeAvailability

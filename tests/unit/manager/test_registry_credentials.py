@@ -4,14 +4,14 @@ from __future__ import annotations
 
 import pytest
 
-from orch_manager import task_states
 from orch_manager.control import validation
 from orch_manager.dispatcher.assignments import NodeAssignments
 from orch_manager.dispatcher.endpoints import EndpointCache
-from orch_manager.queries import redacted
-from orch_manager.registry_credentials import check_mountable, credentials_for
+from orch_manager.state import task_states
+from orch_manager.state.queries import redacted
+from orch_manager.state.registry_credentials import check_mountable, credentials_for
 from orch_manager.store.tables import State
-from orch_model.registries import login_name, registry_of, stack_of
+from orch_model.images.registries import login_name, registry_of, stack_of
 from orch_proto import defaults
 from orch_proto.node_pb2 import RegistryLogin
 from orch_proto.objects_pb2 import Secret, Stack, Task

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from orch_manager import task_states
 from orch_manager.control_loops.cleanup.removal import RemovalLoop
+from orch_manager.state import task_states
 from orch_manager.store.tables import State
 from orch_manager.store.transaction import PendingState, Transaction
 from orch_proto.objects_pb2 import Network, Task

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from orch_manager.objects import NAMESPACE_LABEL
-from orch_manager.queries import tasks_by_short_name
+from orch_manager.state.objects import NAMESPACE_LABEL
+from orch_manager.state.queries import tasks_by_short_name
 from orch_manager.store.tables import State
 from orch_proto.objects_pb2 import Service, Task
 from orch_rpc.errors import InvalidArgument

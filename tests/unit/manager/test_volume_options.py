@@ -8,9 +8,9 @@ from orch_manager.control import validation
 from orch_manager.control.stacks.changes import field_changes
 from orch_manager.control_loops.scheduler.nodes import NodeSet
 from orch_manager.control_loops.scheduler.placement import place
-from orch_manager.queries import redacted
-from orch_model import privileges
-from orch_model.confinement import escalations
+from orch_manager.state.queries import redacted
+from orch_model.access import privileges
+from orch_model.access.confinement import escalations
 from orch_proto.objects_pb2 import NODE_STATE_READY, Node, NodeStatus, Service, Stack, StackVersion, Task, Volume
 from orch_proto.specs_pb2 import ServiceSpec, StackSpec, VolumeSpec
 from orch_proto.types_pb2 import MOUNT_TYPE_VOLUME

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import pytest
+from tools.defaults_page import PAGE, format_value, page
 
 from orch_proto.defaults import TABLE, Setting, Unit
-from orch_proto.defaults_page import PAGE, format_value, page
 
 
 def test_the_page_is_up_to_date() -> None:

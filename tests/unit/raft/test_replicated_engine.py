@@ -9,13 +9,13 @@ from pathlib import Path
 import pytest
 
 from orch_manager.observability.metrics import ManagerMetrics, RaftObserver
-from orch_model.support import logs
 from orch_raft import driver
 from orch_raft.driver import ReplicatedEngine
 from orch_raft.engine import Member, MembershipAction, MembershipChange, Observer, Role, Suffrage
 from orch_raft.errors import MembershipError, NotLeader, ProposalError, ProposalOutcomeUnknown, ReadUnconfirmed, Removed
 from orch_raft.limits import EngineOptions
 from orch_raft.storage import bootstrap_cluster, prepare_joiner
+from orch_support import loggers
 from unit.raft.counting_machine import CountingMachine
 from unit.raft.memory_network import MemoryNetwork, MemoryTransport
 
@@ -182,7 +182,7 @@ def test_a_new_leader_has_everything_acknowledged(cluster: Cluster) -> None:
 
 def test_lagging_member_installs_snapshot(cluster: Cluster, caplog: pytest.LogCaptureFixture) -> None:
     """A lagging member installs a snapshot despite a failed first attempt, and logs and counts it."""
-    caplog.set_level("INFO", logs.ROOT)
+    caplog.set_level("INFO", loggers.ROOT)
     metrics = ManagerMetrics()
 
     async def body() -> None:

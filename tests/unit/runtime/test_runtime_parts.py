@@ -15,7 +15,7 @@ from orch_runtime.cgroups.v2 import CgroupV2, shares_to_weight
 from orch_runtime.keeper import parse_arguments
 from orch_runtime.signals import signal_number
 from orch_runtime.supervisor.exits import ExitJournal
-from orch_runtime.supervisor.logs import LINE_BYTES, LogFile, split_lines
+from orch_runtime.supervisor.log_writer import LINE_BYTES, LogFile, split_lines
 from orch_runtime.supervisor.usage import network_usage
 
 

@@ -9,12 +9,13 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from tools import access_page
 
 from orch_proto import ca_pb2 as ca
 from orch_proto import control_pb2 as control
 from orch_proto.node_pb2 import ImageRemoveCall, NodeCall, VolumeListCall
 from orch_proto.types_pb2 import ObjectKind
-from orch_rpc import access_page, servers
+from orch_rpc import servers
 from orch_rpc.access import RULES, Callers
 from orch_rpc.audit import AuditEntry
 from orch_rpc.authorization import Authorization, ServerPolicy

@@ -10,7 +10,7 @@ import pytest
 from orch_agent.image_jobs.registry_logins import find_login
 from orch_manager.authorization.scope import StackScope
 from orch_manager.control.quotas import quota_usage
-from orch_model.image_scope import ImageScope
+from orch_model.access.image_scope import ImageScope
 from orch_proto import control_pb2 as control
 from orch_proto import defaults
 from orch_proto.node_pb2 import RegistryLogin

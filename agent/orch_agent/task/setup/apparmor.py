@@ -10,11 +10,11 @@ from pathlib import Path
 
 from orch_agent.errors import TaskFailure
 from orch_kernel.user_namespace import in_user_namespace
-from orch_model.privileges import APPARMOR_PROFILE
-from orch_model.support import logs
+from orch_model.access.privileges import APPARMOR_PROFILE
 from orch_proto import types_pb2 as types
+from orch_support import loggers
 
-log = logs.get("task")
+log = loggers.get("task")
 
 _PARSER_TIMEOUT_S = 60
 

@@ -16,8 +16,8 @@ from typing import Any, Final
 from orch_agent.errors import TaskFailure
 from orch_kernel import KernelError
 from orch_kernel.mounts import open_target
-from orch_model.node_policy import Policy, Rules, how_to_allow
-from orch_model.privileges import BIND, bind_privilege, is_below, normal_path, split_path
+from orch_model.access.node_policy import Policy, Rules, how_to_allow
+from orch_model.access.privileges import BIND, bind_privilege, is_below, normal_path, split_path
 from orch_proto import types_pb2 as types
 from orch_runtime.config.mounts import HIDE_OPTION, NO_SYMLINKS_OPTION
 

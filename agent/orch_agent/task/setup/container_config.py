@@ -16,7 +16,6 @@ from typing import Any, Final
 from orch_agent.errors import TaskFailure
 from orch_agent.task.setup import process
 from orch_images.model import ImageConfig
-from orch_model.support.text import parse_size
 from orch_model.templates.placeholders import NodeFacts, task_hostname
 from orch_proto import defaults
 from orch_proto import objects_pb2 as objects
@@ -29,6 +28,7 @@ from orch_runtime.config.seccomp_profile import UNCONFINED, Host, read_profile, 
 from orch_runtime.errors import InvalidConfig
 from orch_runtime.plan import LogOptions
 from orch_runtime.signals import signal_number
+from orch_support.text import parse_size
 
 CPU_PERIOD_US = 100_000
 _UNLIMITED = (1 << 64) - 1

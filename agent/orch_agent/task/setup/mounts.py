@@ -16,9 +16,9 @@ from orch_agent.volumes.store import VolumeError, VolumeStore
 from orch_images.model import ImageInfo
 from orch_kernel import KernelError
 from orch_kernel.mounts import open_in_root
-from orch_model.docker.task_access import is_api_socket
+from orch_model.access.task_access import is_api_socket
 from orch_model.templates.placeholders import NodeFacts, expand
-from orch_model.volume_drivers import ANONYMOUS_PREFIX, FileSystem, file_system_of
+from orch_model.volumes.drivers import ANONYMOUS_PREFIX, FileSystem, file_system_of
 from orch_proto import objects_pb2 as objects
 from orch_proto import types_pb2 as types
 from orch_runtime.config.mounts import COPY_OPTION, SUBPATH_OPTION

@@ -11,7 +11,7 @@ from orch_agent.errors import TaskFailure
 from orch_agent.id_ranges import RANGE_SIZE, IdShift
 from orch_agent.task.setup.mounts import OciMount
 from orch_kernel.user_namespace import in_user_namespace
-from orch_model.privileges import USERNS_DEFAULT
+from orch_model.access.privileges import USERNS_DEFAULT
 from orch_proto import objects_pb2 as objects
 from orch_proto import types_pb2 as types
 from orch_runtime.config.mounts import IDMAP_OPTION

@@ -9,7 +9,9 @@ from orch_cli.connection import calling, control, daemon
 from orch_cli.errors import CliError
 from orch_cli.local_socket import plain_socket
 from orch_cli.queries import CALL_TIMEOUT_S
+from orch_docker.info import info_document, manager_fields
 from orch_proto.control_pb2 import ClusterInfoRequest, ClusterInfoResponse
+from orch_proto.daemon_pb2 import NodeInfoRequest
 from orch_rpc.errors import OrchError
 
 
@@ -22,9 +24,6 @@ async def cluster_info(host: str) -> ClusterInfoResponse:
 
 async def docker_info(host: str) -> dict[str, Any]:
     """Returns the fields of ``docker info``, also on a node without a manager. A remote host has only the cluster's."""
-    from orch_model.docker.info import info_document, manager_fields
-    from orch_proto.daemon_pb2 import NodeInfoRequest
-
     socket = plain_socket(host)
     if not socket:
         status = await cluster_info(host)

@@ -5,14 +5,18 @@ from __future__ import annotations
 import argparse
 import json
 from collections.abc import Mapping
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
+from orch_cli.commands.cluster.info import cluster_info, docker_info
+from orch_cli.connection import calling, daemon, wait_for_daemon
 from orch_cli.errors import EXIT_OK
 from orch_cli.handler import CommandHandler
 from orch_cli.output.inspection import chosen_template
-
-if TYPE_CHECKING:
-    from orch_proto.control_pb2 import ClusterInfoResponse, RaftMemberStatus
+from orch_cli.output.objects import to_json
+from orch_cli.queries import CALL_TIMEOUT_S, note
+from orch_proto.control_pb2 import ClusterInfoResponse, RaftMemberStatus
+from orch_proto.daemon_pb2 import InitClusterRequest, LeaveClusterRequest, MembershipState, NodeInfoRequest
+from orch_proto.specs_pb2 import ClusterSpec, NetworkDefaults, NodeAvailability, NodeRole, OrchestrationConfig
 
 
 def _configure_init(parser: argparse.ArgumentParser) -> None:
@@ -53,10 +57,6 @@ def _configure_init(parser: argparse.ArgumentParser) -> None:
 
 
 async def _run_init(arguments: argparse.Namespace) -> int:
-    from orch_cli.connection import calling, daemon, wait_for_daemon
-    from orch_cli.queries import CALL_TIMEOUT_S
-    from orch_proto.daemon_pb2 import InitClusterRequest
-    from orch_proto.specs_pb2 import ClusterSpec, NetworkDefaults, NodeAvailability, OrchestrationConfig
 
     pools = [pool for text in arguments.default_addr_pool for pool in text.split(",")]
     network = NetworkDefaults(
@@ -97,9 +97,6 @@ def _configure_leave(parser: argparse.ArgumentParser) -> None:
 
 
 async def _run_leave(arguments: argparse.Namespace) -> int:
-    from orch_cli.connection import calling, daemon
-    from orch_cli.queries import note
-    from orch_proto.daemon_pb2 import LeaveClusterRequest
 
     async with daemon(arguments.host) as stub:
         with calling("leave the cluster"):
@@ -115,9 +112,6 @@ def _configure_info(parser: argparse.ArgumentParser) -> None:
 
 
 async def _run_info(arguments: argparse.Namespace) -> int:
-    from orch_cli.commands.cluster.info import cluster_info, docker_info
-    from orch_cli.output.objects import to_json
-    from orch_cli.queries import note
 
     if template := chosen_template(arguments.format):
         print(template.render(await docker_info(arguments.host)))
@@ -189,12 +183,6 @@ def _counts(counts: Mapping[str, int]) -> str:
 
 async def print_node_info(host: str, *, as_json: bool) -> int:
     """Prints the state of the local node (``orch node info``)."""
-    from orch_cli.connection import calling, daemon
-    from orch_cli.output.objects import to_json
-    from orch_cli.queries import CALL_TIMEOUT_S
-    from orch_proto.daemon_pb2 import MembershipState, NodeInfoRequest
-    from orch_proto.specs_pb2 import NodeRole
-
     async with daemon(host) as stub:
         with calling("query this node's daemon"):
             info = await stub.NodeInfo(NodeInfoRequest(), timeout=CALL_TIMEOUT_S)

@@ -5,8 +5,17 @@ from __future__ import annotations
 import argparse
 from typing import Final
 
+from orch_cli.connection import calling, control
 from orch_cli.errors import EXIT_OK
 from orch_cli.handler import CommandHandler
+from orch_cli.queries import CALL_TIMEOUT_S
+from orch_proto.control_pb2 import (
+    UNLOCK_KEY_ACTION_DISABLE,
+    UNLOCK_KEY_ACTION_LOCK,
+    UNLOCK_KEY_ACTION_ROTATE,
+    UNLOCK_KEY_ACTION_SHOW,
+    UnlockKeyRequest,
+)
 
 _KEY_INSTRUCTIONS: Final = """\
 After a manager restarts, run orch cluster unlock on its host and enter this key:
@@ -25,15 +34,6 @@ def _configure_lock(parser: argparse.ArgumentParser) -> None:
 
 
 async def _run_lock(arguments: argparse.Namespace) -> int:
-    from orch_cli.connection import calling, control
-    from orch_cli.queries import CALL_TIMEOUT_S
-    from orch_proto.control_pb2 import (
-        UNLOCK_KEY_ACTION_DISABLE,
-        UNLOCK_KEY_ACTION_LOCK,
-        UNLOCK_KEY_ACTION_ROTATE,
-        UNLOCK_KEY_ACTION_SHOW,
-        UnlockKeyRequest,
-    )
 
     action = UNLOCK_KEY_ACTION_LOCK
     if arguments.rotate:

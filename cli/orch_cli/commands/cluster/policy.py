@@ -5,17 +5,17 @@ from __future__ import annotations
 import argparse
 from typing import Final
 
+from orch_cli.connection import calling, control
 from orch_cli.errors import EXIT_OK
 from orch_cli.handler import CommandHandler
+from orch_cli.output.listing import table_lines
+from orch_cli.queries import CALL_TIMEOUT_S, nodes_by_id
+from orch_model.access.node_policy import DEFAULT_RULES
+from orch_proto.control_pb2 import ClusterInfoRequest
+from orch_proto.specs_pb2 import PolicyRules
 
 
 async def _run(arguments: argparse.Namespace) -> int:
-    from orch_cli.connection import calling, control
-    from orch_cli.output.listing import table_lines
-    from orch_cli.queries import CALL_TIMEOUT_S, nodes_by_id
-    from orch_model.node_policy import DEFAULT_RULES
-    from orch_proto.control_pb2 import ClusterInfoRequest
-    from orch_proto.specs_pb2 import PolicyRules
 
     async with control(arguments.host) as stub:
         nodes = await nodes_by_id(stub)

@@ -3,18 +3,21 @@
 from __future__ import annotations
 
 import argparse
+import getpass
 import os
 import sys
 from collections.abc import AsyncIterator
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
+from orch_cli.connection import calling, control, daemon
 from orch_cli.errors import EXIT_OK, CliError, UsageError
 from orch_cli.handler import CommandHandler
-from orch_model.support.state_files import replacing
-
-if TYPE_CHECKING:
-    from orch_proto.daemon_pb2 import RestoreClusterRequest
+from orch_proto.control_pb2 import BackupRequest
+from orch_proto.daemon_pb2 import JoinClusterRequest, RecoverClusterRequest, RestoreClusterRequest, UnlockClusterRequest
+from orch_proto.specs_pb2 import NODE_ROLE_MANAGER, NodeAvailability
+from orch_rpc.backups import write_part
+from orch_support.state_files import replacing
 
 _CHUNK_BYTES: Final = 1024 * 1024
 _LONG_CALL_S: Final = 180.0
@@ -44,9 +47,6 @@ def _configure_join(parser: argparse.ArgumentParser) -> None:
 
 
 async def _run_join(arguments: argparse.Namespace) -> int:
-    from orch_cli.connection import calling, daemon
-    from orch_proto.daemon_pb2 import JoinClusterRequest
-    from orch_proto.specs_pb2 import NODE_ROLE_MANAGER, NodeAvailability
 
     token = sys.stdin.readline().strip() if arguments.token == "-" else arguments.token  # noqa: S105 -- not a secret
     request = JoinClusterRequest(
@@ -73,10 +73,6 @@ def _configure_unlock(parser: argparse.ArgumentParser) -> None:
 
 
 async def _run_unlock(arguments: argparse.Namespace) -> int:
-    import getpass
-
-    from orch_cli.connection import calling, daemon
-    from orch_proto.daemon_pb2 import UnlockClusterRequest
 
     key = os.environ.get(_UNLOCK_VARIABLE, "")
     if not key:
@@ -97,8 +93,6 @@ def _configure_recover(parser: argparse.ArgumentParser) -> None:
 
 
 async def _run_recover(arguments: argparse.Namespace) -> int:
-    from orch_cli.connection import calling, daemon
-    from orch_proto.daemon_pb2 import RecoverClusterRequest
 
     if not arguments.force:
         raise UsageError(
@@ -125,9 +119,6 @@ def _configure_backup(parser: argparse.ArgumentParser) -> None:
 
 
 async def _run_backup(arguments: argparse.Namespace) -> int:
-    from orch_cli.connection import calling, control
-    from orch_proto.control_pb2 import BackupRequest
-    from orch_rpc.backups import write_part
 
     path: Path = arguments.file
     try:
@@ -156,10 +147,8 @@ def _configure_restore(parser: argparse.ArgumentParser) -> None:
 
 
 async def _run_restore(arguments: argparse.Namespace) -> int:
-    from orch_cli.connection import calling, daemon
 
     async def chunks() -> AsyncIterator[RestoreClusterRequest]:
-        from orch_proto.daemon_pb2 import RestoreClusterRequest
 
         with arguments.file.open("rb") as stream:
             yield RestoreClusterRequest(

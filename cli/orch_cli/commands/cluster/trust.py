@@ -7,11 +7,29 @@ import asyncio
 import sys
 from typing import TYPE_CHECKING, Final
 
+from orch_cli.commands.context import write_context
+from orch_cli.connection import authority, calling
+from orch_cli.contexts import Context, check_name
 from orch_cli.errors import EXIT_OK, CliError, UsageError
 from orch_cli.handler import CommandHandler
+from orch_cli.output.units import format_time
+from orch_cli.queries import CALL_TIMEOUT_S, note
+from orch_cli.reconnect import retrying
+from orch_compose.syntax.units import parse_duration_ms
+from orch_proto import ca_pb2 as ca
+from orch_proto.ca_pb2 import (
+    ROOT_PHASE_DROPPING,
+    ROOT_PHASE_RENEWING,
+    ROOT_PHASE_STEADY,
+    JoinTokensRequest,
+    RootStatusRequest,
+    RootStatusResponse,
+    RotateRootRequest,
+)
+from orch_rpc.addresses import parse_address
+from orch_rpc.certificates import new_key, new_request
 
 if TYPE_CHECKING:
-    from orch_proto.ca_pb2 import RootStatusResponse
     from orch_proto.ca_pb2_grpc import CAAsyncStub
 
 _POLL_S: Final = 0.5
@@ -26,9 +44,6 @@ def _configure_token(parser: argparse.ArgumentParser) -> None:
 
 
 async def _run_token(arguments: argparse.Namespace) -> int:
-    from orch_cli.connection import authority, calling
-    from orch_cli.queries import CALL_TIMEOUT_S
-    from orch_proto.ca_pb2 import JoinTokensRequest
 
     worker = arguments.role == "worker"
     request = JoinTokensRequest(
@@ -59,9 +74,6 @@ def _configure_ca(parser: argparse.ArgumentParser) -> None:
 
 
 async def _run_ca(arguments: argparse.Namespace) -> int:
-    from orch_cli.connection import authority, calling
-    from orch_cli.queries import CALL_TIMEOUT_S
-    from orch_proto.ca_pb2 import RootStatusRequest, RotateRootRequest
 
     async with authority(arguments.host) as stub:
         if arguments.rotate:
@@ -81,10 +93,6 @@ async def _run_ca(arguments: argparse.Namespace) -> int:
 
 async def _wait_for_rotation(stub: CAAsyncStub, status: RootStatusResponse, *, quiet: bool) -> RootStatusResponse:
     """Reports progress until the rotation finishes, including the nodes that it is waiting for."""
-    from orch_cli.queries import CALL_TIMEOUT_S, note
-    from orch_cli.reconnect import retrying
-    from orch_proto.ca_pb2 import ROOT_PHASE_STEADY, RootStatusRequest
-
     previous = ""
     while status.phase != ROOT_PHASE_STEADY:
         line = "; ".join(_describe(status)[-2:])
@@ -100,8 +108,6 @@ async def _wait_for_rotation(stub: CAAsyncStub, status: RootStatusResponse, *, q
 
 
 def _describe(status: RootStatusResponse) -> list[str]:
-    from orch_cli.output.units import format_time
-    from orch_proto.ca_pb2 import ROOT_PHASE_DROPPING, ROOT_PHASE_RENEWING
 
     done = f"{status.nodes_done} of {status.nodes} nodes"
     phases = {
@@ -148,15 +154,6 @@ def _configure_user(parser: argparse.ArgumentParser) -> None:
 
 
 async def _run_user(arguments: argparse.Namespace) -> int:
-    from orch_cli.commands.context import write_context
-    from orch_cli.connection import authority, calling
-    from orch_cli.contexts import Context, check_name
-    from orch_cli.output.units import format_time
-    from orch_cli.queries import CALL_TIMEOUT_S, note
-    from orch_compose.syntax.units import parse_duration_ms
-    from orch_proto import ca_pb2 as ca
-    from orch_rpc.addresses import parse_address
-    from orch_rpc.certificates import new_key, new_request
 
     try:
         lifetime_ms = parse_duration_ms(arguments.lifetime)

@@ -6,12 +6,16 @@ import argparse
 from typing import Final
 
 from orch_cli.commands.policy_flags import add_policy_flags, apply_policy_flags, has_policy_flags
+from orch_cli.connection import calling, control
 from orch_cli.errors import EXIT_OK, UsageError
 from orch_cli.handler import CommandHandler
+from orch_cli.queries import CALL_TIMEOUT_S
+from orch_compose.syntax.units import parse_duration_ms
+from orch_proto.control_pb2 import ClusterInfoRequest, Spec, UpdateRequest
+from orch_proto.types_pb2 import OBJECT_KIND_CLUSTER
 
 
 def _duration_ms(text: str) -> int:
-    from orch_compose.syntax.units import parse_duration_ms
 
     try:
         return parse_duration_ms(text)
@@ -52,10 +56,6 @@ def _configure_update(parser: argparse.ArgumentParser) -> None:
 
 
 async def _run_update(arguments: argparse.Namespace) -> int:
-    from orch_cli.connection import calling, control
-    from orch_cli.queries import CALL_TIMEOUT_S
-    from orch_proto.control_pb2 import ClusterInfoRequest, Spec, UpdateRequest
-    from orch_proto.types_pb2 import OBJECT_KIND_CLUSTER
 
     settings = (
         arguments.cert_expiry,

@@ -1,27 +1,28 @@
 """``orch image build`` and ``orch build``: builds an image from a Dockerfile.
 
-This module is on the fast path described in `orch_cli.build`, so its imports must stay cheap.
+This module is on the fast path described in `orch_cli.builds`, so its imports must stay cheap.
 """
 
 from __future__ import annotations
 
 import os
 import sys
+from argparse import Namespace
+from collections.abc import Coroutine
+from typing import Any
 
-from orch_cli.build import local
-from orch_cli.build.progress import make_progress
-from orch_cli.build.request import decode_dockerfile, read_bytes
+from orch_cli.builds import local
+from orch_cli.builds.client import Progress
+from orch_cli.builds.progress import make_progress
+from orch_cli.builds.relayed import build_through_manager
+from orch_cli.builds.request import decode_dockerfile, read_bytes
+from orch_cli.builds.ssh import read_agents
+from orch_cli.connection import control
 from orch_cli.errors import EXIT_OK, CliError, UsageError
-from orch_model.build.session import DOCKERFILE_BYTES_MAX
-from orch_model.build.spec import IMAGE, Build, is_remote
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from argparse import Namespace
-    from collections.abc import Coroutine
-    from typing import Any
-
-    from orch_cli.build.client import Progress
+from orch_compose.syntax.short_forms import parse_extra_host
+from orch_compose.syntax.units import parse_size_bytes
+from orch_model.builds.session import DOCKERFILE_BYTES_MAX
+from orch_model.builds.spec import IMAGE, Build, is_remote
 
 _SECRET_BYTES = 500 * 1024
 _SECRETS_BYTES = 2 * 1024 * 1024
@@ -39,8 +40,6 @@ def run(arguments: Namespace) -> int | Coroutine[Any, Any, int]:
 
 
 async def _run_remotely(arguments: Namespace, spec: Build, progress: Progress | None) -> int:
-    from orch_cli.build.relayed import build_through_manager
-    from orch_cli.connection import control
 
     async with control(arguments.host) as stub:
         return _finish(arguments, await build_through_manager(stub, spec, arguments.node, progress))
@@ -107,10 +106,6 @@ def build_spec(arguments: Namespace) -> Build:
 
 def _extra_options(arguments: Namespace) -> dict[str, Any]:
     """Parses the options that need slow imports."""
-    from orch_cli.build.ssh import read_agents
-    from orch_compose.syntax.short_forms import parse_extra_host
-    from orch_compose.syntax.units import parse_size_bytes
-
     try:
         return {
             "agents": read_agents(arguments.ssh),

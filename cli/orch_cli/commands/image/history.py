@@ -7,10 +7,14 @@ import json
 from collections.abc import Iterable, Mapping
 from typing import Any, Final
 
+from orch_cli.connection import control
 from orch_cli.errors import EXIT_OK
 from orch_cli.handler import CommandHandler
 from orch_cli.lookups import call_nodes
 from orch_cli.output.listing import Listing, add_list_options, print_listing
+from orch_cli.output.units import format_ago, format_size, format_time
+from orch_docker.images import history_documents
+from orch_proto.node_pb2 import ImageInspectCall, NodeCall
 
 _HISTORY_COLUMNS: Final = Listing(
     columns=(("CreatedSince", "CREATED"), ("CreatedBy", "CREATED BY"), ("Size", "SIZE"), ("Comment", "COMMENT")),
@@ -27,8 +31,6 @@ def _configure_history(parser: argparse.ArgumentParser) -> None:
 
 
 async def _run_history(arguments: argparse.Namespace) -> int:
-    from orch_cli.connection import control
-    from orch_proto.node_pb2 import ImageInspectCall, NodeCall
 
     async with control(arguments.host) as stub:
         call = NodeCall(image_inspect=ImageInspectCall(reference=arguments.reference))
@@ -41,9 +43,6 @@ async def _run_history(arguments: argparse.Namespace) -> int:
 
 def history_rows(config: Mapping[str, Any], layer_bytes: Iterable[int], *, no_trunc: bool) -> list[dict[str, str]]:
     """Returns a row per history entry, newest first. Layers without an entry are shown as ``<missing>``."""
-    from orch_cli.output.units import format_ago, format_size, format_time
-    from orch_model.docker.images import history_documents
-
     rows = []
     for step in history_documents(config, layer_bytes):
         created_ms = step["Created"] * 1000

@@ -4,19 +4,25 @@ from __future__ import annotations
 
 import argparse
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
-from orch_cli.build import options as build_options
+from orch_cli.builds import options as build_options
 from orch_cli.commands.image import build
 from orch_cli.commands.inspect import run_inspect
+from orch_cli.connection import control
+from orch_cli.deploy.build import tag_image
+from orch_cli.deploy.transfer import send_to_node
 from orch_cli.errors import EXIT_OK, UsageError
 from orch_cli.handler import CommandHandler
 from orch_cli.lookups import call_nodes
 from orch_cli.output.inspection import add_inspect_options
 from orch_cli.output.listing import Listing, add_list_options, natural_key, print_listing, short_id
-
-if TYPE_CHECKING:
-    from orch_proto.node_pb2 import ImagePruneCall, ImageSummary
+from orch_cli.output.units import format_ago, format_size, format_time
+from orch_cli.queries import for_each, get, nodes_by_id
+from orch_compose.syntax.short_forms import image_reference_problem
+from orch_proto.node_pb2 import ImageListCall, ImagePruneCall, ImageRemoveCall, ImageSummary, NodeCall, RelayCall
+from orch_proto.objects_pb2 import Node, NodeState
+from orch_proto.types_pb2 import OBJECT_KIND_NODE
 
 IMAGES: Final = Listing(
     columns=(
@@ -47,8 +53,6 @@ def _configure_ls(parser: argparse.ArgumentParser) -> None:
 
 
 async def _run_ls(arguments: argparse.Namespace) -> int:
-    from orch_cli.connection import control
-    from orch_proto.node_pb2 import ImageListCall, NodeCall
 
     async with control(arguments.host) as stub:
         responses = await call_nodes(stub, NodeCall(image_list=ImageListCall()), arguments.node, "list the images")
@@ -72,8 +76,6 @@ def _split_tag(reference: str) -> tuple[str, str]:
 
 def image_rows(image: ImageSummary, node: str, *, no_trunc: bool) -> list[dict[str, str]]:
     """Returns one row per name of the image, or a single row if it has no name."""
-    from orch_cli.output.units import format_ago, format_size, format_time
-
     rows = []
     tagged = [reference for reference in image.references if "@" not in reference]
     repositories = {reference.rpartition(":")[0] for reference in tagged}
@@ -114,9 +116,6 @@ def _configure_rm(parser: argparse.ArgumentParser) -> None:
 
 
 async def _run_rm(arguments: argparse.Namespace) -> int:
-    from orch_cli.connection import control
-    from orch_cli.queries import for_each
-    from orch_proto.node_pb2 import ImageRemoveCall, NodeCall
 
     async with control(arguments.host) as stub:
 
@@ -138,21 +137,12 @@ def _configure_prune(parser: argparse.ArgumentParser) -> None:
 
 
 async def _run_prune(arguments: argparse.Namespace) -> int:
-    from orch_proto.node_pb2 import ImagePruneCall
 
     return await prune_nodes(arguments, [ImagePruneCall(all=arguments.all)], "remove unused images")
 
 
 async def prune_nodes(arguments: argparse.Namespace, prune_calls: Sequence[ImagePruneCall], action: str) -> int:
     """Runs the prune calls on one node or on all ready nodes, and prints what was removed."""
-    from orch_cli.connection import control
-    from orch_cli.deploy.transfer import send_to_node
-    from orch_cli.output.units import format_size
-    from orch_cli.queries import for_each, get, nodes_by_id
-    from orch_proto.node_pb2 import RelayCall
-    from orch_proto.objects_pb2 import Node, NodeState
-    from orch_proto.types_pb2 import OBJECT_KIND_NODE
-
     freed: list[int] = []
     async with control(arguments.host) as stub:
         if arguments.node:
@@ -188,7 +178,6 @@ def _configure_prune_cache(parser: argparse.ArgumentParser) -> None:
 
 
 async def _run_prune_cache(arguments: argparse.Namespace) -> int:
-    from orch_proto.node_pb2 import ImagePruneCall
 
     return await prune_nodes(arguments, [ImagePruneCall(only_build_cache=True)], "remove the build cache")
 
@@ -200,9 +189,6 @@ def _configure_tag(parser: argparse.ArgumentParser) -> None:
 
 
 async def _run_tag(arguments: argparse.Namespace) -> int:
-    from orch_cli.connection import control
-    from orch_cli.deploy.build import tag_image
-    from orch_compose.syntax.short_forms import image_reference_problem
 
     if problem := image_reference_problem(arguments.target):
         raise UsageError(f"{arguments.target!r} is not a valid image name", problem, "use name:tag")

@@ -8,15 +8,28 @@ import sys
 import tempfile
 from collections.abc import Iterator
 from pathlib import Path
-from typing import TYPE_CHECKING, BinaryIO, Final
+from typing import BinaryIO, Final
 
+from orch_cli.connection import control
+from orch_cli.deploy.delivery import deliver_image, tagged_last
+from orch_cli.deploy.transfer import send_to_node
 from orch_cli.errors import EXIT_ERROR, EXIT_OK, CliError, UsageError
 from orch_cli.handler import CommandHandler
 from orch_cli.lookups import call_nodes
+from orch_cli.output.transfers import TransferDisplay
+from orch_compose.syntax.short_forms import image_reference_problem
 from orch_proto import defaults
-
-if TYPE_CHECKING:
-    from orch_proto.node_pb2 import ImageSummary, RelayCall
+from orch_proto.node_pb2 import (
+    ImageImportCall,
+    ImageInspectCall,
+    ImageLoadCall,
+    ImagePullCall,
+    ImagePushCall,
+    ImageSaveCall,
+    ImageSummary,
+    NodeCall,
+    RelayCall,
+)
 
 # ---- pull, push --------------------------------------------------------------------------------------------
 
@@ -34,8 +47,6 @@ def _configure_pull(parser: argparse.ArgumentParser) -> None:
 
 
 async def _run_pull(arguments: argparse.Namespace) -> int:
-    from orch_compose.syntax.short_forms import image_reference_problem
-    from orch_proto.node_pb2 import ImagePullCall, RelayCall
 
     if problem := image_reference_problem(arguments.reference):
         raise UsageError(f"{arguments.reference!r} is not a valid image name", problem, "use name:tag")
@@ -55,8 +66,6 @@ def _configure_push(parser: argparse.ArgumentParser) -> None:
 
 
 async def _run_push_to_cluster(arguments: argparse.Namespace) -> int:
-    from orch_cli.connection import control
-    from orch_cli.deploy.delivery import deliver_image
 
     async with control(arguments.host) as stub:
         delivered = await deliver_image(stub, arguments.reference, node=arguments.node, quiet=arguments.quiet)
@@ -69,8 +78,6 @@ async def _run_push_to_cluster(arguments: argparse.Namespace) -> int:
 async def _run_push(arguments: argparse.Namespace) -> int:
     if arguments.to_cluster:
         return await _run_push_to_cluster(arguments)
-    from orch_cli.connection import control
-    from orch_proto.node_pb2 import ImageInspectCall, ImagePushCall, NodeCall, RelayCall
 
     action = f"push {arguments.reference}"
     async with control(arguments.host) as stub:
@@ -98,10 +105,6 @@ def _configure_save(parser: argparse.ArgumentParser) -> None:
 
 
 async def _run_save(arguments: argparse.Namespace) -> int:
-    from orch_cli.connection import control
-    from orch_cli.deploy.delivery import tagged_last
-    from orch_cli.deploy.transfer import send_to_node
-    from orch_proto.node_pb2 import ImageInspectCall, ImageSaveCall, NodeCall, RelayCall
 
     action = f"save {' '.join(arguments.references)}"
     if not arguments.output and sys.stdout.isatty():
@@ -173,7 +176,6 @@ def _configure_load(parser: argparse.ArgumentParser) -> None:
 
 
 async def _run_load(arguments: argparse.Namespace) -> int:
-    from orch_proto.node_pb2 import ImageLoadCall, RelayCall
 
     path = arguments.input or arguments.archive or "-"
     stream = _open(path)
@@ -206,7 +208,6 @@ def _configure_import(parser: argparse.ArgumentParser) -> None:
 
 
 async def _run_import(arguments: argparse.Namespace) -> int:
-    from orch_proto.node_pb2 import ImageImportCall, RelayCall
 
     stream = _open(arguments.archive)
     call = RelayCall(
@@ -222,9 +223,6 @@ async def _run_import(arguments: argparse.Namespace) -> int:
 async def _send(
     arguments: argparse.Namespace, call: RelayCall, chunks: Iterator[bytes], action: str
 ) -> list[ImageSummary]:
-    from orch_cli.connection import control
-    from orch_cli.deploy.transfer import send_to_node
-    from orch_cli.output.transfers import TransferDisplay
 
     display = TransferDisplay(sys.stderr, quiet=arguments.quiet)
     async with control(arguments.host) as stub:

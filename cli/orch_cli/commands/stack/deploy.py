@@ -3,13 +3,24 @@
 from __future__ import annotations
 
 import argparse
+import asyncio
 import getpass
+import json
 import os
 import sys
 import time
 from typing import TYPE_CHECKING, Final
 
 from orch_cli.commands.stack.files import add_file_options, read_files
+from orch_cli.connection import calling, control
+from orch_cli.deploy.build import build_images, needed_builds
+from orch_cli.deploy.convergence import ServiceConvergence
+from orch_cli.deploy.plan import format_plan
+from orch_cli.deploy.progress import make_progress
+from orch_cli.deploy.pruning import wait_for_removal, wait_removed
+from orch_cli.deploy.registry_auth import add_credentials
+from orch_cli.deploy.wait import WaitResult, wait_converged
+from orch_cli.deploy.watch import stack_filter
 from orch_cli.errors import (
     EXIT_OK,
     EXIT_PLAN_ERROR,
@@ -21,14 +32,33 @@ from orch_cli.errors import (
     format_error,
 )
 from orch_cli.handler import CommandHandler
+from orch_cli.output.listing import table_lines
+from orch_cli.output.objects import to_json
+from orch_cli.output.publishing import publishing_lines
+from orch_cli.output.units import format_elapsed
 from orch_compose.loader import LoadedStack, load_stack
 from orch_compose.stack_name import NameSource
+from orch_compose.syntax.report import ComposeError
 from orch_compose.syntax.units import parse_duration_ms
+from orch_model.limits import stack_size_problems
+from orch_model.services.modes import JOB_MODES
 from orch_proto import defaults
+from orch_proto.control_pb2 import (
+    CHANGE_KIND_CREATE,
+    CHANGE_KIND_NONE,
+    CHANGE_KIND_REMOVE,
+    CHANGE_KIND_REPLACE,
+    CHANGE_KIND_UPDATE,
+    ApplyStackRequest,
+    ApplyStackResponse,
+    LogsRequest,
+    ObjectChange,
+)
+from orch_proto.node_pb2 import LogsOptions
+from orch_proto.types_pb2 import ObjectKind
+from orch_rpc.errors import InvalidArgument, OrchError, OutcomeUnknown, Unavailable
 
 if TYPE_CHECKING:
-    from orch_cli.deploy.wait import WaitResult
-    from orch_proto.control_pb2 import ApplyStackRequest, ApplyStackResponse, ObjectChange
     from orch_proto.control_pb2_grpc import ControlAsyncStub
 
 SOURCE_BYTES: Final = 256 * 1024  # larger stack files are not stored in the history
@@ -88,14 +118,11 @@ def _load(arguments: argparse.Namespace) -> LoadedStack:
     if arguments.monitor:
         _set_default_monitor(stack, arguments.monitor)
     if arguments.with_registry_auth:
-        from orch_cli.deploy.registry_auth import add_credentials
-
         add_credentials(stack.spec)
     return stack
 
 
 def _set_default_monitor(stack: LoadedStack, duration: str) -> None:
-    from orch_model.modes import JOB_MODES
 
     try:
         period_ms = parse_duration_ms(duration)
@@ -132,18 +159,11 @@ async def run_deploy(arguments: argparse.Namespace) -> int:
     started = time.monotonic()
     timeout_s = parse_timeout_s(arguments.timeout)
     stack = _load(arguments)
-    from orch_cli.connection import control
 
     async with control(arguments.host) as stub:
-        from orch_cli.deploy.naming import check_directory_stack
-        from orch_cli.deploy.pruning import wait_for_removal
-
-        await check_directory_stack(stub, stack)
         if stack.name_source is not NameSource.COMMAND_LINE and not arguments.quiet:
             print(f"Deploying stack {stack.spec.name} (from {stack.name_source})", flush=True)
         if stack.builds:
-            from orch_cli.deploy.build import build_images
-
             await build_images(stub, arguments.host, stack.builds, always=arguments.build, quiet=arguments.quiet)
         request = _request(stack, arguments)
         await wait_for_removal(stub, stack.spec, started + timeout_s)
@@ -155,9 +175,6 @@ async def run_deploy(arguments: argparse.Namespace) -> int:
 
 
 def _request(stack: LoadedStack, arguments: argparse.Namespace) -> ApplyStackRequest:
-    from orch_model.limits import stack_size_problems
-    from orch_proto.control_pb2 import ApplyStackRequest
-    from orch_rpc.errors import InvalidArgument
 
     # The manager checks this too, but a much larger request would not reach it.
     for problem in stack_size_problems(stack.spec):
@@ -186,11 +203,6 @@ async def _apply(stub: ControlAsyncStub, request: ApplyStackRequest, deadline: f
 
     Retrying is safe: applying is idempotent, and the request ID keeps a job from running twice.
     """
-    import asyncio
-
-    from orch_cli.connection import calling
-    from orch_rpc.errors import OutcomeUnknown, Unavailable
-
     pause_s = 0.05
     reported = False
     give_up = min(deadline, time.monotonic() + APPLY_TIMEOUT_S)
@@ -209,12 +221,6 @@ async def _apply(stub: ControlAsyncStub, request: ApplyStackRequest, deadline: f
 
 
 def _print_changes(name: str, response: ApplyStackResponse) -> None:
-    from orch_proto.control_pb2 import (
-        CHANGE_KIND_CREATE,
-        CHANGE_KIND_REMOVE,
-        CHANGE_KIND_REPLACE,
-        CHANGE_KIND_UPDATE,
-    )
 
     for warning in response.warnings:
         print(f"warning: {warning}", file=sys.stderr)
@@ -245,7 +251,6 @@ def _order(change: ObjectChange) -> tuple[int, str]:
 
 
 def _kind(change: ObjectChange) -> str:
-    from orch_proto.types_pb2 import ObjectKind
 
     return ObjectKind.Name(change.kind).removeprefix("OBJECT_KIND_").lower()
 
@@ -259,9 +264,6 @@ async def _wait(
     timeout_s: float,
     started: float,
 ) -> int:
-    from orch_cli.deploy.progress import make_progress
-    from orch_cli.deploy.wait import wait_converged
-    from orch_cli.deploy.watch import stack_filter
 
     name = stack.spec.name
     names = frozenset(service.annotations.name for service in stack.spec.services)
@@ -285,8 +287,6 @@ async def _wait(
     if outcome.status != EXIT_OK:
         await _explain(stub, outcome, name, timeout_s)
     elif arguments.prune:
-        from orch_cli.deploy.pruning import wait_removed
-
         deadline = min(started + timeout_s, time.monotonic() + defaults.DEPLOY_PRUNE_WAIT_MS / 1000)
         if left := await wait_removed(stub, response.changes, deadline):
             print(f"warning: still in use, and will be removed later: {', '.join(left)}", file=sys.stderr)
@@ -294,9 +294,6 @@ async def _wait(
 
 
 def _print_summary(outcome: WaitResult, stack: str) -> None:
-    from orch_cli.output.listing import table_lines
-    from orch_cli.output.publishing import publishing_lines
-    from orch_cli.output.units import format_elapsed
 
     rows = [
         [
@@ -319,8 +316,6 @@ def _print_summary(outcome: WaitResult, stack: str) -> None:
 
 async def _explain(stub: ControlAsyncStub, outcome: WaitResult, stack: str, timeout_s: float) -> None:
     """Prints why a deploy failed, with the last output of the failing tasks."""
-    from orch_cli.deploy.convergence import ServiceConvergence
-
     failing = [service for service in outcome.services if service.verdict is not ServiceConvergence.CONVERGED]
     for service in failing[:10]:
         if service.failing_task:
@@ -342,11 +337,6 @@ async def _explain(stub: ControlAsyncStub, outcome: WaitResult, stack: str, time
 
 async def print_last_lines(stub: ControlAsyncStub, task_id: str, name: str) -> None:
     """Prints the last output of a failed task."""
-    from orch_cli.connection import calling
-    from orch_proto.control_pb2 import LogsRequest
-    from orch_proto.node_pb2 import LogsOptions
-    from orch_rpc.errors import OrchError
-
     request = LogsRequest(targets=[task_id], options=LogsOptions(tail_lines=LOG_LINES, stdout=True, stderr=True))
     lines: list[str] = []
     try:
@@ -372,8 +362,6 @@ async def print_last_lines(stub: ControlAsyncStub, task_id: str, name: str) -> N
 async def _plan_request(stub: ControlAsyncStub, stack: LoadedStack, arguments: argparse.Namespace) -> ApplyStackRequest:
     request = _request(stack, arguments)
     if stack.builds:
-        from orch_cli.deploy.build import needed_builds
-
         builds = await needed_builds(stub, stack.builds, always=arguments.build)
         request.images_to_build.extend(build.image for build in builds)
     return request
@@ -381,17 +369,10 @@ async def _plan_request(stub: ControlAsyncStub, stack: LoadedStack, arguments: a
 
 async def run_plan(arguments: argparse.Namespace) -> int:
     """Shows what a deploy would change. The exit status is 0 for no changes, 1 for changes and 255 for an error."""
-    from orch_cli.connection import calling, control
-    from orch_compose.syntax.report import ComposeError
-
     try:
         stack = _load(arguments)
         async with control(arguments.host) as stub:
-            from orch_cli.deploy.naming import check_directory_stack
-            from orch_rpc.errors import OrchError
-
             try:
-                await check_directory_stack(stub, stack)
                 request = await _plan_request(stub, stack, arguments)
                 with calling(f"plan the stack {stack.spec.name}"):
                     response = await stub.PlanStack(request, timeout=APPLY_TIMEOUT_S)
@@ -408,16 +389,9 @@ async def run_plan(arguments: argparse.Namespace) -> int:
     for warning in response.warnings:
         print(f"warning: {warning}", file=sys.stderr)
     if arguments.format == "json":
-        import json
-
-        from orch_cli.output.objects import to_json
-
         print(json.dumps(to_json(response), indent=4, ensure_ascii=False))
     else:
-        from orch_cli.deploy.plan import format_plan
-
         print("\n".join(format_plan(stack.spec.name, response)))
-    from orch_proto.control_pb2 import CHANGE_KIND_NONE
 
     return 1 if any(change.change != CHANGE_KIND_NONE for change in response.changes) else EXIT_OK
 

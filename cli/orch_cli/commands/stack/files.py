@@ -5,13 +5,12 @@ from __future__ import annotations
 import argparse
 import os
 import sys
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from orch_cli.errors import CliError, UsageError
+from orch_compose.loader import LoadOptions, SourceFile, read_from_disk
+from orch_compose.syntax.encoding import decode
 from orch_proto import defaults
-
-if TYPE_CHECKING:
-    from orch_compose.loader import LoadOptions, SourceFile
 
 DEFAULT_FILES: Final = (
     "stack.yml",
@@ -66,8 +65,6 @@ def read_files(arguments: argparse.Namespace) -> tuple[list[SourceFile], LoadOpt
         UsageError: no file was found, or the stack name is ambiguous.
         CliError: a file cannot be read.
     """
-    from orch_compose.loader import LoadOptions
-
     paths = [path for item in arguments.compose_file for path in item.split(",") if path]
     stack = arguments.stack
     words = list(arguments.words)
@@ -97,8 +94,6 @@ def read_files(arguments: argparse.Namespace) -> tuple[list[SourceFile], LoadOpt
 
 
 def _read(path: str) -> SourceFile:
-    from orch_compose.loader import SourceFile, read_from_disk
-    from orch_compose.syntax.encoding import decode
 
     try:
         if path == "-":

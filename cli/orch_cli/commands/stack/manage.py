@@ -6,20 +6,38 @@ import argparse
 import json
 import sys
 import time
+from contextlib import aclosing
 from typing import TYPE_CHECKING, Any, Final
+
+import yaml
 
 from orch_cli.commands.inspect import run_inspect
 from orch_cli.commands.stack.files import add_file_options, read_files
-from orch_cli.deferred_imports import preload
+from orch_cli.connection import calling, control
+from orch_cli.deploy.watch import StackState, follow, stack_filter
 from orch_cli.errors import EXIT_ERROR, EXIT_OK, EXIT_TIMEOUT, CliError, format_error
 from orch_cli.handler import CommandHandler
 from orch_cli.output.inspection import add_inspect_options
 from orch_cli.output.listing import Listing, add_list_options, natural_key, print_listing
+from orch_cli.output.services import SERVICE_FILTERS, SERVICES, service_rows
+from orch_cli.output.tasks import TASK_FILTERS, TASKS, task_rows
+from orch_cli.output.units import format_ago
+from orch_cli.queries import CALL_TIMEOUT_S, fetch, get, nodes_by_id, note, parse_filters
+from orch_compose.loader import build_stack, load_model
+from orch_compose.syntax.nodes import to_plain
+from orch_proto.control_pb2 import Filter, RemoveStackRequest
+from orch_proto.objects_pb2 import Service, Stack, Task
+from orch_proto.types_pb2 import (
+    OBJECT_KIND_SERVICE,
+    OBJECT_KIND_STACK,
+    OBJECT_KIND_TASK,
+    OBJECT_KIND_VOLUME,
+    ObjectKind,
+)
+from orch_rpc.errors import NotFound, OrchError
 
 if TYPE_CHECKING:
-    from orch_proto.control_pb2 import Filter
     from orch_proto.control_pb2_grpc import ControlAsyncStub
-    from orch_proto.objects_pb2 import Stack
 
 STACKS: Final = Listing(
     columns=(("Name", "NAME"), ("Services", "SERVICES")),
@@ -47,11 +65,6 @@ def _configure_ls(parser: argparse.ArgumentParser) -> None:
 
 
 async def _run_ls(arguments: argparse.Namespace) -> int:
-    from orch_cli.connection import control
-    from orch_cli.output.units import format_ago
-    from orch_cli.queries import fetch
-    from orch_proto.objects_pb2 import Stack
-    from orch_proto.types_pb2 import OBJECT_KIND_STACK
 
     async with control(arguments.host) as stub:
         stacks = await fetch(stub, OBJECT_KIND_STACK)
@@ -78,10 +91,6 @@ async def _run_ls(arguments: argparse.Namespace) -> int:
 
 
 async def _find(stub: ControlAsyncStub, name: str) -> Stack | None:
-    from orch_cli.queries import get
-    from orch_proto.objects_pb2 import Stack
-    from orch_proto.types_pb2 import OBJECT_KIND_STACK
-    from orch_rpc.errors import NotFound
 
     try:
         stack = await get(stub, OBJECT_KIND_STACK, name)
@@ -92,7 +101,6 @@ async def _find(stub: ControlAsyncStub, name: str) -> Stack | None:
 
 
 def _stack_filter(stack: Stack) -> Filter:
-    from orch_proto.control_pb2 import Filter
 
     return Filter(key="stack", values=[stack.id, stack.annotations.name])
 
@@ -104,11 +112,6 @@ def _configure_ps(parser: argparse.ArgumentParser) -> None:
 
 
 async def _run_ps(arguments: argparse.Namespace) -> int:
-    from orch_cli.connection import control
-    from orch_cli.output.tasks import TASK_FILTERS, TASKS, task_rows
-    from orch_cli.queries import fetch, nodes_by_id, parse_filters
-    from orch_proto.objects_pb2 import Task
-    from orch_proto.types_pb2 import OBJECT_KIND_TASK
 
     filters = parse_filters(arguments.filter, TASK_FILTERS)
     async with control(arguments.host) as stub:
@@ -132,11 +135,6 @@ def _configure_services(parser: argparse.ArgumentParser) -> None:
 
 
 async def _run_services(arguments: argparse.Namespace) -> int:
-    from orch_cli.connection import control
-    from orch_cli.output.services import SERVICE_FILTERS, SERVICES, service_rows
-    from orch_cli.queries import fetch, note, parse_filters
-    from orch_proto.objects_pb2 import Service, Task
-    from orch_proto.types_pb2 import OBJECT_KIND_SERVICE, OBJECT_KIND_TASK
 
     filters = parse_filters(arguments.filter, SERVICE_FILTERS)
     async with control(arguments.host) as stub:
@@ -162,9 +160,6 @@ def _configure_rm(parser: argparse.ArgumentParser) -> None:
 
 
 async def _run_rm(arguments: argparse.Namespace) -> int:
-    from orch_cli.connection import control
-    from orch_cli.queries import note
-    from orch_rpc.errors import NotFound, OrchError
 
     status = EXIT_OK
     async with control(arguments.host) as stub:
@@ -181,11 +176,6 @@ async def _run_rm(arguments: argparse.Namespace) -> int:
 
 async def _remove(stub: ControlAsyncStub, name: str, *, detach: bool) -> int:
     """Removes a stack and, unless detached, waits for the removal to finish."""
-    from orch_cli.connection import calling
-    from orch_cli.queries import CALL_TIMEOUT_S, note
-    from orch_proto.control_pb2 import RemoveStackRequest
-    from orch_proto.types_pb2 import OBJECT_KIND_VOLUME, ObjectKind
-
     started = time.monotonic()
     stack = await _find(stub, name)
     with calling(f"remove the stack {name}"):
@@ -213,10 +203,6 @@ async def _remove(stub: ControlAsyncStub, name: str, *, detach: bool) -> int:
 
 async def _wait_removed(stub: ControlAsyncStub, name: str, stack_id: str, deadline: float) -> int:
     """Waits until the stack and its tasks are gone. Returns the number of tasks that remain."""
-    from contextlib import aclosing
-
-    from orch_cli.deploy.watch import StackState, follow, stack_filter
-
     state = StackState(name)
     async with aclosing(follow(stub, state, [stack_filter(stack_id, name)], deadline)) as changes:
         async for _ in changes:
@@ -239,12 +225,6 @@ def _configure_config(parser: argparse.ArgumentParser) -> None:
 
 def _run_config(arguments: argparse.Namespace) -> int:
     """Validates the stack files and prints the merged, interpolated result."""
-    preload("yaml", "orch_compose.loader", "orch_compose.service.spec")
-    import yaml
-
-    from orch_compose.loader import build_stack, load_model
-    from orch_compose.syntax.nodes import to_plain
-
     files, options = read_files(arguments)
     model = load_model(files, options)
     loaded = build_stack(model, "", check_only=True)
@@ -289,8 +269,6 @@ def _configure_history(parser: argparse.ArgumentParser) -> None:
 
 
 async def _run_history(arguments: argparse.Namespace) -> int:
-    from orch_cli.connection import control
-    from orch_cli.output.units import format_ago
 
     async with control(arguments.host) as stub:
         stack = await _find(stub, arguments.stack)
@@ -313,7 +291,7 @@ async def _run_history(arguments: argparse.Namespace) -> int:
 
 LS: Final = CommandHandler(_configure_ls, _run_ls)
 PS: Final = CommandHandler(_configure_ps, _run_ps)
-SERVICES: Final = CommandHandler(_configure_services, _run_services)
+LIST_SERVICES: Final = CommandHandler(_configure_services, _run_services)
 RM: Final = CommandHandler(_configure_rm, _run_rm)
 CONFIG: Final = CommandHandler(_configure_config, _run_config)
 INSPECT: Final = CommandHandler(_configure_inspect, run_inspect)

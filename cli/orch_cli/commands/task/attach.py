@@ -7,7 +7,14 @@ import asyncio
 from contextlib import ExitStack
 from typing import Final
 
+from orch_cli.connection import control
+from orch_cli.containers.keys import DetachKeys, parse_keys
+from orch_cli.containers.session import AttachSession, forward_output
+from orch_cli.containers.stream import task_stream
+from orch_cli.containers.terminal import forwarding_signals, terminal_size
 from orch_cli.handler import CommandHandler
+from orch_proto.control_pb2 import ExecStart
+from orch_proto.node_pb2 import AttachCall, RelayCall, RelayInput
 
 
 def _configure(parser: argparse.ArgumentParser) -> None:
@@ -24,13 +31,6 @@ def _configure(parser: argparse.ArgumentParser) -> None:
 
 
 async def _run(arguments: argparse.Namespace) -> int:
-    from orch_cli.connection import control
-    from orch_cli.containers.keys import DetachKeys, parse_keys
-    from orch_cli.containers.session import AttachSession, forward_output
-    from orch_cli.containers.stream import task_stream
-    from orch_cli.containers.terminal import forwarding_signals, terminal_size
-    from orch_proto.control_pb2 import ExecStart
-    from orch_proto.node_pb2 import AttachCall, RelayCall, RelayInput
 
     keys = DetachKeys(parse_keys(arguments.detach_keys))
     rows, columns = terminal_size()

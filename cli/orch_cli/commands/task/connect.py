@@ -5,15 +5,15 @@ from __future__ import annotations
 import argparse
 from typing import Final
 
+from orch._standalone.container import find_standalone
+from orch._standalone.networks import set_attachment
 from orch_cli.connection import control
 from orch_cli.errors import EXIT_OK
 from orch_cli.handler import CommandHandler
 from orch_cli.queries import get, note
-from orch_model.modes import is_standalone
+from orch_model.services.modes import is_standalone
 from orch_proto.objects_pb2 import Network, Service
 from orch_proto.types_pb2 import OBJECT_KIND_NETWORK, OBJECT_KIND_SERVICE, NetworkAttachmentConfig
-from orch_rpc.standalone.container import find_standalone
-from orch_rpc.standalone.networks import set_attachment
 
 
 def _configure_targets(parser: argparse.ArgumentParser) -> None:

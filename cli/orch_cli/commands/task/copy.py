@@ -8,11 +8,20 @@ import os
 import sys
 from typing import TYPE_CHECKING, Final, NamedTuple
 
+from orch_cli.connection import calling, control
+from orch_cli.containers.archive import Unpacker, UnsafeArchiveError, is_local_directory, pack, source_name
+from orch_cli.containers.stream import TaskStream, task_stream
 from orch_cli.errors import EXIT_OK, UsageError
 from orch_cli.handler import CommandHandler
+from orch_cli.output.units import format_size
+from orch_cli.queries import note
+from orch_proto import defaults
+from orch_proto.control_pb2 import ExecStart, ReportRefusalRequest
+from orch_proto.node_pb2 import CopyInCall, CopyOutCall, RelayCall, RelayInput
+from orch_rpc.errors import OrchError
+from orch_support.text import base_name
 
 if TYPE_CHECKING:
-    from orch_cli.containers.stream import TaskStream
     from orch_proto.control_pb2_grpc import ControlAsyncStub
 
 _FRAME_BYTES = 128 * 1024
@@ -55,8 +64,6 @@ async def _run(arguments: argparse.Namespace) -> int:
             raise UsageError(
                 "the path is missing", "expected one after the colon", f"use {location.target or 'web.1'}:/path"
             )
-    from orch_cli.connection import control
-    from orch_cli.output.units import format_size
 
     async with control(arguments.host) as stub:
         if source.target:
@@ -74,11 +81,6 @@ async def _run(arguments: argparse.Namespace) -> int:
 async def _copy_out(
     stub: ControlAsyncStub, source: CopyLocation, destination: str, arguments: argparse.Namespace
 ) -> int:
-    from orch_cli.containers.archive import Unpacker, UnsafeArchiveError
-    from orch_cli.containers.stream import task_stream
-    from orch_model.support.text import base_name
-    from orch_proto.control_pb2 import ExecStart
-    from orch_proto.node_pb2 import CopyOutCall, RelayCall
 
     if destination == "-" and sys.stdout.isatty():
         raise UsageError(
@@ -131,12 +133,6 @@ async def _copy_out(
 
 async def _report_refusal(stub: ControlAsyncStub, source: CopyLocation, reason: str) -> None:
     """Adds a refused copy to the audit log, or warns if that fails."""
-    from orch_cli.connection import calling
-    from orch_cli.queries import note
-    from orch_proto import defaults
-    from orch_proto.control_pb2 import ReportRefusalRequest
-    from orch_rpc.errors import OrchError
-
     # The reason quotes file names from the node, which may be huge or invalid UTF-8.
     reason = reason[: defaults.AUDIT_TEXT_CHARACTERS].encode(errors="replace").decode()
     request = ReportRefusalRequest(object=f"copy from {source.target}:{source.path}", reason=reason)
@@ -169,10 +165,6 @@ def _write_all(descriptor: int, data: bytes) -> None:
 async def _copy_in(
     stub: ControlAsyncStub, source: str, destination: CopyLocation, arguments: argparse.Namespace
 ) -> int:
-    from orch_cli.containers.archive import is_local_directory, source_name
-    from orch_cli.containers.stream import task_stream
-    from orch_proto.control_pb2 import ExecStart
-    from orch_proto.node_pb2 import CopyInCall, RelayCall
 
     follow = arguments.follow_link or source.endswith("/")
     is_directory = source != "-" and is_local_directory(source, follow_link=follow)
@@ -190,10 +182,6 @@ async def _copy_in(
 
 async def _feed(stream: TaskStream, source: str, name: str, *, follow_link: bool) -> int:
     """Sends an archive of a local path, or standard input, once the node is ready. Returns its size in bytes."""
-    from orch_cli.containers.archive import pack
-    from orch_cli.queries import note
-    from orch_proto.node_pb2 import RelayInput
-
     copied = 0
     reader, writer = os.pipe()
 

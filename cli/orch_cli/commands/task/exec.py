@@ -8,15 +8,17 @@ import os
 import signal
 import sys
 from contextlib import ExitStack
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
+from orch_cli.connection import control
+from orch_cli.containers.keys import DetachKeys, parse_keys
+from orch_cli.containers.session import forward_input, forward_output, send_size
+from orch_cli.containers.stream import TaskStream, task_stream
+from orch_cli.containers.terminal import forwarding_signals, on_resize, raw_terminal, terminal_size, write_output
 from orch_cli.errors import EXIT_OK, UsageError
 from orch_cli.handler import CommandHandler
-
-if TYPE_CHECKING:
-    from orch_cli.containers.keys import DetachKeys
-    from orch_cli.containers.stream import TaskStream
-    from orch_proto.node_pb2 import ExecCall
+from orch_proto.control_pb2 import ExecStart
+from orch_proto.node_pb2 import ExecCall, RelayInput
 
 #: The client gives up on a command that has ignored this many Ctrl-C presses.
 _MAX_INTERRUPTS = 3
@@ -55,12 +57,6 @@ async def _run_exec(arguments: argparse.Namespace) -> int:
             "it must be an absolute path in the container",
             "start it with /",
         )
-    from orch_cli.connection import control
-    from orch_cli.containers.keys import DetachKeys, parse_keys
-    from orch_cli.containers.stream import task_stream
-    from orch_cli.containers.terminal import terminal_size
-    from orch_proto.control_pb2 import ExecStart
-    from orch_proto.node_pb2 import ExecCall
 
     keys = DetachKeys(parse_keys(arguments.detach_keys))
     rows, columns = terminal_size() if arguments.tty else (0, 0)
@@ -98,9 +94,6 @@ def _term_variable(arguments: argparse.Namespace) -> list[str]:
 
 async def _run_detached(stream: TaskStream) -> int:
     """Waits for the command to start, then detaches."""
-    from orch_cli.containers.terminal import write_output
-    from orch_proto.node_pb2 import RelayInput
-
     status = EXIT_OK
     async for output in stream.outputs():
         which = output.WhichOneof("output")
@@ -115,10 +108,6 @@ async def _run_detached(stream: TaskStream) -> int:
 
 async def _run_attached(stream: TaskStream, call: ExecCall, keys: DetachKeys) -> int:
     """Forwards input, output and signals until the command exits or the user detaches."""
-    from orch_cli.containers.session import forward_input, forward_output, send_size
-    from orch_cli.containers.terminal import forwarding_signals, on_resize, raw_terminal
-    from orch_proto.node_pb2 import RelayInput
-
     with ExitStack() as stack:
         if call.tty and os.isatty(0):
             stack.enter_context(on_resize(lambda: send_size(stream)))
@@ -147,7 +136,6 @@ class _SignalForwarder:
         self._task = asyncio.current_task()
 
     def forward(self, number: int) -> None:
-        from orch_proto.node_pb2 import RelayInput
 
         self._interrupts += number == signal.SIGINT
         if self._interrupts >= _MAX_INTERRUPTS and self._task is not None:

@@ -6,10 +6,15 @@ import argparse
 from typing import Final
 
 from orch_cli.commands.inspect import run_inspect
+from orch_cli.connection import control
 from orch_cli.errors import EXIT_OK
 from orch_cli.handler import CommandHandler
 from orch_cli.output.inspection import add_inspect_options
 from orch_cli.output.listing import add_list_options, print_listing
+from orch_cli.output.tasks import TASK_FILTERS, TASKS, task_rows
+from orch_cli.queries import fetch, nodes_by_id, parse_filters
+from orch_proto.objects_pb2 import Task
+from orch_proto.types_pb2 import OBJECT_KIND_TASK, TaskState
 
 
 def _configure_ls(parser: argparse.ArgumentParser) -> None:
@@ -19,11 +24,6 @@ def _configure_ls(parser: argparse.ArgumentParser) -> None:
 
 
 async def _run_ls(arguments: argparse.Namespace) -> int:
-    from orch_cli.connection import control
-    from orch_cli.output.tasks import TASK_FILTERS, TASKS, task_rows
-    from orch_cli.queries import fetch, nodes_by_id, parse_filters
-    from orch_proto.objects_pb2 import Task
-    from orch_proto.types_pb2 import OBJECT_KIND_TASK, TaskState
 
     filters = parse_filters(arguments.filter, (*TASK_FILTERS, "stack"))
     async with control(arguments.host) as stub:

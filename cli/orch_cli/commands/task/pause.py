@@ -5,13 +5,18 @@ from __future__ import annotations
 import argparse
 from typing import TYPE_CHECKING, Final
 
+from orch_cli.connection import control
+from orch_cli.containers.stream import task_stream
 from orch_cli.errors import CliError
 from orch_cli.handler import CommandHandler
-from orch_cli.output.listing import Listing, add_list_options, print_listing
+from orch_cli.output.listing import Listing, add_list_options, print_listing, truncate
+from orch_cli.output.units import format_ago, format_memory
+from orch_cli.queries import for_each
+from orch_proto.control_pb2 import ExecStart
+from orch_proto.node_pb2 import ContainerProcess, KillCall, PauseCall, ProcessesCall, RelayCall, RelayResult
 
 if TYPE_CHECKING:
     from orch_proto.control_pb2_grpc import ControlAsyncStub
-    from orch_proto.node_pb2 import ContainerProcess, RelayCall, RelayResult
 
 PROCESSES: Final = Listing(
     columns=(
@@ -37,8 +42,6 @@ def _configure(parser: argparse.ArgumentParser) -> None:
 
 
 async def _call(stub: ControlAsyncStub, target: str, call: RelayCall, action: str) -> RelayResult:
-    from orch_cli.containers.stream import task_stream
-    from orch_proto.control_pb2 import ExecStart
 
     async with task_stream(stub, ExecStart(target=target, task_call=call), action) as stream:
         async for output in stream.outputs():
@@ -48,8 +51,6 @@ async def _call(stub: ControlAsyncStub, target: str, call: RelayCall, action: st
 
 
 async def _call_each(arguments: argparse.Namespace, call: RelayCall, verb: str) -> int:
-    from orch_cli.connection import control
-    from orch_cli.queries import for_each
 
     async with control(arguments.host) as stub:
 
@@ -61,7 +62,6 @@ async def _call_each(arguments: argparse.Namespace, call: RelayCall, verb: str) 
 
 
 async def _set_paused(arguments: argparse.Namespace, *, paused: bool) -> int:
-    from orch_proto.node_pb2 import PauseCall, RelayCall
 
     return await _call_each(arguments, RelayCall(pause=PauseCall(paused=paused)), "pause" if paused else "unpause")
 
@@ -80,7 +80,6 @@ def _configure_kill(parser: argparse.ArgumentParser) -> None:
 
 
 async def _run_kill(arguments: argparse.Namespace) -> int:
-    from orch_proto.node_pb2 import KillCall, RelayCall
 
     return await _call_each(arguments, RelayCall(kill=KillCall(signal=arguments.signal)), "kill")
 
@@ -93,8 +92,6 @@ def _configure_top(parser: argparse.ArgumentParser) -> None:
 
 
 async def _run_top(arguments: argparse.Namespace) -> int:
-    from orch_cli.connection import control
-    from orch_proto.node_pb2 import ProcessesCall, RelayCall
 
     async with control(arguments.host) as stub:
         call = RelayCall(processes=ProcessesCall())
@@ -106,9 +103,6 @@ async def _run_top(arguments: argparse.Namespace) -> int:
 
 def process_row(process: ContainerProcess, *, no_trunc: bool = False) -> dict[str, str]:
     """Returns the table row of a process."""
-    from orch_cli.output.listing import truncate
-    from orch_cli.output.units import format_ago, format_memory
-
     seconds = process.cpu_time_ms // 1000
     return {
         "User": process.user,

@@ -10,6 +10,14 @@ from contextlib import ExitStack
 from functools import partial
 from typing import Final
 
+from orch._standalone.container import (
+    EXIT_NOT_RUN,
+    ContainerNotStarted,
+    StandaloneContainer,
+    create_container,
+    find_standalone,
+    watch_container,
+)
 from orch_cli.connection import control
 from orch_cli.containers.keys import DetachKeys, parse_keys
 from orch_cli.containers.run_options import add_run_options, create_request
@@ -19,21 +27,13 @@ from orch_cli.containers.terminal import forwarding_signals, terminal_size
 from orch_cli.errors import EXIT_OK, CliError, UsageError
 from orch_cli.handler import CommandHandler
 from orch_cli.queries import for_each, get, note
-from orch_model.docker.documents import Document, InvalidDocumentError
-from orch_model.docker.standalone import random_name, read_standalone_spec
+from orch_docker.documents import Document, InvalidDocumentError
+from orch_docker.standalone import random_name, read_standalone_spec
 from orch_proto.control_pb2 import ExecStart
 from orch_proto.node_pb2 import AttachCall, RelayCall, RelayInput
 from orch_proto.objects_pb2 import Node
 from orch_proto.types_pb2 import OBJECT_KIND_NODE
 from orch_rpc.errors import OrchError, Unavailable
-from orch_rpc.standalone.container import (
-    EXIT_NOT_RUN,
-    ContainerNotStarted,
-    StandaloneContainer,
-    create_container,
-    find_standalone,
-    watch_container,
-)
 
 #: The client gives up on a container that has ignored this many signals.
 _MAX_SIGNALS: Final = 3

@@ -9,15 +9,22 @@ from collections.abc import Iterable, Mapping
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
-from orch_cli.errors import EXIT_OK
+from orch_cli.connection import calling, control
+from orch_cli.errors import EXIT_OK, UsageError
 from orch_cli.handler import CommandHandler
 from orch_cli.output.escaping import write_control
 from orch_cli.output.listing import Listing, add_list_options, natural_key, print_listing, short_id
+from orch_cli.output.tasks import task_name
+from orch_cli.output.units import format_memory, format_size
+from orch_cli.queries import CALL_TIMEOUT_S, fetch, nodes_by_id, note
+from orch_cli.reconnect import retrying
+from orch_proto.control_pb2 import CallNodesRequest, Filter
+from orch_proto.node_pb2 import NodeCall, TaskStats, TaskStatsCall
+from orch_proto.objects_pb2 import Node, Task
+from orch_proto.types_pb2 import OBJECT_KIND_TASK
 
 if TYPE_CHECKING:
     from orch_proto.control_pb2_grpc import ControlAsyncStub
-    from orch_proto.node_pb2 import TaskStats
-    from orch_proto.objects_pb2 import Node, Task
 
 _COLUMNS: Final = Listing(
     columns=(
@@ -46,11 +53,8 @@ def _configure(parser: argparse.ArgumentParser) -> None:
 
 
 async def _run(arguments: argparse.Namespace) -> int:
-    from orch_cli.connection import control
 
     async with control(arguments.host) as stub:
-        from orch_cli.reconnect import retrying
-
         before: dict[str, TaskStats] = await _read(stub)
         while True:
             await asyncio.sleep(_INTERVAL_S)
@@ -73,11 +77,6 @@ async def _sample(
 
 async def _read(stub: ControlAsyncStub) -> dict[str, TaskStats]:
     """Returns the statistics from all nodes by task ID, and warns about nodes that fail."""
-    from orch_cli.connection import calling
-    from orch_cli.queries import CALL_TIMEOUT_S, note
-    from orch_proto.control_pb2 import CallNodesRequest
-    from orch_proto.node_pb2 import NodeCall, TaskStatsCall
-
     with calling("read the resource usage of tasks"):
         reply = await stub.CallNodes(
             CallNodesRequest(call=NodeCall(task_stats=TaskStatsCall())), timeout=CALL_TIMEOUT_S
@@ -93,10 +92,6 @@ async def _read(stub: ControlAsyncStub) -> dict[str, TaskStats]:
 async def _rows(
     stub: ControlAsyncStub, arguments: argparse.Namespace, before: Mapping[str, TaskStats], now: Mapping[str, TaskStats]
 ) -> list[dict[str, str]]:
-    from orch_cli.queries import fetch, nodes_by_id
-    from orch_proto.control_pb2 import Filter
-    from orch_proto.objects_pb2 import Task
-    from orch_proto.types_pb2 import OBJECT_KIND_TASK
 
     filters = [Filter(key="stack", values=[arguments.stack])] if arguments.stack else []
     tasks = [task for task in await fetch(stub, OBJECT_KIND_TASK, filters) if isinstance(task, Task)]
@@ -110,9 +105,6 @@ def select_tasks(tasks: Iterable[Task], targets: Iterable[str]) -> list[Task]:
     Raises:
         UsageError: a target matches no task.
     """
-    from orch_cli.errors import UsageError
-    from orch_cli.output.tasks import task_name
-
     all_tasks = sorted(tasks, key=lambda task: natural_key(task_name(task)))
     references = list(targets)
     if not references:
@@ -139,9 +131,6 @@ def stats_rows(
     no_trunc: bool = False,
 ) -> list[dict[str, str]]:
     """Returns a row for each running task. CPU usage is relative to one core, so 200% means two cores."""
-    from orch_cli.output.tasks import task_name
-    from orch_cli.output.units import format_memory, format_size
-
     rows = []
     for task in tasks:
         stats = now.get(task.id)

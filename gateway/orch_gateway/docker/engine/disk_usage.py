@@ -8,6 +8,9 @@ from typing import Final
 
 from aiohttp import web
 
+from orch_docker.documents import Json, timestamp
+from orch_docker.images import image_summary_document
+from orch_docker.volumes import volume_document
 from orch_gateway.docker.engine.containers.listing import describe
 from orch_gateway.docker.engine.containers.lookup import local_containers
 from orch_gateway.docker.engine.containers.sizes import ContainerSizes
@@ -15,9 +18,6 @@ from orch_gateway.docker.engine.images import node_images
 from orch_gateway.docker.engine.node_calls import call_node
 from orch_gateway.docker.engine.volumes import node_volumes
 from orch_gateway.docker.routing import ApiRequest, ApiRoute
-from orch_model.docker.documents import Json, timestamp
-from orch_model.docker.images import image_summary_document
-from orch_model.docker.volumes import volume_document
 from orch_proto.node_pb2 import DiskUsage, DiskUsageCall, NodeCall
 from orch_rpc.callers import UserRole
 from orch_rpc.errors import InvalidArgument

@@ -9,15 +9,15 @@ from typing import Final
 
 from aiohttp import web
 
+from orch_docker.documents import Json, omit_empty
+from orch_docker.images import tags_of
 from orch_gateway.docker.engine.images import find_image, node_images, with_tag
 from orch_gateway.docker.engine.node_calls import call_node, relay_outputs, relay_result
 from orch_gateway.docker.registry_auth import header_login, parse_login
 from orch_gateway.docker.routing import ApiRequest, ApiRoute
 from orch_gateway.docker.streams import json_line, stream_bytes, stream_json
-from orch_model.docker.documents import Json, omit_empty
-from orch_model.docker.images import tags_of
-from orch_model.image_scope import repository_of
-from orch_model.registries import DEFAULT_REGISTRY, registry_of
+from orch_model.access.image_scope import repository_of
+from orch_model.images.registries import DEFAULT_REGISTRY, registry_of
 from orch_proto import defaults
 from orch_proto import node_pb2 as calls
 from orch_rpc.callers import UserRole

@@ -11,13 +11,13 @@ from typing import Final
 
 from aiohttp import web
 
+from orch_docker.documents import Json
+from orch_docker.images import history_documents, image_document, image_summary_document, tags_of
 from orch_gateway.backend import Backend
 from orch_gateway.docker.engine.node_calls import call_node, relay_result
 from orch_gateway.docker.errors import ApiError
 from orch_gateway.docker.routing import ApiRequest, ApiRoute
-from orch_model.docker.documents import Json
-from orch_model.docker.images import history_documents, image_document, image_summary_document, tags_of
-from orch_model.image_scope import repository_of
+from orch_model.access.image_scope import repository_of
 from orch_model.prune_filters import is_selected
 from orch_proto import node_pb2 as calls
 from orch_rpc.callers import UserRole

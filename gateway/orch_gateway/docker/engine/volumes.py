@@ -6,11 +6,11 @@ from typing import Final
 
 from aiohttp import web
 
+from orch_docker.volumes import volume_create_call, volume_document
 from orch_gateway.backend import Backend
 from orch_gateway.docker.engine.node_calls import call_node
 from orch_gateway.docker.errors import ApiError
 from orch_gateway.docker.routing import ApiRequest, ApiRoute
-from orch_model.docker.volumes import volume_create_call, volume_document
 from orch_proto.node_pb2 import LocalVolume, NodeCall, VolumeListCall, VolumePruneCall, VolumeRemoveCall
 from orch_rpc.callers import UserRole
 from orch_rpc.errors import FailedPrecondition, InvalidArgument, NotFound, Unavailable

@@ -6,11 +6,11 @@ from typing import Any, Final
 
 from aiohttp import web
 
+from orch_docker.cluster import cluster_document, read_cluster_spec
+from orch_docker.documents import Document
+from orch_docker.nodes import read_availability
 from orch_gateway.docker.errors import ApiError
 from orch_gateway.docker.routing import ApiRequest, ApiRoute
-from orch_model.docker.cluster import cluster_document, read_cluster_spec
-from orch_model.docker.documents import Document
-from orch_model.docker.nodes import read_availability
 from orch_proto import control_pb2 as control
 from orch_proto import daemon_pb2 as daemon
 from orch_proto.ca_pb2 import JoinTokensRequest, JoinTokensResponse, RotateRootRequest

@@ -8,12 +8,12 @@ from typing import Final
 
 from aiohttp import web
 
+from orch_docker.documents import Json
+from orch_docker.networks import INGRESS, LOCAL_NETWORKS, network_document, read_network_spec
 from orch_gateway.backend import Backend, kind_of
 from orch_gateway.docker.filters import Filters
 from orch_gateway.docker.polling import find
 from orch_gateway.docker.routing import ApiRequest, ApiRoute
-from orch_model.docker.documents import Json
-from orch_model.docker.networks import INGRESS, LOCAL_NETWORKS, network_document, read_network_spec
 from orch_model.network.pruning import unused_networks
 from orch_model.templates.placeholders import container_id, task_name
 from orch_proto.control_pb2 import CreateRequest, RemoveRequest, Spec

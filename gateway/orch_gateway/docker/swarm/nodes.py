@@ -7,13 +7,13 @@ from typing import Final
 
 from aiohttp import web
 
+from orch_docker.cluster import tls_info
+from orch_docker.documents import Json
+from orch_docker.nodes import node_document, read_node_spec
 from orch_gateway.docker.filters import Filters
 from orch_gateway.docker.polling import polled
 from orch_gateway.docker.routing import ApiRequest, ApiRoute
 from orch_gateway.mirror import MirroredState
-from orch_model.docker.cluster import tls_info
-from orch_model.docker.documents import Json
-from orch_model.docker.nodes import node_document, read_node_spec
 from orch_proto.control_pb2 import RemoveRequest, Spec, UpdateRequest
 from orch_proto.objects_pb2 import Cluster, Node
 from orch_proto.specs_pb2 import NODE_ROLE_MANAGER

@@ -8,10 +8,11 @@ from typing import Final
 
 from aiohttp import web
 
+from orch_docker.documents import Document
+from orch_docker.secrets_configs import data_document
 from orch_gateway.backend import kind_of
 from orch_gateway.docker.routing import ApiRequest, ApiRoute
-from orch_model.docker.documents import Document
-from orch_model.docker.secrets_configs import data_document, is_listed
+from orch_model.labels import is_listed
 from orch_model.templates import files
 from orch_proto.control_pb2 import CreateRequest, RemoveRequest, Spec, UpdateRequest
 from orch_proto.objects_pb2 import Config, Secret

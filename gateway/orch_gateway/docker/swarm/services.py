@@ -11,13 +11,13 @@ from typing import Final
 
 from aiohttp import web
 
+from orch_docker.service_specs import read_service_spec
+from orch_docker.services import service_document, service_status_document
 from orch_gateway.docker.filters import Filters
 from orch_gateway.docker.polling import MIRRORS, find, polled
 from orch_gateway.docker.registry_auth import service_credentials
 from orch_gateway.docker.routing import ApiRequest, ApiRoute
 from orch_gateway.mirror import MirroredState
-from orch_model.docker.service_specs import read_service_spec
-from orch_model.docker.services import service_document, service_status_document
 from orch_model.network.published_ports import ClusterPorts
 from orch_proto import defaults
 from orch_proto.control_pb2 import CreateRequest, RemoveRequest, Spec, UpdateRequest

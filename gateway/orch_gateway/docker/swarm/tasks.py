@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from typing import Final
 
+from orch_docker.services import desired_state_name, task_document
 from orch_gateway.docker.filters import Filters
 from orch_gateway.docker.polling import find, polled
 from orch_gateway.docker.routing import ApiRequest, ApiRoute
 from orch_gateway.docker.swarm.services import find_service
 from orch_gateway.mirror import MirroredState
-from orch_model.docker.services import desired_state_name, task_document
 from orch_model.templates.placeholders import task_name
 from orch_proto.objects_pb2 import Service, Task
 from orch_proto.types_pb2 import TaskState

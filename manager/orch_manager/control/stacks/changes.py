@@ -10,7 +10,7 @@ from typing import Any, Final
 from google.protobuf.descriptor import FieldDescriptor
 from google.protobuf.message import Message
 
-from orch_manager.volume_options import hide_passwords
+from orch_manager.state.volume_options import hide_passwords
 from orch_proto.control_pb2 import FieldChange
 
 #: The service fields that tasks are created from. A placement change keeps tasks whose node still qualifies, and limits

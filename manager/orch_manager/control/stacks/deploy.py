@@ -11,7 +11,6 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from typing import Any, Final
 
-from orch_manager import task_states
 from orch_manager.clock import IdSource
 from orch_manager.control.hostnames import check_hostname
 from orch_manager.control.policies import check_policies
@@ -36,12 +35,13 @@ from orch_manager.control_loops.orchestrator import jobs
 from orch_manager.control_loops.orchestrator.dependencies import restarts_with, start_waiting
 from orch_manager.control_loops.orchestrator.rolling_update import PAUSED
 from orch_manager.control_loops.orchestrator.slots import Slots
-from orch_manager.registry_credentials import check_mountable
+from orch_manager.state import task_states
+from orch_manager.state.registry_credentials import check_mountable
+from orch_manager.state.volume_options import inherit_drivers
 from orch_manager.store.schema import SCHEMA, Kind, StoreObject, copy_of
 from orch_manager.store.tables import StoreReader
-from orch_manager.volume_options import inherit_drivers
 from orch_model.labels import SUPERSEDED_LABEL
-from orch_model.modes import is_job
+from orch_model.services.modes import is_job
 from orch_proto.control_pb2 import ApplyStackRequest, ChangeKind, FieldChange, ObjectChange
 from orch_proto.objects_pb2 import Config, Network, Node, Secret, Service, Stack, StackVersion, Task, Volume
 from orch_proto.specs_pb2 import ConfigSpec, NetworkSpec, SecretSpec, ServiceSpec

@@ -8,18 +8,18 @@ from __future__ import annotations
 from collections import Counter, deque
 from collections.abc import Iterator, Mapping, Sequence
 
-from orch_manager import task_states
 from orch_manager.control_loops.orchestrator import jobs, rolling_update, slots
 from orch_manager.control_loops.orchestrator.slots import Create, ServiceContext, SetDesired, Slots
 from orch_manager.control_loops.scheduler.filters import Requirements, explain, first_rejection
 from orch_manager.control_loops.scheduler.nodes import NodeSet
 from orch_manager.control_loops.scheduler.placement import Placement, place
-from orch_manager.objects import cluster_rules
+from orch_manager.state import task_states
+from orch_manager.state.objects import cluster_rules
 from orch_manager.store.schema import StoreObject, copy_of
 from orch_manager.store.tables import StoreReader
-from orch_model.job_runs import current_run
-from orch_model.modes import Slot, is_job, slot_of
 from orch_model.network import features
+from orch_model.services.job_completions import current_run
+from orch_model.services.modes import Slot, is_job, slot_of
 from orch_proto.control_pb2 import PlacementPlan
 from orch_proto.objects_pb2 import Network, Node, Service, Task
 

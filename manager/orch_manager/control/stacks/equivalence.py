@@ -9,12 +9,12 @@ from typing import Any, Final
 from google.protobuf.message import Message
 
 from orch_manager.control.stacks.specs import copy_spec
-from orch_manager.objects import NAMESPACE_LABEL
-from orch_model.support.text import parse_size
-from orch_model.volume_drivers import is_local_driver
+from orch_manager.state.objects import NAMESPACE_LABEL
+from orch_model.volumes.drivers import is_local_driver
 from orch_proto import defaults
 from orch_proto import types_pb2 as types
 from orch_proto.specs_pb2 import ContainerSpec, ServiceSpec
+from orch_support.text import parse_size
 
 _CONTAINER_PARTS: Final = ("stop_signal", "cap_add", "cap_drop", "ulimits", "hosts", "mounts", "secrets", "configs")
 _TASK_PARTS: Final = ("container", "resources", "restart", "placement", "log_driver", "networks")

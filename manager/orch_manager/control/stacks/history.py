@@ -5,9 +5,9 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from enum import IntEnum
 
-from orch_model.support.batching import by_size
 from orch_proto import defaults
 from orch_proto.objects_pb2 import Stack, StackVersion
+from orch_rpc.batching import by_size
 
 
 def push_version(stack: Stack, version: StackVersion) -> None:

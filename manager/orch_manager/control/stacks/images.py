@@ -12,7 +12,7 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from orch_manager.dispatcher.calls import NodeCallClient
-from orch_model.image_mounts import image_mounts
+from orch_model.images.image_mounts import image_mounts
 from orch_proto.node_pb2 import ImageInspectCall, ImageResolveCall, ImageSummary, NodeCall, RegistryLogin
 from orch_proto.specs_pb2 import NodeRole, TaskSpec
 from orch_rpc.errors import FailedPrecondition, OrchError, Unavailable

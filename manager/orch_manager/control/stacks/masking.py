@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from typing import Any
 
-from orch_manager.queries import label_of, redacted
+from orch_manager.state.queries import label_of, redacted
+from orch_manager.state.volume_options import hide_passwords
 from orch_manager.store.tables import StoreReader
 from orch_manager.store.transaction import PendingState
-from orch_manager.volume_options import hide_passwords
 from orch_proto.control_pb2 import ApplyStackRequest
 from orch_proto.objects_pb2 import Secret, Service, Stack, Task, Volume
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection, Iterator
 from typing import TypeVar
 
-from orch_manager.objects import referenced_ids
+from orch_manager.state.objects import referenced_ids
 from orch_manager.store.schema import StoreObject, copy_of
 from orch_manager.store.tables import StoreReader
 from orch_model.labels import PRUNED_LABEL, SUPERSEDED_LABEL

@@ -16,12 +16,11 @@ from orch_manager.control.stacks.masking import masked
 from orch_manager.control.stacks.ports import check_host_ports, new_ports
 from orch_manager.dispatcher.calls import NodeCallClient
 from orch_manager.errors import translate_errors
-from orch_manager.registry_credentials import credentials_for
+from orch_manager.state.registry_credentials import credentials_for
 from orch_manager.store.store import Store
 from orch_manager.store.tables import StoreReader
 from orch_manager.store.transaction import Transaction
-from orch_model.image_mounts import all_images
-from orch_model.support import logs
+from orch_model.images.image_mounts import all_images
 from orch_proto import defaults
 from orch_proto.control_pb2 import (
     ApplyStackRequest,
@@ -38,8 +37,9 @@ from orch_proto.types_pb2 import ObjectKind
 from orch_rpc.audit import record_refusal
 from orch_rpc.authorization import current_call
 from orch_rpc.errors import InvalidArgument, NotFound
+from orch_support import loggers
 
-_log = logs.get("control")
+_log = loggers.get("control")
 
 
 class StackApi:

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from typing import Final
 
-from orch_manager import task_states
 from orch_manager.control_loops.orchestrator import jobs
 from orch_manager.control_loops.orchestrator.dependencies import start_waiting
 from orch_manager.control_loops.orchestrator.rolling_update import PAUSED, UNFINISHED
+from orch_manager.state import task_states
 from orch_manager.store.schema import copy_of
-from orch_model.modes import is_job, is_standalone
+from orch_model.services.modes import is_job, is_standalone
 from orch_proto.control_pb2 import FieldChange
 from orch_proto.objects_pb2 import Service
 from orch_proto.specs_pb2 import ServiceSpec

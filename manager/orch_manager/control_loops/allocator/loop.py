@@ -10,7 +10,6 @@ from __future__ import annotations
 import ipaddress
 from collections.abc import Iterable
 
-from orch_manager import task_states
 from orch_manager.control_loops.allocator.addresses import AllocationError, NetworkAllocations, check_subnet
 from orch_manager.control_loops.allocator.planning import (
     additional_pool,
@@ -21,12 +20,13 @@ from orch_manager.control_loops.allocator.planning import (
     taken_subnets,
 )
 from orch_manager.control_loops.allocator.ports import PortAllocations
+from orch_manager.state import task_states
 from orch_manager.store.schema import Kind, StoreObject, copy_of
 from orch_manager.store.tables import StoreReader
 from orch_manager.store.transaction import Transaction
-from orch_model.modes import is_current_run, is_standalone
 from orch_model.network import features
 from orch_model.network.routes import Subnet
+from orch_model.services.modes import is_current_run, is_standalone
 from orch_proto import defaults
 from orch_proto.objects_pb2 import Cluster, Network, Node, Service, Task
 from orch_proto.types_pb2 import EndpointMode, IpamPool, NetworkAttachment, NetworkAttachmentConfig, VirtualIp

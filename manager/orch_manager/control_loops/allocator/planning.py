@@ -14,10 +14,10 @@ from typing import Final
 
 from orch_manager.control_loops.allocator.addresses import Address, AllocationError, check_subnet, choose_subnet
 from orch_manager.store.tables import StoreReader
-from orch_model.modes import concurrent_tasks
 from orch_model.network import features
 from orch_model.network.published_ports import is_interface_name
 from orch_model.network.routes import Subnet, nodes_by_route
+from orch_model.services.modes import concurrent_tasks
 from orch_proto import defaults
 from orch_proto.objects_pb2 import Cluster, Network, Node, Service, Stack
 from orch_proto.specs_pb2 import NODE_ROLE_MANAGER, NetworkSpec, ServiceSpec

@@ -5,11 +5,11 @@ See SwarmKit: manager/orchestrator/taskreaper/task_reaper.go.
 
 from __future__ import annotations
 
-from orch_manager import task_states
+from orch_manager.state import task_states
 from orch_manager.store.schema import Kind, StoreObject
 from orch_manager.store.tables import StoreReader
 from orch_manager.store.transaction import Transaction
-from orch_model.modes import Slot, slot_of
+from orch_model.services.modes import Slot, slot_of
 from orch_proto import defaults
 from orch_proto.objects_pb2 import Cluster, Node, NodeState, Service, Task
 

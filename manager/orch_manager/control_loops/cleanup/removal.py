@@ -5,9 +5,9 @@ from __future__ import annotations
 
 from typing import Any
 
-from orch_manager import task_states
 from orch_manager.control_loops.orchestrator.rolling_update import UNFINISHED
-from orch_manager.objects import referenced_ids
+from orch_manager.state import task_states
+from orch_manager.state.objects import referenced_ids
 from orch_manager.store.schema import Kind, StoreObject, copy_of
 from orch_manager.store.tables import StoreReader
 from orch_manager.store.transaction import Transaction

@@ -18,11 +18,11 @@ from orch_manager.clock import Clock
 from orch_manager.store.schema import Kind, StoreObject, copy_of
 from orch_manager.store.tables import StoreReader
 from orch_manager.store.transaction import Transaction
-from orch_model.support import logs
 from orch_proto import defaults
 from orch_proto.objects_pb2 import Node, Service, Task
+from orch_support import loggers
 
-_log = logs.get("manager")
+_log = loggers.get("manager")
 #: The timestamps that are used to compute deadlines and to order tasks.
 _FIELDS: Final[dict[Kind, tuple[str, ...]]] = {
     Node: ("status.since_unix_ms",),

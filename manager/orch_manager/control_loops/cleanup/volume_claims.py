@@ -6,19 +6,19 @@ from collections import Counter
 from collections.abc import Sequence
 from typing import Final
 
-from orch_manager import task_states
 from orch_manager.control_loops.scheduler.volumes import local_volumes
-from orch_manager.quotas import all_quotas
+from orch_manager.state import task_states
+from orch_manager.state.quotas import all_quotas
 from orch_manager.store.schema import Kind, StoreObject, copy_of
 from orch_manager.store.tables import StoreReader
 from orch_manager.store.transaction import Transaction
-from orch_model.stack_prefix import prefix_covers
-from orch_model.support import logs
+from orch_model.access.stack_prefix import prefix_covers
 from orch_proto import defaults
 from orch_proto.objects_pb2 import Node, Task, VolumeClaim
 from orch_proto.specs_pb2 import NODE_AVAILABILITY_DRAIN
+from orch_support import loggers
 
-_log = logs.get("volumes")
+_log = loggers.get("volumes")
 #: States in which a program may have written data. A rejected task never ran, so its slot may try another node.
 _STARTED: Final = (task_states.STARTING, task_states.RUNNING, task_states.COMPLETE, task_states.FAILED)
 #: Volume, service name and slot.

@@ -8,9 +8,9 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 
-from orch_manager import task_states
 from orch_manager.control_loops.orchestrator.rolling_update import PAUSED, ROLLBACK_STATES
-from orch_model.modes import Slot, desired_tasks, is_global, slot_of
+from orch_manager.state import task_states
+from orch_model.services.modes import Slot, desired_tasks, is_global, slot_of
 from orch_proto.objects_pb2 import Service, Task
 from orch_proto.types_pb2 import Dependency, DependencyCondition, UpdateState
 

@@ -12,13 +12,13 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
 
-from orch_manager import task_states
 from orch_manager.control_loops.orchestrator import slots
 from orch_manager.control_loops.orchestrator.dependencies import start_waiting
 from orch_manager.control_loops.orchestrator.slots import Create, Decisions, ServiceContext, SetDesired, Slots
+from orch_manager.state import task_states
 from orch_manager.store.schema import copy_of
-from orch_model.job_runs import JobSlot, SlotState, current_run, is_active, retry_decision
-from orch_model.modes import Slot, concurrent_tasks, is_global, slot_of
+from orch_model.services.job_completions import JobSlot, SlotState, current_run, is_active, retry_decision
+from orch_model.services.modes import Slot, concurrent_tasks, is_global, slot_of
 from orch_proto.objects_pb2 import Service, Task
 from orch_proto.specs_pb2 import ServiceSpec
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping
 
-from orch_manager import task_states
 from orch_manager.clock import IdSource
 from orch_manager.control_loops.orchestrator import dependencies, jobs, rolling_update, slots, standalone
 from orch_manager.control_loops.orchestrator.slots import (
@@ -15,11 +14,12 @@ from orch_manager.control_loops.orchestrator.slots import (
     SetLimits,
     SetPlacement,
 )
-from orch_manager.quotas import has_memory_quota
+from orch_manager.state import task_states
+from orch_manager.state.quotas import has_memory_quota
 from orch_manager.store.schema import Kind, StoreObject, copy_of
 from orch_manager.store.tables import StoreReader
 from orch_manager.store.transaction import Transaction
-from orch_model.modes import is_global, is_job, is_standalone, slot_of
+from orch_model.services.modes import is_global, is_job, is_standalone, slot_of
 from orch_proto.objects_pb2 import Node, Service, Task
 from orch_proto.types_pb2 import UpdateState
 

@@ -10,7 +10,6 @@ from __future__ import annotations
 from collections.abc import Iterable
 from dataclasses import dataclass, replace
 
-from orch_manager import task_states
 from orch_manager.control_loops.orchestrator.slots import (
     Create,
     Decisions,
@@ -20,8 +19,9 @@ from orch_manager.control_loops.orchestrator.slots import (
     SetPlacement,
     Slots,
 )
-from orch_model import restart
-from orch_model.modes import Slot, monitor_ms
+from orch_manager.state import task_states
+from orch_model.services import restart
+from orch_model.services.modes import Slot, monitor_ms
 from orch_proto import defaults
 from orch_proto.objects_pb2 import Task
 from orch_proto.types_pb2 import FailureAction, HealthState, UpdateConfig, UpdateOrder, UpdateState

@@ -19,12 +19,12 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cached_property
 
-from orch_manager import task_states
 from orch_manager.control_loops.scheduler.constraints import first_violated
 from orch_manager.control_loops.scheduler.filters import Requirements, meets_placement
 from orch_manager.control_loops.scheduler.volumes import stays_with_volumes
-from orch_model import restart
-from orch_model.modes import Slot, concurrent_tasks, is_global, slot_of
+from orch_manager.state import task_states
+from orch_model.services import restart
+from orch_model.services.modes import Slot, concurrent_tasks, is_global, slot_of
 from orch_proto.objects_pb2 import Node, NodeState, Service, Task
 from orch_proto.specs_pb2 import NodeAvailability, ServiceSpec
 from orch_proto.types_pb2 import TaskState

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from orch_manager import task_states
 from orch_manager.control_loops.orchestrator.slots import (
     Create,
     Decisions,
@@ -12,8 +11,9 @@ from orch_manager.control_loops.orchestrator.slots import (
     eviction_reason,
     start_ready_tasks,
 )
-from orch_model import restart
-from orch_model.modes import is_current_run
+from orch_manager.state import task_states
+from orch_model.services import restart
+from orch_model.services.modes import is_current_run
 from orch_proto import defaults
 from orch_proto.objects_pb2 import Task
 

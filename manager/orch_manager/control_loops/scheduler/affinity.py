@@ -7,10 +7,10 @@ from dataclasses import dataclass, replace
 from itertools import chain
 from typing import Final
 
-from orch_manager import task_states
 from orch_manager.control_loops.scheduler.filters import FILTERS, Requirements, first_rejection, may_fit_after_stops
 from orch_manager.control_loops.scheduler.nodes import NodeInfo, NodeSet
 from orch_manager.control_loops.scheduler.volumes import Claim, local_volumes
+from orch_manager.state import task_states
 from orch_proto.objects_pb2 import Task
 
 #: Filters that express where a service may run, as opposed to the current state of a node.

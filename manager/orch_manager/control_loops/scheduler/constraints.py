@@ -11,7 +11,7 @@ import re
 from dataclasses import dataclass
 from functools import lru_cache
 
-from orch_model.platforms import normal_architecture
+from orch_model.images.platforms import normal_architecture
 from orch_proto.objects_pb2 import Node
 from orch_proto.specs_pb2 import NodeRole
 

@@ -7,16 +7,16 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Final
 
-from orch_manager import task_states
 from orch_manager.control_loops.scheduler.constraints import first_violated
 from orch_manager.control_loops.scheduler.nodes import NodeInfo, host_ports
-from orch_model import privileges
+from orch_manager.state import task_states
+from orch_model.access import privileges
 from orch_model.compatibility import is_older_than, required_protocol
 from orch_model.generic_resources import demands
+from orch_model.images.platforms import can_run, normal_architecture
 from orch_model.network import features
 from orch_model.network.published_ports import HostPort
-from orch_model.platforms import can_run, normal_architecture
-from orch_model.volume_drivers import missing_plugin
+from orch_model.volumes.drivers import missing_plugin
 from orch_proto.objects_pb2 import Node, Task
 
 

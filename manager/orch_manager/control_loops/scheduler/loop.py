@@ -7,11 +7,11 @@ import time
 from collections import Counter
 from collections.abc import Callable
 
-from orch_manager import task_states
 from orch_manager.control_loops.scheduler.nodes import NodeSet
 from orch_manager.control_loops.scheduler.placement import place
 from orch_manager.control_loops.scheduler.quotas import within_quotas
-from orch_manager.objects import cluster_rules
+from orch_manager.state import task_states
+from orch_manager.state.objects import cluster_rules
 from orch_manager.store.schema import Kind, StoreObject, copy_of
 from orch_manager.store.tables import StoreReader
 from orch_manager.store.transaction import Transaction

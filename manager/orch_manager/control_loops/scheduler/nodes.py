@@ -5,12 +5,12 @@ from __future__ import annotations
 from collections import Counter, deque
 from collections.abc import Iterable
 
-from orch_manager import task_states
 from orch_manager.control_loops.scheduler.volumes import VolumeIndex
+from orch_manager.state import task_states
 from orch_model import generic_resources
+from orch_model.access.node_policy import Policy
 from orch_model.network.published_ports import HostPort, PortIndex, host_port_of
-from orch_model.node_policy import Policy
-from orch_model.restart import was_lost
+from orch_model.services.restart import was_lost
 from orch_proto import defaults
 from orch_proto.objects_pb2 import Node, Task
 from orch_proto.specs_pb2 import PolicyRules

@@ -8,12 +8,19 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from orch_manager import task_states
 from orch_manager.control_loops.scheduler.placement import Placement
-from orch_manager.quotas import Usage, all_quotas, charged_memory_bytes, exceeded_reason, lacks_memory_limit, owner_name
+from orch_manager.state import task_states
+from orch_manager.state.quotas import (
+    Usage,
+    all_quotas,
+    charged_memory_bytes,
+    exceeded_reason,
+    lacks_memory_limit,
+    owner_name,
+)
 from orch_manager.store.tables import StoreReader
-from orch_model.modes import Slot, slot_of
-from orch_model.stack_prefix import prefix_covers
+from orch_model.access.stack_prefix import prefix_covers
+from orch_model.services.modes import Slot, slot_of
 from orch_proto.objects_pb2 import Node, Task
 from orch_proto.specs_pb2 import Quota
 

@@ -7,9 +7,9 @@ from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from typing import Final
 
-from orch_manager import task_states
+from orch_manager.state import task_states
 from orch_model.templates.placeholders import NodeFacts, expand
-from orch_model.volume_drivers import stores_data_on_node
+from orch_model.volumes.drivers import stores_data_on_node
 from orch_proto.objects_pb2 import Node, Task
 from orch_proto.specs_pb2 import TaskSpec
 

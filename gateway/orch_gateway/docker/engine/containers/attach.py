@@ -7,13 +7,13 @@ from typing import Final
 
 from aiohttp import web
 
+from orch_docker.container_state import has_ended
 from orch_gateway.docker.engine.containers import standalone
 from orch_gateway.docker.engine.containers.calls import ContainerCall, requested_size
 from orch_gateway.docker.engine.containers.lookup import find_container, running_container
 from orch_gateway.docker.routing import ApiRequest, ApiRoute
 from orch_gateway.docker.streams import FrameKind, HijackedConnection, hijack
-from orch_model.docker.container_state import has_ended
-from orch_model.modes import is_standalone
+from orch_model.services.modes import is_standalone
 from orch_proto.control_pb2 import LogsRequest
 from orch_proto.node_pb2 import AttachCall, LogsOptions, RelayCall
 from orch_proto.objects_pb2 import Task

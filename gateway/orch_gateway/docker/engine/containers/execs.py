@@ -9,6 +9,7 @@ from typing import Final
 
 from aiohttp import web
 
+from orch_docker.documents import Document
 from orch_gateway.backend import Backend
 from orch_gateway.docker.engine.containers.calls import MAX_TERMINAL_SIZE, ContainerCall, requested_size
 from orch_gateway.docker.engine.containers.exec_table import ExecInstance, ExecTable
@@ -16,7 +17,6 @@ from orch_gateway.docker.engine.containers.lookup import running_container
 from orch_gateway.docker.errors import ApiError
 from orch_gateway.docker.routing import ApiRequest, ApiRoute
 from orch_gateway.docker.streams import HijackedConnection, hijack
-from orch_model.docker.documents import Document
 from orch_model.templates.placeholders import container_id
 from orch_proto.node_pb2 import ExecCall, RelayCall, RelayInput
 from orch_rpc.callers import UserRole

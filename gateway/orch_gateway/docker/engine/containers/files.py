@@ -11,17 +11,17 @@ from typing import Final
 
 from aiohttp import web
 
+from orch_docker.documents import timestamp_ms
 from orch_gateway.docker.engine.containers.calls import ContainerCall, call_container
 from orch_gateway.docker.engine.containers.lookup import running_container
 from orch_gateway.docker.routing import ApiRequest, ApiRoute
 from orch_gateway.docker.streams import stream_bytes
-from orch_model.docker.documents import timestamp_ms
-from orch_model.support.text import base_name
 from orch_proto import defaults
 from orch_proto.node_pb2 import ChangesCall, CopyInCall, CopyOutCall, PathStatCall, RelayCall, RelayInput
 from orch_proto.objects_pb2 import Task
 from orch_rpc.callers import UserRole
 from orch_rpc.errors import InvalidArgument
+from orch_support.text import base_name
 
 _CHUNK_BYTES: Final = 128 * 1024
 #: The bits of Go's ``fs.FileMode``.

@@ -10,6 +10,7 @@ from typing import Final
 
 from aiohttp import web
 
+from orch_docker.container_state import exit_code, has_ended, is_running
 from orch_gateway.backend import Backend
 from orch_gateway.docker.engine.containers import standalone
 from orch_gateway.docker.engine.containers.calls import call_container
@@ -18,7 +19,6 @@ from orch_gateway.docker.engine.containers.standalone import either
 from orch_gateway.docker.errors import ApiError
 from orch_gateway.docker.routing import ApiRequest, ApiRoute
 from orch_gateway.docker.streams import json_line, stream_bytes
-from orch_model.docker.container_state import exit_code, has_ended, is_running
 from orch_model.templates.placeholders import task_name
 from orch_proto.control_pb2 import RemoveRequest
 from orch_proto.node_pb2 import KillCall, PauseCall, RelayCall

@@ -10,21 +10,21 @@ from typing import Final
 
 from aiohttp import web
 
+from orch_docker.container_state import exit_code, has_ended, is_running
+from orch_docker.containers import DescribedContainer
+from orch_docker.documents import Document, Json
 from orch_gateway.backend import Backend
 from orch_gateway.docker.engine.containers.lookup import find_container, local_containers
 from orch_gateway.docker.engine.containers.sizes import ContainerSizes
 from orch_gateway.docker.engine.node_calls import call_node
 from orch_gateway.docker.filters import Filters
 from orch_gateway.docker.routing import ApiRequest, ApiRoute
-from orch_model.docker.container_state import exit_code, has_ended, is_running
-from orch_model.docker.containers import DescribedContainer
-from orch_model.docker.documents import Document, Json
-from orch_model.support.text import is_decimal
 from orch_model.templates.placeholders import NodeFacts, task_name
 from orch_proto.node_pb2 import ImageInspectCall, NodeCall
 from orch_proto.objects_pb2 import Network, Node, Task
 from orch_rpc.callers import UserRole
 from orch_rpc.errors import InvalidArgument, OrchError
+from orch_support.text import is_decimal
 
 _FILTERS: Final = (
     "ancestor",

@@ -10,16 +10,16 @@ from typing import Final
 
 from aiohttp import web
 
+from orch_docker.documents import timestamp
 from orch_gateway.docker.engine.containers.lookup import find_container
 from orch_gateway.docker.routing import ApiRequest, ApiRoute
 from orch_gateway.docker.streams import FrameKind, frame, output_type, stream_bytes
-from orch_model.docker.documents import timestamp
-from orch_model.support.text import is_decimal
 from orch_proto.control_pb2 import LogsRequest
 from orch_proto.node_pb2 import LogLine, LogsOptions
 from orch_proto.objects_pb2 import Service, Task
 from orch_rpc.callers import UserRole
 from orch_rpc.errors import InvalidArgument, OrchError, Unavailable
+from orch_support.text import is_decimal
 
 #: How long after ``until`` a line may still be on its way.
 _LATE_LINES_S: Final = 1.0

@@ -7,15 +7,15 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Final
 
+from orch._standalone.container import find_standalone
+from orch_docker.container_state import is_running
 from orch_gateway.backend import Backend
 from orch_gateway.docker.errors import ApiError
 from orch_gateway.docker.routing import ApiRequest
-from orch_model.docker.container_state import is_running
-from orch_model.modes import is_standalone
+from orch_model.services.modes import is_standalone
 from orch_model.templates.placeholders import container_id, short_id, task_name
 from orch_proto.objects_pb2 import Task
 from orch_rpc.errors import InvalidArgument, NotFound, PermissionDenied
-from orch_rpc.standalone.container import find_standalone
 
 _FIRST_POLL_S: Final = 0.02
 _LONGEST_POLL_S: Final = 0.5

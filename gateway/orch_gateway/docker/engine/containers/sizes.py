@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Self
 
+from orch_docker.containers import DescribedContainer
+from orch_docker.documents import Json
 from orch_gateway.backend import Backend
 from orch_gateway.docker.engine.node_calls import call_node
-from orch_model.docker.containers import DescribedContainer
-from orch_model.docker.documents import Json
 from orch_proto.node_pb2 import DiskUsageCall, DiskUsageResult, ImageListCall, ImageSummary, NodeCall
 
 

@@ -9,22 +9,7 @@ from typing import Final
 
 from aiohttp import web
 
-from orch_gateway.backend import Backend
-from orch_gateway.docker.engine.containers.lookup import find_container, local_containers
-from orch_gateway.docker.errors import ApiError
-from orch_gateway.docker.routing import ApiRequest, ApiRoute, Handler
-from orch_gateway.docker.streams import json_line, stream_bytes
-from orch_model.docker.container_state import has_ended, is_running
-from orch_model.docker.standalone import random_name, read_attachment, read_standalone_spec
-from orch_model.modes import is_standalone
-from orch_model.prune_filters import is_selected
-from orch_model.templates.placeholders import task_name
-from orch_proto.control_pb2 import CallNodesRequest
-from orch_proto.node_pb2 import ImageInspectCall, NodeCall
-from orch_proto.objects_pb2 import Network, Service, Task
-from orch_rpc.callers import UserRole
-from orch_rpc.errors import InvalidArgument, NotFound
-from orch_rpc.standalone.container import (
+from orch._standalone.container import (
     ContainerNotStarted,
     StandaloneContainer,
     create_container,
@@ -32,7 +17,22 @@ from orch_rpc.standalone.container import (
     resolve_network,
     watch_container,
 )
-from orch_rpc.standalone.networks import set_attachment
+from orch._standalone.networks import set_attachment
+from orch_docker.container_state import has_ended, is_running
+from orch_docker.standalone import random_name, read_attachment, read_standalone_spec
+from orch_gateway.backend import Backend
+from orch_gateway.docker.engine.containers.lookup import find_container, local_containers
+from orch_gateway.docker.errors import ApiError
+from orch_gateway.docker.routing import ApiRequest, ApiRoute, Handler
+from orch_gateway.docker.streams import json_line, stream_bytes
+from orch_model.prune_filters import is_selected
+from orch_model.services.modes import is_standalone
+from orch_model.templates.placeholders import task_name
+from orch_proto.control_pb2 import CallNodesRequest
+from orch_proto.node_pb2 import ImageInspectCall, NodeCall
+from orch_proto.objects_pb2 import Network, Service, Task
+from orch_rpc.callers import UserRole
+from orch_rpc.errors import InvalidArgument, NotFound
 
 #: The docker command derives its exit status from these words.
 _START_FAILURES: Final = {126: " (permission denied)", 127: " (executable file not found)"}

@@ -9,14 +9,14 @@ from typing import Final
 
 from aiohttp import web
 
+from orch_docker.container_state import is_running
+from orch_docker.documents import Json, timestamp_ms
 from orch_gateway.backend import Backend
 from orch_gateway.docker.engine.containers.calls import call_container
 from orch_gateway.docker.engine.containers.lookup import find_container, running_container
 from orch_gateway.docker.engine.node_calls import call_node
 from orch_gateway.docker.routing import ApiRequest, ApiRoute
 from orch_gateway.docker.streams import stream_json
-from orch_model.docker.container_state import is_running
-from orch_model.docker.documents import Json, timestamp_ms
 from orch_model.templates.placeholders import container_id, task_name
 from orch_proto.node_pb2 import ContainerProcess, NodeCall, ProcessesCall, RelayCall, TaskStats, TaskStatsCall
 from orch_proto.objects_pb2 import Task

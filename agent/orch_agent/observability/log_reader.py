@@ -1,0 +1,268 @@
+"""Reads and follows container logs in Docker's json-file format, across rotated files."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import os
+import re
+from collections import deque
+from collections.abc import AsyncIterator, Iterable, Iterator
+from contextlib import suppress
+from dataclasses import dataclass, replace
+from datetime import UTC, datetime
+from itertools import chain, islice
+from pathlib import Path
+from typing import BinaryIO
+
+from orch_proto import defaults
+from orch_proto import node_pb2 as node_calls
+from orch_support.loggers import report_damage
+
+FOLLOW_INTERVAL_S = 0.1
+CHUNK_LINES = 500
+READ_BYTES = 1 << 20
+#: The approximate overhead of a record on disk. It counts towards the tail limit, so empty lines are limited too.
+_RECORD_OVERHEAD_BYTES = 64
+_TIME = re.compile(r"^(\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d)(?:\.(\d{1,9}))?(?:Z|\+00:00)$")
+
+
+@dataclass(frozen=True, slots=True)
+class LogEntry:
+    """One line of a container's output. If it has no trailing newline, it continues in the stream's next record."""
+
+    timestamp_unix_ns: int
+    stream: str
+    line: bytes
+
+
+def parse_record(raw: bytes) -> LogEntry | None:
+    """Parses one line of a log file. Returns None if the line is truncated or malformed."""
+    try:
+        fields = json.loads(raw)
+        text = fields["log"]
+        stream = fields["stream"]
+        time = fields["time"]
+    except (ValueError, KeyError, TypeError):
+        return None
+    match = _TIME.match(time) if isinstance(time, str) else None
+    if match is None or not isinstance(text, str) or not isinstance(stream, str):
+        return None
+    try:
+        seconds = int(datetime.fromisoformat(match[1]).replace(tzinfo=UTC).timestamp())
+        line = text.encode("utf-8", "surrogateescape")
+    except ValueError:
+        return None
+    nanoseconds = int((match[2] or "0").ljust(9, "0"))
+    return LogEntry(seconds * 1_000_000_000 + nanoseconds, stream, line)
+
+
+def log_files(path: Path) -> list[Path]:
+    """Returns a log's files, oldest first: ``log.2``, ``log.1``, ``log``."""
+    rotated = []
+    number = 1
+    while (older := path.with_name(f"{path.name}.{number}")).exists():
+        rotated.append(older)
+        number += 1
+    return [*reversed(rotated), path]
+
+
+class LogReader:
+    """Reads a log sequentially, across rotated files and as it grows.
+
+    The reader keeps its current file open, so a slow reader continues where it left off even after the file is renamed.
+    It misses any files that were deleted before it reached them.
+    """
+
+    def __init__(self, path: Path) -> None:
+        self._path = path
+        self._handle: BinaryIO | None = None
+        self._partial_line = b""
+        self._bytes_read = 0
+
+    def read_existing(self) -> Iterator[LogEntry]:
+        """Yields the records that exist now. Terminates even if the container writes faster than the caller reads."""
+        end = self._bytes_read
+        for file in log_files(self._path):
+            with suppress(FileNotFoundError):
+                end += file.stat().st_size
+        while self._bytes_read <= end and (records := self.read()) is not None:
+            yield from records
+
+    def close(self) -> None:
+        """Closes the current file."""
+        if self._handle is not None:
+            self._handle.close()
+            self._handle = None
+
+    def read(self) -> list[LogEntry] | None:
+        """Returns the next records (up to about 1 MiB), or None if no more are available yet."""
+        while True:
+            data = self._read_chunk()
+            if not data:
+                newer = self._open_next_file()
+                if newer is None:
+                    self._rewind_if_truncated()
+                    return None
+                # A rotated file is no longer written to, so one more read reaches its true end.
+                data = self._read_chunk()
+                if data:
+                    newer.close()
+                else:
+                    self.close()
+                    self._handle, self._partial_line = newer, b""
+                    continue
+            self._bytes_read += len(data)
+            lines = (self._partial_line + data).split(b"\n")
+            self._partial_line = lines.pop()
+            records = [record for record in map(parse_record, lines) if record is not None]
+            if len(records) < len(lines):
+                report_damage(self._path, "unreadable log lines are skipped")
+            return records
+
+    def _read_chunk(self) -> bytes:
+        return self._handle.read(READ_BYTES) if self._handle is not None else b""
+
+    def _open_next_file(self) -> BinaryIO | None:
+        """Opens the file after the current one, or the oldest file if the current one was deleted."""
+        current = _identity(os.fstat(self._handle.fileno())) if self._handle is not None else None
+        files = {}
+        for file in log_files(self._path):
+            with suppress(FileNotFoundError):  # Not created yet, or being renamed.
+                files[_identity(file.stat())] = file
+        identities = list(files)
+        position = identities.index(current) + 1 if current in files else 0
+        if position == len(identities):
+            return None
+        try:
+            found = files[identities[position]].open("rb")
+        except FileNotFoundError:
+            return None  # The next poll finds it under its new name.
+        if _identity(os.fstat(found.fileno())) != identities[position]:
+            found.close()
+            return None
+        return found
+
+    def _rewind_if_truncated(self) -> None:
+        """Rewinds after truncation. A log that is limited to one file is truncated when it is full."""
+        if self._handle is not None and os.fstat(self._handle.fileno()).st_size < self._handle.tell():
+            self._handle.seek(0)
+            self._partial_line = b""
+
+
+def _identity(status: os.stat_result) -> tuple[int, int]:
+    return status.st_dev, status.st_ino
+
+
+class LineJoiner:
+    """Reassembles long lines that the runtime split into several records.
+
+    Each line takes the timestamp of its first record. Lines longer than `LOG_BATCH_BYTES` remain split, so that each
+    record fits in a message.
+    """
+
+    def __init__(self) -> None:
+        self._unfinished: dict[str, LogEntry] = {}
+
+    def join(self, records: Iterable[LogEntry]) -> Iterator[LogEntry]:
+        """Yields the lines that these records complete, and keeps the rest for the next call."""
+        for record in records:
+            start = self._unfinished.pop(record.stream, None)
+            joined = replace(start, line=start.line + record.line) if start else record
+            if joined.line.endswith(b"\n") or len(joined.line) >= defaults.LOG_BATCH_BYTES:
+                yield joined
+            else:
+                self._unfinished[record.stream] = joined
+
+    def flush(self) -> Iterator[LogEntry]:
+        """Yields the unfinished lines as they are."""
+        unfinished, self._unfinished = self._unfinished, {}
+        yield from unfinished.values()
+
+
+def matching_records(reader: LogReader, options: node_calls.LogsOptions) -> Iterator[LogEntry]:
+    """Yields the existing lines that match the options."""
+    joiner = LineJoiner()
+    lines = chain(joiner.join(reader.read_existing()), joiner.flush())
+    matching = (record for record in lines if _matches(record, options))
+    yield from matching if options.tail_lines < 0 else _last_lines(matching, options.tail_lines)
+
+
+def _last_lines(records: Iterable[LogEntry], count: int) -> Iterator[LogEntry]:
+    """Yields the records of the last ``count`` lines, up to `LOG_TAIL_BYTES`. A split line counts once."""
+    tail: deque[tuple[int, LogEntry]] = deque()  # (line number, record)
+    unfinished: dict[str, int] = {}
+    lines = size_bytes = last_omitted = 0
+    for record in records:
+        if not (number := unfinished.pop(record.stream, 0)):
+            number = lines = lines + 1
+        if not record.line.endswith(b"\n"):
+            unfinished[record.stream] = number
+        tail.append((number, record))
+        size_bytes += len(record.line) + _RECORD_OVERHEAD_BYTES
+        while tail and (tail[0][0] <= lines - count or size_bytes > defaults.LOG_TAIL_BYTES):
+            number, oldest = tail.popleft()
+            size_bytes -= len(oldest.line) + _RECORD_OVERHEAD_BYTES
+            last_omitted = max(last_omitted, number)
+    if tail and last_omitted > max(0, lines - count):
+        note = b"the tail is too large, so its start is omitted; leave out --tail to read everything"
+        yield LogEntry(tail[0][1].timestamp_unix_ns, "orch", note)
+    yield from (record for number, record in sorted(tail, key=lambda pair: pair[0]) if number > lines - count)
+
+
+def _next_chunk(records: Iterator[LogEntry]) -> list[LogEntry]:
+    chunk, size_bytes = [], 0
+    for record in islice(records, CHUNK_LINES):
+        chunk.append(record)
+        size_bytes += len(record.line)
+        if size_bytes >= defaults.LOG_BATCH_BYTES:
+            break
+    return chunk
+
+
+def _matches(record: LogEntry, options: node_calls.LogsOptions) -> bool:
+    if options.since_unix_ms and record.timestamp_unix_ns < options.since_unix_ms * 1_000_000:
+        return False
+    if options.until_unix_ms and record.timestamp_unix_ns >= options.until_unix_ms * 1_000_000:
+        return False
+    if not options.stdout and not options.stderr:
+        return True  # Selecting neither stream means both.
+    return (options.stdout and record.stream == "stdout") or (options.stderr and record.stream == "stderr")
+
+
+async def stream_records(
+    path: Path, options: node_calls.LogsOptions, is_finished: asyncio.Event | None
+) -> AsyncIterator[list[LogEntry]]:
+    """Yields matching records in chunks. With ``follow``, continues until the container's output ends.
+
+    Args:
+        path: the log's newest file.
+        options: selects the records.
+        is_finished: set when the container stops writing. None if it has already exited.
+    """
+    reader = LogReader(path)
+    try:
+        existing = matching_records(reader, options)
+        while chunk := await asyncio.to_thread(_next_chunk, existing):
+            yield chunk
+        joiner = LineJoiner()
+        while options.follow and is_finished is not None:
+            finished, is_idle = is_finished.is_set(), True
+            while (fresh := reader.read()) is not None:
+                is_idle = False
+                if matching := [record for record in joiner.join(fresh) if _matches(record, options)]:
+                    yield matching
+                await asyncio.sleep(0)
+            if (finished or is_idle) and (
+                matching := [record for record in joiner.flush() if _matches(record, options)]
+            ):
+                yield matching
+            if finished:
+                return
+            try:
+                async with asyncio.timeout(FOLLOW_INTERVAL_S):
+                    await is_finished.wait()
+            except TimeoutError:
+                continue
+    finally:
+        reader.close()

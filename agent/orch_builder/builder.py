@@ -1,0 +1,205 @@
+"""Builds an image from a Dockerfile and caches the layer of each step.
+
+A step's cache key is a digest of its parent's chain ID and its inputs:
+
+- RUN: the arguments, environment (ENV and declared build arguments), user, working directory, the content of bind
+  mounts, and the targets (but not the content) of cache and secret mounts.
+- COPY and ADD: the destination, the requested owner and mode, and the sources' names, types, modes, owners and content.
+  Timestamps are ignored.
+- WORKDIR, if it creates a directory: the path and owner.
+
+Changing a copied file therefore reruns only that COPY and the steps after it. Instructions that only change the
+configuration are not cached. The cache index is in `orch_images.step_cache`.
+"""
+
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
+from functools import partial
+from pathlib import Path
+
+from orch_builder import reproducible, secret_files, sources
+from orch_builder.cache_mounts import CacheMounts
+from orch_builder.contexts import BuildContext
+from orch_builder.dockerfile import metadata, mount_specs, stages
+from orch_builder.dockerfile.parser import Dockerfile, parse
+from orch_builder.errors import BuildError
+from orch_builder.events import Progress
+from orch_builder.job import FetchImage, Job
+from orch_builder.progress import StepLog
+from orch_builder.run_step import NETWORKS
+from orch_builder.runner import RunSettings, StepRunner
+from orch_builder.ssh_agents import NO_AGENTS, SshAgents
+from orch_builder.stage_build import build_stages
+from orch_builder.state import StageState, steps_from_history
+from orch_images import files, reference
+from orch_images.errors import ImageError
+from orch_images.host_platform import parse_platform
+from orch_images.model import ConfigDocument, ImageInfo, write_config
+from orch_images.reference import Reference
+from orch_images.store import ImageStore
+
+_NOT_LITERAL = frozenset("$\"'\\")
+
+
+class Builder:
+    """An image builder for one store. Several builds may run concurrently."""
+
+    def __init__(
+        self,
+        store: ImageStore,
+        runner: StepRunner,
+        *,
+        fetch_image: FetchImage | None = None,
+        secrets_dir: Path | None = None,
+    ) -> None:
+        """Creates a builder.
+
+        Args:
+            store: receives the built images.
+            runner: executes RUN steps.
+            fetch_image: pulls missing base images. Without it, a missing image is an error.
+            secrets_dir: a directory on a tmpfs for secret mounts; /dev/shm by default.
+        """
+        self._store = store
+        self._runner = runner
+        self._fetch_image = fetch_image
+        self._secrets_dir = secrets_dir
+
+    def build(
+        self,
+        context: BuildContext,
+        dockerfile: str,
+        *,
+        file: str = "Dockerfile",
+        tag: str | None = None,
+        tags: Sequence[str] = (),
+        build_args: Mapping[str, str] | None = None,
+        labels: Mapping[str, str] | None = None,
+        target: str | None = None,
+        platform: str = "",
+        run: RunSettings | None = None,
+        named: Mapping[str, BuildContext | str] | None = None,
+        secrets: Mapping[str, bytes] | None = None,
+        agents: SshAgents = NO_AGENTS,
+        no_cache: bool = False,
+        no_cache_stages: Sequence[str] = (),
+        cache_from: Sequence[str] = (),
+        pull: bool = False,
+        progress: Progress = lambda _event: None,
+    ) -> ImageInfo:
+        """Builds a Dockerfile and tags the resulting image.
+
+        Args:
+            context: the directory that COPY and ADD read from.
+            dockerfile: the text of the Dockerfile.
+            file: the Dockerfile's name, for error messages.
+            tag: the image's name, if any.
+            tags: additional names.
+            build_args: values for ARG. SOURCE_DATE_EPOCH makes the image reproducible.
+            labels: image labels, which override those in the Dockerfile.
+            target: the stage to build; the last one by default.
+            platform: the target platform; this node's by default.
+            run: settings for all RUN steps.
+            named: named contexts (directories or images), which take precedence in `FROM` and `from=`.
+            secrets: the content of secret mounts, by ID.
+            agents: the SSH agents for `RUN --mount=type=ssh`.
+            no_cache: whether to ignore the cache.
+            no_cache_stages: stages that ignore the cache.
+            cache_from: local or remote images whose layers may be reused.
+            pull: whether to pull images even if they exist locally.
+            progress: receives build events, one at a time but from several threads.
+
+        Raises:
+            DockerfileError: the Dockerfile is invalid.
+            ContextError: a source of COPY or ADD is missing.
+            StepFailed: a RUN command failed.
+            BuildError: the build failed for another reason, such as a missing base image.
+        """
+        names = tuple(reference.parse(name) for name in (*((tag,) if tag else ()), *tags))
+        self._store.permitted(names)
+        if problem := stages.platform_problem(platform):
+            raise BuildError(f"--platform: {problem}")
+        run = run or RunSettings()
+        if run.network not in NETWORKS:
+            raise BuildError(f"--network={run.network} is unknown; choose one of {', '.join(NETWORKS)}")
+        args = dict(build_args or {})
+        named_contexts = {name.lower(): value for name, value in (named or {}).items()}
+        plan = stages.plan(parse(dockerfile, file=file), args, named_contexts, platform)
+        needed = plan.needed(target)
+        _check_values(plan.dockerfile, needed)
+        log = StepLog(progress)
+        for name in sorted(args.keys() - plan.consumed_args - stages.PREDEFINED_ARGS - {reproducible.EPOCH_ARG}):
+            log.emit_warning(f"the build argument {name} is not declared by any ARG")
+        opening = secret_files.open_secrets(secrets or {}, self._secrets_dir, sockets=bool(agents))
+        with self._store.ingesting(), opening as build_secrets:
+            scratch = self._store.layers.stage()
+            try:
+                job = Job(
+                    store=self._store,
+                    runner=self._runner,
+                    plan=plan,
+                    context=sources.context_tree(context),
+                    build_args=args,
+                    log=log,
+                    secrets=build_secrets,
+                    caches=CacheMounts.for_store(self._store.root),
+                    scratch=scratch,
+                    no_cache=no_cache,
+                    no_cache_stages=frozenset(name.lower() for name in no_cache_stages),
+                    pull=pull,
+                    platform=platform,
+                    run=run,
+                    agents=agents,
+                    named=named_contexts,
+                    epoch_s=reproducible.epoch_s(args.get(reproducible.EPOCH_ARG, "")),
+                    fetch_image=self._fetch_image,
+                )
+                for name in cache_from:
+                    self._import_cache(job, name)
+                info = self._export(job, build_stages(job, needed), dict(labels or {}), names)
+            finally:
+                files.remove_tree(scratch)
+        return info
+
+    def _import_cache(self, job: Job, name: str) -> None:
+        """Uses an image's history as a cache source for this build only. An unavailable image causes a warning."""
+        try:
+            image = job.image(name)
+        except ImageError as error:
+            job.log.emit_warning(f"cannot use the image {name} as a cache source: {error}")
+            return
+        job.imported_steps.update(
+            steps_from_history(self._store.document(image).history, image.diff_ids, image.chain_ids)
+        )
+
+    def _export(self, job: Job, state: StageState, labels: Mapping[str, str], names: Sequence[Reference]) -> ImageInfo:
+        """Registers the final stage as an image."""
+        step = job.log.start_step("exporting to image")
+        config = replace(state.config, labels={**state.config.labels, **labels})
+        if job.platform:  # As in BuildKit, this applies even if the last stage is based on another platform.
+            target = parse_platform(job.platform)
+            config = replace(config, architecture=target.architecture, variant=target.variant)
+        created, history = state.created, state.history
+        if job.epoch_s is not None:
+            created = reproducible.rfc3339(job.epoch_s)
+            history = tuple(replace(entry, created=min(entry.created, created)) for entry in history)
+        document = ConfigDocument(config, state.diff_ids, history, created)
+        info = self._store.register(write_config(document), references=names)
+        step.output(f"writing image {info.id} done")
+        for name in names:
+            step.output(f"naming to {name.familiar} done")
+        step.done()
+        return info
+
+
+def _check_values(dockerfile: Dockerfile, needed: Sequence[stages.Stage]) -> None:
+    """Validates literal values up front, so that a typo fails the build before any step runs.
+
+    Raises:
+        DockerfileError: a value is invalid.
+    """
+    for item in (item for stage in needed for item in stage.instructions):
+        fail = partial(dockerfile.error, item.line)
+        metadata.check(item, escape=dockerfile.escape, fail=fail)
+        if not _NOT_LITERAL.intersection("".join(item.repeated.get("mount", ()))):
+            mount_specs.read(item, "/", str, fail)

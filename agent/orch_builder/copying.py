@@ -1,0 +1,142 @@
+"""Writes the sources of COPY and ADD into a step's layer.
+
+Source: Dockerfile reference, COPY and ADD ("Copying files and directories", "Destination", "Adding local tar
+archives").
+"""
+
+import stat
+from collections.abc import Sequence
+from dataclasses import dataclass
+from pathlib import Path
+
+from orch_builder.errors import ContextError
+from orch_builder.sources import Source, SourceTree
+from orch_images.errors import ArchiveRefused
+from orch_images.layers.merged import Attributes, LayerWriter, MergedTree, PathProblem
+from orch_images.layers.unpack import Extractor
+from orch_images.limits import UnpackLimits
+from orch_images.tar.compression import open_decompressed
+from orch_images.tar.reader import TarStream
+from orch_support.text import is_decimal
+
+_ACCOUNTS_BYTES_MAX = 4 * 1024 * 1024
+
+
+@dataclass(frozen=True, slots=True)
+class CopyPlan:
+    """A fully resolved COPY or ADD instruction."""
+
+    tree: SourceTree
+    sources: tuple[Source, ...]
+    #: An absolute path. A trailing slash means that it must be a directory.
+    destination: str
+    attributes: Attributes
+    #: Whether sources keep their parent directories under the destination (--parents).
+    parents: bool = False
+
+
+def run(plan: CopyPlan, writer: LayerWriter, limits: UnpackLimits) -> None:
+    """Writes the sources into the layer.
+
+    Raises:
+        ContextError: a source cannot be written to its destination.
+        ArchiveRefused: an archive that ADD unpacks is unsafe or damaged.
+    """
+    try:
+        into_directory = _destination_is_directory(plan, writer)
+        for source in plan.sources:
+            if source.node.is_directory:
+                _copy_directory(plan, source, writer)
+            elif source.unpack and is_archive(source.node.source):
+                _unpack(plan, source, writer, limits)
+            else:
+                target = plan.destination.rstrip("/")
+                # A link is followed if it is the destination itself, and replaced if it is inside the destination.
+                path = f"{target}/{source.name}" if into_directory else writer.tree.resolve(target)
+                writer.copy(source.node, path, plan.attributes)
+    except PathProblem as error:
+        raise ContextError(f"cannot copy to {plan.destination!r}: {error}") from error
+
+
+def owner(text: str, tree: MergedTree) -> tuple[int, int]:
+    """Resolves `--chown=user:group` to a UID and GID, using the image's /etc/passwd and /etc/group.
+
+    Raises:
+        ContextError: the image has no such user or group.
+    """
+    user, colon, group = text.partition(":")
+    uid, primary = _account(tree, "/etc/passwd", user)
+    gid = _account(tree, "/etc/group", group)[0] if colon else primary
+    return uid, gid
+
+
+def is_archive(path: str) -> bool:
+    """Returns whether a file is a non-empty, possibly compressed tar archive, judging by its first header."""
+    limits = UnpackLimits(entries=1_000_000)
+    try:
+        with Path(path).open("rb") as file:
+            return next(iter(TarStream(open_decompressed(file)[1], limits)), None) is not None
+    except ArchiveRefused:
+        return False
+
+
+def _destination_is_directory(plan: CopyPlan, writer: LayerWriter) -> bool:
+    if plan.destination.endswith("/") or plan.parents:
+        return True
+    present = writer.tree.lookup(plan.destination)
+    if present and present.is_directory:
+        return True
+    if len(plan.sources) > 1:
+        raise ContextError(
+            f"cannot copy {len(plan.sources)} sources to the single file {plan.destination!r}; end the "
+            "destination with a slash to make it a directory"
+        )
+    return False
+
+
+def _copy_directory(plan: CopyPlan, source: Source, writer: LayerWriter) -> None:
+    destination = f"{plan.destination.rstrip('/')}/{source.name}" if plan.parents else plan.destination
+    target = writer.make_directory(destination, plan.attributes)
+    for relative, node in plan.tree.below(source.node):
+        writer.copy(node, f"{target.rstrip('/')}/{relative}", plan.attributes)
+
+
+def _unpack(plan: CopyPlan, source: Source, writer: LayerWriter, limits: UnpackLimits) -> None:
+    """Unpacks into the layer. As in Docker, the destination is the root for the archive's paths and links."""
+    destination = writer.tree.lookup(writer.make_directory(plan.destination, plan.attributes))
+    assert destination is not None, "it was just created"
+    upper, *lower = destination.sources
+    with Path(source.node.source).open("rb") as file:
+        Extractor(upper, limits, whiteouts=False, lower=lower).extract(TarStream(open_decompressed(file)[1], limits))
+    writer.forget_paths()
+
+
+def _account(tree: MergedTree, file: str, name: str) -> tuple[int, int]:
+    """Returns an account's ID and primary group. A numeric name is used as both."""
+    if is_decimal(name) and len(name) < 11:
+        return int(name), int(name)
+    try:
+        node = tree.lookup(file)
+    except PathProblem as error:
+        raise ContextError(f"--chown={name}: {error}") from error
+    # A build step could put a device node here, and opening it would access a host device.
+    if node and stat.S_ISREG(node.status.st_mode):
+        with Path(node.source).open("rb") as accounts:
+            text = accounts.read(_ACCOUNTS_BYTES_MAX).decode("utf-8", "replace")
+        fields = _line_of(text.splitlines(), name)
+        if fields:
+            return int(fields[2]), int(fields[3]) if file == "/etc/passwd" else int(fields[2])
+    raise ContextError(f"--chown: the image's {file} has no {name!r}; create it in an earlier RUN, or use its number")
+
+
+def _line_of(lines: Sequence[str], name: str) -> list[str] | None:
+    for line in lines:
+        fields = line.split(":")
+        if (
+            fields[0] == name
+            and len(fields) >= 4
+            and is_decimal(fields[2])
+            and (is_decimal(fields[3]) or len(fields) == 4)
+        ):
+            return fields
+    return None

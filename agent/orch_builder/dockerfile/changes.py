@@ -1,0 +1,45 @@
+"""Applies the `--change` instructions of `orch image import` to an image configuration."""
+
+from collections.abc import Collection, Mapping
+from dataclasses import replace
+
+from orch_builder.dockerfile import metadata
+from orch_builder.dockerfile.parser import parse_changes
+from orch_builder.errors import DockerfileError
+from orch_images.model import ImageConfig
+from orch_model.builds.expand import ExpansionError, expand
+
+_FILE = "--change"
+
+
+def apply_changes(config: ImageConfig, lines: Collection[str]) -> ImageConfig:
+    """Returns the configuration after Dockerfile lines such as `ENV A=1` or `CMD ["sh"]`.
+
+    Raises:
+        DockerfileError: a line is malformed, or its instruction would change files.
+    """
+    for instruction in parse_changes(tuple(lines)):
+        number = instruction.line
+
+        def fail(message: str, number: int = number) -> DockerfileError:
+            return DockerfileError(message, file=_FILE, line=number)
+
+        variables = _variables(config)
+        if instruction.keyword == "WORKDIR":
+            try:
+                path = expand(instruction.args[0], variables)
+            except ExpansionError as error:
+                raise fail(f"WORKDIR: {error}") from error
+            if not path.startswith("/"):
+                raise fail(f"WORKDIR {path} is not absolute; use a path such as /app")
+            config = replace(config, working_dir=path)
+        elif instruction.keyword in metadata.KEYWORDS:
+            config = metadata.apply(config, instruction, variables, escape="\\", fail=fail)
+        else:
+            allowed = ", ".join(sorted({*metadata.KEYWORDS, "WORKDIR"}))
+            raise fail(f"{instruction.keyword} cannot be used here, as it would change files; use one of {allowed}")
+    return config
+
+
+def _variables(config: ImageConfig) -> Mapping[str, str]:
+    return dict(item.partition("=")[::2] for item in config.env)

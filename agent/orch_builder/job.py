@@ -1,0 +1,168 @@
+"""State shared by the steps of a running build."""
+
+import contextlib
+import itertools
+import threading
+import time
+from collections.abc import Callable, Iterator, Mapping
+from dataclasses import dataclass, field
+from pathlib import Path
+
+from orch_builder.cache_mounts import CacheMounts
+from orch_builder.contexts import BuildContext
+from orch_builder.dockerfile.parser import Instruction
+from orch_builder.dockerfile.stages import BuildPlan, Stage
+from orch_builder.errors import BuildError
+from orch_builder.progress import StepLog
+from orch_builder.runner import Output, RunSettings, StepRunner
+from orch_builder.secret_files import SecretFiles
+from orch_builder.sources import SourceTree, context_tree
+from orch_builder.ssh_agents import SshAgents
+from orch_builder.state import StageState
+from orch_images.errors import ImageError, ImageNotFound
+from orch_images.host_platform import PORTABLE
+from orch_images.layers.merged import MergedTree
+from orch_images.model import ImageInfo
+from orch_images.selection import select
+from orch_images.step_cache import CachedStep
+from orch_images.store import ImageStore
+from orch_model.builds.expand import ExpansionError, expand
+
+#: Pulls an image by name and platform, or raises ImageError. May return a different local name.
+FetchImage = Callable[[str, str], str | None]
+
+
+@dataclass(frozen=True, slots=True)
+class PreparedStep:
+    """A step that changes files, ready for a cache lookup or for execution."""
+
+    key: Mapping[str, object]
+    #: Writes to `diff` in the step's directory, given the lower directories and a callback for output.
+    write: Callable[[Path, tuple[str, ...], Output], None]
+    #: Whether the files carry the client's timestamps, which differ between clients.
+    has_client_times: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class SourceLocation:
+    """The source of a COPY or mount: a build context, a stage or an image."""
+
+    tree: SourceTree
+    #: The source's chain ID. It is None for a build context and empty if there are no layers.
+    chain_id: str | None
+    is_context: bool
+
+
+@dataclass(slots=True)
+class Job:
+    """The state of one build, shared between its threads."""
+
+    store: ImageStore
+    runner: StepRunner
+    plan: BuildPlan
+    context: SourceTree
+    build_args: Mapping[str, str]
+    log: StepLog
+    secrets: SecretFiles
+    caches: CacheMounts
+    #: A staging directory for downloads and temporary files.
+    scratch: Path
+    agents: SshAgents
+    #: Named contexts: each is a directory or an image name.
+    named: Mapping[str, BuildContext | str] = field(default_factory=dict)
+    no_cache: bool = False
+    #: Stages that ignore the cache.
+    no_cache_stages: frozenset[str] = frozenset()
+    #: Whether to pull images even if they exist locally.
+    pull: bool = False
+    #: The target platform; empty for this node's own.
+    platform: str = ""
+    run: RunSettings = field(default_factory=RunSettings)
+    #: Steps from the --cache-from images, by cache key.
+    imported_steps: dict[str, CachedStep] = field(default_factory=dict)
+    epoch_s: int | None = None
+    fetch_image: FetchImage | None = None
+    stop: threading.Event = field(default_factory=threading.Event)
+    finished: dict[int, StageState] = field(default_factory=dict)
+    #: Decreasing last-used times for the steps, so that `StepCache` evicts later steps first.
+    uses_ns: Iterator[int] = field(default_factory=lambda: itertools.count(time.time_ns(), -1))
+    _fetching: threading.Lock = field(default_factory=threading.Lock)
+    _pulled: dict[tuple[str, str], str] = field(default_factory=dict)
+
+    def expanded(self, state: StageState, item: Instruction, word: str) -> str:
+        """Expands the variables in a word.
+
+        Raises:
+            DockerfileError: the word is malformed.
+        """
+        try:
+            return expand(word, state.variables, escape=self.plan.dockerfile.escape)
+        except ExpansionError as error:
+            raise self.plan.dockerfile.error(item.line, f"{item.keyword}: {error}") from error
+
+    def lower_dirs(self, state: StageState) -> tuple[str, ...]:
+        """Returns the directories of a stage's layers, topmost first."""
+        return self.store.lower_dirs_of(state.chain_ids)
+
+    def image(self, name: str, platform: str = "") -> ImageInfo:
+        """Returns a local image, pulling it first if necessary. `platform` overrides the build's platform.
+
+        Raises:
+            ImageNotFound: the image is missing and this build cannot pull.
+            ImageError: the pull failed.
+        """
+        platform = platform or self.platform or PORTABLE
+        with self._fetching:
+            if self.fetch_image is None:
+                try:
+                    return select(self.store, name, platform)
+                except ImageNotFound as error:
+                    raise ImageNotFound(
+                        f"{error} (this build uses only local base images and does not pull)"
+                    ) from error
+            if not self.pull or (name, platform) in self._pulled:
+                with contextlib.suppress(ImageNotFound):
+                    return select(self.store, self._pulled.get((name, platform), name), platform, best_only=True)
+            try:
+                local_name = self.fetch_image(name, platform) or name
+            except ImageError as error:
+                if self.pull:
+                    raise
+                return self._local_substitute(name, error)
+            self._pulled[name, platform] = local_name
+            return select(self.store, local_name, platform)
+
+    def _local_substitute(self, name: str, pull_error: ImageError) -> ImageInfo:
+        """Falls back to a local image for another platform with a warning, like BuildKit, or raises `pull_error`."""
+        try:
+            image = self.store.resolve(name)
+        except ImageNotFound:
+            raise pull_error from None
+        self.log.emit_warning(f"using the local {name}, which is for {image.config.platform}: {pull_error}")
+        return image
+
+    def origin(self, name: str, stage: Stage) -> SourceLocation:
+        """Resolves `from=name` within a stage. An empty name means the build context.
+
+        Raises:
+            ImageError: the image is unavailable.
+            BuildError: the named stage has not been built.
+        """
+        if not name:
+            return SourceLocation(self.context, None, is_context=True)
+        named_context = self.named.get(name.lower())
+        if isinstance(named_context, BuildContext):
+            return SourceLocation(context_tree(named_context), None, is_context=True)
+        name = named_context or name
+        earlier = self.plan.earlier(name, stage)
+        if earlier:
+            state = self.finished.get(earlier.index)
+            if state is None:
+                raise BuildError(
+                    f"from={name}: the stage {earlier.label} is not built before this one; name it without variables"
+                )
+            chains, label = state.chain_ids, f"the stage {earlier.label}"
+        else:
+            chains, label = self.image(name, stage.platform).chain_ids, f"the image {name}"
+        tree = SourceTree(MergedTree(self.store.lower_dirs_of(chains)), label=label)
+        return SourceLocation(tree, chains[-1] if chains else "", is_context=False)

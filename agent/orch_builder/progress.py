@@ -1,0 +1,62 @@
+"""Numbers build steps and reports their progress. Parallel stages share one sequence of numbers."""
+
+import threading
+import time
+
+from orch_builder.events import BuildEvent, EventKind, Progress
+
+
+class StepProgress:
+    """The progress reporter of one running step."""
+
+    def __init__(self, log: "StepLog", number: int) -> None:
+        """Starts timing step `number` of `log`."""
+        self._log = log
+        self._number = number
+        self._started_s = time.monotonic()
+
+    def cached(self) -> None:
+        """Reports a cache hit."""
+        self._emit(EventKind.CACHED)
+
+    def output(self, line: str) -> None:
+        """Reports one line of command output."""
+        self._emit(EventKind.OUTPUT, line)
+
+    def done(self) -> None:
+        """Reports that the step succeeded."""
+        self._emit(EventKind.DONE)
+
+    def failed(self, text: str) -> None:
+        """Reports that the step failed, and why."""
+        self._emit(EventKind.FAILED, text)
+
+    def _emit(self, kind: EventKind, text: str = "") -> None:
+        self._log.emit(BuildEvent(kind, self._number, text, time.monotonic() - self._started_s))
+
+
+class StepLog:
+    """The progress reporter of a whole build. It serialises calls to the callback."""
+
+    def __init__(self, progress: Progress) -> None:
+        """Sends events to `progress`."""
+        self._progress = progress
+        self._number = 0
+        self._lock = threading.Lock()
+
+    def start_step(self, text: str) -> StepProgress:
+        """Assigns the next number to a step and reports that it has started."""
+        with self._lock:
+            self._number += 1
+            step = StepProgress(self, self._number)
+            self._progress(BuildEvent(EventKind.STARTED, self._number, text))
+        return step
+
+    def emit_warning(self, text: str) -> None:
+        """Reports a warning."""
+        self.emit(BuildEvent(EventKind.WARNING, 0, text))
+
+    def emit(self, event: BuildEvent) -> None:
+        """Sends an event to the callback."""
+        with self._lock:
+            self._progress(event)

@@ -1,0 +1,41 @@
+"""Reproducible builds with SOURCE_DATE_EPOCH: later timestamps are clamped to its value.
+
+Sources: the SOURCE_DATE_EPOCH specification at reproducible-builds.org; BuildKit's docs/build-repro.md.
+"""
+
+import os
+from datetime import UTC, datetime
+from pathlib import Path
+
+from orch_builder.errors import BuildError
+
+EPOCH_ARG = "SOURCE_DATE_EPOCH"
+_LATEST_S = 253_402_300_799  # the end of the year 9999, the latest time that RFC 3339 can express
+
+
+def epoch_s(text: str) -> int | None:
+    """Returns the value of the build argument in seconds since 1970, or None if it is empty.
+
+    Raises:
+        BuildError: it is not a number of seconds.
+    """
+    if not text:
+        return None
+    if not (text.isascii() and text.isdecimal() and len(text) <= 12 and int(text) <= _LATEST_S):
+        raise BuildError(f"{EPOCH_ARG}={text[:50]} is not a number of seconds since 1970; write e.g. 1700000000")
+    return int(text)
+
+
+def rfc3339(seconds: int) -> str:
+    """Formats a Unix time for an image config."""
+    return datetime.fromtimestamp(seconds, UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
+
+
+def set_times(tree: Path, seconds: int, *, overwrite: bool) -> None:
+    """Clamps the timestamps in a tree to `seconds`. With `overwrite`, earlier timestamps are overwritten too."""
+    max_ns = seconds * 1_000_000_000
+    for directory, directories, names in os.walk(tree):
+        for name in (*directories, *names):
+            path = f"{directory}/{name}"
+            if overwrite or os.lstat(path).st_mtime_ns > max_ns:
+                os.utime(path, ns=(max_ns, max_ns), follow_symlinks=False)

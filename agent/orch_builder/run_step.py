@@ -1,0 +1,270 @@
+"""Prepares RUN steps: the command, its mounts and its cache key."""
+
+import contextlib
+import os
+import posixpath
+import secrets
+import shutil
+import stat
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+from pathlib import Path
+
+from orch_builder import sources
+from orch_builder.dockerfile import metadata, mount_specs, stages
+from orch_builder.dockerfile.mount_specs import MountSpec
+from orch_builder.dockerfile.parser import Instruction
+from orch_builder.dockerfile.stages import Stage
+from orch_builder.errors import BuildError, DockerfileError, StepFailed
+from orch_builder.job import Job, PreparedStep, SourceLocation
+from orch_builder.runner import Output, StepCommand, StepMount
+from orch_builder.sources import Source
+from orch_builder.state import StageState
+from orch_images.errors import NotPermitted
+from orch_images.layers.merged import Attributes, LayerWriter
+from orch_images.rootfs import DEFAULT_PATH
+
+NETWORKS = ("default", "host", "none")
+#: Heredocs with a shebang line are mounted here, as in BuildKit.
+_SCRIPTS = "/dev/pipes"
+
+
+def prepare(job: Job, stage: Stage, state: StageState, item: Instruction) -> PreparedStep:
+    """Prepares a RUN step.
+
+    Raises:
+        DockerfileError: an option is invalid.
+        ContextError: the source of a bind mount is missing.
+        BuildError: a required secret was not provided.
+    """
+
+    def fail(message: str) -> DockerfileError:
+        return job.plan.dockerfile.error(item.line, message)
+
+    working_dir, user = state.config.working_dir or "/", state.config.user
+    specs = mount_specs.read(item, working_dir, lambda word: job.expanded(state, item, word), fail)
+    network = job.expanded(state, item, item.flags.get("network", job.run.network))
+    if network not in NETWORKS:
+        raise fail(f"RUN --network={network} is unknown; choose one of {', '.join(NETWORKS)}")
+    own_network = job.run.network_for(network)
+    is_insecure = _is_insecure(job, item, fail)
+    environment, key_environment = _environment(job, state, specs)
+    args, script = _command(state, item)
+    binds = {index: _resolve_bind(job, stage, spec) for index, spec in enumerate(specs) if spec.kind == "bind"}
+
+    def write(directory: Path, lower: tuple[str, ...], output: Output) -> None:
+        (directory / "work").mkdir()
+        with contextlib.ExitStack() as exit_stack:
+            mounter = _Mounter(job, stage, directory, exit_stack, fail)
+            prepared = [mounter.mount(spec, binds.get(index)) for index, spec in enumerate(specs)]
+            mounts = [mount for mount in prepared if mount]
+            if script:
+                mounts.append(_script_file(directory, item.heredocs[0].name, script))
+            command = StepCommand(
+                lower,
+                str(directory / "diff"),
+                str(directory / "work"),
+                args,
+                environment,
+                working_dir,
+                user,
+                tuple(mounts),
+                host_network=network != "none" and own_network is None,
+                network=own_network,
+                settings=job.run,
+                is_insecure=is_insecure,
+                stop=job.stop,
+            )
+            code = job.runner.run(command, output)
+        if code != 0:
+            raise StepFailed(
+                f"{job.plan.dockerfile.file}:{item.line}: {item.text}: the command failed with exit code "
+                f"{code}; see its output above",
+                exit_code=code,
+            )
+
+    key: dict[str, object] = {
+        "step": "RUN",
+        "args": args,
+        "script": script,
+        "env": key_environment,
+        "cwd": working_dir,
+        "user": user,
+    }
+    if specs:
+        key["mounts"] = [_key(spec, binds.get(index)) for index, spec in enumerate(specs)]
+    if network != "default":
+        key["network"] = network
+    if is_insecure:
+        key["security"] = "insecure"
+    if job.run.hosts:
+        key["hosts"] = sorted(job.run.hosts.items())
+    return PreparedStep(key, write)
+
+
+def _is_insecure(job: Job, item: Instruction, fail: mount_specs.Fail) -> bool:
+    security = item.flags.get("security", "sandbox")
+    if security not in ("sandbox", "insecure"):
+        raise fail(f"RUN --security={security} is unknown; choose sandbox or insecure")
+    if security == "insecure" and not job.run.may_be_insecure:
+        raise fail(
+            "RUN --security=insecure is not allowed by default; build with --allow security.insecure, on a "
+            "node whose policy allows privileged, as a user without a stack prefix"
+        ) from NotPermitted()
+    return security == "insecure"
+
+
+def _environment(job: Job, state: StageState, specs: Sequence[MountSpec]) -> tuple[tuple[str, ...], list[str]]:
+    """Returns the command's environment, and a copy for the cache key without proxies and secrets."""
+    predefined = {name: value for name, value in job.build_args.items() if name in stages.PREDEFINED_ARGS}
+    env = {**predefined, **state.variables}
+    env.setdefault("PATH", DEFAULT_PATH.partition("=")[2])
+    key_environment = sorted(f"{name}={value}" for name, value in env.items() if name not in stages.PREDEFINED_ARGS)
+    for spec in specs:
+        content = job.secrets.content(spec.id) if spec.kind == "secret" and spec.env else None
+        if content is not None:
+            env[spec.env] = content.decode("utf-8", "surrogateescape")
+    agent = next((spec for spec in specs if spec.kind == "ssh" and job.agents.has(spec.id)), None)
+    if agent is not None:
+        env["SSH_AUTH_SOCK"] = agent.target
+    return tuple(f"{name}={value}" for name, value in env.items()), key_environment
+
+
+def _command(state: StageState, item: Instruction) -> tuple[tuple[str, ...], str]:
+    """Returns the arguments and, for a heredoc with a shebang line, the script's text."""
+    if not item.heredocs:
+        return metadata.command_of(state.config, item), ""
+    shell = state.config.shell or metadata.DEFAULT_SHELL
+    line = item.args[0]
+    is_bare_heredoc = line.strip() in {
+        f"<<{dash}{quote}{doc.name}{quote}" for doc in item.heredocs for dash in ("", "-") for quote in ("", '"', "'")
+    }
+    if is_bare_heredoc and item.heredocs[0].body.startswith("#!"):
+        return (*shell, f"{_SCRIPTS}/{item.heredocs[0].name}"), item.heredocs[0].body
+    if is_bare_heredoc:
+        return (*shell, item.heredocs[0].body), ""
+    return (*shell, line + "\n" + "".join(f"{doc.body}{doc.name}\n" for doc in item.heredocs)), ""
+
+
+# ---- mounts --------------------------------------------------------------------------------------
+
+
+def _resolve_bind(job: Job, stage: Stage, spec: MountSpec) -> tuple[SourceLocation, Source]:
+    origin = job.origin(spec.origin, stage)
+    found = origin.tree.find(posixpath.normpath(spec.source).lstrip("/") or ".")
+    if len(found) != 1:
+        raise BuildError(f"--mount: source={spec.source} matches {len(found)} paths; specify one file or directory")
+    return origin, found[0]
+
+
+def _key(spec: MountSpec, bind: tuple[SourceLocation, Source] | None) -> list[object]:
+    """Returns a mount's part of the cache key. As in BuildKit, only bind mounts contribute their content."""
+    content: object = ""
+    if bind:
+        origin, source = bind
+        content = (
+            sources.digest(origin.tree, [source], Attributes()) if origin.is_context else [origin.chain_id, spec.source]
+        )
+    return [spec.kind, spec.target, spec.id, spec.env, spec.read_only, spec.mode, spec.uid, spec.gid, content]
+
+
+@dataclass(frozen=True, slots=True)
+class _Mounter:
+    """A factory for the mounts of one step. They stay valid until `exit_stack` is closed."""
+
+    job: Job
+    stage: Stage
+    directory: Path
+    exit_stack: contextlib.ExitStack
+    fail: mount_specs.Fail
+
+    def mount(self, spec: MountSpec, bind: tuple[SourceLocation, Source] | None) -> StepMount | None:
+        """Prepares a mount. Returns None for a missing optional secret or agent, or a secret without a target."""
+        match spec.kind:
+            case "bind":
+                assert bind is not None
+                source = _bind_source(*bind, self.directory, read_only=spec.read_only)
+                return StepMount(spec.target, source, spec.read_only)
+            case "cache":
+                if prefix := self.job.store.scope.prefix:
+                    spec = replace(spec, id=f"{prefix}\0{spec.id}")
+                directory = self.exit_stack.enter_context(
+                    self.job.caches.use(spec, lambda target: self._fill(spec, target), self.job.stop)
+                )
+                return StepMount(spec.target, str(directory), spec.read_only)
+            case "tmpfs":
+                size = () if spec.size_bytes is None else (f"size={spec.size_bytes}",)
+                return StepMount(spec.target, "", read_only=False, options=("mode=1777", *size))
+            case "secret":
+                return self._secret(spec)
+            case _:
+                return self._agent(spec)
+
+    def _fill(self, spec: MountSpec, target: Path) -> None:
+        """Populates a new cache."""
+        if spec.origin:
+            origin, source = _resolve_bind(self.job, self.stage, spec)
+            _copy_tree(origin, source, target, link=False)
+
+    def _agent(self, spec: MountSpec) -> StepMount | None:
+        if not self.job.agents.has(spec.id):
+            if spec.required:
+                raise self.fail(f"RUN needs the ssh agent {spec.id}; pass it with --ssh {spec.id}")
+            self.job.log.emit_warning(f"the ssh agent {spec.id} was not given; the step runs without it")
+            return None
+        mode = 0o600 if spec.mode is None else spec.mode
+        listening = self.job.agents.listening(
+            spec.id, self.job.secrets.directory, uid=spec.uid, gid=spec.gid, mode=mode
+        )
+        return StepMount(spec.target, str(self.exit_stack.enter_context(listening)), read_only=False)
+
+    def _secret(self, spec: MountSpec) -> StepMount | None:
+        if self.job.secrets.content(spec.id) is None:
+            if spec.required:
+                raise self.fail(f"RUN needs the secret {spec.id}; pass it with --secret id={spec.id},src=FILE")
+            self.job.log.emit_warning(f"the secret {spec.id} was not given; the step runs without it")
+            return None
+        if not spec.target:
+            return None
+        return StepMount(spec.target, str(self.exit_stack.enter_context(self.job.secrets.file(spec))), read_only=True)
+
+
+def _bind_source(origin: SourceLocation, source: Source, directory: Path, *, read_only: bool) -> str:
+    """Returns the host path to bind. Sources that are writable or span several layers are copied first."""
+    node = source.node
+    if read_only and not node.is_directory:
+        return node.source
+    if read_only and len(node.sources) == 1:
+        return node.sources[0]
+    copy = directory / f"bind-{secrets.token_hex(4)}"
+    if node.is_directory:
+        copy.mkdir()
+        _copy_tree(origin, source, copy, link=read_only)
+    else:
+        copy.mkdir()
+        LayerWriter(str(copy), ()).copy(node, "/file", Attributes())
+        return str(copy / "file")
+    return str(copy)
+
+
+def _copy_tree(origin: SourceLocation, source: Source, target: Path, *, link: bool) -> None:
+    """Copies a directory's content into `target`. With `link`, files are hard-linked and must not be modified."""
+    writer = LayerWriter(str(target), ())
+    status = source.node.status
+    target.chmod(stat.S_IMODE(status.st_mode))
+    os.chown(target, status.st_uid, status.st_gid)
+    for relative, node in origin.tree.below(source.node):
+        if link and stat.S_ISREG(node.status.st_mode):
+            try:
+                os.link(node.source, target / relative, follow_symlinks=False)
+            except OSError:  # another file system, or too many links
+                shutil.copy2(node.source, target / relative, follow_symlinks=False)
+        else:
+            writer.copy(node, f"/{relative}", Attributes())
+
+
+def _script_file(directory: Path, name: str, text: str) -> StepMount:
+    path = directory / "script"
+    path.write_text(text, encoding="utf-8", errors="surrogateescape")
+    path.chmod(0o755)
+    return StepMount(f"{_SCRIPTS}/{name}", str(path), read_only=True)

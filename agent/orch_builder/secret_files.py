@@ -1,0 +1,94 @@
+"""Exposes build secrets as files on a tmpfs while a step runs.
+
+A build locks its directory. If the build is killed, the next build or the agent finds the directory unlocked and
+removes it.
+"""
+
+import contextlib
+import fcntl
+import os
+import secrets
+from collections.abc import Iterator, Mapping
+from pathlib import Path
+
+from orch_builder.dockerfile.mount_specs import MountSpec
+from orch_builder.errors import BuildError
+from orch_images import files
+
+#: The same limit as for cluster secrets and in Docker.
+SECRET_BYTES_MAX = 500 * 1024
+DEFAULT_DIRECTORY = Path("/dev/shm")  # noqa: S108 - a tmpfs, and the directory created there is private
+_PREFIX = "orch-build-secrets-"
+
+
+class SecretFiles:
+    """The secrets provided to one build."""
+
+    def __init__(self, contents: Mapping[str, bytes], directory: Path) -> None:
+        """Holds `contents` by secret ID. Files are created in `directory`."""
+        self._contents = contents
+        self._directory = directory
+
+    @property
+    def directory(self) -> Path:
+        """The build's private directory, which also holds its SSH agent sockets."""
+        return self._directory
+
+    def content(self, name: str) -> bytes | None:
+        """Returns a secret by ID, or None if it was not provided."""
+        return self._contents.get(name)
+
+    @contextlib.contextmanager
+    def file(self, spec: MountSpec) -> Iterator[Path]:
+        """Yields a temporary file with the secret, owner and mode that `spec` requests."""
+        self._directory.mkdir(exist_ok=True)
+        path = self._directory / secrets.token_hex(8)
+        descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
+        try:
+            with os.fdopen(descriptor, "wb") as file:
+                file.write(self._contents[spec.id])
+                os.fchown(file.fileno(), spec.uid, spec.gid)
+                os.fchmod(file.fileno(), 0o400 if spec.mode is None else spec.mode)
+            yield path
+        finally:
+            path.unlink(missing_ok=True)
+
+
+@contextlib.contextmanager
+def open_secrets(contents: Mapping[str, bytes], parent: Path | None, *, sockets: bool = False) -> Iterator[SecretFiles]:
+    """Yields a build's secrets, backed by a private directory under the tmpfs `parent`.
+
+    The directory is created only if there are secrets or `sockets` is set.
+
+    Raises:
+        BuildError: a secret is too large.
+    """
+    for name, content in contents.items():
+        if len(content) > SECRET_BYTES_MAX:
+            raise BuildError(f"the secret {name} has more than {SECRET_BYTES_MAX} bytes; use a smaller one")
+    if not contents and not sockets:
+        yield SecretFiles({}, Path())
+        return
+    parent = parent or DEFAULT_DIRECTORY
+    sweep(parent)
+    directory = parent / f"{_PREFIX}{secrets.token_hex(8)}"
+    directory.mkdir(mode=0o700)
+    descriptor = os.open(directory, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
+    try:
+        fcntl.flock(descriptor, fcntl.LOCK_EX)
+        yield SecretFiles(contents, directory)
+    finally:
+        files.remove_tree(directory)
+        os.close(descriptor)
+
+
+def sweep(parent: Path) -> None:
+    """Removes the secret directories that killed builds left under `parent`."""
+    for directory in parent.glob(f"{_PREFIX}*"):
+        with contextlib.suppress(OSError):  # still locked, or being removed by its build
+            descriptor = os.open(directory, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW | os.O_CLOEXEC)
+            try:
+                fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+                files.remove_tree(directory)
+            finally:
+                os.close(descriptor)

@@ -1,0 +1,203 @@
+"""Finds, filters and hashes the sources of COPY and ADD in a build context, stage or image."""
+
+import hashlib
+import json
+import os
+import stat
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass
+
+from orch_builder.contexts import BuildContext
+from orch_builder.errors import ContextError
+from orch_images.layers.merged import Attributes, MergedTree, Node, PathProblem
+from orch_model.builds.file_patterns import IgnoreRules, PatternError, component_regex, has_wildcard
+
+_CHUNK_BYTES = 1024 * 1024
+
+
+@dataclass(frozen=True, slots=True)
+class Source:
+    """A file or directory tree to copy."""
+
+    node: Node
+    #: The name that it gets when copied into a directory.
+    name: str
+    #: The matched path relative to the tree's root, with links unresolved.
+    path: str = ""
+    #: Whether to unpack it if it is an archive, as ADD does.
+    unpack: bool = False
+
+
+class SourceTree:
+    """A tree that COPY reads from."""
+
+    def __init__(
+        self,
+        tree: MergedTree,
+        *,
+        label: str,
+        directory: str = "",
+        digests: Mapping[str, str] | None = None,
+        excluded: IgnoreRules | None = None,
+    ) -> None:
+        """Wraps a tree.
+
+        Args:
+            tree: the files to read.
+            label: the tree's name in error messages.
+            directory: the host directory that `digests` is relative to, with a trailing slash.
+            digests: known file digests, by path.
+            excluded: patterns to skip, relative to each copied directory.
+        """
+        self._tree = tree
+        self._label = label
+        self._directory = directory
+        self._digests = digests or {}
+        self._excluded = excluded
+
+    def excluding(self, patterns: Sequence[str]) -> "SourceTree":
+        """Returns a view of the tree with `--exclude` patterns applied.
+
+        Raises:
+            ContextError: a pattern is malformed.
+        """
+        try:
+            rules = IgnoreRules(patterns)
+        except PatternError as error:
+            raise ContextError(f"--exclude: {error}; correct the pattern") from error
+        return SourceTree(
+            self._tree, label=self._label, directory=self._directory, digests=self._digests, excluded=rules
+        )
+
+    def find(self, path: str, *, deep: bool = False) -> tuple[Source, ...]:
+        """Returns the sorted sources that match a path or pattern.
+
+        With `deep`, `**` matches any number of directories. A pattern may match nothing, as in `COPY package.json
+        yarn.lock* ./`.
+
+        Raises:
+            ContextError: a path without wildcards does not exist.
+        """
+        parts = [part for part in path.split("/") if part not in ("", ".")]
+        if ".." in parts:
+            raise ContextError(f"{path!r} is outside {self._label}; copy only from within it")
+        try:
+            found = self._matches(parts, deep=deep) if has_wildcard(path) else self._exact(parts)
+        except (PatternError, PathProblem) as error:
+            raise ContextError(f"{path!r} cannot be copied from {self._label}: {error}") from error
+        if found and self._excluded:
+            excluded = self._excluded
+            found = tuple(
+                source
+                for source in found
+                if source.node.is_directory or not (excluded.ignores(source.name) or excluded.ignores(source.path))
+            )
+        elif not found and not has_wildcard(path):
+            raise ContextError(
+                f"{path!r} does not exist in {self._label}, or is excluded by .dockerignore; check the "
+                "path, which is relative to it"
+            )
+        return found
+
+    def below(self, directory: Node) -> Iterator[tuple[str, Node]]:
+        """Yields each descendant of a directory with its relative path."""
+        pending = list(reversed(self._tree.children(directory)))
+        start = len(directory.path.rstrip("/")) + 1
+        while pending:
+            node = pending.pop()
+            relative = node.path[start:]
+            excluded = self._excluded is not None and self._excluded.ignores(relative)
+            if not excluded and not stat.S_ISSOCK(node.status.st_mode):
+                yield relative, node
+            if node.is_directory and (not excluded or (self._excluded and self._excluded.has_exceptions)):
+                pending += reversed(self._tree.children(node))
+
+    def _exact(self, parts: list[str]) -> tuple[Source, ...]:
+        node = self._tree.lookup("/" + "/".join(parts))
+        if node is None:
+            return ()
+        return (Source(node, parts[-1] if parts else "", "/".join(parts)),)
+
+    def _at_any_depth(self, directory: Node) -> Iterator[Node]:
+        """Yields a directory and its descendants without following links."""
+        pending = [directory]
+        while pending:
+            node = pending.pop()
+            yield node
+            if node.is_directory:
+                pending += reversed(self._tree.children(node))
+
+    def _matches(self, parts: list[str], *, deep: bool) -> tuple[Source, ...]:
+        nodes = [self._tree.root()]
+        for index, part in enumerate(parts):
+            if part == "**" and deep:
+                nodes = list(
+                    {node.path: node for directory in nodes for node in self._at_any_depth(directory)}.values()
+                )
+                if index == len(parts) - 1:
+                    nodes = [node for node in nodes if not node.is_directory]
+                continue
+            regex = component_regex(part)
+            children = [
+                child
+                for node in nodes
+                if node.is_directory
+                for child in self._tree.children(node)
+                if regex.match(child.path.rpartition("/")[2])
+            ]
+            if index < len(parts) - 1:
+                followed = [self._tree.lookup(child.path) for child in children]
+                children = [child for child in followed if child and child.is_directory]
+            nodes = children
+        targets = [(self._tree.lookup(node.path), node.path) for node in nodes]
+        return tuple(Source(node, path.rpartition("/")[2], path.lstrip("/")) for node, path in targets if node)
+
+    def content_digest(self, node: Node) -> str:
+        """Returns the digest of a file."""
+        if self._digests and node.source.startswith(self._directory):
+            return self._digests.get(node.source[len(self._directory) :]) or _file_digest(node.source)
+        return _file_digest(node.source)
+
+
+def context_tree(context: BuildContext) -> SourceTree:
+    """Returns the source tree of a build context."""
+    tree = MergedTree((str(context.path),))
+    return SourceTree(tree, label=context.label, directory=f"{context.path}/", digests=context.digests)
+
+
+def digest(tree: SourceTree, sources: Iterable[Source], attributes: Attributes) -> str:
+    """Hashes the names, types, modes, owners and content of the sources. Timestamps are ignored."""
+    total = hashlib.sha256()
+    for source in sources:
+        total.update(_record(tree, source.name, source.node, attributes))
+        if source.node.is_directory:
+            for relative, node in tree.below(source.node):
+                total.update(_record(tree, relative, node, attributes))
+    return total.hexdigest()
+
+
+def _record(tree: SourceTree, name: str, node: Node, attributes: Attributes) -> bytes:
+    status = node.status
+    content = ""
+    if node.is_symlink:
+        content = os.readlink(node.source)  # noqa: PTH115 - the link's text, not a path of the host
+    elif stat.S_ISREG(status.st_mode):
+        content = tree.content_digest(node)
+    fields = (
+        name,
+        stat.S_IFMT(status.st_mode),
+        attributes.mode_of(status.st_mode),
+        status.st_uid if attributes.uid is None else attributes.uid,
+        status.st_gid if attributes.gid is None else attributes.gid,
+        content,
+    )
+    return json.dumps(fields).encode("utf-8", "surrogateescape") + b"\n"
+
+
+def _file_digest(path: str) -> str:
+    total = hashlib.sha256()
+    descriptor = os.open(path, os.O_RDONLY | os.O_NOFOLLOW | os.O_CLOEXEC)
+    with os.fdopen(descriptor, "rb") as file:
+        while data := file.read(_CHUNK_BYTES):
+            total.update(data)
+    return total.hexdigest()

@@ -1,0 +1,266 @@
+"""Executes the stages of a build. Steps use the cache where possible, and independent stages run in parallel."""
+
+import concurrent.futures
+import contextlib
+import hashlib
+import json
+import os
+import posixpath
+from collections.abc import Iterator, Sequence
+from concurrent.futures import Future, ThreadPoolExecutor
+from dataclasses import dataclass, replace
+from pathlib import Path
+
+from orch_builder import copy_step, copying, reproducible, run_step
+from orch_builder.contexts import BuildContext
+from orch_builder.dockerfile import metadata, parser, stages
+from orch_builder.dockerfile.parser import Instruction
+from orch_builder.dockerfile.stages import SCRATCH, Stage
+from orch_builder.errors import BuildError, ContextError, StageStopped, StepFailed
+from orch_builder.job import Job, PreparedStep
+from orch_builder.progress import StepProgress
+from orch_builder.runner import Output
+from orch_builder.state import StageState
+from orch_images import files
+from orch_images.errors import ImageError
+from orch_images.host_platform import parse_platform
+from orch_images.layers.merged import Attributes, LayerWriter, MergedTree
+from orch_images.model import ImageConfig, timestamp
+from orch_images.rootfs import DEFAULT_PATH
+from orch_images.step_cache import CachedStep
+from orch_model.images.platforms import can_run
+
+#: The maximum number of stages built concurrently.
+PARALLEL_STAGES_MAX = 4
+_KEY_VERSION = 3
+_STEP_KEYWORDS = ("RUN", "COPY", "ADD", "WORKDIR")
+
+
+def build_stages(job: Job, needed: Sequence[Stage]) -> StageState:
+    """Builds the stages and returns the last one's state. The first failure cancels the other stages.
+
+    Raises:
+        BuildError: a step failed.
+    """
+    if len(needed) == 1:
+        return _StageBuild(job, needed[0]).run()
+    futures: dict[int, Future[StageState]] = {}
+
+    def build_stage(stage: Stage) -> StageState:
+        try:
+            # Dependencies were submitted earlier, so they are running or finished and this cannot deadlock.
+            for index in sorted(job.plan.sources(stage)):
+                job.finished[index] = futures[index].result()
+            return _StageBuild(job, stage).run()
+        except BaseException:
+            job.stop.set()
+            raise
+
+    with ThreadPoolExecutor(PARALLEL_STAGES_MAX, thread_name_prefix="stage") as pool:
+        try:
+            for stage in needed:
+                futures[stage.index] = pool.submit(build_stage, stage)
+            done, _ = concurrent.futures.wait(futures.values(), return_when=concurrent.futures.FIRST_EXCEPTION)
+            failed = [error for future in done if (error := future.exception())]
+            concurrent.futures.wait(futures.values())
+        except BaseException:
+            job.stop.set()
+            raise
+    if failed:
+        raise min(failed, key=lambda error: isinstance(error, StageStopped))
+    return futures[needed[-1].index].result()
+
+
+@dataclass(frozen=True, slots=True)
+class _Position:
+    """A step's position in the progress output, such as `[build 2/4]`."""
+
+    label: str
+    number: int
+    total: int
+
+    def __str__(self) -> str:
+        return f"[{self.label}{self.number}/{self.total}]"
+
+
+class _StageBuild:
+    """The execution of one stage."""
+
+    def __init__(self, job: Job, stage: Stage) -> None:
+        self._job = job
+        self._stage = stage
+        self._label = f"{stage.label} " if len(job.plan.stages) > 1 else ""
+
+    def run(self) -> StageState:
+        """Executes the base image's ONBUILD triggers and then the stage's instructions."""
+        stage = self._stage
+        own = sum(item.keyword in _STEP_KEYWORDS for item in stage.instructions)
+        progress = self._job.log.start_step(f"{_Position(self._label, 1, 1 + own)} {stage.text}")
+        with self._reporting_errors(progress, stage.line):
+            state, triggers = self._base()
+        progress.done()
+        total = 1 + own + sum(item.keyword in _STEP_KEYWORDS for item in triggers)
+        number = 1
+        for item in (*triggers, *stage.instructions):
+            if self._job.stop.is_set():
+                raise StageStopped("another build step failed")
+            if item.keyword in _STEP_KEYWORDS:
+                number += 1
+                progress = self._job.log.start_step(f"{_Position(self._label, number, total)} {item.text}")
+                with self._reporting_errors(progress, item.line):
+                    state = self._step(state, item, progress)
+            else:
+                with self._reporting_errors(None, item.line):
+                    state = self._configure(state, item)
+        return state
+
+    @contextlib.contextmanager
+    def _reporting_errors(self, progress: StepProgress | None, line: int) -> Iterator[None]:
+        """Adds the Dockerfile line to errors that lack it, and reports the step as failed."""
+        try:
+            yield
+        except (BuildError, ImageError) as error:
+            final: Exception = error
+            if isinstance(error, ContextError | ImageError) or type(error) is BuildError:
+                final = BuildError(f"{self._job.plan.dockerfile.file}:{line}: {error}")
+            if self._job.stop.is_set() and not isinstance(error, StepFailed):
+                final = StageStopped(str(final))
+            if progress:
+                progress.failed(str(final))
+            if final is error:
+                raise
+            raise final from error
+
+    def _base(self) -> tuple[StageState, tuple[Instruction, ...]]:
+        """Returns the stage's initial state and the ONBUILD triggers of its base."""
+        base = self._stage.base
+        platform = parse_platform(self._stage.platform or self._job.platform)
+        empty = ImageConfig(env=(DEFAULT_PATH,), architecture=platform.architecture, variant=platform.variant)
+        named_context = self._job.named.get(base)
+        if base == SCRATCH and named_context is None and self._stage.base_index is None:
+            return StageState(empty), ()
+        if isinstance(named_context, BuildContext):
+            state = StageState(empty)
+            return state, parser.parse_triggers((f"COPY --from={base} / /",), image=base)
+        base = named_context or base
+        if self._stage.base_index is not None:
+            state = replace(self._job.finished[self._stage.base_index], args={}, sets_cmd=False)
+        else:
+            image = self._job.image(base, self._stage.platform)
+            document = self._job.store.document(image)
+            state = StageState(
+                document.config, image.diff_ids, image.chain_ids, document.history, created=document.created
+            )
+        triggers = parser.parse_triggers(state.config.on_build, image=base) if state.config.on_build else ()
+        return replace(state, config=replace(state.config, on_build=())), triggers
+
+    # ---- configuration instructions -------------------------------------------------------------
+
+    def _configure(self, state: StageState, item: Instruction) -> StageState:
+        plan = self._job.plan
+        if item.keyword == "ARG":
+            args = dict(state.args)
+            stages.declare_args(
+                item, args, self._job.build_args, plan.global_args, plan.dockerfile, environment=state.environment
+            )
+            return replace(state, args=args)
+        if item.keyword == "ONBUILD":
+            bodies = "".join(f"\n{document.body}{document.name}" for document in item.heredocs)
+            on_build = (*state.config.on_build, item.args[0] + bodies)
+            return replace(state, config=replace(state.config, on_build=on_build)).with_history(item.text)
+        config = metadata.apply(
+            state.config,
+            item,
+            state.variables,
+            escape=plan.dockerfile.escape,
+            fail=lambda message: plan.dockerfile.error(item.line, message),
+        )
+        if item.keyword == "ENV":
+            names = {self._job.expanded(state, item, word) for word in item.args[::2]}
+            state = replace(state, args={name: value for name, value in state.args.items() if name not in names})
+        if item.keyword == "ENTRYPOINT" and not state.sets_cmd:
+            config = replace(config, cmd=None)
+        sets_cmd = state.sets_cmd or item.keyword == "CMD"
+        return replace(state, config=config, sets_cmd=sets_cmd).with_history(item.text)
+
+    # ---- the steps ------------------------------------------------------------------------------
+
+    def _step(self, state: StageState, item: Instruction, progress: StepProgress) -> StageState:
+        prepared: PreparedStep | None
+        if item.keyword == "WORKDIR":
+            state, prepared = self._workdir(state, item)
+        elif item.keyword == "RUN":
+            if not can_run(parse_platform().architecture, state.config.architecture):
+                progress.output(
+                    f"this node cannot run {state.config.platform} programs without an emulator (qemu-user-static); "
+                    "if the step fails, install one or cross-compile in a stage FROM --platform=$BUILDPLATFORM"
+                )
+            prepared = run_step.prepare(self._job, self._stage, state, item)
+        else:
+            prepared = copy_step.prepare(self._job, self._stage, state, item)
+        if prepared is None:
+            progress.done()
+            return state.with_history(item.text)
+        return self._layer(state, prepared, item.text, progress)
+
+    def _layer(self, state: StageState, prepared: PreparedStep, text: str, progress: StepProgress) -> StageState:
+        store, epoch_s = self._job.store, self._job.epoch_s
+        record: dict[str, object] = {"version": _KEY_VERSION, "parent": state.parent_chain, **prepared.key}
+        if epoch_s is not None:
+            record["epoch"] = epoch_s
+        # Secrets, proxies and cache mounts affect a layer's content but are not part of its cache key.
+        if store.scope.prefix:
+            record["scope"] = store.scope.prefix
+        key = hashlib.sha256(json.dumps(record, sort_keys=True).encode("utf-8", "surrogateescape")).hexdigest()
+        used_ns = next(self._job.uses_ns)
+        skip_cache = self._job.no_cache or self._stage.name in self._job.no_cache_stages
+        known = None if skip_cache else store.steps.get(key, used_ns) or self._job.imported_steps.get(key)
+        if known and (not known.diff_id or store.layers.get(known.chain_id)):
+            progress.cached()
+            return state.with_step(known, text, key)
+        lower = self._job.lower_dirs(state)
+        directory = store.layers.stage()
+        try:
+            upper = directory / "diff"
+            upper.mkdir()
+            _copy_owner_and_mode(upper, lower[0])
+            prepared.write(directory, lower, progress.output)
+            created = timestamp()
+            if epoch_s is not None:
+                reproducible.set_times(upper, epoch_s, overwrite=prepared.has_client_times)
+                created = reproducible.rfc3339(epoch_s)
+            if any(upper.iterdir()):
+                layer = store.layers.adopt(upper, state.parent_chain, state.chain_ids)
+                step = CachedStep(layer.chain_id, layer.diff_id, created)
+            else:
+                step = CachedStep(state.parent_chain or "", "", created)
+        finally:
+            files.remove_tree(directory)
+        store.steps.put(key, step, used_ns)
+        progress.done()
+        return state.with_step(step, text, key)
+
+    def _workdir(self, state: StageState, item: Instruction) -> tuple[StageState, PreparedStep | None]:
+        word = self._job.expanded(state, item, item.args[0])
+        path = posixpath.normpath(posixpath.join("/", state.config.working_dir, word))
+        state = replace(state, config=replace(state.config, working_dir=path))
+        tree = MergedTree(self._job.lower_dirs(state))
+        if tree.lookup(path):
+            return state, None
+        owner = (0, 0)
+        if state.config.user:
+            # As in BuildKit, the directory is owned by the current USER, or by root if the image has no such user.
+            with contextlib.suppress(ContextError):
+                owner = copying.owner(state.config.user, tree)
+
+        def write(directory: Path, lower: tuple[str, ...], _output: Output) -> None:
+            LayerWriter(str(directory / "diff"), lower).make_directory(path, Attributes(*owner))
+
+        return state, PreparedStep({"step": "WORKDIR", "path": path, "owner": owner}, write)
+
+
+def _copy_owner_and_mode(upper: Path, lower: str) -> None:
+    """Copies the lower root's owner and mode to the upper directory, because overlayfs shows the upper one's."""
+    status = Path(lower).stat()
+    upper.chmod(status.st_mode & 0o7777)
+    os.chown(upper, status.st_uid, status.st_gid)

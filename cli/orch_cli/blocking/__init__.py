@@ -1,1 +1,0 @@
-"""Runs read-only commands on a local socket, avoiding the slow imports of grpc and asyncio."""

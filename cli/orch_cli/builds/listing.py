@@ -1,0 +1,108 @@
+"""Lists a build context, so that the node can request only the files that it lacks.
+
+Each entry holds a path, mode and mtime. A symbolic link adds its target. A regular file adds its size, ctime and inode,
+which the node uses to recognise files in its cache.
+"""
+
+from __future__ import annotations
+
+import os
+import stat
+import time
+from collections.abc import Container, Iterator
+
+from orch_cli.builds.request import read_bytes
+from orch_cli.errors import CliError
+from orch_model.builds.file_patterns import IgnoreRules, PatternError
+from orch_model.builds.session import CONTEXT_BYTES_MAX, ENTRIES_MAX
+
+Entry = list[str | int]
+
+IGNORE_FILE = ".dockerignore"
+_IGNORE_BYTES = 1024 * 1024
+#: A file modified this recently could change again with the same timestamps, so the next build sends it again.
+_RECENT_CHANGE_NS = 2_000_000_000
+
+
+def read_ignore_rules(directory: str, dockerfile: str) -> IgnoreRules | None:
+    """Reads ``<dockerfile>.dockerignore``, or else the context's ``.dockerignore``. Returns None if neither exists.
+
+    Raises:
+        CliError: the file cannot be read, or a pattern is malformed.
+    """
+    for path in (f"{dockerfile}.dockerignore", os.path.join(directory, IGNORE_FILE)):
+        if not os.path.exists(path):
+            continue
+        data = read_bytes(path, _IGNORE_BYTES, "correct or remove it")
+
+        try:
+            return IgnoreRules(data.decode("utf-8-sig").splitlines())
+        except (PatternError, UnicodeDecodeError) as error:
+            raise CliError(f"cannot use {path}", str(error), "correct the line") from error
+    return None
+
+
+def list_directory(directory: str, rules: IgnoreRules | None, used: Container[str] | None = None) -> list[Entry]:
+    """Lists a directory tree in a deterministic order, with each directory before its contents.
+
+    If `used` is given, only those paths are listed.
+
+    Raises:
+        CliError: the directory cannot be read, or exceeds the limits of a build context.
+    """
+    entries: list[Entry] = []
+    size = 0
+    newest_ns = time.time_ns() - _RECENT_CHANGE_NS
+    try:
+        for path, status, target in _walk(directory, rules, used):
+            mode = status.st_mode
+            entry: Entry = [path, mode, max(0, status.st_mtime_ns)]
+            if stat.S_ISREG(mode):
+                size += status.st_size
+                changed_ns = status.st_ctime_ns
+                entry += (status.st_size, changed_ns if changed_ns < newest_ns else 0, status.st_ino)
+            elif stat.S_ISLNK(mode):
+                entry.append(target)
+            entries.append(entry)
+            if len(entries) > ENTRIES_MAX or size > CONTEXT_BYTES_MAX:
+                limit = f"{ENTRIES_MAX} entries" if len(entries) > ENTRIES_MAX else f"{CONTEXT_BYTES_MAX >> 30} GiB"
+                why = f"it has more than {limit}"
+                raise CliError(f"cannot build from {directory}", why, f"exclude unneeded files in {IGNORE_FILE}")
+    except OSError as error:
+        why = f"{error.filename or directory}: {error.strerror}"
+        raise CliError(f"cannot read {directory}", why, f"fix it, or exclude it in {IGNORE_FILE}") from error
+    return entries
+
+
+def _walk(
+    directory: str, rules: IgnoreRules | None, used: Container[str] | None
+) -> Iterator[tuple[str, os.stat_result, str]]:
+    """Yields the path, status and link target of each entry to send. Skips sockets, pipes and devices."""
+    #: A stack of directories to scan, each with its ignored parents, which a negated pattern may include again.
+    pending: list[tuple[str, tuple[tuple[str, os.stat_result], ...]]] = [("", ())]
+    needed = set()
+    while pending:
+        current, above = pending.pop()
+        with os.scandir(f"{directory}/{current}") as scan:
+            found = sorted(scan, key=_name)
+        below = []
+        for entry in found:
+            path = f"{current}/{entry.name}" if current else entry.name
+            if used is not None and path not in used:
+                continue
+            status = entry.stat(follow_symlinks=False)
+            kind = stat.S_IFMT(status.st_mode)
+            is_kept = rules is None or not rules.ignores(path)
+            if is_kept and kind in (stat.S_IFDIR, stat.S_IFREG, stat.S_IFLNK):
+                for parent, parent_status in above:
+                    if parent not in needed:
+                        needed.add(parent)
+                        yield parent, parent_status, ""
+                yield path, status, os.readlink(entry.path) if kind == stat.S_IFLNK else ""
+            if kind == stat.S_IFDIR and (is_kept or (rules is not None and rules.has_exceptions)):
+                below.append((path, () if is_kept else (*above, (path, status))))
+        pending += reversed(below)
+
+
+def _name(entry: os.DirEntry[str]) -> str:
+    return entry.name

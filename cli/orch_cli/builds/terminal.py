@@ -1,0 +1,116 @@
+"""Build progress on a terminal: one line per step, redrawn in place, with the latest output of running steps."""
+
+from __future__ import annotations
+
+import shutil
+import threading
+import time
+from typing import TextIO
+
+from orch_cli.output.escaping import redraw, strip_sequences, write_control
+
+#: Lines of output shown for a running step.
+_OUTPUT_LINES = 6
+#: Lines of output shown at the end for a failed step.
+_FAILED_LINES = 20
+_REDRAW_S = 0.1
+#: Wrapping is disabled while drawing: wide characters could wrap a line and displace the lines below it.
+_WRAP_OFF, _WRAP_ON = "\x1b[?7l", "\x1b[?7h"
+
+
+class _Step:
+    def __init__(self, text: str, started_s: float) -> None:
+        self.text = text
+        self.started_s = started_s
+        self.duration_s: float | None = None
+        self.mark = ""
+        self.output: list[str] = []
+
+    def line(self, now_s: float, width: int) -> str:
+        """Formats the step as one line with its duration aligned to the right."""
+        seconds = f" {now_s - self.started_s if self.duration_s is None else self.duration_s:.1f}s"
+        text = f" => {self.mark}{self.text}"[: max(width - len(seconds), 1)]
+        return f"{text:<{max(width - len(seconds), 1)}}{seconds}"
+
+
+class TerminalBuildProgress:
+    """A terminal display for build events. It redraws periodically to keep the timers running."""
+
+    def __init__(self, stream: TextIO) -> None:
+        self._stream = stream
+        self._steps: dict[object, _Step] = {}
+        self._warnings: list[str] = []
+        self._note = ""
+        self._started_s = time.monotonic()
+        self._drawn = 0
+        self._lock = threading.Lock()
+        self._finished = threading.Event()
+        self._draw_thread: threading.Thread | None = None
+
+    def show(self, event: list[object]) -> None:
+        """Records an event: its kind, step number, text, and the seconds since the step started."""
+        kind, number, text, elapsed_s = event
+        line = _printable(str(text))
+        if self._draw_thread is None:  # start lazily, so that a rejected build draws nothing
+            self._draw_thread = threading.Thread(target=self._redraw, daemon=True)
+            self._draw_thread.start()
+        with self._lock:
+            step = self._steps.get(number)
+            if kind == "begun":
+                self._steps[number] = _Step(line, time.monotonic())
+            elif step is None:
+                self._warnings += [f"WARNING: {line}"] if kind == "warning" else []
+                self._note = line
+            elif kind == "output":
+                step.output = [*step.output[1 - _FAILED_LINES :], line]
+            else:
+                step.duration_s = elapsed_s if isinstance(elapsed_s, int | float) else 0.0
+                step.mark = {"cached": "CACHED ", "failed": "ERROR "}.get(str(kind), "")
+
+    def close(self) -> None:
+        """Draws the final state, followed by the output of failed steps."""
+        if self._draw_thread is None:
+            return
+        self._finished.set()
+        self._draw_thread.join()
+        with self._lock:
+            self._draw(is_last=True)
+            for step in self._steps.values():
+                if step.mark == "ERROR " and step.output:
+                    lines = "".join(f" > {line}\n" for line in step.output)
+                    self._stream.write(f"------\n > {step.text}:\n{lines}------\n")
+            self._stream.flush()
+
+    def _redraw(self) -> None:
+        while not self._finished.wait(_REDRAW_S):
+            with self._lock:
+                self._draw(is_last=False)
+
+    def _draw(self, *, is_last: bool) -> None:
+        columns, rows = shutil.get_terminal_size()
+        now_s = time.monotonic()
+        width = max(columns - 1, 20)
+        done = sum(step.duration_s is not None for step in self._steps.values())
+        head = f"[+] Building {now_s - self._started_s:.1f}s ({done}/{len(self._steps)})"
+        lines = []
+        for step in self._steps.values():
+            lines.append(step.line(now_s, width))
+            if step.duration_s is None and not is_last:
+                lines += [f" => => # {line}"[:width] for line in step.output[-_OUTPUT_LINES:]]
+        notes = self._warnings if is_last else [self._note]
+        lines += [f" => {note}"[:width] for note in notes if note]
+        if not is_last:
+            lines = lines[-max(rows - 2, 1) :]
+        write_control(self._stream, _WRAP_OFF)
+        redraw(self._stream, self._drawn, (head, *lines))
+        write_control(self._stream, _WRAP_ON)
+        self._stream.flush()
+        self._drawn = len(lines) + 1
+
+
+def _printable(text: str) -> str:
+    """Removes colours and control characters from a step's output."""
+    if text.isprintable():
+        return text
+    plain = strip_sequences(text).expandtabs(4)
+    return "".join(character if character.isprintable() else " " for character in plain)

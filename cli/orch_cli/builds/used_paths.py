@@ -1,0 +1,93 @@
+"""Finds the part of a named build context that a Dockerfile copies, so that the rest is not sent to the node.
+
+BuildKit also transfers only the paths that a build uses. This is what makes a large directory usable as a context.
+The node parses the Dockerfile; the scan here understands plain COPY lines only, and otherwise selects everything.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+
+from orch_model.builds.file_patterns import component_regex
+
+_PLAIN_WORD = re.compile(r"[\w./*?+@:,=-]+")
+#: A variable, a quote or another escape character can hide a reference to a context.
+_INDIRECT = re.compile(r"^\s*FROM\s.*[$\"'\\]|--(?:from|mount)=\S*[$\"'\\]|`\s*$", re.IGNORECASE | re.MULTILINE)
+#: The limit that Linux applies to one lookup; see path_resolution(7).
+_LINKS_MAX = 40
+
+
+def joined_lines(dockerfile: str) -> str:
+    """Returns a Dockerfile without comments and line continuations."""
+    lines = [line for line in dockerfile.splitlines() if line.strip() and not line.lstrip().startswith("#")]
+    return re.sub(r"\\[ \t]*\n", "", "\n".join(lines))
+
+
+def copied_patterns(dockerfile: str, name: str) -> list[str] | None:
+    """Returns the sources of every ``COPY --from=name``, or None if the build may read other parts of that context."""
+    text = joined_lines(dockerfile)
+    if _INDIRECT.search(text):
+        return None
+    reference = re.compile(rf"(?:from=|^\s*FROM\s+(?:--\S+\s+)*){re.escape(name)}(?![^\s,])", re.IGNORECASE)
+    patterns: list[str] = []
+    for line in filter(reference.search, text.splitlines()):
+        keyword, *words = line.split()
+        if keyword.upper() != "COPY" or "**" in line or not all(map(_PLAIN_WORD.fullmatch, words)):
+            return None
+        while words and words[0].startswith("--"):
+            del words[0]
+        patterns += words[:-1]
+    return patterns or None
+
+
+class UsedPaths:
+    """The paths that patterns match, everything below them, and the directories and symbolic links that lead to them.
+
+    Links resolve as they do on the node: with the context as the root.
+
+    Args:
+        directory: the context.
+        patterns: sources of COPY, relative to the context.
+    """
+
+    def __init__(self, directory: str, patterns: list[str]) -> None:
+        self._directory = directory
+        self._traversed: set[str] = set()
+        self._matched: set[str] = set()
+        for pattern in patterns:
+            paths = {""}
+            for part in pattern.split("/"):
+                paths = {self._resolve(path, name) for path in paths for name in self._names(path, part)}
+            self._matched |= paths
+
+    def __contains__(self, path: object) -> bool:
+        ancestor = str(path)
+        while ancestor and ancestor not in self._matched:
+            ancestor = os.path.dirname(ancestor)
+        return ancestor in self._matched or path in self._traversed
+
+    def _names(self, path: str, pattern: str) -> list[str]:
+        if "*" not in pattern and "?" not in pattern:
+            return [pattern]
+        try:
+            return list(filter(component_regex(pattern).match, os.listdir(f"{self._directory}/{path}")))
+        except (OSError, ValueError):
+            return []  # the listing reports unreadable directories, and the node reports invalid patterns
+
+    def _resolve(self, path: str, name: str) -> str:
+        """Resolves a directory entry to its final path, recording each path along the way."""
+        pending, links = [name], 0
+        while pending and links <= _LINKS_MAX:
+            name = pending.pop()
+            if name == "..":
+                path = os.path.dirname(path)
+            elif name not in ("", "."):
+                path = os.path.join(path, name)
+                self._traversed.add(path)
+                if os.path.islink(f"{self._directory}/{path}"):
+                    target = os.readlink(f"{self._directory}/{path}")
+                    path = "" if target.startswith("/") else os.path.dirname(path)
+                    pending += reversed(target.split("/"))
+                    links += 1
+        return path

@@ -1,0 +1,49 @@
+"""Finds the registries that a build pulls from, so that a worker receives only the credentials it needs.
+
+The node also parses the Dockerfile, but cannot be trusted to choose which credentials it receives. If the scan misses a
+registry, the node has to use its own credentials.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import re
+from collections.abc import Iterator, Mapping
+from typing import Any
+
+from orch_cli.builds.used_paths import joined_lines
+from orch_model.builds.expand import expand, split_words
+from orch_model.images.registries import registry_of
+
+_SOURCE = re.compile(r"[-,=]from=([^,]+)")
+
+
+def used_registries(request: Mapping[str, Any]) -> list[str]:
+    """Returns the registries of the images that an encoded build request names."""
+    named = request.get("images", {})
+    images = set(_images(request["dockerfile"], request.get("build_args", {}))) - {*named, *request.get("folders", ())}
+    return sorted(set(map(registry_of, (*images, *named.values(), *request.get("cache_from", ())))))
+
+
+def _images(dockerfile: str, build_args: Mapping[str, str]) -> Iterator[str]:
+    """Yields the sources of FROM and ``from=`` that are not stages."""
+    global_args = variables = dict(build_args)
+    stages = {"scratch"}
+    for line in joined_lines(dockerfile).splitlines():
+        with contextlib.suppress(ValueError):  # the node reports invalid instructions
+            keyword, *words = split_words(line)
+            flags = [word for word in words if word.startswith("--")]
+            match keyword.upper():
+                case "ARG":
+                    for name, has_default, default in (word.partition("=") for word in words):
+                        if has_default and name not in build_args:
+                            variables[name] = expand(default, variables)
+                case "FROM":
+                    base, *alias = words[len(flags) :]
+                    if (image := expand(base, global_args)).lower() not in stages:
+                        yield image
+                    stages.update(name.lower() for name in alias[1:])
+                    variables = dict(global_args)
+                case "COPY" | "RUN":
+                    sources = (source for flag in flags for source in _SOURCE.findall(expand(flag, variables)))
+                    yield from (source for source in sources if source.lower() not in stages and not source.isdigit())

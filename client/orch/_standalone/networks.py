@@ -1,0 +1,74 @@
+"""Connects standalone containers and services to networks, and disconnects them."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import TYPE_CHECKING
+
+from orch._standalone.container import StandaloneContainer, edit_service, watch_container
+from orch_docker.container_state import has_ended
+from orch_model.services.modes import is_standalone
+from orch_proto import defaults
+from orch_proto import types_pb2 as types
+from orch_proto.objects_pb2 import Network, Service
+from orch_proto.specs_pb2 import ServiceSpec
+from orch_rpc.errors import AlreadyExists, FailedPrecondition
+
+if TYPE_CHECKING:
+    from orch_proto.control_pb2_grpc import ControlAsyncStub
+
+
+async def set_attachment(
+    stub: ControlAsyncStub, service: Service, network: Network, attachment: types.NetworkAttachmentConfig | None
+) -> None:
+    """Adds an attachment to a network, or removes it if `attachment` is None.
+
+    A service begins a rolling update. A container keeps running, and the change is in effect on return.
+
+    Raises:
+        AlreadyExists: it is already connected.
+        FailedPrecondition: it is not connected, or its networks cannot be changed.
+    """
+    name, network_name = service.spec.annotations.name, network.spec.annotations.name
+    what = f"cannot connect {name} to {network_name}" if attachment else f"cannot disconnect {name} from {network_name}"
+
+    def edit(spec: ServiceSpec) -> None:
+        existing = next((item for item in spec.task.networks if item.target == network.id), None)
+        if mode := spec.task.container.namespaces.network:
+            raise FailedPrecondition(what, f"its network mode is {mode}")
+        if attachment and existing:
+            raise AlreadyExists(what, "it is already connected")
+        if attachment:
+            spec.task.networks.append(attachment)
+        elif existing:
+            spec.task.networks.remove(existing)
+        else:
+            raise FailedPrecondition(what, "it is not connected")
+        # A container that has not been started is prepared again.
+        spec.task.force_update += spec.standalone_state == types.TASK_STATE_READY
+
+    if not is_standalone(service):
+        await edit_service(stub, service.id, edit)
+        return
+    async with watch_container(stub, service.id) as container:
+        await container.edit(edit)
+        if container.service.spec.standalone_state == types.TASK_STATE_READY:
+            await container.prepare()
+        elif container.is_running:
+            await _wait_until_applied(container, what)
+
+
+async def _wait_until_applied(container: StandaloneContainer, what: str) -> None:
+    def is_applied() -> bool:
+        task = container.task
+        is_allocated = task.spec.networks == container.service.spec.task.networks
+        return has_ended(task) or (is_allocated and task.status.limits.version == task.limits_version)
+
+    try:
+        async with asyncio.timeout(defaults.RPC_TIMEOUT_MS / 1000):
+            await container.wait(is_applied)
+    except TimeoutError:
+        reason = "the change is saved, but no address is free or the node does not respond"
+        raise FailedPrecondition(what, reason, "check orch network inspect and orch node ls") from None
+    if error := container.task.status.limits.error:
+        raise FailedPrecondition(what, error)

@@ -1,0 +1,124 @@
+"""Validates a file's keys and value types against the table in ``attributes``.
+
+Each file is checked before merging, so that every message points to a line that the user wrote.
+"""
+
+from __future__ import annotations
+
+from orch_compose.attributes import TOP
+from orch_compose.schema import Attribute, Shape, Support, Table, find
+from orch_compose.syntax.nodes import ListNode, MapNode, Mark, Node, ScalarNode, describe, is_null, to_plain
+from orch_compose.syntax.report import Report
+from orch_support.text import did_you_mean
+
+_SHAPE_NAMES = {
+    Shape.SCALAR: "a single value",
+    Shape.LIST: "a list",
+    Shape.PAIRS: "a mapping of names to values",
+    Shape.TABLE: "a mapping",
+    Shape.NAMED: "a mapping of names",
+    Shape.ENTRIES: "a list of mappings",
+}
+
+
+def check_file(root: MapNode, report: Report) -> None:
+    """Reports every unknown or unsupported key and every value of the wrong type."""
+    if "services" not in root.entries:
+        services = [
+            key
+            for key, value in root.entries.items()
+            if isinstance(value, MapNode) and {"image", "build"} & value.entries.keys()
+        ]
+        if any(find(TOP, key) is None for key in services):
+            why = "this looks like the legacy version 1 format"
+            report.error(root.mark, "", "`services:` is missing", why, "move the services under `services:`")
+            return
+    check_table(root, TOP, "", report)
+
+
+def check_table(node: MapNode, table: Table, path: str, report: Report) -> None:
+    """Checks a mapping recursively."""
+    for key, value in node.entries.items():
+        where = f"{path}.{key}" if path else key
+        attribute = find(table, key)
+        mark = node.mark_of(key)
+        if attribute is None:
+            known = [name for name in table if name != "x-"]
+            hint = did_you_mean(key, known) or ("remove it" if len(known) > 12 else f"known keys: {', '.join(known)}")
+            report.error(mark, where, "the key is unknown", "Compose has no such attribute here", hint)
+            continue
+        if _check_support(attribute, value, where, mark, report) and not is_null(value):
+            check_shape(value, attribute, where, mark, report)
+
+
+def _check_support(attribute: Attribute, value: Node, path: str, mark: Mark, report: Report) -> bool:
+    """Reports an unsupported or ignored attribute. Returns whether its value should be checked."""
+    if attribute.support in (Support.NOT_YET, Support.REFUSED):
+        if to_plain(value):  # An empty value is harmless.
+            what = "not supported yet" if attribute.support is Support.NOT_YET else "not supported"
+            report.error(mark, path, what, "", attribute.note or "remove it")
+        return False
+    if attribute.support is Support.WARNED:
+        report.warn(mark, path, "has no effect", attribute.note)
+    return attribute.shape is not Shape.ANY
+
+
+def check_shape(node: Node, attribute: Attribute, path: str, mark: Mark, report: Report) -> None:
+    """Checks the type of a non-null value."""
+    shape = attribute.shape
+    if Shape.ANY in shape:
+        return
+    if isinstance(node, ScalarNode):
+        if Shape.SCALAR not in shape:
+            _report_wrong_type(node, shape, path, mark, report)
+    elif isinstance(node, ListNode):
+        _check_list(node, attribute, path, mark, report)
+    else:
+        _check_mapping(node, attribute, path, mark, report)
+
+
+def _check_list(node: ListNode, attribute: Attribute, path: str, mark: Mark, report: Report) -> None:
+    shape = attribute.shape
+    if not shape & (Shape.LIST | Shape.ENTRIES):
+        _report_wrong_type(node, shape, path, mark, report)
+        return
+    for index, item in enumerate(node.items):
+        where = f"{path}[{index}]"
+        if isinstance(item, MapNode) and Shape.ENTRIES in shape and attribute.children is not None:
+            check_table(item, attribute.children, where, report)
+        elif not isinstance(item, ScalarNode) or Shape.LIST not in shape or item.value is None:
+            hint = "quote values that contain `: `" if isinstance(item, MapNode) else ""
+            expected = "a single value" if Shape.LIST in shape else "a mapping"
+            report.error(item.mark, where, f"expected {expected}", f"got {describe(item)}", hint)
+
+
+def _check_mapping(node: MapNode, attribute: Attribute, path: str, mark: Mark, report: Report) -> None:
+    shape, children = attribute.shape, attribute.children
+    if Shape.TABLE in shape and children is not None:
+        check_table(node, children, path, report)
+        return
+    if not shape & (Shape.PAIRS | Shape.NAMED):
+        _report_wrong_type(node, shape, path, mark, report)
+        return
+    for key, value in node.entries.items():
+        where = f"{path}.{key}"
+        if isinstance(value, MapNode) and Shape.NAMED in shape and children is not None:
+            check_table(value, children, where, report)
+        elif isinstance(value, ListNode) and Shape.MULTI in shape:
+            _check_list(value, attribute, where, mark, report)
+        elif (isinstance(value, ScalarNode) and (Shape.PAIRS in shape or value.value is None)) or key.startswith("x-"):
+            continue
+        else:
+            expected = "a single value" if Shape.PAIRS in shape else "a mapping"
+            report.error(node.mark_of(key), where, f"expected {expected}", f"got {describe(value)}")
+
+
+def _report_wrong_type(node: Node, shape: Shape, path: str, mark: Mark, report: Report) -> None:
+    expected = " or ".join(_SHAPE_NAMES[single] for single in Shape if single in shape and single in _SHAPE_NAMES)
+    report.error(mark, path, f"expected {expected}", f"got {describe(node)}", _empty_hint(node))
+
+
+def _empty_hint(node: Node) -> str:
+    if isinstance(node, ScalarNode) and node.empty_variables:
+        return f"the variable {node.empty_variables[0]} is not set"
+    return ""

@@ -1,0 +1,137 @@
+"""Resolves ``extends``, which lets a service inherit from another in the same or a different file.
+
+Follows section 5 of the Compose Specification. The usual merge rules apply, and the extending service wins. Paths are
+relative to the file that contains them. Referenced networks, volumes and so on must be defined in the extending file.
+"""
+
+from __future__ import annotations
+
+import os
+import textwrap
+from collections.abc import Callable, Collection
+from dataclasses import replace
+from typing import NamedTuple
+
+from orch_compose.merge import merge_service
+from orch_compose.paths import rebase_service
+from orch_compose.syntax.budget import Budget, node_size
+from orch_compose.syntax.nodes import MapNode, Mark, Node, ScalarNode, is_null
+from orch_compose.syntax.report import Report
+from orch_compose.syntax.view import MappingView
+from orch_support.text import did_you_mean
+
+#: Loads and checks a file, given its path and the location of the reference. Returns None after reporting an error.
+Read = Callable[[str, Mark, str], MapNode | None]
+
+
+class _File(NamedTuple):
+    #: Empty for the main file.
+    path: str
+    directory: str
+    services: MapNode
+
+
+class ExtendsResolver:
+    """A resolver for ``extends`` in the files of a stack.
+
+    Args:
+        directory: The base directory for relative paths.
+        read: Loads other files.
+        report: Collects problems.
+        budget: Charged for every inherited value.
+    """
+
+    def __init__(self, directory: str, read: Read, report: Report, budget: Budget) -> None:
+        self._budget = budget
+        self._resolved: dict[tuple[str, str], MapNode | None] = {}
+        self._directory = directory
+        self._read = read
+        self._report = report
+        self._files: dict[str, _File | None] = {}
+
+    def resolve(self, root: MapNode, included: MapNode | None) -> MapNode:
+        """Returns the file with ``extends`` resolved. Its services may also extend those of ``included``."""
+        services = root.entries.get("services")
+        if not isinstance(services, MapNode):
+            return root
+        imported = MappingView(included, "", self._report).view("services").node.entries
+        file = _File("", self._directory, replace(services, entries={**imported, **services.entries}))
+        self._resolved.clear()
+        entries = {
+            key: node if is_null(node) else self._service(file, key) or node for key, node in services.entries.items()
+        }
+        whole = replace(services, entries=entries)
+        return MapNode({**root.entries, "services": whole}, root.mark, root.key_marks)
+
+    def _service(self, file: _File, key: str) -> MapNode | None:
+        """Returns a service with everything it inherits, or None after an error. Each is resolved only once."""
+        chain: dict[tuple[str, str], tuple[_File, MapNode]] = {}
+        while (file.path, key) not in self._resolved:
+            node = file.services.entries[key]
+            if not isinstance(node, MapNode):
+                node = MapNode({}, node.mark, tag=node.tag)
+            if is_null(node.entries.get("extends")):
+                self._resolved[file.path, key] = node
+                break
+            chain[file.path, key] = (file, node)
+            parent = self._parent(file, key, node, chain)
+            if parent is None:
+                break
+            file, key = parent
+        base = self._resolved.get((file.path, key))
+        for name, (child_file, child) in reversed(chain.items()):
+            if base is not None:
+                self._budget.spend(node_size(base), child.mark_of("extends"), "levels of extends")
+                if file.directory != child_file.directory:
+                    base = rebase_service(base, file.directory)
+                own = {word: value for word, value in child.entries.items() if word != "extends"}
+                base = merge_service(base, replace(child, entries=own))
+            self._resolved[name], file = base, child_file
+        return base
+
+    def _parent(
+        self, file: _File, key: str, node: MapNode, chain: Collection[tuple[str, str]]
+    ) -> tuple[_File, str] | None:
+        """Returns the file and name of the service that ``node`` extends, or None after an error."""
+        mark, where = node.mark_of("extends"), f"services.{key}.extends"
+        name, other = _parse(node.entries["extends"])
+        if not name:
+            self._report.error(mark, where, "service is missing", "it names the service to extend", "add service: NAME")
+            return None
+        target = self._open(file, other, mark, where) if other else file
+        if target is None:
+            return None
+        if (target.path, name) in chain:
+            cycle = textwrap.shorten(" -> ".join([service for _, service in chain] + [name]), 200)
+            self._report.error(mark, where, "services extend each other in a cycle", cycle, "remove one of them")
+            return None
+        if name not in target.services.entries:
+            place = f"it is not in {target.path}" if target.path else "it is not in this file"
+            hint = did_you_mean(name, target.services.entries) or "add file: if it is defined in another file"
+            self._report.error(mark, where, f"the service {name!r} is not defined", place, hint)
+            return None
+        return target, name
+
+    def _open(self, file: _File, name: str, mark: Mark, where: str) -> _File | None:
+        path = os.path.normpath(os.path.join(file.directory, name))
+        if path not in self._files:
+            root = self._read(path, mark, where)
+            services = root.entries.get("services") if root is not None else None
+            if root is not None and not isinstance(services, MapNode):
+                self._report.error(
+                    mark, where, f"the file {path} has no services", "", "name the file that defines the service"
+                )
+            found = _File(path, os.path.dirname(path), services) if isinstance(services, MapNode) else None
+            self._files[path] = found
+        return self._files[path]
+
+
+def _parse(extends: Node) -> tuple[str, str]:
+    """Returns the service and file from ``extends: NAME`` or ``extends: {service: NAME, file: PATH}``."""
+    if isinstance(extends, ScalarNode):
+        return extends.text, ""
+    if isinstance(extends, MapNode):
+        values = [extends.entries.get(key) for key in ("service", "file")]
+        service, file = (node.text if isinstance(node, ScalarNode) and not is_null(node) else "" for node in values)
+        return service, file
+    return "", ""

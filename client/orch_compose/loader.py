@@ -1,0 +1,257 @@
+"""The loader's entry points: turns files and environment variables into a stack."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import NamedTuple
+
+from orch_compose import project as projects
+from orch_compose.project import ReadFile
+from orch_compose.service.relations import read_relations
+from orch_compose.service.spec import read_service
+from orch_compose.sources import SourceFile, SourceReader
+from orch_compose.stack_name import (
+    NameSource,
+    directory_stack_name,
+    file_stack_name,
+    normalize_stack_name,
+    stack_name_problem,
+)
+from orch_compose.syntax.encoding import replace_invalid
+from orch_compose.syntax.interpolation import interpolate
+from orch_compose.syntax.nodes import MapNode, Mark, Node, is_null
+from orch_compose.syntax.report import ComposeError, Problem, Report
+from orch_compose.syntax.view import MappingView
+from orch_model.builds.spec import Build
+from orch_model.templates.placeholders import has_placeholder
+from orch_proto.specs_pb2 import StackSpec
+from orch_support.text import did_you_mean
+
+__all__ = [
+    "LoadOptions",
+    "LoadedStack",
+    "Model",
+    "SourceFile",
+    "build_stack",
+    "load_model",
+    "load_stack",
+    "read_from_disk",
+]
+
+
+class Model(NamedTuple):
+    """The merged and interpolated file, as printed by ``orch stack config``."""
+
+    name: str
+    root: MapNode
+    directory: str
+    variables: Mapping[str, str]
+    warnings: tuple[Problem, ...]
+    name_source: NameSource
+
+
+class LoadedStack(NamedTuple):
+    """A stack that is ready to deploy, with the images to build first."""
+
+    spec: StackSpec
+    builds: tuple[Build, ...]
+    warnings: tuple[Problem, ...]
+    source: str
+    name_source: NameSource
+    directory: str
+
+
+class LoadOptions(NamedTuple):
+    """Options for loading a stack.
+
+    Args:
+        directory: The base for relative paths, normally the directory of the first file.
+        environment: The client's environment.
+        stack: The name from the command line. If empty, `NameSource` lists the fallbacks.
+        profiles: The active profiles. ``*`` activates all.
+        env_files: The ``--env-file`` files in order. Defaults to ``.env`` in the base directory, if present.
+    """
+
+    directory: str
+    environment: Mapping[str, str]
+    stack: str = ""
+    profiles: frozenset[str] = frozenset()
+    env_files: tuple[SourceFile, ...] = ()
+
+
+def read_from_disk(path: str, limit: int) -> bytes:
+    """Reads up to ``limit + 1`` bytes, so that the caller can detect an oversized file."""
+    with open(path, "rb") as stream:
+        return stream.read(limit + 1)
+
+
+def load_model(files: Sequence[SourceFile], options: LoadOptions, read_file: ReadFile = read_from_disk) -> Model:
+    """Reads, interpolates, checks and merges the files.
+
+    Raises:
+        ComposeError: The stack is invalid. The error lists every problem found.
+    """
+    report = Report()
+    reader = SourceReader(read_file, report)
+    variables = reader.variables(options.directory, options.env_files, options.environment)
+    raw = [root for file in files if (root := reader.parse(file)) is not None]
+    report.raise_if_problems()
+    if not raw:
+        raise ComposeError([Problem(None, "", "no stack file was specified", "", "pass one as an argument or with -c")])
+    name, name_source = _stack_name(raw, files[0].name, options, variables, report)
+    variables = {"COMPOSE_PROJECT_NAME": name, "STACK": name, **variables}
+    merged = _active_services(reader.combine(raw, options.directory, variables), options.profiles, report)
+    report.raise_if_problems()
+    return Model(name, merged, options.directory, variables, tuple(report.warnings), name_source)
+
+
+def load_stack(files: Sequence[SourceFile], options: LoadOptions, read_file: ReadFile = read_from_disk) -> LoadedStack:
+    """Loads a stack from its files.
+
+    Raises:
+        ComposeError: The stack is invalid. The error lists every problem found.
+    """
+    model = load_model(files, options, read_file)
+    return build_stack(model, "\n---\n".join(replace_invalid(file.text) for file in files), read_file)
+
+
+def build_stack(
+    model: Model, source: str, read_file: ReadFile = read_from_disk, *, check_only: bool = False
+) -> LoadedStack:
+    """Turns a merged model into the stack's specs.
+
+    With ``check_only``, a secret or config whose content is unavailable is a warning. Do not deploy the result.
+
+    Raises:
+        ComposeError: The stack is invalid. The error lists every problem found.
+    """
+    # Imported lazily: protobuf dominates start-up time, and is not needed to report syntax errors.
+
+    report = Report(warnings=list(model.warnings))
+    root = MappingView(model.root, "", report)
+    project = projects.Project(model.name, model.directory, model.variables, read_file, report, check_only=check_only)
+    networks = projects.read_networks(root, project)
+    volumes = projects.read_volumes(root, project)
+    secrets = projects.read_secrets(root, project)
+    configs = projects.read_configs(root, project)
+    spec = StackSpec(name=model.name, secrets=secrets, configs=configs)
+    builds = []
+    relations = read_relations(root)
+    for key, view in sorted(root.named("services"), key=lambda pair: pair[0]):
+        service, build = read_service(key, view, root, project, relations)
+        spec.services.append(service)
+        if build is not None:
+            builds.append(build)
+    report.raise_if_problems()
+    for key in sorted(project.used_networks):
+        item = project.networks[key]
+        if item.external:
+            spec.external_networks.append(item.name)
+        else:
+            spec.networks.append(networks[key])
+    for key in sorted(project.used_volumes):
+        # A name with placeholders expands to many volumes, which nodes create on demand.
+        if not project.volumes[key].external and not has_placeholder(project.volumes[key].name):
+            spec.volumes.append(volumes[key])
+    spec.external_secrets.extend(sorted(item.name for item in project.secrets.values() if item.external))
+    spec.external_configs.extend(sorted(item.name for item in project.configs.values() if item.external))
+    _check_names(spec, report)
+    report.raise_if_problems()
+    return LoadedStack(spec, tuple(builds), tuple(report.warnings), source, model.name_source, model.directory)
+
+
+def _check_names(spec: StackSpec, report: Report) -> None:
+    for kind, items in (
+        ("network", spec.networks),
+        ("secret", spec.secrets),
+        ("config", spec.configs),
+        ("volume", spec.volumes),
+    ):
+        # Several keys may name the same object if their definitions are identical.
+        seen: dict[str, bytes] = {}
+        for index in reversed(range(len(items))):
+            name, content = items[index].annotations.name, items[index].SerializeToString(deterministic=True)
+            if name not in seen:
+                seen[name] = content
+            elif seen[name] == content:
+                del items[index]
+            else:
+                report.error(None, f"{kind}s", f"two definitions share the name {name!r}", "", "rename one of them")
+
+
+def _stack_name(
+    roots: list[MapNode], first_file: str, options: LoadOptions, variables: Mapping[str, str], report: Report
+) -> tuple[str, NameSource]:
+    mark: Mark | None = None
+    written = ""
+    for root in roots:
+        node = root.entries.get("name")
+        if node is not None and not is_null(node):
+            replaced = interpolate(node, variables, "name", Report(), set())
+            written, mark = getattr(replaced, "text", ""), root.mark_of("name")
+    candidates = {
+        NameSource.COMMAND_LINE: options.stack,
+        NameSource.KEY: normalize_stack_name(written) or written,
+        NameSource.VARIABLE: variables.get("COMPOSE_PROJECT_NAME", ""),
+        NameSource.FILE: file_stack_name(first_file),
+        NameSource.DIRECTORY: directory_stack_name(options.directory),
+    }
+    source = next((source for source in NameSource if candidates[source]), NameSource.DIRECTORY)
+    name = candidates[source]
+    if problem := stack_name_problem(name):
+        mark, where = (mark, "name") if source is NameSource.KEY else (None, source.value)
+        report.error(mark, where, f"{name!r} is not a valid stack name", problem, "set one with --stack NAME")
+    return name, source
+
+
+def _active_services(root: MapNode, profiles: frozenset[str], report: Report) -> MapNode:
+    """Returns the file without services whose profiles are inactive, and lists them in one warning."""
+    top = MappingView(root, "", report)
+    services = top.view("services").node
+    if not services.entries and any(top.view(key) for key in ("networks", "volumes", "secrets", "configs")):
+        top.warn("services", "there are no services", "only secrets and configs are created, as in Swarm")
+        return root
+    active: dict[str, Node] = {}
+    known: set[str] = set()
+    skipped = []
+    for key, node in services.entries.items():
+        if key.startswith("x-"):
+            continue
+        if not isinstance(node, MapNode):
+            report.error(
+                services.mark_of(key),
+                f"services.{key}",
+                "the service is empty",
+                "it needs image or build",
+                "add image: name:tag",
+            )
+            continue
+        service_profiles = MappingView(node, f"services.{key}", report).unique_strings("profiles")
+        known.update(service_profiles)
+        if not service_profiles or "*" in profiles or profiles & set(service_profiles):
+            active[key] = node
+        else:
+            skipped.append(f"{key} ({', '.join(service_profiles)})")
+    for profile in sorted(profiles - known - {"*"}):
+        report.error(
+            None,
+            "--profile",
+            f"no service has the profile {profile!r}",
+            "",
+            did_you_mean(profile, known) or "check profiles: in the file",
+        )
+    if skipped:
+        report.warn(
+            None, "profiles", f"left out: {', '.join(skipped)}", "their profiles are not active", "use --profile NAME"
+        )
+    if not active:
+        report.error(
+            services.mark,
+            "services",
+            "there are no services",
+            "all of them belong to inactive profiles" if skipped else "",
+            "add one, or use --profile",
+        )
+    return MapNode(
+        {**root.entries, "services": MapNode(active, services.mark, services.key_marks)}, root.mark, root.key_marks
+    )

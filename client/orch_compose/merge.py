@@ -1,0 +1,230 @@
+"""Merges stack files according to section 13 of the Compose Specification. Later files win.
+
+Two YAML tags change the rules: ``!reset`` removes a value, and ``!override`` replaces it without merging.
+"""
+
+from __future__ import annotations
+
+import posixpath
+
+from orch_compose.attributes import SERVICE, TOP
+from orch_compose.schema import Attribute, Merge, Shape, Table, find
+from orch_compose.syntax.nodes import ListNode, MapNode, Node, ScalarNode, is_null
+from orch_compose.syntax.short_forms import SECRETS_DIRECTORY, parse_ports, split_extra_host
+from orch_compose.syntax.yaml_reader import OVERRIDE, RESET
+from orch_model.volumes.short_syntax import parse_volume
+
+_ANY_ADDRESS = "0.0.0.0"  # noqa: S104 - only compared
+_PLAIN = Attribute(next(iter(TOP.values())).support, Shape.ANY)
+
+
+def merge_files(roots: list[MapNode]) -> MapNode:
+    """Merges the files in order. Values keep their original source locations."""
+    merged = _drop_reset(roots[0])
+    for root in roots[1:]:
+        merged = _merge_table(merged, root, TOP)
+    return merged
+
+
+def merge_service(base: MapNode, later: MapNode) -> MapNode:
+    """Merges two definitions of a service, keeping the ``!reset`` tags of ``later`` for subsequent merges."""
+    return _with_resets(_merge_table(_drop_reset(base), later, SERVICE), later)
+
+
+def _with_resets(merged: MapNode, later: MapNode) -> MapNode:
+    entries = dict(merged.entries)
+    for key, value in later.entries.items():
+        present = entries.get(key)
+        if value.tag == RESET:
+            entries[key] = value
+        elif isinstance(value, MapNode) and isinstance(present, MapNode):
+            entries[key] = _with_resets(present, value)
+    return MapNode(entries, merged.mark, merged.key_marks, later.tag)
+
+
+def _drop_reset(node: MapNode) -> MapNode:
+    """Returns the mapping without entries tagged ``!reset``."""
+    entries: dict[str, Node] = {}
+    for key, value in node.entries.items():
+        if value.tag != RESET:
+            entries[key] = _drop_reset(value) if isinstance(value, MapNode) else value
+    return MapNode(entries, node.mark, node.key_marks)
+
+
+def _merge_table(base: MapNode, later: MapNode, table: Table | None) -> MapNode:
+    entries = dict(base.entries)
+    marks = dict(base.key_marks)
+    for key, value in later.entries.items():
+        if value.tag == RESET:
+            entries.pop(key, None)
+            continue
+        if key in entries and is_null(value) and not value.tag:
+            continue
+        attribute = (find(table, key) if table is not None else None) or _PLAIN
+        if key in entries:
+            entries[key] = _merge_value(entries[key], value, attribute, key)
+        else:
+            entries[key] = _drop_reset(value) if isinstance(value, MapNode) else value
+        if value.tag == OVERRIDE or isinstance(value, ScalarNode) or key not in marks:
+            marks[key] = later.mark_of(key)
+    return MapNode(entries, base.mark, marks)
+
+
+def _merge_value(base: Node, later: Node, attribute: Attribute, key: str) -> Node:  # noqa: PLR0911 - one return per rule
+    if later.tag == OVERRIDE or attribute.merge is Merge.REPLACE or is_null(base):
+        return _drop_reset(later) if isinstance(later, MapNode) else later
+    if attribute.merge is Merge.BY_TARGET:
+        return _merge_entries(base, later, lambda item: _absolute_target(item, key))
+    if attribute.merge is Merge.BY_PORT:
+        return _merge_entries(base, later, _port_key)
+    if attribute.merge is Merge.LOGGING and _driver(base) != _driver(later) and _driver(later) is not None:
+        return _drop_reset(later) if isinstance(later, MapNode) else later
+    shape = attribute.shape
+    if key == "build":
+        base, later = _as_context(base), _as_context(later)
+    if key == "extra_hosts":
+        base, later = _as_hosts(base), _as_hosts(later)
+    elif Shape.PAIRS in shape and Shape.LIST in shape:
+        base, later = as_pairs(base), as_pairs(later)
+    elif Shape.NAMED in shape and Shape.LIST in shape:
+        base, later = _as_names(base), _as_names(later)
+    if isinstance(base, MapNode) and isinstance(later, MapNode):
+        if Shape.NAMED in shape:
+            return _merge_named(base, later, attribute.children)
+        return _merge_table(base, later, attribute.children)
+    if isinstance(base, ListNode) or isinstance(later, ListNode):
+        return _join(base, later)
+    return later
+
+
+def _merge_named(base: MapNode, later: MapNode, children: Table | None) -> MapNode:
+    entries = dict(base.entries)
+    marks = {**later.key_marks, **base.key_marks}
+    for name, value in later.entries.items():
+        present = entries.get(name)
+        if value.tag == RESET:
+            entries.pop(name, None)
+        elif isinstance(present, MapNode) and isinstance(value, MapNode) and value.tag != OVERRIDE:
+            entries[name] = _merge_table(present, value, children)
+        elif present is None or not is_null(value):
+            entries[name] = _drop_reset(value) if isinstance(value, MapNode) else value
+    return MapNode(entries, base.mark, marks)
+
+
+def _join(base: Node, later: Node) -> ListNode:
+    """Concatenates two lists without duplicates. A scalar counts as a one-item list."""
+    items: list[Node] = []
+    seen: set[str] = set()
+    for item in [*_items(base), *_items(later)]:
+        if isinstance(item, ScalarNode):
+            if item.text in seen:
+                continue
+            seen.add(item.text)
+        items.append(item)
+    return ListNode(items, base.mark)
+
+
+def _items(node: Node) -> list[Node]:
+    return node.items if isinstance(node, ListNode) else [node]
+
+
+def _merge_entries(base: Node, later: Node, key_of: object) -> Node:
+    assert callable(key_of)
+    entries: dict[object, Node] = {}
+    for item in [*_items(base), *_items(later)]:
+        entries[key_of(item)] = item
+    return ListNode(list(entries.values()), base.mark)
+
+
+def _text(node: MapNode, key: str) -> str:
+    value = node.entries.get(key)
+    return value.text if isinstance(value, ScalarNode) else ""
+
+
+def _absolute_target(item: Node, section: str) -> object:
+    target = _target_key(item)
+    directory = SECRETS_DIRECTORY if section == "secrets" else "/"
+    return posixpath.normpath(posixpath.join(directory, target)) if isinstance(target, str) else target
+
+
+def _target_key(item: Node) -> object:
+    """Returns the container path of a volume, secret or config."""
+    if isinstance(item, MapNode):
+        return _text(item, "target") or _text(item, "source")
+    if isinstance(item, ScalarNode):
+        try:
+            return parse_volume(item.text).target
+        except ValueError:
+            return item.text
+    return id(item)
+
+
+def _port_key(item: Node) -> object:
+    """Returns the merge key of a port: address, published port, target and protocol."""
+    if isinstance(item, MapNode):
+        return (
+            _text(item, "host_ip") or _ANY_ADDRESS,
+            _text(item, "published"),
+            _text(item, "target"),
+            _text(item, "protocol") or "tcp",
+        )
+    if isinstance(item, ScalarNode):
+        try:
+            ports = parse_ports(item.text)
+        except ValueError:
+            return item.text
+        if len(ports) == 1:
+            port = ports[0]
+            return (port.host_ip or _ANY_ADDRESS, str(port.published or ""), str(port.target), port.protocol)
+        return item.text
+    return id(item)
+
+
+def _driver(node: Node) -> str | None:
+    return (_text(node, "driver") or None) if isinstance(node, MapNode) else None
+
+
+def _as_context(node: Node) -> Node:
+    """Converts ``build: path`` to the long syntax."""
+    if isinstance(node, ScalarNode):
+        return MapNode({"context": node}, node.mark, {"context": node.mark})
+    return node
+
+
+def as_pairs(node: Node) -> Node:
+    """Converts a list of ``NAME=value`` to a mapping."""
+    if not isinstance(node, ListNode):
+        return node
+    entries: dict[str, Node] = {}
+    marks = {}
+    for item in node.items:
+        if isinstance(item, ScalarNode):
+            name, equals, value = item.text.partition("=")
+            entries[name] = ScalarNode(value if equals else None, value, item.mark, "", item.empty_variables)
+            marks[name] = item.mark
+    return MapNode(entries, node.mark, marks)
+
+
+def _as_names(node: Node) -> Node:
+    """Converts a list of names to a mapping with null values."""
+    if not isinstance(node, ListNode):
+        return node
+    entries: dict[str, Node] = {}
+    marks = {}
+    for item in node.items:
+        if isinstance(item, ScalarNode):
+            entries[item.text] = ScalarNode(None, "", item.mark)
+            marks[item.text] = item.mark
+    return MapNode(entries, node.mark, marks)
+
+
+def _as_hosts(node: Node) -> Node:
+    """Converts a list of ``name:address`` to a mapping from names to lists of addresses."""
+    if not isinstance(node, ListNode):
+        return node
+    hosts: dict[str, ListNode] = {}
+    for item in node.items:
+        if isinstance(item, ScalarNode):
+            name, address = split_extra_host(item.text)
+            hosts.setdefault(name, ListNode([], item.mark)).items.append(ScalarNode(address, address, item.mark))
+    return MapNode(dict(hosts), node.mark)

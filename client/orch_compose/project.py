@@ -1,0 +1,411 @@
+"""Parses the top-level ``networks``, ``volumes``, ``secrets`` and ``configs``."""
+
+from __future__ import annotations
+
+import ipaddress
+import os
+import re
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, field
+from typing import Final, NamedTuple
+
+from orch_compose.syntax.budget import Budget
+from orch_compose.syntax.nodes import MapNode, Node, ScalarNode
+from orch_compose.syntax.report import Report
+from orch_compose.syntax.view import MappingView
+from orch_model.network.features import CLOUD_METADATA, DIRECT_DRIVERS, ENCRYPTED_OPTION, HOST, MTU_OPTION, NONE
+from orch_model.templates import files
+from orch_model.templates.placeholders import fill_in
+from orch_model.volumes import drivers
+from orch_model.volumes.drivers import VOLUME_NAME
+from orch_proto import defaults
+from orch_proto.specs_pb2 import ConfigSpec, NetworkSpec, SecretSpec, VolumeSpec
+from orch_proto.types_pb2 import Annotations, Ipam, IpamPool, VolumeDriverConfig
+
+NAMESPACE_LABEL: Final = "com.docker.stack.namespace"
+DEFAULT_NETWORK: Final = "default"
+
+_OBJECT_NAME = re.compile(r"[A-Za-z0-9](?:[A-Za-z0-9_.-]*[A-Za-z0-9])?")
+
+#: Takes a path and a limit, and reads up to ``limit + 1`` bytes. Raises OSError.
+ReadFile = Callable[[str, int], bytes]
+
+
+class Definition(NamedTuple):
+    """A top-level network, volume, secret or config, with its full name."""
+
+    name: str
+    external: bool
+    labels: Mapping[str, str] = {}
+    subnets: frozenset[int] = frozenset()
+
+
+@dataclass(slots=True)
+class Project:
+    """The context shared by a stack's services. The ``used_*`` sets are filled in as services are parsed."""
+
+    stack: str
+    directory: str
+    variables: Mapping[str, str]
+    read_file: ReadFile
+    report: Report
+    networks: dict[str, Definition] = field(default_factory=dict)
+    volumes: dict[str, Definition] = field(default_factory=dict)
+    secrets: dict[str, Definition] = field(default_factory=dict)
+    secret_data: dict[str, bytes] = field(default_factory=dict, repr=False)
+    configs: dict[str, Definition] = field(default_factory=dict)
+    #: Volumes that bind a host directory, as (path, read-only).
+    bound_volumes: dict[str, tuple[str, bool]] = field(default_factory=dict)
+    #: Volumes with driver options, or with a driver other than the local one.
+    volume_drivers: dict[str, VolumeDriverConfig] = field(default_factory=dict, repr=False)
+    used_networks: set[str] = field(default_factory=set)
+    used_volumes: set[str] = field(default_factory=set)
+    #: Whether the stack is only being validated, in which case secrets and configs need not be available.
+    check_only: bool = False
+    budget: Budget = field(default_factory=Budget)
+
+    def path(self, text: str) -> str:
+        """Resolves a path against the project directory, expanding ``~`` from HOME."""
+        if text == "~" or text.startswith("~/"):
+            text = self.variables.get("HOME", "~") + text[1:]
+        return os.path.normpath(os.path.join(self.directory, text))
+
+    def variables_at(self, node: Node | None) -> Mapping[str, str]:
+        """Returns the variables of the main or included project that defines a value."""
+        return node.scope if isinstance(node, ScalarNode) and node.scope is not None else self.variables
+
+    def labels(self, own: Mapping[str, str]) -> dict[str, str]:
+        """Returns ``own`` plus the stack's namespace label."""
+        return {**own, NAMESPACE_LABEL: self.stack}
+
+
+def _read_definition(view: MappingView, key: str, stack: str, *, placeholders: bool = False) -> Definition:
+    """Parses the fields common to top-level objects. ``placeholders`` allows a templated name."""
+    external = view.get("external")
+    name = view.text("name")
+    is_external = False
+    if isinstance(external, MapNode):
+        is_external = True
+        old = view.view("external").text("name")
+        if old is not None and name is not None and old != name:
+            view.error("external", "external.name and name differ", "", "remove external.name")
+        name = name or old
+    elif isinstance(external, ScalarNode):
+        is_external = view.boolean("external") or False
+    full = name or (key if is_external else f"{stack}_{key}")
+    mark_key = "name" if name else ""
+    if not (VOLUME_NAME.match(fill_in(full, "x")) if placeholders else _OBJECT_NAME.fullmatch(full)):
+        view.error(
+            mark_key,
+            f"{full!r} is not a valid name",
+            "use letters, digits, -, _ and ., starting and ending with a letter or digit",
+        )
+    return Definition(full, is_external, view.label_pairs("labels"))
+
+
+def _reject_with_external(view: MappingView, item: Definition, keys: tuple[str, ...]) -> None:
+    for key in keys:
+        if item.external and view.has(key):
+            view.error(
+                key,
+                "cannot be set together with external",
+                "orch does not modify external objects",
+                f"remove {key} or external",
+            )
+
+
+def _warn_if_set(view: MappingView, keys: tuple[str, ...]) -> None:
+    """Warns about settings of an external object that Swarm ignores."""
+    for key in filter(view.has, keys):
+        view.warn(key, "has no effect together with external", "orch does not modify external objects")
+
+
+# ---- networks ----------------------------------------------------------------------------------------
+
+
+def read_networks(root: MappingView, project: Project) -> dict[str, NetworkSpec]:
+    """Returns the network specs by key. The spec of an external network has only a name."""
+    specs = {}
+    tables = dict(root.named("networks"))
+    if DEFAULT_NETWORK not in tables:
+        tables[DEFAULT_NETWORK] = MappingView(None, f"networks.{DEFAULT_NETWORK}", project.report)
+    used = {DEFAULT_NETWORK}
+    for _, service in root.named("services"):
+        used.update([*dict(service.named("networks")), *service.strings("network_mode")])
+    for key, table in tables.items():
+        # Swarm never creates an unused network, so mistakes in one are only warnings.
+        is_used = key in used or table.text("name") in used or f"{project.stack}_{key}" in used
+        view = table if is_used else MappingView(table.node, table.path, Report())
+        item = _read_definition(view, key, project.stack)
+        spec = _network_spec(view, item, project)
+        subnets = frozenset(6 if ":" in pool.subnet else 4 for pool in spec.ipam.pools if pool.subnet)
+        item = Definition(item.name, item.external, item.labels, subnets)
+        project.networks[key] = item
+        specs[key] = spec
+        for problem in () if is_used else (*view.report.problems, *view.report.warnings):
+            project.report.warn(problem.mark, problem.path, problem.what, "no service uses this network", problem.hint)
+    return specs
+
+
+def _network_spec(view: MappingView, item: Definition, project: Project) -> NetworkSpec:
+    if item.external:
+        _warn_if_set(view, ("driver_opts", "ipam", "internal", "labels"))
+        return NetworkSpec(annotations=Annotations(name=item.name))
+    spec = NetworkSpec(
+        annotations=Annotations(name=item.name, labels=project.labels(item.labels)),
+        driver="overlay",
+        internal=view.boolean("internal") or False,
+        attachable=view.boolean("attachable") or False,
+    )
+    driver = view.text("driver")
+    if driver in ("bridge", "default"):
+        view.warn(
+            "driver",
+            f"{driver} is read as overlay",
+            "stack networks span nodes; create a node-local one with orch network create -d bridge",
+        )
+    elif driver in DIRECT_DRIVERS:
+        spec.driver = driver
+    elif driver not in (None, "overlay"):
+        view.error(
+            "driver",
+            f"the driver {driver!r} is not supported",
+            "stack networks must be overlay, macvlan or ipvlan",
+            "for the host network, use network_mode: host"
+            if driver in (HOST, "null", NONE)
+            else "use overlay, or omit the driver",
+        )
+    _driver_options(view, spec)
+    _ipam(view.view("ipam"), spec)
+    _read_address_families(view, spec)
+    return spec
+
+
+def _read_address_families(view: MappingView, spec: NetworkSpec) -> None:
+    """Enables IPv4 by default, and IPv6 if it is requested or has a subnet."""
+    subnets = {6 if ":" in pool.subnet else 4: pool.subnet for pool in spec.ipam.pools if pool.subnet}
+    enabled = {4: view.boolean("enable_ipv4"), 6: view.boolean("enable_ipv6")}
+    for version, subnet in subnets.items():
+        if enabled[version] is False:
+            key = f"enable_ipv{version}"
+            view.error(key, f"conflicts with the subnet {subnet}", "", "remove one of them")
+    spec.disable_ipv4 = enabled[4] is False
+    spec.enable_ipv6 = bool(enabled[6]) or 6 in subnets
+    if spec.disable_ipv4 and not spec.enable_ipv6:
+        view.error("enable_ipv4", "cannot disable IPv4", "the network has no IPv6", "add enable_ipv6: true")
+
+
+def _driver_options(view: MappingView, spec: NetworkSpec) -> None:
+    options = view.view("driver_opts")
+    for name in options.node.entries:
+        if name in ("mtu", MTU_OPTION):
+            spec.mtu = options.integer(name, defaults.NETWORK_MTU_MIN, defaults.NETWORK_MTU_MAX) or 0
+        elif name == ENCRYPTED_OPTION:
+            value = options.scalar(name)
+            spec.encrypted = value is None or value.text.lower() not in ("false", "0")
+        elif spec.driver in DIRECT_DRIVERS or name == CLOUD_METADATA:
+            spec.driver_options[name] = options.text(name) or ""
+        else:
+            options.warn(name, "has no effect", f"overlay networks support mtu, encrypted and {CLOUD_METADATA}")
+
+
+def _ipam(view: MappingView, spec: NetworkSpec) -> None:
+    driver = view.text("driver")
+    if driver not in (None, "default"):
+        view.error(
+            "driver",
+            f"the driver {driver!r} is not supported",
+            "orch allocates addresses itself",
+            "use default, or omit the driver",
+        )
+    pools = []
+    for node, path in view.items("config"):
+        pool = MappingView(node, path, view.report)
+        pools.append(
+            IpamPool(
+                subnet=_network_text(pool, "subnet"),
+                gateway=_address_text(pool, "gateway"),
+                ip_range=_network_text(pool, "ip_range"),
+                auxiliary_addresses={
+                    name: _address_text(pool.view("aux_addresses"), name)
+                    for name in pool.view("aux_addresses").node.entries
+                },
+            )
+        )
+    if pools:
+        spec.ipam.CopyFrom(Ipam(driver="default", pools=pools))
+
+
+def _network_text(view: MappingView, key: str) -> str:
+    text = view.text(key)
+    if text is None:
+        return ""
+    try:
+        network = ipaddress.ip_network(text, strict=False)
+    except ValueError as error:
+        view.error(key, f"{text!r} is not a valid subnet", str(error), "write it as 10.0.9.0/24 or fd00:9::/64")
+        return ""
+    return str(network)
+
+
+def _address_text(view: MappingView, key: str) -> str:
+    text = view.text(key)
+    if text is None:
+        return ""
+    try:
+        return str(ipaddress.ip_address(text))
+    except ValueError as error:
+        view.error(key, f"{text!r} is not a valid IP address", str(error))
+        return ""
+
+
+# ---- volumes -----------------------------------------------------------------------------------------
+
+
+def read_volumes(root: MappingView, project: Project) -> dict[str, VolumeSpec]:
+    """Returns the specs of the named volumes by key."""
+    specs = {}
+    for key, view in root.named("volumes"):
+        item = _read_definition(view, key, project.stack, placeholders=True)
+        _reject_with_external(view, item, ("driver", "driver_opts", "labels"))
+        driver = _read_volume_driver(view, key, project)
+        if driver.options or driver.name != drivers.LOCAL:
+            project.volume_drivers[key] = driver
+        project.volumes[key] = item
+        annotations = Annotations(name=item.name, labels=project.labels(item.labels))
+        specs[key] = VolumeSpec(annotations=annotations, driver=driver.name, driver_options=driver.options)
+    return specs
+
+
+def _read_volume_driver(view: MappingView, key: str, project: Project) -> VolumeDriverConfig:
+    """Reads ``driver`` and ``driver_opts``. Volumes that bind a directory are added to `Project.bound_volumes`."""
+    name = view.text("driver", empty=True) or ""
+    options = view.label_pairs("driver_opts")
+    if not drivers.is_local_driver(name):
+        view.warn(
+            "driver",
+            f"tasks that mount this volume will stay pending: no node has the volume plugin {name!r}",
+            "orch does not support volume plugins",
+            "use the local driver; its driver_opts can mount NFS, CIFS and block devices",
+        )
+        return VolumeDriverConfig(name=name, options=options)
+    options_view = view.view("driver_opts")
+    for unknown in sorted(options.keys() - drivers.LOCAL_OPTIONS):
+        options_view.warn(unknown, "has no effect", "the local driver takes type, device and o")
+    options = {option: options[option] for option in drivers.LOCAL_OPTIONS if options.get(option)}
+    file_system = drivers.FileSystem.parse(options)
+    if file_system.is_bind and file_system.device:
+        # Like Compose, resolve a relative path against the directory of the file.
+        project.bound_volumes[key] = (project.path(file_system.device), "ro" in file_system.options)
+    elif options and (problem := drivers.options_problem(options)):
+        hint = "for example type: nfs, device: ':/export', o: addr=SERVER"
+        view.warn("driver_opts", "a service that mounts this volume cannot be deployed", problem, hint)
+    return VolumeDriverConfig(name=drivers.LOCAL, options=options)
+
+
+# ---- secrets and configs -----------------------------------------------------------------------------
+
+
+def read_secrets(root: MappingView, project: Project) -> list[SecretSpec]:
+    """Returns the secrets that the stack owns, including their data."""
+    specs = []
+    for key, view in root.named("secrets"):
+        item, data = _read_secret_or_config(view, key, project, defaults.SECRET_BYTES, ("file", "environment"))
+        project.secrets[key] = item
+        if data is not None:
+            project.secret_data[key] = data
+            specs.append(
+                SecretSpec(
+                    annotations=Annotations(name=item.name, labels=project.labels(item.labels)),
+                    data=data,
+                    templated=_is_template(view),
+                )
+            )
+    return specs
+
+
+def read_configs(root: MappingView, project: Project) -> list[ConfigSpec]:
+    """Returns the configs that the stack owns, including their data."""
+    specs = []
+    for key, view in root.named("configs"):
+        item, data = _read_secret_or_config(
+            view, key, project, defaults.CONFIG_BYTES, ("file", "environment", "content")
+        )
+        project.configs[key] = item
+        if data is not None:
+            specs.append(
+                ConfigSpec(
+                    annotations=Annotations(name=item.name, labels=project.labels(item.labels)),
+                    data=data,
+                    templated=_is_template(view),
+                )
+            )
+    return specs
+
+
+def _is_template(view: MappingView) -> bool:
+    return view.choice("template_driver", (files.DRIVER,)) is not None
+
+
+def _read_secret_or_config(
+    view: MappingView, key: str, project: Project, limit: int, sources: tuple[str, ...]
+) -> tuple[Definition, bytes | None]:
+    """Parses a secret or config. The data is None if it is external or unavailable."""
+    item = _read_definition(view, key, project.stack)
+    if len(item.name) > defaults.SECRET_NAME_LENGTH:
+        view.error("name", f"the name {item.name!r} is too long", f"at most {defaults.SECRET_NAME_LENGTH} characters")
+    if item.external:
+        _warn_if_set(view, (*sources, "labels", "template_driver"))
+        return item, None
+    present = [source for source in sources if view.get(source) is not None]
+    if len(present) != 1:
+        what = "more than one source is given" if present else "no source is given"
+        view.error(present[1] if present else "", what, "", f"set one of {', '.join(sources)} or external: true")
+        return item, None
+    data = _read_source(view, present[0], project, limit)
+    if data is not None and len(data) > limit:
+        view.error(
+            present[0],
+            f"the content is too large ({len(data)} bytes)",
+            f"the limit is {limit} bytes",
+            "mount a volume instead",
+        )
+        return item, None
+    return item, data
+
+
+def _read_source(view: MappingView, source: str, project: Project, limit: int) -> bytes | None:
+    text = view.text(source, empty=True)
+    if text is None:
+        return None
+    if source == "content":
+        return text.encode()
+    unavailable = view.warn if project.check_only else view.error
+    if not text:
+        unavailable(source, "the value is empty", "a deploy needs it")
+    elif source == "environment":
+        if text in (variables := project.variables_at(view.get(source))):
+            return variables[text].encode("utf-8", "surrogateescape")
+        unavailable(source, f"the variable {text} is not set", "its value is the content", "set it before you deploy")
+    else:
+        try:
+            return project.read_file(project.path(text), limit)
+        except OSError as error:
+            hint = "a deploy needs it; paths are relative to the directory of the first file"
+            unavailable(source, f"cannot read {project.path(text)}", error.strerror or str(error), hint)
+    return None
+
+
+def read_file(view: MappingView, key: str, path: str, project: Project, limit: int) -> bytes | None:
+    """Returns the contents of a referenced file, or None after reporting an error."""
+    try:
+        data = project.read_file(path, limit)
+    except OSError as error:
+        view.error(
+            key,
+            f"cannot read {path}",
+            error.strerror or str(error),
+            "paths are relative to the directory of the first file",
+        )
+        return None
+    return data

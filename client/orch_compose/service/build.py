@@ -1,0 +1,161 @@
+"""Parses ``build``."""
+
+from __future__ import annotations
+
+import os
+
+from orch_compose.project import Project
+from orch_compose.service.container import read_hosts, read_ulimits
+from orch_compose.syntax.nodes import MapNode, ScalarNode
+from orch_compose.syntax.short_forms import image_reference_problem
+from orch_compose.syntax.view import MappingView
+from orch_model.builds.spec import IMAGE, Build, is_remote
+
+
+def read_build(view: MappingView, image: str, root: MappingView, project: Project) -> Build | None:
+    """Returns the service's build, or None if it has no valid ``build``.
+
+    Args:
+        view: The service.
+        image: The name of the resulting image.
+        root: The whole file.
+        project: The project that the service belongs to.
+    """
+    node = view.get("build")
+    always = view.text("pull_policy") == "build"
+    if isinstance(node, ScalarNode):
+        return Build(_context(node.text, project), image=image, always=always, platform=view.text("platform"))
+    if not isinstance(node, MapNode):
+        return None
+    table = view.view("build")
+    context = _context(table.text("context") or ".", project)
+    dockerfile, inline = table.text("dockerfile") or "", table.text("dockerfile_inline") or ""
+    if dockerfile and inline:
+        table.error(
+            "dockerfile_inline", "conflicts with dockerfile", "a build uses a single Dockerfile", "remove one of them"
+        )
+    if dockerfile and not is_remote(context):
+        dockerfile = os.path.normpath(os.path.join(context, dockerfile))
+    args = {
+        name: project.variables.get(name) if value is None else value for name, value in table.pairs("args").items()
+    }
+    tags: tuple[str, ...] = ()
+    for tag in table.unique_strings("tags"):
+        if problem := image_reference_problem(tag):
+            table.warn("tags", f"the invalid image name {tag!r} is ignored", problem)
+        else:
+            tags += (tag,)
+    return Build(
+        context,
+        image=image,
+        dockerfile=dockerfile,
+        inline=inline,
+        tags=tags,
+        always=always,
+        secrets=_build_secrets(table, project),
+        agents={name: project.path(path) if path else "" for name, path in table.pairs("ssh").items()},
+        named=_build_contexts(table, root, project),
+        build_args={name: value for name, value in args.items() if value is not None},
+        labels=table.label_pairs("labels"),
+        target=table.text("target"),
+        no_cache=table.boolean("no_cache"),
+        no_cache_stages=table.unique_strings("no_cache_filter"),
+        cache_from=_cache_images(table),
+        pull=table.boolean("pull"),
+        network=_build_network(table),
+        platform=_build_platform(table, view),
+        hosts={entry.hostname: entry.address for entry in read_hosts(table)},
+        shm_bytes=table.size_bytes("shm_size", 1),
+        ulimits={limit.name: [limit.soft, limit.hard] for limit in read_ulimits(table)},
+        allow=["security.insecure"] if _is_insecure(table) else [],
+    )
+
+
+def _is_insecure(table: MappingView) -> bool:
+    """Returns whether ``privileged`` or an entitlement allows ``RUN --security=insecure``."""
+    entitlements = table.unique_strings("entitlements")
+    for word in entitlements:
+        if word not in ("security.insecure", "network.host"):
+            known = "security.insecure, and network.host, which every build has"
+            table.error("entitlements", f"{word!r} is not a valid entitlement", f"known: {known}")
+    return bool(table.boolean("privileged")) or "security.insecure" in entitlements
+
+
+def _build_contexts(table: MappingView, root: MappingView, project: Project) -> dict[str, str]:
+    """Returns the additional contexts by name. ``service:NAME`` refers to another service's image."""
+    result = {}
+    for name, value in table.pairs("additional_contexts").items():
+        text = value or ""
+        other = text.removeprefix("service:")
+        services = root.view("services")
+        if other != text:
+            if not services.has(other):
+                table.error("additional_contexts", f"there is no service {other!r}", "", "use a service from this file")
+                continue
+            text = f"{IMAGE}{services.view(other).text('image') or f'{project.stack}_{other}:latest'}"
+        elif not text or ("://" in text.removeprefix(IMAGE) and not is_remote(text)):
+            why = "expected a directory, a Git URL, service:NAME or docker-image://IMAGE"
+            table.error("additional_contexts", f"{name} cannot be {text!r}", why)
+            continue
+        result[name] = text if text.startswith(IMAGE) else _context(text, project)
+    return result
+
+
+def _cache_images(table: MappingView) -> list[str]:
+    """Returns the images in ``cache_from``, and warns about other cache types."""
+    result = []
+    for word in table.unique_strings("cache_from"):
+        options = dict(item.partition("=")[::2] for item in word.split(","))
+        if "=" not in word or options.get("type") == "registry":
+            result.append(options.get("ref", word))
+        else:
+            table.warn("cache_from", f"{word!r} has no effect", "only images can be used as caches")
+    return [name for name in result if name]
+
+
+def _build_network(table: MappingView) -> str:
+    network = table.text("network") or ""
+    if network not in ("", "default", "host", "none"):
+        table.warn("network", f"{network!r} is ignored", "steps use the node's network", "use default, host or none")
+        return ""
+    return network
+
+
+def _build_platform(table: MappingView, service: MappingView) -> str:
+    platforms = table.unique_strings("platforms")
+    if len(platforms) > 1:
+        built = service.text("platform") or ""
+        which = built or "the platform of the building node"
+        table.warn("platforms", f"only {which} is built", "orch does not build multi-platform images")
+        return built
+    return platforms[0] if platforms else service.text("platform") or ""
+
+
+def _build_secrets(table: MappingView, project: Project) -> dict[str, bytes]:
+    """Returns the contents of ``build.secrets``, keyed by the ID used in the Dockerfile."""
+    result = {}
+    for node, path in table.items("secrets"):
+        source = target = node.text if isinstance(node, ScalarNode) else ""
+        if isinstance(node, MapNode):
+            view = MappingView(node, path, project.report)
+            source = view.text("source") or ""
+            target = view.text("target") or source
+        data = project.secret_data.get(source)
+        if data is None and source not in project.secrets:
+            table.error(
+                "secrets", f"{source!r} is not defined", "it is not in the top-level `secrets:`", "add it there"
+            )
+        elif project.secrets[source].external:
+            table.error(
+                "secrets",
+                f"the content of {source!r} is not available to the build",
+                "it is external",
+                "define the secret with file: or environment: instead",
+            )
+        elif data is not None:
+            result[target] = data
+    return result
+
+
+def _context(text: str, project: Project) -> str:
+    return text if is_remote(text) else project.path(text)

@@ -1,0 +1,116 @@
+"""Parses a service's ``networks`` and ``network_mode``."""
+
+from __future__ import annotations
+
+import ipaddress
+
+from orch_compose.project import DEFAULT_NETWORK, Project
+from orch_compose.syntax.view import MappingView
+from orch_model.network.features import HOST, NONE
+from orch_proto.types_pb2 import (
+    NetworkAttachmentConfig,
+)
+from orch_support.text import did_you_mean
+
+
+def predefined_network(service: MappingView, project: Project) -> str:
+    """Returns ``host`` or ``none`` if the service uses that network, otherwise an empty string.
+
+    Both can be selected by ``network_mode`` or, as in Swarm, by an external network of that name.
+    """
+    mode = service.text("network_mode")
+    if mode is not None and not any(service.named("networks")):
+        return mode if mode in (HOST, NONE) else ""
+    items = (project.networks.get(name) for name, _ in service.named("networks"))
+    return next((item.name for item in items if item is not None and item.external and item.name in (HOST, NONE)), "")
+
+
+def _check_exclusive_network(service: MappingView, predefined: str) -> None:
+    """Rejects other networks, and warns about published ports, when ``host`` or ``none`` is used."""
+    if len(list(service.named("networks"))) > 1:
+        service.error("networks", f"the network {predefined} cannot be combined with others", "", "remove the others")
+    if service.has("ports"):
+        why = "the task listens on the node's own addresses" if predefined == HOST else "the task has no network access"
+        service.warn("ports", f"ignored with the network {predefined}", why, "remove one of them")
+
+
+def _fallback_network(service: MappingView, project: Project) -> str:
+    """Returns the key of the network that a service without ``networks`` joins, and warns if its mode is ignored."""
+    mode = service.text("network_mode")
+    if mode is None:
+        return DEFAULT_NETWORK
+    ignored = f"{mode!r} is ignored, as in Swarm"
+    if any(service.named("networks")):
+        service.warn("network_mode", ignored, "networks is set too", "remove one of them")
+    elif mode.startswith(("service:", "container:")):
+        other = mode.partition(":")[2]
+        why = f"the service joins the default network, and its traffic does NOT go through {other}"
+        service.warn("network_mode", ignored, why, f"connect to {other} by name instead of localhost")
+    elif mode not in (HOST, NONE, "bridge", "default"):
+        for key, item in project.networks.items():
+            if mode in (key, item.name):
+                return key
+        hint = f"to join an existing network, add `networks: {{{mode}: {{external: true}}}}` at the top level"
+        service.warn("network_mode", ignored, "the file has no such network, so the default network is used", hint)
+    return DEFAULT_NETWORK
+
+
+def read_attachments(
+    service: MappingView, key: str, project: Project, aliases: list[str]
+) -> list[NetworkAttachmentConfig]:
+    """Returns the service's network attachments, each with ``aliases``. Falls back to the default network."""
+    fallback = _fallback_network(service, project)
+    predefined = predefined_network(service, project)
+    if predefined:
+        _check_exclusive_network(service, predefined)
+        return []
+    common = list(dict.fromkeys([key, *aliases]))
+    result = []
+    for name, view in service.named("networks"):
+        item = project.networks.get(name)
+        if item is None:
+            hint = did_you_mean(name, project.networks) or "add it to the top-level `networks:`"
+            view.error("", f"the network {name!r} is not defined", "it is not in the top-level `networks:`", hint)
+            continue
+        if item.external and item.name == "bridge":
+            # "bridge" is Docker's name for the default network.
+            item, name = project.networks[DEFAULT_NETWORK], DEFAULT_NETWORK  # noqa: PLW2901 -- an alias
+        project.used_networks.add(name)
+        result.append(
+            NetworkAttachmentConfig(
+                target=item.name,
+                aliases=list(dict.fromkeys([*common, *view.unique_strings("aliases")])),
+                ipv4_address=_fixed_address(view, "ipv4_address", service, project, name),
+                ipv6_address=_fixed_address(view, "ipv6_address", service, project, name),
+                priority=view.integer("priority", -(2**31), 2**31 - 1) or 0,
+            )
+        )
+    if not result:
+        project.used_networks.add(fallback)
+        result.append(NetworkAttachmentConfig(target=project.networks[fallback].name, aliases=common))
+    return sorted(result, key=lambda attachment: (-attachment.priority, attachment.target))
+
+
+def _fixed_address(view: MappingView, key: str, service: MappingView, project: Project, network: str) -> str:
+    text = view.text(key)
+    if text is None:
+        return ""
+    name, version = ("IPv6", 6) if key == "ipv6_address" else ("IPv4", 4)
+    try:
+        address = str((ipaddress.IPv6Address if version == 6 else ipaddress.IPv4Address)(text))
+    except ValueError as error:
+        view.error(key, f"{text!r} is not a valid {name} address", str(error))
+        return ""
+    deploy = service.view("deploy")
+    replicas = "one on every node" if deploy.text("mode") in ("global", "global-job") else deploy.integer("replicas")
+    item = project.networks[network]
+    if replicas not in (None, 0, 1):
+        why = f"a fixed address needs one replica, and the service has {replicas}"
+        hint = "remove it, and use the service's name"
+    elif not item.external and version not in item.subnets:
+        why = f"a fixed address needs a subnet, and the network {network} has no {name} one"
+        hint = f"add ipam.config with one to networks.{network}"
+    else:
+        return address
+    view.warn(key, "ignored, as in Swarm", why, hint)
+    return ""

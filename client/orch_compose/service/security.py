@@ -1,0 +1,164 @@
+"""Parses ``cap_add``, ``cap_drop``, ``sysctls``, ``privileged`` and ``security_opt``."""
+
+from __future__ import annotations
+
+import json
+import re
+from typing import Final
+
+from orch_compose.project import Project
+from orch_compose.syntax.view import MappingView
+from orch_model.access.task_access import API_ROLES, api_grant
+from orch_proto.specs_pb2 import ContainerSpec
+from orch_proto.types_pb2 import Privileges
+from orch_support.text import did_you_mean
+
+#: Matches the node's limit in orch_runtime.config.seccomp_profile.
+MAX_PROFILE_BYTES: Final = 128 << 10
+CAPABILITIES: Final = frozenset(
+    [
+        "AUDIT_CONTROL",
+        "AUDIT_READ",
+        "AUDIT_WRITE",
+        "BLOCK_SUSPEND",
+        "BPF",
+        "CHECKPOINT_RESTORE",
+        "CHOWN",
+        "DAC_OVERRIDE",
+        "DAC_READ_SEARCH",
+        "FOWNER",
+        "FSETID",
+        "IPC_LOCK",
+        "IPC_OWNER",
+        "KILL",
+        "LEASE",
+        "LINUX_IMMUTABLE",
+        "MAC_ADMIN",
+        "MAC_OVERRIDE",
+        "MKNOD",
+        "NET_ADMIN",
+        "NET_BIND_SERVICE",
+        "NET_BROADCAST",
+        "NET_RAW",
+        "PERFMON",
+        "SETFCAP",
+        "SETGID",
+        "SETPCAP",
+        "SETUID",
+        "SYS_ADMIN",
+        "SYS_BOOT",
+        "SYS_CHROOT",
+        "SYS_MODULE",
+        "SYS_NICE",
+        "SYS_PACCT",
+        "SYS_PTRACE",
+        "SYS_RAWIO",
+        "SYS_RESOURCE",
+        "SYS_TIME",
+        "SYS_TTY_CONFIG",
+        "SYSLOG",
+        "WAKE_ALARM",
+    ]
+)
+_SYSCTL = re.compile(r"net\..+|kernel\.(?:shm\w+|msg\w+|sem|domainname)|fs\.mqueue\..+")
+
+
+def read_capabilities(service: MappingView, key: str) -> list[str]:
+    """Returns the capabilities at ``key``, in upper case and without the ``CAP_`` prefix."""
+    result = []
+    for word in service.unique_strings(key):
+        name = word.upper().removeprefix("CAP_")
+        if name != "ALL" and name not in CAPABILITIES:
+            service.error(
+                key, f"{word!r} is not a valid capability", "Linux does not define it", did_you_mean(name, CAPABILITIES)
+            )
+        result.append(name)
+    return list(dict.fromkeys(result))
+
+
+def read_sysctls(service: MappingView) -> dict[str, str]:
+    """Returns the sysctls of a service. Only namespaced ones are allowed."""
+    result = {}
+    for name, value in service.pairs("sysctls").items():
+        if not _SYSCTL.fullmatch(name) or value is None:
+            why = "it has no value" if value is None else "it is not namespaced and would affect the whole node"
+            service.error(
+                "sysctls",
+                f"{name!r} cannot be set",
+                why,
+                "allowed: net.*, kernel.shm*, kernel.msg*, kernel.sem, fs.mqueue.*",
+            )
+            continue
+        result[name] = value
+    return result
+
+
+def read_docker_api(service: MappingView, container: ContainerSpec) -> None:
+    """Adds ``x-orch.docker_api`` and its prefix to a container that already has its mounts."""
+    extension = service.view("x-orch")
+    container.docker_api = extension.choice("docker_api", API_ROLES) or ""
+    container.docker_api_prefix = extension.text("docker_api_prefix") or ""
+    for key in filter(extension.has, ("docker_api", "docker_api_prefix")):
+        if api_grant(container) is None:
+            hint = "add /var/run/docker.sock:/var/run/docker.sock to its volumes"
+            extension.warn(key, "has no effect", "the service does not mount the Docker socket", hint)
+
+
+def read_privileges(service: MappingView, project: Project) -> Privileges | None:
+    """Parses ``privileged`` and ``security_opt``."""
+    result = Privileges(privileged=service.boolean("privileged") or False, allow_new_privileges=True)
+    for word in service.unique_strings("security_opt"):
+        name, _, value = word.replace("=", ":", 1).partition(":")
+        if name == "no-new-privileges":
+            if value not in ("", "true", "false"):
+                service.error("security_opt", f"{word!r} is not valid", "no-new-privileges takes true or false")
+            result.allow_new_privileges = value == "false"
+        elif name == "apparmor":
+            if not value or not value.isprintable():
+                service.error(
+                    "security_opt", f"{word!r} does not name a profile", "apparmor takes a name or unconfined"
+                )
+            result.apparmor = value
+        elif name in ("label", "systempaths"):
+            service.warn("security_opt", f"{word!r} has no effect", "orch sets no such profile")
+        elif name == "seccomp" and value == "unconfined":
+            result.seccomp = "unconfined"
+        elif name == "seccomp" and value == "builtin":
+            result.seccomp = ""
+        elif name == "seccomp":
+            result.seccomp = _seccomp_profile(service, value, project)
+        else:
+            known = ("no-new-privileges", "seccomp", "apparmor", "label", "systempaths")
+            service.warn(
+                "security_opt",
+                f"{word!r} is not known and is ignored",
+                f"known: {', '.join(known)}",
+                did_you_mean(name, known),
+            )
+    return result if result.ByteSize() else None
+
+
+def _seccomp_profile(service: MappingView, name: str, project: Project) -> str:
+    """Returns the profile as compact JSON. The node validates its rules."""
+    full = project.path(name) if name else ""
+    try:
+        data = project.read_file(full, MAX_PROFILE_BYTES) if full else b""
+    except OSError as error:
+        unavailable = service.warn if project.check_only else service.error
+        unavailable("security_opt", f"cannot read the seccomp profile {full}", error.strerror or str(error))
+        return ""
+    hint = "name a file in Docker's format, or unconfined"
+    if len(data) > MAX_PROFILE_BYTES:
+        service.error("security_opt", f"{full} is too large", f"the limit is {MAX_PROFILE_BYTES} bytes")
+        return ""
+    try:
+        profile = json.loads(data)
+    except (ValueError, RecursionError) as error:
+        service.error(
+            "security_opt", f"{full or 'an empty name'} is not a valid seccomp profile", f"invalid JSON: {error}", hint
+        )
+        return ""
+    if not isinstance(profile, dict) or not isinstance(profile.get("defaultAction"), str):
+        service.error("security_opt", f"{full} is not a valid seccomp profile", "it has no defaultAction", hint)
+        return ""
+    return json.dumps(profile, separators=(",", ":"))

@@ -1,0 +1,168 @@
+"""Assembles a ``ServiceSpec`` from the attributes of a service."""
+
+from __future__ import annotations
+
+import re
+from typing import Final
+
+from orch_compose.project import Project
+from orch_compose.service.build import read_build
+from orch_compose.service.container import read_container, read_log_options
+from orch_compose.service.deploy import read_mode, read_placement, read_restart, read_update
+from orch_compose.service.networks import read_attachments
+from orch_compose.service.ports import read_endpoint
+from orch_compose.service.relations import Relations
+from orch_compose.service.resources import read_resources
+from orch_compose.syntax.nodes import MapNode
+from orch_compose.syntax.short_forms import image_reference_problem
+from orch_compose.syntax.view import MappingView
+from orch_model.builds.spec import Build
+from orch_model.labels import IMAGE_LABEL
+from orch_proto import defaults
+from orch_proto.specs_pb2 import ServiceSpec, TaskSpec
+from orch_proto.types_pb2 import (
+    DEPENDENCY_CONDITION_COMPLETED_SUCCESSFULLY,
+    DEPENDENCY_CONDITION_HEALTHY,
+    DEPENDENCY_CONDITION_STARTED,
+    PUBLISH_MODE_HOST,
+    RESTART_CONDITION_ON_FAILURE,
+    UPDATE_ORDER_START_FIRST,
+    UPDATE_ORDER_STOP_FIRST,
+    Annotations,
+    Dependency,
+    LogDriver,
+    RestartPolicy,
+)
+
+_SERVICE_KEY = re.compile(r"[A-Za-z0-9](?:[A-Za-z0-9_-]*[A-Za-z0-9])?")
+_CONDITIONS: Final = {
+    "service_started": DEPENDENCY_CONDITION_STARTED,
+    "service_healthy": DEPENDENCY_CONDITION_HEALTHY,
+    "service_completed_successfully": DEPENDENCY_CONDITION_COMPLETED_SUCCESSFULLY,
+}
+
+
+def read_service(
+    key: str, view: MappingView, root: MappingView, project: Project, relations: Relations
+) -> tuple[ServiceSpec, Build | None]:
+    """Returns the spec and build of a service. The result is invalid if any error was reported."""
+    _check_key(key, view, project)
+    deploy = view.view("deploy")
+    build, image = _image(key, view, root, project)
+    container = read_container(view, image, project)
+    aliases = [*view.unique_strings("container_name"), *relations.aliases.get(key, ())]
+    task = TaskSpec(
+        container=container,
+        resources=read_resources(view, deploy),
+        restart=read_restart(view, deploy) or _default_restart_policy(key, relations),
+        placement=read_placement(view, deploy),
+        networks=read_attachments(view, key, project, aliases),
+        disconnect_grace_ms=view.view("x-orch").duration_ms("disconnect_grace") or 0,
+    )
+    log = read_log_options(view.view("logging"))
+    if log is not None:
+        task.log_driver.CopyFrom(LogDriver(name=log[0], options=log[1]))
+    labels = {**deploy.label_pairs("labels"), IMAGE_LABEL: image}
+    spec = ServiceSpec(
+        annotations=Annotations(name=f"{project.stack}_{key}", labels=project.labels(labels)),
+        task=task,
+        mode=read_mode(view, deploy),
+        update=read_update(deploy.view("update_config"), rollback=False),
+        rollback=read_update(deploy.view("rollback_config"), rollback=True),
+        endpoint=read_endpoint(view, deploy, project),
+        depends_on=_dependencies(key, view, root, project, relations),
+    )
+    _avoid_port_deadlock(deploy, spec)
+    return spec, build
+
+
+def _avoid_port_deadlock(deploy: MappingView, spec: ServiceSpec) -> None:
+    """Falls back to stop-first for a global service with host ports.
+
+    Swarm accepts start-first here, although such an update can never finish.
+    """
+    if not spec.mode.HasField("global") or all(port.mode != PUBLISH_MODE_HOST for port in spec.endpoint.ports):
+        return
+    for key, config in (("update_config", spec.update), ("rollback_config", spec.rollback)):
+        if config.order == UPDATE_ORDER_START_FIRST:
+            config.order = UPDATE_ORDER_STOP_FIRST
+            deploy.view(key).warn("order", "stop-first is used instead", "the old task holds the node's host ports")
+
+
+def _check_key(key: str, view: MappingView, project: Project) -> None:
+    full = f"{project.stack}_{key}"
+    if not _SERVICE_KEY.fullmatch(full):
+        view.error(
+            "",
+            f"{key!r} is not a valid service name",
+            "as in Swarm, a name has letters, digits, - and _, and ends with a letter or digit",
+            "rename it, and keep the old name in networks.<network>.aliases",
+        )
+    elif len(full) > defaults.SERVICE_NAME_LENGTH:
+        view.error(
+            "",
+            f"the name {full!r} is too long",
+            f"at most {defaults.SERVICE_NAME_LENGTH} characters, including the stack name",
+        )
+
+
+# ---- image and build ---------------------------------------------------------------------------------
+
+
+def _image(key: str, view: MappingView, root: MappingView, project: Project) -> tuple[Build | None, str]:
+    image = view.text("image")
+    node = view.get("build")
+    if image is None and node is None:
+        if (scalar := view.scalar("image")) is not None and not scalar.text:
+            view.error("image", "the value is empty")
+        elif not view.has("image"):
+            view.error(
+                "", "neither image nor build is given", "a service needs a program to run", "add image: name:tag"
+            )
+        return None, ""
+    if image is not None and (problem := image_reference_problem(image)):
+        view.error("image", f"{image!r} is not a valid image reference", problem)
+    if node is None:
+        return None, image or ""
+    name = image or f"{project.stack}_{key}:latest"
+    return read_build(view, name, root, project), name
+
+
+# ---- names and dependencies --------------------------------------------------------------------------
+
+
+def _dependencies(
+    key: str, view: MappingView, root: MappingView, project: Project, relations: Relations
+) -> list[Dependency]:
+    services = root.view("services").node.entries
+    result = []
+    for name, table in view.named("depends_on"):
+        condition = table.choice("condition", tuple(_CONDITIONS)) or "service_started"
+        required = table.boolean("required") is not False
+        if (key, name) in relations.ignored_dependencies:
+            continue
+        if condition == "service_healthy" and not _has_healthcheck(services.get(name)):
+            view.report.warn(
+                table.mark("condition"),
+                table.path,
+                f"{name} has no health check in the file",
+                "the condition requires the image to define one",
+            )
+        result.append(
+            Dependency(
+                service=f"{project.stack}_{name}",
+                condition=_CONDITIONS[condition],
+                required=required,
+                restart=table.boolean("restart") or False,
+            )
+        )
+    return sorted(result, key=lambda dependency: dependency.service)
+
+
+def _default_restart_policy(key: str, relations: Relations) -> RestartPolicy | None:
+    """Returns an on-failure policy if other services wait for this one to complete."""
+    return RestartPolicy(condition=RESTART_CONDITION_ON_FAILURE) if key in relations.awaited else None
+
+
+def _has_healthcheck(node: object) -> bool:
+    return isinstance(node, MapNode) and isinstance(node.entries.get("healthcheck"), MapNode)

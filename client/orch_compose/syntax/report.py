@@ -1,0 +1,68 @@
+"""Collects errors and warnings during loading, so that one run reports all of them."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from dataclasses import dataclass, field
+from typing import Final, NamedTuple
+
+from orch_compose.syntax.nodes import Mark
+
+MAX_PROBLEMS: Final = 100  # more would only be noise
+
+
+class Problem(NamedTuple):
+    """An error or warning with its location, cause and suggested fix."""
+
+    mark: Mark | None
+    path: str
+    what: str
+    why: str = ""
+    hint: str = ""
+
+    def __str__(self) -> str:
+        """Returns ``file:line: services.web.deploy.replicas: what; why; hint``."""
+        sentence = "; ".join(part for part in (self.what, self.why, self.hint) if part)
+        return ": ".join(part for part in (str(self.mark) if self.mark else "", self.path, sentence) if part)
+
+
+class ComposeError(Exception):
+    """A stack file is invalid. ``problems`` lists every error found."""
+
+    def __init__(self, problems: Iterable[Problem]) -> None:
+        self.problems: Final = tuple(problems)
+        super().__init__("\n".join(str(problem) for problem in self.problems))
+
+
+@dataclass(slots=True)
+class Report:
+    """The errors and warnings found so far. Only errors stop a deploy."""
+
+    problems: list[Problem] = field(default_factory=list)
+    warnings: list[Problem] = field(default_factory=list)
+
+    def error(self, mark: Mark | None, path: str, what: str, why: str = "", hint: str = "") -> None:
+        """Adds an error, ignoring duplicates such as those caused by aliases.
+
+        Raises:
+            ComposeError: `MAX_PROBLEMS` has been reached.
+        """
+        problem = Problem(mark, path, what, why, hint)
+        if problem not in self.problems:
+            self.problems.append(problem)
+        if len(self.problems) >= MAX_PROBLEMS:
+            self.raise_if_problems()
+
+    def warn(self, mark: Mark | None, path: str, what: str, why: str = "", hint: str = "") -> None:
+        """Adds a warning."""
+        warning = Problem(mark, path, what, why, hint)
+        if len(self.warnings) > MAX_PROBLEMS or warning in self.warnings:
+            return
+        if len(self.warnings) == MAX_PROBLEMS:
+            warning = Problem(None, "", f"only the first {MAX_PROBLEMS} warnings are shown")
+        self.warnings.append(warning)
+
+    def raise_if_problems(self) -> None:
+        """Raises ``ComposeError`` if there are any errors, sorted by location."""
+        if self.problems:
+            raise ComposeError(sorted(self.problems, key=lambda problem: problem.mark or Mark("", 0)))

@@ -1,0 +1,274 @@
+"""Typed access to a mapping in a stack file. Invalid values are reported and then treated as missing."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Iterator
+from typing import Final
+
+from orch_compose.syntax.nodes import ListNode, MapNode, Mark, Node, ScalarNode, describe, is_null
+from orch_compose.syntax.report import Report
+from orch_compose.syntax.units import MAX_INT64, parse_duration_ms, parse_nano_cpus, parse_size_bytes
+from orch_support.text import did_you_mean
+
+_TRUE_WORDS: Final = frozenset({"true", "yes", "on", "y", "1"})
+_FALSE_WORDS: Final = frozenset({"false", "no", "off", "n", "0"})
+_INTEGER = re.compile(r"[-+]?[0-9]+")
+
+
+def variable_hint(node: ScalarNode) -> str:
+    """Returns a hint that names the empty variables in a value, if there are any."""
+    if node.empty_variables:
+        return f"the variable {', '.join(node.empty_variables)} is not set or is empty"
+    return ""
+
+
+class MappingView:
+    """A mapping and its attribute path. For null or missing keys, getters return None or an empty collection."""
+
+    def __init__(self, node: Node | None, path: str, report: Report) -> None:
+        self.node: Final = (
+            node if isinstance(node, MapNode) else MapNode({}, node.mark if node is not None else Mark("", 0))
+        )
+        self.path: Final = path
+        self.report: Final = report
+
+    def __bool__(self) -> bool:
+        """Returns whether the mapping has entries."""
+        return bool(self.node.entries)
+
+    def get(self, key: str) -> Node | None:
+        """Returns the node at ``key``, or None if it is missing or null."""
+        node = self.node.entries.get(key)
+        return None if is_null(node) else node
+
+    def has(self, key: str) -> bool:
+        """Returns whether ``key`` has a value. An empty string, as left by an unset variable, does not count."""
+        node = self.get(key)
+        return bool(node.text) if isinstance(node, ScalarNode) else node is not None
+
+    def where(self, key: str) -> str:
+        """Returns the attribute path of ``key``."""
+        return f"{self.path}.{key}" if self.path and key else self.path or key
+
+    def mark(self, key: str) -> Mark:
+        """Returns the source location of ``key``."""
+        return self.node.mark_of(key)
+
+    def error(self, key: str, what: str, why: str = "", hint: str = "") -> None:
+        """Reports an error at ``key``."""
+        node = self.node.entries.get(key)
+        if isinstance(node, ScalarNode):
+            hint = variable_hint(node) or hint
+        self.report.error(self.mark(key), self.where(key), what, why, hint)
+
+    def warn(self, key: str, what: str, why: str = "", hint: str = "") -> None:
+        """Reports a warning about ``key``."""
+        self.report.warn(self.mark(key), self.where(key), what, why, hint)
+
+    def view(self, key: str) -> MappingView:
+        """Returns a view of the mapping at ``key``, which is empty if the key is missing."""
+        node = self.get(key)
+        return MappingView(node if node is not None else MapNode({}, self.mark(key)), self.where(key), self.report)
+
+    def named(self, key: str) -> Iterator[tuple[str, MappingView]]:
+        """Yields (name, view) pairs from a mapping of mappings or a list of names."""
+        node = self.get(key)
+        if isinstance(node, ListNode):
+            for index, item in enumerate(node.items):
+                if isinstance(item, ScalarNode):
+                    yield item.text, MappingView(MapNode({}, item.mark), f"{self.where(key)}[{index}]", self.report)
+        elif isinstance(node, MapNode):
+            for name, item in node.entries.items():
+                child = item if isinstance(item, MapNode) else MapNode({}, node.mark_of(name))
+                yield name, MappingView(child, f"{self.where(key)}.{name}", self.report)
+
+    def items(self, key: str) -> Iterator[tuple[Node, str]]:
+        """Yields each list item with its path. A scalar counts as a one-item list."""
+        node = self.get(key)
+        if isinstance(node, ListNode):
+            for index, item in enumerate(node.items):
+                yield item, f"{self.where(key)}[{index}]"
+        elif isinstance(node, ScalarNode):
+            yield node, self.where(key)
+
+    # ---- single values -------------------------------------------------------------------------------
+
+    def scalar(self, key: str) -> ScalarNode | None:
+        """Returns the scalar at ``key``."""
+        node = self.get(key)
+        return node if isinstance(node, ScalarNode) else None
+
+    def text(self, key: str, *, empty: bool = False) -> str | None:
+        """Returns a string, or a number as written. An empty string counts as missing unless ``empty`` is set."""
+        node = self.scalar(key)
+        if node is None:
+            return None
+        if isinstance(node.value, bool):
+            self.error(key, "expected a string", f"got {describe(node)}", f'write "{node.text}"')
+            return None
+        if node.text == "" and not empty:
+            return None
+        return node.text
+
+    def choice(self, key: str, words: tuple[str, ...], what: str = "") -> str | None:
+        """Returns the value, which must be one of ``words``."""
+        node = self.scalar(key)
+        if node is None or not node.text:
+            return None
+        text = node.text if not isinstance(node.value, bool) else node.text.lower()
+        if text in words:
+            return text
+        self.error(
+            key,
+            f"{text!r} is not valid{what}",
+            f"known: {', '.join(words)}",
+            did_you_mean(text, words) or variable_hint(node),
+        )
+        return None
+
+    def integer(self, key: str, minimum: int = 0, maximum: int = MAX_INT64) -> int | None:
+        """Returns an integer between ``minimum`` and ``maximum``. Numeric strings are accepted."""
+        node = self.scalar(key)
+        if node is None:
+            return None
+        value = node.value
+        if isinstance(value, str) and _INTEGER.fullmatch(value.strip()) and len(value) <= 20:
+            value = int(value.strip())
+        if isinstance(value, float) and value.is_integer() and abs(value) < 2**53:
+            value = int(value)
+        if isinstance(value, bool) or not isinstance(value, int):
+            self.error(key, "expected an integer", f"got {describe(node)}")
+            return None
+        if not minimum <= value <= maximum:
+            limits = f"at least {minimum}" if value < minimum else f"at most {maximum}"
+            self.error(key, f"{value} is out of range", f"it must be {limits}")
+            return None
+        return value
+
+    def octal(self, key: str) -> int | None:
+        """Returns a file mode, written as a YAML number or an octal string."""
+        node = self.scalar(key)
+        if node is None:
+            return None
+        value = node.value
+        if isinstance(value, str):
+            digits = value.removeprefix("0o")
+            value = int(digits, 8) if digits and set(digits) <= set("01234567") and len(digits) <= 6 else None
+        if isinstance(value, bool) or not isinstance(value, int) or not 0 <= value <= 0o7777:
+            self.error(
+                key,
+                f"{node.text!r} is not a valid file mode",
+                "expected an octal number from 0 to 07777",
+                'write "0440"',
+            )
+            return None
+        return value
+
+    def real(self, key: str, minimum: float, maximum: float) -> float | None:
+        """Returns a number between ``minimum`` and ``maximum``."""
+        node = self.scalar(key)
+        if node is None:
+            return None
+        try:
+            value = float(node.text) if not isinstance(node.value, bool) else None
+        except ValueError:
+            value = None
+        if value is None or not minimum <= value <= maximum:
+            self.error(key, f"{node.text!r} is not valid", f"expected a number from {minimum:g} to {maximum:g}")
+            return None
+        return value
+
+    def boolean(self, key: str) -> bool | None:
+        """Returns a boolean. Strings such as ``"yes"`` are accepted because they may come from variables."""
+        node = self.scalar(key)
+        if node is None:
+            return None
+        if isinstance(node.value, bool):
+            return node.value
+        word = node.text.lower()
+        if word in _TRUE_WORDS or word in _FALSE_WORDS:
+            return word in _TRUE_WORDS
+        self.error(key, "expected true or false", f"got {describe(node)}")
+        return None
+
+    def duration_ms(self, key: str, minimum: int = 0) -> int | None:
+        """Returns a duration in milliseconds."""
+        return self._parsed(key, "expected a duration", parse_duration_ms, minimum)
+
+    def size_bytes(self, key: str, minimum: int = 0) -> int | None:
+        """Returns a size in bytes."""
+        return self._parsed(key, "expected a size", parse_size_bytes, minimum)
+
+    def nano_cpus(self, key: str, minimum: int = 0) -> int | None:
+        """Returns a CPU count in billionths of a CPU."""
+        if not self.has(key):
+            return None
+        return self._parsed(key, "expected a number of CPUs", parse_nano_cpus, minimum)
+
+    def _parsed(self, key: str, what: str, parse: Callable[[str], int], minimum: int) -> int | None:
+        node = self.scalar(key)
+        if node is None:
+            return None
+        if isinstance(node.value, bool):
+            self.error(key, what, f"got {describe(node)}")
+            return None
+        try:
+            value = parse(node.text)
+        except ValueError as error:
+            self.error(key, f"{what}, got {node.text!r}", str(error))
+            return None
+        if value < minimum:
+            self.error(key, f"{node.text!r} is too small", f"the minimum is {minimum}")
+            return None
+        return value
+
+    # ---- collections ---------------------------------------------------------------------------------
+
+    def strings(self, key: str) -> list[str]:
+        """Returns a list of strings, keeping duplicates. A scalar counts as a one-item list."""
+        result = []
+        for node, path in self.items(key):
+            if not isinstance(node, ScalarNode) or isinstance(node.value, bool) or node.value is None:
+                self.report.error(node.mark, path, "expected a string", f"got {describe(node)}", "put it in quotes")
+            else:
+                result.append(node.text)
+        return result
+
+    def unique_strings(self, key: str) -> list[str]:
+        """Returns a list of strings without duplicates or empty entries."""
+        return list(dict.fromkeys(filter(None, self.strings(key))))
+
+    def pairs(self, key: str, *, separators: str = "=") -> dict[str, str | None]:
+        """Parses a mapping or a list of ``NAME=value``. A name without a value maps to None."""
+        node = self.get(key)
+        result: dict[str, str | None] = {}
+        if isinstance(node, MapNode):
+            for name, item in node.entries.items():
+                if name and isinstance(item, ScalarNode):
+                    result[name] = None if item.value is None else pair_text(item)
+        elif isinstance(node, ListNode):
+            for item, path in self.items(key):
+                if not isinstance(item, ScalarNode) or not isinstance(item.value, str):
+                    self.report.error(item.mark, path, "expected NAME=value", f"got {describe(item)}")
+                    continue
+                if not item.text:
+                    continue
+                cut = min((item.text.find(mark) for mark in separators if mark in item.text), default=-1)
+                name, value = (item.text, None) if cut < 0 else (item.text[:cut], item.text[cut + 1 :])
+                if not name:
+                    self.report.error(
+                        item.mark, path, "the name is missing", f"{item.text!r} begins with =", variable_hint(item)
+                    )
+                    continue
+                result[name] = value
+        return result
+
+    def label_pairs(self, key: str) -> dict[str, str]:
+        """Parses labels like ``pairs``, but maps a name without a value to an empty string."""
+        return {name: value or "" for name, value in self.pairs(key).items()}
+
+
+def pair_text(node: ScalarNode) -> str:
+    """Returns a variable or label value as written, except that booleans are lowercased."""
+    return node.text.lower() if isinstance(node.value, bool) else node.text

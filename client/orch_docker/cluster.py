@@ -1,0 +1,111 @@
+"""Converts the cluster and its settings to and from Docker's form."""
+
+from __future__ import annotations
+
+from base64 import b64encode
+from typing import Final
+
+from orch_docker.documents import Document, Json, object_header
+from orch_docker.fields import NS_PER_MS
+from orch_proto import defaults
+from orch_proto.objects_pb2 import Cluster
+from orch_proto.specs_pb2 import ClusterSpec
+
+#: These cannot be changed. A tick is the interval between two Raft heartbeats.
+_RAFT: Final = {
+    "SnapshotInterval": defaults.SNAPSHOT_INTERVAL_ENTRIES,
+    "KeepOldSnapshots": 0,
+    "LogEntriesForSlowFollowers": defaults.KEEP_ENTRIES,
+    "ElectionTick": defaults.RAFT_ELECTION_MS // defaults.RAFT_HEARTBEAT_MS,
+    "HeartbeatTick": 1,
+}
+
+
+def tls_info(cluster: Cluster) -> Json:
+    """Describes the cluster's root CA."""
+    root = cluster.root_ca
+    return {
+        "TrustRoot": root.certificate_pem.decode(),
+        "CertIssuerSubject": b64encode(root.summary.subject_der).decode(),
+        "CertIssuerPublicKey": b64encode(root.summary.public_key_der).decode(),
+    }
+
+
+def cluster_document(cluster: Cluster) -> Json:
+    """Returns the cluster as ``GET /swarm`` shows it, without the join tokens."""
+    spec = cluster.spec
+    heartbeat_ms = spec.dispatcher.heartbeat_period_ms or defaults.HEARTBEAT_PERIOD_MS
+    lifetime_ms = spec.ca.node_certificate_lifetime_ms or defaults.NODE_CERTIFICATE_LIFETIME_MS
+    return {
+        **object_header(cluster.id, cluster.meta),
+        "Spec": {
+            "Name": spec.annotations.name,
+            "Labels": dict(spec.annotations.labels),
+            "Orchestration": {"TaskHistoryRetentionLimit": spec.orchestration.task_history_limit},
+            "Raft": _RAFT,
+            "Dispatcher": {"HeartbeatPeriod": heartbeat_ms * NS_PER_MS},
+            "CAConfig": {"NodeCertExpiry": lifetime_ms * NS_PER_MS, "ForceRotate": spec.ca.force_rotate},
+            "TaskDefaults": {},
+            "EncryptionConfig": {"AutoLockManagers": spec.autolock},
+        },
+        "TLSInfo": tls_info(cluster),
+        "RootRotationInProgress": cluster.root_ca.summary.rotating,
+        "DefaultAddrPool": list(spec.network.address_pools),
+        "SubnetSize": spec.network.subnet_prefix_length,
+        "DataPathPort": spec.network.data_path_port or defaults.DATA_PATH_PORT,
+    }
+
+
+def read_cluster_spec(document: Document, stored: ClusterSpec) -> ClusterSpec:
+    """Returns the stored spec with the settings that a request contains. Autolock has its own call.
+
+    Raises:
+        InvalidDocumentError: A setting is not valid or not supported.
+    """
+    _refuse_unsupported(document)
+    spec = ClusterSpec()
+    spec.CopyFrom(stored)
+    if "Labels" in document:
+        spec.annotations.labels.clear()
+        spec.annotations.labels.update(document.mapping("Labels"))
+    orchestration, ca = document.child("Orchestration"), document.child("CAConfig")
+    if "TaskHistoryRetentionLimit" in orchestration:
+        limit = orchestration.integer("TaskHistoryRetentionLimit", -(2**63), defaults.TASK_HISTORY_MAX)
+        spec.orchestration.task_history_limit = limit
+    spec.dispatcher.heartbeat_period_ms = (
+        _duration_ms(
+            document.child("Dispatcher"),
+            "HeartbeatPeriod",
+            defaults.HEARTBEAT_PERIOD_MIN_MS,
+            defaults.HEARTBEAT_PERIOD_MAX_MS,
+        )
+        or stored.dispatcher.heartbeat_period_ms
+    )
+    spec.ca.node_certificate_lifetime_ms = (
+        _duration_ms(
+            ca, "NodeCertExpiry", defaults.NODE_CERTIFICATE_MIN_LIFETIME_MS, defaults.ROOT_CERTIFICATE_LIFETIME_MS
+        )
+        or stored.ca.node_certificate_lifetime_ms
+    )
+    spec.ca.force_rotate = ca.integer("ForceRotate") or stored.ca.force_rotate
+    return spec
+
+
+def _duration_ms(document: Document, key: str, low_ms: int, high_ms: int) -> int:
+    duration_ns = document.integer(key)
+    if duration_ns and not low_ms <= duration_ns // NS_PER_MS <= high_ms:
+        raise document.error(key, f"expected {low_ms / 1000:g} to {high_ms // 1000} seconds")
+    return duration_ns // NS_PER_MS
+
+
+def _refuse_unsupported(document: Document) -> None:
+    if document.text("Name") not in {"", "default"}:
+        raise document.error("Name", 'the cluster must be named "default"')
+    raft, ca = document.child("Raft"), document.child("CAConfig")
+    for key, fixed in _RAFT.items():
+        if raft.integer(key) not in {0, fixed}:
+            raise raft.error(key, f"it is always {fixed} in orch; leave it out")
+    if ca.children("ExternalCAs") or ca.text("SigningCACert") or ca.text("SigningCAKey"):
+        raise document.error("CAConfig", "orch creates its own root CA; leave out external CAs, certificates and keys")
+    if document.child("TaskDefaults").child("LogDriver").raw:
+        raise document.error("TaskDefaults", "orch has no cluster-wide log driver; set it for each service")

@@ -1,0 +1,104 @@
+"""Describes this host and its cluster in the form of ``docker info``."""
+
+from __future__ import annotations
+
+import platform
+import time
+from contextlib import suppress
+from typing import Final
+
+from orch_docker.cluster import cluster_document
+from orch_docker.documents import Json, timestamp
+from orch_docker.nodes import PLUGINS, description_document
+from orch_proto.control_pb2 import ClusterInfoResponse
+from orch_proto.daemon_pb2 import MembershipState, NodeInfoResponse
+
+_LIMITS: Final = ("MemoryLimit", "SwapLimit", "CpuCfsPeriod", "CpuCfsQuota", "CPUShares", "CPUSet", "PidsLimit")
+#: The fields of ``/info`` that describe parts of dockerd which orch does not have.
+_NOT_APPLICABLE: Final[Json] = {
+    **dict.fromkeys(("Debug", "ExperimentalBuild", "KernelMemoryTCP", "OomKillDisable"), False),
+    **dict.fromkeys(("BridgeNfIptables", "BridgeNfIp6tables"), False),
+    **dict.fromkeys(("NFd", "NGoroutines", "NEventsListener"), 0),
+    **dict.fromkeys(("HttpProxy", "HttpsProxy", "NoProxy", "Isolation", "InitBinary"), ""),
+    **{key: {"ID": "", "Expected": ""} for key in ("ContainerdCommit", "RuncCommit", "InitCommit")},
+    "DriverStatus": [],
+    "CDISpecDirs": [],
+    "RegistryConfig": {
+        "InsecureRegistryCIDRs": [],
+        "IndexConfigs": {},
+        "Mirrors": [],
+        "AllowNondistributableArtifactsCIDRs": None,
+        "AllowNondistributableArtifactsHostnames": None,
+    },
+}
+
+
+def info_document(node: NodeInfoResponse) -> Json:
+    """Describes the local node. On a manager, add `manager_fields` to ``Swarm``."""
+    swarm: Json = {
+        "NodeID": node.node_id,
+        "NodeAddr": node.advertise_address.rpartition(":")[0].strip("[]"),
+        "LocalNodeState": membership_state(node),
+        "ControlAvailable": False,
+        "Error": node.error,
+        "RemoteManagers": [{"NodeID": "", "Addr": address} for address in node.manager_addresses] or None,
+    }
+    host, engine = node.host, node.host.description.engine
+    description = description_document(host.description)
+    release: dict[str, str] = {}
+    with suppress(OSError):
+        release = platform.freedesktop_os_release()
+    document = {
+        "ID": node.node_id or node.hostname,
+        "Name": node.hostname,
+        "ServerVersion": node.version,
+        "Containers": host.running_containers + host.paused_containers + host.stopped_containers,
+        "ContainersRunning": host.running_containers,
+        "ContainersPaused": host.paused_containers,
+        "ContainersStopped": host.stopped_containers,
+        "Images": host.images,
+        "Driver": engine.storage_driver,
+        "DockerRootDir": host.state_dir,
+        "Plugins": {**PLUGINS, "Authorization": None},
+        **dict.fromkeys((*_LIMITS, "IPv4Forwarding", "LiveRestoreEnabled"), True),
+        "SystemTime": timestamp(time.time_ns()),
+        "LoggingDriver": "json-file",
+        "CgroupDriver": "cgroupfs",
+        "CgroupVersion": "2" if engine.cgroup_version == "2" else "1",
+        "KernelVersion": engine.kernel,
+        "OperatingSystem": release.get("PRETTY_NAME", "Linux"),
+        "OSVersion": release.get("VERSION_ID", ""),
+        "OSType": "linux",
+        "Architecture": description["Platform"]["Architecture"],
+        "NCPU": host.description.resources.nano_cpus // 10**9,
+        "MemTotal": host.description.resources.memory_bytes,
+        "GenericResources": description["Resources"].get("GenericResources"),
+        "IndexServerAddress": "https://index.docker.io/v1/",
+        "Labels": [f"{name}={value}" for name, value in engine.labels.items()],
+        "Runtimes": {"orch": {"path": "orch-runtime"}},
+        "DefaultRuntime": "orch",
+        "SecurityOptions": ["name=seccomp,profile=builtin"],
+        "Swarm": swarm,
+        "Warnings": [f"WARNING: {problem}" for problem in host.description.problems] or None,
+    }
+    return document | _NOT_APPLICABLE
+
+
+def membership_state(node: NodeInfoResponse) -> str:
+    """Returns Docker's ``LocalNodeState``, such as ``active``."""
+    return MembershipState.Name(node.state).removeprefix("MEMBERSHIP_STATE_").lower()
+
+
+def manager_fields(status: ClusterInfoResponse) -> Json:
+    """Returns the fields of ``Swarm`` that a manager knows."""
+    swarm: Json = {"ControlAvailable": True}
+    if status.leader_node_id:
+        # The manager is usable even while the node's agent is still reconnecting.
+        swarm |= {"LocalNodeState": "active", "Error": ""}
+    return swarm | {
+        "RemoteManagers": [{"NodeID": member.node_id, "Addr": member.address} for member in status.members],
+        "Nodes": sum(status.nodes_by_state.values()),
+        "Managers": len(status.members),
+        "Cluster": cluster_document(status.cluster),
+        **({"Warnings": list(status.warnings)} if status.warnings else {}),
+    }

@@ -1,0 +1,148 @@
+"""Networks in Docker's two formats: one for ``/networks``, and the Swarm format that is embedded in tasks."""
+
+from __future__ import annotations
+
+import hashlib
+from typing import Final
+
+from orch_docker.documents import Document, Json, object_header, omit_empty, timestamp_ms
+from orch_model.network.features import CLOUD_METADATA, DIRECT_DRIVERS, ENCRYPTED_OPTION, MTU_OPTION, NONE, PREDEFINED
+from orch_proto.objects_pb2 import Network
+from orch_proto.specs_pb2 import NetworkSpec
+from orch_proto.types_pb2 import Annotations, Ipam, IpamPool
+from orch_support.text import is_decimal
+
+_VNI_OPTION: Final = "com.docker.network.driver.overlay.vxlanid_list"
+#: A placeholder with no addresses. orch needs no ingress network to publish ports, but clients expect one.
+INGRESS: Final = Network(
+    id="ingress".ljust(25, "0"), spec=NetworkSpec(annotations=Annotations(name="ingress"), ingress=True)
+)
+#: The networks that every Docker host has, by name.
+LOCAL_NETWORKS: Final = {
+    name: Network(
+        id=hashlib.sha256(name.encode()).hexdigest(),
+        spec=NetworkSpec(annotations=Annotations(name=name), driver="null" if name == NONE else name),
+    )
+    for name in PREDEFINED
+}
+
+
+def network_document(network: Network) -> Json:
+    """Returns a network as ``GET /networks`` lists it."""
+    spec = network.spec
+    is_local = spec.annotations.name in LOCAL_NETWORKS
+    pools = [
+        omit_empty(
+            {
+                "Subnet": pool.subnet,
+                "IPRange": pool.ip_range,
+                "Gateway": pool.gateway,
+                "AuxiliaryAddresses": dict(pool.auxiliary_addresses),
+            }
+        )
+        for pool in network.ipam.pools or spec.ipam.pools
+    ]
+    return {
+        "Name": spec.annotations.name,
+        "Id": network.id,
+        "Created": timestamp_ms(network.meta.created_at_unix_ms),
+        "Scope": "local" if is_local else "swarm",
+        "Driver": spec.driver or "overlay",
+        "EnableIPv4": not spec.disable_ipv4,
+        "EnableIPv6": spec.enable_ipv6,
+        "IPAM": {"Driver": "default", "Options": None, "Config": pools},
+        "Internal": spec.internal,
+        "Attachable": spec.attachable,
+        "Ingress": spec.ingress,
+        "ConfigFrom": {"Network": ""},
+        "ConfigOnly": False,
+        "Containers": {},
+        "Options": _options(network),
+        "Labels": dict(spec.annotations.labels),
+    }
+
+
+def swarm_network_document(network: Network) -> Json:
+    """Returns a network as it appears in a task's ``NetworksAttachments``."""
+    spec = network.spec
+    driver = {"Name": spec.driver or "overlay"}
+    flags = {
+        "IPv6Enabled": spec.enable_ipv6,
+        "Internal": spec.internal,
+        "Attachable": spec.attachable,
+        "Ingress": spec.ingress,
+    }
+    pools = [
+        omit_empty({"Subnet": pool.subnet, "Range": pool.ip_range, "Gateway": pool.gateway})
+        for pool in network.ipam.pools
+    ]
+    return {
+        **object_header(network.id, network.meta),
+        "Spec": {
+            "Name": spec.annotations.name,
+            "Labels": dict(spec.annotations.labels),
+            "DriverConfiguration": driver,
+            **omit_empty(flags),
+            "IPAMOptions": {"Driver": {"Name": "default"}},
+            "Scope": "swarm",
+        },
+        "DriverState": {**driver, "Options": _options(network)},
+        "IPAMOptions": {"Driver": {"Name": "default"}, "Configs": pools},
+    }
+
+
+def _options(network: Network) -> dict[str, str]:
+    spec = network.spec
+    numbers = omit_empty({MTU_OPTION: spec.mtu, _VNI_OPTION: spec.driver in {"", "overlay"} and network.vni})
+    options = {**spec.driver_options, **{name: str(value) for name, value in numbers.items()}}
+    return {**options, ENCRYPTED_OPTION: ""} if spec.encrypted else options
+
+
+def read_network_spec(body: Document) -> tuple[NetworkSpec, list[str]]:
+    """Returns the spec for the body of ``POST /networks/create``, and warnings about ignored options.
+
+    Raises:
+        InvalidDocumentError: A field is malformed or unsupported.
+    """
+    if body.flag("Ingress"):
+        raise body.error("Ingress", "orch publishes ports without an ingress network, so there is none to create")
+    if body.flag("ConfigOnly") or body.child("ConfigFrom").text("Network"):
+        key = "ConfigOnly" if body.flag("ConfigOnly") else "ConfigFrom"
+        raise body.error(key, "config-only networks are not supported: set the subnet and options on the network")
+    spec = NetworkSpec(
+        annotations=Annotations(name=body.text("Name"), labels=body.mapping("Labels")),
+        driver=body.text("Driver") or "bridge",
+        internal=body.flag("Internal"),
+        attachable=body.flag("Attachable"),
+        disable_ipv4="EnableIPv4" in body and not body.flag("EnableIPv4"),
+        ipam=_read_ipam(body.child("IPAM")),
+    )
+    spec.enable_ipv6 = body.flag("EnableIPv6") or any(":" in pool.subnet for pool in spec.ipam.pools)
+    ignored = list(body.child("IPAM").mapping("Options"))
+    for name, value in body.mapping("Options").items():
+        if name in {"mtu", MTU_OPTION}:
+            if not is_decimal(value) or len(value) > 5:
+                raise body.error("Options", f"{value!r} is not a valid MTU")
+            spec.mtu = int(value)
+        elif name == ENCRYPTED_OPTION:
+            spec.encrypted = value.lower() not in {"false", "0"}
+        elif spec.driver in DIRECT_DRIVERS or name == CLOUD_METADATA:
+            spec.driver_options[name] = value
+        else:
+            ignored.append(name)
+    return spec, [f"the option {name} has no effect" for name in ignored]
+
+
+def _read_ipam(ipam: Document) -> Ipam | None:
+    if ipam.text("Driver") not in {"", "default"}:
+        raise ipam.error("Driver", "orch allocates addresses itself: use default")
+    pools = [
+        IpamPool(
+            subnet=pool.text("Subnet"),
+            gateway=pool.text("Gateway"),
+            ip_range=pool.text("IPRange"),
+            auxiliary_addresses=pool.mapping("AuxiliaryAddresses"),
+        )
+        for pool in ipam.children("Config")
+    ]
+    return Ipam(driver="default", pools=pools) if pools else None

@@ -1,0 +1,154 @@
+"""Converts service specs to and from Docker's format, preserving the fields that it cannot express."""
+
+from __future__ import annotations
+
+import copy
+from collections.abc import Iterable, Iterator, Mapping
+from typing import Final
+
+from orch_docker.documents import Document, Json
+from orch_docker.fields import read_fields, write_fields
+from orch_docker.merging import apply_changes
+from orch_docker.networks import INGRESS, LOCAL_NETWORKS
+from orch_docker.service_fields import SERVICE, TASK
+from orch_model.labels import IMAGE_LABEL
+from orch_model.nodes import NODE_ATTRIBUTES
+from orch_model.services.modes import JOB_MODES, monitor_ms
+from orch_proto import defaults
+from orch_proto.objects_pb2 import Network
+from orch_proto.specs_pb2 import ServiceSpec, TaskSpec
+from orch_proto.types_pb2 import RESTART_CONDITION_ANY
+
+_PREDEFINED: Final = {
+    reference: network.spec.annotations.name
+    for network in (INGRESS, *LOCAL_NETWORKS.values())
+    for reference in (network.id, network.spec.annotations.name)
+}
+
+
+def service_spec_document(spec: ServiceSpec, *, insert_defaults: bool = False) -> Json:
+    """Returns a spec in Docker's format. `insert_defaults` adds the policies that apply where the spec has none."""
+    document = write_fields(SERVICE, _with_defaults(spec) if insert_defaults else spec)
+    document["TaskTemplate"] |= _predefined_network(spec.task)
+    return {"Name": spec.annotations.name, "Labels": dict(sorted(spec.annotations.labels.items())), **document}
+
+
+def task_spec_document(spec: TaskSpec) -> Json:
+    """Returns a task's spec in Docker's format."""
+    return write_fields(TASK, spec) | _predefined_network(spec)
+
+
+def read_service_spec(
+    body: Document, stored: ServiceSpec | None = None, networks: Iterable[Network] = ()
+) -> tuple[ServiceSpec, list[str]]:
+    """Returns the spec for a request to create or update a service, and warnings about ignored fields.
+
+    Args:
+        body: the whole spec in Docker's format.
+        stored: the spec to update. Fields that the client did not change or could not see are preserved.
+        networks: the cluster's networks, to recognise an existing attachment that the client refers to by name.
+
+    Raises:
+        InvalidDocumentError: A field is malformed or unsupported.
+    """
+    network_ids = {network.spec.annotations.name: network.id for network in networks}
+    sent = _parse(body, network_ids)
+    warnings = [*_drop_log_settings(sent.task), *_ignored_fields(body.child("TaskTemplate"))]
+    if stored is None:
+        _mark_image_platforms(sent, ServiceSpec())
+        return sent, warnings
+    # A client that has read the spec with defaults sends them back. That is not a change.
+    document = service_spec_document(stored, insert_defaults=sent == _with_defaults(sent))
+    seen = _parse(Document(document), network_ids)
+    sent.annotations.name = sent.annotations.name or stored.annotations.name
+    spec = copy.deepcopy(stored)
+    apply_changes(spec, seen, sent)
+    if sent.mode.WhichOneof("mode") != seen.mode.WhichOneof("mode"):
+        spec.mode.CopyFrom(sent.mode)
+    _update_pin(spec.task, seen.task, sent.task)
+    _mark_image_platforms(spec, stored)
+    return spec, warnings
+
+
+def _mark_image_platforms(spec: ServiceSpec, stored: ServiceSpec) -> None:
+    """Marks new platforms as derived from the image, because Docker's stack files cannot select a platform."""
+    placement = spec.task.placement
+    if IMAGE_LABEL in spec.annotations.labels and placement.platforms != stored.task.placement.platforms:
+        placement.platforms_from_image = True
+
+
+def _update_pin(task: TaskSpec, seen: TaskSpec, sent: TaskSpec) -> None:
+    """Drops the pin of a replaced image. As in Swarm, a forced update also picks up a rebuilt local image."""
+    old, new = seen.container, sent.container
+    is_forced = seen.force_update != sent.force_update and "@" not in task.container.image_digest
+    if is_forced or (old.image, old.image_digest) != (new.image, new.image_digest):
+        task.container.image, task.container.image_digest = new.image, new.image_digest
+        if task.placement.image_architecture:
+            task.placement.image_architecture = ""
+
+
+def _parse(body: Document, network_ids: Mapping[str, str]) -> ServiceSpec:
+    spec = ServiceSpec()
+    spec.annotations.name = body.text("Name")
+    spec.annotations.labels.update(body.mapping("Labels"))
+    read_fields(SERVICE, body, spec)
+    attachments = spec.task.networks
+    if not attachments:  # before API 1.44, they could also be next to the task template
+        read_fields(tuple(field for field in TASK if field.key == "Networks"), body, spec.task)
+    for attachment in [item for item in attachments if _PREDEFINED.get(item.target) == "bridge"]:
+        attachments.remove(attachment)
+    for attachment in list(attachments):
+        attachment.target = network_ids.get(attachment.target, attachment.target)
+        if name := _PREDEFINED.get(attachment.target):
+            if name not in {"host", "none"}:
+                raise body.error("Networks", f"services cannot join the network {name}: remove it, or create your own")
+            if len(attachments) > 1:
+                raise body.error("Networks", f"the network {name} cannot be combined with others")
+            spec.task.container.namespaces.network = name
+            del attachments[:]
+    return spec
+
+
+def _predefined_network(task: TaskSpec) -> Json:
+    network = LOCAL_NETWORKS.get(task.container.namespaces.network)
+    return {"Networks": [{"Target": network.id}]} if network and not task.networks else {}
+
+
+def _with_defaults(original: ServiceSpec) -> ServiceSpec:
+    spec = copy.deepcopy(original)
+    container, restart = spec.task.container, spec.task.restart
+    if not container.HasField("stop_grace_ms"):
+        container.stop_grace_ms = defaults.STOP_GRACE_MS
+    restart.condition = restart.condition or RESTART_CONDITION_ANY
+    if not restart.HasField("delay_ms"):
+        restart.delay_ms = defaults.RESTART_DELAY_MS
+    for config in () if spec.mode.WhichOneof("mode") in JOB_MODES else (spec.update, spec.rollback):
+        config.monitor_ms = monitor_ms(config) or 1  # Docker would read 0 as its default
+    return spec
+
+
+def _drop_log_settings(task: TaskSpec) -> Iterator[str]:
+    """Replaces an unsupported log driver with the default, as for stack files, and yields the warnings."""
+    if task.log_driver.name not in {"", "json-file", "local", "none"}:
+        yield f"the log driver {task.log_driver.name!r} is not supported: using {defaults.LOG_DRIVER} instead"
+        task.log_driver.Clear()
+        task.log_driver.name = defaults.LOG_DRIVER
+    for name in sorted(task.log_driver.options.keys() - {"max-size", "max-file"}):
+        yield f"the log option {name!r} has no effect: only max-size and max-file are supported"
+
+
+def _ignored_fields(task: Document) -> Iterator[str]:
+    container = task.child("ContainerSpec")
+    if any(map(container.child("Privileges").child("SELinuxContext").text, ("User", "Role", "Type", "Level"))):
+        yield "SELinuxContext has no effect: orch sets no SELinux labels"
+    if any(_PREDEFINED.get(item.text("Target")) == "bridge" for item in task.children("Networks")):
+        yield "the network bridge has no effect: create a network for services that need to reach each other"
+    for mount in container.children("Mounts"):
+        ignored = list(filter(mount.child("BindOptions").flag, ("ReadOnlyNonRecursive", "ReadOnlyForceRecursive")))
+        if "Options" in mount.child("TmpfsOptions"):
+            ignored.append("TmpfsOptions.Options")
+        yield from (f"{name} of the mount at {mount.text('Target')} has no effect" for name in ignored)
+    for preference in task.child("Placement").children("Preferences"):
+        descriptor = preference.child("Spread").text("SpreadDescriptor")
+        if not descriptor.startswith(NODE_ATTRIBUTES):
+            yield f"the placement preference {descriptor!r} has no effect: spread over node.labels.NAME instead"

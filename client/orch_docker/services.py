@@ -1,0 +1,127 @@
+"""Services and tasks as the Docker Engine API shows them."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+
+from orch_docker.documents import Json, object_header, omit_empty, timestamp_ms
+from orch_docker.fields import write_fields
+from orch_docker.networks import swarm_network_document
+from orch_docker.service_fields import ENDPOINT, GENERIC_RESOURCE, PORT_STATUS, PORTS
+from orch_docker.service_specs import service_spec_document, task_spec_document
+from orch_model.services.job_completions import SlotState, count_slots
+from orch_model.services.modes import concurrent_tasks, desired_tasks, is_global, is_job
+from orch_proto.objects_pb2 import Network, Service, Task
+from orch_proto.types_pb2 import (
+    PUBLISH_MODE_HOST,
+    TASK_STATE_COMPLETE,
+    TASK_STATE_PENDING,
+    TASK_STATE_RUNNING,
+    TaskState,
+    UpdateState,
+)
+
+
+def service_document(service: Service, networks: Mapping[str, Network], *, insert_defaults: bool = False) -> Json:
+    """Returns a service, given the networks by ID."""
+    document = object_header(service.id, service.meta)
+    document["Spec"] = service_spec_document(service.spec, insert_defaults=insert_defaults)
+    if service.HasField("previous_spec"):
+        document["PreviousSpec"] = service_spec_document(service.previous_spec)
+    addresses = [
+        {"NetworkID": vip.network_id, "Addr": _with_prefix_length(vip.address, networks.get(vip.network_id))}
+        for vip in service.endpoint.virtual_ips
+    ]
+    document["Endpoint"] = {
+        "Spec": write_fields(ENDPOINT, service.spec.endpoint),
+        **omit_empty({"Ports": PORTS.write(service.endpoint), "VirtualIPs": addresses}),
+    }
+    if (status := service.update_status).state:
+        document["UpdateStatus"] = omit_empty(
+            {
+                "State": UpdateState.Name(status.state).removeprefix("UPDATE_STATE_").lower(),
+                "StartedAt": timestamp_ms(status.started_at_unix_ms),
+                "CompletedAt": status.completed_at_unix_ms and timestamp_ms(status.completed_at_unix_ms),
+                "Message": f"waiting for {service.waits_for}" if service.waits_for else status.message,
+            }
+        )
+    if is_job(service):
+        started_ms = service.job_status.last_execution_unix_ms or service.meta.updated_at_unix_ms
+        document["JobStatus"] = {
+            "JobIteration": {"Index": service.spec_version},
+            "LastExecution": timestamp_ms(started_ms),
+        }
+    return document
+
+
+def service_status_document(service: Service, tasks: Sequence[Task]) -> Json:
+    """Returns the task counts of a service, given all its tasks."""
+    completed = count_slots(service, tasks)[SlotState.COMPLETED] if is_job(service) else 0
+    desired = (desired_tasks(service) or 0) - completed if is_global(service) else concurrent_tasks(service.spec)
+    return {
+        "RunningTasks": sum(task.status.state == TASK_STATE_RUNNING == task.desired_state for task in tasks),
+        "DesiredTasks": max(desired, 0),
+        "CompletedTasks": completed,
+    }
+
+
+def task_document(task: Task, networks: Mapping[str, Network]) -> Json:
+    """Returns a task, given the networks by ID."""
+    in_job = task.HasField("job_iteration")
+    optional = {
+        # Swarm numbers the slots of a job from 0, and the docker CLI relies on that to count completions.
+        "Slot": task.slot - 1 if in_job and task.slot else task.slot,
+        "NodeID": task.node_id,
+        "NetworksAttachments": [
+            {"Network": swarm_network_document(networks[item.network_id]), "Addresses": list(item.addresses)}
+            for item in task.networks
+            if item.network_id in networks
+        ],
+        "GenericResources": [write_fields(GENERIC_RESOURCE, item) for item in task.assigned_resources],
+        "JobIteration": in_job and {"Index": task.job_iteration},
+    }
+    return {
+        **object_header(task.id, task.meta),
+        "Labels": {},
+        "Spec": task_spec_document(task.spec),
+        "ServiceID": task.service_id,
+        "Status": _task_status(task),
+        "DesiredState": desired_state_name(task),
+        **omit_empty(optional),
+        "Volumes": None,
+    }
+
+
+def desired_state_name(task: Task) -> str:
+    """Returns a task's desired state. In Swarm, the tasks of a job are meant to be ``complete``."""
+    completes = task.desired_state == TASK_STATE_RUNNING or task.status.state == TASK_STATE_COMPLETE
+    return "complete" if completes and task.HasField("job_iteration") else _state_name(task.desired_state)
+
+
+def _task_status(task: Task) -> Json:
+    status, container = task.status, task.status.container
+    ports = [write_fields(PORT_STATUS, port) for port in status.ports if port.mode == PUBLISH_MODE_HOST]
+    document: Json = {
+        "Timestamp": timestamp_ms(status.timestamp_unix_ms),
+        "State": _state_name(status.state),
+        "Message": status.message,
+        "PortStatus": omit_empty({"Ports": ports}),
+    }
+    # Clients print only this field, so it also says why a task cannot be placed.
+    is_stuck = status.state < TASK_STATE_PENDING or status.HasField("unschedulable")
+    if error := status.error or (status.notice if is_stuck else ""):
+        document["Err"] = error
+    if status.HasField("container"):
+        document["ContainerStatus"] = {"ContainerID": task.id, "PID": container.pid, "ExitCode": container.exit_code}
+    return document
+
+
+def _state_name(state: TaskState.ValueType) -> str:
+    return TaskState.Name(state).removeprefix("TASK_STATE_").lower()
+
+
+def _with_prefix_length(address: str, network: Network | None) -> str:
+    for pool in network.ipam.pools if network else ():
+        if (":" in pool.subnet) == (":" in address):
+            return f"{address}/{pool.subnet.partition('/')[2]}"
+    return f"{address}/{128 if ':' in address else 32}"

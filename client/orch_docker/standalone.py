@@ -1,0 +1,251 @@
+"""Converts Docker's request to create a container (Docker Engine API 1.45, ContainerCreate) to a spec."""
+
+from __future__ import annotations
+
+import re
+import secrets
+from collections.abc import Iterator
+from typing import Final
+
+from orch_docker import fields
+from orch_docker.documents import Document, Json
+from orch_docker.networks import LOCAL_NETWORKS
+from orch_docker.service_specs import read_service_spec
+from orch_model.volumes.short_syntax import parse_volume
+from orch_proto import defaults
+from orch_proto import types_pb2 as types
+from orch_proto.specs_pb2 import ContainerSpec, ServiceSpec, TaskSpec
+
+#: The references that select the default network.
+DEFAULT_NETWORK_NAMES: Final = ("", "default", "bridge", LOCAL_NETWORKS["bridge"].id)
+_RESTART_CONDITIONS: Final = {"no": "none", "always": "any", "unless-stopped": "any", "on-failure": "on-failure"}
+_PORT: Final = re.compile(r"([0-9]{1,5})(?:/(tcp|udp|sctp))?")
+_NAMESPACES: Final = {"Pid": "pid", "Ipc": "ipc", "UTS": "uts", "Cgroupns": "cgroup", "Userns": "user"}
+_REFUSED: Final = {
+    "Links": "put both containers on one network, where they find each other by name",
+    "VolumesFrom": "mount the same named volumes",
+    "PublishAllPorts": "publish each port with -p",
+    "DeviceRequests": "pass the devices with --device",
+    "VolumeDriver": "create the volume first",
+    "Runtime": "orch has one runtime",
+}
+_IGNORED: Final = (
+    "CgroupParent", "CpusetMems", "CpuRealtimePeriod", "CpuRealtimeRuntime", "OomKillDisable", "StorageOpt",
+    "BlkioWeightDevice", "BlkioDeviceReadBps", "BlkioDeviceWriteBps", "BlkioDeviceReadIOps", "BlkioDeviceWriteIOps",
+    "KernelMemory", "KernelMemoryTCP", "MaskedPaths", "ReadonlyPaths", "MemorySwappiness",
+)  # fmt: skip
+_LIMITS: Final = (
+    fields.integer("NanoCpus", "nano_cpus"),
+    fields.integer("Memory", "memory_bytes"),
+    fields.integer("MemorySwap", "memory_swap_bytes", -1),
+    fields.integer("CpuShares", "cpu_shares"),
+    fields.integer("CpuQuota", "cpu_quota_us"),
+    fields.integer("CpuPeriod", "cpu_period_us"),
+    fields.text("CpusetCpus", "cpuset"),
+    fields.integer("BlkioWeight", "blkio_weight", 0, 1000),
+)
+_HOST_FIELDS: Final = (
+    fields.integer("ShmSize", "shm_size_bytes"),
+    fields.texts("DeviceCgroupRules", "device_cgroup_rules"),
+    fields.mapping("Annotations", "oci_annotations"),
+    fields.children(
+        "Devices",
+        "devices",
+        fields.text("PathOnHost", "host_path"),
+        fields.text("PathInContainer", "container_path"),
+        fields.text("CgroupPermissions", "permissions"),
+    ),
+)
+
+
+def random_name(stack_prefix: str = "") -> str:
+    """Generates a name for an unnamed container."""
+    return f"{stack_prefix or 'container'}-{secrets.token_hex(4)}"
+
+
+def read_standalone_spec(body: Document, name: str, node_id: str) -> tuple[ServiceSpec, list[str]]:
+    """Returns the spec of a container that has not been started yet, and warnings about ignored fields.
+
+    Args:
+        body: the request.
+        name: the container's name.
+        node_id: its node, or "" to let the scheduler choose.
+
+    Raises:
+        InvalidDocumentError: A field is malformed or unsupported.
+    """
+    host = body.child("HostConfig")
+    used = {key.lower() for key, value in host.raw.items() if value and value != -1}
+    for key, advice in _REFUSED.items():
+        if key.lower() in used:
+            raise host.error(key, f"it is not supported: {advice}")
+    spec, warnings = read_service_spec(Document({"Name": name, "TaskTemplate": _task_template(body, host)}))
+    warnings += [f"{key} has no effect: orch does not support it" for key in _IGNORED if key.lower() in used]
+    task, container = spec.task, spec.task.container
+    spec.standalone_state = types.TASK_STATE_READY
+    task.standalone.auto_remove, task.standalone.stdin_once = host.flag("AutoRemove"), body.flag("StdinOnce")
+    match host.raw.get("ConsoleSize"):
+        case [int(rows), int(columns)]:
+            task.standalone.rows, task.standalone.columns = rows % 2**16, columns % 2**16
+    task.placement.constraints.extend([f"node.id=={node_id}"] if node_id else [])
+    fields.read_fields(_LIMITS, host, task.resources.limits)
+    if pids := host.integer("PidsLimit", -1):
+        task.resources.limits.pids = max(pids, 0)
+    fields.read_fields(_HOST_FIELDS, host, container)
+    container.domainname = body.text("Domainname")
+    container.stop_delay_ms = 0  # no load balancer needs to be drained
+    if "StopTimeout" in body:
+        container.stop_grace_ms = body.integer("StopTimeout", 0, 2**31) * 1000
+    container.mounts.extend(_short_mounts(body, host))
+    _read_security(host, container)
+    spec.endpoint.mode = types.ENDPOINT_MODE_DNSRR
+    spec.endpoint.ports.extend(_ports(host.child("PortBindings")))
+    _read_networks(body, host, spec)
+    return spec, warnings
+
+
+def read_attachment(target: str, endpoint: Document) -> types.NetworkAttachmentConfig:
+    """Returns the attachment to a network for Docker's ``EndpointSettings``."""
+    addresses = endpoint.child("IPAMConfig")
+    if endpoint.texts("Links") or endpoint.text("MacAddress") or addresses.texts("LinkLocalIPs"):
+        raise endpoint.error("settings", "links, MAC addresses and link-local addresses are not supported")
+    return types.NetworkAttachmentConfig(
+        target=defaults.STANDALONE_NETWORK if target in DEFAULT_NETWORK_NAMES else target,
+        aliases=endpoint.texts("Aliases"),
+        driver_options=endpoint.mapping("DriverOpts"),
+        ipv4_address=addresses.text("IPv4Address"),
+        ipv6_address=addresses.text("IPv6Address"),
+    )
+
+
+def restart_policy_document(spec: TaskSpec) -> Json:
+    """Returns ``HostConfig.RestartPolicy``. Service tasks have none, because they are replaced, not restarted."""
+    policy = spec.restart if spec.HasField("standalone") else types.RestartPolicy()
+    names = {types.RESTART_CONDITION_ANY: "unless-stopped", types.RESTART_CONDITION_ON_FAILURE: "on-failure"}
+    return {"Name": names.get(policy.condition, "no"), "MaximumRetryCount": policy.max_attempts}
+
+
+def _task_template(body: Document, host: Document) -> Json:
+    """Rearranges the fields that services also have."""
+    restart, log = host.child("RestartPolicy"), host.child("LogConfig")
+    condition = _RESTART_CONDITIONS.get(restart.text("Name") or "no")
+    if condition is None:
+        raise restart.error("Name", f"use one of {', '.join(_RESTART_CONDITIONS)}")
+    container = {
+        **{key: body.text(key) for key in ("Image", "Hostname", "User", "StopSignal")},
+        **{key: [item.raw for item in host.children(key)] for key in ("Mounts", "Ulimits")},
+        "Labels": body.mapping("Labels"),
+        "Command": _words(body, "Entrypoint"),
+        "Args": _words(body, "Cmd"),
+        "Env": body.texts("Env"),
+        "Dir": body.text("WorkingDir"),
+        "TTY": body.flag("Tty"),
+        "OpenStdin": body.flag("OpenStdin"),
+        "Healthcheck": body.child("Healthcheck").raw or None,
+        "Groups": host.texts("GroupAdd"),
+        "Init": host.flag("Init"),
+        "ReadOnly": host.flag("ReadonlyRootfs"),
+        "Hosts": [" ".join(reversed(re.split("[:=]", entry, maxsplit=1))) for entry in host.texts("ExtraHosts")],
+        "DNSConfig": {
+            "Nameservers": host.texts("Dns"),
+            "Search": host.texts("DnsSearch"),
+            "Options": host.texts("DnsOptions"),
+        },
+        "Sysctls": host.mapping("Sysctls"),
+        "CapabilityAdd": host.texts("CapAdd"),
+        "CapabilityDrop": host.texts("CapDrop"),
+        "OomScoreAdj": host.integer("OomScoreAdj", -1000, 1000),
+    }
+    return {
+        "ContainerSpec": container,
+        "Resources": {"Reservations": {"MemoryBytes": host.integer("MemoryReservation")}},
+        "RestartPolicy": {
+            "Condition": condition,
+            "Delay": defaults.STANDALONE_RESTART_DELAY_MS * fields.NS_PER_MS,
+            "MaxAttempts": restart.integer("MaximumRetryCount"),
+        },
+        "LogDriver": {"Name": log.text("Type"), "Options": log.mapping("Config")} if any(log.raw.values()) else None,
+    }
+
+
+def _words(body: Document, key: str) -> list[str]:
+    return [body.text(key)] if isinstance(body.raw.get(key), str) else body.texts(key)
+
+
+def _short_mounts(body: Document, host: Document) -> Iterator[types.Mount]:
+    targets = {mount.text("Target") for mount in host.children("Mounts")}
+    for text in (*host.texts("Binds"), *_keys(body.child("Volumes"))):
+        try:
+            volume = parse_volume(text)
+        except ValueError as error:
+            raise host.error("Binds", f"{text!r}: {error}") from error
+        if volume.unknown:
+            raise host.error("Binds", f"{text!r} has the unknown option {volume.unknown[0]}")
+        mount = types.Mount(source=volume.source, target=volume.target, read_only=volume.read_only)
+        if volume.source.startswith("/"):
+            mount.type, mount.bind.propagation = types.MOUNT_TYPE_BIND, volume.propagation
+            mount.bind.create_host_path = True
+        else:
+            mount.type, mount.volume.no_copy = types.MOUNT_TYPE_VOLUME, volume.no_copy
+        if volume.source or volume.target not in targets:  # docker-py repeats the targets of binds as volumes
+            yield mount
+        targets.add(volume.target)
+    for target, options in host.mapping("Tmpfs").items():
+        tmpfs = types.TmpfsOptions(options=filter(None, options.split(",")))
+        yield types.Mount(type=types.MOUNT_TYPE_TMPFS, target=target, tmpfs=tmpfs)
+
+
+def _keys(document: Document) -> list[str]:
+    return [key.encode(errors="replace").decode() for key in document.raw]
+
+
+def _read_security(host: Document, container: ContainerSpec) -> None:
+    container.privileges.privileged = host.flag("Privileged")
+    for option in host.texts("SecurityOpt"):
+        match re.split("[=:]", option, maxsplit=1):
+            case ["no-new-privileges", *value]:
+                container.privileges.allow_new_privileges = value == ["false"]
+            case ["seccomp" | "apparmor" as name, profile]:
+                setattr(container.privileges, name, profile)
+            case ["label", "disable"]:
+                container.privileges.selinux_label = "disable"
+            case _:
+                raise host.error("SecurityOpt", f"{option!r} is not supported")
+    for key, name in _NAMESPACES.items():
+        mode = host.text(f"{key}Mode")
+        if mode == "host":
+            setattr(container.namespaces, name, mode)
+        elif mode not in ("", "private"):
+            raise host.error(f"{key}Mode", f"{mode!r} is not supported: use host or private")
+
+
+def _ports(bindings: Document) -> Iterator[types.PortConfig]:
+    for key in _keys(bindings):
+        for binding in bindings.children(key):
+            target, published = _PORT.fullmatch(key), _PORT.fullmatch(binding.text("HostPort") or "0")
+            if target is None or published is None:
+                raise bindings.error(key, "expected one container port and at most one host port")
+            yield types.PortConfig(
+                protocol=types.PortProtocol.Value(f"PORT_PROTOCOL_{(target[2] or 'tcp').upper()}"),
+                target_port=int(target[1]),
+                published_port=int(published[1]),
+                mode=types.PUBLISH_MODE_HOST,
+                host_ip=binding.text("HostIp"),
+            )
+
+
+def _read_networks(body: Document, host: Document, spec: ServiceSpec) -> None:
+    mode = "none" if body.flag("NetworkDisabled") else host.text("NetworkMode")
+    endpoints = body.child("NetworkingConfig").child("EndpointsConfig")
+    others = [name for name in _keys(endpoints) if name != mode]
+    if body.text("MacAddress"):
+        raise body.error("MacAddress", "it is not supported")
+    if mode.startswith("container:"):
+        raise host.error("NetworkMode", "containers cannot share a network namespace: put both on one network")
+    if mode in ("host", "none"):
+        if others:
+            raise host.error("NetworkMode", f"the network {mode} cannot be combined with others")
+        spec.task.container.namespaces.network = mode
+        return
+    names = others if others and mode in ("", "default") else [mode, *others]
+    spec.task.networks.extend(read_attachment(name, endpoints.child(name)) for name in names)

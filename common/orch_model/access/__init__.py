@@ -1,0 +1,1 @@
+"""Rules for who may do what: roles, stack prefixes, privileges and node policy."""

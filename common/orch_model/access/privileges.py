@@ -1,0 +1,177 @@
+"""The privileges that a task needs from its node. `orch_model.access.node_policy` decides whether it gets them.
+
+Requests and rules use the same words, such as ``privileged``, ``host-network``, ``cap:SYS_ADMIN``,
+``device:/dev/fuse``, ``bind:/srv`` and ``bind-ro:/proc``.
+"""
+
+from __future__ import annotations
+
+import posixpath
+from collections.abc import Iterable
+from typing import Final
+
+from orch_model.access.task_access import API_ROLES, api_grant, is_api_socket
+from orch_model.network.features import CLOUD_METADATA, DIRECT_DRIVERS
+from orch_model.volumes.drivers import DISK_TYPES, NETWORK_TYPES, FileSystem, file_system_of
+from orch_proto.objects_pb2 import Task
+from orch_proto.specs_pb2 import ContainerSpec
+from orch_proto.types_pb2 import MountType
+
+PRIVILEGED: Final = "privileged"
+HOST_NETWORK: Final = "host-network"
+SECCOMP: Final = "seccomp"
+APPARMOR: Final = "apparmor"
+#: The default AppArmor profile. Naming it is not a privilege.
+APPARMOR_PROFILE: Final = "orch-default"
+HOST_USERNS: Final = "host-userns"
+#: Reported with the policies of a node that runs with ``--userns``. Other nodes always allow `HOST_USERNS`.
+USERNS_DEFAULT: Final = "userns-default"
+DEVICE_RULES: Final = "device-rules"
+CAPABILITY: Final = "cap:"
+DEVICE: Final = "device:"
+BIND: Final = "bind:"
+BIND_READ_ONLY: Final = "bind-ro:"
+DOCKER_API: Final = "docker-api:"
+NETWORK_VOLUMES: Final = "network-volumes"
+#: The privilege for each host namespace, by its field in NamespaceModes.
+_HOST_NAMESPACES: Final = {
+    "pid": "host-pid",
+    "ipc": "host-ipc",
+    "uts": "host-uts",
+    "cgroup": "host-cgroup",
+    "user": HOST_USERNS,
+}
+#: Capabilities that reach beyond a container's namespaces: to other processes, the kernel, or any file by its handle.
+_DANGEROUS_CAPABILITIES: Final = frozenset(
+    [
+        "ALL", "AUDIT_CONTROL", "BPF", "CHECKPOINT_RESTORE", "DAC_READ_SEARCH", "MAC_ADMIN", "MAC_OVERRIDE", "PERFMON",
+        "SYS_ADMIN", "SYS_BOOT", "SYS_MODULE", "SYS_PTRACE", "SYS_RAWIO", "SYS_TIME", "SYSLOG",
+    ]
+)  # fmt: skip
+#: The network features (see `orch_model.network.features`) that are also privileges.
+_NETWORK_PRIVILEGES: Final = (*DIRECT_DRIVERS, CLOUD_METADATA)
+_PLAIN: Final = frozenset(
+    [
+        PRIVILEGED,
+        HOST_NETWORK,
+        SECCOMP,
+        APPARMOR,
+        DEVICE_RULES,
+        NETWORK_VOLUMES,
+        *(DOCKER_API + role for role in API_ROLES),
+        *_NETWORK_PRIVILEGES,
+        *_HOST_NAMESPACES.values(),
+    ]
+)
+#: A list of all privileges, for help and error messages.
+KNOWN_PRIVILEGES: Final = ", ".join(
+    [
+        PRIVILEGED,
+        *sorted(_PLAIN - {PRIVILEGED}),
+        f"{CAPABILITY}SYS_ADMIN",
+        f"{DEVICE}/dev/NAME",
+        f"{BIND}/PATH",
+        f"{BIND_READ_ONLY}/PATH",
+    ]
+)
+#: Mount options that reach beyond the named device: to a second device, or to the whole node.
+_UNSAFE_DISK_OPTIONS: Final = (
+    "device=", "journal_dev=", "journal_path=", "logdev=", "rtdev=", "errors=panic", "fatal_errors=panic",
+)  # fmt: skip
+
+
+def required_by_task(task: Task) -> tuple[str, ...]:
+    """Returns the privileges that a task's container and networks need."""
+    return required_by_container(
+        task.spec.container, (need for attachment in task.networks for need in attachment.needs)
+    )
+
+
+def required_by_container(container: ContainerSpec, network_needs: Iterable[str] = ()) -> tuple[str, ...]:
+    """Returns the privileges that a container and its networks need, in order and without duplicates."""
+    required = [need for need in network_needs if need in _NETWORK_PRIVILEGES]
+    if container.privileges.privileged:
+        required.append(PRIVILEGED)
+    if container.namespaces.network == "host":
+        required.append(HOST_NETWORK)
+    required += [
+        privilege for field, privilege in _HOST_NAMESPACES.items() if getattr(container.namespaces, field) == "host"
+    ]
+    if container.privileges.seccomp:
+        required.append(SECCOMP)
+    if container.privileges.apparmor not in ("", APPARMOR_PROFILE):
+        required.append(APPARMOR)
+    added = (name.upper().removeprefix("CAP_") for name in container.cap_add)
+    required += [f"{CAPABILITY}{name}" for name in added if name in _DANGEROUS_CAPABILITIES]
+    if container.device_cgroup_rules:
+        required.append(DEVICE_RULES)
+    required += [_device_privilege(device.host_path) for device in container.devices]
+    required += [
+        bind_privilege(mount.source, read_only=mount.read_only)
+        for mount in container.mounts
+        if mount.type == MountType.MOUNT_TYPE_BIND and not is_api_socket(mount)
+    ]
+    if grant := api_grant(container):
+        required.append(DOCKER_API + grant.role)
+    for file_system in filter(None, map(file_system_of, container.mounts)):
+        required += required_to_mount(file_system)
+    return tuple(dict.fromkeys(required))
+
+
+def required_to_mount(file_system: FileSystem) -> list[str]:
+    """Returns the privileges needed to mount a volume's file system.
+
+    Types that are not known to be safe need ``privileged``: overlay, proc, devtmpfs and others expose the node.
+    """
+    if file_system.type in NETWORK_TYPES:
+        return [NETWORK_VOLUMES]
+    if file_system.type == "tmpfs":
+        return []
+    is_unsafe = any(option.startswith(_UNSAFE_DISK_OPTIONS) for option in file_system.options)
+    if file_system.type in DISK_TYPES and not is_unsafe:
+        return [_device_privilege(file_system.device)]
+    return [PRIVILEGED]
+
+
+def _device_privilege(path: str) -> str:
+    """Returns the privilege for a device. Its path is trusted only where containers cannot create links or devices."""
+    path = normal_path(path)
+    return DEVICE + path if is_below(path, "/dev") and not is_below(path, "/dev/shm") else PRIVILEGED  # noqa: S108
+
+
+def bind_privilege(source: str, *, read_only: bool) -> str:
+    """Returns the privilege that a bind mount needs."""
+    return (BIND_READ_ONLY if read_only else BIND) + normal_path(source)
+
+
+def privilege_problem(privilege: str) -> str:
+    """Returns why `privilege` is not a valid privilege, or an empty string."""
+    if privilege in _PLAIN or (
+        privilege.startswith(CAPABILITY) and privilege.removeprefix(CAPABILITY) in _DANGEROUS_CAPABILITIES
+    ):
+        return ""
+    if split_path(privilege)[1].startswith("/") and privilege.isprintable():
+        return ""
+    return f"{privilege!r} is not a valid privilege; known: {KNOWN_PRIVILEGES}"
+
+
+def split_path(privilege: str) -> tuple[str, str]:
+    """Splits ``bind:/srv`` into ``bind:`` and ``/srv``. The path is empty for a privilege without one."""
+    kind, colon, path = privilege.partition(":")
+    return (kind + colon, path) if kind + colon in (DEVICE, BIND, BIND_READ_ONLY) else (privilege, "")
+
+
+def normalize(privilege: str) -> str:
+    """Returns a privilege with its path, if it has one, in normal form."""
+    kind, path = split_path(privilege)
+    return kind + normal_path(path) if path else privilege
+
+
+def normal_path(path: str) -> str:
+    """Normalises a path like `posixpath.normpath`, but also collapses two leading slashes."""
+    return posixpath.normpath(path).replace("//", "/")
+
+
+def is_below(path: str, directory: str) -> bool:
+    """Returns whether a normalized path is `directory` or lies inside it."""
+    return path == directory or path.startswith(directory if directory == "/" else f"{directory}/")

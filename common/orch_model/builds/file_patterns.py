@@ -1,0 +1,234 @@
+"""File name patterns: `.dockerignore` lines, COPY and ADD wildcards, and shell patterns as in `${a#p}`.
+
+The syntax follows Docker's references: Go's filepath.Match, plus `**` for any number of directories.
+
+No pattern causes exponential backtracking. The text between two stars has a fixed length, so if its first occurrence
+does not lead to a match, no later one does. Atomic groups therefore commit to the first occurrence.
+
+The command line imports this module for every build, so it avoids slow imports.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable
+
+#: Maximum number of wildcard lines in a `.dockerignore`. Each is tried against every file.
+PATTERNS_MAX = 1000
+#: Maximum total number of lines. Names without wildcards cost only a lookup.
+RULES_MAX = 100_000
+PATTERN_CHARACTERS_MAX = 4096
+#: Maximum number of alternatives that a line expands to. Each `**` inside a name doubles them.
+_ALTERNATIVES_MAX = 8
+_DOUBLE_STAR = re.compile(r"(?<!\\)\*\*+")
+_WILDCARD = re.compile(r"[*?\[\\]")
+_NAME_ENDS = r"(?=/|\Z)"
+
+
+class PatternError(ValueError):
+    """A pattern is malformed."""
+
+
+def has_wildcard(path: str) -> bool:
+    """Returns whether a COPY source is a pattern."""
+    return bool(_WILDCARD.search(path))
+
+
+def component_regex(pattern: str) -> re.Pattern[str]:
+    """Compiles the pattern of one path component.
+
+    Raises:
+        PatternError: a bracket expression is unclosed or empty.
+    """
+    return re.compile(_component(pattern) + r"\Z", re.DOTALL)
+
+
+def shell_regex(pattern: str, *, longest: bool) -> re.Pattern[str]:
+    """Compiles a shell pattern for use with `match` or `sub`. Only `*` and `?` are special.
+
+    Args:
+        pattern: the pattern, with escapes already removed.
+        longest: whether to match as much as possible instead of as little.
+    """
+    pieces = [
+        "".join("." if character == "?" else re.escape(character) for character in piece)
+        for piece in pattern.split("*")
+    ]
+    return re.compile(_join_pieces(pieces, ".", longest=longest), re.DOTALL)
+
+
+def _join_pieces(pieces: list[str], any_character: str, *, longest: bool = True) -> str:
+    """Joins the pieces between stars. Only the last piece may match beyond its first occurrence."""
+    if len(pieces) == 1:
+        return pieces[0]
+    first, *middle, last = pieces
+    atomic = "".join(f"(?>{any_character}*?{piece})" for piece in middle if piece)
+    return f"{first}{atomic}{any_character}{'*' if longest else '*?'}{last}"
+
+
+def _component(pattern: str) -> str:
+    """Returns the unanchored regular expression for one path component."""
+    if len(pattern) > PATTERN_CHARACTERS_MAX:
+        raise PatternError(f"the pattern {pattern[:50]!r}... is longer than {PATTERN_CHARACTERS_MAX} characters")
+    pieces = [""]
+    index = 0
+    while index < len(pattern):
+        character = pattern[index]
+        index += 1
+        if character == "*":
+            pieces.append("")
+        elif character == "?":
+            pieces[-1] += "[^/]"
+        elif character == "[":
+            text, index = _bracket(pattern, index)
+            pieces[-1] += text
+        elif character == "\\" and index < len(pattern):
+            pieces[-1] += re.escape(pattern[index])
+            index += 1
+        else:
+            pieces[-1] += re.escape(character)
+    return _join_pieces(pieces, "[^/]")
+
+
+def _bracket(pattern: str, index: int) -> tuple[str, int]:
+    negated = pattern[index : index + 1] == "^"
+    index += negated
+    items = ""
+    first = True
+    while first or pattern[index : index + 1] != "]":
+        first = False
+        low, index = _bracket_character(pattern, index)
+        high = low
+        if pattern[index : index + 1] == "-":
+            high, index = _bracket_character(pattern, index + 1)
+        if high < low:
+            raise PatternError(f"the pattern {pattern!r} has a reversed character range")
+        items += f"{re.escape(low)}-{re.escape(high)}"
+    return f"(?!/)[{'^' if negated else ''}{items}]", index + 1
+
+
+def _bracket_character(pattern: str, index: int) -> tuple[str, int]:
+    character = pattern[index : index + 1]
+    if character == "\\":
+        index += 1
+        character = pattern[index : index + 1]
+        if character:
+            return character, index + 1
+    if character in ("", "]", "-"):
+        raise PatternError(f"the pattern {pattern!r} has an unclosed or empty [ ]")
+    return character, index + 1
+
+
+class IgnoreRules:
+    """The rules of a `.dockerignore`. The last rule that matches a path or one of its parents wins."""
+
+    def __init__(self, lines: Iterable[str]) -> None:
+        """Compiles the lines.
+
+        Raises:
+            PatternError: a line is malformed, or there are too many.
+        """
+        #: Whether each rule excludes or re-includes. `_names` and `_patterns` hold indexes into this list.
+        self._excludes: list[bool] = []
+        self._names: dict[str, int] = {}
+        self._patterns: list[tuple[int, re.Pattern[str]]] = []
+        for line in lines:
+            text = line.strip()
+            if not text or line.startswith("#"):
+                continue
+            negated = text.startswith("!")
+            parts = _clean(text[1:].strip() if negated else text)
+            if not parts:
+                continue
+            path = "/".join(parts)
+            if has_wildcard(path):
+                self._patterns.append((len(self._excludes), path_regex(parts)))
+            else:
+                self._names[path] = len(self._excludes)
+            self._excludes.append(not negated)
+            if len(self._patterns) > PATTERNS_MAX or len(self._excludes) > RULES_MAX:
+                raise PatternError(f"there are more than {PATTERNS_MAX} patterns, or {RULES_MAX} lines")
+        self._patterns.reverse()
+        self.has_exceptions = not all(self._excludes)
+
+    def ignores(self, path: str) -> bool:
+        """Returns whether `path`, relative to the build context, is excluded."""
+        last = self._names.get(path, -1)
+        end = path.find("/") if self._names else -1
+        while end >= 0:
+            last = max(last, self._names.get(path[:end], -1))
+            end = path.find("/", end + 1)
+        for position, regex in self._patterns:
+            if position < last:
+                break
+            if regex.match(path):
+                last = position
+                break
+        return last >= 0 and self._excludes[last]
+
+
+def _clean(text: str) -> list[str]:
+    """Returns the components with `.` and `..` resolved; empty for the context itself or a path outside it."""
+    parts: list[str] = []
+    for part in text.split("/"):
+        if part == "..":
+            if not parts and not text.startswith("/"):
+                return []
+            parts = parts[:-1]
+        elif part not in ("", "."):
+            parts.append(part)
+    return parts
+
+
+def path_regex(parts: list[str]) -> re.Pattern[str]:
+    """Compiles path components, in which `**` matches any number of directories.
+
+    With `match`, the result accepts the path and everything below it.
+
+    Raises:
+        PatternError: a bracket expression is unclosed or empty, or names contain too many `**`.
+    """
+    alternatives: list[list[str]] = [[]]
+    for part in parts:
+        alternatives = [[*prefix, *expansion] for prefix in alternatives for expansion in _expand_double_stars(part)]
+        if len(alternatives) > _ALTERNATIVES_MAX:
+            raise PatternError(f"{part[:50]!r} has too many ** within names; write them between slashes")
+    return re.compile("|".join(map(_alternative_regex, alternatives)), re.DOTALL)
+
+
+def _expand_double_stars(part: str) -> list[list[str]]:
+    """Expands `**` within a name: `a**b` to `ab` and `a*/**/b`, `**b` to `**/*b`, and `a**` to `a*`."""
+    if part.strip("*") == "":
+        return [["**" if len(part) > 1 else part]]
+    first, *rest = _DOUBLE_STAR.split(part)
+    alternatives = [[first]]
+    if not first:
+        alternatives, rest = [["**", f"*{rest[0]}"]], rest[1:]
+    for piece in rest:
+        if not piece:
+            alternatives = [[*prefix[:-1], f"{prefix[-1]}*"] for prefix in alternatives]
+        else:
+            alternatives = [
+                expansion
+                for prefix in alternatives
+                for expansion in ([*prefix[:-1], prefix[-1] + piece], [*prefix[:-1], f"{prefix[-1]}*", "**", piece])
+            ]
+        if len(alternatives) > _ALTERNATIVES_MAX:
+            break
+    return alternatives
+
+
+def _alternative_regex(components: list[str]) -> str:
+    """Returns the regular expression for one alternative. Text between two `**` commits to its first occurrence."""
+    runs: list[list[str]] = [[]]
+    for component in components:
+        if component == "**":
+            runs.append([])
+        else:
+            runs[-1].append(_component(component) + _NAME_ENDS)
+    first, *others = ["/".join(run) for run in runs]
+    if not others:
+        return first
+    *middle, last = others
+    atomic = "".join(f"(?>(?:[^/]*/)*?{run}/)" for run in middle if run)
+    return (f"{first}/" if first else "") + atomic + (f"(?:[^/]*/)*?{last}" if last else ".")

@@ -1,0 +1,39 @@
+"""Rules for clusters whose nodes run different versions: no node may silently ignore part of a task."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Final
+
+from google.protobuf.message import Message
+
+from orch_model.images.image_mounts import image_mounts
+from orch_model.volumes.drivers import file_system_of
+from orch_proto.objects_pb2 import EngineDescription, Task
+
+#: The version that agents report when they connect. Increase it when a release adds to `_FEATURES`.
+AGENT_PROTOCOL_VERSION: Final = 1
+#: The first protocol version that implements a feature, the feature's name, and whether a task uses it. Newest first.
+_FEATURES: Final[tuple[tuple[int, str, Callable[[Task], bool]], ...]] = (
+    (1, "volume driver_opts", lambda task: any(map(file_system_of, task.spec.container.mounts))),
+    (1, "image mounts", lambda task: bool(image_mounts(task.spec.container))),
+    (1, "jobs", lambda task: task.HasField("job_iteration")),
+)
+
+
+def required_protocol(task: Task) -> tuple[int, str]:
+    """Returns the lowest agent protocol version that can run a task, and the feature that requires it."""
+    return next(((version, name) for version, name, is_used in _FEATURES if is_used(task)), (0, ""))
+
+
+def is_older_than(engine: EngineDescription, protocol_version: int) -> bool:
+    """Returns whether a node reports an agent that predates a protocol version."""
+    return bool(engine.version) and engine.protocol_version < protocol_version
+
+
+def has_unknown_fields(message: Message) -> bool:
+    """Returns whether a message has fields, at any depth, that this version does not recognise."""
+    known = type(message)()
+    known.CopyFrom(message)
+    known.DiscardUnknownFields()
+    return known.ByteSize() != message.ByteSize()

@@ -1,0 +1,1 @@
+"""Rules for image names, registries and platforms."""

@@ -1,0 +1,24 @@
+"""Labels shared by the manager and its clients."""
+
+from typing import Final
+
+from orch_proto.objects_pb2 import Config, Secret
+
+#: The image as the stack file names it, as in Docker.
+IMAGE_LABEL: Final = "com.docker.stack.image"
+#: Marks a secret or config that was replaced by new content. It is kept while it is in use.
+SUPERSEDED_LABEL: Final = "orch.superseded-by"
+#: Marks a secret or config that was pruned or removed while tasks still used it.
+PRUNED_LABEL: Final = "orch.pruned"
+#: Names the stack of an object, as in Docker.
+NAMESPACE_LABEL: Final = "com.docker.stack.namespace"
+
+
+def is_obsolete(item: Secret | Config) -> bool:
+    """Returns whether the manager deletes a secret or config once nothing needs it."""
+    return any(label in item.spec.annotations.labels for label in (SUPERSEDED_LABEL, PRUNED_LABEL))
+
+
+def is_listed(item: Secret | Config) -> bool:
+    """Returns False for registry credentials, and for replaced or removed objects that await automatic deletion."""
+    return not is_obsolete(item) and not (isinstance(item, Secret) and item.spec.registry)

@@ -1,0 +1,56 @@
+"""A node's displayed status, and the rules for calls to a node."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from orch_proto import defaults
+from orch_proto.node_pb2 import NodeCall
+from orch_proto.objects_pb2 import Node, NodeState
+from orch_proto.specs_pb2 import NODE_AVAILABILITY_ACTIVE, NODE_ROLE_MANAGER, NodeAvailability
+
+_UNHEALTHY: Final = "unhealthy"
+_STATE_NAMES: Final = {value: name.removeprefix("NODE_STATE_").lower() for name, value in NodeState.items()}
+NODE_STATUSES: Final = (*_STATE_NAMES.values(), _UNHEALTHY)
+
+
+_DISK_CALLS: Final = ("disk_usage", "image_remove", "volume_prune", "volume_remove")
+
+#: The calls that change nothing on a node.
+READ_ONLY_CALLS: Final = frozenset(
+    {"disk_usage", "image_list", "image_inspect", "image_transfers", "volume_list", "task_stats"}
+)
+
+#: The prefixes of the keys in placement constraints and preferences.
+NODE_ATTRIBUTES = ("node.", "engine.")
+
+
+def node_problems(node: Node) -> str:
+    """Returns why a connected node cannot start tasks. A disconnected node's last report is ignored."""
+    return ", ".join(node.description.problems) if node.status.state == NodeState.NODE_STATE_READY else ""
+
+
+def node_role(node: Node) -> str:
+    """Returns the role that a node should have: ``manager`` or ``worker``."""
+    return "manager" if node.spec.desired_role == NODE_ROLE_MANAGER else "worker"
+
+
+def node_availability(node: Node) -> str:
+    """Returns ``active``, ``pause`` or ``drain``."""
+    return NodeAvailability.Name(node.spec.availability or NODE_AVAILABILITY_ACTIVE).rpartition("_")[2].lower()
+
+
+def node_state(node: Node) -> str:
+    """Returns the state of a node's connection, such as ``ready`` or ``down``."""
+    return _STATE_NAMES[node.status.state]
+
+
+def node_status(node: Node) -> str:
+    """Returns one of `NODE_STATUSES`, such as ``ready``, ``unhealthy`` or ``down``."""
+    return _UNHEALTHY if node_problems(node) else node_state(node)
+
+
+def call_timeout_s(call: NodeCall) -> float:
+    """Returns how long to wait for a node's response. Calls that scan its disk get more time."""
+    is_slow = call.WhichOneof("call") in _DISK_CALLS
+    return (defaults.DISK_CALL_TIMEOUT_MS if is_slow else defaults.NODE_CALL_TIMEOUT_MS) / 1000

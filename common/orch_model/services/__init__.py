@@ -1,0 +1,1 @@
+"""Rules for services and their tasks: modes, restarts and job completions."""

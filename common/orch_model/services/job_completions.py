@@ -1,0 +1,72 @@
+"""The state of a job's current run, derived from its tasks.
+
+Every run has its own ``spec_version``, so the tasks of earlier runs never count.
+"""
+
+from __future__ import annotations
+
+import enum
+from collections import Counter
+from collections.abc import Iterable, Sequence
+from typing import NamedTuple
+
+from orch_model.services import restart
+from orch_model.services.modes import Slot, slot_of
+from orch_proto.objects_pb2 import Service, Task
+from orch_proto.types_pb2 import TASK_STATE_ASSIGNED, TASK_STATE_COMPLETE, TASK_STATE_RUNNING
+
+
+class SlotState(enum.Enum):
+    """The state of a slot with at least one task in this run."""
+
+    ACTIVE = "active"  # a task runs or is about to
+    RETRY = "retry"  # the last task did not complete, and the restart policy allows another
+    COMPLETED = "completed"
+    FAILED = "failed"  # permanently
+
+
+class JobSlot(NamedTuple):
+    """One of the completions that a job needs."""
+
+    state: SlotState
+    #: The task that determines the state.
+    task: Task
+    #: The slot's tasks of this run.
+    attempts: Sequence[Task]
+
+
+def is_active(task: Task) -> bool:
+    """Returns whether a task should run and has not finished."""
+    return max(task.desired_state, task.status.state) <= TASK_STATE_RUNNING
+
+
+def current_run(service: Service, tasks: Iterable[Task]) -> dict[Slot, JobSlot]:
+    """Returns the slots that the job's current run has started, given all tasks of the job."""
+    by_slot: dict[Slot, list[Task]] = {}
+    for task in tasks:
+        # A task that was withdrawn before it reached a node was not an attempt.
+        if task.spec_version == service.spec_version and (is_active(task) or task.status.state >= TASK_STATE_ASSIGNED):
+            by_slot.setdefault(slot_of(task), []).append(task)
+    return {slot: _job_slot(attempts) for slot, attempts in by_slot.items()}
+
+
+def count_slots(service: Service, tasks: Iterable[Task]) -> Counter[SlotState]:
+    """Returns how many slots of the job's current run are in each state."""
+    return Counter(slot.state for slot in current_run(service, tasks).values())
+
+
+def retry_decision(task: Task, attempts: Sequence[Task]) -> restart.RestartDecision:
+    """Applies the restart policy as of the task's exit, so that a failure stays final after ``window`` expires."""
+    return restart.decide_restart(task, attempts, task.spec.restart, task.status.timestamp_unix_ms)
+
+
+def _job_slot(attempts: list[Task]) -> JobSlot:
+    attempts.sort(key=lambda task: (task.meta.created_at_unix_ms, task.restart_count, task.id))
+    for task in attempts:
+        if task.status.state == TASK_STATE_COMPLETE:
+            return JobSlot(SlotState.COMPLETED, task, attempts)
+    for task in attempts:
+        if is_active(task):
+            return JobSlot(SlotState.ACTIVE, task, attempts)
+    last = attempts[-1]
+    return JobSlot(SlotState.RETRY if retry_decision(last, attempts).restart else SlotState.FAILED, last, attempts)

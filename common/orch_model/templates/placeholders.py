@@ -1,0 +1,165 @@
+"""Placeholders such as ``{{.Task.Slot}}`` in host names, environment values and mounts.
+
+The names follow Swarm (``docker service create``, "Create services using templates"). Any other text in double braces
+is left unchanged, since it may be meant for the program itself.
+"""
+
+from __future__ import annotations
+
+import re
+from typing import Final, NamedTuple
+
+from orch_model.services.modes import is_standalone, slot_of
+from orch_model.templates.go_template import Lookup, Templates
+from orch_model.templates.syntax import TemplateError
+from orch_proto import defaults
+from orch_proto import objects_pb2 as objects
+from orch_proto.specs_pb2 import ServiceSpec
+
+#: The fields that placeholders can use, without the leading dot.
+FACTS: Final = frozenset(
+    {
+        "Node.ID",
+        "Node.Hostname",
+        "Node.Platform.OS",
+        "Node.Platform.Architecture",
+        "Service.ID",
+        "Service.Name",
+        "Task.ID",
+        "Task.Name",
+        "Task.Slot",
+    }
+)
+#: RFC 1035, section 2.3.4.
+_DNS_LABEL_BYTES: Final = 63
+_ANY = re.compile(r"\{\{.*?\}\}")
+_ORCH_FIELD = re.compile(r"[{\s(]\.(?:Node|Service|Task)\b")
+_PLACEHOLDER = re.compile(r"\{\{\s*\.([A-Za-z.]+)\s*\}\}")
+_LABEL = re.compile(r"""\{\{\s*index\s+\.Service\.Labels\s+["']([^"']+)["']\s*\}\}""")
+
+
+class NodeFacts(NamedTuple):
+    """The node fields that are available to templates."""
+
+    id: str
+    hostname: str
+    os: str = "linux"
+    architecture: str = ""
+
+    @staticmethod
+    def of(node: objects.Node) -> NodeFacts:
+        """Reads the fields from a node's description."""
+        platform = node.description.platform
+        return NodeFacts(node.id, node.description.hostname, platform.os, platform.architecture)
+
+
+def has_placeholder(text: str) -> bool:
+    """Returns whether the text contains a placeholder."""
+    return fill_in(text, "") != text
+
+
+def fill_in(text: str, value: str) -> str:
+    """Replaces every placeholder with the same value."""
+    return _fill(text, lambda _kind, _name: value)
+
+
+def _render(text: str, lookup: Lookup) -> str | None:
+    """Renders text that uses orch's fields and is a valid template as a whole. Returns None for any other text."""
+    try:
+        return Templates(FACTS).render(text, lookup) if _ORCH_FIELD.search(text) else None
+    except TemplateError:
+        return None
+
+
+def _fill(text: str, lookup: Lookup) -> str:
+    """Renders a template. If some braces are meant for the program, replaces only the simple placeholders."""
+    if (rendered := _render(text, lookup)) is not None:
+        return rendered
+    text = _LABEL.sub(lambda match: lookup("label", match[1]), text)
+    return _PLACEHOLDER.sub(lambda match: lookup("fact", match[1]) if match[1] in FACTS else match[0], text)
+
+
+def first_unknown_placeholder(text: str) -> str:
+    """Returns the first invalid Node, Service or Task placeholder in ``text``, or an empty string.
+
+    Other text in double braces belongs to the program and is ignored.
+    """
+    if _render(text, lambda _kind, _name: "") is not None:
+        return ""
+    for match in _ANY.finditer(text):
+        known = _PLACEHOLDER.fullmatch(match[0])
+        if _ORCH_FIELD.search(match[0]) and not _LABEL.fullmatch(match[0]) and (known is None or known[1] not in FACTS):
+            return match[0]
+    return ""
+
+
+def inserted_label_bytes(spec: ServiceSpec) -> int:
+    """Returns an upper bound for the label text that `expand` inserts into one task, whichever branches it takes."""
+    container = spec.task.container
+    texts = [container.hostname, *container.env]
+    for mount in container.mounts:
+        texts += [mount.source, mount.target, *mount.volume.driver.options.values()]
+    longest = max((len(value.encode()) for value in spec.annotations.labels.values()), default=0)
+    return longest * sum(text.count(".Service.Labels") for text in texts)
+
+
+def short_id(task_id: str) -> str:
+    """Returns the abbreviated task ID that users see."""
+    return task_id[:12]
+
+
+def container_id(task: objects.Task) -> str:
+    """Returns the ID that clients see for a task's container. A standalone container keeps it across its runs."""
+    return task.service_id if is_standalone(task) else task.id
+
+
+def slot_name(task: objects.Task) -> str:
+    """Returns the task's display name, such as ``shop_web.1``. Global services use the node ID as the slot."""
+    return task.service_name if is_standalone(task) else f"{task.service_name}.{slot_of(task)}"
+
+
+def task_name(task: objects.Task) -> str:
+    """Returns the task's full name in Swarm's format: ``shop_web.1.<id>``."""
+    return task.service_name if is_standalone(task) else f"{slot_name(task)}.{task.id}"
+
+
+def task_hostname(task: objects.Task, node: NodeFacts) -> str:
+    """Returns the service's hostname. Docker's default is the node's name with host networking, else the short ID."""
+    configured = expand(task.spec.container.hostname, task, node)
+    return configured or (
+        node.hostname if task.spec.container.namespaces.network == "host" else short_id(container_id(task))
+    )
+
+
+def facts_of(task: objects.Task, node: NodeFacts) -> dict[str, str]:
+    """Returns the value of each placeholder field."""
+    return {
+        "Node.ID": node.id,
+        "Node.Hostname": node.hostname,
+        "Node.Platform.OS": node.os,
+        "Node.Platform.Architecture": node.architecture,
+        "Service.ID": task.service_id,
+        "Service.Name": task.service_name,
+        "Task.ID": task.id,
+        "Task.Name": task_name(task),
+        "Task.Slot": str(slot_of(task)),
+    }
+
+
+def expand(text: str, task: objects.Task, node: NodeFacts) -> str:
+    """Replaces the placeholders in ``text`` with the values for a task and its node."""
+    if "{{" not in text:
+        return text
+    facts = facts_of(task, node)
+    return _fill(text, lambda kind, name: facts[name] if kind == "fact" else task.service_labels.get(name, ""))
+
+
+def hostname_problem(name: str) -> str:
+    """Returns why an expanded host name is too long for the kernel or for DNS, or "" if it fits."""
+    size, limit = len(name.encode()), defaults.HOSTNAME_BYTES
+    if size > limit:
+        shown = name if len(name) <= 2 * limit else f"{name[: 2 * limit]}..."
+        return f"host name '{shown}' is too long ({size} bytes, Linux allows {limit})"
+    if any(len(label) > _DNS_LABEL_BYTES for label in name.split(".")):
+        return f"host name '{name}' is too long ({size} bytes without a dot, DNS allows {_DNS_LABEL_BYTES})"
+    return ""

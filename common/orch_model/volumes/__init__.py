@@ -1,0 +1,1 @@
+"""Rules for volumes and mounts."""

@@ -1,0 +1,326 @@
+"""The access table: which callers may use each RPC method. Methods that are not listed are denied.
+
+    LOCAL      root or the orch group, over a manager's Unix socket
+    MANAGER    a manager certificate
+    WORKER     a worker certificate, valid only for its own node (`Call.require_node`)
+    ADMIN      a user certificate with the admin role; likewise DEPLOY and READ
+    LIMITED    the deploy role with a stack prefix; each request must also pass `ServerPolicy.check_scope`
+    ANONYMOUS  TLS without a client certificate, used by joining nodes
+
+A forwarded call is authorized as its original caller.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass
+from enum import Flag, auto
+from typing import Any, Final
+
+from orch_model.access.stack_prefix import prefix_covers
+from orch_model.access.task_access import PREFIX_LABEL, api_grant
+from orch_model.nodes import READ_ONLY_CALLS
+from orch_proto import control_pb2 as control
+from orch_proto.specs_pb2 import ContainerSpec
+from orch_proto.types_pb2 import ObjectKind
+from orch_rpc.callers import Caller, CallerKind, UserRole
+from orch_rpc.errors import PermissionDenied
+
+
+class Callers(Flag):
+    """Categories of callers, and common combinations of them."""
+
+    NOBODY = 0
+    LOCAL = auto()
+    MANAGER = auto()
+    WORKER = auto()
+    READ = auto()
+    DEPLOY = auto()
+    ADMIN = auto()
+    ANONYMOUS = auto()
+    LIMITED = auto()
+
+    READERS = LOCAL | MANAGER | READ | LIMITED | DEPLOY | ADMIN
+    DEPLOYERS = LOCAL | LIMITED | DEPLOY | ADMIN
+    UNLIMITED_DEPLOYERS = LOCAL | DEPLOY | ADMIN
+    ADMINS = LOCAL | ADMIN
+    NODES = MANAGER | WORKER
+    AUTHENTICATED = LOCAL | MANAGER | WORKER | READ | LIMITED | DEPLOY | ADMIN
+
+
+_USERS: Final = {UserRole.READ: Callers.READ, UserRole.DEPLOY: Callers.DEPLOY, UserRole.ADMIN: Callers.ADMIN}
+_KINDS: Final = {
+    CallerKind.LOCAL: Callers.LOCAL,
+    CallerKind.MANAGER: Callers.MANAGER,
+    CallerKind.WORKER: Callers.WORKER,
+    CallerKind.ANONYMOUS: Callers.ANONYMOUS,
+}
+
+
+def category_of(caller: Caller) -> Callers:
+    """Returns the category that a caller belongs to."""
+    if caller.stack_prefix and caller.user_role is UserRole.DEPLOY:
+        return Callers.LIMITED
+    return _KINDS[caller.kind] if caller.user_role is None else _USERS[caller.user_role]
+
+
+@dataclass(frozen=True, slots=True)
+class Variants:
+    """The kinds of request that one method carries. A kind that is not listed is denied."""
+
+    #: Returns the kind of a request, or of one message of a stream.
+    kind_of: Callable[[Any], str]
+    #: Who may send each kind.
+    callers: Mapping[str, Callers]
+
+    def __call__(self, request: Any) -> Callers:
+        """Returns who may send a request."""
+        return self.callers.get(self.kind_of(request), Callers.NOBODY)
+
+
+@dataclass(frozen=True, slots=True)
+class AccessRule:
+    """The access rule for one method."""
+
+    #: Who may call the method.
+    callers: Callers
+    #: Whether the method changes state. If so, every call is audited.
+    writes: bool = False
+    #: Describes a request's subject for the audit log. Must not reveal secret data or tokens.
+    describe: Callable[[Any], str] = lambda _request: ""
+    #: Further restrictions that depend on the content of the request.
+    variants: Variants | None = None
+    #: Overrides `writes` based on the content of the request.
+    is_write: Callable[[Any], bool] | None = None
+
+
+# ---- request kinds and audit subjects ----------------------------------------------------------------
+
+_OBJECT_KINDS: Final = {
+    **dict.fromkeys(("service", "network", "secret", "config", "volume", "stack"), Callers.DEPLOYERS),
+    **dict.fromkeys(("task", "node", "cluster"), Callers.ADMINS),
+}
+_NODE_CALLS: Final = {
+    "disk_usage": Callers.READERS,
+    "image_list": Callers.READERS,
+    "image_inspect": Callers.READERS,
+    "image_transfers": Callers.READERS,
+    "volume_list": Callers.READERS,
+    "task_stats": Callers.READERS,
+    "image_tag": Callers.UNLIMITED_DEPLOYERS,
+    "image_remove": Callers.UNLIMITED_DEPLOYERS,
+    "image_resolve": Callers.DEPLOYERS,
+    "volume_create": Callers.DEPLOYERS,
+    "volume_prune": Callers.UNLIMITED_DEPLOYERS,
+    "volume_remove": Callers.UNLIMITED_DEPLOYERS,
+    "network_examine": Callers.UNLIMITED_DEPLOYERS,
+    "ports_try": Callers.UNLIMITED_DEPLOYERS,
+}
+#: The kind of the messages that follow the start of a stream.
+_INPUT: Final = "input"
+#: Calls about a task go through Exec only, where the manager resolves the task and fills in its ID.
+_TASK_RELAYS: Final = dict.fromkeys(
+    ("exec", "attach", "copy_in", "copy_out", "path_stat", "changes", "kill", "pause", "processes", _INPUT),
+    Callers.DEPLOYERS,
+)
+_NODE_RELAYS: Final = {
+    "image_build": Callers.DEPLOYERS,
+    "image_fetch": Callers.DEPLOYERS,
+    "image_import": Callers.DEPLOYERS,
+    "image_load": Callers.DEPLOYERS,
+    "image_pull": Callers.DEPLOYERS,
+    "image_push": Callers.UNLIMITED_DEPLOYERS,  # uses the cluster's or the node's credentials
+    "image_save": Callers.UNLIMITED_DEPLOYERS,
+    "image_prune": Callers.UNLIMITED_DEPLOYERS,
+    "registry_check": Callers.DEPLOYERS,
+    _INPUT: Callers.DEPLOYERS,
+}
+
+
+def _kind_name(kind: ObjectKind.ValueType) -> str:
+    try:
+        return ObjectKind.Name(kind).removeprefix("OBJECT_KIND_").lower()
+    except ValueError:
+        return f"kind {kind}"
+
+
+def _removed_kind(request: control.RemoveRequest) -> str:
+    kind = _kind_name(request.kind)
+    return "container" if kind == "task" and request.container_only else kind
+
+
+def _task_relay(request: control.ExecRequest) -> str:
+    return (request.start.task_call.WhichOneof("call") or "exec") if request.HasField("start") else _INPUT
+
+
+def _node_relay(request: control.SendToNodeRequest) -> str:
+    return (request.start.call.WhichOneof("call") or "") if request.HasField("start") else _INPUT
+
+
+def _describe_create(request: control.CreateRequest) -> str:
+    word = request.spec.WhichOneof("spec") or "nothing"
+    return f"{word} {getattr(request.spec, word).annotations.name}" if word != "nothing" else word
+
+
+def _describe_call(request: control.CallNodesRequest) -> str:
+    return f"{request.call.WhichOneof('call')} on node {request.node or '(all)'}"
+
+
+def _read(callers: Callers = Callers.READERS) -> AccessRule:
+    return AccessRule(callers)
+
+
+def _write(callers: Callers, describe: Callable[[Any], str] = lambda _request: "", **options: Any) -> AccessRule:
+    return AccessRule(callers, writes=True, describe=describe, **options)
+
+
+# ---- the table ----------------------------------------------------------------
+
+_CONTROL: Final[Mapping[str, AccessRule]] = {
+    "ApplyStack": _write(Callers.DEPLOYERS, lambda request: f"stack {request.spec.name}"),
+    "PlanStack": _read(),
+    "RemoveStack": _write(Callers.DEPLOYERS, lambda request: f"stack {request.name}"),
+    "Get": _read(),
+    "List": _read(),
+    "Create": _write(
+        Callers.DEPLOYERS,
+        _describe_create,
+        variants=Variants(lambda request: request.spec.WhichOneof("spec") or "", _OBJECT_KINDS),
+    ),
+    "Update": _write(
+        Callers.DEPLOYERS,
+        lambda request: f"{_kind_name(request.kind)} {request.id}",
+        variants=Variants(lambda request: _kind_name(request.kind), _OBJECT_KINDS),
+    ),
+    "Remove": _write(
+        Callers.DEPLOYERS,
+        lambda request: f"{_kind_name(request.kind)} {request.reference}",
+        variants=Variants(_removed_kind, {**_OBJECT_KINDS, "container": Callers.DEPLOYERS}),
+    ),
+    "ScaleServices": _write(
+        Callers.DEPLOYERS,
+        lambda request: "services " + ", ".join(f"{scale.service}={scale.replicas}" for scale in request.scales),
+    ),
+    "Watch": _read(),
+    "Events": _read(),
+    "ObjectEvents": _read(),
+    "AuditLog": _read(Callers.ADMINS),
+    "ReportRefusal": _read(Callers.DEPLOYERS | Callers.READ),  # the handler writes the audit record
+    "ClusterInfo": _read(),
+    "Backup": _write(Callers.ADMINS, lambda _request: "the whole state, keys and secrets included"),
+    "UnlockKey": _write(Callers.ADMINS, lambda _request: "the unlock key"),
+    "CallNodes": _write(
+        Callers.READERS,
+        _describe_call,
+        variants=Variants(lambda request: request.call.WhichOneof("call") or "", _NODE_CALLS),
+        is_write=lambda request: request.call.WhichOneof("call") not in READ_ONLY_CALLS,
+    ),
+    "Logs": _read(),
+    "Exec": _write(
+        Callers.DEPLOYERS,
+        lambda request: f"{_task_relay(request)} in {request.start.target}",
+        variants=Variants(_task_relay, _TASK_RELAYS),
+    ),
+    "SendToNode": _write(
+        Callers.DEPLOYERS,
+        lambda request: f"{_node_relay(request)} on node {request.start.node or '(local)'}",
+        variants=Variants(_node_relay, _NODE_RELAYS),
+    ),
+}
+_CA: Final[Mapping[str, AccessRule]] = {
+    # Managers forward these calls on behalf of others.
+    "GetRootCertificate": _read(Callers.ANONYMOUS | Callers.AUTHENTICATED),
+    "IssueNodeCertificate": _write(
+        Callers.ANONYMOUS | Callers.NODES, lambda request: "with a token" if request.token else "a renewal"
+    ),
+    "NodeCertificateStatus": _read(Callers.READERS | Callers.WORKER),
+    "IssueUserCertificate": _write(Callers.ADMINS, lambda request: f"user {request.user}"),
+    "IssueServerCertificate": _read(Callers.LOCAL),
+    "JoinTokens": _write(
+        Callers.ADMINS,
+        lambda request: "rotated" if request.rotate_worker or request.rotate_manager else "shown",
+    ),
+    "RotateRoot": _write(Callers.ADMINS, lambda _request: "the root certificate"),
+    "RootStatus": _read(),
+}
+_DISPATCHER: Final[Mapping[str, AccessRule]] = {"Attach": _read(Callers.NODES | Callers.LOCAL)}
+_RELAY: Final[Mapping[str, AccessRule]] = {
+    "Open": _read(Callers.NODES | Callers.LOCAL),
+    # The handler also checks that the node needs the image.
+    "FetchImage": _read(Callers.NODES | Callers.LOCAL),
+    "WantedImages": _read(Callers.NODES | Callers.LOCAL),
+    # The handler also checks that the node is a manager or is running a build for a client.
+    "BuildLogin": _read(Callers.NODES | Callers.LOCAL),
+    "ReportNodeRefusal": _read(Callers.NODES | Callers.LOCAL),  # the handler writes the audit record
+}
+_RAFT: Final[Mapping[str, AccessRule]] = {
+    "Stream": _read(Callers.MANAGER),
+    "Snapshot": _read(Callers.MANAGER),
+    "Join": _write(Callers.MANAGER, lambda request: f"node {request.node_id} at {request.address}"),
+    "Leave": _write(Callers.MANAGER, lambda request: f"member {request.raft_id}"),
+    "ResolveAddress": _read(Callers.MANAGER),
+}
+#: The daemon listens on a Unix socket only. Users reach it through the gateway (`act_as`).
+_DAEMON: Final[Mapping[str, AccessRule]] = {
+    "NodeInfo": _read(Callers.READERS & ~Callers.MANAGER),
+    "ContainerEvents": _read(Callers.READERS & ~Callers.MANAGER),
+    "InitCluster": _write(Callers.ADMINS),
+    "JoinCluster": _write(Callers.ADMINS, lambda request: f"through {request.remote_address}"),
+    "LeaveCluster": _write(Callers.ADMINS),
+    "UnlockCluster": _write(Callers.ADMINS),
+    "RecoverCluster": _write(Callers.ADMINS),
+    "RestoreCluster": _write(Callers.LOCAL),
+    "Shutdown": _write(Callers.LOCAL),
+}
+_HEALTH: Final[Mapping[str, AccessRule]] = {
+    "Check": _read(Callers.AUTHENTICATED),
+    "List": _read(Callers.AUTHENTICATED),
+    "Watch": _read(Callers.AUTHENTICATED),
+}
+
+RULES: Final[Mapping[str, AccessRule]] = {
+    f"/{service}/{method}": rule
+    for service, methods in {
+        "orch.v1.Control": _CONTROL,
+        "orch.v1.CA": _CA,
+        "orch.v1.Dispatcher": _DISPATCHER,
+        "orch.v1.Relay": _RELAY,
+        "orch.v1.Raft": _RAFT,
+        "orch.v1.Daemon": _DAEMON,
+        "grpc.health.v1.Health": _HEALTH,
+    }.items()
+    for method, rule in methods.items()
+}
+
+
+def describe_allowed_callers(callers: Callers) -> str:
+    """Lists the given callers in words, for error messages."""
+    names = {
+        Callers.ADMIN: "users with the admin role",
+        Callers.DEPLOY: "users with the deploy role" + ("" if Callers.LIMITED in callers else " and no stack prefix"),
+        Callers.READ: "users with the read role",
+        Callers.MANAGER: "managers",
+        Callers.WORKER: "workers",
+        Callers.LOCAL: "root on a manager's host",
+        Callers.ANONYMOUS: "joining nodes",
+    }
+    return ", ".join(word for flag, word in names.items() if flag in callers) or "nobody"
+
+
+def require_grantable(caller: Caller, container: ContainerSpec, failure: str) -> None:
+    """Checks that controlling a container cannot escalate a deploy user's privileges through its Docker socket.
+
+    Raises:
+        PermissionDenied: the socket has a higher role or a wider prefix. `failure` says what was tried.
+    """
+    grant = api_grant(container)
+    if grant is None or caller.user_role is not UserRole.DEPLOY:
+        return
+    if grant.role == UserRole.ADMIN:
+        raise PermissionDenied(failure, f"its Docker socket has the admin role, and you are {caller}", "ask an admin")
+    if not prefix_covers(caller.stack_prefix, grant.stack_prefix):
+        raise PermissionDenied(
+            failure,
+            "its Docker socket reaches stacks other than yours",
+            f"set x-orch.docker_api_prefix, or the container label {PREFIX_LABEL}, to {caller.stack_prefix}",
+        )

@@ -1,0 +1,105 @@
+"""Audit entries and where a process sends them. See docs/audit.md."""
+
+from __future__ import annotations
+
+import asyncio
+import re
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass, replace
+from typing import Final
+
+from orch_proto import defaults
+from orch_rpc.callers import Caller
+from orch_rpc.errors import OrchError, PermissionDenied, PolicyRefusal, Unauthenticated
+from orch_support import loggers
+
+_log = loggers.get("audit")
+#: The method in the records of builds that were requested on a node's own socket.
+LOCAL_BUILD: Final = "Node/Build"
+#: Join tokens, unlock keys, passwords in mount options, and credentials in URLs.
+_CREDENTIALS: Final = re.compile(r"\bORCH[A-Z]{3}-\d-\S+|\bpass(?:word|wd)?2?=\S+|(?<=://)[^/\s]+(?=@)")
+
+
+@dataclass(frozen=True, slots=True)
+class AuditEntry:
+    """Something that a caller did or tried to do."""
+
+    #: For example "Control/ApplyStack".
+    method: str
+    caller: Caller
+    #: The object that the call was about.
+    subject: str
+    #: The name of a gRPC status code, or STARTED, REJECTED or SUPPRESSED.
+    outcome: str
+    #: Why the call was denied. Omitted for other errors, because their messages may quote the request.
+    reason: str = ""
+    duration_s: float = 0.0
+    #: Whether a role, policy or quota denied the call.
+    denied: bool = False
+
+
+def entry_for(method: str, caller: Caller, subject: str, error: BaseException | None) -> AuditEntry:
+    """Returns the entry for a call that ended with `error`, or successfully if that is None."""
+    if isinstance(error, (PermissionDenied, Unauthenticated, PolicyRefusal)):
+        reason = ": ".join(filter(None, (error.what, error.why)))
+        return AuditEntry(method, caller, subject, error.code.name, reason, denied=True)
+    if isinstance(error, OrchError):
+        return AuditEntry(method, caller, subject, error.code.name)
+    if isinstance(error, (asyncio.CancelledError, GeneratorExit)):
+        return AuditEntry(method, caller, subject, "CANCELLED")
+    return AuditEntry(method, caller, subject, "OK" if error is None else "INTERNAL")
+
+
+def write_audit_line(entry: AuditEntry) -> None:
+    """Writes an entry to the ordinary log of the process."""
+    write = _log.info if entry.outcome in ("OK", "STARTED") else _log.warning
+    write(
+        "call",
+        caller=entry.caller,
+        method=entry.method,
+        object=entry.subject,
+        outcome=entry.outcome,
+        reason=entry.reason,
+        address=entry.caller.address,
+        via=entry.caller.forwarded_by,
+        duration_ms=round(entry.duration_s * 1000),
+    )
+
+
+_sinks: Final[list[Callable[[AuditEntry], None]]] = [write_audit_line]
+
+
+@contextmanager
+def recording_to(sink: Callable[[AuditEntry], None]) -> Iterator[None]:
+    """Sends the entries of this process to `sink` instead of the ordinary log."""
+    _sinks.append(sink)
+    try:
+        yield
+    finally:
+        _sinks.remove(sink)
+
+
+def record(entry: AuditEntry) -> None:
+    """Records an entry. Text that a caller can choose is shortened, made printable and stripped of credentials."""
+    _sinks[-1](replace(entry, subject=_clean(entry.subject), reason=_clean(entry.reason)))
+
+
+def record_refusal(method: str, caller: Caller, subject: str, reason: str) -> None:
+    """Records a refusal that does not end a call. Managers limit the rate, so a flood is safe.
+
+    A call that ends with `PermissionDenied`, `Unauthenticated` or `PolicyRefusal` is recorded automatically.
+
+    Args:
+        method: a fixed name for what was tried, such as "Dispatcher/Attach".
+        caller: who tried it; in a handler, `current_call().caller`.
+        subject: the object.
+        reason: why it was refused.
+    """
+    record(AuditEntry(method, caller, subject, "REJECTED", reason, denied=True))
+
+
+def _clean(text: str) -> str:
+    limit = defaults.AUDIT_TEXT_CHARACTERS
+    text = _CREDENTIALS.sub("[redacted]", text[: 2 * limit])[:limit]
+    return "".join(character if character.isprintable() else "?" for character in text)

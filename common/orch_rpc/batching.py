@@ -1,0 +1,41 @@
+"""Splits items into batches that fit into one gRPC message."""
+
+from collections.abc import Callable, Iterable, Iterator
+from typing import Final, TypeVar
+
+from orch_proto import defaults
+from orch_proto.node_pb2 import LogLine, LogLines
+
+_T = TypeVar("_T")
+_BATCH_LINES: Final = 500
+
+
+def by_size(
+    items: Iterable[_T], size_of: Callable[[_T], int], limit_bytes: int = defaults.BATCH_BYTES
+) -> Iterator[list[_T]]:
+    """Yields the items in order, in batches of at most `limit_bytes`. A larger item is a batch of its own."""
+    batch: list[_T] = []
+    total_bytes = 0
+    for item in items:
+        size_bytes = size_of(item)
+        if batch and total_bytes + size_bytes > limit_bytes:
+            yield batch
+            batch, total_bytes = [], 0
+        batch.append(item)
+        total_bytes += size_bytes
+    if batch:
+        yield batch
+
+
+def log_batches(lines: Iterable[LogLine]) -> Iterator[LogLines]:
+    """Groups lines in order. A batch ends with the line that takes it to `LOG_BATCH_BYTES`."""
+    batch: list[LogLine] = []
+    size = 0
+    for line in lines:
+        batch.append(line)
+        size += len(line.line)
+        if len(batch) == _BATCH_LINES or size >= defaults.LOG_BATCH_BYTES:
+            yield LogLines(lines=batch)
+            batch, size = [], 0
+    if batch:
+        yield LogLines(lines=batch)

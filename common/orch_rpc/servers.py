@@ -1,0 +1,314 @@
+"""Starting and stopping gRPC servers, and the interceptor that turns raised `OrchError`s into statuses."""
+
+from __future__ import annotations
+
+import asyncio
+import grp
+import inspect
+import os
+import socket
+import stat
+import time
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, Final, NoReturn
+
+import grpc
+import grpc.aio
+
+from orch_proto import defaults
+from orch_rpc.addresses import Address
+from orch_rpc.channels import COMMON_OPTIONS
+from orch_rpc.errors import AlreadyExists, FailedPrecondition, Internal, OrchError
+from orch_support import loggers
+
+# The class is generic in the type stubs but not at run time.
+if TYPE_CHECKING:
+    _Interceptor = grpc.aio.ServerInterceptor[Any, Any]
+else:
+    _Interceptor = grpc.aio.ServerInterceptor
+
+_log = loggers.get("rpc")
+_SERVER_OPTIONS: Final[tuple[tuple[str, int], ...]] = (
+    *COMMON_OPTIONS,
+    ("grpc.max_send_message_length", defaults.RESPONSE_BYTES),
+    ("grpc.so_reuseport", 0),
+    ("grpc.max_allowed_incoming_connections", defaults.CONNECTIONS),
+    # Clients ping to keep idle streams alive, which must not count as abuse.
+    ("grpc.http2.min_ping_interval_without_data_ms", 1_000),
+    ("grpc.keepalive_permit_without_calls", 1),
+)
+
+#: Called at the end of each call with the method, the name of its status code, and its duration in seconds.
+CallObserver = Callable[[str, str, float], None]
+
+
+def _ignore_call(_method: str, _code: str, _duration_s: float) -> None:
+    """Does nothing. This is the default observer."""
+
+
+class _ErrorMapper:
+    """A wrapper that converts a handler's exceptions to statuses and reports the outcome to an observer."""
+
+    def __init__(self, method: str, observer: CallObserver) -> None:
+        self._method = method
+        self._observer = observer
+
+    async def _abort(self, context: grpc.aio.ServicerContext[Any, Any], error: Exception) -> NoReturn:
+        """Ends the call with the status of `error`."""
+        if not isinstance(error, OrchError):
+            _log.exception("call.failed", error, method=self._method)
+            error = Internal(
+                f"cannot handle {self._method}",
+                f"{type(error).__name__}: {error}",
+                "this is a bug in orch; see the server's log for details",
+            )
+        await context.abort(grpc.StatusCode[error.code.name], error.to_details())
+
+    async def single(
+        self, behaviour: Callable[[Any, Any], Awaitable[Any]], request: Any, context: grpc.aio.ServicerContext[Any, Any]
+    ) -> Any:
+        """Runs a coroutine handler, which returns one response or writes a stream through the context."""
+        started, code = time.monotonic(), "OK"
+        try:
+            return await behaviour(request, context)
+        except grpc.aio.AbortError:
+            code = "ABORTED"
+            raise
+        except asyncio.CancelledError:
+            code = "CANCELLED"
+            raise
+        except Exception as error:
+            code = error.code.name if isinstance(error, OrchError) else "INTERNAL"
+            await self._abort(context, error)
+        finally:
+            self._observer(self._method, code, time.monotonic() - started)
+
+    async def stream(
+        self,
+        behaviour: Callable[[Any, Any], AsyncIterator[Any]],
+        request: Any,
+        context: grpc.aio.ServicerContext[Any, Any],
+    ) -> AsyncIterator[Any]:
+        """Runs a handler that is an asynchronous generator."""
+        started, code = time.monotonic(), "OK"
+        responses = behaviour(request, context)
+        try:
+            async for response in responses:
+                yield response
+        except (asyncio.CancelledError, GeneratorExit):
+            code = "CANCELLED"
+            raise
+        except Exception as error:
+            code = error.code.name if isinstance(error, OrchError) else "INTERNAL"
+            await self._abort(context, error)
+        finally:
+            if inspect.isasyncgen(responses):
+                await responses.aclose()
+            self._observer(self._method, code, time.monotonic() - started)
+
+
+class ErrorInterceptor(_Interceptor):
+    """Maps raised `OrchError`s to their statuses, for every method of a server."""
+
+    def __init__(self, observer: CallObserver = _ignore_call) -> None:
+        self._observer = observer
+
+    async def intercept_service(
+        self,
+        continuation: Callable[[grpc.HandlerCallDetails], Awaitable[Any]],
+        handler_call_details: grpc.HandlerCallDetails,
+    ) -> Any:
+        """Wraps the handler that serves the call, if there is one."""
+        handler = await continuation(handler_call_details)
+        if handler is None:
+            return None
+        mapper = _ErrorMapper(str(handler_call_details.method), self._observer)
+
+        def wrap(behaviour: Callable[[Any, Any], Any]) -> Callable[[Any, Any], Any]:
+            # grpc.aio inspects the type of the function, which a partial would hide.
+            async def single(request: Any, context: Any) -> Any:
+                return await mapper.single(behaviour, request, context)
+
+            async def stream(request: Any, context: Any) -> AsyncIterator[Any]:
+                async for response in mapper.stream(behaviour, request, context):
+                    yield response
+
+            return stream if inspect.isasyncgenfunction(behaviour) else single
+
+        return with_behaviour(handler, wrap)
+
+
+def with_behaviour(handler: Any, wrap: Callable[[Callable[[Any, Any], Any]], Callable[[Any, Any], Any]]) -> Any:
+    """Returns a copy of a method handler with its function wrapped, for use in interceptors.
+
+    Args:
+        handler: the original method handler.
+        wrap: takes its function and returns one of the same kind (coroutine or asynchronous generator).
+    """
+    if handler.request_streaming:
+        behaviour = handler.stream_stream if handler.response_streaming else handler.stream_unary
+    else:
+        behaviour = handler.unary_stream if handler.response_streaming else handler.unary_unary
+    factory: Any = {
+        (False, False): grpc.unary_unary_rpc_method_handler,
+        (False, True): grpc.unary_stream_rpc_method_handler,
+        (True, False): grpc.stream_unary_rpc_method_handler,
+        (True, True): grpc.stream_stream_rpc_method_handler,
+    }[(bool(handler.request_streaming), bool(handler.response_streaming))]
+    return factory(
+        wrap(behaviour),
+        request_deserializer=handler.request_deserializer,
+        response_serializer=handler.response_serializer,
+    )
+
+
+def new_server(
+    observer: CallObserver = _ignore_call,
+    *,
+    interceptors: Sequence[_Interceptor] = (),
+    calls_per_connection: int | None = None,
+    max_request_bytes: int = defaults.REQUEST_BYTES,
+) -> grpc.aio.Server:
+    """Creates a server with orch's options and error mapping.
+
+    Add the servicers, then call `start_on_unix_socket` or `start_on_tls`.
+
+    Args:
+        observer: called when a call finishes.
+        interceptors: additional interceptors. Their `OrchError`s are mapped too.
+        calls_per_connection: the maximum number of concurrent calls per connection. Clients queue the rest.
+        max_request_bytes: the maximum size of a request message.
+    """
+    streams = [("grpc.max_concurrent_streams", calls_per_connection)] if calls_per_connection else []
+    return grpc.aio.server(
+        interceptors=[ErrorInterceptor(observer), *interceptors],
+        options=[*_SERVER_OPTIONS, *streams, ("grpc.max_receive_message_length", max_request_bytes)],
+    )
+
+
+async def start_on_tls(server: grpc.aio.Server, address: Address, credentials: grpc.ServerCredentials) -> None:
+    """Adds a TLS port to the server and starts it.
+
+    Args:
+        server: a server from `new_server`, with its servicers added.
+        address: the address to listen on.
+        credentials: server credentials from `tls.py`.
+
+    Raises:
+        FailedPrecondition: the address cannot be used.
+    """
+    bind_tls(server, address, credentials)
+    await server.start()
+
+
+def bind_tls(server: grpc.aio.Server, address: Address, credentials: grpc.ServerCredentials) -> int:
+    """Binds a server to a TLS port before it starts, and returns the port. Port 0 lets the kernel choose.
+
+    Raises:
+        FailedPrecondition: the address cannot be used.
+    """
+    try:
+        port = server.add_secure_port(str(address), credentials)
+    except RuntimeError as error:
+        port, why = 0, str(error)
+    else:
+        why = "the port is in use, or the address does not belong to this host"
+    if not port:
+        raise FailedPrecondition(
+            f"cannot listen on {address}", why, "free the port, or choose another with --listen-address"
+        )
+    return port
+
+
+def _remove_stale_socket(path: Path) -> None:
+    """Removes a socket file that no process listens on.
+
+    Raises:
+        AlreadyExists: the socket is in use.
+        FailedPrecondition: the file is not a socket.
+    """
+    try:
+        mode = path.lstat().st_mode
+    except FileNotFoundError:
+        return
+    if not stat.S_ISSOCK(mode):
+        raise FailedPrecondition(
+            f"cannot listen on {path}", "the file exists and is not a socket", "remove it, or choose another path"
+        )
+    with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as probe:
+        probe.settimeout(1.0)
+        try:
+            probe.connect(str(path))
+        except OSError:
+            path.unlink(missing_ok=True)
+            return
+    raise AlreadyExists(
+        f"cannot listen on {path}", "another process is listening on it", "stop it first, or choose another path"
+    )
+
+
+async def start_on_unix_socket(server: grpc.aio.Server, path: Path, *, mode: int = 0o660, group: str = "") -> None:
+    """Binds the server to a Unix socket and starts it. The parent directory must exist.
+
+    Args:
+        server: a server from `new_server`, with its servicers added.
+        path: the socket's path, which the kernel limits to 107 bytes.
+        mode: the socket's permission bits.
+        group: the socket's group. Ignored if the host has no such group.
+
+    Raises:
+        AlreadyExists: the socket is in use.
+        FailedPrecondition: the path cannot be used.
+    """
+    _prepare_socket_path(path)
+    try:
+        server.add_insecure_port(f"unix:{path}")
+        await server.start()
+        _set_owner(path, mode, group)
+    except (OSError, RuntimeError) as error:
+        raise FailedPrecondition(f"cannot listen on {path}", str(error), "check the directory and its owner") from error
+
+
+def unix_listener(path: Path, *, mode: int = 0o660, group: str = "") -> socket.socket:
+    """Returns a non-blocking Unix listener for protocols other than gRPC. See `start_on_unix_socket` for arguments.
+
+    Raises:
+        AlreadyExists: the socket is in use.
+        FailedPrecondition: the path cannot be used.
+    """
+    _prepare_socket_path(path)
+    listener = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
+    try:
+        listener.bind(str(path))
+        _set_owner(path, mode, group)
+        listener.listen()
+    except OSError as error:
+        listener.close()
+        raise FailedPrecondition(f"cannot listen on {path}", str(error), "check the directory and its owner") from error
+    listener.setblocking(False)  # noqa: FBT003 -- positional-only parameter
+    return listener
+
+
+def _prepare_socket_path(path: Path) -> None:
+    if len(os.fsencode(path)) > 107:
+        raise FailedPrecondition(
+            f"cannot listen on {path}", "a Unix socket path is limited to 107 bytes", "use a shorter directory name"
+        )
+    _remove_stale_socket(path)
+
+
+def _set_owner(path: Path, mode: int, group: str) -> None:
+    path.chmod(mode)
+    if not group:
+        return
+    try:
+        gid = grp.getgrnam(group).gr_gid
+    except KeyError:
+        return
+    os.chown(path, -1, gid)
+
+
+async def stop(server: grpc.aio.Server, *, grace_s: float = defaults.NODE_CALL_TIMEOUT_MS / 1000) -> None:
+    """Stops accepting calls, and cancels those still running after `grace_s` seconds."""
+    await server.stop(grace_s)

@@ -1,0 +1,1 @@
+"""Helpers that all processes share: logging, durable files, text and units."""

@@ -1,0 +1,74 @@
+"""Helpers for numbers, paths and durations in text."""
+
+import difflib
+from collections.abc import Iterable
+
+_MAX_DIGITS = 20  # enough for 64 bits
+_MINUTE = 60
+_HOUR = 3600
+_DAY = 86_400
+
+
+def is_decimal(text: str) -> bool:
+    """Returns whether ``int`` can parse the text. ``str.isdigit`` also accepts superscripts and overlong numbers."""
+    return len(text) <= _MAX_DIGITS and text.isascii() and text.isdigit()
+
+
+def base_name(path: str) -> str:
+    """Returns the name of the first entry in the `orch cp` archive of a path: its last component, or a dot."""
+    parts = [part for part in path.split("/") if part not in ("", ".")]
+    return parts[-1] if parts and parts[-1] != ".." else "."
+
+
+def format_duration(seconds: float) -> str:
+    """Formats a duration in a single unit: ``5 seconds``, ``About a minute``, ``3 hours``.
+
+    A negative duration, caused by clock skew, is treated as zero.
+    """
+    whole = int(seconds)
+    if whole < 1:
+        return "Less than a second"
+    if whole < _MINUTE:
+        return "1 second" if whole == 1 else f"{whole} seconds"
+    minutes = whole // _MINUTE
+    if minutes < 60:
+        return "About a minute" if minutes == 1 else f"{minutes} minutes"
+    hours = int(seconds / _HOUR + 0.5)
+    if hours < 48:
+        return "About an hour" if hours == 1 else f"{hours} hours"
+    days = whole // _DAY
+    for limit, size, name in ((14, 1, "days"), (60, 7, "weeks"), (730, 30, "months")):
+        if days < limit:
+            return f"{days // size} {name}"
+    return f"{days // 365} years"
+
+
+def parse_size(text: str) -> int:
+    """Converts a size such as ``10m`` to bytes.
+
+    Raises:
+        ValueError: the text is not a valid size.
+    """
+    units = {"b": 1, "k": 1 << 10, "m": 1 << 20, "g": 1 << 30}
+    digits, unit = (text[:-1], text[-1].lower()) if text[-1:].isalpha() else (text, "b")
+    if unit not in units or not digits.replace(".", "", 1).isdecimal():
+        raise ValueError(f"{text!r} is not a valid size; use a number followed by k, m or g")
+    return int(float(digits) * units[unit])
+
+
+def parse_boolean(text: str) -> bool:
+    """Parses a Boolean as Docker's flags do. Raises `ValueError` for anything else."""
+    if text.lower() not in ("1", "t", "true", "0", "f", "false"):
+        raise ValueError(f"expected true or false, not {text!r}")
+    return text.lower() in ("1", "t", "true")
+
+
+def did_you_mean(word: str, known: Iterable[str]) -> str:
+    """Returns a hint such as ``did you mean "replicas"?``, or an empty string if nothing is similar."""
+    candidates = list(known)
+    folded = {candidate.replace("-", "_").lower(): candidate for candidate in candidates}
+    if word.replace("-", "_").lower() in folded:
+        return f'did you mean "{folded[word.replace("-", "_").lower()]}"?'
+
+    matches = difflib.get_close_matches(word, candidates, n=1, cutoff=0.7)
+    return f'did you mean "{matches[0]}"?' if matches else ""

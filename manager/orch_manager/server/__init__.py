@@ -1,0 +1,1 @@
+"""Starts the manager and assembles its components."""

@@ -1,0 +1,46 @@
+"""Creates the initial objects of a cluster: the Cluster and its first Node."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from google.protobuf.message import DecodeError
+
+from orch_manager.store.schema import unwrap
+from orch_manager.store.store import Store
+from orch_manager.store.transaction import Transaction
+from orch_proto.objects_pb2 import ChangeAction, Cluster, StoreChanges
+from orch_rpc.errors import InvalidArgument
+from orch_support import loggers
+
+_log = loggers.get("manager")
+
+
+def read_initial_objects(path: Path) -> StoreChanges:
+    """Reads the transaction that orchd prepared for a new cluster.
+
+    Raises:
+        InvalidArgument: the file is unreadable or does not create a cluster.
+    """
+    try:
+        changes = StoreChanges.FromString(path.read_bytes())
+    except (OSError, DecodeError) as error:
+        raise InvalidArgument(f"cannot create a cluster from {path}", str(error), "run orch cluster init") from error
+    creates = [change for change in changes.changes if change.action == ChangeAction.CHANGE_ACTION_CREATE]
+    if len(creates) != len(changes.changes) or not any(change.object.HasField("cluster") for change in creates):
+        raise InvalidArgument(f"cannot create a cluster from {path}", "it contains no cluster", "run orch cluster init")
+    return changes
+
+
+async def write_initial_objects(store: Store, changes: StoreChanges) -> None:
+    """Writes the initial objects unless a cluster exists, so that an interrupted bootstrap can be retried."""
+
+    def write(transaction: Transaction) -> bool:
+        if transaction.all(Cluster):
+            return False
+        for change in changes.changes:
+            transaction.create(unwrap(change.object))
+        return True
+
+    if await store.update(write, reason="cluster init"):
+        _log.info("cluster.created", objects=len(changes.changes))

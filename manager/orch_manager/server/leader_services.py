@@ -1,0 +1,136 @@
+"""Starts and stops everything that runs only on the leader: control loops, dispatcher and transition log."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Coroutine
+from typing import Any, Final
+
+from orch_manager.ca.rotation import CertificateRotation
+from orch_manager.clock import Clock, IdSource
+from orch_manager.control_loops.allocator.loop import Allocator
+from orch_manager.control_loops.cleanup.orphans import OrphanMarker
+from orch_manager.control_loops.cleanup.reaper import TaskReaper
+from orch_manager.control_loops.cleanup.removal import RemovalLoop
+from orch_manager.control_loops.cleanup.timestamps import TimestampCorrector
+from orch_manager.control_loops.cleanup.volume_claims import VolumeClaimRecorder
+from orch_manager.control_loops.orchestrator.loop import Orchestrator
+from orch_manager.control_loops.runner import LoopRunner
+from orch_manager.control_loops.scheduler.loop import Scheduler
+from orch_manager.dispatcher.registry import SessionRegistry
+from orch_manager.observability import transitions
+from orch_manager.observability.metrics import ManagerMetrics
+from orch_manager.store.store import Store
+from orch_proto.objects_pb2 import Cluster
+from orch_raft.errors import EngineStopped, NotLeader
+from orch_rpc.errors import Internal
+from orch_support import loggers
+
+_log = loggers.get("manager")
+#: How many times to poll, 1 ms apart, for the dispatcher to start.
+_SETTLE_POLLS: Final = 200
+#: An additional leader-only coroutine that runs until cancelled, such as membership reconciliation.
+LeaderService = Callable[[], Coroutine[Any, Any, None]]
+
+
+class LeaderServices:
+    """The services that run while this manager is the leader.
+
+    Args:
+        store: the cluster state.
+        registry: the agent sessions.
+        metrics: receives measurements from the control loops.
+        clock: the time source.
+        ids: generates object IDs.
+        extra_services: additional coroutines to run, by name.
+    """
+
+    def __init__(
+        self,
+        store: Store,
+        registry: SessionRegistry,
+        metrics: ManagerMetrics,
+        *,
+        clock: Clock,
+        ids: IdSource,
+        extra_services: dict[str, LeaderService] | None = None,
+    ) -> None:
+        self._store = store
+        self._registry = registry
+        self._metrics = metrics
+        self._clock = clock
+        self._ids = ids
+        self._extra_services = extra_services or {}
+        self._task: asyncio.Task[None] | None = None
+        self._error: BaseException | None = None
+        self._crashed = asyncio.Event()
+
+    def start(self) -> None:
+        """Starts the services in the background."""
+        self._task = asyncio.create_task(self.run(), name="leader")
+        self._task.add_done_callback(self._on_done)
+
+    async def stop(self) -> None:
+        """Stops the services and waits for them, so that a former leader makes no more decisions."""
+        task, self._task = self._task, None
+        if task is not None:
+            task.cancel()
+            await asyncio.gather(task, return_exceptions=True)
+
+    async def wait_started(self) -> None:
+        """Waits briefly for the dispatcher to start, so that a sole manager does not reject its first agent."""
+        for _ in range(_SETTLE_POLLS):
+            if self._registry.is_leader:
+                return
+            await asyncio.sleep(0.001)
+
+    async def wait_crashed(self) -> None:
+        """Waits until a service crashes.
+
+        Raises:
+            Internal: always. A crash is a bug, so the process exits and orchd restarts it.
+        """
+        await self._crashed.wait()
+        error = self._error
+        raise Internal(
+            "the control loops crashed",
+            f"{type(error).__name__}: {error}",
+            "this is a bug in orch; see the manager's log for details",
+        )
+
+    async def run(self) -> None:
+        """Runs the services until cancelled or until leadership is lost."""
+        cluster = next(iter(self._store.all(Cluster)), Cluster())
+        period_ms = cluster.spec.dispatcher.heartbeat_period_ms
+        if period_ms:
+            self._registry.set_heartbeat_period(period_ms)
+        started_s = self._clock.monotonic_s()
+        loops = (
+            TimestampCorrector(self._clock),
+            VolumeClaimRecorder(),
+            Orchestrator(
+                self._metrics.task_failed, lambda: round((self._clock.monotonic_s() - started_s) * 1000), ids=self._ids
+            ),
+            Allocator(),
+            Scheduler(self._metrics.scheduled),
+            OrphanMarker(),
+            TaskReaper(),
+            RemovalLoop(),
+            CertificateRotation(),
+        )
+        runner = LoopRunner(self._store, loops, clock=self._clock, on_step=self._metrics.step_duration.observe)
+        try:
+            async with asyncio.TaskGroup() as group:
+                group.create_task(self._registry.run(), name="dispatcher")
+                group.create_task(runner.run(), name="control-loops")
+                group.create_task(transitions.run(self._store), name="transitions")
+                for name, service in self._extra_services.items():
+                    group.create_task(service(), name=name)
+        except* (NotLeader, EngineStopped):
+            _log.info("leader.stopped")
+
+    def _on_done(self, task: asyncio.Task[None]) -> None:
+        if not task.cancelled() and (error := task.exception()) is not None:
+            _log.exception("leader.crashed", error)
+            self._error = error
+            self._crashed.set()

@@ -1,0 +1,359 @@
+"""Assembles the manager's components and runs them from startup to shutdown."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from contextlib import closing
+from dataclasses import dataclass
+from functools import partial
+from pathlib import Path
+from typing import Final
+
+import grpc.aio
+
+from orch_manager.audit.files import AuditFiles
+from orch_manager.audit.log import AuditLog
+from orch_manager.audit.reader import AuditReader
+from orch_manager.authorization.api_grants import check_api_grants
+from orch_manager.authorization.scope import StackScope
+from orch_manager.ca.revocation import DemotedManagers, RemovedNodes
+from orch_manager.ca.service import CAService
+from orch_manager.clock import Clock, IdSource, SystemClock
+from orch_manager.control.autolock import UnlockKeys, current_key
+from orch_manager.control.cluster import ClusterApi
+from orch_manager.control.nodes import NodeRules
+from orch_manager.control.objects import ObjectApi
+from orch_manager.control.service import ControlService
+from orch_manager.control.stacks.service import StackApi
+from orch_manager.control.streams import StreamApi
+from orch_manager.control.volume_calls import VolumeCalls
+from orch_manager.dispatcher.calls import NodeCallClient
+from orch_manager.dispatcher.registry import SessionRegistry
+from orch_manager.dispatcher.service import DispatcherService
+from orch_manager.forwarding.forwarder import Forwarder
+from orch_manager.forwarding.interceptor import ForwardingInterceptor
+from orch_manager.forwarding.leader import LeaderTracker
+from orch_manager.forwarding.leader_check import LeaderCheck
+from orch_manager.members.changes import MembershipChanger
+from orch_manager.members.handler import MembershipHandler
+from orch_manager.members.joining import JoinClient
+from orch_manager.members.peers import Peers
+from orch_manager.members.reconciler import MembershipReconciler
+from orch_manager.members.roles import Roles
+from orch_manager.members.view import is_leader
+from orch_manager.observability.health import Health
+from orch_manager.observability.metrics import ManagerMetrics, RaftObserver, StateCollector
+from orch_manager.observability.metrics_http import MetricsServer
+from orch_manager.observability.object_events import record_object_events
+from orch_manager.relay.broker import RelayBroker
+from orch_manager.relay.delivery import ImageDelivery
+from orch_manager.relay.grants import NodeGrants
+from orch_manager.relay.service import RelayService
+from orch_manager.server.bootstrap import write_initial_objects
+from orch_manager.server.leader_services import LeaderServices
+from orch_manager.server.listeners import SOCKET_NAME, Listeners, ListenOptions
+from orch_manager.store.store import Store
+from orch_proto import defaults
+from orch_proto.ca_pb2_grpc import add_CAServicer_to_server
+from orch_proto.control_pb2_grpc import add_ControlServicer_to_server
+from orch_proto.dispatcher_pb2_grpc import add_DispatcherServicer_to_server, add_RelayServicer_to_server
+from orch_proto.objects_pb2 import Cluster, StoreChanges
+from orch_proto.raft_pb2_grpc import add_RaftServicer_to_server
+from orch_raft.driver import ReplicatedEngine
+from orch_raft.engine import ConsensusEngine, Observer, StateMachine
+from orch_raft.errors import RaftError
+from orch_raft.transport.client import GrpcTransport
+from orch_raft.transport.service import RaftService
+from orch_rpc.addresses import Address
+from orch_rpc.audit import recording_to
+from orch_rpc.authorization import Authorization, ServerPolicy, current_call
+from orch_rpc.identity import IdentitySource
+from orch_rpc.tls import ManagerChannels
+from orch_support import loggers
+
+_log = loggers.get("manager")
+_SEAL_CHECK_S: Final = 30.0
+#: Creates the consensus engine for a store.
+EngineFactory = Callable[[StateMachine, Observer], ConsensusEngine]
+
+
+@dataclass(frozen=True, slots=True)
+class ManagerOptions:
+    """The configuration of a manager process."""
+
+    #: The directory for the Unix socket.
+    run_dir: Path
+    #: The directory for the audit log.
+    audit_dir: Path
+    node_id: str
+    #: The orch version.
+    version: str
+    #: The address for /metrics. Empty disables metrics.
+    metrics_address: str = ""
+    #: The initial objects of a new cluster, or None for an existing one.
+    initial_objects: StoreChanges | None = None
+    #: The TCP address, or None to listen only on the Unix socket.
+    listen_address: Address | None = None
+    #: The address that other nodes and clients connect to.
+    advertise_address: Address | None = None
+    #: The node certificate, required for all TCP connections.
+    identity: IdentitySource | None = None
+    #: The managers to send a join request to.
+    join: tuple[Address, ...] = ()
+    #: The key that unlocked the state.
+    unlock_key: bytes | None = None
+    #: The Raft transport, or None for a standalone manager.
+    transport: GrpcTransport | None = None
+
+
+class Manager:
+    """A manager with all its components.
+
+    Args:
+        options: the configuration.
+        make_engine: creates the consensus engine.
+        clock: the time source.
+        ids: generates IDs and jitter.
+    """
+
+    def __init__(
+        self,
+        options: ManagerOptions,
+        make_engine: EngineFactory,
+        *,
+        clock: Clock | None = None,
+        ids: IdSource | None = None,
+    ) -> None:
+        self._options = options
+        self._clock = clock or SystemClock()
+        self._ids = ids or IdSource()
+        self.metrics = ManagerMetrics()
+        observer = RaftObserver(self.metrics)
+        self.store = Store(lambda machine: make_engine(machine, observer), clock_unix_ms=self._clock.unix_ms)
+        self.registry = SessionRegistry(
+            self.store, clock=self._clock, ids=self._ids, heartbeat_period_ms=defaults.HEARTBEAT_PERIOD_MS
+        )
+        self.leader = LeaderTracker(self.store.engine.status, clock=self._clock)
+        self._health = Health(self.leader)
+        self._changes = MembershipChanger(self.store.engine)
+        self._roles = Roles(self.store.engine)
+        reconciler = MembershipReconciler(self.store, self._changes, self._roles)
+        self.leader_services = LeaderServices(
+            self.store,
+            self.registry,
+            self.metrics,
+            clock=self._clock,
+            ids=self._ids,
+            extra_services={"managers": reconciler.run},
+        )
+        self._channels = ManagerChannels(options.identity) if options.identity is not None else None
+        peers = Peers(self._channels.get) if self._channels is not None else None
+        audit_files = AuditFiles(options.audit_dir)
+        self._audit = AuditLog(audit_files, options.node_id, self._clock.unix_ms)
+        calls = NodeCallClient(self.registry)
+        broker = RelayBroker(self.registry)
+        grants = NodeGrants()
+        delivery = ImageDelivery(self.store, broker, calls, grants)
+        self._relays = RelayService(self.store, broker, delivery, grants)
+        self._scope = StackScope(self.store)
+        self.control = ControlService(
+            self.store,
+            stacks=StackApi(self.store, calls, clock=self._clock, ids=self._ids),
+            volumes=VolumeCalls(self.store, calls, self._ids),
+            objects=ObjectApi(
+                self.store, calls, NodeRules(self._roles, self._changes), clock=self._clock, ids=self._ids
+            ),
+            streams=StreamApi(self.store, broker, grants, options.node_id),
+            calls=calls,
+            cluster=ClusterApi(
+                self.store,
+                self.leader,
+                UnlockKeys(self.store),
+                clock=self._clock,
+                node_id=options.node_id,
+                version=options.version,
+                peers=peers,
+            ),
+            audit=AuditReader(self.store, audit_files, options.node_id, peers),
+        )
+        self._authority = CAService(self.store, clock=self._clock, ids=self._ids)
+        self._dispatcher = DispatcherService(self.registry, self.leader, version=options.version)
+        self._metrics_server = MetricsServer(self.metrics.registry, options.metrics_address)
+
+    async def run(self, stop: asyncio.Event) -> None:
+        """Serves until `stop` is set.
+
+        Raises:
+            StorageError, FatalError: the state cannot be read or written, and the process must exit.
+            OrchError: an address or the socket is unusable.
+        """
+        await self.store.start()
+        try:
+            self.metrics.registry.register(
+                StateCollector(
+                    self.store,
+                    clock=self._clock,
+                    version=self._options.version,
+                    node_id=self._options.node_id,
+                    dropped=self.registry.dropped_statuses,
+                    failures=self.metrics.failures,
+                )
+            )
+            if self._options.initial_objects is not None:
+                await write_initial_objects(self.store, self._options.initial_objects)
+            with recording_to(self._audit.record):
+                await self._serve(stop)
+        finally:
+            await self.store.stop()
+
+    # ---- serving -------------------------------------------------------------------------------------
+
+    def _servers(self) -> Listeners:
+        identity = self._options.identity
+        policy = ServerPolicy(
+            cluster_id=identity.current().cluster_id if identity is not None else "",
+            is_removed=RemovedNodes(self.store),
+            is_demoted=DemotedManagers(self.store),
+            check_scope=self._scope,
+            check_grants=partial(check_api_grants, self.store),
+        )
+        interceptors: list[object] = [Authorization(policy)]
+        if self._channels is not None:
+            forwarder = Forwarder(self.leader, self._channels, on_call=self.metrics.call_forwarded)
+            leader_check = LeaderCheck(self.store.engine.status, self.store.read_barrier)
+            interceptors.insert(0, ForwardingInterceptor(self.leader, forwarder, leader_check))
+        return Listeners(
+            ListenOptions(self._options.run_dir / SOCKET_NAME, self._options.listen_address, identity),
+            all_servicers=self._add_all,
+            joining_servicers=lambda server: add_CAServicer_to_server(self._authority, server),
+            interceptors=interceptors,
+            observer=self.metrics.rpc_served,
+        )
+
+    def _add_all(self, server: grpc.aio.Server) -> None:
+        add_ControlServicer_to_server(self.control, server)
+        add_DispatcherServicer_to_server(self._dispatcher, server)
+        add_RelayServicer_to_server(self._relays, server)
+        add_CAServicer_to_server(self._authority, server)
+        self._health.add_to(server)
+        engine, transport, channels = self.store.engine, self._options.transport, self._channels
+        if transport is not None and channels is not None and isinstance(engine, ReplicatedEngine):
+            handler = MembershipHandler(
+                self.store,
+                self.leader,
+                self._changes,
+                self._roles,
+                channels=channels,
+                own_address=str(self._options.advertise_address or ""),
+            )
+            service = RaftService(engine, transport, caller_node_id=_sending_node_id, calls=handler)
+            add_RaftServicer_to_server(service, server)
+
+    async def _serve(self, stop: asyncio.Event) -> None:
+        listening = self._servers()
+        tasks = [
+            asyncio.create_task(self._follow_leadership(), name="leadership"),
+            asyncio.create_task(self.store.engine.wait_stopped(), name="engine"),
+            asyncio.create_task(stop.wait(), name="stop"),
+            asyncio.create_task(self.leader_services.wait_crashed(), name="loops-broke"),
+        ]
+        others = [
+            asyncio.create_task(self._keep_sealed(), name="autolock"),
+            asyncio.create_task(self._health.follow(), name="health"),
+            asyncio.create_task(self._audit.run(), name="audit"),
+            asyncio.create_task(record_object_events(self.store, self.control.event_history), name="events"),
+        ]
+        try:
+            await self._wait_for_leader_services()
+            await listening.start()
+            await self._metrics_server.start()
+            if self._channels is not None and self._options.advertise_address is not None:
+                others.append(asyncio.create_task(self._join(self._options.advertise_address), name="join"))
+            tasks += [asyncio.create_task(self._wait_for_failure(others), name="others")]
+            done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+            for task in done:
+                task.result()
+        finally:
+            await self._health.stop()
+            await self._transfer_leadership()
+            tasks += others
+            await self._metrics_server.stop()
+            for session in list(self.registry.sessions.values()):
+                session.end("this manager is stopping", reconnect=True)
+            await listening.stop()
+            for task in tasks:
+                task.cancel()
+            await asyncio.gather(*tasks, return_exceptions=True)
+            await self.leader_services.stop()
+            if self._channels is not None:
+                await self._channels.close()
+
+    @staticmethod
+    async def _wait_for_failure(others: list[asyncio.Task[None]]) -> None:
+        """Waits until one of the tasks fails. Never returns if they all succeed."""
+        await asyncio.gather(*others)
+        await asyncio.Event().wait()
+
+    async def _wait_for_leader_services(self) -> None:
+        """Waits for the leader services if this manager is already the leader, as a sole manager is."""
+        status = self.store.engine.status()
+        if is_leader(status):
+            await self.leader_services.wait_started()
+
+    async def _join(self, address: Address) -> None:
+        assert self._channels is not None
+        await JoinClient(
+            self.store.engine,
+            self._channels,
+            node_id=self._options.node_id,
+            address=address,
+            first=self._options.join,
+        ).run()
+
+    async def _transfer_leadership(self) -> None:
+        """Transfers leadership before shutdown, so that the other managers need not wait for an election."""
+        try:
+            await self._changes.transfer_leadership()
+        except RaftError as error:
+            _log.warning("leader.transfer_failed", reason=error)
+
+    async def _keep_sealed(self) -> None:
+        """Reseals this manager's data keys whenever the cluster's unlock key changes."""
+        engine = self.store.engine
+        if not isinstance(engine, ReplicatedEngine):
+            return
+        sealed_with = self._options.unlock_key
+        with closing(self.store.signal(Cluster)) as signal:
+            while True:
+                clusters = self.store.all(Cluster)
+                desired = current_key(clusters) or None
+                if clusters and desired != sealed_with:
+                    rotated = bool(desired and sealed_with)
+                    await engine.set_unlock_key(desired)
+                    sealed_with = desired
+                    _log.info("data_keys.sealed" if desired else "data_keys.unsealed", node=self._options.node_id)
+                    if rotated:
+                        # The old unlock key and a copy of the disk would reveal the old data key.
+                        await engine.rotate_data_key()
+                        _log.info("data_keys.rotated", node=self._options.node_id)
+                await signal.wait(_SEAL_CHECK_S)
+
+    # ---- leadership ----------------------------------------------------------------------------------
+
+    async def _follow_leadership(self) -> None:
+        """Starts and stops the leader services as leadership changes, until the engine stops."""
+        async for change in self.store.engine.leadership():
+            self.metrics.leader_changes.inc()
+            self.leader.changed(is_local=False)
+            await self.leader_services.stop()
+            if change.is_leader:
+                _log.info("leader.started", term=change.term)
+                self.leader_services.start()
+                self.leader.changed(is_local=True)
+
+
+def _sending_node_id(_context: object) -> str:
+    """Returns the directly connected node. Raft messages are never forwarded, whatever their metadata claims."""
+    caller = current_call().caller
+    return caller.forwarded_by or caller.id

@@ -1,0 +1,119 @@
+"""Prepares a manager's state at startup: bootstraps, joins, recovers or resumes a cluster."""
+
+from __future__ import annotations
+
+import asyncio
+import random
+from dataclasses import dataclass
+from pathlib import Path
+
+from orch_manager.control.autolock import parse_key
+from orch_manager.server.bootstrap import read_initial_objects
+from orch_manager.server.process import EngineFactory
+from orch_proto.objects_pb2 import StoreChanges
+from orch_raft.driver import ReplicatedEngine
+from orch_raft.engine import ConsensusEngine, Member, Observer, StateMachine
+from orch_raft.recovery import force_new_cluster
+from orch_raft.storage import bootstrap_cluster, check_unlock_key, is_initialised, is_locked, prepare_joiner
+from orch_raft.transport.interface import Transport
+from orch_support import loggers
+
+_log = loggers.get("manager")
+
+
+@dataclass(frozen=True, slots=True)
+class StartupOptions:
+    """The startup settings that orchd passes to the manager."""
+
+    #: The directory for the Raft log and snapshots.
+    state_dir: Path
+    node_id: str
+    #: The ``host:port`` advertised to other managers. Empty for a standalone manager.
+    address: str = ""
+    #: The file with the initial objects of a new cluster.
+    bootstrap: Path | None = None
+    #: Whether to join an existing cluster.
+    join: bool = False
+    #: Whether to turn the existing state into a single-manager cluster.
+    force_new_cluster: bool = False
+    #: A file that may hold the unlock key. It is deleted after reading.
+    unlock_key_file: Path | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class PreparedState:
+    """The result of preparing the state directory."""
+
+    #: Creates the consensus engine for that directory.
+    make_engine: EngineFactory
+    #: The initial objects of a new cluster, which are written unless they already exist.
+    initial_objects: StoreChanges | None = None
+    #: The key that unlocked the state.
+    unlock_key: bytes | None = None
+
+
+async def prepare_state(options: StartupOptions, transport: Transport | None) -> PreparedState:
+    """Prepares the state directory, resuming an interrupted attempt if necessary.
+
+    Args:
+        options: the settings from orchd.
+        transport: the Raft transport to the other managers.
+
+    Raises:
+        StorageError: the directory is unusable.
+        OrchError: the bootstrap file or unlock key cannot be read.
+    """
+    return await asyncio.to_thread(_prepare_state, options, transport)
+
+
+def _prepare_state(options: StartupOptions, transport: Transport | None) -> PreparedState:
+    directory = options.state_dir
+    unlock_key = _unlock_key(options.unlock_key_file)
+    is_new = not is_initialised(directory)
+    initial_objects = _initial_objects(options.bootstrap, is_new=is_new)
+    if is_new and initial_objects is not None:
+        bootstrap_cluster(directory, _own_member(options))
+    elif is_new and options.join:
+        prepare_joiner(directory, _new_raft_id())
+    elif not is_new and is_locked(directory):
+        check_unlock_key(directory, unlock_key or b"")
+    elif not is_new:
+        unlock_key = None  # the state is not locked, so the key is obsolete
+    if options.force_new_cluster and not is_new:
+        removed = force_new_cluster(directory, unlock_key=unlock_key)
+        _log.warning("cluster.recovered", removed=[member.node_id for member in removed])
+
+    def make_engine(machine: StateMachine, observer: Observer) -> ConsensusEngine:
+        return ReplicatedEngine(directory, machine, transport=transport, observer=observer, unlock_key=unlock_key)
+
+    return PreparedState(make_engine, initial_objects, unlock_key)
+
+
+def _new_raft_id() -> int:
+    return random.SystemRandom().getrandbits(63) or 1
+
+
+def _own_member(options: StartupOptions) -> Member:
+    return Member(raft_id=_new_raft_id(), node_id=options.node_id, address=options.address)
+
+
+def _initial_objects(bootstrap: Path | None, *, is_new: bool) -> StoreChanges | None:
+    # A restarted manager gets the same arguments, but orchd deletes the file once the cluster exists.
+    if bootstrap is None or not (is_new or bootstrap.exists()):
+        return None
+    return read_initial_objects(bootstrap)
+
+
+def _unlock_key(file: Path | None) -> bytes | None:
+    """Reads and deletes the unlock key file, if there is one.
+
+    Raises:
+        InvalidArgument: the file does not contain a valid key.
+    """
+    if file is None or not file.exists():
+        return None
+    try:
+        text = file.read_text(encoding="utf-8")
+    finally:
+        file.unlink(missing_ok=True)
+    return parse_key(text)

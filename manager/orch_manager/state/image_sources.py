@@ -1,0 +1,51 @@
+"""Tracks which nodes are trusted to resolve an image name.
+
+A compromised worker can report any image under any name and with any timestamp. The only trusted nodes are therefore
+managers, and workers on which a user chose to build, load, import or pull the image.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from orch_manager.store.store import Store
+from orch_manager.store.transaction import Transaction
+from orch_model.access.image_scope import ImageScope, repository_of
+from orch_proto.node_pb2 import ImageSummary, RelayCall
+from orch_proto.objects_pb2 import Node
+from orch_proto.specs_pb2 import NodeRole
+
+#: The suffix that marks an entry in `Node.image_sources` as a stack prefix rather than a repository.
+_ANY: Final = "*"
+_ENTRIES_MAX: Final = 256
+
+
+async def record_source(store: Store, node_id: str, call: RelayCall) -> None:
+    """Records the image names that a user's call authorises a worker to assign."""
+    if call.HasField("image_build") or call.HasField("image_load"):
+        entry = call.stack_prefix + _ANY  # only the node sees the names
+    elif call.stack_prefix:
+        entry = call.stack_prefix + _ANY if call.HasField("image_import") else ""
+    else:
+        entry = repository_of(call.image_pull.reference or call.image_import.reference).rstrip(_ANY)[:255]
+    node = store.get(Node, node_id)
+    if not entry or node is None or node.role == NodeRole.NODE_ROLE_MANAGER or entry in node.image_sources:
+        return
+
+    def write(transaction: Transaction) -> None:
+        edited = transaction.edit(Node, node_id)
+        edited.image_sources[:] = [*edited.image_sources, entry][-_ENTRIES_MAX:]
+        transaction.update(edited)
+
+    await store.update(write, reason="record image source")
+
+
+def mark_unconfirmed(node: Node, reference: str, image: ImageSummary) -> None:
+    """Marks a node's response as unconfirmed and clears its tag time, unless the node is trusted for that name."""
+    image.node_hostname = node.description.hostname
+    image.unconfirmed = node.role != NodeRole.NODE_ROLE_MANAGER and not any(
+        ImageScope(entry[:-1]).refusal(reference) is None if entry.endswith(_ANY) else entry == repository_of(reference)
+        for entry in node.image_sources
+    )
+    if image.unconfirmed:
+        image.tagged_at_unix_ms = 0

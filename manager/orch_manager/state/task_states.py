@@ -1,0 +1,194 @@
+"""Task and node state predicates, shared so that all control loops interpret states in the same way."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Final
+
+from orch_model.services.modes import Slot, is_job
+from orch_proto.objects_pb2 import Cluster, Node, NodeState, NodeStopReason, Service, Task
+from orch_proto.specs_pb2 import NodeAvailability, ServiceSpec, TaskSpec
+from orch_proto.types_pb2 import TaskState
+
+State = TaskState
+
+NEW: Final = State.TASK_STATE_NEW
+PENDING: Final = State.TASK_STATE_PENDING
+ASSIGNED: Final = State.TASK_STATE_ASSIGNED
+READY: Final = State.TASK_STATE_READY
+STARTING: Final = State.TASK_STATE_STARTING
+RUNNING: Final = State.TASK_STATE_RUNNING
+COMPLETE: Final = State.TASK_STATE_COMPLETE
+SHUTDOWN: Final = State.TASK_STATE_SHUTDOWN
+FAILED: Final = State.TASK_STATE_FAILED
+REJECTED: Final = State.TASK_STATE_REJECTED
+REMOVE: Final = State.TASK_STATE_REMOVE
+ORPHANED: Final = State.TASK_STATE_ORPHANED
+
+_NAMES: Final = {value: name.removeprefix("TASK_STATE_").lower() for name, value in State.items()}
+
+
+def state_name(state: State.ValueType) -> str:
+    """Returns the name used in messages, labels and filters, such as "running"."""
+    return _NAMES.get(state, str(state))
+
+
+def should_run(task: Task) -> bool:
+    """Returns whether the task's desired state is RUNNING or an earlier one."""
+    return task.desired_state <= RUNNING
+
+
+def is_terminal(task: Task) -> bool:
+    """Returns whether the task's observed state is terminal."""
+    return task.status.state > RUNNING
+
+
+def networks_of(task: Task) -> set[str]:
+    """Returns the IDs of a task's networks. After an update, they may differ from those of its service."""
+    return set() if is_terminal(task) else {attachment.network_id for attachment in task.networks}
+
+
+def holds_resources(task: Task) -> bool:
+    """Returns whether the task is assigned to a node and has not finished."""
+    return task.status.state >= ASSIGNED and not is_terminal(task)
+
+
+def is_stopped(task: Task) -> bool:
+    """Returns whether the task has finished or was never assigned to a node."""
+    return is_terminal(task) or task.status.state < ASSIGNED
+
+
+def has_failed(task: Task) -> bool:
+    """Returns whether the task failed or was rejected."""
+    return task.status.state in (FAILED, REJECTED)
+
+
+def is_completed_job(task: Task) -> bool:
+    """Returns whether the task belongs to a job and has completed."""
+    return task.status.state == COMPLETE and task.HasField("job_iteration")
+
+
+def set_message(task: Task, message: str) -> None:
+    """Sets the status message. Task lists show it until the task is assigned to a node."""
+    task.status.message = message
+    task.status.notice = message if task.status.state <= PENDING else ""
+
+
+def set_status(task: Task, state: State.ValueType, message: str, *, now_ms: int, term: int, error: str = "") -> None:
+    """Sets a status on behalf of the manager. The task must be an editable copy."""
+    task.status.state = state
+    task.status.timestamp_unix_ms = now_ms
+    set_message(task, message)
+    task.status.error = error
+    task.status.ClearField("unschedulable")
+    task.status.term = term
+    task.status.applied_by = "manager"
+
+
+def node_is_up(node: Node | None) -> bool:
+    """Returns whether the node exists and is not marked down."""
+    return node is not None and node.status.state != NodeState.NODE_STATE_DOWN
+
+
+def stop_phrase(reason: NodeStopReason.ValueType, *, is_down: bool) -> str:
+    """Returns why a node stops all its tasks, as the rest of a sentence that starts with its name."""
+    if reason == NodeStopReason.NODE_STOP_REASON_LEAVE:
+        return "left the cluster" if is_down else "is leaving the cluster"
+    return "was shut down" if is_down else "is shutting down"
+
+
+def unschedulable_reason(node: Node) -> str:
+    """Returns why the node accepts no new tasks, or an empty string."""
+    if node.status.state != NodeState.NODE_STATE_READY:
+        return "not ready"
+    if node.spec.availability == NodeAvailability.NODE_AVAILABILITY_PAUSE:
+        return "paused"
+    if node.spec.availability == NodeAvailability.NODE_AVAILABILITY_DRAIN:
+        return "drained"
+    if node.description.stop_reason:
+        return "shutting down"
+    return ", ".join(node.description.problems)
+
+
+def comparable_spec(spec: TaskSpec) -> bytes:
+    """Serialises a spec for comparison, without the fields that only the manager acts on."""
+    stripped = TaskSpec()
+    stripped.CopyFrom(spec)
+    stripped.ClearField("placement")
+    if "@" in spec.container.image_digest and spec.placement.platforms:
+        # they select the image from a multi-platform index
+        stripped.placement.platforms.extend(spec.placement.platforms)
+    stripped.ClearField("disconnect_grace_ms")
+    return stripped.SerializeToString(deterministic=True)
+
+
+def needs_new_tasks(old: ServiceSpec, new: ServiceSpec) -> bool:
+    """Returns whether tasks created from `old` are outdated under `new`.
+
+    The task template and published ports matter. Placement, replicas, labels and the update configuration do not
+    (SwarmKit: manager/orchestrator/update/updater.go, isTaskDirty).
+    """
+    if comparable_spec(old.task) != comparable_spec(new.task):
+        return True
+    return [port.SerializeToString() for port in old.endpoint.ports] != [
+        port.SerializeToString() for port in new.endpoint.ports
+    ] or old.endpoint.mode != new.endpoint.mode
+
+
+def only_limits_differ(old: ServiceSpec, new: ServiceSpec) -> bool:
+    """Returns whether tasks created from `old` only need new resource limits to match `new`."""
+    stripped = []
+    for spec in (old, new):
+        copied = ServiceSpec()
+        copied.CopyFrom(spec)
+        copied.task.resources.ClearField("limits")
+        if not copied.task.resources.ByteSize():
+            copied.task.ClearField("resources")
+        stripped.append(copied)
+    return needs_new_tasks(old, new) and not needs_new_tasks(*stripped)
+
+
+def awaits_limits(task: Task) -> bool:
+    """Returns whether the node has yet to report the result of a limits change."""
+    return bool(task.limits_version) and task.status.limits.version != task.limits_version
+
+
+def limits_error(task: Task) -> str:
+    """Returns why the node could not apply the task's new limits, or an empty string."""
+    return task.status.limits.error if task.limits_version and not awaits_limits(task) else ""
+
+
+def newest(tasks: Iterable[Task]) -> Task | None:
+    """Returns the most recently created task."""
+    return max(
+        tasks,
+        key=lambda task: (task.meta.created_at_unix_ms or 1 << 62, task.meta.version_index, task.id),
+        default=None,
+    )
+
+
+def new_task(service: Service, slot: Slot, *, task_id: str, now_ms: int, term: int) -> Task:
+    """Returns a NEW task for a slot, with the service's current spec and desired state RUNNING."""
+    task = Task(
+        id=task_id,
+        spec=service.spec.task,
+        spec_version=service.spec_version,
+        service_id=service.id,
+        slot=slot if isinstance(slot, int) else 0,
+        node_id=slot if isinstance(slot, str) else "",
+        service_name=service.spec.annotations.name,
+        service_labels=service.spec.annotations.labels,
+        desired_state=RUNNING,
+        stack_id=service.stack_id,
+        job_iteration=service.spec_version if is_job(service) else None,
+    )
+    set_status(task, NEW, "created", now_ms=now_ms, term=term)
+    task.status.notice = ""
+    return task
+
+
+def history_limit(cluster: Cluster | None, default: int) -> int:
+    """Returns how many old tasks to keep per slot. A negative number keeps all."""
+    if cluster is not None and cluster.spec.orchestration.HasField("task_history_limit"):
+        return cluster.spec.orchestration.task_history_limit
+    return default

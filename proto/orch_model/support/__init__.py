@@ -1,1 +1,0 @@
-"""Helpers that all processes share, such as logging, durable files and batching."""

@@ -1,1 +1,0 @@
-"""Sequences of calls that the command line and the gateway share."""

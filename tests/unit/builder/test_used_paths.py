@@ -1,0 +1,48 @@
+"""Only the copied part of a named build context is sent to the node."""
+
+from pathlib import Path
+
+import pytest
+
+from orch_cli.builds.listing import list_directory
+from orch_cli.builds.used_paths import UsedPaths, copied_patterns
+
+
+def test_sources_of_plain_copy_lines_are_found() -> None:
+    """Flags, continuation lines, comments and other contexts do not change which sources are found."""
+    text = "FROM scratch\ncopy --link --from=Lib a \\\n# note\n b/*.so /x/\nCOPY --from=lib2 c /\nCOPY --from=lib d /\n"
+    assert copied_patterns(text, "lib") == ["a", "b/*.so", "d"]
+
+
+@pytest.mark.parametrize(
+    "line",
+    [
+        "FROM lib",
+        "FROM $BASE",
+        "COPY --from=$NAME b /",
+        'COPY --from="lib" b /',
+        "COPY --from=lib $FILE /",
+        'COPY --from=lib ["b c", "/"]',
+        "COPY --from=lib --parents **/b /",
+        "RUN --mount=from=lib,target=/x true",
+        "ONBUILD COPY --from=lib b /",
+    ],
+)
+def test_any_other_use_selects_the_whole_context(line: str) -> None:
+    """Nothing is left out if the Dockerfile may read the context in another way."""
+    assert copied_patterns(f"FROM scratch\nCOPY --from=lib a /\n{line}\n", "lib") is None
+
+
+def test_matches_are_listed_with_their_links_and_contents(tmp_path: Path) -> None:
+    """The listing has the matches, their contents and their link targets, and links never leave the context."""
+    for name in ("real/a.so.1", "real/unused", "tree/deep/file", "unused/file"):
+        (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
+        (tmp_path / name).touch()
+    for name, target in {"lib": "/real", "real/a.so": "../../real/a.so.1", "out": "/etc"}.items():
+        (tmp_path / name).symlink_to(target)
+    directory = str(tmp_path)
+    listed = {
+        entry[0] for entry in list_directory(directory, None, UsedPaths(directory, ["lib/*.so", "/tree/", "out/*"]))
+    }
+    assert listed == {"lib", "out", "real", "real/a.so", "real/a.so.1", "tree", "tree/deep", "tree/deep/file"}
+    assert len(list_directory(directory, None, UsedPaths(directory, ["."]))) == len(list_directory(directory, None))
