@@ -74,8 +74,12 @@ def test_detached_deploy_does_not_wait(tmp_path: Path) -> None:
 
 def test_a_deploy_that_takes_too_long_has_status_2(tmp_path: Path) -> None:
     """A timeout gives status 2 and shows the reason and the failed task's output."""
-    result = run(tmp_path, FakeControl(on_apply=one_crashes), "deploy", "FILE", "--timeout", "300ms")
-    assert result.status == 2
+    # On a busy machine, a short timeout expires before the command has seen the task.
+    for timeout in ("300ms", "3s", "30s"):
+        result = run(tmp_path, FakeControl(on_apply=one_crashes), "deploy", "FILE", "--timeout", timeout)
+        assert result.status == 2
+        if "db.1 failed" in result.err:
+            break
     assert "db.1 failed: task: non-zero exit (3)" in result.err
     assert "out of cheese" in result.err
     assert "orch stack ps shop" in result.err

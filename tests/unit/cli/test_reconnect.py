@@ -28,28 +28,37 @@ class FreezingControl(FakeControl):
 
     frozen = False
 
+    def __init__(self, monkeypatch: pytest.MonkeyPatch, **fields: Any) -> None:
+        super().__init__(**fields)
+        self._monkeypatch = monkeypatch
+
+    def freeze(self) -> None:
+        """Stops answering. Only now may probes time out quickly."""
+        self.frozen = True
+        self._monkeypatch.setattr(failover, "PROBE_TIMEOUT_S", 0.01)
+
     async def List(self, request: Any, context: Any) -> Any:  # noqa: N802
         if self.frozen:
             await asyncio.Event().wait()
         return await super().List(request, context)
 
     async def RemoveStack(self, request: Any, context: Any) -> Any:  # noqa: N802
-        self.frozen = True
+        self.freeze()
         await self.List(request, context)
 
     async def Watch(self, request: Any, context: Any) -> AsyncIterator[Any]:  # noqa: N802
         await asyncio.gather(*self.running)
         async for event in super().Watch(request, context):
             if not self.frozen:
-                self.frozen = event.action == WATCH_ACTION_SNAPSHOT_END
+                if event.action == WATCH_ACTION_SNAPSHOT_END:
+                    self.freeze()
                 yield event
 
 
 def test_a_frozen_manager_does_not_confirm_a_deploy(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """All tasks ran when the manager last spoke, but the deploy reports the lost contact and not success."""
-    monkeypatch.setattr(failover, "PROBE_TIMEOUT_S", 0.3)
     monkeypatch.setattr(reconnect, "RECONNECT_S", 0)
-    result = run(tmp_path, FreezingControl(on_apply=all_run), "deploy", "FILE")
+    result = run(tmp_path, FreezingControl(monkeypatch, on_apply=all_run), "deploy", "FILE")
     assert result.status == 1
     assert "lost contact with the manager" in result.err
     assert "the current state is unknown" in result.err
@@ -63,14 +72,13 @@ def test_reads_move_to_another_manager_and_writes_are_not_repeated(
 
     async def scenario() -> None:
         async with (
-            serving(tmp_path, FreezingControl()),
+            serving(tmp_path, FreezingControl(monkeypatch)),
             unix_channel(tmp_path / "dead") as dead,
             unix_channel(tmp_path / "manager.sock") as alive,
         ):
             channel: Any = failover.FailoverChannel({"dead": dead, "alive": alive}, stale=False)
             stub: Any = ControlStub(channel)
             assert len((await stub.List(ListRequest(kind=OBJECT_KIND_NODE))).objects) == 1
-            monkeypatch.setattr(failover, "PROBE_TIMEOUT_S", 0.01)
             with pytest.raises(OutcomeUnknown, match="lost contact with the manager at alive"):
                 await stub.RemoveStack(RemoveStackRequest(name="shop"))
 
