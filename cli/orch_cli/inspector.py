@@ -20,7 +20,7 @@ from orch_docker.images import image_document
 from orch_docker.networks import network_document
 from orch_docker.nodes import node_document
 from orch_docker.secrets_configs import data_document
-from orch_docker.services import service_document, task_document
+from orch_docker.service_to_docker import service_document, task_document
 from orch_docker.volumes import volume_document
 from orch_model.templates.placeholders import NodeFacts, container_id, slot_name, task_name
 from orch_proto import types_pb2 as types

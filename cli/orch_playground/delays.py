@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 import subprocess
 import sys
 from collections.abc import Mapping
@@ -13,6 +12,7 @@ from orch_playground.faults import Delay
 from orch_playground.layout import Layout
 from orch_playground.processes import in_network_namespace, kill_until_gone
 from orch_rpc.errors import FailedPrecondition, InvalidArgument
+from orch_support.units import parse_duration_ns
 
 _KILL_TIMEOUT_S: Final = 5.0
 _MAX_DELAY_MS: Final = 60_000.0
@@ -27,8 +27,10 @@ def parse_milliseconds(text: str) -> float:
     Raises:
         InvalidArgument: The duration is invalid or longer than a minute.
     """
-    match = re.fullmatch(r"(\d+(?:\.\d+)?)(ms|s)?", text)
-    value = float(match[1]) * (1000 if match[2] == "s" else 1) if match else -1.0
+    try:
+        value = parse_duration_ns(f"{text}ms" if text[-1:].isdigit() else text) / 1_000_000
+    except ValueError:
+        value = -1.0
     if not 0 <= value <= _MAX_DELAY_MS:
         raise InvalidArgument(
             f"cannot delay packets by {text!r}",

@@ -10,7 +10,7 @@ from typing import Final
 from orch_docker import fields
 from orch_docker.documents import Document, Json
 from orch_docker.networks import LOCAL_NETWORKS
-from orch_docker.service_specs import read_service_spec
+from orch_docker.service_from_docker import read_service_spec
 from orch_model.volumes.short_syntax import parse_volume
 from orch_proto import defaults
 from orch_proto import types_pb2 as types

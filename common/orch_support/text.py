@@ -43,19 +43,6 @@ def format_duration(seconds: float) -> str:
     return f"{days // 365} years"
 
 
-def parse_size(text: str) -> int:
-    """Converts a size such as ``10m`` to bytes.
-
-    Raises:
-        ValueError: the text is not a valid size.
-    """
-    units = {"b": 1, "k": 1 << 10, "m": 1 << 20, "g": 1 << 30}
-    digits, unit = (text[:-1], text[-1].lower()) if text[-1:].isalpha() else (text, "b")
-    if unit not in units or not digits.replace(".", "", 1).isdecimal():
-        raise ValueError(f"{text!r} is not a valid size; use a number followed by k, m or g")
-    return int(float(digits) * units[unit])
-
-
 def parse_boolean(text: str) -> bool:
     """Parses a Boolean as Docker's flags do. Raises `ValueError` for anything else."""
     if text.lower() not in ("1", "t", "true", "0", "f", "false"):

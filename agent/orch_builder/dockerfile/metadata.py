@@ -10,14 +10,12 @@ from orch_builder.errors import DockerfileError
 from orch_images.model import HealthCheck, ImageConfig
 from orch_model.builds.expand import ExpansionError, expand
 from orch_support.text import is_decimal
+from orch_support.units import parse_duration_ms
 
 DEFAULT_SHELL = ("/bin/sh", "-c")
 #: The size limit for the environment, which the kernel also restricts. The same limit applies separately to the labels.
 SETTINGS_CHARACTERS_MAX = 1024 * 1024
 _PORT = re.compile(r"(\d{1,5})(?:-(\d{1,5}))?(?:/(tcp|udp|sctp))?\Z", re.IGNORECASE)
-_DURATION = re.compile(r"(?:\d+(?:\.\d+)?(?:ns|us|ms|s|m|h))+\Z")
-_DURATION_PART = re.compile(r"(\d+(?:\.\d+)?)(ns|us|ms|s|m|h)")
-_UNIT_S = {"ns": 1e-9, "us": 1e-6, "ms": 1e-3, "s": 1.0, "m": 60.0, "h": 3600.0}
 _HEALTH_FLAGS = {
     "interval": "interval_s",
     "timeout": "timeout_s",
@@ -167,7 +165,7 @@ def _healthcheck(config: ImageConfig, instruction: Instruction, _word: _Word, fa
     json_form = json_list(rest)
     test = ("CMD", *json_form) if json_form else ("CMD-SHELL", rest)
     times = {
-        _HEALTH_FLAGS[flag]: duration_s(text, flag, fail)
+        _HEALTH_FLAGS[flag]: _health_time_s(text, flag, fail)
         for flag, text in instruction.flags.items()
         if flag != "retries"
     }
@@ -177,11 +175,11 @@ def _healthcheck(config: ImageConfig, instruction: Instruction, _word: _Word, fa
     return replace(config, healthcheck=HealthCheck(test=test, retries=int(retries) if retries else None, **times))
 
 
-def duration_s(text: str, flag: str, fail: Fail) -> float:
-    """Parses a duration such as 1m30s into seconds."""
-    if not _DURATION.match(text):
-        raise fail(f"HEALTHCHECK --{flag}={text} is not a duration; write 30s, 1m30s or 500ms")
-    return sum(float(number) * _UNIT_S[unit] for number, unit in _DURATION_PART.findall(text))
+def _health_time_s(text: str, flag: str, fail: Fail) -> float:
+    try:
+        return parse_duration_ms(text) / 1000
+    except ValueError:
+        raise fail(f"HEALTHCHECK --{flag}={text} is not a duration; write 30s, 1m30s or 500ms") from None
 
 
 _APPLIERS: Mapping[str, Callable[[ImageConfig, Instruction, _Word, Fail], ImageConfig]] = {

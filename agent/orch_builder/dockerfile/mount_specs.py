@@ -10,6 +10,7 @@ from dataclasses import dataclass
 
 from orch_builder.dockerfile.parser import Instruction
 from orch_builder.errors import DockerfileError
+from orch_support.units import parse_size_bytes
 
 _ALIASES = {"dst": "target", "destination": "target", "src": "source", "readonly": "ro", "readwrite": "rw"}
 _KEYS = {
@@ -20,7 +21,6 @@ _KEYS = {
     "ssh": frozenset({"type", "target", "id", "required", "mode", "uid", "gid"}),
 }
 _SHARING = ("shared", "private", "locked")
-_SIZES = {"b": 1, "k": 1 << 10, "m": 1 << 20, "g": 1 << 30}
 MOUNTS_MAX = 50
 
 Fail = Callable[[str], DockerfileError]
@@ -167,10 +167,10 @@ def _number(text: str, name: str, fail: Fail) -> int:
 
 
 def _size(text: str, fail: Fail) -> int:
-    number, unit = (text[:-1], text[-1].lower()) if text[-1:].isalpha() else (text, "b")
-    if not number.isdecimal() or not number.isascii() or len(number) > 15 or unit not in _SIZES:
-        raise fail(f"--mount: size={text} is not a size such as 64m")
-    return int(number) * _SIZES[unit]
+    try:
+        return parse_size_bytes(text)
+    except ValueError:
+        raise fail(f"--mount: size={text} is not a size such as 64m") from None
 
 
 def _one_of(text: str, name: str, fail: Fail) -> str:

@@ -16,9 +16,9 @@ from orch_cli.errors import EXIT_OK, UsageError
 from orch_cli.handler import CommandHandler
 from orch_cli.output.escaping import escape, escape_except_colours, escape_line
 from orch_cli.reconnect import read_logs
-from orch_compose.syntax.units import parse_duration_ms
 from orch_proto.control_pb2 import LogsRequest
 from orch_proto.node_pb2 import LogLine, LogsOptions
+from orch_support.units import parse_duration_ms
 
 _TIME = re.compile(r"\d{4}-\d\d-\d\d(?:T\d\d:\d\d(?::\d\d(?:\.\d+)?)?(?:Z|[+-]\d\d:?\d\d)?)?")
 _COLOURS = (36, 33, 32, 35, 34, 96, 93, 92, 95, 94)

@@ -12,10 +12,10 @@ from orch_cli.handler import CommandHandler
 from orch_cli.output.listing import Listing, add_list_options, print_listing
 from orch_cli.output.units import format_memory
 from orch_cli.queries import CALL_TIMEOUT_S
-from orch_compose.syntax.units import parse_size_bytes
 from orch_proto.control_pb2 import ClusterInfoRequest, ClusterInfoResponse, Spec, UpdateRequest
 from orch_proto.specs_pb2 import Quota
 from orch_proto.types_pb2 import OBJECT_KIND_CLUSTER
+from orch_support.units import parse_size_bytes
 
 if TYPE_CHECKING:
     from orch_proto.control_pb2_grpc import ControlAsyncStub

@@ -10,7 +10,7 @@ from typing import Any, Final, NamedTuple
 
 from orch_cli.errors import UsageError
 from orch_compose.syntax.short_forms import parse_ports
-from orch_compose.syntax.units import parse_nano_cpus, parse_size_bytes
+from orch_support.units import parse_nano_cpus, parse_size_bytes
 
 
 class _RunOption(NamedTuple):

@@ -11,7 +11,6 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field, replace
 from typing import Final
 
-from orch_cli.legacy_status import upgraded
 from orch_cli.output.tasks import state_name, task_name
 from orch_model.services.job_completions import SlotState, current_run
 from orch_model.services.modes import Slot, desired_tasks, is_global, is_job, slot_of
@@ -246,8 +245,7 @@ def _is_verified(task: Task) -> bool:
 def is_unplaced(task: Task) -> bool:
     """Returns whether the scheduler found no node for a task, and no stopping task is about to make room."""
     status = task.status
-    unschedulable = upgraded(status).unschedulable
-    return status.state == TaskState.TASK_STATE_PENDING and (unschedulable or bool(status.error))
+    return status.state == TaskState.TASK_STATE_PENDING and (status.unschedulable or bool(status.error))
 
 
 def _main_reason(service: Service, live: list[Task], ended: list[Task]) -> tuple[str, str]:

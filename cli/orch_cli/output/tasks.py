@@ -6,7 +6,6 @@ import time
 from collections.abc import Iterable, Mapping
 from typing import Final
 
-from orch_cli.legacy_status import upgraded
 from orch_cli.output.listing import Listing, natural_key, short_id, truncate
 from orch_cli.output.units import format_ago
 from orch_model.services.modes import Slot, slot_of
@@ -58,7 +57,7 @@ def current_state(task: Task, node: Node | None, now_ms: int) -> str:
     """Formats the CURRENT STATE column, such as ``Running 2 minutes ago`` or ``Disconnected 5 seconds ago``."""
     if node is not None and is_disconnected(task, node):
         return f"Disconnected {format_ago(node.status.since_unix_ms, now_ms)}".rstrip()
-    paused = task.status.state == TaskState.TASK_STATE_RUNNING and upgraded(task.status).paused
+    paused = task.status.state == TaskState.TASK_STATE_RUNNING and task.status.paused
     word = f"{state_name(task.status.state).capitalize()}{' (paused)' if paused else ''}"
     return f"{word} {format_ago(task.status.timestamp_unix_ms, now_ms)}".rstrip()
 
@@ -72,7 +71,7 @@ def task_reason(task: Task, node: Node | None = None, now_ms: int = 0) -> str:
         if task.desired_state > TaskState.TASK_STATE_RUNNING or left_ms <= 0:
             return seen
         return f"{seen}; waiting up to {format_duration(left_ms / 1000)}".lower()
-    return status.error or upgraded(status).notice
+    return status.error or status.notice
 
 
 def _last_failures(tasks: Iterable[Task]) -> dict[tuple[str, Slot], Task]:

@@ -11,7 +11,8 @@ from orch_cli.service_flags.table import CONTAINER, FLAGS, ServiceFlag
 from orch_cli.service_flags.values import JsonObject, capability, locate
 from orch_docker.documents import Document, InvalidDocumentError
 from orch_docker.networks import LOCAL_NETWORKS
-from orch_docker.service_specs import read_service_spec, service_spec_document
+from orch_docker.service_from_docker import read_service_spec
+from orch_docker.service_to_docker import service_spec_document
 from orch_proto.objects_pb2 import Network
 from orch_proto.specs_pb2 import ServiceSpec
 

@@ -8,7 +8,8 @@ from operator import itemgetter
 from typing import Any, Final, NamedTuple
 
 from orch_cli.service_flags import values
-from orch_compose.syntax.units import parse_nano_cpus, parse_size_bytes, split_command
+from orch_compose.syntax.short_forms import split_command
+from orch_support.units import parse_nano_cpus, parse_size_bytes
 
 
 class FlagType(NamedTuple):

@@ -11,8 +11,8 @@ from typing import Any, Final
 from orch_compose.syntax.dotenv import EnvFileError, parse_raw_env_file
 from orch_compose.syntax.encoding import decode
 from orch_compose.syntax.short_forms import parse_extra_host, parse_ports
-from orch_compose.syntax.units import parse_duration_ms, parse_size_bytes
 from orch_support.text import parse_boolean
+from orch_support.units import parse_duration_ms, parse_size_bytes
 
 JsonObject = dict[str, Any]
 #: Maps each long-syntax key and its aliases to a field path and a parser.

@@ -6,7 +6,7 @@ from collections.abc import Mapping
 
 from orch_compose.syntax.encoding import valid_text
 from orch_compose.syntax.nodes import ListNode, ScalarNode, describe
-from orch_compose.syntax.units import split_command
+from orch_compose.syntax.short_forms import split_command
 from orch_compose.syntax.view import MappingView
 from orch_proto.types_pb2 import Hook
 

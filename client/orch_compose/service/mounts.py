@@ -10,7 +10,6 @@ from typing import Final
 from orch_compose.project import Definition, Project
 from orch_compose.syntax.nodes import MapNode, Node, ScalarNode
 from orch_compose.syntax.short_forms import SECRETS_DIRECTORY
-from orch_compose.syntax.units import parse_size_bytes
 from orch_compose.syntax.view import MappingView, variable_hint
 from orch_model.volumes.short_syntax import PROPAGATIONS, parse_volume
 from orch_proto.types_pb2 import (
@@ -28,6 +27,7 @@ from orch_proto.types_pb2 import (
     VolumeOptions,
 )
 from orch_support.text import did_you_mean
+from orch_support.units import parse_size_bytes
 
 _VOLUME_NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.-]*")
 _TMPFS_FLAGS: Final = frozenset(

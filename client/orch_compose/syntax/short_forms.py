@@ -1,4 +1,4 @@
-"""Parses the short syntax of ports and host entries.
+"""Parses the short syntax of ports, host entries and commands.
 
 The parsers take plain strings and raise ``ValueError`` with a user-facing message.
 """
@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import ipaddress
 import re
+import shlex
 from typing import Final, NamedTuple
 
 MAX_PORTS: Final = 1024  # per range; each port becomes a rule on every node
@@ -124,3 +125,14 @@ def parse_host_address(text: str) -> str:
     if text == "host-gateway":
         return text
     return parse_ip_address(text[1:-1] if text.startswith("[") and text.endswith("]") else text)
+
+
+def split_command(text: str) -> list[str]:
+    """Splits a command using POSIX shell quoting. ``#``, ``|`` and ``>`` have no special meaning."""
+    lexer = shlex.shlex(text, posix=True, punctuation_chars=False)
+    lexer.whitespace_split = True
+    lexer.commenters = ""
+    try:
+        return list(lexer)
+    except ValueError as error:
+        raise ValueError(f"cannot split it into arguments ({str(error).lower()})") from error

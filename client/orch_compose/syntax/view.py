@@ -8,8 +8,8 @@ from typing import Final
 
 from orch_compose.syntax.nodes import ListNode, MapNode, Mark, Node, ScalarNode, describe, is_null
 from orch_compose.syntax.report import Report
-from orch_compose.syntax.units import MAX_INT64, parse_duration_ms, parse_nano_cpus, parse_size_bytes
 from orch_support.text import did_you_mean
+from orch_support.units import MAX_INT64, parse_duration_ms, parse_nano_cpus, parse_size_bytes
 
 _TRUE_WORDS: Final = frozenset({"true", "yes", "on", "y", "1"})
 _FALSE_WORDS: Final = frozenset({"false", "no", "off", "n", "0"})

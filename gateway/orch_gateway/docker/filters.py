@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import json
 import re
 import time
@@ -13,23 +14,21 @@ from typing import Final
 from orch_model.prune_filters import has_label
 from orch_proto.node_pb2 import PruneFilter
 from orch_rpc.errors import InvalidArgument
+from orch_support.units import parse_duration_ms
 
 _MAX_PATTERN_LENGTH: Final = 256
 #: For all name filters of a request together.
 _MAX_PATTERN_COST: Final = 512
 _REPETITION_COST: Final = 32
-_UNIT_MS: Final = {"h": 3_600_000, "ms": 1, "m": 60_000, "s": 1000}
 _NUMBER: Final = r"[0-9]{1,11}(?:\.[0-9]{1,9})?"
-_DURATION_PART: Final = f"({_NUMBER})({'|'.join(_UNIT_MS)})"
 
 
 def _unix_ms(text: str) -> int:
     """Parses Unix seconds, an RFC 3339 time, or a duration before now."""
     if re.fullmatch(_NUMBER, text):
         return int(float(text) * 1000)
-    if re.fullmatch(f"(?:{_DURATION_PART}){{1,4}}", text):
-        ago_ms = sum(float(number) * _UNIT_MS[unit] for number, unit in re.findall(_DURATION_PART, text))
-        return int(time.time() * 1000 - ago_ms)
+    with contextlib.suppress(ValueError):
+        return int(time.time() * 1000) - parse_duration_ms(text)
     try:
         return int(datetime.fromisoformat(text).timestamp() * 1000)
     except (ValueError, OverflowError):

@@ -31,9 +31,8 @@ async def all_run(fake: FakeControl) -> AsyncIterator[None]:
 async def nothing_fits(fake: FakeControl) -> AsyncIterator[None]:
     for service in fake.services():
         for slot in range(1, service.spec.mode.replicated.replicas + 1):
-            fake.set_task(
-                service, slot, TaskState.TASK_STATE_PENDING, message="no suitable node (insufficient memory on 1 node)"
-            )
+            why = "no suitable node (insufficient memory on 1 node)"
+            fake.set_task(service, slot, TaskState.TASK_STATE_PENDING, message=why, notice=why, unschedulable=True)
     yield
 
 

@@ -140,7 +140,7 @@ def test_a_running_update_is_waited_for() -> None:
 def test_unplaced_only_if_no_missing_task_has_a_node() -> None:
     """A service is unplaced only if none of its missing tasks has a node."""
     service = make_service()
-    waiting = make_task(service, 2, PENDING, message=NO_NODE)
+    waiting = make_task(service, 2, PENDING, message=NO_NODE, notice=NO_NODE, unschedulable=True)
     stuck = evaluate_service(service, [make_task(service, 1, RUNNING), waiting])
     assert (stuck.verdict, stuck.reason) == (ServiceConvergence.UNPLACED, f"web.2: {NO_NODE}")
     assert evaluate_service(service, [make_task(service, 1, STARTING), waiting]).verdict is ServiceConvergence.WORKING

@@ -15,9 +15,3 @@ def test_columns_come_from_fields() -> None:
     """The wording of the message does not affect the state or the notice."""
     assert columns(message="a; b", notice="no limit", paused=True) == ("Running (paused)", "no limit")
     assert columns(message="paused", notice="") == ("Running", "")
-
-
-def test_status_from_an_older_version() -> None:
-    """A status without the fields still shows pauses and warnings."""
-    assert columns(message="paused") == ("Running (paused)", "")
-    assert columns(message="started; no limit") == ("Running", "no limit")

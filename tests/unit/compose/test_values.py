@@ -10,9 +10,9 @@ from hypothesis import strategies as st
 
 from orch_compose.service.deploy import check_constraint
 from orch_compose.syntax.dotenv import EnvFileError, parse_env_file, parse_raw_env_file
-from orch_compose.syntax.short_forms import parse_extra_host, parse_ports
-from orch_compose.syntax.units import parse_duration_ms, parse_nano_cpus, parse_size_bytes, split_command
+from orch_compose.syntax.short_forms import parse_extra_host, parse_ports, split_command
 from orch_model.volumes.short_syntax import parse_volume
+from orch_support.units import parse_duration_ms, parse_nano_cpus, parse_size_bytes
 
 MIB = 1024 * 1024
 

@@ -28,7 +28,7 @@ from orch_runtime.config.seccomp_profile import UNCONFINED, Host, read_profile, 
 from orch_runtime.errors import InvalidConfig
 from orch_runtime.plan import LogOptions
 from orch_runtime.signals import signal_number
-from orch_support.text import parse_size
+from orch_support.units import parse_size_bytes
 
 CPU_PERIOD_US = 100_000
 _UNLIMITED = (1 << 64) - 1
@@ -265,7 +265,7 @@ def log_options(task: objects.Task, path: Path) -> LogOptions | None:
     size = driver.options.get("max-size", "")
     count = driver.options.get("max-file", "")
     try:
-        max_size_bytes = parse_size(size) if size else defaults.LOG_MAX_SIZE_BYTES
+        max_size_bytes = parse_size_bytes(size) if size else defaults.LOG_MAX_SIZE_BYTES
         max_files = int(count) if count else defaults.LOG_MAX_FILES
     except (ValueError, OverflowError) as error:
         raise TaskFailure(f"log options: {error}", types.FAILURE_REASON_START) from error

@@ -15,7 +15,6 @@ from orch_cli.handler import CommandHandler
 from orch_cli.output.units import format_time
 from orch_cli.queries import CALL_TIMEOUT_S, note
 from orch_cli.reconnect import retrying
-from orch_compose.syntax.units import parse_duration_ms
 from orch_proto import ca_pb2 as ca
 from orch_proto.ca_pb2 import (
     ROOT_PHASE_DROPPING,
@@ -28,6 +27,7 @@ from orch_proto.ca_pb2 import (
 )
 from orch_rpc.addresses import parse_address
 from orch_rpc.certificates import new_key, new_request
+from orch_support.units import parse_duration_ms
 
 if TYPE_CHECKING:
     from orch_proto.ca_pb2_grpc import CAAsyncStub

@@ -10,9 +10,9 @@ from orch_cli.connection import calling, control
 from orch_cli.errors import EXIT_OK, UsageError
 from orch_cli.handler import CommandHandler
 from orch_cli.queries import CALL_TIMEOUT_S
-from orch_compose.syntax.units import parse_duration_ms
 from orch_proto.control_pb2 import ClusterInfoRequest, Spec, UpdateRequest
 from orch_proto.types_pb2 import OBJECT_KIND_CLUSTER
+from orch_support.units import parse_duration_ms
 
 
 def _duration_ms(text: str) -> int:

@@ -20,9 +20,9 @@ from orch_cli.builds.ssh import read_agents
 from orch_cli.connection import control
 from orch_cli.errors import EXIT_OK, CliError, UsageError
 from orch_compose.syntax.short_forms import parse_extra_host
-from orch_compose.syntax.units import parse_size_bytes
 from orch_model.builds.session import DOCKERFILE_BYTES_MAX
 from orch_model.builds.spec import IMAGE, Build, is_remote
+from orch_support.units import parse_size_bytes
 
 _SECRET_BYTES = 500 * 1024
 _SECRETS_BYTES = 2 * 1024 * 1024

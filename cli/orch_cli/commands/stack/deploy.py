@@ -39,7 +39,6 @@ from orch_cli.output.units import format_elapsed
 from orch_compose.loader import LoadedStack, load_stack
 from orch_compose.stack_name import NameSource
 from orch_compose.syntax.report import ComposeError
-from orch_compose.syntax.units import parse_duration_ms
 from orch_model.limits import stack_size_problems
 from orch_model.services.modes import JOB_MODES
 from orch_proto import defaults
@@ -57,6 +56,7 @@ from orch_proto.control_pb2 import (
 from orch_proto.node_pb2 import LogsOptions
 from orch_proto.types_pb2 import ObjectKind
 from orch_rpc.errors import InvalidArgument, OrchError, OutcomeUnknown, Unavailable
+from orch_support.units import parse_duration_ms
 
 if TYPE_CHECKING:
     from orch_proto.control_pb2_grpc import ControlAsyncStub

@@ -11,8 +11,8 @@ from typing import Final
 
 from aiohttp import web
 
-from orch_docker.service_specs import read_service_spec
-from orch_docker.services import service_document, service_status_document
+from orch_docker.service_from_docker import read_service_spec
+from orch_docker.service_to_docker import service_document, service_status_document
 from orch_gateway.docker.filters import Filters
 from orch_gateway.docker.polling import MIRRORS, find, polled
 from orch_gateway.docker.registry_auth import service_credentials

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from orch_docker.services import desired_state_name, task_document
+from orch_docker.service_to_docker import desired_state_name, task_document
 from orch_gateway.docker.filters import Filters
 from orch_gateway.docker.polling import find, polled
 from orch_gateway.docker.routing import ApiRequest, ApiRoute

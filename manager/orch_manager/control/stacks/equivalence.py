@@ -14,7 +14,7 @@ from orch_model.volumes.drivers import is_local_driver
 from orch_proto import defaults
 from orch_proto import types_pb2 as types
 from orch_proto.specs_pb2 import ContainerSpec, ServiceSpec
-from orch_support.text import parse_size
+from orch_support.units import parse_size_bytes
 
 _CONTAINER_PARTS: Final = ("stop_signal", "cap_add", "cap_drop", "ulimits", "hosts", "mounts", "secrets", "configs")
 _TASK_PARTS: Final = ("container", "resources", "restart", "placement", "log_driver", "networks")
@@ -63,7 +63,7 @@ def _canonical(original: ServiceSpec) -> ServiceSpec:
     _drop_defaults(spec.task.log_driver, name=defaults.LOG_DRIVER)
     if size := spec.task.log_driver.options.get("max-size"):
         with suppress(ValueError, OverflowError):
-            spec.task.log_driver.options["max-size"] = str(parse_size(size))
+            spec.task.log_driver.options["max-size"] = str(parse_size_bytes(size))
     for network in spec.task.networks:
         network.aliases[:] = sorted(set(network.aliases))
     _drop_defaults(spec.endpoint, mode=types.ENDPOINT_MODE_VIP)

@@ -2,18 +2,21 @@
 
 from __future__ import annotations
 
+import copy
 from collections.abc import Mapping, Sequence
 
 from orch_docker.documents import Json, object_header, omit_empty, timestamp_ms
 from orch_docker.fields import write_fields
-from orch_docker.networks import swarm_network_document
-from orch_docker.service_fields import ENDPOINT, GENERIC_RESOURCE, PORT_STATUS, PORTS
-from orch_docker.service_specs import service_spec_document, task_spec_document
+from orch_docker.networks import LOCAL_NETWORKS, swarm_network_document
+from orch_docker.service_fields import ENDPOINT, GENERIC_RESOURCE, PORT_STATUS, PORTS, SERVICE, TASK
 from orch_model.services.job_completions import SlotState, count_slots
-from orch_model.services.modes import concurrent_tasks, desired_tasks, is_global, is_job
+from orch_model.services.modes import JOB_MODES, concurrent_tasks, desired_tasks, is_global, is_job, monitor_ms
+from orch_proto import defaults
 from orch_proto.objects_pb2 import Network, Service, Task
+from orch_proto.specs_pb2 import ServiceSpec, TaskSpec
 from orch_proto.types_pb2 import (
     PUBLISH_MODE_HOST,
+    RESTART_CONDITION_ANY,
     TASK_STATE_COMPLETE,
     TASK_STATE_PENDING,
     TASK_STATE_RUNNING,
@@ -52,6 +55,37 @@ def service_document(service: Service, networks: Mapping[str, Network], *, inser
             "LastExecution": timestamp_ms(started_ms),
         }
     return document
+
+
+def service_spec_document(spec: ServiceSpec, *, insert_defaults: bool = False) -> Json:
+    """Returns a spec in Docker's format. `insert_defaults` adds the policies that apply where the spec has none."""
+    document = write_fields(SERVICE, with_defaults(spec) if insert_defaults else spec)
+    document["TaskTemplate"] |= _predefined_network(spec.task)
+    return {"Name": spec.annotations.name, "Labels": dict(sorted(spec.annotations.labels.items())), **document}
+
+
+def task_spec_document(spec: TaskSpec) -> Json:
+    """Returns a task's spec in Docker's format."""
+    return write_fields(TASK, spec) | _predefined_network(spec)
+
+
+def _predefined_network(task: TaskSpec) -> Json:
+    network = LOCAL_NETWORKS.get(task.container.namespaces.network)
+    return {"Networks": [{"Target": network.id}]} if network and not task.networks else {}
+
+
+def with_defaults(original: ServiceSpec) -> ServiceSpec:
+    """Returns a copy of a spec with the policies that apply where it has none."""
+    spec = copy.deepcopy(original)
+    container, restart = spec.task.container, spec.task.restart
+    if not container.HasField("stop_grace_ms"):
+        container.stop_grace_ms = defaults.STOP_GRACE_MS
+    restart.condition = restart.condition or RESTART_CONDITION_ANY
+    if not restart.HasField("delay_ms"):
+        restart.delay_ms = defaults.RESTART_DELAY_MS
+    for config in () if spec.mode.WhichOneof("mode") in JOB_MODES else (spec.update, spec.rollback):
+        config.monitor_ms = monitor_ms(config) or 1  # Docker would read 0 as its default
+    return spec
 
 
 def service_status_document(service: Service, tasks: Sequence[Task]) -> Json:

@@ -1,16 +1,16 @@
-"""Parses durations, sizes, CPU counts and commands in the notation of Compose and Docker.
+"""Parses durations, sizes and CPU counts in the notation of Compose and Docker.
 
 The parsers raise ``ValueError`` with a user-facing message.
 """
 
 from __future__ import annotations
 
+import math
 import re
-import shlex
 from decimal import Decimal, InvalidOperation
 from typing import Final
 
-_DURATION_PART = re.compile(r"(\d+(?:\.\d*)?|\.\d+)(ns|us|µs|μs|ms|s|m|h|d|w)")
+_DURATION_PART = re.compile(r"(\d+(?:\.\d*)?|\.\d+)(ns|us|µs|μs|ms|s|m|h|d|w)", re.ASCII)
 _NANOSECONDS: Final = {
     "ns": 1,
     "us": 1_000,
@@ -23,13 +23,13 @@ _NANOSECONDS: Final = {
     "d": 86_400_000_000_000,
     "w": 604_800_000_000_000,
 }
-_SIZE = re.compile(r"(\d+(?:\.\d+)?|\.\d+) ?([kmgtpKMGTP]?)(?:[iI]?[bB])?")
+_SIZE = re.compile(r"(\d+(?:\.\d+)?|\.\d+) ?([kmgtpKMGTP]?)(?:[iI]?[bB])?", re.ASCII)
 _POWERS: Final = {"": 0, "k": 1, "m": 2, "g": 3, "t": 4, "p": 5}
 MAX_INT64: Final = 2**63 - 1
 
 
-def parse_duration_ms(text: str) -> int:
-    """Converts ``1m30s``, ``1.5s`` or ``1d`` to milliseconds. A non-zero duration is at least 1 ms."""
+def parse_duration_ns(text: str) -> int:
+    """Converts ``1m30s``, ``1.5s`` or ``1d`` to nanoseconds, rounding up."""
     if text == "0":
         return 0
     if text.startswith("-"):
@@ -44,10 +44,15 @@ def parse_duration_ms(text: str) -> int:
         position = match.end()
     if position == 0 or position != len(text):
         raise ValueError("a duration needs a number and a unit for each part, such as 10s, 1m30s, 500ms, 2h")
-    milliseconds = int(total / 1_000_000)
-    if milliseconds > MAX_INT64 // 1_000_000:
+    if total > MAX_INT64:
         raise ValueError("the duration is too long")
-    return milliseconds if milliseconds or not total else 1
+    return math.ceil(total)
+
+
+def parse_duration_ms(text: str) -> int:
+    """Converts a duration to whole milliseconds. A non-zero duration is at least 1 ms."""
+    nanoseconds = parse_duration_ns(text)
+    return max(nanoseconds // 1_000_000, 1) if nanoseconds else 0
 
 
 def parse_size_bytes(text: str) -> int:
@@ -77,14 +82,3 @@ def parse_nano_cpus(text: str) -> int:
     if nano > MAX_INT64:
         raise ValueError("the CPU count is too large")
     return nano
-
-
-def split_command(text: str) -> list[str]:
-    """Splits a command using POSIX shell quoting. ``#``, ``|`` and ``>`` have no special meaning."""
-    lexer = shlex.shlex(text, posix=True, punctuation_chars=False)
-    lexer.whitespace_split = True
-    lexer.commenters = ""
-    try:
-        return list(lexer)
-    except ValueError as error:
-        raise ValueError(f"cannot split it into arguments ({str(error).lower()})") from error

@@ -1,4 +1,4 @@
-"""Converts service specs to and from Docker's format, preserving the fields that it cannot express."""
+"""Turns a Docker service into orch's, preserving the stored fields that Docker's format cannot express."""
 
 from __future__ import annotations
 
@@ -6,36 +6,23 @@ import copy
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Final
 
-from orch_docker.documents import Document, Json
-from orch_docker.fields import read_fields, write_fields
+from orch_docker.documents import Document
+from orch_docker.fields import read_fields
 from orch_docker.merging import apply_changes
 from orch_docker.networks import INGRESS, LOCAL_NETWORKS
 from orch_docker.service_fields import SERVICE, TASK
+from orch_docker.service_to_docker import service_spec_document, with_defaults
 from orch_model.labels import IMAGE_LABEL
 from orch_model.nodes import NODE_ATTRIBUTES
-from orch_model.services.modes import JOB_MODES, monitor_ms
 from orch_proto import defaults
 from orch_proto.objects_pb2 import Network
 from orch_proto.specs_pb2 import ServiceSpec, TaskSpec
-from orch_proto.types_pb2 import RESTART_CONDITION_ANY
 
 _PREDEFINED: Final = {
     reference: network.spec.annotations.name
     for network in (INGRESS, *LOCAL_NETWORKS.values())
     for reference in (network.id, network.spec.annotations.name)
 }
-
-
-def service_spec_document(spec: ServiceSpec, *, insert_defaults: bool = False) -> Json:
-    """Returns a spec in Docker's format. `insert_defaults` adds the policies that apply where the spec has none."""
-    document = write_fields(SERVICE, _with_defaults(spec) if insert_defaults else spec)
-    document["TaskTemplate"] |= _predefined_network(spec.task)
-    return {"Name": spec.annotations.name, "Labels": dict(sorted(spec.annotations.labels.items())), **document}
-
-
-def task_spec_document(spec: TaskSpec) -> Json:
-    """Returns a task's spec in Docker's format."""
-    return write_fields(TASK, spec) | _predefined_network(spec)
 
 
 def read_service_spec(
@@ -58,7 +45,7 @@ def read_service_spec(
         _mark_image_platforms(sent, ServiceSpec())
         return sent, warnings
     # A client that has read the spec with defaults sends them back. That is not a change.
-    document = service_spec_document(stored, insert_defaults=sent == _with_defaults(sent))
+    document = service_spec_document(stored, insert_defaults=sent == with_defaults(sent))
     seen = _parse(Document(document), network_ids)
     sent.annotations.name = sent.annotations.name or stored.annotations.name
     spec = copy.deepcopy(stored)
@@ -106,24 +93,6 @@ def _parse(body: Document, network_ids: Mapping[str, str]) -> ServiceSpec:
                 raise body.error("Networks", f"the network {name} cannot be combined with others")
             spec.task.container.namespaces.network = name
             del attachments[:]
-    return spec
-
-
-def _predefined_network(task: TaskSpec) -> Json:
-    network = LOCAL_NETWORKS.get(task.container.namespaces.network)
-    return {"Networks": [{"Target": network.id}]} if network and not task.networks else {}
-
-
-def _with_defaults(original: ServiceSpec) -> ServiceSpec:
-    spec = copy.deepcopy(original)
-    container, restart = spec.task.container, spec.task.restart
-    if not container.HasField("stop_grace_ms"):
-        container.stop_grace_ms = defaults.STOP_GRACE_MS
-    restart.condition = restart.condition or RESTART_CONDITION_ANY
-    if not restart.HasField("delay_ms"):
-        restart.delay_ms = defaults.RESTART_DELAY_MS
-    for config in () if spec.mode.WhichOneof("mode") in JOB_MODES else (spec.update, spec.rollback):
-        config.monitor_ms = monitor_ms(config) or 1  # Docker would read 0 as its default
     return spec
 
 
