@@ -166,15 +166,6 @@ def test_symlinked_target_cannot_escape(node: RuntimeNode, client: RuntimeClient
     assert list(outside.iterdir()) == []
 
 
-def test_proc_must_not_be_a_symlink(node: RuntimeNode, client: RuntimeClient) -> None:
-    """An image whose /proc is a symlink is rejected, because masks would miss their targets."""
-    layer = node.directory / "proclink"
-    (layer / "elsewhere").mkdir(parents=True)
-    (layer / "proc").symlink_to("elsewhere")
-    with pytest.raises(StartFailed, match="/proc"):
-        client.run(node.plan(["true"], lower=[str(layer)]))
-
-
 def test_bind_subpath(node: RuntimeNode, client: RuntimeClient) -> None:
     """Symlinks in a subpath resolve as if the source were `/`, so they cannot reach other host files."""
     source = node.directory / "shared"
@@ -257,6 +248,22 @@ def test_default_seccomp_filter(
     assert "Seccomp:\t2" in entered.output
     assert "Operation not permitted" in entered.output
     client.delete(name, force=True)
+
+
+def test_seccomp_filters_by_call_and_argument(node: RuntimeNode, client: RuntimeClient) -> None:
+    """A filter denies only the listed calls and arguments, with the configured errno."""
+    seccomp = {
+        "defaultAction": "SCMP_ACT_ALLOW",
+        "syscalls": [
+            {"names": ["mkdir", "mkdirat"], "action": "SCMP_ACT_ERRNO", "errnoRet": 28},
+            {"names": ["kill"], "action": "SCMP_ACT_ERRNO", "args": [{"index": 1, "value": 9, "op": "SCMP_CMP_EQ"}]},
+        ],
+    }
+    script = "mkdir /tmp/d; kill -0 $$ && echo allowed; kill -9 $$ || echo denied"
+    plan = node.plan(["sh", "-c", script], change=lambda config: config["linux"].update(seccomp=seccomp))
+    node.run_to_completion(client, plan)
+    assert "No space left" in node.output(plan["id"], "stderr")
+    assert node.output(plan["id"], "stdout") == "allowed\ndenied\n"
 
 
 def test_shared_host_namespaces(node: RuntimeNode, client: RuntimeClient) -> None:

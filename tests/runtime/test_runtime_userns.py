@@ -25,6 +25,23 @@ def plan(node: RuntimeNode, script: str, source: Path, *options: str, user: str 
     return node.plan(["sh", "-c", script], change=change, user=user)
 
 
+def test_root_is_mapped_and_has_its_devices(node: RuntimeNode, client: RuntimeClient) -> None:
+    """Root maps to the configured host user. It gets its host name, devices and their owners, but cannot call mknod."""
+    maps = [{"containerID": 0, "hostID": 100000, "size": 65536}]
+    device = {"path": "/dev/own", "type": "c", "major": 1, "minor": 5, "uid": 7, "gid": 8}
+
+    def change(config: dict[str, Any]) -> None:
+        config["linux"]["namespaces"].append({"type": "user"})
+        config["linux"].update(uidMappings=maps, gidMappings=maps, devices=[device])
+
+    script = """
+    cat /proc/self/uid_map; id -u; hostname; stat -c %u:%g:%t:%T /dev/own
+    echo x > /dev/null && echo written; mknod /dev/y c 1 3 2>/dev/null || echo denied
+    """
+    _, output = node.run_to_completion(client, node.plan(["sh", "-c", script], change=change))
+    assert output.split() == ["0", "100000", "65536", "0", "box", "7:8:1:5", "written", "denied"]
+
+
 def test_root_owns_only_idmapped_mounts(node: RuntimeNode, client: RuntimeClient, tmp_path: Path) -> None:
     """A leaked directory owned by the host's root is inaccessible. An idmapped mount preserves IDs on disk."""
     script = "touch /mnt/file && chown 7:8 /mnt/file"

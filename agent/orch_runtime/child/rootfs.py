@@ -18,7 +18,7 @@ TYPE_CHECKING = False
 if TYPE_CHECKING:
     from orch_runtime.plan import MountPlan, Plan, RootfsPlan
 
-_STRICT_TARGETS = ("/proc", "/sys")
+_STRICT_TARGETS = ("/proc", "/sys", "/dev")
 
 
 def _overlay_by_path(rootfs: RootfsPlan, base: str) -> int:

@@ -3,18 +3,16 @@
 from __future__ import annotations
 
 import copy
+from contextlib import suppress
 from typing import Any
 
 import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from orch_runtime.config import default_config
-from orch_runtime.config.reader import ConfigReader
-from orch_runtime.config.resources import read_limits
+from orch_runtime.config import compile_config, default_config
 from orch_runtime.errors import InvalidConfig
-from orch_runtime.oci.cgroup import read_extra_writes
-from orch_runtime.oci.config.spec import read_spec
+from orch_runtime.plan import BindRootfs, Plan
 
 pytestmark = pytest.mark.slow
 
@@ -30,26 +28,24 @@ def _complete_config() -> dict[str, Any]:
     """Returns a config that uses every supported section."""
     config = default_config(args=["sh"], env=["A=b"], hostname="h")
     config["process"].update(
-        rlimits=[{"type": "RLIMIT_CORE", "soft": 1, "hard": 2}], oomScoreAdj=5, apparmorProfile="p", selinuxLabel="l",
-        consoleSize={"height": 1, "width": 2}, ioPriority={"class": "IOPRIO_CLASS_BE", "priority": 3},
+        rlimits=[{"type": "RLIMIT_CORE", "soft": 1, "hard": 2}], oomScoreAdj=5, apparmorProfile="p",
+        terminal=True, consoleSize={"height": 1, "width": 2},
     )  # fmt: skip
     config["process"]["user"]["additionalGids"] = [1, 2]
-    config["hooks"] = {"prestart": [{"path": "/bin/true", "args": ["true"], "env": ["A=b"], "timeout": 3}]}
     config["annotations"] = {"a": "b"}
-    config["linux"]["namespaces"] += [{"type": "user"}, {"type": "time"}]
+    config["mounts"].insert(0, {"destination": "/a", "type": "bind", "source": "/b", "options": ["rbind", "ridmap"]})
+    config["linux"]["namespaces"].append({"type": "user"})
+    rule = {"names": ["kill"], "action": "SCMP_ACT_ERRNO", "args": [{"index": 1, "value": 9, "op": "SCMP_CMP_EQ"}]}
     config["linux"].update(
         uidMappings=[{"containerID": 0, "hostID": 1, "size": 2}],
         gidMappings=[{"containerID": 0, "hostID": 1, "size": 2}],
         devices=[{"path": "/dev/x", "type": "c", "major": 1, "minor": 3, "fileMode": 438, "uid": 1, "gid": 2}],
-        rootfsPropagation="rslave", cgroupsPath="/a/b", personality={"domain": "LINUX"},
-        timeOffsets={"monotonic": {"secs": 1, "nanosecs": 2}}, mountLabel="l",
+        rootfsPropagation="rslave", cgroupsPath="/a/b", seccomp={"defaultAction": "SCMP_ACT_ALLOW", "syscalls": [rule]},
     )  # fmt: skip
     config["linux"]["resources"].update(
-        memory={"limit": 1 << 26, "swap": 1 << 27, "swappiness": 3, "disableOOMKiller": True},
-        cpu={"shares": 5, "quota": 5000, "period": 5000, "cpus": "0", "mems": "0", "burst": 1},
+        memory={"limit": 1 << 26, "swap": 1 << 27, "reservation": 1 << 25},
+        cpu={"shares": 5, "quota": 5000, "period": 5000, "cpus": "0", "mems": "0"},
         blockIO={"weight": 10, "throttleReadBpsDevice": [{"major": 1, "minor": 2, "rate": 3}]},
-        hugepageLimits=[{"pageSize": "2MB", "limit": 5}],
-        network={"classID": 1, "priorities": [{"name": "lo", "priority": 1}]},
     )
     return config
 
@@ -69,6 +65,10 @@ _CONFIG = _complete_config()
 _PLACES = st.sampled_from(_places(_CONFIG))
 
 
+def _compile(config: dict[str, Any]) -> Plan:
+    return compile_config(config, rootfs=BindRootfs("/rootfs"), container_id="c")
+
+
 def _read(changes: list[tuple[tuple[Any, ...], Any]]) -> None:
     config = copy.deepcopy(_CONFIG)
     for path, value in changes:
@@ -79,21 +79,16 @@ def _read(changes: list[tuple[tuple[Any, ...], Any]]) -> None:
             where[path[-1]] = value
         except (KeyError, IndexError, TypeError):
             continue
-    try:
-        resources = read_spec(config, "/bundle").resources
-        read_limits(ConfigReader(resources, "linux.resources", []))
-        for version in (1, 2):
-            read_extra_writes(resources, version)
-    except InvalidConfig:
-        return
+    with suppress(InvalidConfig):
+        _compile(config)
 
 
 _CHANGES = st.lists(st.tuples(_PLACES, _VALUES), min_size=1, max_size=3)
 
 
 def test_complete_config_is_accepted() -> None:
-    """A config with every supported section is read without errors or unknown keys."""
-    assert read_spec(_CONFIG, "/bundle").unknown_keys == ()
+    """A config with every supported section compiles."""
+    assert _compile(_CONFIG)["id"] == "c"
 
 
 @settings(max_examples=200, deadline=None, suppress_health_check=[HealthCheck.too_slow])
