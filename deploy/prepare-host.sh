@@ -127,7 +127,7 @@ if [ "${1:-}" = --packages-only ]; then python=$(find_python); else python=$(fin
 if [ "${1:-}" = --packages-only ]; then exit; fi
 
 # The stamp covers every input of .venv. It is written last, so an interrupted installation is redone.
-stamp="$python $("$python" -c 'import sys; print(sys.version)') $(cat pyproject.toml requirements-dev.lock agent/orch-runtime | sha256sum) $PWD"
+stamp="$python $("$python" -c 'import sys; print(sys.version)') $(cat pyproject.toml requirements-dev.lock | sha256sum) $PWD"
 if [ "$(cat "$venv/orch-stamp" 2>/dev/null)" != "$stamp" ]; then
   say "creating $venv (with $python)"
   if [ "$(resolve_python "$venv/bin/python")" != "$python" ] || ! "$venv/bin/python" -c 'import pip' 2>/dev/null; then

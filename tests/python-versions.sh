@@ -11,12 +11,12 @@ unset PYTHONDONTWRITEBYTECODE
 
 oldest=3.11
 newest=3.15
-# What depends most on the interpreter: system calls, forks, launchers, argparse, and all daemons working together.
+# What depends most on the interpreter: system calls, forks, argparse, and all daemons working together.
 selection=(
   tests/unit/runtime
   tests/unit/playground
   tests/unit/cli
-  tests/runtime/test_oci_command.py
+  tests/runtime/test_runtime_escapes.py
   tests/cluster/test_hello.py
   tests/cluster/test_stack.py::test_a_killed_task_is_replaced_in_its_slot
 )

@@ -1,7 +1,4 @@
-"""Linux primitives that the runtime and the network share: system calls, an epoll loop and the descriptor store.
-
-`KernelError` is defined here because a module of its own would add an import to every container start.
-"""
+"""Linux primitives that the runtime and the network share: system calls, an epoll loop and the descriptor store."""
 
 import os
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import errno
 import os
 import struct
+from ctypes import addressof, c_int, c_uint, c_void_p, create_string_buffer, get_errno
 
 from orch_kernel import KernelError, calls
 
@@ -16,24 +17,24 @@ _ATTACH_CGROUP_DEVICE = 6
 _ALLOW_MULTI = 2
 _MAX_PROGRAMS = 64
 
-_bpf = calls.syscall(calls.c_int, calls.c_void_p, calls.c_uint)
+_bpf = calls.syscall(c_int, c_void_p, c_uint)
 
 
 def _call(command: int, name: str, attributes: bytes) -> tuple[int, bytes]:
-    buffer = calls.create_string_buffer(attributes, len(attributes))
-    result = int(_bpf(_SYS_BPF, command, calls.addressof(buffer), len(attributes)))
+    buffer = create_string_buffer(attributes, len(attributes))
+    result = int(_bpf(_SYS_BPF, command, addressof(buffer), len(attributes)))
     if result < 0:
-        number = calls.get_errno()
+        number = get_errno()
         hint = "(needs CAP_BPF or CAP_SYS_ADMIN in the initial user namespace)" if number == errno.EPERM else ""
         raise KernelError(f"bpf {name}", number, hint)
     return result, buffer.raw
 
 
 def _load(program: bytes) -> int:
-    code = calls.create_string_buffer(program, len(program))
-    licence = calls.create_string_buffer(b"Apache-2.0", 16)
+    code = create_string_buffer(program, len(program))
+    licence = create_string_buffer(b"Apache-2.0", 16)
     attributes = struct.pack(
-        "=IIQQIIQII", _TYPE_CGROUP_DEVICE, len(program) // 8, calls.addressof(code), calls.addressof(licence),
+        "=IIQQIIQII", _TYPE_CGROUP_DEVICE, len(program) // 8, addressof(code), addressof(licence),
         0, 0, 0, 0, 0,
     )  # fmt: skip
     return _call(_PROG_LOAD, "load device rules", attributes)[0]
@@ -41,8 +42,8 @@ def _load(program: bytes) -> int:
 
 def _attached(group_fd: int) -> list[int]:
     """Returns the IDs of the device programs that are attached directly to the cgroup."""
-    ids = calls.create_string_buffer(b"", 4 * _MAX_PROGRAMS)
-    attributes = struct.pack("=IIIIQII", group_fd, _ATTACH_CGROUP_DEVICE, 0, 0, calls.addressof(ids), _MAX_PROGRAMS, 0)
+    ids = create_string_buffer(b"", 4 * _MAX_PROGRAMS)
+    attributes = struct.pack("=IIIIQII", group_fd, _ATTACH_CGROUP_DEVICE, 0, 0, addressof(ids), _MAX_PROGRAMS, 0)
     _, response = _call(_PROG_QUERY, "query device rules", attributes)
     count = struct.unpack_from("=I", response, 24)[0]
     return list(struct.unpack_from(f"={count}I", ids.raw))

@@ -6,20 +6,11 @@ kernel has them. The replacements here have the same results and raise the same 
 
 from __future__ import annotations
 
-import _signal  # type: ignore[import-not-found]  # the C module: `signal` is slow to import
 import os
+import signal
+from ctypes import c_char_p, c_int, c_uint, c_void_p, get_errno
 
-from orch_kernel.calls import (
-    SYS_PIDFD_OPEN,
-    SYS_PIDFD_SEND_SIGNAL,
-    c_char_p,
-    c_int,
-    c_uint,
-    c_void_p,
-    function,
-    get_errno,
-    syscall,
-)
+from orch_kernel.calls import SYS_PIDFD_OPEN, SYS_PIDFD_SEND_SIGNAL, function, syscall
 
 #: The ID type for waitid(2), from include/uapi/linux/wait.h.
 P_PIDFD = 3
@@ -43,8 +34,8 @@ def pidfd_send_signal(pidfd: int, number: int) -> None:
     Raises:
         ProcessLookupError: The process has been reaped.
     """
-    if hasattr(_signal, "pidfd_send_signal"):
-        _signal.pidfd_send_signal(pidfd, number)
+    if hasattr(signal, "pidfd_send_signal"):
+        signal.pidfd_send_signal(pidfd, number)
     else:
         _checked(syscall(c_int, c_int, c_void_p, c_uint)(SYS_PIDFD_SEND_SIGNAL, pidfd, number, None, 0))
 

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import os
+from ctypes import c_char_p, c_int, c_uint
 
-from orch_kernel.calls import c_char_p, c_int, c_uint, function, raise_errno
+from orch_kernel.calls import function, raise_errno
 
 _IN_MOVED_TO, _IN_DELETE = 0x80, 0x200
 _init = function("inotify_init1", c_int)

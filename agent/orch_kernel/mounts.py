@@ -6,6 +6,7 @@ import errno
 import os
 import stat
 import struct
+from ctypes import addressof, c_char_p, c_int, c_size_t, c_uint, c_ulong, c_void_p, create_string_buffer, get_errno
 
 from orch_kernel import KernelError
 from orch_kernel.calls import (
@@ -17,16 +18,7 @@ from orch_kernel.calls import (
     SYS_OPEN_TREE,
     SYS_OPENAT2,
     SYS_PIVOT_ROOT,
-    addressof,
-    c_char_p,
-    c_int,
-    c_size_t,
-    c_uint,
-    c_ulong,
-    c_void_p,
-    create_string_buffer,
     function,
-    get_errno,
     raise_errno,
     syscall,
 )
@@ -56,9 +48,6 @@ FSCONFIG_SET_STRING = 1
 FSCONFIG_CMD_CREATE = 6
 
 MOUNT_ATTR_RDONLY = 1
-MOUNT_ATTR_NOSUID = 2
-MOUNT_ATTR_NODEV = 4
-MOUNT_ATTR_NOEXEC = 8
 _MOUNT_ATTR_IDMAP = 0x00100000
 
 RESOLVE_NO_XDEV = 1
@@ -73,7 +62,6 @@ PROC_SUPER_MAGIC = 0x9FA0
 _mount = function("mount", c_char_p, c_char_p, c_char_p, c_ulong, c_char_p)
 _umount2 = function("umount2", c_char_p, c_int)
 _statfs = function("statfs", c_char_p, c_void_p)
-_fstatfs = function("fstatfs", c_int, c_void_p)
 _pivot_root = syscall(c_char_p, c_char_p)
 _openat2 = syscall(c_int, c_char_p, c_void_p, c_size_t)
 _open_tree = syscall(c_int, c_char_p, c_uint)
@@ -96,27 +84,22 @@ def unmount(target: str, flags: int = MNT_DETACH) -> None:
         raise_errno("umount", target)
 
 
-def pivot_root(new: str, put_old: str) -> None:
-    """Makes the mount `new` the root and moves the old root to `put_old`. Both may be `.`."""
-    if _pivot_root(SYS_PIVOT_ROOT, os.fsencode(new), os.fsencode(put_old)) < 0:
-        raise_errno("pivot_root")
-
-
 def pivot_root_here() -> None:
     """Makes the working directory, which must be a mount point, the root and detaches the old root."""
-    pivot_root(".", ".")
+    if _pivot_root(SYS_PIVOT_ROOT, b".", b".") < 0:
+        raise_errno("pivot_root")
     unmount(".")
     os.chdir("/")
 
 
-def open_in_root(root_fd: int, path: str, flags: int, mode: int = 0, *, resolve: int = 0) -> int:
+def open_in_root(root_fd: int, path: str, flags: int, *, resolve: int = 0) -> int:
     """Opens `path` as if `root_fd` were `/`, so that neither symlinks nor `..` can escape (RESOLVE_IN_ROOT).
 
     Raises:
         KernelError: openat2 failed.
     """
     how = create_string_buffer(
-        struct.pack("=3Q", flags | os.O_CLOEXEC, mode, RESOLVE_IN_ROOT | RESOLVE_NO_MAGICLINKS | resolve), 24
+        struct.pack("=3Q", flags | os.O_CLOEXEC, 0, RESOLVE_IN_ROOT | RESOLVE_NO_MAGICLINKS | resolve), 24
     )
     while True:
         fd = int(_openat2(SYS_OPENAT2, root_fd, os.fsencode(path), addressof(how), 24))
@@ -223,10 +206,10 @@ def move_mount_path(source: str, target_fd: int) -> None:
 
 
 def set_mount_attributes(
-    fd: int, attributes: int, *, clear: int = 0, propagation: int = 0, recursive: bool = False, name: str = ""
+    fd: int, attributes: int, *, propagation: int = 0, recursive: bool = False, name: str = ""
 ) -> None:
     """Changes the attributes and propagation of a mount (mount_setattr(2))."""
-    buffer = create_string_buffer(struct.pack("=4Q", attributes, clear, propagation, 0), 32)
+    buffer = create_string_buffer(struct.pack("=4Q", attributes, 0, propagation, 0), 32)
     flags = AT_EMPTY_PATH | (AT_RECURSIVE if recursive else 0)
     if _mount_setattr(SYS_MOUNT_SETATTR, fd, b"", flags, addressof(buffer), 32) < 0:
         raise_errno("mount_setattr", name)
@@ -279,33 +262,12 @@ def detached_filesystem(kind: str, options: list[tuple[str, str]], attributes: i
         os.close(context)
 
 
-def filesystem_magic(target: str | int) -> int:
-    """Returns the `f_type` of the file system at a path or descriptor."""
+def filesystem_magic(path: str) -> int:
+    """Returns the `f_type` of the file system at a path."""
     buffer = create_string_buffer(b"", 256)
-    if isinstance(target, int):
-        result = _fstatfs(target, addressof(buffer))
-    else:
-        result = _statfs(os.fsencode(target), addressof(buffer))
-    if result < 0:
-        raise_errno("statfs", str(target))
+    if _statfs(os.fsencode(path), addressof(buffer)) < 0:
+        raise_errno("statfs", path)
     return int(struct.unpack_from("=q", buffer.raw)[0])
-
-
-def open_proc(path: str) -> int:
-    """Opens a directory under /proc with O_PATH, such as `sys` or `.`, and verifies that it is on procfs.
-
-    A config or an image could mount something else there to redirect writes.
-
-    Raises:
-        KernelError: /proc is not procfs, or another mount covers the directory.
-    """
-    top = os.open("/proc", os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC)
-    try:
-        if filesystem_magic(top) != PROC_SUPER_MAGIC:
-            raise KernelError("open", errno.ENODEV, "/proc, which is not procfs")
-        return open_in_root(top, path, os.O_PATH | os.O_DIRECTORY, resolve=RESOLVE_NO_XDEV)
-    finally:
-        os.close(top)
 
 
 def write_proc(directory_fd: int, path: str, value: str) -> None:

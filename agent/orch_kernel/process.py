@@ -5,24 +5,10 @@ from __future__ import annotations
 import errno
 import fcntl
 import struct
+from ctypes import addressof, c_int, c_long, c_size_t, c_uint, c_ulong, c_void_p, create_string_buffer, get_errno
 
 from orch_kernel import KernelError
-from orch_kernel.calls import (
-    SYS_CLONE3,
-    SYS_CLOSE_RANGE,
-    addressof,
-    c_int,
-    c_long,
-    c_size_t,
-    c_uint,
-    c_ulong,
-    c_void_p,
-    create_string_buffer,
-    function,
-    get_errno,
-    raise_errno,
-    syscall,
-)
+from orch_kernel.calls import SYS_CLONE3, SYS_CLOSE_RANGE, function, raise_errno, syscall
 
 CLONE_NEWNS = 0x00020000
 CLONE_NEWCGROUP = 0x02000000
@@ -63,7 +49,6 @@ _capset = function("capset", c_void_p, c_void_p)
 _capget = function("capget", c_void_p, c_void_p)
 _setfsuid = function("setfsuid", c_uint)
 _setfsgid = function("setfsgid", c_uint)
-_personality = function("personality", c_ulong)
 _fallocate = function("fallocate", c_int, c_int, c_long, c_long)
 _tee = function("tee", c_int, c_int, c_size_t, c_uint, result=c_long)
 
@@ -114,12 +99,6 @@ def prctl(option: int, value: int = 0, value2: int = 0) -> None:
     """Calls prctl with up to two arguments."""
     if _prctl(option, value, value2, 0, 0) < 0:
         raise_errno("prctl", str(option))
-
-
-def set_personality(domain: int) -> None:
-    """Sets the execution domain of this process (personality(2))."""
-    if _personality(domain) < 0:
-        raise_errno("personality", hex(domain))
 
 
 def close_range(first: int, last: int = FD_MAX, flags: int = 0) -> None:

@@ -1,75 +1,231 @@
-"""The `orch-runtime` entry point, which dispatches to the OCI command line or the keeper's.
+"""The `orch-runtime` commands that start a keeper or talk to a running one.
 
-The keeper's command line handles keeper-only commands and any `--root` that contains a keeper's socket. Imports are
-deferred until this is decided, because they add to the start time of every container.
+The exit code is 0 on success, 1 on failure and 2 for a usage error. `exec` and a foreground `run` return the program's
+exit code.
 """
 
 from __future__ import annotations
 
-import gc
+import argparse
+import json
 import os
 import sys
+import time
+from collections.abc import Callable, Sequence
+from dataclasses import asdict
+from pathlib import Path
+from typing import Any
 
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Sequence
+from orch_kernel import KernelError
+from orch_runtime.client import RuntimeClient
+from orch_runtime.config import compile_config
+from orch_runtime.daemon import DEFAULT_POOL_SIZE, SOCKET_NAME, keeper_argv
+from orch_runtime.errors import InvalidConfig, RuntimeFailure, StartFailed
+from orch_runtime.plan import BindRootfs, Plan
+from orch_runtime.protocol import STATUS_EXITED, ContainerState
+from orch_runtime.signals import signal_number
 
-_KEEPER_COMMANDS = ("keeper", "stats", "version", "shutdown")
-_COMMANDS_THAT_ENTER_CONTAINERS = ("create", "run", "exec")
-_KEEPER_SOCKET = "runtime.sock"
-# By default Python collects garbage every 700 allocations. That costs 5% of a container start and frees nothing.
-_GC_THRESHOLD = 100_000
-_FLAGS_WITH_VALUE = ("--root", "--log", "--log-format", "--cgroup-manager", "--rootless", "--criu")
+DEFAULT_ROOT = "/run/orch/runtime"
+DEFAULT_CGROUP_PARENT = "/orch/runtime"
+_POLL_S = 0.01
 
 
-def _root_and_command(arguments: Sequence[str]) -> tuple[str, str]:
-    """Returns the value of `--root` (empty if absent) and the command name."""
-    root = ""
-    position = 0
-    while position < len(arguments):
-        argument = arguments[position]
-        if not argument.startswith("-"):
-            return root, argument
-        name, equals, value = argument.partition("=")
-        if name in _FLAGS_WITH_VALUE and not equals:
-            position += 1
-            value = arguments[position] if position < len(arguments) else ""
-        if name == "--root":
-            root = value
-        position += 1
-    return root, ""
+def _bundle_plan(arguments: argparse.Namespace) -> Plan:
+    bundle = Path(arguments.bundle).resolve()
+    path = bundle / "config.json"
+    try:
+        config = json.loads(path.read_text(encoding="utf-8"))
+    except OSError as error:
+        raise InvalidConfig(
+            str(path), f"{error.strerror}; --bundle must name a directory with config.json and a rootfs"
+        ) from error
+    except ValueError as error:
+        raise InvalidConfig(str(path), f"is not valid JSON: {error}") from error
+    root = config.get("root", {}).get("path", "rootfs") if isinstance(config, dict) else "rootfs"
+    return compile_config(
+        config,
+        rootfs=BindRootfs(str(bundle / root)),
+        container_id=arguments.id,
+        bundle=str(bundle),
+        init=arguments.init,
+    )
+
+
+def _oci_state(state: ContainerState) -> dict[str, Any]:
+    """Returns the state object of the OCI runtime specification (runtime.md, "State")."""
+    status = "stopped" if state.status == STATUS_EXITED else state.status
+    return {
+        "ociVersion": "1.2.0",
+        "id": state.id,
+        "status": status,
+        "pid": 0 if status == "stopped" else state.pid,
+        "bundle": state.bundle,
+        "annotations": state.annotations,
+    }
+
+
+def _write_pid_file(arguments: argparse.Namespace, state: ContainerState) -> None:
+    if arguments.pid_file:
+        Path(arguments.pid_file).write_text(str(state.pid), encoding="ascii")
+
+
+def _create(client: RuntimeClient, arguments: argparse.Namespace) -> int:
+    _write_pid_file(arguments, client.create(_bundle_plan(arguments), [0, 1, 2]))
+    return 0
+
+
+def _run(client: RuntimeClient, arguments: argparse.Namespace) -> int:
+    state = client.run(_bundle_plan(arguments), [0, 1, 2])
+    _write_pid_file(arguments, state)
+    for warning in state.warnings:
+        sys.stderr.write(f"orch-runtime: warning: {warning}\n")
+    if arguments.detach:
+        return 0
+    while state.status != STATUS_EXITED:
+        time.sleep(_POLL_S)
+        state = client.state(arguments.id)
+    client.delete(arguments.id)
+    return state.exit_code
+
+
+def _start(client: RuntimeClient, arguments: argparse.Namespace) -> int:
+    client.start(arguments.id)
+    return 0
+
+
+def _state(client: RuntimeClient, arguments: argparse.Namespace) -> int:
+    print(json.dumps(_oci_state(client.state(arguments.id)), indent=2))
+    return 0
+
+
+def _kill(client: RuntimeClient, arguments: argparse.Namespace) -> int:
+    client.kill(arguments.id, signal_number(arguments.signal), all_processes=arguments.all)
+    return 0
+
+
+def _delete(client: RuntimeClient, arguments: argparse.Namespace) -> int:
+    client.delete(arguments.id, force=arguments.force)
+    return 0
+
+
+def _exec(client: RuntimeClient, arguments: argparse.Namespace) -> int:
+    result = client.exec(
+        arguments.id,
+        arguments.args,
+        env=arguments.env,
+        cwd=arguments.cwd,
+        user=arguments.user,
+        timeout_ms=int(arguments.timeout * 1000),
+        max_output_bytes=1 << 20,
+    )
+    sys.stdout.write(result.output)
+    if result.timed_out:
+        sys.stderr.write(f"orch-runtime: killed after {arguments.timeout:g} s\n")
+    return result.exit_code
+
+
+def _list(client: RuntimeClient, arguments: argparse.Namespace) -> int:
+    states = client.list()
+    if arguments.format == "json":
+        print(json.dumps([asdict(state) for state in states]))
+        return 0
+    print(f"{'ID':<28} {'PID':>8} {'STATUS':<9} {'EXIT':>4}  BUNDLE")
+    for state in states:
+        code = str(state.exit_code) if state.status == STATUS_EXITED else ""
+        print(f"{state.id:<28} {state.pid:>8} {state.status:<9} {code:>4}  {state.bundle}")
+    return 0
+
+
+def _stats(client: RuntimeClient, arguments: argparse.Namespace) -> int:
+    print(json.dumps([asdict(stats) for stats in client.stats(arguments.ids or None)], indent=2))
+    return 0
+
+
+def _version(client: RuntimeClient, _arguments: argparse.Namespace) -> int:
+    print(json.dumps(dict(client.version()), indent=2))
+    return 0
+
+
+def _pause(client: RuntimeClient, arguments: argparse.Namespace) -> int:
+    client.pause(arguments.id)
+    return 0
+
+
+def _resume(client: RuntimeClient, arguments: argparse.Namespace) -> int:
+    client.resume(arguments.id)
+    return 0
+
+
+def _shutdown(client: RuntimeClient, arguments: argparse.Namespace) -> int:
+    client.shutdown(force=arguments.force)
+    return 0
+
+
+Command = Callable[[RuntimeClient, argparse.Namespace], int]
+
+
+def _parser() -> argparse.ArgumentParser:
+    parser = argparse.ArgumentParser(prog="orch-runtime", description="The container runtime of orch.")
+    parser.add_argument("--root", default=DEFAULT_ROOT, help=f"state directory of the keeper (default {DEFAULT_ROOT})")
+    commands = parser.add_subparsers(dest="command", required=True, metavar="COMMAND")
+
+    def add(name: str, command: Command | None, text: str, *, container: bool = True) -> argparse.ArgumentParser:
+        sub = commands.add_parser(name, help=text, description=text)
+        sub.set_defaults(call=command)
+        if container:
+            sub.add_argument("id", help="container id")
+        return sub
+
+    keeper = add("keeper", None, "run the keeper and its supervisor in the foreground", container=False)
+    keeper.add_argument("--cgroup-parent", default=DEFAULT_CGROUP_PARENT)
+    keeper.add_argument("--pool", type=int, default=DEFAULT_POOL_SIZE, help="number of pre-forked children")
+    for name, call, text in (
+        ("create", _create, "create a container without starting its program"),
+        ("run", _run, "create and start a container, and wait for it to exit unless detached"),
+    ):
+        sub = add(name, call, text)
+        sub.add_argument("--bundle", "-b", default=".", help="directory that contains config.json (default: .)")
+        sub.add_argument("--pid-file")
+        sub.add_argument("--init", action="store_true", help="run an init process as PID 1 that reaps zombies")
+        if name == "run":
+            sub.add_argument("--detach", "-d", action="store_true")
+    add("start", _start, "start a created container")
+    add("state", _state, "print the OCI state of a container")
+    kill = add("kill", _kill, "send a signal")
+    kill.add_argument("signal", nargs="?", default="TERM")
+    kill.add_argument("--all", "-a", action="store_true", help="signal all processes in the container")
+    add("delete", _delete, "delete an exited container").add_argument("--force", "-f", action="store_true")
+    execute = add("exec", _exec, "run a command in a container")
+    execute.add_argument("--user", "-u", default="")
+    execute.add_argument("--cwd", default="")
+    execute.add_argument("--env", "-e", action="append", default=[])
+    execute.add_argument("--timeout", type=float, default=3600.0, help="seconds")
+    execute.add_argument("args", nargs=argparse.REMAINDER)
+    add("list", _list, "list containers", container=False).add_argument(
+        "--format", choices=("table", "json"), default="table"
+    )
+    add("stats", _stats, "print resource usage as JSON", container=False).add_argument("ids", nargs="*")
+    add("pause", _pause, "pause a container")
+    add("resume", _resume, "resume a paused container")
+    add("version", _version, "print the supervisor's version and counters", container=False)
+    stop = add("shutdown", _shutdown, "stop the keeper and the supervisor", container=False)
+    stop.add_argument("--force", "-f", action="store_true", help="kill the containers first")
+    return parser
 
 
 def main(argv: Sequence[str] | None = None) -> int:
-    """Runs `orch-runtime` and returns its exit code."""
-    arguments = list(sys.argv[1:] if argv is None else argv)
-    root, command = _root_and_command(arguments)
-    if command in _KEEPER_COMMANDS or (root and os.path.exists(f"{root}/{_KEEPER_SOCKET}")):
-        from orch_runtime.keeper_command import main as keeper_main  # noqa: PLC0415 -- start-up time
-
-        return keeper_main(arguments)
-    if command in _COMMANDS_THAT_ENTER_CONTAINERS:
-        from orch_kernel import KernelError  # noqa: PLC0415 -- start-up time
-        from orch_runtime.oci.sealed import run_from_readonly_mount  # noqa: PLC0415 -- start-up time
-
-        try:
-            run_from_readonly_mount(arguments)
-        except KernelError as error:
-            sys.stderr.write(f"orch-runtime: cannot protect the interpreter from containers: {error}\n")
-            return 1
-    from orch_runtime.oci.cli.main import main as oci_main  # noqa: PLC0415 -- start-up time
-
-    return oci_main(arguments)
-
-
-def run() -> None:
-    """Runs `main` and exits without interpreter clean-up, which would only delay the calling engine."""
-    gc.set_threshold(_GC_THRESHOLD)
-    code = main()
-    sys.stdout.flush()
-    sys.stderr.flush()
-    os._exit(code)
-
-
-if __name__ == "__main__":
-    run()
+    """Runs one command against the keeper of `--root`."""
+    arguments = _parser().parse_args(argv)
+    if arguments.command == "keeper":
+        command = keeper_argv(str(Path(arguments.root).absolute()), arguments.cgroup_parent, pool_size=arguments.pool)
+        os.execv(command[0], command)
+    call: Command = arguments.call
+    try:
+        with RuntimeClient(f"{arguments.root}/{SOCKET_NAME}") as client:
+            return call(client, arguments)
+    except StartFailed as failure:
+        sys.stderr.write(f"orch-runtime: {failure}\n")
+        return failure.exit_code
+    except (RuntimeFailure, KernelError) as failure:
+        sys.stderr.write(f"orch-runtime: {failure}\n")
+        return 1

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 MAX_MESSAGE_BYTES = 4 << 20
 MAX_EXEC_OUTPUT_BYTES = 1 << 20
+DEFAULT_PIDS_LIMIT = 4096
 
 OP_CREATE = "create"
 OP_START = "start"

@@ -1,8 +1,8 @@
-"""Signal name parsing that avoids the `signal` module, whose enums are slow to import."""
+"""Parses signal names."""
 
 from __future__ import annotations
 
-import _signal  # type: ignore[import-not-found]  # the C module
+import signal
 
 from orch_runtime.errors import InvalidConfig
 
@@ -17,14 +17,14 @@ def signal_number(text: str) -> int:
     if text.isdecimal():
         number = int(text)
     elif name.startswith("RTMIN+") and name[6:].isdecimal():
-        number = _signal.SIGRTMIN + int(name[6:])
+        number = signal.SIGRTMIN + int(name[6:])
     elif name.startswith("RTMAX-") and name[6:].isdecimal():
-        number = _signal.SIGRTMAX - int(name[6:])
+        number = signal.SIGRTMAX - int(name[6:])
     else:
-        found = getattr(_signal, f"SIG{name}", None) if name.isalnum() else None
+        found = getattr(signal, f"SIG{name}", None) if name.isalnum() else None
         if found is None:
             raise InvalidConfig("signal", f"{text!r} is not a signal; use a number or a name such as TERM")
         number = int(found)
-    if not 0 <= number <= _signal.SIGRTMAX:
+    if not 0 <= number <= signal.SIGRTMAX:
         raise InvalidConfig("signal", f"{number} is not a signal")
     return number

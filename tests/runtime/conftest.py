@@ -11,7 +11,6 @@ from pathlib import Path
 import pytest
 
 from orch_runtime.client import RuntimeClient
-from runtime.oci_bundle import OciRoot
 from runtime.runtime_node import BUSYBOX, RuntimeNode, make_busybox_rootfs, wait_for
 
 
@@ -83,18 +82,3 @@ def client(node: RuntimeNode) -> Iterator[RuntimeClient]:
     """A connection to the shared node."""
     with node.client() as connection:
         yield connection
-
-
-@pytest.fixture(scope="module")
-def oci(busybox_rootfs: Path) -> Iterator[OciRoot]:
-    """An OCI root with a writable rootfs, checked for leaked cgroups and mounts."""
-    directory = Path(tempfile.mkdtemp(prefix="orch-oci-"))
-    shutil.copytree(busybox_rootfs, directory / "rootfs", symlinks=True)
-    root = OciRoot(directory, directory / "rootfs")
-    try:
-        yield root
-    finally:
-        root.clean()
-        mounts = Path("/proc/self/mountinfo").read_text()
-        shutil.rmtree(directory)
-        assert str(directory) not in mounts

@@ -13,7 +13,6 @@ import pytest
 from orch_images.layers.size_limit import LayerLimit
 from orch_runtime.client import RuntimeClient
 from orch_runtime.config.defaults import DEFAULT_MASKED_PATHS
-from runtime.oci_bundle import OciRoot
 from runtime.runtime_node import RuntimeNode, wait_for
 
 
@@ -47,15 +46,6 @@ def test_global_proc_entries_are_read_only(node: RuntimeNode, client: RuntimeCli
         assert [path.name for path in entries if not os.statvfs(path).f_flag & os.ST_RDONLY] == ["1"]
     finally:
         client.delete(plan["id"], force=True)
-
-
-def test_oci_devices_masks_and_streams_are_private(oci: OciRoot) -> None:
-    """The OCI command line shares no writable device of the host either."""
-    assert oci.detached("run", "private", oci.config("sleep", "60"), "--detach") == 0
-    try:
-        assert _writable_host_devices(oci.state("private")["pid"]) == []
-    finally:
-        oci.command("delete", "--force", "private")
 
 
 @pytest.mark.parametrize("attack", ["rm /dev/null", "ln -sf /proc/self/fd/0 /dev/null"])

@@ -11,10 +11,12 @@ from typing import Any
 from orch_runtime.config import default_config
 from runtime.runtime_node import RuntimeNode, wait_for
 
+ORCH_RUNTIME = Path(sys.executable).with_name("orch-runtime")
+
 
 def _command(node: RuntimeNode, *words: str) -> subprocess.CompletedProcess[str]:
     return subprocess.run(
-        [sys.executable, "-m", "orch_runtime.command", "--root", str(node.root), *words],
+        [ORCH_RUNTIME, "--root", str(node.root), *words],
         capture_output=True,
         text=True,
         timeout=30,
@@ -38,12 +40,12 @@ def test_run_in_the_foreground(node: RuntimeNode, tmp_path: Path) -> None:
     assert json.loads(_command(node, "list", "--format", "json").stdout) == []
 
 
-def test_oci_life_cycle(node: RuntimeNode, tmp_path: Path) -> None:
+def test_life_cycle(node: RuntimeNode, tmp_path: Path) -> None:
     """The create, start, state, exec, kill and delete commands follow the OCI specification."""
     bundle = _bundle(node, tmp_path / "b", default_config(args=["sleep", "100"]))
     pid_file = tmp_path / "pid"
     # The container inherits these streams. With pipes, `communicate` would block until it exits.
-    create = [sys.executable, "-m", "orch_runtime.command", "--root", str(node.root), "create", "-b", bundle]
+    create = [ORCH_RUNTIME, "--root", str(node.root), "create", "-b", bundle]
     nowhere = subprocess.DEVNULL
     done = subprocess.run(
         [*create, "--pid-file", str(pid_file), "oci"], stdout=nowhere, stderr=nowhere, timeout=30, check=False
@@ -71,12 +73,12 @@ def test_error_messages(node: RuntimeNode, tmp_path: Path) -> None:
     config = default_config(args=["true"])
     config["linux"]["seccomp"] = {"defaultAction": "SCMP_ACT_ALLOW", "listenerPath": "/x"}
     refused = _command(node, "run", "-b", _bundle(node, tmp_path / "b", config), "x")
-    assert "linux.seccomp.listenerPath: is supported only by the OCI command line" in refused.stderr
+    assert "linux.seccomp.listenerPath: is not supported by this runtime" in refused.stderr
     assert refused.stderr.count("\n") == 1
     unknown = _bundle(node, tmp_path / "c", default_config(args=["nope"]))
     assert _command(node, "run", "-b", unknown, "x").returncode == 127
     nobody = subprocess.run(
-        [sys.executable, "-m", "orch_runtime.command", "--root", str(tmp_path), "version"],
+        [ORCH_RUNTIME, "--root", str(tmp_path), "version"],
         capture_output=True, text=True, timeout=30, check=False,
     )  # fmt: skip
     assert nobody.returncode == 1

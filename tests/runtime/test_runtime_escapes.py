@@ -18,14 +18,14 @@ from orch_runtime.errors import StartFailed
 from runtime.runtime_node import RuntimeNode
 
 _REMOUNT_WRITABLE = """
-import os, sys
-from orch_kernel import KernelError, mounts, process
+import ctypes, errno, os, struct, sys
+from orch_kernel import calls, mounts, process
 exe = os.open(sys.argv[1], os.O_PATH)
 process.unshare(process.CLONE_NEWUSER | process.CLONE_NEWNS)
-try:
-    mounts.set_mount_attributes(exe, 0, clear=mounts.MOUNT_ATTR_RDONLY)
-except KernelError as error:
-    print(error.call)
+clear_readonly = struct.pack("=4Q", 0, mounts.MOUNT_ATTR_RDONLY, 0, 0)
+libc = ctypes.CDLL(None, use_errno=True)
+libc.syscall(calls.SYS_MOUNT_SETATTR, exe, b"", mounts.AT_EMPTY_PATH, clear_readonly, ctypes.c_size_t(32))
+print(errno.errorcode.get(ctypes.get_errno()))
 """
 _SWAP_A_AND_B = """
 import ctypes, time
@@ -43,7 +43,8 @@ def test_the_interpreter_cannot_be_written(node: RuntimeNode, client: RuntimeCli
     exe = f"/proc/{client.create(plan).pid}/exe"
     try:
         assert os.statvfs(exe).f_flag & os.ST_RDONLY
-        assert subprocess.check_output([sys.executable, "-c", _REMOUNT_WRITABLE, exe], text=True) == "mount_setattr\n"
+        refusal = subprocess.check_output([sys.executable, "-c", _REMOUNT_WRITABLE, exe], text=True)
+        assert refusal.strip() in ("EINVAL", "EPERM")
     finally:
         client.delete(plan["id"])
 

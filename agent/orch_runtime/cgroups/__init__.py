@@ -7,6 +7,9 @@ import os
 from orch_kernel import KernelError
 from orch_kernel.user_namespace import in_user_namespace
 from orch_runtime.cgroups.interface import CgroupBackend
+from orch_runtime.cgroups.none import NoCgroups
+from orch_runtime.cgroups.v1 import CgroupV1
+from orch_runtime.cgroups.v2 import CgroupV2
 from orch_runtime.errors import SupervisorRefused
 from orch_runtime.log import WARNING, log
 
@@ -37,36 +40,29 @@ def open_backend(parent: str) -> CgroupBackend:
         SupervisorRefused: No usable hierarchy is mounted.
     """
     try:
-        return open_hierarchy(parent)
+        return _open_hierarchy(parent)
     except (OSError, KernelError, SupervisorRefused) as error:
         if not in_user_namespace():
             raise
-        from orch_runtime.cgroups.none import NoCgroups  # noqa: PLC0415 -- see open_hierarchy
-
         log(WARNING, "cgroups.unavailable", error=error, effect="containers run without limits")
         return NoCgroups()
 
 
-def open_hierarchy(parent: str, extra: tuple[str, ...] = ()) -> CgroupBackend:
-    """Returns the back end for the host's cgroup version. `extra` lists additional v1 controllers.
+def _open_hierarchy(parent: str) -> CgroupBackend:
+    """Returns the back end for the host's cgroup version.
 
     Raises:
         SupervisorRefused: No usable hierarchy is mounted.
         KernelError, OSError: `parent` cannot be created.
     """
-    # Import only the back end that is needed, because every import slows down the OCI command.
     controllers, unified = read_cgroup_mounts()
     if "memory" in controllers or "pids" in controllers:
-        from orch_runtime.cgroups.v1 import CgroupV1  # noqa: PLC0415
-
-        return CgroupV1(controllers, parent, extra)
+        return CgroupV1(controllers, parent)
     if unified and os.path.exists(f"{unified}/cgroup.controllers"):
-        from orch_runtime.cgroups.v2 import CgroupV2  # noqa: PLC0415
-
         return CgroupV2(unified, parent)
     raise SupervisorRefused(
         "no cgroup controllers are mounted: mount cgroup2 on /sys/fs/cgroup, or v1 controllers below it"
     )
 
 
-__all__ = ["CgroupBackend", "open_backend", "open_hierarchy", "read_cgroup_mounts"]
+__all__ = ["CgroupBackend", "open_backend", "read_cgroup_mounts"]

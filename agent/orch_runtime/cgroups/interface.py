@@ -29,26 +29,26 @@ def write_file(path: str, value: str) -> None:
         raise KernelError(f"write {value!r} to", error.errno or 0, path) from error
 
 
-def read_file(path: str, default: str = "") -> str:
-    """Reads a control file. Returns `default` if it cannot be read."""
+def read_file(path: str) -> str:
+    """Reads a control file. Returns an empty string if it cannot be read."""
     try:
         fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
     except OSError:
-        return default
+        return ""
     try:
         return os.read(fd, 65536).decode()
     except OSError:
-        return default
+        return ""
     finally:
         os.close(fd)
 
 
-def read_number(path: str, default: int = 0) -> int:
+def read_number(path: str) -> int:
     """Reads a file that contains one number. Returns -1 for `max`."""
     text = read_file(path).strip()
     if text == "max":
         return -1
-    return int(text) if text.lstrip("-").isdigit() else default
+    return int(text) if text.lstrip("-").isdigit() else 0
 
 
 def read_table(path: str) -> dict[str, int]:
@@ -117,10 +117,6 @@ class CgroupBackend(ABC):
 
     def adopt(self, name: str, pid: int) -> None:  # noqa: B027 -- only NoCgroups overrides this
         """Records the container's init process."""
-
-    def directory(self, controller: str, name: str) -> str:  # noqa: ARG002
-        """Returns the cgroup's directory for a controller, or an empty string if there is none."""
-        return ""
 
     @abstractmethod
     def open_for_clone(self, name: str) -> int:

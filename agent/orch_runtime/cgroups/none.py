@@ -12,7 +12,7 @@ import os
 from orch_kernel import KernelError
 from orch_kernel.descriptors import pidfd_open, pidfd_send_signal
 from orch_runtime.cgroups.interface import CgroupBackend, read_file
-from orch_runtime.config.defaults import DEFAULT_PIDS_LIMIT
+from orch_runtime.names import DEFAULT_PIDS_LIMIT
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:

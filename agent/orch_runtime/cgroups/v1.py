@@ -39,25 +39,21 @@ class CgroupV1(CgroupBackend):
 
     version = 1
 
-    def __init__(self, mounts: dict[str, str], parent: str, extra: tuple[str, ...] = ()) -> None:
+    def __init__(self, mounts: dict[str, str], parent: str) -> None:
         self._parent = parent
-        self._roots = {name: mounts[name] + parent for name in (*_CONTROLLERS, *extra) if name in mounts}
+        self._roots = {name: mounts[name] + parent for name in _CONTROLLERS if name in mounts}
         self.enforces_device_rules = "devices" in self._roots
         self._directories = list(dict.fromkeys(self._roots.values()))
         self._mounts = {
             os.path.basename(mounts[name]): ",".join(other for other in self._roots if mounts[other] == mounts[name])
             for name in self._roots
         }
-        # Unless `extra` includes it, the cpuset hierarchy is used only for pinned containers, because a cpuset must be
-        # populated before a process can join it.
+        # The cpuset hierarchy is used only for pinned containers, because a cpuset must be populated
+        # before a process can join it.
         self._cpuset = mounts["cpuset"] + parent if "cpuset" in mounts else ""
         self._cpuset_mount = mounts.get("cpuset", "")
         for directory in self._directories:
             os.makedirs(directory, 0o755, exist_ok=True)
-
-    def directory(self, controller: str, name: str) -> str:
-        """Returns the cgroup's directory for a controller, or an empty string if that is not mounted."""
-        return self._path(controller, name)
 
     def _path(self, controller: str, name: str) -> str:
         return f"{self._roots[controller]}/{name}" if controller in self._roots else ""
@@ -86,7 +82,7 @@ class CgroupV1(CgroupBackend):
         """Returns `join_paths`, plus the container's cpuset if it has one."""
         own = f"{self._cpuset}/{name}"
         paths = self.join_paths(name)
-        return [*paths, own] if self._cpuset and own not in paths and os.path.exists(own) else paths
+        return [*paths, own] if self._cpuset and os.path.exists(own) else paths
 
     def container_mounts(self) -> list[tuple[str, str]]:
         """Returns one mount per hierarchy."""
@@ -160,12 +156,12 @@ class CgroupV1(CgroupBackend):
         if not self._cpuset:
             raise KernelError("set cpuset", errno.ENOTSUP, "the cpuset controller is not mounted")
         os.makedirs(directory, exist_ok=True)
-        fill_cpuset(directory, self._cpuset_mount)
+        _fill_cpuset(directory, self._cpuset_mount)
         for file, value in requested.items():
             if value is not None:
                 write_file(f"{directory}/{file}", value or read_file(f"{self._cpuset}/{file}").strip())
         # Repeat the move, because a process may fork before it is moved. Exiting processes may be left behind.
-        for _ in range(0 if "cpuset" in self._roots else _MOVE_ATTEMPTS):
+        for _ in range(_MOVE_ATTEMPTS):
             for pid in set(self.processes(name)) - set(processes_below(directory)):
                 try:
                     write_file(f"{directory}/cgroup.procs", str(pid))
@@ -301,7 +297,7 @@ class CgroupV1(CgroupBackend):
         return done
 
 
-def fill_cpuset(directory: str, mount: str) -> None:
+def _fill_cpuset(directory: str, mount: str) -> None:
     """Populates an empty cpuset, and any empty ancestors, with the CPUs and memory nodes of its parent."""
     missing = []
     while directory != mount and not (

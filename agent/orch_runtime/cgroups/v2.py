@@ -5,7 +5,9 @@ from __future__ import annotations
 import os
 
 from orch_kernel import KernelError
+from orch_kernel.bpf import replace_device_program
 from orch_kernel.user_namespace import in_user_namespace
+from orch_runtime.cgroups.device_filter import assemble
 from orch_runtime.cgroups.interface import (
     CgroupBackend,
     list_cgroups,
@@ -76,10 +78,6 @@ class CgroupV2(CgroupBackend):
             return
         except OSError as error:
             raise KernelError("mkdir", error.errno or 0, f"{self._directory}/{name}") from error
-
-    def directory(self, controller: str, name: str) -> str:  # noqa: ARG002
-        """Returns the cgroup's directory, which is the same for every controller."""
-        return f"{self._directory}/{name}"
 
     def open_for_clone(self, name: str) -> int:
         """Opens the cgroup's directory."""
@@ -154,10 +152,6 @@ class CgroupV2(CgroupBackend):
     def _set_devices(self, directory: str, rules: list[str]) -> list[str]:
         if not rules:
             return []
-        # Imported lazily because every import slows down the OCI command.
-        from orch_kernel.bpf import replace_device_program  # noqa: PLC0415
-        from orch_runtime.cgroups.device_filter import assemble  # noqa: PLC0415
-
         try:
             replace_device_program(directory, assemble(rules))
         except KernelError as error:

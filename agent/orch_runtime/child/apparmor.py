@@ -16,7 +16,7 @@ def request_profile(name: str | None) -> None:
     """
     if not name:
         return
-    proc_fd = mounts.open_proc(".")
+    proc_fd = os.open("/proc", os.O_PATH | os.O_DIRECTORY)
     try:
         mounts.write_proc(proc_fd, "self/attr/apparmor/exec", f"exec {name}")
     except (KernelError, OSError) as error:

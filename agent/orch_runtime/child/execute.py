@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-import _signal  # type: ignore[import-not-found]  # the C module: `signal` is slow to import
 import errno
 import os
+import signal
 import stat
 
 from orch_kernel import KernelError, mounts
@@ -91,23 +91,18 @@ def set_standard_descriptors(descriptors: list[int], uid: int, gid: int) -> None
             os.fchown(number, uid, gid)
 
 
-def replace_host_null() -> None:
-    """Keeps the inherited standard descriptors, except those that are the host's /dev/null."""
-    set_standard_descriptors([0, 1, 2], 0, 0)
-
-
 def reset_signals() -> None:
     """Resets and unblocks all signals.
 
     Python ignores some, and ignored or blocked signals stay that way across execve.
     """
-    for number in range(1, _signal.NSIG):
-        if number not in (9, 19, 32, 33) and _signal.getsignal(number) != _signal.SIG_DFL:
+    for number in range(1, signal.NSIG):
+        if number not in (9, 19, 32, 33) and signal.getsignal(number) != signal.SIG_DFL:
             try:
-                _signal.signal(number, _signal.SIG_DFL)
+                signal.signal(number, signal.SIG_DFL)
             except (OSError, ValueError):
                 continue
-    _signal.pthread_sigmask(_signal.SIG_SETMASK, ())
+    signal.pthread_sigmask(signal.SIG_SETMASK, ())
 
 
 def execute(args: list[str], env: dict[str, str]) -> None:

@@ -6,14 +6,14 @@ that never calls execve, so it uses only about 0.4 MB of private memory.
 
 from __future__ import annotations
 
-import _signal  # type: ignore[import-not-found]  # the C module: `signal` is slow to import
 import os
+import signal
 from collections.abc import Callable
 
 from orch_kernel import process as kernel
 
-# SIGCHLD, SIGTTIN and SIGTTOU concern the init process itself.
-_NOT_FORWARDED = (17, 21, 22)
+# These concern the init process itself.
+_NOT_FORWARDED = (signal.SIGCHLD, signal.SIGTTIN, signal.SIGTTOU)
 
 
 def run_init(start_program: Callable[[], None], status_fd: int) -> None:
@@ -21,8 +21,8 @@ def run_init(start_program: Callable[[], None], status_fd: int) -> None:
 
     End of file on `status_fd` tells the supervisor that the program is running, so this process closes its copy.
     """
-    everything = set(range(1, _signal.NSIG)) - {32, 33}
-    _signal.pthread_sigmask(_signal.SIG_BLOCK, everything)
+    everything = set(range(1, signal.NSIG)) - {32, 33}
+    signal.pthread_sigmask(signal.SIG_BLOCK, everything)
     program = os.fork()
     if program == 0:
         os.setsid()
@@ -35,8 +35,8 @@ def run_init(start_program: Callable[[], None], status_fd: int) -> None:
     kernel.close_range(3)
     kernel.prctl(kernel.PR_SET_DUMPABLE, 0)
     while True:
-        signal = _signal.sigwaitinfo(everything).si_signo
-        if signal == 17:
+        number = signal.sigwaitinfo(everything).si_signo
+        if number == signal.SIGCHLD:
             while True:
                 try:
                     pid, status = os.waitpid(-1, os.WNOHANG)
@@ -47,8 +47,8 @@ def run_init(start_program: Callable[[], None], status_fd: int) -> None:
                 if pid == program:
                     code = os.waitstatus_to_exitcode(status)
                     os._exit(code if code >= 0 else 128 - code)
-        elif signal not in _NOT_FORWARDED:
+        elif number not in _NOT_FORWARDED:
             try:
-                os.kill(program, signal)
+                os.kill(program, number)
             except OSError:
                 continue

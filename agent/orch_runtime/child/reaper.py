@@ -7,15 +7,15 @@ do this from outside. Like the init process, the reaper is a fork of the supervi
 
 from __future__ import annotations
 
-import _signal  # type: ignore[import-not-found]  # the C module: `signal` is slow to import
 import os
+import signal
 
 from orch_kernel import process as kernel
 from orch_runtime.capabilities import NUMBERS
 from orch_runtime.errors import SetupFailed
 
 #: Tells the reaper to kill the check. The supervisor has no handler for it that a new fork could inherit.
-ABORT_SIGNAL: int = _signal.SIGALRM
+ABORT_SIGNAL: int = signal.SIGALRM
 _NAME = b"orch-reaper"
 #: Fields of /proc/PID/stat, counted from the one after the name (proc_pid_stat(5)).
 _PARENT, _ARGUMENTS_START, _ARGUMENTS_END = 1, 45, 46
@@ -43,7 +43,7 @@ def fork_below_reaper() -> None:
     Raises:
         SetupFailed: The container has reached its process limit.
     """
-    _signal.pthread_sigmask(_signal.SIG_BLOCK, _signal.valid_signals())
+    signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())
     kernel.prctl(kernel.PR_SET_CHILD_SUBREAPER, 1)
     kernel.prctl(kernel.PR_SET_PDEATHSIG, ABORT_SIGNAL)
     try:
@@ -67,8 +67,8 @@ def _wait_for(command: int) -> int:
         pid, status = os.waitpid(-1, os.WNOHANG)
         if pid == command:
             return os.waitstatus_to_exitcode(status)
-        if pid == 0 and _signal.sigwait({_signal.SIGCHLD, ABORT_SIGNAL}) == ABORT_SIGNAL:
-            os.kill(command, _signal.SIGKILL)
+        if pid == 0 and signal.sigwait({signal.SIGCHLD, ABORT_SIGNAL}) == ABORT_SIGNAL:
+            os.kill(command, signal.SIGKILL)
 
 
 def _kill_descendants() -> None:
@@ -80,7 +80,7 @@ def _kill_descendants() -> None:
             if not children:
                 return
             for pid in children:
-                os.kill(pid, _signal.SIGKILL)
+                os.kill(pid, signal.SIGKILL)
             for pid in children:
                 os.waitpid(pid, 0)
     except ChildProcessError:

@@ -150,7 +150,7 @@ def _attach_mount(mount: MountPlan, tree: int, root_fd: int) -> None:
     os.close(tree)
 
 
-def open_existing(root_fd: int, path: str) -> int:
+def _open_existing(root_fd: int, path: str) -> int:
     """Opens a path inside the root with O_PATH. Returns -1 if it does not exist."""
     try:
         return mounts.open_in_root(root_fd, path, os.O_PATH)
@@ -161,7 +161,7 @@ def open_existing(root_fd: int, path: str) -> int:
 
 
 def _mask(root_fd: int, path: str) -> None:
-    fd = open_existing(root_fd, path)
+    fd = _open_existing(root_fd, path)
     if fd < 0:
         return
     source = EMPTY_DIRECTORY if mounts.is_directory(fd) else NULL_DEVICE
@@ -171,9 +171,9 @@ def _mask(root_fd: int, path: str) -> None:
     os.close(fd)
 
 
-def make_readonly(root_fd: int, path: str) -> None:
+def _make_readonly(root_fd: int, path: str) -> None:
     """Makes a path recursively read-only by bind-mounting it on itself."""
-    fd = open_existing(root_fd, path)
+    fd = _open_existing(root_fd, path)
     if fd < 0:
         return
     tree = mounts.open_tree(fd, "", mounts.AT_EMPTY_PATH | mounts.OPEN_TREE_CLONE | mounts.AT_RECURSIVE)
@@ -183,7 +183,7 @@ def make_readonly(root_fd: int, path: str) -> None:
     os.close(fd)
 
 
-def create_device(root_fd: int, device: list[object]) -> None:
+def _create_device(root_fd: int, device: list[object]) -> None:
     """Creates a device node from [path, mode, major, minor, uid, gid], unless the path exists."""
     path, mode, major, minor, uid, gid = device
     assert isinstance(path, str)
@@ -230,11 +230,11 @@ def build_root(plan: Plan, rootfs_tree: int, trees: list[int]) -> None:
     for index in later:
         _attach_stage(plan, root_fd, index)
     for device in plan["devices"]:
-        create_device(root_fd, device)
+        _create_device(root_fd, device)
     for path in plan["masked"]:
         _mask(root_fd, path)
     for path in plan["readonly"]:
-        make_readonly(root_fd, path)
+        _make_readonly(root_fd, path)
     if plan["rootfs"]["readonly"]:
         # Create the working directory before the root becomes read-only.
         _make_working_directory(root_fd, plan["process"]["cwd"])

@@ -38,22 +38,12 @@ _BASE_OPTIONS = f"mode=700,size={COPIED_FILES_BYTES},nr_inodes=256"
 _RESTRICTED = mounts.MS_NOSUID | mounts.MS_NODEV | mounts.MS_NOEXEC
 
 
-def default_devices() -> tuple[tuple[str, int, int], ...]:
-    """Returns (name, major, minor) of the devices every container has."""
-    return _DEVICES
-
-
-def default_links() -> tuple[tuple[str, str], ...]:
-    """Returns (name, target) of the links in every container's /dev."""
-    return _LINKS
-
-
 def stage_directory(index: int) -> str:
     """Returns the path of a stage in the staging mount namespace."""
     return f"/s{index}"
 
 
-def fill_dev(directory: str) -> None:
+def _fill_dev(directory: str) -> None:
     """Creates the default devices and symlinks."""
     for name, major, minor in _DEVICES:
         _make_character_device(f"{directory}/{name}", name, os.makedev(major, minor))
@@ -67,13 +57,13 @@ def _make_character_device(path: str, name: str, number: int) -> None:
         os.mknod(path, stat.S_IFCHR | 0o666, number)
         return
     mount_point = os.open(path, os.O_RDONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o666)
-    tree = open_host_device(f"/dev/{name}")
+    tree = _open_host_device(f"/dev/{name}")
     mounts.move_mount_fd(tree, mount_point, path)
     os.close(tree)
     os.close(mount_point)
 
 
-def open_host_device(path: str) -> int:
+def _open_host_device(path: str) -> int:
     """Returns a host device as a detached mount that allows I/O but not chmod or chown."""
     tree = mounts.open_tree(mounts.AT_FDCWD, path, mounts.OPEN_TREE_CLONE)
     # A device owned by an unmapped user is already protected. Leaving its mount writable keeps `touch /dev/null`
@@ -109,7 +99,7 @@ def _build(stage: StagePlan, directory: str, controllers: list[tuple[str, str]])
         else:
             mounts.mount(mount["source"], mount_point, mount["kind"], mount["flags"], mount["data"])
         if mount["target"] == "/dev":
-            fill_dev(mount_point)
+            _fill_dev(mount_point)
         if mount["target"] == "/proc" and mounts.filesystem_magic(mount_point) != mounts.PROC_SUPER_MAGIC:
             raise OSError(f"{mount_point} is not procfs after mounting it")
 

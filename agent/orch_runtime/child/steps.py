@@ -1,12 +1,13 @@
-"""Container set-up steps that the supervisor and the OCI command share."""
+"""Container set-up steps that run in a forked child."""
 
 from __future__ import annotations
 
-import _socket  # the C module: `socket` is slow to import
 import fcntl
 import os
+import socket
 import struct
 import sys
+from ctypes import c_char_p, c_size_t
 
 from orch_kernel import KernelError, calls, mounts
 from orch_kernel import process as kernel
@@ -14,7 +15,7 @@ from orch_runtime.errors import SetupFailed
 
 _SIOCGIFFLAGS, _SIOCSIFFLAGS, _IFF_UP = 0x8913, 0x8914, 1
 
-_setdomainname = calls.function("setdomainname", calls.c_char_p, calls.c_size_t)
+_setdomainname = calls.function("setdomainname", c_char_p, c_size_t)
 
 
 def disable_imports() -> None:
@@ -35,27 +36,25 @@ def close_all_except(*descriptors: int) -> None:
     kernel.close_range(previous + 1)
 
 
-def join_cgroups(paths: list[str], pid: int = 0) -> None:
-    """Moves a process (by default this one) into cgroups. Each write can block for 10 ms, so do this early."""
+def join_cgroups(paths: list[str]) -> None:
+    """Moves this process into cgroups. Each write can block for 10 ms, so do this early."""
     for path in paths:
         fd = os.open(f"{path}/cgroup.procs", os.O_WRONLY)
-        os.write(fd, b"%d" % pid)
+        os.write(fd, b"0")
         os.close(fd)
 
 
 def loopback_up() -> None:
     """Brings up the loopback interface of this network namespace."""
-    sock = _socket.socket(_socket.AF_INET, _socket.SOCK_DGRAM)
+    sock = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
     request = fcntl.ioctl(sock, _SIOCGIFFLAGS, struct.pack("16sh14x", b"lo", 0))
     flags = struct.unpack_from("h", request, 16)[0]
     fcntl.ioctl(sock, _SIOCSIFFLAGS, struct.pack("16sh14x", b"lo", flags | _IFF_UP))
     sock.close()
 
 
-def set_oom_score(value: int | None, warnings: list[str]) -> None:
-    """Sets this process's oom_score_adj, unless `value` is None. A failure is added to `warnings`."""
-    if value is None:
-        return
+def set_oom_score(value: int, warnings: list[str]) -> None:
+    """Sets this process's oom_score_adj. A failure is added to `warnings`."""
     try:
         fd = os.open("/proc/self/oom_score_adj", os.O_WRONLY | os.O_CLOEXEC)
         os.write(fd, str(value).encode())
@@ -77,7 +76,7 @@ def set_sysctls(sysctl_fd: int, sysctls: list[list[str]]) -> None:
 def set_names(hostname: str, domainname: str) -> None:
     """Sets the host and domain names of this UTS namespace, skipping empty values."""
     if hostname:
-        _socket.sethostname(hostname)
+        socket.sethostname(hostname)
     if domainname:
         name = domainname.encode()
         if _setdomainname(name, len(name)) < 0:

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-import _socket  # the C module: `socket` is slow to import
 import fcntl
 import os
+import socket
 import struct
 import termios
 
@@ -42,15 +42,14 @@ def open_terminal(rows: int, columns: int) -> tuple[int, int]:
 
 
 def send_master(console_fd: int, master: int) -> None:
-    """Sends the master over a Unix socket using the `--console-socket` protocol, and closes both.
+    """Sends the master over a Unix socket and closes both.
 
     Raises:
         SetupFailed: The send failed.
     """
-    console = _socket.socket(fileno=console_fd)
+    console = socket.socket(fileno=console_fd)
     try:
-        rights = struct.pack("i", master)
-        console.sendmsg([b"/dev/pts/ptmx"], [(_socket.SOL_SOCKET, _socket.SCM_RIGHTS, rights)])
+        socket.send_fds(console, [b"/dev/pts/ptmx"], [master])
     except OSError as error:
         raise SetupFailed(f"cannot send the terminal to the client: {error.strerror}") from error
     finally:

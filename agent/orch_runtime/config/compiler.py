@@ -69,7 +69,7 @@ def _terminal(process: ConfigReader) -> list[int] | None:
     return [rows, columns] if process.boolean("terminal") else None
 
 
-def read_process(process: ConfigReader, user: str | None) -> tuple[ProcessPlan, int | None]:
+def _read_process(process: ConfigReader, user: str | None) -> tuple[ProcessPlan, int | None]:
     """Reads `process`, except for its terminal settings, and returns its plan and oomScoreAdj."""
     args = process.texts("args", 65536)
     if not args or not args[0]:
@@ -138,9 +138,10 @@ def _namespaces(linux: ConfigReader, netns_path: str | None) -> tuple[str, str, 
 
 def _id_range(linux: ConfigReader) -> IdRange:
     users, groups = read_id_maps(linux, "uidMappings"), read_id_maps(linux, "gidMappings")
-    if len(users) != 1 or users != groups or users[0].inside != 0:
+    if len(users) != 1 or users != groups or users[0][0] != 0:
         raise linux.fail("uidMappings", "must be one range that starts at containerID 0 and equals gidMappings")
-    return {"first": users[0].outside, "size": users[0].size}
+    _, first, size = users[0]
+    return {"first": first, "size": size}
 
 
 def _check_shared(top: ConfigReader, linux: ConfigReader, shared: list[str]) -> None:
@@ -154,7 +155,7 @@ def _check_shared(top: ConfigReader, linux: ConfigReader, shared: list[str]) -> 
             raise linux.fail(f"sysctl.{name}", "would change the host: the container shares that namespace with it")
 
 
-def read_filter(seccomp: ConfigReader) -> FilterPlan:
+def _read_filter(seccomp: ConfigReader) -> FilterPlan:
     """Compiles `linux.seccomp`. The result is cached because compiling takes about 20 ms."""
 
     def compute() -> FilterPlan:
@@ -218,10 +219,10 @@ def compile_config(
     if not top.has("process"):
         raise top.fail("process", "is required")
     terminal = _terminal(process_reader)
-    process, oom_score_adj = read_process(process_reader, user)
+    process, oom_score_adj = _read_process(process_reader, user)
     linux = top.reader("linux")
     if linux.has("seccomp"):
-        process["seccomp"] = read_filter(linux.reader("seccomp"))
+        process["seccomp"] = _read_filter(linux.reader("seccomp"))
     network, path, shared = _namespaces(linux, netns_path)
     _check_shared(top, linux, shared)
     process["user"]["groups"] += groups

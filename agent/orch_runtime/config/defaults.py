@@ -6,6 +6,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from orch_kernel.user_namespace import highest_group
+from orch_runtime.names import DEFAULT_PIDS_LIMIT
 
 # Docker's default set. MKNOD is mitigated by device rules, and NET_RAW by each network's router (docs/runtime.md).
 DEFAULT_CAPABILITIES: tuple[str, ...] = (
@@ -41,8 +42,6 @@ DEFAULT_MASKED_PATHS: tuple[str, ...] = (
 )
 
 DEFAULT_READONLY_PATHS: tuple[str, ...] = ("/proc/bus", "/proc/fs", "/proc/irq", "/proc/sys", "/proc/sysrq-trigger")
-
-DEFAULT_PIDS_LIMIT = 4096
 
 # Allow ping and ports below 1024 without privileges inside the container's network namespace.
 DEFAULT_SYSCTLS: dict[str, str] = {

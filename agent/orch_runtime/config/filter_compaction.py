@@ -12,8 +12,7 @@ Code that inspects arguments is copied unchanged. A program with any other kind 
 from __future__ import annotations
 
 import struct
-
-from orch_runtime.values import value
+from dataclasses import dataclass
 
 _INSTRUCTION = struct.Struct("=HBBI")
 # include/uapi/linux/bpf_common.h
@@ -32,7 +31,7 @@ class _UnsupportedProgramError(Exception):
     """The program contains an instruction or a jump that cannot be rewritten."""
 
 
-@value
+@dataclass(frozen=True)
 class _Verdict:
     """The outcome for a range of calls: a return value, or the position of the code that inspects their arguments."""
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import json
-from _blake2 import blake2b  # the C module: `hashlib` loads OpenSSL
+from hashlib import blake2b
 
 from orch_runtime.config.cache import cached
 from orch_runtime.config.parts import normal_path

@@ -1,19 +1,15 @@
-"""Parsers for the parts of config.json that the supervisor and the OCI command share."""
+"""Parsers for the users, capabilities, limits, devices, sysctls and ID maps of config.json."""
 
 from __future__ import annotations
 
 import posixpath
+from typing import Any
 
 from orch_runtime.capabilities import NUMBERS, capability_mask, last_capability
+from orch_runtime.config.reader import ConfigReader
 from orch_runtime.errors import InvalidConfig
-from orch_runtime.values import value
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from typing import Any
-
-    from orch_runtime.config.reader import ConfigReader
-    from orch_runtime.plan import UserPlan
+from orch_runtime.id_maps import IdMap
+from orch_runtime.plan import UserPlan
 
 # include/uapi/asm-generic/resource.h
 RLIMITS = {
@@ -77,10 +73,9 @@ def read_capabilities(sets: ConfigReader) -> dict[str, int]:
     for name in ("bounding", "effective", "permitted", "inheritable", "ambient"):
         names = sets.texts(name, 64)
         for position, capability in enumerate(names):
-            # OCI config.md, "Linux Process": unknown capabilities should only be logged.
-            if capability not in NUMBERS and not sets.note(name, capability):
+            if capability not in NUMBERS:
                 raise sets.fail(f"{name}[{position}]", f"{capability!r} is not a capability")
-        masks[name] = capability_mask([capability for capability in names if capability in NUMBERS]) & known
+        masks[name] = capability_mask(names) & known
     sets.finish()
     if masks["effective"] & ~masks["permitted"]:
         raise sets.fail("effective", "has a capability that is not in permitted")
@@ -145,20 +140,11 @@ def read_sysctls(linux: ConfigReader, network: str) -> list[list[str]]:
     return sysctls
 
 
-@value
-class IdMap:
-    """One line of uid_map or gid_map."""
-
-    inside: int
-    outside: int
-    size: int
-
-
 def read_id_maps(reader: ConfigReader, key: str) -> tuple[IdMap, ...]:
     """Reads `uidMappings` or `gidMappings`."""
     found = []
     for entry in reader.readers(key, _MAX_ID_MAPS):
         inside, outside = (entry.integer(name, 0, _MAX_ID) for name in ("containerID", "hostID"))
-        found.append(IdMap(inside, outside, entry.integer("size", 1, _MAX_ID)))
+        found.append((inside, outside, entry.integer("size", 1, _MAX_ID)))
         entry.finish()
     return tuple(found)

@@ -2,13 +2,10 @@
 
 from __future__ import annotations
 
-from _collections_abc import Mapping  # avoids importing `collections`, which would slow down container start-up
+from collections.abc import Mapping
+from typing import Any
 
 from orch_runtime.errors import InvalidConfig
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from typing import Any
 
 _MISSING = object()
 
@@ -16,14 +13,12 @@ _MISSING = object()
 class ConfigReader:
     """A reader for one JSON object. It tracks the keys that were read, so that `finish` can detect unknown ones."""
 
-    def __init__(self, value: object, path: str, unknown: list[str] | None = None) -> None:
+    def __init__(self, value: object, path: str) -> None:
         if not isinstance(value, Mapping):
             raise InvalidConfig(path or "config", f"must be an object, not {type(value).__name__}")
         self._value: Mapping[str, Any] = value
         self._path = path
         self._seen: set[str] = set()
-        # If set, unknown keys are collected here instead of being rejected (OCI config.md, "Extensibility").
-        self._unknown = unknown
 
     @property
     def raw(self) -> Mapping[str, Any]:
@@ -102,33 +97,21 @@ class ConfigReader:
 
     def reader(self, key: str) -> ConfigReader:
         """Returns the object under key (empty when absent)."""
-        return ConfigReader(self._get(key, Mapping, "an object", {}), self.where(key), self._unknown)
+        return ConfigReader(self._get(key, Mapping, "an object", {}), self.where(key))
 
     def readers(self, key: str, limit: int = 1024) -> list[ConfigReader]:
         """Returns the list of objects under key (empty when absent)."""
         value: list[Any] = self._get(key, (list, tuple), "a list", [])
         if len(value) > limit:
             raise self.fail(key, f"has {len(value)} entries; the limit is {limit}")
-        return [
-            ConfigReader(entry, f"{self.where(key)}[{position}]", self._unknown) for position, entry in enumerate(value)
-        ]
+        return [ConfigReader(entry, f"{self.where(key)}[{position}]") for position, entry in enumerate(value)]
 
     def ignore(self, *keys: str) -> None:
         """Accepts keys that do not apply to this runtime."""
         self._seen.update(keys)
 
-    def note(self, key: str, what: str) -> bool:
-        """Records an ignored value. Returns False if this reader is strict and the value must be rejected."""
-        if self._unknown is None:
-            return False
-        self._unknown.append(f"{self.where(key)} {what}")
-        return True
-
     def finish(self) -> None:
-        """Rejects or records every non-empty key that was not read."""
+        """Rejects every non-empty key that was not read."""
         for key, value in self._value.items():
             if key not in self._seen and value not in (None, [], {}, "", False):
-                if self._unknown is not None:
-                    self._unknown.append(self.where(key))
-                    continue
                 raise self.fail(key, "is not supported by this runtime")

@@ -2,10 +2,8 @@
 
 from __future__ import annotations
 
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from orch_runtime.config.reader import ConfigReader
-    from orch_runtime.plan import LimitsPlan
+from orch_runtime.config.reader import ConfigReader
+from orch_runtime.plan import LimitsPlan
 
 _MAX = 1 << 62
 MIN_MEMORY_BYTES = 4 * 1024 * 1024

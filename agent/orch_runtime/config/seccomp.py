@@ -5,16 +5,12 @@ from __future__ import annotations
 import ctypes
 import errno
 import os
+from collections.abc import Mapping
 
 from orch_kernel.descriptors import memfd_create
-from orch_kernel.seccomp import NEW_LISTENER
 from orch_runtime.config.filter_compaction import compact
 from orch_runtime.config.reader import ConfigReader
 from orch_runtime.errors import InvalidConfig, SupervisorRefused
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Mapping
 
 _LIBRARY = "libseccomp.so.2"
 # include/uapi/linux/seccomp.h
@@ -24,7 +20,6 @@ _ACTIONS = {
     "SCMP_ACT_KILL_PROCESS": 0x80000000,
     "SCMP_ACT_TRAP": 0x00030000,
     "SCMP_ACT_ERRNO": 0x00050000,
-    "SCMP_ACT_NOTIFY": 0x7FC00000,
     "SCMP_ACT_TRACE": 0x7FF00000,
     "SCMP_ACT_LOG": 0x7FFC0000,
     "SCMP_ACT_ALLOW": 0x7FFF0000,
@@ -105,14 +100,6 @@ def _comparisons(rule: ConfigReader) -> list[list[_Comparison]]:
     return [found]
 
 
-def _check_notification(rule: ConfigReader, names: list[str], *, has_listener: bool) -> None:
-    """Rejects notification rules that would block a program forever."""
-    if not has_listener:
-        raise rule.fail("action", "needs linux.seccomp.listenerPath, the socket of the seccomp agent")
-    if "sendmsg" in names:
-        raise rule.fail("names", "sendmsg cannot be intercepted, because it is used to pass the listener to the agent")
-
-
 def _add_rules(library: ctypes.CDLL, context: int, seccomp: ConfigReader, default: int) -> None:
     for rule in seccomp.readers("syscalls", 4096):
         action = _action(rule, "action", "errnoRet")
@@ -120,8 +107,6 @@ def _add_rules(library: ctypes.CDLL, context: int, seccomp: ConfigReader, defaul
             continue
         conditions = _comparisons(rule)
         names = rule.texts("names", 2048)
-        if action == _ACTIONS["SCMP_ACT_NOTIFY"]:
-            _check_notification(rule, names, has_listener=seccomp.has("listenerPath"))
         if not names:
             raise rule.fail("names", "must name at least one system call")
         for name in names:
@@ -135,31 +120,22 @@ def _add_rules(library: ctypes.CDLL, context: int, seccomp: ConfigReader, defaul
                     raise rule.fail("names", f"{name}: libseccomp rejected the rule: {os.strerror(-result)}")
 
 
-def compile_filter(
-    document: Mapping[str, object], path: str = "linux.seccomp", *, may_notify: bool = False
-) -> tuple[bytes, int]:
+def compile_filter(document: Mapping[str, object], path: str = "linux.seccomp") -> tuple[bytes, int]:
     """Compiles a filter and returns its BPF program and the flags for seccomp(2).
-
-    Set `may_notify` if the caller forwards the notification descriptor to a seccomp agent.
 
     Raises:
         InvalidConfig: The filter is invalid.
         SupervisorRefused: libseccomp is not installed.
     """
-    seccomp = ConfigReader(document, path, [])
+    seccomp = ConfigReader(document, path)
     default = _action(seccomp, "defaultAction", "defaultErrnoRet")
     flags = 0
     for name in seccomp.texts("flags", 16):
         if name not in _FLAGS:
             raise seccomp.fail("flags", f"{name!r} is not supported; use one of {', '.join(_FLAGS)}")
         flags |= _FLAGS[name]
-    if default == _ACTIONS["SCMP_ACT_NOTIFY"]:
-        raise seccomp.fail("defaultAction", "cannot be SCMP_ACT_NOTIFY, which would prevent the program from starting")
     if seccomp.text("listenerPath", ""):
-        if not may_notify:
-            raise seccomp.fail("listenerPath", "is supported only by the OCI command line, not for tasks")
-        # The kernel rejects TSYNC together with NEW_LISTENER. There is only one thread, so TSYNC is not needed.
-        flags = flags & ~_FLAGS["SECCOMP_FILTER_FLAG_TSYNC"] | NEW_LISTENER
+        raise seccomp.fail("listenerPath", "is not supported by this runtime")
     library = _library()
     context = library.seccomp_init(default)
     if not context:
@@ -182,17 +158,3 @@ def compile_filter(
             os.close(fd)
     finally:
         library.seccomp_release(context)
-
-
-def features() -> dict[str, object]:
-    """Returns the seccomp section of `orch-runtime features`."""
-    try:
-        _library()
-    except SupervisorRefused:
-        return {"enabled": False}
-    return {
-        "enabled": True,
-        "actions": list(_ACTIONS),
-        "operators": list(_OPERATORS),
-        "supportedFlags": list(_FLAGS),
-    }

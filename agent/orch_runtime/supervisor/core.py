@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-import _signal  # type: ignore[import-not-found]  # the C module: `signal` is slow to import
 import json
 import marshal
 import os
+import signal
 import time
 import zlib
 
@@ -412,7 +412,7 @@ class Supervisor:
         """Sends a signal to a container. SIGKILL also works on a paused container."""
         if container.status == names.STATUS_EXITED:
             raise WrongState(f"container {container.id} has exited")
-        if not 1 <= number < _signal.NSIG:
+        if not 1 <= number < signal.NSIG:
             raise InvalidConfig("signal", f"{number} is not a signal")
         if all_processes and number == 9:
             self.cgroups.kill(container.cgroup)

@@ -8,9 +8,8 @@ import resource
 
 from orch_kernel import KernelError
 from orch_runtime.capabilities import NUMBERS
-from orch_runtime.config.parts import IdMap
 from orch_runtime.errors import InvalidConfig, SupervisorRefused
-from orch_runtime.id_maps import open_mapped_namespace
+from orch_runtime.id_maps import IdMap, open_mapped_namespace
 from orch_runtime.supervisor.children import send_plan
 from orch_runtime.supervisor.files import close_all
 
@@ -24,7 +23,7 @@ if TYPE_CHECKING:
 _RESERVED_DESCRIPTORS = 128
 #: Only mapped users can create files in an idmapped mount. This lets the host's root copy files into a container
 #: without CAP_SETUID; it then changes their owner. The container's own namespace does not have this mapping.
-_HOST_ROOT_IN_MOUNTS = IdMap((1 << 31) - 2, 0, 1)
+_HOST_ROOT_IN_MOUNTS = ((1 << 31) - 2, 0, 1)
 
 
 def check_plan(plan: object, descriptors: list[int]) -> str:
@@ -88,9 +87,9 @@ def open_userns(plan: Plan, *extra: IdMap) -> int:
     ids = plan["process"].get("userns")
     if ids is None:
         return -1
-    maps = (IdMap(0, ids["first"], ids["size"]), *extra)
+    maps = ((0, ids["first"], ids["size"]), *extra)
     try:
-        return open_mapped_namespace(maps, maps)
+        return open_mapped_namespace(maps)
     except KernelError as error:
         raise SupervisorRefused(
             f"cannot create a user namespace ({error}); raise the sysctl user.max_user_namespaces, "

@@ -1,6 +1,5 @@
 """Process and memory file descriptors on a Python that was built without them."""
 
-import _signal
 import os
 import signal
 
@@ -11,7 +10,7 @@ from orch_kernel import descriptors
 
 @pytest.fixture(autouse=True)
 def _without_native_functions(monkeypatch: pytest.MonkeyPatch) -> None:
-    for module, name in ((os, "pidfd_open"), (os, "memfd_create"), (_signal, "pidfd_send_signal")):
+    for module, name in ((os, "pidfd_open"), (os, "memfd_create"), (signal, "pidfd_send_signal")):
         monkeypatch.delattr(module, name, raising=False)
 
 

@@ -104,7 +104,7 @@ _ARGUMENT = st.fixed_dictionaries(
     {
         "index": st.integers(0, 2),
         "value": st.sampled_from([0, 1, 2, 255, 1 << 31, 1 << 33]),
-        "op": st.sampled_from([*seccomp.features()["operators"]]),  # type: ignore[misc]
+        "op": st.sampled_from([*seccomp._OPERATORS]),
     }
 )
 _RULE = st.fixed_dictionaries(

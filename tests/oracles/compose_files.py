@@ -1,6 +1,6 @@
 """Compares orch's verdicts on Compose files with those of `docker stack config` and `docker compose config`.
 
-Usage: python tests/conformance/compose_files.py DIRECTORY [--compose PROGRAM] [--cache FILE]
+Usage: python tests/oracles/compose_files.py DIRECTORY [--compose PROGRAM] [--cache FILE]
 
 orch accepts a file if both the loader and the manager's validation do. No daemon is needed. The oracles only parse, so
 they accept some files that they could not deploy: read each disagreement. The exit status is 1 if there is any.

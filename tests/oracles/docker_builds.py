@@ -1,6 +1,6 @@
 """Builds the files in `dockerfiles/` with Docker (BuildKit) and with orch, and compares the images.
 
-    python tests/conformance/docker_builds.py [NAME…]
+    python tests/oracles/docker_builds.py [NAME…]
 
 Settings, files, owners, modes, preserved timestamps and contents must match, and orch must reject what Docker rejects.
 `EXPECTED_DIFFERENCES` lists the exceptions. A first line of `# needs VERSION` skips the comparison if Docker is too old

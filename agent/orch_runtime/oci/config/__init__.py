@@ -1,1 +1,0 @@
-"""Reads the ``config.json`` of an OCI bundle."""
