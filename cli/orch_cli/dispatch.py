@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import argparse
+import os
 from collections.abc import Coroutine, Mapping, Sequence
 from importlib import import_module
 from typing import Any
@@ -65,6 +66,7 @@ def parse(group_name: str, name: str, words: Sequence[str], host: str) -> tuple[
     handler.configure(parser)
     arguments = parser.parse_words(list(words), options_first=handler.options_first)
     arguments.host, arguments.command_group = host, group_name
+    arguments.stale = os.environ.get("ORCH_STALE", "") not in ("", "0")
     return handler, arguments
 
 

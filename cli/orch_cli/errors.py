@@ -3,10 +3,14 @@
 CliError          a failure with a message and an exit status
 └── UsageError    invalid arguments: status 125 for an unknown flag, as in Docker, otherwise 1
 
-``main`` prints these in the same format as `OrchError` from a manager and `ComposeError` from a stack file.
+``main`` prints these in the same format as the client's errors.
 """
 
 from __future__ import annotations
+
+import sys
+
+from orch_support.errors import ExplainedError
 
 EXIT_OK = 0
 EXIT_ERROR = 1
@@ -17,7 +21,7 @@ EXIT_UNKNOWN_FLAG = 125
 EXIT_PLAN_ERROR = 255
 
 
-class CliError(Exception):
+class CliError(ExplainedError):
     """An error that ends a command.
 
     Args:
@@ -28,8 +32,8 @@ class CliError(Exception):
     """
 
     def __init__(self, what: str, why: str = "", advice: str = "", *, status: int = EXIT_ERROR) -> None:
-        super().__init__(what)
-        self.what, self.why, self.advice, self.status = what, why, advice, status
+        super().__init__(what, why, advice)
+        self.status = status
 
 
 class UsageError(CliError):
@@ -40,3 +44,8 @@ def format_error(what: str, why: str = "", advice: str = "") -> str:
     """Formats an error with the failure and its reason on the first line, and the advice on the second."""
     first = f"orch: {what}: {why}" if why else f"orch: {what}"
     return f"{first}\n      {advice}" if advice else first
+
+
+def print_error(error: ExplainedError) -> None:
+    """Prints an error to standard error."""
+    print(format_error(error.what, error.why, error.advice), file=sys.stderr)

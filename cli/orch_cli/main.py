@@ -9,8 +9,9 @@ from collections.abc import Coroutine, Sequence
 from typing import Any
 
 from orch_cli.dispatch import dispatch
-from orch_cli.errors import EXIT_ERROR, CliError, UsageError, format_error
+from orch_cli.errors import EXIT_ERROR, CliError, UsageError, format_error, print_error
 from orch_cli.output.escaping import EscapingStream
+from orch_support.errors import ExplainedError
 
 _INTERRUPTED = 130  # 128 + SIGINT, by shell convention
 
@@ -42,9 +43,9 @@ def _debug() -> None:
 def report(error: Exception) -> int:
     """Prints an error and returns its exit status."""
     _debug()
-    if isinstance(error, CliError):
-        print(format_error(error.what, error.why, error.advice), file=sys.stderr)
-        return error.status
+    if isinstance(error, ExplainedError):
+        print_error(error)
+        return error.status if isinstance(error, CliError) else EXIT_ERROR
     from orch_compose.syntax.report import ComposeError
 
     if isinstance(error, ComposeError):
@@ -54,12 +55,6 @@ def report(error: Exception) -> int:
         what = "the stack file has a problem" if count == 1 else f"the stack file has {count} problems"
         print(format_error(what, "see above", "nothing was changed; fix the file and try again"), file=sys.stderr)
         return EXIT_ERROR
-    if "orch_rpc.errors" in sys.modules:
-        from orch_rpc.errors import OrchError
-
-        if isinstance(error, OrchError):
-            print(format_error(error.what, error.why, error.advice), file=sys.stderr)
-            return EXIT_ERROR
     if isinstance(error, OSError):
         print(format_error("operating system error", str(error)), file=sys.stderr)
         return EXIT_ERROR

@@ -1,1 +1,80 @@
-"""The Python client for orch clusters."""
+"""The Python client for orch clusters.
+
+Start with `connect`. The names in ``__all__`` are the public interface, and every module is private.
+"""
+
+import orch_rpc as _rpc  # noqa: F401 -- first, because it configures gRPC
+from orch._client import Client, connect
+from orch._cluster import ClusterHandle
+from orch._connection.contexts import Context, ContextStore
+from orch._connection.notices import Notice, NoticeHandler
+from orch._containers.handle import Containers
+from orch._daemon import Daemon, connect_daemon
+from orch._images.handle import Images
+from orch._local_sockets import LocalSockets, Principal
+from orch._networks import Networks
+from orch._node_stream import NodeStream
+from orch._nodes import Nodes
+from orch._objects import Objects, WriteResult
+from orch._secrets_configs import Configs, Secrets
+from orch._services import Services
+from orch._stacks import Stacks
+from orch._tasks.handle import Tasks
+from orch._volumes import Volumes
+from orch_rpc.errors import (
+    AlreadyExists,
+    Cancelled,
+    FailedPrecondition,
+    Internal,
+    InvalidArgument,
+    NotFound,
+    OrchError,
+    OutcomeUnknown,
+    OutOfDate,
+    PermissionDenied,
+    ResourceExhausted,
+    Unauthenticated,
+    Unavailable,
+    Unimplemented,
+)
+
+__all__ = [
+    "AlreadyExists",
+    "Cancelled",
+    "Client",
+    "ClusterHandle",
+    "Configs",
+    "Containers",
+    "Context",
+    "ContextStore",
+    "Daemon",
+    "FailedPrecondition",
+    "Images",
+    "Internal",
+    "InvalidArgument",
+    "LocalSockets",
+    "Networks",
+    "NodeStream",
+    "Nodes",
+    "NotFound",
+    "Notice",
+    "NoticeHandler",
+    "Objects",
+    "OrchError",
+    "OutOfDate",
+    "OutcomeUnknown",
+    "PermissionDenied",
+    "Principal",
+    "ResourceExhausted",
+    "Secrets",
+    "Services",
+    "Stacks",
+    "Tasks",
+    "Unauthenticated",
+    "Unavailable",
+    "Unimplemented",
+    "Volumes",
+    "WriteResult",
+    "connect",
+    "connect_daemon",
+]

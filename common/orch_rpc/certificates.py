@@ -22,10 +22,9 @@ from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 from orch_model.access.certificate_roles import STACK_PREFIX_URI
 from orch_model.access.certificate_roles import CertificateRole as CertificateRole  # noqa: PLC0414 -- re-exported
 from orch_proto import defaults
+from orch_rpc.channels import MANAGER_SERVER_NAME
 from orch_rpc.errors import InvalidArgument
 
-#: The server name that clients verify, regardless of the address. Only manager certificates contain it.
-MANAGER_SERVER_NAME: Final = "manager.orch"
 _NODE_DOMAIN: Final = "orch"
 _MAX_PEM_BYTES: Final = 64 * 1024  # enough for a bundle of dozens of certificates
 _CURVE: Final = ec.SECP256R1

@@ -1,4 +1,4 @@
-"""Channel options, and channels to Unix sockets, which file permissions protect. See `tls.py` for TLS channels."""
+"""Channels to Unix sockets and to managers, and their options. `tls.py` derives credentials from identities."""
 
 from __future__ import annotations
 
@@ -9,7 +9,12 @@ from typing import Final
 import grpc.aio
 
 from orch_proto import defaults
+from orch_rpc.addresses import Address
 
+#: The server name that clients verify, regardless of the address. Only manager certificates contain it.
+MANAGER_SERVER_NAME: Final = "manager.orch"
+#: The metadata of a call that a manager may serve from its own state, without a quorum.
+STALE_METADATA: Final = (("orch-stale", "1"),)
 #: Options for both clients and servers. Keepalive detects a frozen peer, whose socket stays open.
 COMMON_OPTIONS: Final[tuple[tuple[str, int], ...]] = (
     ("grpc.keepalive_time_ms", defaults.RPC_TIMEOUT_MS),
@@ -35,6 +40,12 @@ def unix_channel(path: Path | str) -> grpc.aio.Channel:
     # Connecting is cheap, and a long backoff would fail calls to a process that has already restarted.
     options = dict(CLIENT_OPTIONS) | {"grpc.max_reconnect_backoff_ms": defaults.AGENT_BACKOFF_FIRST_MS}
     return grpc.aio.insecure_channel(f"unix:{Path(path).absolute()}", options=list(options.items()))
+
+
+def tls_channel(address: Address | str, credentials: grpc.ChannelCredentials) -> grpc.aio.Channel:
+    """Returns a TLS channel to a manager. It connects on first use, and the caller must close it."""
+    options = [*CLIENT_OPTIONS, ("grpc.ssl_target_name_override", MANAGER_SERVER_NAME)]
+    return grpc.aio.secure_channel(str(address), credentials, options=options)
 
 
 def is_listening(path: Path) -> bool:

@@ -27,25 +27,13 @@ import grpc
 from grpc import StatusCode
 
 from orch_rpc.tls_failures import explain_connection
+from orch_support.errors import ExplainedError
 
 
-class OrchError(Exception):
-    """The base class of user-facing errors that cross process boundaries.
-
-    Args:
-        what: what failed, such as "cannot deploy stack shop".
-        why: the reason, such as "port 80/tcp is published by service blog_web".
-        advice: what to do next, if anything can be done.
-    """
+class OrchError(ExplainedError):
+    """The base class of the errors that cross process boundaries. It has the attributes `what`, `why` and `advice`."""
 
     code: ClassVar[StatusCode] = StatusCode.INTERNAL
-
-    def __init__(self, what: str, why: str = "", advice: str = "") -> None:
-        self.what = what
-        self.why = why
-        self.advice = advice
-        sentence = f"{what}: {why}" if why else what
-        super().__init__(f"{sentence}; {advice}" if advice else sentence)
 
     def to_details(self) -> str:
         """Encodes the three parts, one per line, as the details of a gRPC status."""

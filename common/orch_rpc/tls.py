@@ -19,8 +19,8 @@ from orch_proto import ca_pb2 as ca
 from orch_proto import defaults
 from orch_proto.ca_pb2_grpc import CAStub
 from orch_rpc.addresses import Address
-from orch_rpc.certificates import MANAGER_SERVER_NAME, digest, first
-from orch_rpc.channels import CLIENT_OPTIONS
+from orch_rpc.certificates import digest, first
+from orch_rpc.channels import MANAGER_SERVER_NAME, tls_channel
 from orch_rpc.errors import InvalidArgument, OrchError, Unauthenticated, Unavailable, rpc_errors
 from orch_rpc.identity import Identity, IdentitySource
 
@@ -87,11 +87,6 @@ def joining_server_credentials(
 # ---- clients ---------------------------------------------------------------------------------------
 
 
-def _channel(address: Address | str, credentials: grpc.ChannelCredentials) -> grpc.aio.Channel:
-    options = [*CLIENT_OPTIONS, ("grpc.ssl_target_name_override", MANAGER_SERVER_NAME)]
-    return grpc.aio.secure_channel(str(address), credentials, options=options)
-
-
 def manager_channel(address: Address | str, identity: Identity) -> grpc.aio.Channel:
     """Returns a mutual TLS channel to a manager. It connects on first use, and the caller must close it.
 
@@ -103,7 +98,7 @@ def manager_channel(address: Address | str, identity: Identity) -> grpc.aio.Chan
         Unauthenticated: the client's certificate has expired.
     """
     identity.check_valid()
-    return _channel(
+    return tls_channel(
         address, grpc.ssl_channel_credentials(identity.roots_pem, identity.key_pem, identity.certificate_pem)
     )
 
@@ -115,7 +110,7 @@ def joining_channel(address: Address, roots_pem: bytes) -> grpc.aio.Channel:
         address: the manager's regular address, from which the join port is derived.
         roots_pem: the roots against which the manager's certificate is verified.
     """
-    return _channel(address.for_joining, grpc.ssl_channel_credentials(roots_pem))
+    return tls_channel(address.for_joining, grpc.ssl_channel_credentials(roots_pem))
 
 
 class ManagerChannels:

@@ -13,7 +13,7 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any, Final
 
-from orch_gateway.backend import Principal
+from orch import Principal
 from orch_model.access.certificate_roles import STACK_PREFIX_URI
 from orch_model.gateway_listeners import GatewayListener
 from orch_proto import defaults

@@ -2,25 +2,18 @@
 
 from __future__ import annotations
 
-import dataclasses
 import time
-from dataclasses import dataclass
-from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final, TypeVar, cast
+from typing import TYPE_CHECKING, Final, TypeVar, cast
 
 import grpc.aio
 
+from orch import Client, Daemon, LocalSockets, Principal
 from orch_proto import defaults
-from orch_proto.ca_pb2_grpc import CAStub
 from orch_proto.control_pb2 import Filter, GetRequest, ListRequest, ReportRefusalRequest
-from orch_proto.control_pb2_grpc import ControlStub
 from orch_proto.daemon_pb2 import NodeInfoRequest, NodeInfoResponse
-from orch_proto.daemon_pb2_grpc import DaemonStub
 from orch_proto.objects_pb2 import Cluster, Config, Network, Node, Secret, Service, Stack, Task, Volume
 from orch_proto.types_pb2 import ObjectKind
-from orch_rpc.callers import UserRole, act_as
-from orch_rpc.channels import is_listening, unix_channel
 from orch_rpc.errors import OrchError, Unavailable, rpc_errors
 from orch_rpc.rate_limit import RateLimit
 from orch_support import loggers
@@ -33,23 +26,8 @@ if TYPE_CHECKING:
 log = loggers.get("gateway")
 T = TypeVar("T", bound=Cluster | Config | Network | Node | Secret | Service | Stack | Task | Volume)
 
-#: Longer than the manager's own limits, so that its explanation arrives first.
-_CALL_TIMEOUT_S: Final = defaults.RPC_TIMEOUT_MS / 1000 + 5
 #: How long a request that the node can serve by itself waits for an election.
 _ELECTION_WAIT_S: Final = 3.0
-
-
-@dataclass(frozen=True, slots=True)
-class Principal:
-    """The authenticated client of an HTTP connection."""
-
-    #: The name in the audit log.
-    name: str
-    role: UserRole
-    #: Limits the client to the stacks with this prefix, unless it is empty.
-    stack_prefix: str = ""
-    #: Where the client connected from, for the audit log.
-    address: str = dataclasses.field(default="", compare=False)
 
 
 class Upstreams:
@@ -59,34 +37,10 @@ class Upstreams:
         self.logged_denials = RateLimit(
             defaults.AUDIT_DENIALS * 1000 / defaults.AUDIT_WINDOW_MS, defaults.AUDIT_DENIALS
         )
-        self.manager_socket = run_dir / "manager.sock"
-        daemon = unix_channel(run_dir / "orchd.sock")
-        self._manager_channel = unix_channel(self.manager_socket)
-        self.manager = ControlStub(self._manager_channel)
-        self.ca = CAStub(self._manager_channel)
-        self.daemon = DaemonStub(daemon)
-        self.worker = ControlStub(daemon)
+        self.sockets = LocalSockets(run_dir)
+        self.manager_socket = self.sockets.manager_socket
         #: Whether the latest request about this node found no leader.
         self.is_leaderless = False
-
-    @property
-    def has_manager(self) -> bool:
-        """Whether a manager accepts calls on this node."""
-        is_connected = self._manager_channel.get_state() is grpc.ChannelConnectivity.READY
-        return self.manager_socket.exists() and (is_connected or is_listening(self.manager_socket))
-
-
-class _ActingStub:
-    """Adds the client's identity to every call of a stub, and a default timeout to unary calls."""
-
-    def __init__(self, stub: object, principal: Principal) -> None:
-        self._stub = stub
-        self._metadata = act_as(principal.name, principal.role, principal.stack_prefix, principal.address)
-
-    def __getattr__(self, name: str) -> Any:
-        method = getattr(self._stub, name)
-        timeout_s = _CALL_TIMEOUT_S if isinstance(method, grpc.aio.UnaryUnaryMultiCallable) else None
-        return partial(method, metadata=self._metadata, timeout=timeout_s)
 
 
 def kind_of(cls: type[T]) -> ObjectKind.ValueType:
@@ -119,7 +73,7 @@ class Backend:
     @property
     def is_manager(self) -> bool:
         """Whether a manager on this node serves the request."""
-        return self._upstreams.has_manager and not self._bypasses_manager
+        return self._upstreams.sockets.has_manager and not self._bypasses_manager
 
     def require_manager(self, advice: str = "Run this command on a manager") -> None:
         """Raises `Unavailable` on other nodes than managers, with the sentence that Docker's clients look for."""
@@ -132,20 +86,29 @@ class Backend:
             )
 
     @property
+    def client(self) -> Client:
+        """The cluster. On a worker, the daemon serves the calls that concern the node itself."""
+        return self._upstreams.sockets.client(self.principal, via_manager=self.is_manager)
+
+    @property
+    def local_daemon(self) -> Daemon:
+        """This node's daemon."""
+        return self._upstreams.sockets.daemon(self.principal)
+
+    @property
     def control(self) -> ControlAsyncStub:
-        """The control API. On a worker, the daemon serves the part of it that concerns the node itself."""
-        stub = self._upstreams.manager if self.is_manager else self._upstreams.worker
-        return cast("ControlAsyncStub", _ActingStub(stub, self.principal))
+        """To be removed: use `client`."""
+        return self.client._connection.control  # noqa: SLF001
 
     @property
     def daemon(self) -> DaemonAsyncStub:
-        """The API of this node's daemon."""
-        return cast("DaemonAsyncStub", _ActingStub(self._upstreams.daemon, self.principal))
+        """To be removed: use `local_daemon`."""
+        return self.local_daemon._connection.daemon  # noqa: SLF001
 
     @property
     def ca(self) -> CAAsyncStub:
-        """The API of the certificate authority, which only managers serve."""
-        return cast("CAAsyncStub", _ActingStub(self._upstreams.ca, self.principal))
+        """To be removed: use `client`."""
+        return self.client._connection.ca  # noqa: SLF001
 
     async def cluster(self) -> Cluster:
         """Returns the cluster as this manager knows it, without asking the leader."""

@@ -13,8 +13,8 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Final
 
+from orch import Principal
 from orch_gateway.authentication import TlsContexts, certificate_principal, unix_principal
-from orch_gateway.backend import Principal
 from orch_gateway.tls_stream import TlsStream
 from orch_model.gateway_listeners import GatewayListener
 from orch_proto import defaults

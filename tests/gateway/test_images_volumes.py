@@ -15,7 +15,8 @@ from aiohttp import test_utils, web
 from cluster.node_registry import busybox_image, registry_on_first_node
 from cluster.playground_driver import Playground, on_node, wait_for
 from gateway.clients import ApiClient, DockerCli
-from orch_gateway.backend import Backend, Principal, Upstreams
+from orch import Principal
+from orch_gateway.backend import Backend, Upstreams
 from orch_gateway.docker.app import add_docker_api
 from orch_model.images.registries import stack_of
 from orch_model.labels import NAMESPACE_LABEL

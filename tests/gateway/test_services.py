@@ -19,7 +19,8 @@ from cluster.node_registry import busybox_image, registry_on_first_node
 from cluster.playground_driver import Playground, on_node, unique_subnet, wait_for
 from cluster.shared_playgrounds import running_playground
 from gateway.clients import ApiClient, DockerCli
-from orch_gateway.backend import Backend, Principal, Upstreams
+from orch import Principal
+from orch_gateway.backend import Backend, Upstreams
 from orch_gateway.docker.app import add_docker_api
 from orch_proto import defaults
 from orch_rpc.callers import UserRole

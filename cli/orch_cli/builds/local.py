@@ -5,16 +5,16 @@ from __future__ import annotations
 import os
 from socket import AF_UNIX, SOCK_STREAM, socket
 
+from orch._connection.targets import find_target
 from orch_cli.builds.client import Progress, build
-from orch_cli.local_socket import plain_socket
 from orch_model.builds.session import SOCKET_NAME, BuildSession
 from orch_model.builds.spec import Build
 
 
 def connect(host: str) -> socket | None:
     """Connects to the local builder. Returns None if the target is remote or the builder is unreachable."""
-    manager = plain_socket(host)
-    if not manager:
+    manager = find_target(host)
+    if not isinstance(manager, str):
         return None
     connection = socket(AF_UNIX, SOCK_STREAM)
     try:

@@ -8,12 +8,12 @@ import json
 import sys
 from typing import Final
 
-from orch_cli.connection import control
+from orch._connection.reconnect import retrying
+from orch_cli.connection import connection_of, control
 from orch_cli.errors import EXIT_ERROR, EXIT_OK
 from orch_cli.output.inspection import chosen_template
 from orch_cli.output.units import format_time
 from orch_cli.queries import CALL_TIMEOUT_S, parse_filters
-from orch_cli.reconnect import retrying
 from orch_proto import defaults
 from orch_proto.control_pb2 import AuditLogRequest, AuditRecord
 
@@ -30,7 +30,9 @@ async def show_audit_log(arguments: argparse.Namespace, since_unix_ms: int) -> i
     missing: set[str] = set()
     async with control(arguments.host) as stub:
         while True:
-            page = await retrying(lambda: stub.AuditLog(request, timeout=CALL_TIMEOUT_S), "read the audit log")
+            page = await retrying(
+                connection_of(stub), lambda: stub.AuditLog(request, timeout=CALL_TIMEOUT_S), "read the audit log"
+            )
             for name in sorted(set(page.missing_managers) - missing):
                 print(f"orch: manager {name} does not answer; its records are missing until it does", file=sys.stderr)
             missing = set(page.missing_managers)

@@ -3,17 +3,17 @@
 from __future__ import annotations
 
 import argparse
+import dataclasses
 import os
 import shlex
 import sys
 from pathlib import Path
 from typing import Final
 
-from orch_cli.connection import default_host
-from orch_cli.contexts import DEFAULT, Context, ContextStore, check_name, from_json
+from orch._connection.contexts import DEFAULT_CONTEXT, Context, ContextStore, check_name, from_json
+from orch._connection.targets import CONTEXT_VARIABLE, HOST_VARIABLE, default_host
 from orch_cli.errors import EXIT_ERROR, EXIT_OK, CliError, UsageError, format_error
 from orch_cli.handler import CommandHandler
-from orch_cli.local_socket import CONTEXT_VARIABLE, HOST_VARIABLE
 from orch_cli.output.inspection import add_inspect_options, print_inspected
 from orch_cli.output.listing import Listing, add_list_options, natural_key, print_listing
 from orch_cli.output.units import format_time
@@ -43,7 +43,7 @@ def _row(store: ContextStore, name: str, current: str) -> dict[str, str]:
     """Returns the table row of a context, with an error if the context is unusable."""
     row = {field: "" for field, _ in (*CONTEXTS.columns, *CONTEXTS.extra)}
     row.update({"Id": name, "Name": f"{name} *" if name == current else name, "Current": str(name == current).lower()})
-    if name == DEFAULT:
+    if name == DEFAULT_CONTEXT:
         return row | {"Description": "the manager on this host", "Endpoint": default_host()}
 
     try:
@@ -72,7 +72,7 @@ def _configure_ls(parser: argparse.ArgumentParser) -> None:
 def _run_ls(arguments: argparse.Namespace) -> int:
     store = ContextStore()
     current = store.current()
-    names = [DEFAULT, *sorted(store.names(), key=natural_key)]
+    names = [DEFAULT_CONTEXT, *sorted(store.names(), key=natural_key)]
     print_listing(CONTEXTS, [_row(store, name, current) for name in names], arguments)
     return EXIT_OK
 
@@ -108,7 +108,9 @@ def _run_create(arguments: argparse.Namespace) -> int:
 
 def _save(context: Context, *, replace: bool) -> int:
     identity = _identity(context)  # checks that the key, certificate and roots match
-    ContextStore().save(context, replace=replace)
+    ContextStore().save(
+        dataclasses.replace(context, expires_at_unix_ms=identity.facts.not_after_unix_ms), replace=replace
+    )
     print(context.name)
 
     note(f"{identity.name} of cluster {identity.cluster_id}; use it with: orch context use {context.name}")
@@ -177,8 +179,8 @@ def _run_inspect(arguments: argparse.Namespace) -> int:
     store = ContextStore()
     shown = []
     for name in arguments.names or [store.current()]:
-        if name == DEFAULT:
-            shown.append({"Name": DEFAULT, "Endpoints": [default_host()]})
+        if name == DEFAULT_CONTEXT:
+            shown.append({"Name": DEFAULT_CONTEXT, "Endpoints": [default_host()]})
             continue
         context = store.load(name)
         identity = _identity(context)

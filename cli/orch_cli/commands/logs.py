@@ -11,11 +11,11 @@ import time
 from datetime import UTC, datetime
 from typing import BinaryIO, Final
 
-from orch_cli.connection import calling, control
+from orch._connection.reconnect import read_logs
+from orch_cli.connection import calling, connection_of, control
 from orch_cli.errors import EXIT_OK, UsageError
 from orch_cli.handler import CommandHandler
 from orch_cli.output.escaping import escape, escape_except_colours, escape_line
-from orch_cli.reconnect import read_logs
 from orch_proto.control_pb2 import LogsRequest
 from orch_proto.node_pb2 import LogLine, LogsOptions
 from orch_support.units import parse_duration_ms
@@ -97,7 +97,7 @@ async def _run(arguments: argparse.Namespace) -> int:
     try:
         async with control(arguments.host) as stub:
             with calling("read the logs"):
-                async for response in read_logs(stub, request):
+                async for response in read_logs(connection_of(stub), request):
                     for line in response.lines:
                         (out if line.stream == "stdout" else err).write(line)
                     sys.stdout.flush()

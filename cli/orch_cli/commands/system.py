@@ -9,10 +9,11 @@ import time
 from collections.abc import Coroutine
 from typing import Any, Final
 
+from orch._connection.reconnect import resuming
 from orch_cli.commands.audit import show_audit_log
 from orch_cli.commands.image.manage import image_rows, prune_nodes
 from orch_cli.commands.logs import parse_time_ms
-from orch_cli.connection import calling, control, daemon
+from orch_cli.connection import calling, connection_of, control, daemon
 from orch_cli.errors import EXIT_OK, CliError, UsageError
 from orch_cli.handler import CommandHandler
 from orch_cli.lookups import call_nodes
@@ -21,7 +22,6 @@ from orch_cli.output.listing import Listing, add_list_options, natural_key, prin
 from orch_cli.output.objects import to_json
 from orch_cli.output.units import format_size, format_time
 from orch_cli.queries import kind_name, parse_filters
-from orch_cli.reconnect import resuming
 from orch_proto.control_pb2 import EventsRequest
 from orch_proto.daemon_pb2 import NodeInfoRequest
 from orch_proto.node_pb2 import DiskUsageCall, ImageListCall, ImagePruneCall, NodeCall
@@ -88,7 +88,9 @@ async def _run_events(arguments: argparse.Namespace) -> int:
     async with control(arguments.host) as stub:
         request = EventsRequest(since_unix_ms=since, filters=filters)
         gap = "events that occurred while contact was lost are not shown"
-        async for event in resuming(stub, lambda: stub.Events(request), "follow the events", gap_warning=gap):
+        async for event in resuming(
+            connection_of(stub), lambda: stub.Events(request), "follow the events", gap_warning=gap
+        ):
             if template:
                 fields = {
                     "Type": kind_name(event.kind),

@@ -9,9 +9,9 @@ from collections.abc import AsyncGenerator, Callable, Sequence
 from contextlib import suppress
 from typing import TYPE_CHECKING, Final
 
+from orch._connection.reconnect import Outage
 from orch_cli.connection import calling
 from orch_cli.queries import CALL_TIMEOUT_S, note
-from orch_cli.reconnect import Outage
 from orch_proto.control_pb2 import (
     WATCH_ACTION_REMOVED,
     WATCH_ACTION_SNAPSHOT_END,
@@ -166,5 +166,5 @@ async def _read(stub: ControlAsyncStub, state: StackState, filters: Sequence[Fil
         state.clear()
         if state.outage is None:
             state.outage = Outage(cause)
-            state.notify(state.outage.notice)
+            state.notify(": ".join(state.outage.notice[:2]))
         await state.outage.pause()

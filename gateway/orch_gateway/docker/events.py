@@ -99,7 +99,7 @@ async def _container_events(backend: Backend, request: ObjectEventsRequest) -> A
             async for event in call:
                 yield event
     finally:
-        call.cancel()
+        await call.aclose()  # type: ignore[attr-defined]
 
 
 async def _cluster_events(backend: Backend, request: ObjectEventsRequest) -> AsyncGenerator[ObjectEvent]:
@@ -111,7 +111,7 @@ async def _cluster_events(backend: Backend, request: ObjectEventsRequest) -> Asy
             async for event in call:
                 yield event
     finally:
-        call.cancel()
+        await call.aclose()  # type: ignore[attr-defined]
 
 
 async def _wait_until_reported(backend: Backend, event: ObjectEvent) -> None:

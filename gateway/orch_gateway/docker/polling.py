@@ -10,7 +10,8 @@ from weakref import WeakKeyDictionary
 
 from aiohttp import web
 
-from orch_gateway.backend import Backend, Principal, T
+from orch import Principal
+from orch_gateway.backend import Backend, T
 from orch_gateway.docker.routing import ApiRequest, Handler
 from orch_gateway.docker.versions import API_HEADERS
 from orch_gateway.mirror import Mirror, MirroredState

@@ -32,12 +32,11 @@ from orch_rpc.access import Callers, category_of
 from orch_rpc.audit import record_refusal
 from orch_rpc.authorization import current_call
 from orch_rpc.callers import CallerKind
+from orch_rpc.channels import STALE_METADATA
 from orch_rpc.errors import Unavailable
 
 _Context = Any
 _BARRIER_S: Final = defaults.LEADER_WAIT_MS / 1000
-#: A metadata key. The value "1" accepts a stale response, which is available even without a leader.
-STALE_KEY: Final = "orch-stale"
 
 
 class ControlService(ControlServicer):
@@ -241,4 +240,4 @@ class ControlService(ControlServicer):
 
 def is_stale(context: _Context) -> bool:
     """Returns whether the client accepts this manager's local state, which may be out of date."""
-    return (STALE_KEY, "1") in tuple(context.invocation_metadata() or ())
+    return STALE_METADATA[0] in tuple(context.invocation_metadata() or ())

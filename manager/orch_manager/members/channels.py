@@ -9,7 +9,7 @@ import grpc.aio
 
 from orch_raft.transport.client import CHANNEL_OPTIONS
 from orch_rpc.addresses import parse_address
-from orch_rpc.certificates import MANAGER_SERVER_NAME
+from orch_rpc.channels import MANAGER_SERVER_NAME
 from orch_rpc.identity import IdentitySource
 
 

@@ -7,13 +7,13 @@ from pathlib import Path
 
 import pytest
 
+from orch import OrchError
+from orch._connection.contexts import Context, ContextStore
 from orch_agent.host.membership import NodeMembership, NodeStateFile
 from orch_agent.observability.log_reader import parse_record
 from orch_agent.task.dependencies import TaskDependencies
 from orch_agent.task.record import TaskRecords
 from orch_agent.volumes.store import VolumeStore
-from orch_cli.contexts import Context, ContextStore
-from orch_cli.errors import CliError
 from orch_images.errors import ImageNotFound
 from orch_images.store import ImageStore
 from orch_proto.objects_pb2 import Task
@@ -124,7 +124,7 @@ def test_context(tmp_path: Path, damage: Damage) -> None:
     damage(tmp_path / "contexts/aaaa.json")
     assert [context.name for context in contexts.load_intact()] == ["bbbb"]
     damage(tmp_path / "current")
-    with pytest.raises(CliError, match=r"which context|no context"):
+    with pytest.raises(OrchError, match=r"which context|no context"):
         contexts.load(contexts.current())
 
 

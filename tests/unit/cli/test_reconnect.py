@@ -9,8 +9,8 @@ from typing import Any
 
 import pytest
 
-from orch_cli import failover, reconnect
-from orch_cli.reconnect import LogCursor
+from orch._connection import failover, reconnect
+from orch._connection.reconnect import LogCursor
 from orch_proto.control_pb2 import WATCH_ACTION_SNAPSHOT_END, ExecRequest, ListRequest, LogsRequest, RemoveStackRequest
 from orch_proto.control_pb2_grpc import ControlStub
 from orch_proto.node_pb2 import LogLine, LogsOptions, RelayOutput

@@ -6,7 +6,7 @@ from dataclasses import replace
 
 import pytest
 
-from orch_gateway.backend import Principal
+from orch import Principal
 from orch_gateway.docker.engine.containers.exec_table import ExecInstance, ExecTable
 from orch_gateway.docker.engine.containers.routes import CONTAINER_ROUTES
 from orch_gateway.docker.filters import name_pattern

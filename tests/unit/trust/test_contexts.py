@@ -9,9 +9,9 @@ from pathlib import Path
 
 import pytest
 
-from orch_cli import connection
-from orch_cli.contexts import Context, ContextStore
-from orch_cli.errors import CliError, UsageError
+from orch import OrchError
+from orch._connection.contexts import Context, ContextStore
+from orch._connection.targets import find_target
 from orch_rpc.certificates import CertificateRole
 from orch_rpc.identity import Identity
 from unit.cli.fake_control import orch
@@ -33,7 +33,7 @@ def config_directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterato
 def context_of(name: str, identity: Identity, *endpoints: str) -> Context:
     parts = (identity.certificate_pem, identity.key_pem, identity.roots_pem)
     certificate, key, roots = (part.decode() for part in parts)
-    return Context(name, endpoints or ("10.0.0.5:2377",), certificate, key, roots)
+    return Context(name, endpoints or ("10.0.0.5:2377",), certificate, key, roots, "", identity.facts.not_after_unix_ms)
 
 
 def test_an_admin_hands_out_a_certificate_that_works_elsewhere(tmp_path: Path) -> None:
@@ -170,9 +170,9 @@ def test_invalid_context_files_are_rejected(tmp_path: Path, text: str) -> None:
 def test_context_names_cannot_escape_the_directory(config_directory: Path) -> None:
     """A context name cannot be a path."""
     for name in ("../x", "a/b", "", ".hidden", "default"):
-        with pytest.raises(UsageError):
+        with pytest.raises(OrchError):
             ContextStore().load(name)
     config_directory.mkdir(exist_ok=True)
     (config_directory / "current").write_text("gone\n")
-    with pytest.raises(CliError, match="there is no context 'gone'"):
-        connection.find_target()
+    with pytest.raises(OrchError, match="there is no context 'gone'"):
+        find_target()

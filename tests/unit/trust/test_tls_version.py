@@ -69,7 +69,7 @@ def test_a_manager_speaks_tls_1_3_only(tmp_path: Path) -> None:
     with_manager(tmp_path, scenario)
 
 
-@pytest.mark.parametrize("module", ["orch_agent.orchd", "orch_cli.connection", "orch_manager.__main__"])
+@pytest.mark.parametrize("module", ["orch_agent.orchd", "orch", "orch_manager.__main__"])
 def test_clients_require_tls_1_3(tmp_path: Path, module: str) -> None:
     """Clients reject a server that supports only TLS 1.2, even if its certificate is valid."""
     cluster = TestCluster()

@@ -5,9 +5,9 @@ from __future__ import annotations
 import os
 from typing import Any
 
+from orch._connection.targets import find_target
 from orch_cli.connection import calling, control, daemon
 from orch_cli.errors import CliError
-from orch_cli.local_socket import plain_socket
 from orch_cli.queries import CALL_TIMEOUT_S
 from orch_docker.info import info_document, manager_fields
 from orch_proto.control_pb2 import ClusterInfoRequest, ClusterInfoResponse
@@ -24,7 +24,7 @@ async def cluster_info(host: str) -> ClusterInfoResponse:
 
 async def docker_info(host: str) -> dict[str, Any]:
     """Returns the fields of ``docker info``, also on a node without a manager. A remote host has only the cluster's."""
-    socket = plain_socket(host)
+    socket = isinstance(find_target(host), str)
     if not socket:
         status = await cluster_info(host)
         return {"ServerVersion": status.version, "Swarm": {"NodeID": status.node_id, **manager_fields(status)}}

@@ -7,14 +7,14 @@ import asyncio
 import sys
 from typing import TYPE_CHECKING, Final
 
+from orch._connection.contexts import Context, check_name
+from orch._connection.reconnect import retrying
 from orch_cli.commands.context import write_context
-from orch_cli.connection import authority, calling
-from orch_cli.contexts import Context, check_name
+from orch_cli.connection import authority, calling, connection_of
 from orch_cli.errors import EXIT_OK, CliError, UsageError
 from orch_cli.handler import CommandHandler
 from orch_cli.output.units import format_time
 from orch_cli.queries import CALL_TIMEOUT_S, note
-from orch_cli.reconnect import retrying
 from orch_proto import ca_pb2 as ca
 from orch_proto.ca_pb2 import (
     ROOT_PHASE_DROPPING,
@@ -101,7 +101,9 @@ async def _wait_for_rotation(stub: CAAsyncStub, status: RootStatusResponse, *, q
         previous = line
         await asyncio.sleep(_POLL_S)
         action = "follow the rotation, which continues in the background (orch cluster ca --status)"
-        status = await retrying(lambda: stub.RootStatus(RootStatusRequest(), timeout=CALL_TIMEOUT_S), action)
+        status = await retrying(
+            connection_of(stub), lambda: stub.RootStatus(RootStatusRequest(), timeout=CALL_TIMEOUT_S), action
+        )
     if not quiet:
         note("root CA rotated; the join tokens have changed, and users need new certificates (orch cluster user add)")
     return status
@@ -183,6 +185,7 @@ async def _run_user(arguments: argparse.Namespace) -> int:
         key=key.decode(),
         roots=issued.root_pem.decode(),
         description=f"{arguments.name} ({arguments.role})",
+        expires_at_unix_ms=issued.not_after_unix_ms,
     )
     path = arguments.output or f"{name}.orch-context"
     write_context(context, path)

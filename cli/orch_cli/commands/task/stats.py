@@ -9,7 +9,8 @@ from collections.abc import Iterable, Mapping
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
-from orch_cli.connection import calling, control
+from orch._connection.reconnect import retrying
+from orch_cli.connection import calling, connection_of, control
 from orch_cli.errors import EXIT_OK, UsageError
 from orch_cli.handler import CommandHandler
 from orch_cli.output.escaping import write_control
@@ -17,7 +18,6 @@ from orch_cli.output.listing import Listing, add_list_options, natural_key, prin
 from orch_cli.output.tasks import task_name
 from orch_cli.output.units import format_memory, format_size
 from orch_cli.queries import CALL_TIMEOUT_S, fetch, nodes_by_id, note
-from orch_cli.reconnect import retrying
 from orch_proto.control_pb2 import CallNodesRequest, Filter
 from orch_proto.node_pb2 import NodeCall, TaskStats, TaskStatsCall
 from orch_proto.objects_pb2 import Node, Task
@@ -58,7 +58,9 @@ async def _run(arguments: argparse.Namespace) -> int:
         before: dict[str, TaskStats] = await _read(stub)
         while True:
             await asyncio.sleep(_INTERVAL_S)
-            now, rows = await retrying(partial(_sample, stub, arguments, before), "read the resource usage of tasks")
+            now, rows = await retrying(
+                connection_of(stub), partial(_sample, stub, arguments, before), "read the resource usage of tasks"
+            )
             if sys.stdout.isatty() and not arguments.no_stream and arguments.format == "table":
                 write_control(sys.stdout, _CLEAR)
             print_listing(_COLUMNS, rows, arguments)

@@ -57,7 +57,7 @@ async def relay_outputs(
             if output.HasField("result"):
                 return
     finally:
-        stream.cancel()
+        await stream.aclose()  # type: ignore[attr-defined]
         upload = None
         ready.set()  # gRPC does not cancel the iterator of a call that has already ended
     raise Unavailable("the node ended the call without a result", "", "check the orchd log")

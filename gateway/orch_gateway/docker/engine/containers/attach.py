@@ -50,7 +50,7 @@ async def _send_log(request: ApiRequest, task: Task, connection: HijackedConnect
                 if request.flag(line.stream):
                     await connection.write(FrameKind.STDOUT if line.stream == "stdout" else FrameKind.STDERR, line.line)
     finally:
-        call.cancel()
+        await call.aclose()  # type: ignore[attr-defined]
 
 
 async def resize_container(request: ApiRequest) -> web.Response:

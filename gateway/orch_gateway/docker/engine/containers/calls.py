@@ -31,7 +31,7 @@ class ContainerCall:
         return self
 
     async def __aexit__(self, *_: object) -> None:
-        self._rpc.cancel()
+        await self._rpc.aclose()  # type: ignore[attr-defined]
         self._closed = True
         self.send_now(RelayInput())  # gRPC leaves the request iterator of a finished call waiting.
         for feeder in self._feeders:

@@ -7,7 +7,7 @@ import secrets
 from collections import Counter
 from dataclasses import dataclass
 
-from orch_gateway.backend import Principal
+from orch import Principal
 from orch_gateway.docker.engine.containers.calls import ContainerCall
 from orch_proto import defaults
 from orch_proto.node_pb2 import ExecCall

@@ -96,7 +96,7 @@ async def _chunks(request: ApiRequest, target: str, form: LogFormat) -> AsyncGen
                 if line.task_id and since_ns <= line.timestamp_unix_ns <= (until_ns or line.timestamp_unix_ns)
             )
     finally:
-        call.cancel()
+        await call.aclose()  # type: ignore[attr-defined]
     if problems:
         raise Unavailable("incomplete log stream", "; ".join(problems.values()))
 

@@ -8,7 +8,6 @@ quorum.
 from __future__ import annotations
 
 import asyncio
-import sys
 import time
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterator, Mapping
 from contextlib import aclosing, contextmanager
@@ -16,15 +15,19 @@ from typing import Any, Final
 
 import grpc.aio
 
-from orch_cli.reads import PROBE_TIMEOUT_S, is_read, probe_request
+from orch._connection.notices import Notice, NoticeHandler, log_notice
+from orch_model.nodes import READ_ONLY_CALLS
 from orch_proto import defaults
-from orch_proto.control_pb2 import EventsRequest, LogsRequest, WatchRequest
+from orch_proto.control_pb2 import CallNodesRequest, EventsRequest, Filter, ListRequest, LogsRequest, WatchRequest
 from orch_proto.control_pb2_grpc import ControlStub
+from orch_proto.types_pb2 import OBJECT_KIND_STACK
 from orch_rpc.errors import OutcomeUnknown, Unavailable
 from orch_rpc.tls_failures import explain_connection, never_connected
 
 PROBE_INTERVAL_S: Final = defaults.CLIENT_PROBE_INTERVAL_MS / 1000
-#: After this many missed probes, calls that can fail over are cancelled. Other calls print a warning.
+PROBE_TIMEOUT_S: Final = defaults.CLIENT_PROBE_TIMEOUT_MS / 1000
+_READS: Final = frozenset({"Get", "List", "ClusterInfo", "PlanStack", "RootStatus", "AuditLog"})
+#: After this many missed probes, calls that can fail over are cancelled. Other calls send a notice.
 _MISSES_SUSPECT: Final = 2
 #: After this many missed probes, all calls are cancelled.
 _MISSES_LOST: Final = 8
@@ -45,6 +48,18 @@ class ContactLost(Unavailable):
         super().__init__(f"lost contact with the manager at {manager}", why, _ADVICE)
 
 
+def probe_request(*, stale: bool = False) -> ListRequest:
+    """Returns a read request that matches nothing and is permitted for every role."""
+    return ListRequest(kind=OBJECT_KIND_STACK, filters=[Filter(key="name", values=["-"])], stale=stale)
+
+
+def _is_read(path: str, request: object) -> bool:
+    """Returns whether a call is safe to repeat. ``path`` ends with the name of the method."""
+    if isinstance(request, CallNodesRequest):
+        return request.call.WhichOneof("call") in READ_ONLY_CALLS
+    return path.rpartition("/")[2] in _READS
+
+
 async def _probe(channel: grpc.aio.Channel, *, stale: bool) -> bool:
     """Returns whether a manager responds and, unless ``stale`` is set, has a quorum.
 
@@ -60,7 +75,10 @@ async def _probe(channel: grpc.aio.Channel, *, stale: bool) -> bool:
 class _Watchdog:
     """Cancels a call whose manager no longer answers probes."""
 
-    def __init__(self, manager: str, channel: grpc.aio.Channel, *, stale: bool, can_resume: bool) -> None:
+    def __init__(
+        self, manager: str, channel: grpc.aio.Channel, on_notice: NoticeHandler, *, stale: bool, can_resume: bool
+    ) -> None:
+        self._on_notice = on_notice
         self._manager = manager
         self._channel = channel
         self._stale = stale
@@ -109,8 +127,7 @@ class _Watchdog:
             if misses == 0:
                 await asyncio.sleep(PROBE_INTERVAL_S)
             elif misses == _MISSES_SUSPECT:
-                end = "\r\n" if sys.stderr.isatty() else "\n"  # `orch exec` puts the terminal in raw mode
-                print(f"orch: the manager at {self._manager} {self._symptom}; waiting", end=end, file=sys.stderr)
+                self._on_notice(Notice(f"the manager at {self._manager} {self._symptom}; waiting"))
             due_s = time.monotonic() + PROBE_TIMEOUT_S
             if self.messages != seen or await _probe(self._channel, stale=self._stale):
                 misses = 0
@@ -129,9 +146,13 @@ class FailoverChannel:
     Args:
         channels: by socket or address, in order of preference.
         stale: a manager without a quorum is acceptable (``--stale``).
+        on_notice: is told when a manager stops answering during a call that cannot move.
     """
 
-    def __init__(self, channels: Mapping[str, grpc.aio.Channel], *, stale: bool) -> None:
+    def __init__(
+        self, channels: Mapping[str, grpc.aio.Channel], *, stale: bool, on_notice: NoticeHandler = log_notice
+    ) -> None:
+        self._on_notice = on_notice
         self._channels = channels
         self._stale = stale
         self._current = next(iter(channels))
@@ -169,10 +190,12 @@ class FailoverChannel:
         """Returns a callable for a unary method that fails over to another manager."""
 
         async def attempt(manager: str, request: Any, options: dict[str, Any]) -> Any:
-            can_repeat = is_read(path, request)
+            can_repeat = _is_read(path, request)
             channel = self._channels[manager]
             # A manager without a quorum fails a unary call on its own, with a more helpful error.
-            watchdog = _Watchdog(manager, channel, stale=True, can_resume=can_repeat and len(self._channels) > 1)
+            watchdog = _Watchdog(
+                manager, channel, self._on_notice, stale=True, can_resume=can_repeat and len(self._channels) > 1
+            )
             call = channel.unary_unary(path, **codecs)(request, **options)
             try:
                 with self._noting_failure(manager), watchdog.guarding(call):
@@ -204,7 +227,9 @@ class FailoverChannel:
             if self._failed:
                 await self.select()
             manager, channel = self._current, self._channels[self._current]
-            watchdog = _Watchdog(manager, channel, stale=self._stale, can_resume=_is_subscription(request))
+            watchdog = _Watchdog(
+                manager, channel, self._on_notice, stale=self._stale, can_resume=_is_subscription(request)
+            )
             call = channel.unary_stream(path, **codecs)(request, **options)
             async with aclosing(self._responses(manager, call, watchdog)) as responses:
                 async for response in responses:
@@ -219,7 +244,7 @@ class FailoverChannel:
             manager, channel = self._current, self._channels[self._current]
             if requests is None:
                 return channel.stream_stream(path, **codecs)(**options)
-            watchdog = _Watchdog(manager, channel, stale=self._stale, can_resume=False)
+            watchdog = _Watchdog(manager, channel, self._on_notice, stale=self._stale, can_resume=False)
 
             async def counted() -> AsyncIterator[Any]:
                 async for request in requests:

@@ -1,22 +1,20 @@
-"""Reopens the streams of commands that wait or follow, after the manager or the leader has failed."""
+"""Reopens the streams of calls that wait or follow, after the manager or the leader has failed."""
 
 from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import AsyncIterable, AsyncIterator, Awaitable, Callable
-from typing import TYPE_CHECKING, Final, TypeVar
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable
+from contextlib import aclosing
+from typing import Any, Final, TypeVar
 
-from orch_cli.connection import calling
-from orch_cli.queries import CALL_TIMEOUT_S, note
-from orch_cli.reads import probe_request
+from orch._connection.connection import Connection
+from orch._connection.failover import probe_request
+from orch._connection.notices import Notice
 from orch_proto import defaults
 from orch_proto.control_pb2 import LogsRequest
 from orch_proto.node_pb2 import LogLine, LogLines
-from orch_rpc.errors import OrchError, OutcomeUnknown, Unavailable
-
-if TYPE_CHECKING:
-    from orch_proto.control_pb2_grpc import ControlAsyncStub
+from orch_rpc.errors import OrchError, OutcomeUnknown, Unavailable, rpc_errors
 
 RECONNECT_S: Final = defaults.CLIENT_RECONNECT_MS / 1000
 _FIRST_PAUSE_S: Final = 0.05
@@ -39,12 +37,12 @@ class Outage:
         self._pause_s = _FIRST_PAUSE_S
 
     @property
-    def notice(self) -> str:
+    def notice(self) -> Notice:
         """The message for the user."""
-        return f"{self.cause.what}: {self.cause.why}; reconnecting"
+        return Notice(self.cause.what, f"{self.cause.why}; reconnecting")
 
     def failure(self) -> Unavailable:
-        """Returns the error for a command that gives up."""
+        """Returns the error for a call that gives up."""
         why = f"{self.cause.why}, and reconnecting failed for {time.monotonic() - self._started_s:.0f} s"
         return Unavailable(self.cause.what, f"{why}; the current state is unknown", self.cause.advice)
 
@@ -60,10 +58,13 @@ class Outage:
         self._pause_s = min(2 * self._pause_s, _LAST_PAUSE_S)
 
 
-async def retrying(read: Callable[[], Awaitable[T]], action: str, cause: OrchError | None = None) -> T:
-    """Repeats a read until a manager answers, and reports an outage on standard error.
+async def retrying(
+    connection: Connection, read: Callable[[], Awaitable[T]], action: str, cause: OrchError | None = None
+) -> T:
+    """Repeats a read until a manager answers.
 
     Args:
+        connection: is told about an outage.
         read: must be safe to repeat.
         action: for messages, as in "cannot read the logs".
         cause: the error, if contact has been lost already.
@@ -75,30 +76,30 @@ async def retrying(read: Callable[[], Awaitable[T]], action: str, cause: OrchErr
     while True:
         if cause is not None and outage is None:
             outage = Outage(cause)
-            note(f"orch: {outage.notice}")
+            connection.on_notice(outage.notice)
         if outage is not None:
             await outage.pause()
         try:
-            with calling(action):
+            with rpc_errors(action):
                 result = await read()
         except (Unavailable, OutcomeUnknown) as error:
             cause = error
             continue
         if outage is not None:
-            note("orch: reconnected")
+            connection.on_notice(Notice("reconnected"))
         return result
 
 
 async def resuming(
-    stub: ControlAsyncStub, open_stream: Callable[[], AsyncIterable[T]], action: str, *, gap_warning: str = ""
-) -> AsyncIterator[T]:
+    connection: Connection, open_stream: Callable[[], Any], action: str, *, gap_warning: str = ""
+) -> AsyncGenerator[Any]:
     """Yields the messages of a stream, and opens it again after each outage.
 
     Args:
-        stub: the control API.
+        connection: is told about an outage.
         open_stream: makes the call.
         action: for messages, as in "cannot read the logs".
-        gap_warning: printed after an outage, if the stream cannot catch up.
+        gap_warning: a notice to send after an outage, if the stream cannot catch up.
 
     Raises:
         Unavailable: no manager answered for `RECONNECT_S` seconds.
@@ -106,14 +107,15 @@ async def resuming(
     while True:
         opened_s = time.monotonic()
         try:
-            with calling(action):
-                async for message in open_stream():
-                    yield message
+            with rpc_errors(action):
+                async with aclosing(open_stream()) as messages:
+                    async for message in messages:
+                        yield message
         except Unavailable as error:
-            await retrying(lambda: stub.List(probe_request(), timeout=CALL_TIMEOUT_S), action, error)
+            await retrying(connection, lambda: connection.control.List(probe_request()), action, error)
             await asyncio.sleep(opened_s + _LAST_PAUSE_S - time.monotonic())
             if gap_warning:
-                note(f"orch: {gap_warning}")
+                connection.on_notice(Notice(gap_warning))
         else:
             return
 
@@ -163,12 +165,12 @@ class LogCursor:
         return True
 
 
-async def read_logs(stub: ControlAsyncStub, request: LogsRequest) -> AsyncIterator[LogLines]:
+async def read_logs(connection: Connection, request: LogsRequest) -> AsyncIterator[LogLines]:
     """Yields the responses to ``request``. After an outage, followed logs resume where they left off."""
     if not request.options.follow:
-        async for batch in stub.Logs(request):
+        async for batch in connection.control.Logs(request):
             yield batch
         return
     cursor = LogCursor(request, time.time_ns() // 1_000_000)
-    async for batch in resuming(stub, lambda: stub.Logs(cursor.next_request()), "read the logs"):
+    async for batch in resuming(connection, lambda: connection.control.Logs(cursor.next_request()), "read the logs"):
         yield LogLines(lines=[line for line in batch.lines if cursor.advance(line)])

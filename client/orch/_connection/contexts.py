@@ -11,15 +11,16 @@ Export and import use the same self-contained format.
 from __future__ import annotations
 
 import json
+import os
 import re
-import sys
+import time
 from collections.abc import Mapping
+from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Final
 
-from orch_cli.errors import CliError, UsageError
-from orch_cli.local_socket import DEFAULT_CONTEXT, config_directory
+from orch_rpc.errors import AlreadyExists, FailedPrecondition, InvalidArgument, NotFound, OrchError, Unauthenticated
 from orch_support.state_files import write_file
 
 _NAME: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.-]{0,62}", re.ASCII)
@@ -27,7 +28,7 @@ _FORMAT: Final = 1
 _MAX_FILE_BYTES: Final = 256 * 1024
 _MAX_ENDPOINTS: Final = 64
 #: The built-in context for the local Unix socket. It has no file.
-DEFAULT: Final = DEFAULT_CONTEXT
+DEFAULT_CONTEXT: Final = "default"
 
 
 @dataclass(frozen=True, slots=True)
@@ -44,6 +45,15 @@ class Context:
     #: The trusted root certificates (PEM).
     roots: str
     description: str = ""
+    #: When the certificate expires, or 0 if that is unknown. It is kept here because parsing certificates is slow.
+    expires_at_unix_ms: int = 0
+
+    def check_valid(self) -> None:
+        """Raises `Unauthenticated` if the certificate has expired."""
+        if 0 < self.expires_at_unix_ms <= time.time() * 1000:
+            day = time.strftime("%Y-%m-%d %H:%M UTC", time.gmtime(self.expires_at_unix_ms / 1000))
+            what, why = f"cannot connect with the context {self.name}", f"the certificate expired on {day}"
+            raise Unauthenticated(what, why, "ask an admin for a new one: orch cluster user add")
 
     def to_json(self) -> str:
         """Serialises the context, including its private key."""
@@ -55,6 +65,7 @@ class Context:
             "certificate": self.certificate,
             "key": self.key,
             "roots": self.roots,
+            "expires_at_unix_ms": self.expires_at_unix_ms,
         }
         return json.dumps(values, indent=2) + "\n"
 
@@ -63,12 +74,14 @@ def check_name(name: str) -> str:
     """Validates a context name and returns it.
 
     Raises:
-        UsageError: the name is invalid or reserved.
+        InvalidArgument: the name is invalid or reserved.
     """
-    if name == DEFAULT:
-        raise UsageError(f"the context name {DEFAULT!r} is reserved for the local manager", "", "choose another name")
+    if name == DEFAULT_CONTEXT:
+        raise InvalidArgument(
+            f"the context name {DEFAULT_CONTEXT!r} is reserved for the local manager", "", "choose another name"
+        )
     if not _NAME.fullmatch(name):
-        raise UsageError(
+        raise InvalidArgument(
             f"invalid context name {name!r}",
             "it is too long or contains unsupported characters",
             "use letters, digits, _ . and -",
@@ -85,30 +98,34 @@ def from_json(text: str, source: str, name: str = "") -> Context:
         name: overrides the name in the file.
 
     Raises:
-        CliError: the text is not a valid context.
+        InvalidArgument: the text is not a valid context.
     """
     what = f"cannot read the context in {source}"
     try:
         values = json.loads(text)
     except ValueError as error:
-        raise CliError(what, f"it is not valid JSON ({error})", "export it again: orch context export") from error
+        raise InvalidArgument(
+            what, f"it is not valid JSON ({error})", "export it again: orch context export"
+        ) from error
     if not isinstance(values, Mapping) or values.get("orch_context") != _FORMAT:
-        raise CliError(what, "it is not in a supported context format", "export it again: orch context export")
-    endpoints = values.get("endpoints")
+        raise InvalidArgument(what, "it is not in a supported context format", "export it again: orch context export")
+    endpoints, expiry_ms = values.get("endpoints"), values.get("expires_at_unix_ms", 0)
     texts = {key: values.get(key, "") for key in ("name", "description", "certificate", "key", "roots")}
-    if not all(isinstance(each, str) for each in texts.values()) or not isinstance(endpoints, list):
-        raise CliError(what, "a field is missing or invalid", "export it again: orch context export")
+    has_texts = all(isinstance(each, str) for each in texts.values())
+    if not (has_texts and isinstance(endpoints, list) and isinstance(expiry_ms, int)):
+        raise InvalidArgument(what, "a field is missing or invalid", "export it again: orch context export")
     if not 0 < len(endpoints) <= _MAX_ENDPOINTS or not all(isinstance(each, str) for each in endpoints):
-        raise CliError(what, f"it must list between 1 and {_MAX_ENDPOINTS} addresses", "export it again")
+        raise InvalidArgument(what, f"it must list between 1 and {_MAX_ENDPOINTS} addresses", "export it again")
     texts["name"] = check_name(name or texts["name"])
-    return Context(endpoints=tuple(endpoints), **texts)
+    return Context(endpoints=tuple(endpoints), expires_at_unix_ms=expiry_ms, **texts)
 
 
 class ContextStore:
     """The current user's saved contexts."""
 
     def __init__(self, directory: Path | None = None) -> None:
-        self._directory = directory or Path(config_directory())
+        base = os.environ.get("XDG_CONFIG_HOME") or os.path.expanduser("~/.config")
+        self._directory = directory or Path(os.environ.get("ORCH_CONFIG") or os.path.join(base, "orch"))
 
     def _path(self, name: str) -> Path:
         return self._directory / "contexts" / f"{check_name(name)}.json"
@@ -121,27 +138,28 @@ class ContextStore:
         """Loads a context.
 
         Raises:
-            CliError: the context does not exist or cannot be read.
+            NotFound: the context does not exist.
+            InvalidArgument: its file cannot be read.
         """
         path = self._path(name)
         try:
             with path.open(encoding="utf-8") as stream:
                 text = stream.read(_MAX_FILE_BYTES)
         except FileNotFoundError as error:
-            raise CliError(f"there is no context {name!r}", "", "`orch context ls` lists the contexts") from error
+            raise NotFound(f"there is no context {name!r}", "", "`orch context ls` lists the contexts") from error
         except (OSError, UnicodeDecodeError) as error:
-            raise CliError(f"cannot read the context {name!r}", str(error), f"check {path}") from error
+            raise InvalidArgument(f"cannot read the context {name!r}", str(error), f"check {path}") from error
         return from_json(text, str(path), name)
 
     def save(self, context: Context, *, replace: bool = False) -> None:
         """Saves a context.
 
         Raises:
-            CliError: the context already exists and ``replace`` is false.
+            AlreadyExists: the context already exists and ``replace`` is false.
         """
         path = self._path(context.name)
         if path.exists() and not replace:
-            raise CliError(f"the context {context.name!r} already exists", "", "remove it first: orch context rm")
+            raise AlreadyExists(f"the context {context.name!r} already exists", "", "remove it first: orch context rm")
         path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
         write_file(path, context.to_json().encode())
 
@@ -149,33 +167,34 @@ class ContextStore:
         """Removes a context and its private key.
 
         Raises:
-            CliError: the context does not exist or is in use.
+            NotFound: the context does not exist.
+            FailedPrecondition: it is in use.
         """
         if self.current() == name:
-            raise CliError(
+            raise FailedPrecondition(
                 f"cannot remove the context {name!r}",
                 "it is in use",
-                f"switch to another one first: orch context use {DEFAULT}",
+                f"switch to another one first: orch context use {DEFAULT_CONTEXT}",
             )
         try:
             self._path(name).unlink()
         except FileNotFoundError as error:
-            raise CliError(f"there is no context {name!r}", "", "`orch context ls` lists the contexts") from error
+            raise NotFound(f"there is no context {name!r}", "", "`orch context ls` lists the contexts") from error
 
     def current(self) -> str:
         """Returns the name of the context in use.
 
         Raises:
-            CliError: the file is damaged. Falling back to the default would send commands to the wrong cluster.
+            InvalidArgument: the file is damaged. Falling back to the default would send commands to the wrong cluster.
         """
         path = self._directory / "current"
         try:
             name = path.read_text(encoding="utf-8", errors="replace").strip()
         except FileNotFoundError:
-            return DEFAULT
+            return DEFAULT_CONTEXT
         if not _NAME.fullmatch(name):
-            choices = ", ".join([DEFAULT, *self.names()])
-            raise CliError(
+            choices = ", ".join([DEFAULT_CONTEXT, *self.names()])
+            raise InvalidArgument(
                 "cannot tell which context is in use",
                 f"{path} is damaged",
                 f"run orch context use with one of: {choices}",
@@ -183,22 +202,20 @@ class ContextStore:
         return name
 
     def load_intact(self) -> list[Context]:
-        """Returns all contexts that can be read, and prints a warning for each of the others."""
+        """Returns all contexts that can be read."""
         found = []
         for name in self.names():
-            try:
+            with suppress(OrchError):
                 found.append(self.load(name))
-            except CliError as error:
-                print(f"warning: {error.what}: {error.why}", file=sys.stderr)
         return found
 
     def use(self, name: str) -> None:
         """Sets the current context.
 
         Raises:
-            CliError: the context does not exist.
+            NotFound: the context does not exist.
         """
-        if name != DEFAULT:
+        if name != DEFAULT_CONTEXT:
             self.load(name)
         self._directory.mkdir(mode=0o700, parents=True, exist_ok=True)
         write_file(self._directory / "current", f"{name}\n".encode())

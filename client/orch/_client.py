@@ -1,0 +1,132 @@
+"""`connect`, and the client that it yields."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import AsyncIterator
+from contextlib import AsyncExitStack, asynccontextmanager
+from typing import Final
+
+import grpc.aio
+
+from orch._cluster import ClusterHandle
+from orch._connection.connection import Connection, check_socket
+from orch._connection.contexts import Context
+from orch._connection.failover import PROBE_TIMEOUT_S, FailoverChannel
+from orch._connection.notices import NoticeHandler, log_notice
+from orch._connection.targets import MANAGER_SOCKET, find_target
+from orch._containers.handle import Containers
+from orch._daemon import connect_daemon
+from orch._images.handle import Images
+from orch._networks import Networks
+from orch._nodes import Nodes
+from orch._secrets_configs import Configs, Secrets
+from orch._services import Services
+from orch._stacks import Stacks
+from orch._tasks.handle import Tasks
+from orch._volumes import Volumes
+from orch_proto import daemon_pb2
+from orch_proto.specs_pb2 import NODE_ROLE_WORKER
+from orch_rpc.addresses import parse_address
+from orch_rpc.channels import STALE_METADATA, tls_channel, unix_channel
+from orch_rpc.errors import OrchError, Unavailable
+
+_MANAGER_ADVICE: Final = (
+    "check that orchd is running and this node is a manager; create a cluster with `orch cluster init`, try "
+    "one with `orch playground up`, or select one with --host or ORCH_HOST"
+)
+
+
+class Client:
+    """A cluster, as one user may see and change it. Get one from `connect`.
+
+    Each attribute is the handle for one kind of object. Several tasks of one event loop may use a client at once.
+    """
+
+    def __init__(self, connection: Connection) -> None:
+        self._connection = connection
+        self.stacks: Stacks = Stacks(connection)
+        self.services: Services = Services(connection)
+        self.tasks: Tasks = Tasks(connection)
+        self.containers: Containers = Containers(connection)
+        self.nodes: Nodes = Nodes(connection)
+        self.networks: Networks = Networks(connection)
+        self.volumes: Volumes = Volumes(connection)
+        self.images: Images = Images(connection)
+        self.secrets: Secrets = Secrets(connection)
+        self.configs: Configs = Configs(connection)
+        self.cluster: ClusterHandle = ClusterHandle(connection)
+
+
+@asynccontextmanager
+async def connect(
+    host: str | Context = "", *, stale: bool = False, on_notice: NoticeHandler = log_notice
+) -> AsyncIterator[Client]:
+    """Connects to a cluster for the duration of an ``async with`` block.
+
+    If a context names several managers, the client uses one that has a quorum, and moves to another when it fails.
+    Reads are repeated there. An interrupted write raises `OutcomeUnknown`.
+
+    Args:
+        host: ``unix:///PATH`` of a manager's socket, ``tcp://HOST:PORT``, the name of a saved context, or a `Context`.
+            The default is the first of ``$ORCH_HOST``, ``$ORCH_CONTEXT``, the current context and this machine's
+            manager, as for the ``orch`` command. A TCP address takes its certificate from a saved context.
+        stale: accept reads from a manager without a quorum. They may be out of date.
+        on_notice: receives problems that do not end a call, such as a reconnection. The default logs them as
+            warnings of the logger ``orch.client``.
+
+    Raises:
+        InvalidArgument: `host` is not a valid address, or its context is damaged.
+        NotFound: there is no such context.
+        Unavailable: no manager listens on the socket. An unreachable remote manager fails the first call instead.
+        PermissionDenied: the user may not open the socket.
+        Unauthenticated: the context's certificate has expired.
+    """
+    target = find_target(host)
+    if isinstance(target, str):
+        await _check_manager_socket(target)
+    async with AsyncExitStack() as stack:
+        channels = {name: await stack.enter_async_context(channel) for name, channel in _channels(target).items()}
+        failover = FailoverChannel(channels, stale=stale, on_notice=on_notice)
+        await failover.select()  # if no manager answers, the first call reports the reason
+        local_socket = target if isinstance(target, str) else ""
+        yield Client(
+            Connection(failover, STALE_METADATA if stale else (), on_notice=on_notice, local_socket=local_socket)
+        )
+
+
+def _channels(target: str | Context) -> dict[str, grpc.aio.Channel]:
+    if isinstance(target, str):
+        return {target: unix_channel(target)}
+    target.check_valid()
+    addresses = {endpoint: parse_address(endpoint) for endpoint in target.endpoints}
+    credentials = grpc.ssl_channel_credentials(target.roots.encode(), target.key.encode(), target.certificate.encode())
+    return {endpoint: tls_channel(address, credentials) for endpoint, address in addresses.items()}
+
+
+async def _check_manager_socket(path: str) -> None:
+    """Raises `Unavailable` if no manager listens, with the daemon's explanation if the daemon answers."""
+    try:
+        check_socket(path, "the manager", _MANAGER_ADVICE)
+    except Unavailable as error:
+        if os.path.basename(path) != MANAGER_SOCKET:
+            raise
+        try:
+            async with connect_daemon(path) as daemon:
+                info = await daemon.info(timeout_s=PROBE_TIMEOUT_S)
+        except OrchError:
+            raise error from None
+        raise Unavailable(error.what, *_missing_manager_reason(info)) from error
+
+
+def _missing_manager_reason(info: daemon_pb2.NodeInfoResponse) -> tuple[str, str]:
+    """Returns why a node whose daemon is running has no manager, and what to do."""
+    if info.state == daemon_pb2.MEMBERSHIP_STATE_LOCKED:
+        return "it is locked", "run `orch cluster unlock` on this node"
+    if info.state == daemon_pb2.MEMBERSHIP_STATE_ERROR:
+        return "this node reports an error", "read it with `orch node info`"
+    if info.state == daemon_pb2.MEMBERSHIP_STATE_INACTIVE:
+        return "this node is not in a cluster", "run `orch cluster init` or `orch cluster join`"
+    if info.role == NODE_ROLE_WORKER:
+        return "this node is a worker", "run the command on a manager, or select one with --host or a context"
+    return "it is not listening yet", "try again shortly; `orch node info` shows its state"

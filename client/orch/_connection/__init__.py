@@ -1,0 +1,1 @@
+"""Reaches a cluster: targets, contexts, channels, failover and reconnection."""

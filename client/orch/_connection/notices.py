@@ -1,0 +1,29 @@
+"""Messages about problems that do not end a call."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import NamedTuple
+
+from orch_support import loggers
+
+_log = loggers.get("client")
+
+
+class Notice(NamedTuple):
+    """Something that the user should know while a call continues, such as a lost connection or a failed node."""
+
+    #: What happened.
+    what: str
+    #: The reason, or an empty string.
+    why: str = ""
+    #: What the user can do, or an empty string.
+    advice: str = ""
+
+
+NoticeHandler = Callable[[Notice], None]
+
+
+def log_notice(notice: Notice) -> None:
+    """Logs a notice as a warning of the logger ``orch.client``."""
+    _log.warning("client.notice", **{key: text for key, text in notice._asdict().items() if text})

@@ -1,0 +1,101 @@
+"""Decides which cluster to connect to."""
+
+from __future__ import annotations
+
+import os
+from dataclasses import replace
+from typing import Final
+
+from orch._connection.contexts import DEFAULT_CONTEXT, Context, ContextStore
+from orch_rpc.addresses import parse_address
+from orch_rpc.errors import InvalidArgument, NotFound
+
+HOST_VARIABLE: Final = "ORCH_HOST"
+CONTEXT_VARIABLE: Final = "ORCH_CONTEXT"
+MANAGER_SOCKET: Final = "manager.sock"
+DAEMON_SOCKET: Final = "orchd.sock"
+_SYSTEM_RUN_DIR: Final = "/run/orch"
+
+
+def default_host() -> str:
+    """Returns the address of this machine's manager, as ``unix:///PATH``.
+
+    For a user other than root, this is their rootless daemon if it is running or there is no system daemon.
+    """
+    run_dir, runtime = _SYSTEM_RUN_DIR, os.environ.get("XDG_RUNTIME_DIR", "")
+    if os.geteuid() != 0 and runtime.startswith("/"):
+        own = os.path.join(runtime, "orch")
+        if os.path.exists(os.path.join(own, DAEMON_SOCKET)) or not os.path.exists(_SYSTEM_RUN_DIR):
+            run_dir = own
+    return f"unix://{os.path.join(run_dir, MANAGER_SOCKET)}"
+
+
+def find_target(host: str | Context = "") -> str | Context:
+    """Returns the path of a local manager's socket, or the context of remote managers.
+
+    Args:
+        host: as in `orch.connect`.
+
+    Raises:
+        InvalidArgument: the address is invalid.
+        NotFound: the context does not exist, or no context has a certificate for the address.
+    """
+    if isinstance(host, Context):
+        return host
+    contexts = ContextStore()
+    text = host or os.environ.get(HOST_VARIABLE, "")
+    if not text and (text := _current(contexts)) != DEFAULT_CONTEXT:
+        return contexts.load(text)
+    text = default_host() if text == DEFAULT_CONTEXT else text
+    if (path := text.removeprefix("unix://")).startswith("/"):
+        return path
+    scheme, separator, address = text.partition("://")
+    if separator and scheme == "tcp":
+        return _context_for(address, contexts)
+    if text in contexts.names():
+        return contexts.load(text)
+    raise InvalidArgument(
+        f"cannot use the host {text!r}",
+        f"{scheme} is not supported" if separator else "it is neither an address nor the name of a context",
+        "use unix:///path/to/manager.sock, tcp://HOST:2377 or the name of a context",
+    )
+
+
+def daemon_socket(host: str | Context = "") -> str:
+    """Returns the path of the daemon's socket, which is next to the manager's.
+
+    Raises:
+        InvalidArgument: the target is remote.
+    """
+    target = find_target(host)
+    if isinstance(target, Context):
+        raise InvalidArgument(
+            "this command must run on the node itself",
+            f"the context {target.name!r} refers to a remote manager",
+            f"log in to that node, or select this host with: orch --host {default_host()} ...",
+        )
+    return os.path.join(os.path.dirname(target), DAEMON_SOCKET)
+
+
+def _current(contexts: ContextStore) -> str:
+    return os.environ.get(CONTEXT_VARIABLE, "") or contexts.current()
+
+
+def _context_for(address: str, contexts: ContextStore) -> Context:
+    """Returns the context for an address: one that lists it, or else the current one, or else the only one."""
+    endpoint = str(parse_address(address))
+    candidates, current = contexts.load_intact(), _current(contexts)
+    found = (
+        [each for each in candidates if endpoint in each.endpoints and each.name == current]
+        or [each for each in candidates if endpoint in each.endpoints]
+        or [each for each in candidates if each.name == current]
+        or (candidates if len(candidates) == 1 else [])
+    )
+    if not found:
+        raise NotFound(
+            f"cannot use the host tcp://{address}",
+            "a certificate is needed, and no context has one for it",
+            "ask an admin to run orch cluster user add, then run: orch context import NAME FILE; "
+            "`orch context ls` shows damaged contexts",
+        )
+    return replace(found[0], endpoints=(endpoint,))

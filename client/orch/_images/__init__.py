@@ -1,0 +1,1 @@
+"""Images: their transfers, builds and registries."""

@@ -1,0 +1,66 @@
+"""Long-lived connections for a proxy that runs on a node and acts for its own users."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from pathlib import Path
+
+import grpc
+
+from orch._client import Client
+from orch._connection.connection import Connection, Metadata
+from orch._connection.targets import DAEMON_SOCKET, MANAGER_SOCKET
+from orch._daemon import Daemon
+from orch_rpc.callers import UserRole, act_as
+from orch_rpc.channels import is_listening, unix_channel
+
+
+@dataclass(frozen=True, slots=True)
+class Principal:
+    """A user whom a proxy has authenticated. Calls in their name have their rights and appear in the audit log."""
+
+    #: The name in the audit log.
+    name: str
+    role: UserRole
+    #: Limits the user to the stacks with this prefix, unless it is empty.
+    stack_prefix: str = ""
+    #: Where the user connected from, for the audit log.
+    address: str = field(default="", compare=False)
+
+
+class LocalSockets:
+    """The sockets of this node's daemon and manager, shared by the clients of many users.
+
+    Unlike `connect`, it stays usable while the manager is absent, and it does not probe the manager during calls.
+
+    Args:
+        run_dir: the directory of the sockets.
+    """
+
+    def __init__(self, run_dir: Path) -> None:
+        self.manager_socket = run_dir / MANAGER_SOCKET
+        self._manager = unix_channel(self.manager_socket)
+        self._daemon = unix_channel(run_dir / DAEMON_SOCKET)
+
+    @property
+    def has_manager(self) -> bool:
+        """Whether a manager accepts calls on this node."""
+        is_connected = self._manager.get_state() is grpc.ChannelConnectivity.READY
+        return self.manager_socket.exists() and (is_connected or is_listening(self.manager_socket))
+
+    def client(self, principal: Principal | None = None, *, via_manager: bool = True) -> Client:
+        """Returns a client. It is cheap to create, and needs no closing.
+
+        Args:
+            principal: the user to act as. None means this process, which is an admin.
+            via_manager: if False, the daemon answers. It serves only the calls that concern this node.
+        """
+        return Client(Connection(self._manager if via_manager else self._daemon, _metadata(principal)))
+
+    def daemon(self, principal: Principal | None = None) -> Daemon:
+        """Returns the node's daemon. `principal` is as in `client`."""
+        return Daemon(Connection(self._daemon, _metadata(principal)))
+
+
+def _metadata(user: Principal | None) -> Metadata:
+    return act_as(user.name, user.role, user.stack_prefix, user.address) if user else ()

@@ -1,0 +1,49 @@
+"""Short calls to the agents of nodes, which a manager relays."""
+
+from __future__ import annotations
+
+from orch._connection.connection import Connection
+from orch._connection.notices import Notice
+from orch_model.nodes import call_timeout_s
+from orch_proto.control_pb2 import CallNodesRequest, NodeResponse
+from orch_proto.node_pb2 import NodeCall
+from orch_rpc.errors import NotFound, Unavailable, from_call_error, rpc_errors
+
+
+async def ask_nodes(
+    connection: Connection, call: NodeCall, action: str, node: str = "", *, timeout_s: float = 0.0
+) -> list[NodeResponse]:
+    """Calls one node or all ready nodes, and returns their responses, including those that are errors.
+
+    Args:
+        connection: reaches the manager.
+        call: the request.
+        action: completes the message "cannot ...".
+        node: the name or ID of one node, or an empty string for all.
+        timeout_s: replaces the default, which is longer than the manager's limit for the call.
+    """
+    request = CallNodesRequest(node=node, call=call)
+    with rpc_errors(action):
+        response = await connection.control.CallNodes(request, timeout=timeout_s or call_timeout_s(call) + 5)
+    return list(response.answers)
+
+
+async def call_nodes(connection: Connection, call: NodeCall, action: str, node: str = "") -> list[NodeResponse]:
+    """Works like `ask_nodes`, but returns only the successful responses. Failures become notices.
+
+    Raises:
+        OrchError: the call failed on every node.
+        Unavailable: no node is ready.
+    """
+    responses = await ask_nodes(connection, call, action, node)
+    succeeded = [item for item in responses if not item.result.HasField("error")]
+    for item in responses:
+        if item.result.HasField("error"):
+            error = from_call_error(item.result.error.code, item.result.error.message)
+            if not succeeded:
+                raise error
+            if not isinstance(error, NotFound):
+                connection.on_notice(Notice(f"node {item.node_hostname}: {error.what}", error.why, error.advice))
+    if not succeeded:
+        raise Unavailable(f"cannot {action}", "no node is ready", "`orch node ls` shows the nodes")
+    return succeeded

@@ -1,0 +1,125 @@
+"""What the handles of all stored objects have in common: reading, paging, writing and removing."""
+
+from __future__ import annotations
+
+import builtins
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
+from contextlib import suppress
+from dataclasses import dataclass
+from typing import Any, Final, Generic, TypeVar
+
+from orch._connection.connection import CALL_TIMEOUT_S, Connection
+from orch_proto.control_pb2 import (
+    CreateRequest,
+    Filter,
+    GetRequest,
+    ListRequest,
+    ListResponse,
+    RemoveRequest,
+    RemoveResponse,
+    UpdateRequest,
+)
+from orch_proto.objects_pb2 import Cluster, Config, Network, Node, Secret, Service, Stack, Task, Volume
+from orch_proto.types_pb2 import ObjectKind
+from orch_rpc.errors import OutOfDate, rpc_errors
+
+T = TypeVar("T", bound=Cluster | Config | Network | Node | Secret | Service | Stack | Task | Volume)
+R = TypeVar("R")
+_UPDATE_ATTEMPTS: Final = 5
+
+
+@dataclass(frozen=True)
+class WriteResult(Generic[T]):
+    """The outcome of creating or updating an object."""
+
+    #: The object as it is stored now.
+    value: T
+    #: The manager's doubts about the change, as sentences for the user.
+    warnings: tuple[str, ...] = ()
+
+
+class Objects(Generic[T]):
+    """The stored objects of one kind. Reads are linearizable, unless the client allows stale reads."""
+
+    _type: type[T]
+
+    def __init__(self, connection: Connection) -> None:
+        self._connection = connection
+        self._noun = self._type.__name__.lower()
+        self._kind = ObjectKind.Value(f"OBJECT_KIND_{self._noun.upper()}")
+
+    async def get(self, reference: str) -> T:
+        """Returns the object with a name, an ID or a unique prefix of an ID.
+
+        Raises:
+            NotFound: the user can see no such object.
+            InvalidArgument: several objects match.
+        """
+        request = GetRequest(kind=self._kind, reference=reference)
+        with rpc_errors(f"find the {self._noun} {reference}"):
+            return self._unwrap((await self._connection.control.Get(request)).object)
+
+    async def list(self, *filters: Filter, brief: bool = False, **where: str | Iterable[str]) -> builtins.list[T]:
+        """Returns the objects that match all conditions, however many pages they take.
+
+        Args:
+            *filters: conditions as messages.
+            brief: omit the data of configs, and the environment, command and labels of tasks.
+            **where: conditions as keywords, such as ``stack="shop"`` or ``label=["tier=web", "tier=db"]``. One of
+                the values must match. The keys are those of `Filter`, with ``_`` in place of ``-``.
+
+        Raises:
+            InvalidArgument: a key does not apply to this kind of object.
+        """
+        request = ListRequest(filters=[*filters, *as_filters(**where)], brief=brief)
+        return [self._unwrap(item) async for page in self._pages(request) for item in page.objects]
+
+    async def _pages(self, request: ListRequest) -> AsyncIterator[ListResponse]:
+        request.kind, request.paged = self._kind, True
+        while True:
+            with rpc_errors(f"list the {self._noun}s"):
+                page = await self._connection.control.List(request)
+            yield page
+            if not page.next_page_token:
+                return
+            request.page_token = page.next_page_token
+
+    async def _create(self, request: CreateRequest, name: str, timeout_s: float = CALL_TIMEOUT_S) -> WriteResult[T]:
+        with rpc_errors(f"create the {self._noun} {name}"):
+            response = await self._connection.control.Create(request, timeout=timeout_s)
+        return WriteResult(self._unwrap(response.object), tuple(response.warnings))
+
+    async def _update(self, request: UpdateRequest, name: str, timeout_s: float = CALL_TIMEOUT_S) -> WriteResult[T]:
+        request.kind = self._kind
+        with rpc_errors(f"update the {self._noun} {name}"):
+            response = await self._connection.control.Update(request, timeout=timeout_s)
+        return WriteResult(self._unwrap(response.object), tuple(response.warnings))
+
+    async def _remove(self, reference: str, **options: bool) -> RemoveResponse:
+        request = RemoveRequest(kind=self._kind, reference=reference, **options)
+        with rpc_errors(f"remove the {self._noun} {reference}"):
+            return await self._connection.control.Remove(request)
+
+    def _unwrap(self, wrapper: Any) -> T:
+        item: T = getattr(wrapper, self._noun)
+        return item
+
+
+def as_filters(**where: str | Iterable[str]) -> list[Filter]:
+    """Converts keyword conditions to the filters of the control API."""
+    return [
+        Filter(key=key.replace("_", "-"), values=[values] if isinstance(values, str) else values)
+        for key, values in where.items()
+    ]
+
+
+async def repeat_if_out_of_date(attempt: Callable[[], Awaitable[R]]) -> R:
+    """Runs a read followed by a write, and starts over if the object changes in between.
+
+    Raises:
+        OutOfDate: it changed during every attempt.
+    """
+    for _ in range(_UPDATE_ATTEMPTS - 1):
+        with suppress(OutOfDate):
+            return await attempt()
+    return await attempt()

@@ -1,0 +1,18 @@
+"""The base class of the errors that are shown to users."""
+
+
+class ExplainedError(Exception):
+    """An error that says what failed, why, and what to do next.
+
+    Args:
+        what: what failed, such as "cannot deploy stack shop".
+        why: the reason, such as "port 80/tcp is published by service blog_web".
+        advice: what to do next, if anything can be done.
+    """
+
+    def __init__(self, what: str, why: str = "", advice: str = "") -> None:
+        self.what = what
+        self.why = why
+        self.advice = advice
+        sentence = f"{what}: {why}" if why else what
+        super().__init__(f"{sentence}; {advice}" if advice else sentence)
