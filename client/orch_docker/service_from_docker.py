@@ -14,6 +14,7 @@ from orch_docker.service_fields import SERVICE, TASK
 from orch_docker.service_to_docker import service_spec_document, with_defaults
 from orch_model.labels import IMAGE_LABEL
 from orch_model.nodes import NODE_ATTRIBUTES
+from orch_model.services.container_settings import LOG_DRIVERS
 from orch_proto import defaults
 from orch_proto.objects_pb2 import Network
 from orch_proto.specs_pb2 import ServiceSpec, TaskSpec
@@ -98,7 +99,7 @@ def _parse(body: Document, network_ids: Mapping[str, str]) -> ServiceSpec:
 
 def _drop_log_settings(task: TaskSpec) -> Iterator[str]:
     """Replaces an unsupported log driver with the default, as for stack files, and yields the warnings."""
-    if task.log_driver.name not in {"", "json-file", "local", "none"}:
+    if task.log_driver.name not in ("", *LOG_DRIVERS):
         yield f"the log driver {task.log_driver.name!r} is not supported: using {defaults.LOG_DRIVER} instead"
         task.log_driver.Clear()
         task.log_driver.name = defaults.LOG_DRIVER

@@ -46,6 +46,24 @@ def create(api: ApiClient, name: str, replicas: int = 0, **container: object) ->
     return api.get(f"/services/{name}")
 
 
+def test_log_sizes_are_written_as_in_stack_files(api: ApiClient, playground: Playground, web: str) -> None:
+    """A size that a stack file accepts runs, and an invalid size is refused before the service exists."""
+
+    def create_with(size: str) -> Any:
+        log_driver = {"Name": "json-file", "Options": {"max-size": size}}
+        template = {"ContainerSpec": {"Image": "test:1", "StopGracePeriod": 0}, "LogDriver": log_driver}
+        return api.request("POST", "/services/create", {"Name": web, "TaskTemplate": template})
+
+    def is_running() -> bool:
+        tasks = [task for task in api.get("/tasks") if task["ServiceID"] == api.get(f"/services/{web}")["ID"]]
+        return [task["Status"]["State"] for task in tasks] == ["running"]
+
+    assert create_with("10x").status == 400
+    assert web not in playground.services()
+    assert create_with("10mb").status == 201
+    wait_for(is_running, "a running task")
+
+
 def test_commands_wait_for_convergence(each_docker: DockerCli, playground: Playground, web: str) -> None:
     """Create, update, rollback and scale return when the tasks run, and scaling replaces nothing."""
 

@@ -1,7 +1,6 @@
 """Instructions that change an image's configuration but not its files."""
 
 import re
-import signal
 from collections.abc import Callable, Mapping
 from dataclasses import replace
 
@@ -9,6 +8,7 @@ from orch_builder.dockerfile.parser import Instruction, json_list
 from orch_builder.errors import DockerfileError
 from orch_images.model import HealthCheck, ImageConfig
 from orch_model.builds.expand import ExpansionError, expand
+from orch_model.services.container_settings import signal_number
 from orch_support.text import is_decimal
 from orch_support.units import parse_duration_ms
 
@@ -136,19 +136,9 @@ def _user(config: ImageConfig, instruction: Instruction, word: _Word, fail: Fail
 
 def _stop_signal(config: ImageConfig, instruction: Instruction, word: _Word, fail: Fail) -> ImageConfig:
     name = word(instruction.args[0])
-    if not _is_signal(name):
+    if not signal_number(name):
         raise fail(f"STOPSIGNAL: {name!r} is not a signal; write a name such as SIGTERM or a number")
     return replace(config, stop_signal=name)
-
-
-def _is_signal(text: str) -> bool:
-    """Returns whether the text is a signal such as TERM, SIGTERM, 15 or RTMIN+1. Signal 0 would stop nothing."""
-    name = text.upper().removeprefix("SIG")
-    if realtime := re.fullmatch(r"RTMIN\+(\d+)|RTMAX-(\d+)", name):
-        number = signal.SIGRTMIN + int(realtime[1]) if realtime[1] else signal.SIGRTMAX - int(realtime[2])
-    else:
-        number = int(text) if text.isdecimal() else signal.Signals.__members__.get(f"SIG{name}", 0)
-    return 0 < number <= signal.SIGRTMAX
 
 
 def _maintainer(config: ImageConfig, instruction: Instruction, _word: _Word, _fail: Fail) -> ImageConfig:

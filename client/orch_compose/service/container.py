@@ -27,6 +27,7 @@ from orch_compose.syntax.short_forms import (
 )
 from orch_compose.syntax.view import MappingView
 from orch_model.limits import ULIMITS
+from orch_model.services.container_settings import LOG_DRIVERS, UNSET_LOG_OPTION, signal_number
 from orch_model.templates import placeholders
 from orch_proto import defaults
 from orch_proto.specs_pb2 import ContainerSpec
@@ -174,17 +175,14 @@ def _stop_signal(service: MappingView) -> str:
     text = service.text("stop_signal")
     if text is None:
         return ""
-    if is_decimal(text) and 1 <= int(text) <= 64:
-        return text
     name = text.upper() if text.upper().startswith("SIG") else "SIG" + text.upper()
-    known = set(signal.Signals.__members__)
-    if name in known or re.fullmatch(r"SIGRTM(?:IN\+\d+|AX-\d+)", name):
-        return name
+    if signal_number(text):
+        return text if is_decimal(text) else name
     service.error(
         "stop_signal",
         f"{text!r} is not a valid signal",
         "expected a name such as SIGTERM or SIGINT",
-        did_you_mean(name, known),
+        did_you_mean(name, signal.Signals.__members__),
     )
     return ""
 
@@ -265,7 +263,7 @@ def read_log_options(view: MappingView) -> tuple[str, Mapping[str, str]] | None:
     if not view:
         return None
     driver = view.text("driver") or "json-file"
-    if driver not in ("json-file", "local", "none"):
+    if driver not in LOG_DRIVERS:
         view.warn(
             "driver",
             f"the log driver {driver!r} is not supported",
@@ -275,7 +273,7 @@ def read_log_options(view: MappingView) -> tuple[str, Mapping[str, str]] | None:
     options = {}
     table = view.view("options")
     for name, value in view.label_pairs("options").items():
-        if value in ("", "-1"):
+        if value in UNSET_LOG_OPTION:
             table.warn(name, "has no effect", "the default applies")
         elif name == "max-size":
             size = table.size_bytes(name, 1)

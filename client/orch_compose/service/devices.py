@@ -2,14 +2,10 @@
 
 from __future__ import annotations
 
-import re
-from typing import Final
-
 from orch_compose.syntax.nodes import MapNode, ScalarNode
 from orch_compose.syntax.view import MappingView
+from orch_model.services.container_settings import DEVICE_RULE
 from orch_proto.types_pb2 import DeviceMapping
-
-_RULE: Final = re.compile(r"[abc] (?:\d{1,7}|\*):(?:\d{1,7}|\*) [rwm]{1,3}")
 
 
 def read_devices(service: MappingView) -> list[DeviceMapping]:
@@ -46,7 +42,7 @@ def read_device_rules(service: MappingView) -> list[str]:
     """Returns the cgroup rules that allow devices by major and minor number."""
     rules = service.unique_strings("device_cgroup_rules")
     for rule in rules:
-        if not _RULE.fullmatch(rule):
+        if not DEVICE_RULE.fullmatch(rule):
             why = "expected a type (a, b, c), MAJOR:MINOR (* for any), and a combination of r, w and m"
             service.error("device_cgroup_rules", f"{rule!r} is not a valid device rule", why, "write c 189:* rwm")
     return rules

@@ -3,71 +3,25 @@
 from __future__ import annotations
 
 import json
-import re
 from typing import Final
 
 from orch_compose.project import Project
 from orch_compose.syntax.view import MappingView
 from orch_model.access.task_access import API_ROLES, api_grant
+from orch_model.services.container_settings import CAPABILITIES, NAMESPACED_SYSCTL, capability_name
 from orch_proto.specs_pb2 import ContainerSpec
 from orch_proto.types_pb2 import Privileges
 from orch_support.text import did_you_mean
 
 #: Matches the node's limit in orch_runtime.config.seccomp_profile.
 MAX_PROFILE_BYTES: Final = 128 << 10
-CAPABILITIES: Final = frozenset(
-    [
-        "AUDIT_CONTROL",
-        "AUDIT_READ",
-        "AUDIT_WRITE",
-        "BLOCK_SUSPEND",
-        "BPF",
-        "CHECKPOINT_RESTORE",
-        "CHOWN",
-        "DAC_OVERRIDE",
-        "DAC_READ_SEARCH",
-        "FOWNER",
-        "FSETID",
-        "IPC_LOCK",
-        "IPC_OWNER",
-        "KILL",
-        "LEASE",
-        "LINUX_IMMUTABLE",
-        "MAC_ADMIN",
-        "MAC_OVERRIDE",
-        "MKNOD",
-        "NET_ADMIN",
-        "NET_BIND_SERVICE",
-        "NET_BROADCAST",
-        "NET_RAW",
-        "PERFMON",
-        "SETFCAP",
-        "SETGID",
-        "SETPCAP",
-        "SETUID",
-        "SYS_ADMIN",
-        "SYS_BOOT",
-        "SYS_CHROOT",
-        "SYS_MODULE",
-        "SYS_NICE",
-        "SYS_PACCT",
-        "SYS_PTRACE",
-        "SYS_RAWIO",
-        "SYS_RESOURCE",
-        "SYS_TIME",
-        "SYS_TTY_CONFIG",
-        "SYSLOG",
-        "WAKE_ALARM",
-    ]
-)
-_SYSCTL = re.compile(r"net\..+|kernel\.(?:shm\w+|msg\w+|sem|domainname)|fs\.mqueue\..+")
 
 
 def read_capabilities(service: MappingView, key: str) -> list[str]:
     """Returns the capabilities at ``key``, in upper case and without the ``CAP_`` prefix."""
     result = []
     for word in service.unique_strings(key):
-        name = word.upper().removeprefix("CAP_")
+        name = capability_name(word)
         if name != "ALL" and name not in CAPABILITIES:
             service.error(
                 key, f"{word!r} is not a valid capability", "Linux does not define it", did_you_mean(name, CAPABILITIES)
@@ -80,7 +34,7 @@ def read_sysctls(service: MappingView) -> dict[str, str]:
     """Returns the sysctls of a service. Only namespaced ones are allowed."""
     result = {}
     for name, value in service.pairs("sysctls").items():
-        if not _SYSCTL.fullmatch(name) or value is None:
+        if not NAMESPACED_SYSCTL.fullmatch(name) or value is None:
             why = "it has no value" if value is None else "it is not namespaced and would affect the whole node"
             service.error(
                 "sysctls",

@@ -12,6 +12,7 @@ from typing import Final
 
 from orch_model.access.task_access import API_ROLES, api_grant, is_api_socket
 from orch_model.network.features import CLOUD_METADATA, DIRECT_DRIVERS
+from orch_model.services.container_settings import capability_name
 from orch_model.volumes.drivers import DISK_TYPES, NETWORK_TYPES, FileSystem, file_system_of
 from orch_proto.objects_pb2 import Task
 from orch_proto.specs_pb2 import ContainerSpec
@@ -101,7 +102,7 @@ def required_by_container(container: ContainerSpec, network_needs: Iterable[str]
         required.append(SECCOMP)
     if container.privileges.apparmor not in ("", APPARMOR_PROFILE):
         required.append(APPARMOR)
-    added = (name.upper().removeprefix("CAP_") for name in container.cap_add)
+    added = map(capability_name, container.cap_add)
     required += [f"{CAPABILITY}{name}" for name in added if name in _DANGEROUS_CAPABILITIES]
     if container.device_cgroup_rules:
         required.append(DEVICE_RULES)

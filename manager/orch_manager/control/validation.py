@@ -27,6 +27,7 @@ from orch_model.network.addressing import port_problem
 from orch_model.network.published_ports import ClusterPorts, PortIndex, host_port_of, is_interface_name
 from orch_model.network.routes import Subnet
 from orch_model.nodes import NODE_ATTRIBUTES
+from orch_model.services.container_settings import setting_problems
 from orch_model.services.modes import JOB_MODES
 from orch_model.templates.files import template_problem
 from orch_model.templates.placeholders import inserted_label_bytes
@@ -205,6 +206,7 @@ def _is_address(text: str, version: int = 0) -> bool:
 
 def _task(task: TaskSpec) -> Problems:
     yield from _container(task.container)
+    yield from setting_problems(task)
     yield from _resources(task.resources)
     yield from _restart(task.restart)
     for text in task.placement.constraints:

@@ -15,3 +15,12 @@ def test_log_options_are_capped() -> None:
     assert options is not None
     assert options.max_files == defaults.LOG_FILES_LIMIT
     assert 0 < options.max_bytes * options.max_files <= defaults.LOG_TOTAL_BYTES
+
+
+def test_log_options_are_written_as_in_stack_files() -> None:
+    """A size can have any of Docker's suffixes, and -1 selects the default."""
+    task = Task()
+    task.spec.log_driver.options.update({"max-size": "1.5 MiB", "max-file": "-1"})
+    options = log_options(task, Path("log"))
+    assert options is not None
+    assert (options.max_bytes, options.max_files) == (3 << 19, defaults.LOG_MAX_FILES)

@@ -18,11 +18,11 @@ from orch_kernel import KernelError
 from orch_kernel.mounts import open_target
 from orch_model.access.node_policy import Policy, Rules, how_to_allow
 from orch_model.access.privileges import BIND, bind_privilege, is_below, normal_path, split_path
+from orch_model.volumes.short_syntax import PROPAGATIONS
 from orch_proto import types_pb2 as types
 from orch_runtime.config.mounts import HIDE_OPTION, NO_SYMLINKS_OPTION
 
 _MAX_LINKS: Final = 40  # path_resolution(7)
-_PROPAGATIONS: Final = ("private", "rprivate", "slave", "rslave", "shared", "rshared")
 
 
 class BindRefused(Exception):  # noqa: N818 - named for the condition
@@ -127,7 +127,7 @@ def bind_mount(mount: types.Mount, source: BindSource, target: str) -> dict[str,
         return TaskFailure(f"mount at {target}: {reason}", types.FAILURE_REASON_MOUNT)
 
     propagation = mount.bind.propagation or "rprivate"
-    if propagation not in _PROPAGATIONS:  # any other mount option, such as "rw", would take effect
+    if propagation not in PROPAGATIONS:  # any other mount option, such as "rw", would take effect
         raise failure(f"{propagation!r} is not a valid propagation; use rprivate or rslave")
     if not os.path.lexists(source.path):
         if not (mount.bind.create_host_path and source.may_write):

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 import marshal
 import os
 import posixpath
@@ -16,6 +15,7 @@ from typing import Any, Final
 from orch_agent.errors import TaskFailure
 from orch_agent.task.setup import process
 from orch_images.model import ImageConfig
+from orch_model.services.container_settings import log_limits, signal_number
 from orch_model.templates.placeholders import NodeFacts, task_hostname
 from orch_proto import defaults
 from orch_proto import objects_pb2 as objects
@@ -27,8 +27,6 @@ from orch_runtime.config.default_seccomp import default_profile
 from orch_runtime.config.seccomp_profile import UNCONFINED, Host, read_profile, resolve_profile
 from orch_runtime.errors import InvalidConfig
 from orch_runtime.plan import LogOptions
-from orch_runtime.signals import signal_number
-from orch_support.units import parse_size_bytes
 
 CPU_PERIOD_US = 100_000
 _UNLIMITED = (1 << 64) - 1
@@ -243,9 +241,8 @@ def stop_signal(task: objects.Task, image: ImageConfig) -> int:
         TaskFailure: the signal name is unknown.
     """
     name = task.spec.container.stop_signal or image.stop_signal or defaults.STOP_SIGNAL
-    with contextlib.suppress(InvalidConfig):
-        if number := signal_number(name):
-            return number
+    if number := signal_number(name):
+        return number
     raise TaskFailure(f"stop signal {name!r} is unknown; use a name such as SIGTERM", types.FAILURE_REASON_START)
 
 
@@ -255,20 +252,8 @@ def log_options(task: objects.Task, path: Path) -> LogOptions | None:
     Raises:
         TaskFailure: the driver or an option is not valid.
     """
-    driver = task.spec.log_driver
-    if driver.name == "none":
-        return None
-    if driver.name not in {"", "json-file", "local"}:
-        raise TaskFailure(
-            f"log driver {driver.name} is unknown; use json-file, local or none", types.FAILURE_REASON_START
-        )
-    size = driver.options.get("max-size", "")
-    count = driver.options.get("max-file", "")
     try:
-        max_size_bytes = parse_size_bytes(size) if size else defaults.LOG_MAX_SIZE_BYTES
-        max_files = int(count) if count else defaults.LOG_MAX_FILES
-    except (ValueError, OverflowError) as error:
-        raise TaskFailure(f"log options: {error}", types.FAILURE_REASON_START) from error
-    max_files = min(max(max_files, 1), defaults.LOG_FILES_LIMIT)
-    max_size_bytes = min(max_size_bytes, defaults.LOG_TOTAL_BYTES // max_files)
-    return LogOptions(path=str(path), max_bytes=max_size_bytes, max_files=max_files)
+        limits = log_limits(task.spec.log_driver)
+    except ValueError as error:
+        raise TaskFailure(str(error), types.FAILURE_REASON_START) from error
+    return LogOptions(path=str(path), max_bytes=limits[0], max_files=limits[1]) if limits else None

@@ -17,6 +17,7 @@ from orch_images.model import ImageInfo
 from orch_kernel import KernelError
 from orch_kernel.mounts import open_in_root
 from orch_model.access.task_access import is_api_socket
+from orch_model.services.container_settings import tmpfs_option
 from orch_model.templates.placeholders import NodeFacts, expand
 from orch_model.volumes.drivers import ANONYMOUS_PREFIX, FileSystem, file_system_of
 from orch_proto import objects_pb2 as objects
@@ -151,7 +152,7 @@ def build_mounts(
 
 
 def _tmpfs(mount: types.Mount, target: str) -> OciMount:
-    options = ["nosuid", "nodev", *mount.tmpfs.options]
+    options = ["nosuid", "nodev", *map(tmpfs_option, mount.tmpfs.options)]
     if mount.tmpfs.size_bytes:
         options.append(f"size={mount.tmpfs.size_bytes}")
     if mount.tmpfs.mode:

@@ -10,6 +10,7 @@ from google.protobuf.message import Message
 
 from orch_manager.control.stacks.specs import copy_spec
 from orch_manager.state.objects import NAMESPACE_LABEL
+from orch_model.services.container_settings import capability_name
 from orch_model.volumes.drivers import is_local_driver
 from orch_proto import defaults
 from orch_proto import types_pb2 as types
@@ -62,7 +63,7 @@ def _canonical(original: ServiceSpec) -> ServiceSpec:
     _drop_defaults(spec.task.restart, condition=types.RESTART_CONDITION_ANY)
     _drop_defaults(spec.task.log_driver, name=defaults.LOG_DRIVER)
     if size := spec.task.log_driver.options.get("max-size"):
-        with suppress(ValueError, OverflowError):
+        with suppress(ValueError):
             spec.task.log_driver.options["max-size"] = str(parse_size_bytes(size))
     for network in spec.task.networks:
         network.aliases[:] = sorted(set(network.aliases))
@@ -88,7 +89,7 @@ def _normalise_container(container: ContainerSpec) -> None:
         container.image_digest = container.image_digest.rpartition("@")[2]
     container.stop_signal = container.stop_signal.upper().removeprefix("SIG")
     for capabilities in (container.cap_add, container.cap_drop):
-        capabilities[:] = sorted({word.upper().removeprefix("CAP_") for word in capabilities})
+        capabilities[:] = sorted(set(map(capability_name, capabilities)))
     container.ulimits.sort(key=attrgetter("name"))
     container.hosts.sort(key=attrgetter("hostname"))
     for mount in container.mounts:

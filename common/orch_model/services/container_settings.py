@@ -1,0 +1,142 @@
+"""The syntax of container settings that a spec holds as text.
+
+Admission applies these rules, so that a node never rejects an accepted service because it cannot parse a setting.
+"""
+
+from __future__ import annotations
+
+import ipaddress
+import re
+import signal
+from collections.abc import Iterator
+from typing import Final
+
+from orch_model.limits import ULIMITS
+from orch_model.volumes.short_syntax import PROPAGATIONS
+from orch_proto import defaults
+from orch_proto.specs_pb2 import ContainerSpec, TaskSpec
+from orch_proto.types_pb2 import LogDriver, Mount
+from orch_support.text import is_decimal
+from orch_support.units import parse_size_bytes
+
+#: The names in capabilities(7), without their prefix.
+CAPABILITIES: Final = frozenset(
+    [
+        "AUDIT_CONTROL", "AUDIT_READ", "AUDIT_WRITE", "BLOCK_SUSPEND", "BPF", "CHECKPOINT_RESTORE", "CHOWN",
+        "DAC_OVERRIDE", "DAC_READ_SEARCH", "FOWNER", "FSETID", "IPC_LOCK", "IPC_OWNER", "KILL", "LEASE",
+        "LINUX_IMMUTABLE", "MAC_ADMIN", "MAC_OVERRIDE", "MKNOD", "NET_ADMIN", "NET_BIND_SERVICE", "NET_BROADCAST",
+        "NET_RAW", "PERFMON", "SETFCAP", "SETGID", "SETPCAP", "SETUID", "SYS_ADMIN", "SYS_BOOT", "SYS_CHROOT",
+        "SYS_MODULE", "SYS_NICE", "SYS_PACCT", "SYS_PTRACE", "SYS_RAWIO", "SYS_RESOURCE", "SYS_TIME", "SYS_TTY_CONFIG",
+        "SYSLOG", "WAKE_ALARM",
+    ]
+)  # fmt: skip
+#: A rule of the device cgroup, such as ``c 189:* rwm``.
+DEVICE_RULE: Final = re.compile(r"[abc] (?:\d{1,7}|\*):(?:\d{1,7}|\*) [rwm]{1,3}")
+#: The sysctls that affect only the container's own namespaces.
+NAMESPACED_SYSCTL: Final = re.compile(r"net\..+|kernel\.(?:shm\w+|msg\w+|sem|domainname|hostname)|fs\.mqueue\..+")
+LOG_DRIVERS: Final = ("json-file", "local", "none")
+#: The values of a log option that select the default.
+UNSET_LOG_OPTION: Final = ("", "-1")
+
+
+def capability_name(text: str) -> str:
+    """Returns a capability's name in upper case and without the optional ``CAP_`` prefix."""
+    return text.upper().removeprefix("CAP_")
+
+
+def signal_number(text: str) -> int:
+    """Returns the number of a signal such as TERM, SIGTERM, 15 or RTMIN+1, or 0 if there is no such signal."""
+    name = text.upper().removeprefix("SIG")
+    if realtime := re.fullmatch(r"RTMIN\+([0-9]{1,2})|RTMAX-([0-9]{1,2})", name):
+        number = signal.SIGRTMIN + int(realtime[1]) if realtime[1] else signal.SIGRTMAX - int(realtime[2])
+    else:
+        number = int(text) if is_decimal(text) else signal.Signals.__members__.get(f"SIG{name}", 0)
+    return int(number) if 0 < number <= signal.SIGRTMAX else 0
+
+
+def log_limits(driver: LogDriver) -> tuple[int, int] | None:
+    """Returns the size of a log file in bytes and the number of files, or None if the task keeps no log.
+
+    Both are lowered to fit the limits of a node.
+
+    Raises:
+        ValueError: the driver or an option is not valid.
+    """
+    if driver.name and driver.name not in LOG_DRIVERS:
+        raise ValueError(f"log driver {driver.name} is unknown; use json-file, local or none")
+    if driver.name == "none":
+        return None
+    size_bytes, files = defaults.LOG_MAX_SIZE_BYTES, defaults.LOG_MAX_FILES
+    if (size := driver.options.get("max-size", "")) not in UNSET_LOG_OPTION:
+        try:
+            size_bytes = parse_size_bytes(size)
+        except ValueError as error:
+            raise ValueError(f"log option max-size {size!r} is not valid: {error}") from None
+        if not size_bytes:
+            raise ValueError(f"log option max-size {size!r} is not valid: it must be positive")
+    if (count := driver.options.get("max-file", "")) not in UNSET_LOG_OPTION:
+        if not is_decimal(count):
+            raise ValueError(f"log option max-file {count!r} is not valid: use a number such as 3")
+        files = min(max(int(count), 1), defaults.LOG_FILES_LIMIT)
+    return min(size_bytes, defaults.LOG_TOTAL_BYTES // files), files
+
+
+def tmpfs_option(option: str) -> str:
+    """Returns an option of a tmpfs mount in the kernel's notation, which lacks sizes such as ``10mb`` and ``1.5g``.
+
+    Raises:
+        ValueError: the option has an invalid size.
+    """
+    if not option.startswith("size=") or re.fullmatch(r"size=[0-9]{1,3}%", option):
+        return option
+    return f"size={parse_size_bytes(option.removeprefix('size='))}"
+
+
+def setting_problems(task: TaskSpec) -> Iterator[str]:
+    """Yields a problem for each setting that no node could apply."""
+    try:
+        log_limits(task.log_driver)
+    except ValueError as error:
+        yield str(error)
+    container = task.container
+    yield from _process_problems(container)
+    for mount in container.mounts:
+        yield from (f"mount at {mount.target}: {problem}" for problem in _mount_problems(mount))
+    for file in (*(item.file for item in container.secrets), *(item.file for item in container.configs)):
+        for what, text in (("uid", file.uid), ("gid", file.gid)):
+            if text and not is_decimal(text):
+                yield f"{what} {text!r} of a secret or config is not a number; use a numeric ID"
+    for server in container.dns.nameservers:
+        try:
+            ipaddress.ip_address(server)
+        except ValueError:
+            yield f"name server {server!r} is not an IP address"
+
+
+def _process_problems(container: ContainerSpec) -> Iterator[str]:
+    if container.stop_signal and not signal_number(container.stop_signal):
+        yield f"stop signal {container.stop_signal!r} is unknown; use a name such as SIGTERM"
+    for name in (*container.cap_add, *container.cap_drop):
+        if name.upper() != "ALL" and capability_name(name) not in CAPABILITIES:
+            yield f"capability {name} does not exist; see capabilities(7) for the names"
+    for ulimit in container.ulimits:
+        if ulimit.name.lower() not in ULIMITS:
+            yield f"ulimit {ulimit.name!r} does not exist; use a name such as nofile"
+        elif ulimit.hard >= 0 and not 0 <= ulimit.soft <= ulimit.hard:
+            yield f"ulimit {ulimit.name}: the soft limit is above the hard one"
+    for name in container.sysctls:
+        if not NAMESPACED_SYSCTL.fullmatch(name):
+            yield f"sysctl {name} is not namespaced, so it cannot be set for one container"
+    for rule in container.device_cgroup_rules:
+        if not DEVICE_RULE.fullmatch(rule):
+            yield f"{rule!r} is not a valid device rule; write c 189:* rwm"
+
+
+def _mount_problems(mount: Mount) -> Iterator[str]:
+    if mount.bind.propagation and mount.bind.propagation not in PROPAGATIONS:
+        yield f"{mount.bind.propagation!r} is not a valid propagation; use rprivate or rslave"
+    for option in mount.tmpfs.options:
+        try:
+            tmpfs_option(option)
+        except ValueError as error:
+            yield f"{option} is not valid: {error}"
