@@ -1,7 +1,6 @@
 """Writes image archives that are valid both as `docker save` output and as an OCI image layout.
 
-Layers are written uncompressed and named by diff ID. The store reproduces each layer's original tar byte for byte. A
-layer pulled by an older version of orch has no tar record and is downloaded again.
+Layers are written uncompressed and named by diff ID. The store reproduces each layer's original tar byte for byte.
 """
 
 from __future__ import annotations
@@ -10,7 +9,6 @@ import hashlib
 import json
 import tarfile
 import tempfile
-import threading
 from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass
 from typing import BinaryIO
@@ -18,16 +16,10 @@ from typing import BinaryIO
 from orch_images import digests, reference
 from orch_images.archive import ORIGIN_DOCUMENTS_MAX, ORIGIN_MEMBER
 from orch_images.digests import CHUNK_BYTES
-from orch_images.errors import ImageNotFound, InvalidReference, changed_layer_error
+from orch_images.errors import InvalidReference, changed_layer_error
 from orch_images.layers.store import Layer
-from orch_images.manifests import Descriptor
 from orch_images.model import ImageInfo
-from orch_images.registry import credentials
-from orch_images.registry.client import RegistryClient
-from orch_images.registry.download import Downloads
-from orch_images.registry.settings import Settings, read_settings
 from orch_images.store import ImageStore
-from orch_images.tar.compression import open_decompressed
 
 _MANIFEST_TYPE = "application/vnd.oci.image.manifest.v1+json"
 _INDEX_TYPE = "application/vnd.oci.image.index.v1+json"
@@ -52,8 +44,7 @@ class ArchiveWriter:
         store: the store that holds the images.
         write: receives the archive in chunks.
         leave_out: the chain IDs of layers that the recipient already has.
-        offline: whether to fail early instead of downloading layers from a registry.
-        settings: the registry settings; loaded on demand by default.
+        with_origins: whether to include the registry's manifests, for a transfer to another node.
     """
 
     def __init__(
@@ -62,28 +53,23 @@ class ArchiveWriter:
         write: Write,
         *,
         leave_out: Collection[str] = (),
-        offline: bool = False,
-        settings: Settings | None = None,
+        with_origins: bool = False,
     ) -> None:
         self._store = store
         self._write = write
         self._leave_out = frozenset(leave_out)
-        self._offline = offline
+        self._with_origins = with_origins
         self._written: set[str] = set()
-        self._settings = settings
 
     def save(self, names: Sequence[str]) -> list[ImageInfo]:
         """Writes an archive of the named images. Shared layers are written once.
 
         Raises:
-            ImageNotFound: an image is missing, or it needs a download and `offline` is set.
+            ImageNotFound: an image is missing.
             DigestMismatch: a layer cannot be reproduced.
-            RegistryError: downloading a layer failed.
         """
         with self._store.ingesting():
             found = [_SelectedImage(image := self._store.resolve(name), _tag(name, image)) for name in names]
-            for saved in found:
-                self._check_origins(saved.image)
             images: dict[str, list[str]] = {}
             for saved in found:
                 tags = images.setdefault(saved.image.id, [])
@@ -91,7 +77,7 @@ class ArchiveWriter:
                     tags.append(saved.tag)
             by_id = {saved.image.id: saved.image for saved in found}
             documents = [self._image(by_id[image_id], tags) for image_id, tags in images.items()]
-            if self._offline:
+            if self._with_origins:
                 origins = [digest for image in by_id.values() for digest in self._origins(image)]
                 self._document(ORIGIN_MEMBER, _json(origins))
         manifests = [descriptor for _, descriptors in documents for descriptor in descriptors]
@@ -101,17 +87,6 @@ class ArchiveWriter:
         self._document("manifest.json", _json([entry for entry, _ in documents]))
         self._write(bytes(_END_BYTES))
         return list(by_id.values())
-
-    def _check_origins(self, image: ImageInfo) -> None:
-        if not self._offline:
-            return
-        for chain_id in image.chain_ids:
-            layer = self._layer(chain_id)
-            if self._must_fetch(layer) and chain_id not in self._leave_out:
-                raise ImageNotFound(
-                    "this node cannot export the image without its registry; pull it from "
-                    f"{layer.origin.partition('@')[0]}"
-                )
 
     def _origins(self, image: ImageInfo) -> list[str]:
         """Writes the image's original manifest and indexes for the receiving node, and returns their digests."""
@@ -137,9 +112,6 @@ class ArchiveWriter:
         named = [{**manifest, "annotations": {"io.containerd.image.name": name}} for name in full]
         return entry, named or [manifest]
 
-    def _must_fetch(self, layer: Layer) -> bool:
-        return bool(layer.origin) and not self._store.layers.is_recorded(layer.chain_id)
-
     def _layer(self, chain_id: str) -> Layer:
         self._store.lower_dirs_of((chain_id,))  # raises a helpful error if the layer is missing
         layer = self._store.layers.get(chain_id)
@@ -158,10 +130,7 @@ class ArchiveWriter:
                 digest.update(data)
                 file.write(data)
 
-            if self._must_fetch(layer):
-                self._fetch(layer, consume)
-            else:
-                self._store.layers.write(chain_id, consume)
+            self._store.layers.write(chain_id, consume)
             if f"sha256:{digest.hexdigest()}" != diff_id:
                 raise changed_layer_error(diff_id)
             size_bytes = file.tell()
@@ -169,22 +138,6 @@ class ArchiveWriter:
             self._file(_blob_name(diff_id), file, size_bytes)
         self._written.add(diff_id)
         return {"mediaType": _LAYER_TYPE, "digest": diff_id, "size": size_bytes}
-
-    def _fetch(self, layer: Layer, consume: Write) -> None:
-        """Downloads a layer again from the registry that it was pulled from."""
-        origin = reference.parse(layer.origin)
-        assert origin.digest is not None
-        self._settings = self._settings or read_settings()
-        client = RegistryClient(origin, self._settings, credentials.find)
-        try:
-            downloads = Downloads(self._store.root / "downloads", threading.Event())
-            descriptor = Descriptor(origin.digest, layer.origin_bytes, layer.origin_type)
-            with downloads.fetched(client, descriptor, lambda _bytes: None) as file:
-                plain = open_decompressed(file)[1]
-                while data := plain.read(CHUNK_BYTES):
-                    consume(data)
-        finally:
-            client.close()
 
     # ---- the tar -----------------------------------------------------------------------------------
 

@@ -30,7 +30,7 @@ class Index:
 
     images: Mapping[str, IndexEntry] = field(default_factory=dict)
     references: Mapping[str, str] = field(default_factory=dict)
-    #: When each reference was last assigned, in Unix milliseconds. Older versions did not record this.
+    #: When each reference was last assigned, in Unix milliseconds.
     tagged_at: Mapping[str, int] = field(default_factory=dict)
 
     def names_of(self, image_id: str) -> tuple[str, ...]:
@@ -92,7 +92,7 @@ def _parse(path: Path) -> Index | None:
             for image_id, item in raw["images"].items()
         }
         references = {name: images[image_id].id for name, image_id in raw["references"].items()}
-        return Index(images, references, dict(raw.get("tagged_at", {})))
+        return Index(images, references, dict(raw["tagged_at"]))
     except (FileNotFoundError, ValueError, KeyError, TypeError, AttributeError):
         return None
 

@@ -7,18 +7,12 @@ from typing import Final
 
 from google.protobuf.message import Message
 
-from orch_model.images.image_mounts import image_mounts
-from orch_model.volumes.drivers import file_system_of
 from orch_proto.objects_pb2 import EngineDescription, Task
 
 #: The version that agents report when they connect. Increase it when a release adds to `_FEATURES`.
 AGENT_PROTOCOL_VERSION: Final = 1
 #: The first protocol version that implements a feature, the feature's name, and whether a task uses it. Newest first.
-_FEATURES: Final[tuple[tuple[int, str, Callable[[Task], bool]], ...]] = (
-    (1, "volume driver_opts", lambda task: any(map(file_system_of, task.spec.container.mounts))),
-    (1, "image mounts", lambda task: bool(image_mounts(task.spec.container))),
-    (1, "jobs", lambda task: task.HasField("job_iteration")),
-)
+_FEATURES: Final[tuple[tuple[int, str, Callable[[Task], bool]], ...]] = ()
 
 
 def required_protocol(task: Task) -> tuple[int, str]:

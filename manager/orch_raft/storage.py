@@ -322,6 +322,8 @@ def _open_locked(
     if not is_sealed(files, directory / _KEY):
         unlock_key = None
     member = MemberFile.read(files, directory / _MEMBER)
+    if member is None:
+        raise SnapshotCorrupt(directory / _MEMBER, 0, "the member file is missing")
     snapshots = SnapshotStore(files, directory / _SNAPSHOTS, keyring, options.snapshot_chunk_bytes)
     log = DurableLog(files, directory / _LOG, keyring, options, observer)
     contents = log.read()
@@ -331,13 +333,11 @@ def _open_locked(
         recovered = RecoveredState(
             meta, state if snapshots.has_state(meta) else None, log.recover(meta.index, contents)
         )
-    elif member is not None and member.phase is MemberPhase.JOINING:
+    elif member.phase is MemberPhase.JOINING:
         recovered = RecoveredState(NO_SNAPSHOT, None, log.recover(0, contents))
     else:
         raise SnapshotCorrupt(directory / _SNAPSHOTS, 0, "this member had a snapshot, but it is missing")
     snapshots.remove_leftovers()
-    if member is None:
-        member = MemberFile(_only_member(directory, recovered.snapshot.membership), MemberPhase.BOOTSTRAPPING)
     storage = Storage(directory, files, lock, log, snapshots, keyring, member, unlock_key)
     if recovered.snapshot.index:
         storage.mark_member()  # in case a crash prevented it
@@ -357,13 +357,6 @@ def _complete_received(directory: Path, snapshots: SnapshotStore, contents: LogC
             0,
             f"the log continues from a received snapshot at index {mark.index}, which is missing",
         )
-
-
-def _only_member(directory: Path, membership: Membership) -> int:
-    """Returns the Raft ID for a directory from an older version, which only supported a single manager."""
-    if len(membership.members) != 1:
-        raise SnapshotCorrupt(directory / _MEMBER, 0, "the member file is missing")
-    return membership.members[0].raft_id
 
 
 def _check_no_orphaned_log(directory: Path, files: Files) -> None:

@@ -371,7 +371,6 @@ class Leaving(_message.Message):
 
     REASON_FIELD_NUMBER: _builtins.int
     reason: _objects_pb2.NodeStopReason.ValueType
-    """NONE, from an older agent, means LEAVE."""
     def __init__(
         self,
         *,

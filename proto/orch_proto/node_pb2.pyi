@@ -1794,9 +1794,9 @@ class ImageSaveCall(_message.Message):
 
     REFERENCES_FIELD_NUMBER: _builtins.int
     CHAINS_HERE_FIELD_NUMBER: _builtins.int
-    OFFLINE_FIELD_NUMBER: _builtins.int
-    offline: _builtins.bool
-    """For transfers between nodes: include the registry manifests, and fail instead of contacting a registry."""
+    WITH_ORIGINS_FIELD_NUMBER: _builtins.int
+    with_origins: _builtins.bool
+    """For transfers between nodes: include the registry manifests."""
     @_builtins.property
     def references(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """Names or IDs."""
@@ -1810,11 +1810,11 @@ class ImageSaveCall(_message.Message):
         *,
         references: _abc.Iterable[_builtins.str] | None = ...,
         chains_here: _abc.Iterable[_builtins.str] | None = ...,
-        offline: _builtins.bool = ...,
+        with_origins: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["chains_here", b"chains_here", "offline", b"offline", "references", b"references"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["chains_here", b"chains_here", "references", b"references", "with_origins", b"with_origins"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -1080,19 +1080,16 @@ Global___Network: _TypeAlias = Network  # noqa: Y015
 
 @_typing.final
 class Secret(_message.Message):
+    """Unlike a config, a secret has no digest, because that would let a reader verify guesses."""
+
     DESCRIPTOR: _descriptor.Descriptor
 
     ID_FIELD_NUMBER: _builtins.int
     META_FIELD_NUMBER: _builtins.int
     SPEC_FIELD_NUMBER: _builtins.int
     STACK_ID_FIELD_NUMBER: _builtins.int
-    CONTENT_DIGEST_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     stack_id: _builtins.str
-    content_digest: _builtins.str
-    """No longer set or returned, because a digest would let a reader verify guesses. May be present in state written by
-    earlier versions.
-    """
     @_builtins.property
     def meta(self) -> _types_pb2.Meta: ...
     @_builtins.property
@@ -1104,11 +1101,10 @@ class Secret(_message.Message):
         meta: _types_pb2.Meta | None = ...,
         spec: _specs_pb2.SecretSpec | None = ...,
         stack_id: _builtins.str = ...,
-        content_digest: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["meta", b"meta", "spec", b"spec"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["content_digest", b"content_digest", "id", b"id", "meta", b"meta", "spec", b"spec", "stack_id", b"stack_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["id", b"id", "meta", b"meta", "spec", b"spec", "stack_id", b"stack_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -7,7 +7,7 @@ Conventions for all .proto files:
 - Timestamps are Unix milliseconds (`*_unix_ms`), durations are milliseconds (`*_ms`), sizes are bytes (`*_bytes`),
   and CPU is in billionths of a core (`nano_cpus`).
 - `optional` marks a field for which unset differs from zero. Its default is in `orch_proto.defaults`.
-- Field numbers are never reused. Removed ones are listed as `reserved`.
+- After the first release, field numbers are never reused. Removed ones are listed as `reserved`.
 """
 
 from collections import abc as _abc
@@ -627,11 +627,11 @@ class TaskStatus(_message.Message):
     """The ID of the manager or node that wrote this status. A manager also sets `term`."""
     term: _builtins.int
     unschedulable: _builtins.bool
-    """Set for a PENDING task that fits no node. False while stopping tasks may still make room for it."""
-    notice: _builtins.str
-    """The part of `message` that task lists show: why the task is waiting, or a warning about its container.
-    Absent only if an older version wrote the status.
+    """Set for a PENDING task that fits no node. False while stopping tasks may still make room for it.
+    Unset until the scheduler has tried.
     """
+    notice: _builtins.str
+    """The part of `message` that task lists show: why the task is waiting, or a warning about its container."""
     paused: _builtins.bool
     """Whether the container of a RUNNING task is paused."""
     oom_kills: _builtins.int
@@ -659,21 +659,16 @@ class TaskStatus(_message.Message):
         term: _builtins.int = ...,
         limits: Global___LimitsStatus | None = ...,
         unschedulable: _builtins.bool | None = ...,
-        notice: _builtins.str | None = ...,
+        notice: _builtins.str = ...,
         paused: _builtins.bool = ...,
         oom_kills: _builtins.int = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_notice", b"_notice", "_unschedulable", b"_unschedulable", "container", b"container", "health", b"health", "limits", b"limits", "notice", b"notice", "unschedulable", b"unschedulable"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_unschedulable", b"_unschedulable", "container", b"container", "health", b"health", "limits", b"limits", "unschedulable", b"unschedulable"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_notice", b"_notice", "_unschedulable", b"_unschedulable", "applied_by", b"applied_by", "container", b"container", "error", b"error", "health", b"health", "limits", b"limits", "message", b"message", "notice", b"notice", "oom_kills", b"oom_kills", "paused", b"paused", "ports", b"ports", "reason", b"reason", "state", b"state", "term", b"term", "timestamp_unix_ms", b"timestamp_unix_ms", "unschedulable", b"unschedulable"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_unschedulable", b"_unschedulable", "applied_by", b"applied_by", "container", b"container", "error", b"error", "health", b"health", "limits", b"limits", "message", b"message", "notice", b"notice", "oom_kills", b"oom_kills", "paused", b"paused", "ports", b"ports", "reason", b"reason", "state", b"state", "term", b"term", "timestamp_unix_ms", b"timestamp_unix_ms", "unschedulable", b"unschedulable"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType__notice: _TypeAlias = _typing.Literal["notice"]  # noqa: Y015
-    _WhichOneofArgType__notice: _TypeAlias = _typing.Literal["_notice", b"_notice"]  # noqa: Y015
     _WhichOneofReturnType__unschedulable: _TypeAlias = _typing.Literal["unschedulable"]  # noqa: Y015
     _WhichOneofArgType__unschedulable: _TypeAlias = _typing.Literal["_unschedulable", b"_unschedulable"]  # noqa: Y015
-    @_typing.overload
-    def WhichOneof(self, oneof_group: _WhichOneofArgType__notice) -> _WhichOneofReturnType__notice | None: ...
-    @_typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType__unschedulable) -> _WhichOneofReturnType__unschedulable | None: ...
 
 Global___TaskStatus: _TypeAlias = TaskStatus  # noqa: Y015

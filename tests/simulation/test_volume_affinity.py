@@ -178,9 +178,9 @@ async def test_what_is_not_pinned_does_not_block_a_drain(cluster: SimulatedClust
 
 
 @simulated
-async def test_running_tasks_get_claims_after_an_upgrade(cluster: SimulatedCluster) -> None:
+async def test_running_tasks_get_claims_from_a_new_leader(cluster: SimulatedCluster) -> None:
     """A manager that starts on a state without claims derives them from the running tasks."""
-    await cluster.store.update(lambda tx: drop_claims(tx, "data", ["node2"]), reason="an older version")
+    await cluster.store.update(lambda tx: drop_claims(tx, "data", ["node2"]), reason="lost claims")
     await cluster.stop()
     await cluster.start()
     await asyncio.sleep(5)
@@ -241,7 +241,7 @@ async def test_the_claims_of_a_job_are_bounded(cluster: SimulatedCluster) -> Non
 
 @simulated
 async def test_the_advice_uses_the_id_of_a_node_with_an_ambiguous_name(cluster: SimulatedCluster) -> None:
-    """State from an older version can have two nodes with one name, so only the id works in a command."""
+    """If two nodes have one name, only the id works in a command."""
 
     def rename(transaction: Transaction) -> None:
         for agent in cluster.agents[1:]:

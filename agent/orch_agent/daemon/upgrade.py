@@ -48,7 +48,7 @@ def replace_outdated_network_processes(root: Path) -> None:
 def network_process_ids(root: Path) -> dict[str, int]:
     """Returns the PIDs of a node's network process and proxy, by module name.
 
-    It reads /proc because older versions do not report their PID.
+    It reads /proc because a process of another version may not answer.
     """
     directories = {NETWORK_MODULE: str(root), PROXY_MODULE: str(root / PROXY_DIRECTORY)}
     own_root, found = (_PROC / "self/root").stat(), {}

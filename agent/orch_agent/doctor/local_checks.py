@@ -184,13 +184,9 @@ def check_network_process(
 
 
 def _notes(status: Mapping[str, Any]) -> list[calls.NodeFinding]:
-    notes = status.get("notes")
-    if notes is None:  # An older network process sends only text.
-        texts = {"firewall": status["firewalls"], "network": status["warnings"]}
-        notes = {subject: [line.partition(": ")[::2] for line in lines] for subject, lines in texts.items()}
     return [
         calls.NodeFinding(subject=subject, what=what, why=why, note=True)
-        for subject, pairs in notes.items()
+        for subject, pairs in status["notes"].items()
         for what, why in pairs
     ]
 

@@ -80,8 +80,6 @@ class ContainerScope:
     def adopting_keeper(self) -> Iterator[None]:
         """Creates the scope if needed, lets the caller start a keeper, and moves the keeper's processes there.
 
-        This also moves a keeper that an earlier release left in orchd's own cgroup.
-
         Raises:
             RuntimeUnavailable: systemd did not create the scope.
             OSError: a cgroup cannot be written.

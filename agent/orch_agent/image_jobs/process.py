@@ -156,7 +156,9 @@ def _execute(request: dict[str, Any], emit: Callable[..., None]) -> list[ImageIn
             ]
         case "save":
             with Path(request["archive"]).open("wb") as archive:
-                writer = ArchiveWriter(store, archive.write, leave_out=request["leave_out"], offline=request["offline"])
+                writer = ArchiveWriter(
+                    store, archive.write, leave_out=request["leave_out"], with_origins=request["with_origins"]
+                )
                 return list(writer.save(request["references"]))
         case "accept":
             return [

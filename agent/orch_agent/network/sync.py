@@ -63,8 +63,6 @@ class NetworkSync:
         self._alive = alive
         self._assigned_objects = AssignedObjects()
         self._has_assignments = False
-        #: False if the leader runs an older version that does not send the cluster's subnets.
-        self._knows_subnets = False
         self._ports_closed = False
         self._all_dirty = False
         #: Whether a request was refused since the complete state was last sent.
@@ -104,8 +102,7 @@ class NetworkSync:
         assigned = self._assigned_objects
         self._sent_keys = None
         await self._send_keys()
-        if self._knows_subnets:
-            await self._send(protocol.OP_SUBNETS_SET, subnets=self._assigned_objects.cluster_subnets)
+        await self._send(protocol.OP_SUBNETS_SET, subnets=self._assigned_objects.cluster_subnets)
         desired = {
             network.id: network
             for network in map(self._desired_network, assigned.networks.values())
@@ -249,7 +246,6 @@ class NetworkSync:
             )
         requests = []
         if delta.subnets_changed:
-            self._knows_subnets = True
             requests.append(self._start(protocol.OP_SUBNETS_SET, {"subnets": assigned.cluster_subnets}))
         for network_id in delta.networks:
             network = self._desired_network(assigned.networks[network_id])

@@ -270,7 +270,7 @@ class RelayServer:
                     "work": "save",
                     "references": list(call.references),
                     "leave_out": list(call.chains_here)[: defaults.FETCH_CHAINS_MAX],
-                    "offline": call.offline,
+                    "with_origins": call.with_origins,
                     "root": str(self._images.root),
                     "archive": path,
                 }

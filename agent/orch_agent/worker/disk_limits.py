@@ -15,7 +15,7 @@ from orch_proto import types_pb2 as types
 
 async def enforce_disk_limits(controllers: Mapping[str, TaskController], snapshots: Snapshots) -> None:
     """Checks the running containers among `controllers`, a live view by task ID, until cancelled."""
-    limits: dict[TaskController, LayerLimit | None] = {}
+    limits: dict[TaskController, LayerLimit] = {}
     while True:
         await asyncio.sleep(CHECK_INTERVAL_S)
         running = [task for task in controllers.values() if task.status.container.pid and not task.is_finished]
@@ -25,13 +25,11 @@ async def enforce_disk_limits(controllers: Mapping[str, TaskController], snapsho
             await controller.kill(TaskFailure(message, types.FAILURE_REASON_DISK_LIMIT))
 
 
-def _limit_of(controller: TaskController, snapshots: Snapshots) -> LayerLimit | None:
+def _limit_of(controller: TaskController, snapshots: Snapshots) -> LayerLimit:
     task = controller.task
-    if not task.spec.container.storage_size_bytes and snapshots.predates_size_limit(task.id):
-        return None  # an upgrade must not kill running tasks
     limit_bytes = task.spec.container.storage_size_bytes or defaults.STORAGE_SIZE_BYTES
     return LayerLimit(str(snapshots.upper(task.id)), controller.status.container.pid, limit_bytes)
 
 
-def _violations(limits: Mapping[TaskController, LayerLimit | None]) -> dict[TaskController, str]:
-    return {controller: violation for controller, limit in limits.items() if limit and (violation := limit.violation())}
+def _violations(limits: Mapping[TaskController, LayerLimit]) -> dict[TaskController, str]:
+    return {controller: violation for controller, limit in limits.items() if (violation := limit.violation())}

@@ -15,8 +15,6 @@ from pathlib import Path
 from orch_images import files
 
 _TASK_ID = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.-]{0,127}\Z")
-#: Marks the layers that were created by a version with a default size limit.
-_LIMIT_MARKER = "limited"
 
 
 class Snapshots:
@@ -45,8 +43,6 @@ class Snapshots:
         directory = mount_point or self._directory(task_id)
         directory.mkdir(exist_ok=True, mode=0o700)
         upper, work = directory / "upper", directory / "work"
-        if not upper.exists():
-            (directory / _LIMIT_MARKER).touch()
         upper.mkdir(exist_ok=True)
         upper.chmod(0o755)  # the task's root directory, regardless of the umask
         work.mkdir(exist_ok=True, mode=0o700)
@@ -55,10 +51,6 @@ class Snapshots:
     def upper(self, task_id: str) -> Path:
         """Returns the upper directory of a task. It does not exist if the task has a file system of its own."""
         return self._directory(task_id) / "upper"
-
-    def predates_size_limit(self, task_id: str) -> bool:
-        """Returns whether a task's layer was created by a version without a default size limit."""
-        return not (self._directory(task_id) / _LIMIT_MARKER).exists()
 
     def backing_file(self, task_id: str) -> Path:
         """Returns the path for a task's own file system, which is removed with the task."""

@@ -55,7 +55,7 @@ async def _run_ls(arguments: argparse.Namespace) -> int:
             "Driver": "",
             "CreatedAt": format_ago(item.meta.created_at_unix_ms),
             "UpdatedAt": format_ago(item.meta.updated_at_unix_ms),
-            "Digest": item.content_digest,
+            "Digest": item.content_digest if isinstance(item, Config) else "",
         }
         for item in items
         if isinstance(item, Secret | Config)

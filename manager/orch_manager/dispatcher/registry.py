@@ -26,7 +26,6 @@ from orch_manager.store.watch import Resync, Watch
 from orch_proto import defaults
 from orch_proto.dispatcher_pb2 import ManagerMessage, TrafficDrained
 from orch_proto.objects_pb2 import (
-    NODE_STOP_REASON_LEAVE,
     NODE_STOP_REASON_NONE,
     Cluster,
     Config,
@@ -309,9 +308,8 @@ class SessionRegistry:
             self.drains.drop_node(session.node_id)
             _log.info("node.detached", node=session.node_id, session=session.session_id)
 
-    async def left(self, session: AgentSession, reason: NodeStopReason.ValueType = NODE_STOP_REASON_NONE) -> None:
+    async def left(self, session: AgentSession, reason: NodeStopReason.ValueType) -> None:
         """Marks a node down at once, because its agent has stopped all tasks and is about to exit."""
-        reason = reason or NODE_STOP_REASON_LEAVE
         self.liveness.forget(session.node_id)
         problem = f"it {task_states.stop_phrase(reason, is_down=True)}"
         await self._mark_down([session.node_id], why=problem, reconnect=False, stop_reason=reason)

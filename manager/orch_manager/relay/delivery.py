@@ -62,12 +62,12 @@ class ImageDelivery:
         current = set(request.chains_here)
         for holder in holders:
             node_id, hostname, image = holder.node_id, holder.node_hostname, holder.result.image_inspect
-            layers = zip(image.chain_ids, image.layer_bytes, strict=False)  # older nodes send no chain ids
+            layers = zip(image.chain_ids, image.layer_bytes, strict=False)  # a faulty node must not fail the call
             size_bytes = sum(size for chain_id, size in layers if chain_id not in current)
             source = ImageSource(hostname=hostname, estimated_bytes=size_bytes, tagged_at_unix_ms=tagged_at_unix_ms)
             yield FetchImagePart(source=source)
             sent_bytes = 0
-            call = ImageSaveCall(references=[request.image_id], chains_here=request.chains_here, offline=True)
+            call = ImageSaveCall(references=[request.image_id], chains_here=request.chains_here, with_origins=True)
             try:
                 async with self._broker.open(node_id, RelayCall(image_save=call)) as relay:
                     async for output in relay.outputs():
@@ -111,7 +111,7 @@ class ImageDelivery:
         responses = await self._calls.call_all(self._calls.ready_nodes(), query)
         images = [response.result.image_inspect.image for response in responses]
         tagged = [image for image in images if image.id == request.image_id and not image.unconfirmed]
-        return max((image.tagged_at_unix_ms or 1 for image in tagged), default=0)  # older versions kept no times
+        return max((image.tagged_at_unix_ms or 1 for image in tagged), default=0)  # 0 would mean no tag
 
     async def _holders(self, request: FetchImageRequest) -> list[NodeResponse]:
         nodes = [node for node in self._calls.ready_nodes() if node.id != request.node_id]

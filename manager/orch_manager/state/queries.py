@@ -178,7 +178,6 @@ def redacted(item: StoreObject) -> Object:
     if isinstance(item, Secret):
         view = copy_of(item)
         view.spec.ClearField("data")
-        view.ClearField("content_digest")  # stored by earlier versions
     elif isinstance(item, Cluster):
         copied = copy_of(item)
         _summarize(copied.root_ca)

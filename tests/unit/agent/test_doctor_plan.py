@@ -54,7 +54,7 @@ def test_blocked_encrypted_traffic_is_reported() -> None:
         ExaminedNode(hostname="b", data_path_address="192.0.2.2", answers=True),
         ExaminedNode(hostname="c", data_path_address="192.0.2.3", answers=False),
     ]
-    status = {"firewalls": ["chain x drops: add a rule"], "warnings": [], "silent_nodes": ["192.0.2.2", "192.0.2.3"]}
+    status = {"notes": {"firewall": [["chain x drops", "add a rule"]]}, "silent_nodes": ["192.0.2.2", "192.0.2.3"]}
     note, problem = check_network_process(status, nodes, 5789)
     assert (note.subject, note.what, note.why, note.note) == ("firewall", "chain x drops", "add a rule", True)
     assert problem.what == "its tasks cannot reach tasks on b over encrypted networks"

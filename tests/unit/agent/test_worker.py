@@ -234,7 +234,7 @@ def test_dependencies_survive_in_the_record() -> None:
     """Networks, secrets and configs are restored from a record unchanged."""
     dependencies = TaskDependencies(
         networks={"n": objects.Network(id="n", vni=5)},
-        secrets={"s": objects.Secret(id="s", content_digest="x")},
+        secrets={"s": objects.Secret(id="s", stack_id="x")},
         configs={"c": objects.Config(id="c")},
     )
     assert from_bytes(to_bytes(dependencies)) == dependencies

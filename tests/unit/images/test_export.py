@@ -39,9 +39,9 @@ def built(store: ImageStore, name: str, *contents: bytes) -> str:
         return store.register(write_config(document), references=(reference.parse(name),)).id
 
 
-def saved(store: ImageStore, *names: str, leave_out: tuple[str, ...] = (), offline: bool = False) -> bytes:
+def saved(store: ImageStore, *names: str, leave_out: tuple[str, ...] = (), with_origins: bool = False) -> bytes:
     written = io.BytesIO()
-    ArchiveWriter(store, written.write, leave_out=leave_out, offline=offline, settings=Settings()).save(names)
+    ArchiveWriter(store, written.write, leave_out=leave_out, with_origins=with_origins).save(names)
     return written.getvalue()
 
 
@@ -185,13 +185,13 @@ def test_pulled_image_keeps_its_digests(store: ImageStore, tmp_path: Path, monke
     other.load(io.BytesIO(saved(store, name)))
     assert other.resolve(name).id == pulled.id
     sent = tmp_path / "sent.tar"
-    sent.write_bytes(saved(store, pinned, offline=True))
+    sent.write_bytes(saved(store, pinned, with_origins=True))
     for expected in (pinned, pulled.id):
         fresh = other_store(tmp_path / str(len(expected)))
         assert fresh.accept(sent, expected, name).manifest_digest == digest(content.manifest)
         assert fresh.resolve(pinned).id == fresh.resolve(name).id == pulled.id
         fresh.collect_garbage()
-        assert saved(fresh, pinned, offline=True) == sent.read_bytes()
+        assert saved(fresh, pinned, with_origins=True) == sent.read_bytes()
     forged = f"{pinned.partition('@')[0]}@sha256:{'0' * 64}"
     with pytest.raises(DigestMismatch, match="does not match its digest"):
         other_store(tmp_path / "lied-to").accept(sent, forged, name)

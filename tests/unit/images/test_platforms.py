@@ -94,7 +94,7 @@ def test_platforms_of_one_name_coexist(store: ImageStore, registry: FaultyRegist
     with pytest.raises(ImageNotFound):
         select(store, pin, best_only=True)
     with (tmp_path / "archive").open("wb") as archive:
-        ArchiveWriter(store, archive.write, offline=True).save([pin])
+        ArchiveWriter(store, archive.write, with_origins=True).save([pin])
     peer = ImageStore(tmp_path / "peer", durable=False)
     peer.accept(tmp_path / "archive", pin, pin)
     assert select(peer, pin, "linux/386").id == narrow.id

@@ -1,7 +1,5 @@
 """The store records when each tag was assigned, so that a deploy can choose between nodes."""
 
-import json
-
 from orch_images import reference
 from orch_images.model import ConfigDocument, ImageConfig, write_config
 from orch_images.store import ImageStore
@@ -29,13 +27,3 @@ def test_copy_of_an_older_image_does_not_take_the_tag(store: ImageStore) -> None
     copied = add(store, "old", copied_at=1)
     assert store.resolve("web:1").id == built
     assert store.resolve(copied).references == ()
-
-
-def test_table_without_times_is_readable(store: ImageStore) -> None:
-    """Tags written by an older version count as older than any new one."""
-    image_id = add(store, "a")
-    path = store.root / "images.json"
-    table = json.loads(path.read_text())
-    del table["tagged_at"]
-    path.write_text(json.dumps(table))
-    assert (store.resolve("web:1").id, store.tagged_at_unix_ms("web:1")) == (image_id, 0)

@@ -13,7 +13,7 @@ from orch_manager.state.objects import NAMESPACE_LABEL
 from orch_manager.state.queries import redacted
 from orch_proto import control_pb2 as control
 from orch_proto import types_pb2 as types
-from orch_proto.objects_pb2 import Cluster, Secret
+from orch_proto.objects_pb2 import Cluster
 from orch_rpc.authorization import calling_as
 from orch_rpc.callers import Caller, CallerKind, UserRole, act_as
 from orch_rpc.errors import PermissionDenied, rpc_errors
@@ -118,11 +118,6 @@ def test_a_reader_cannot_guess_secrets_or_probe_ports(tmp_path: Path) -> None:
             assert "22" in probe.reason
 
     with_manager(tmp_path, scenario)
-
-
-def test_a_digest_from_an_earlier_version_is_hidden() -> None:
-    """Secrets that were stored with a digest no longer show it."""
-    assert not redacted(Secret(content_digest="abc")).secret.content_digest
 
 
 @pytest.mark.parametrize(("prefix", "visible"), [("shop-eu", ["shop"]), ("", ["blog", "shop", "shop-us"])])

@@ -193,16 +193,14 @@ def test_corrupt_member_file_is_refused() -> None:
             assert found == 2, "only changes to case or whitespace may be accepted"
 
 
-def test_legacy_directory_is_upgraded() -> None:
-    """A single-manager directory without a member file is opened and given one."""
+def test_directory_without_a_member_file_is_refused() -> None:
+    """A member that has lost its Raft ID does not guess it."""
     disk = SimulatedDisk()
     member_with_a_long_log(disk)
     disk.remove(DIRECTORY / "member")
     assert is_initialised(DIRECTORY, disk)
-    storage, _ = opened(disk)
-    assert storage.member.raft_id == 2
-    storage.close()
-    assert member_id(disk) == 2
+    with pytest.raises(SnapshotCorrupt, match="the member file is missing"):
+        opened(disk)
 
 
 def test_empty_directory_is_refused() -> None:

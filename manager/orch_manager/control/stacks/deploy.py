@@ -244,7 +244,6 @@ class Deployer:
     def _content(self, kind: Any, spec: SecretSpec | ConfigSpec, known: dict[str, str]) -> None:
         """Deploys a secret or config. Content is immutable, so new content creates an object that takes the name."""
         name = spec.annotations.name
-        digest = hashlib.sha256(spec.data).hexdigest() if kind is Config else ""
         current: Any = self._own(kind, name)
         same = current is not None and hmac.compare_digest(current.spec.data, spec.data)
         if same and current.spec.templated == spec.templated:
@@ -257,7 +256,9 @@ class Deployer:
             else:
                 self._result.note(ChangeKind.CHANGE_KIND_NONE, current)
             return
-        new = kind(id=self._ids.new(), spec=spec, stack_id=self._result.stack_id, content_digest=digest)
+        new = kind(id=self._ids.new(), spec=spec, stack_id=self._result.stack_id)
+        if kind is Config:
+            new.content_digest = hashlib.sha256(spec.data).hexdigest()
         known[name] = new.id
         if current is not None:
             superseded = copy_of(current)

@@ -150,8 +150,7 @@ async def resolve_images(
 
 def _pin_latest(facts: ResolvedImages, reference: str, images: list[ImageSummary]) -> None:
     """Pins the most recently tagged image."""
-    # Builds inherit their creation time from the cache, so it only breaks ties between tags from older versions of
-    # orch.
+    # Builds inherit their creation time from the cache, so it only breaks ties.
     latest = max(images, key=lambda image: (image.tagged_at_unix_ms, image.created_at_unix_ms, image.id))
     # A registry digest is preferred to the ID, because it also works on other platforms.
     pin = max((_pin(reference, image) for image in images if image.id == latest.id), key=lambda pin: "@" in pin)

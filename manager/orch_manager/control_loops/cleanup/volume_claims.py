@@ -37,7 +37,7 @@ class VolumeClaimRecorder:
         self._indexed: dict[str, tuple[Node, set[_Key], set[str]]] = {}
 
     def reset(self, reader: StoreReader) -> None:
-        """Looks at all tasks, including those started by a version that recorded no claims."""
+        """Looks at all tasks, because the previous leader may not have recorded their claims."""
         self._pending.clear()
         self._jobs.clear()
         for task in sorted(reader.all(Task), key=lambda task: task.meta.created_at_unix_ms):
