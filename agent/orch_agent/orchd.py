@@ -143,7 +143,7 @@ class Orchd:
             if self._options.slirp_socket is None:
                 check_data_path_port(request.spec.network.data_path_port)
             membership = addresses.membership(new_id(), new_id())
-            trust = await asyncio.to_thread(create_trust, membership)
+            trust = await asyncio.to_thread(create_trust, membership.cluster_id, membership.node_id)
             changes = initial_objects(membership, self.hostname, request, trust)
             write_file(self._bootstrap, changes.SerializeToString())  # Contains the root CA's private key.
             self._identities.save(trust.identity)

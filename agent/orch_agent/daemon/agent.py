@@ -38,7 +38,7 @@ from orch_agent.network.data_path import DataPath
 from orch_agent.network.desired_state import LocalNode
 from orch_agent.network.peer_health import PeerMonitor
 from orch_agent.network.sync import NetworkSync
-from orch_agent.observability.metrics import NodeCollector, serve_metrics
+from orch_agent.observability.metrics import NodeCollector
 from orch_agent.observability.stats import StatsReader
 from orch_agent.packet_client import PacketLink
 from orch_agent.rootless.ports import PortForwarder
@@ -72,6 +72,7 @@ from orch_proto import objects_pb2 as objects
 from orch_proto.daemon_pb2 import HostSummary
 from orch_proto.types_pb2 import GenericResource, TaskStatus
 from orch_proto.version import VERSION
+from orch_rpc.metrics_server import serve_metrics
 from orch_runtime import names as runtime_names
 from orch_support import loggers
 

@@ -76,15 +76,7 @@ def initial_objects(
         status=objects.NodeStatus(
             state=objects.NODE_STATE_UNKNOWN, message="has not connected yet", address=membership.host
         ),
-        certificate=objects.NodeCertificate(
-            role=specs.NODE_ROLE_MANAGER,
-            state=objects.ISSUANCE_STATE_ISSUED,
-            certificate_pem=trust.identity.certificate_pem,
-            common_name=membership.node_id,
-            not_after_unix_ms=trust.identity.facts.not_after_unix_ms,
-            issuer_key_id=trust.identity.facts.issuer_key_id,
-            roots_digest=trust.identity.roots_digest,
-        ),
+        certificate=trust.node_certificate,
         manager=objects.ManagerStatus(
             raft_id=1,
             address=membership.advertise_address,
@@ -116,22 +108,31 @@ class FirstNodeTrust:
     def __repr__(self) -> str:
         return f"FirstNodeTrust({self.identity!r})"
 
+    @property
+    def node_certificate(self) -> objects.NodeCertificate:
+        """The certificate for the first Node object."""
+        facts = self.identity.facts
+        return objects.NodeCertificate(
+            role=specs.NODE_ROLE_MANAGER,
+            state=objects.ISSUANCE_STATE_ISSUED,
+            certificate_pem=self.identity.certificate_pem,
+            common_name=self.identity.name,
+            not_after_unix_ms=facts.not_after_unix_ms,
+            issuer_key_id=facts.issuer_key_id,
+            roots_digest=self.identity.roots_digest,
+        )
 
-def create_trust(membership: NodeMembership, lifetime_ms: int = 0) -> FirstNodeTrust:
-    """Creates a root CA and issues the first node's certificate. Blocks for a few milliseconds.
 
-    Args:
-        membership: the first node's membership.
-        lifetime_ms: the certificate's lifetime. 0 selects the default.
-    """
+def create_trust(cluster_id: str, node_id: str) -> FirstNodeTrust:
+    """Creates a root CA and issues the first node's certificate. Blocks for a few milliseconds."""
     now = time.time_ns() // 1_000_000
-    authority = new_authority(membership.cluster_id, now_unix_ms=now)
+    authority = new_authority(cluster_id, now_unix_ms=now)
     key = new_key()
-    subject = Subject(membership.node_id, CertificateRole.MANAGER, membership.cluster_id)
+    subject = Subject(node_id, CertificateRole.MANAGER, cluster_id)
     certificate = authority.issue(
-        new_request(key, membership.node_id),
+        new_request(key, node_id),
         subject,
-        lifetime_ms=lifetime_ms or defaults.NODE_CERTIFICATE_LIFETIME_MS,
+        lifetime_ms=defaults.NODE_CERTIFICATE_LIFETIME_MS,
         now_unix_ms=now,
     )
     root_digest = digest(authority.certificate_pem)

@@ -12,7 +12,6 @@ from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass
 from pathlib import Path
 
-from prometheus_client import CollectorRegistry, start_http_server
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
 from prometheus_client.registry import Collector
 
@@ -25,12 +24,11 @@ from orch_model.labels import NAMESPACE_LABEL
 from orch_model.templates.placeholders import task_name
 from orch_proto import types_pb2 as types
 from orch_proto.version import VERSION
-from orch_rpc.connection_limits import ConnectionLimiter
+from orch_rpc.metrics_server import SCRAPE_WAIT_S
 from orch_runtime.protocol import ContainerStats
 from orch_support import loggers
 
 log = loggers.get("metrics")
-SCRAPE_WAIT_S = 5.0
 _LABELS = (
     "id",
     "name",
@@ -202,36 +200,6 @@ class NodeCollector(Collector):
             name,
             task.service_labels.get(NAMESPACE_LABEL, ""),
         )
-
-
-def serve_metrics(collector: Collector, address: str) -> Callable[[], None]:
-    """Serves /metrics on ``host:port`` in a thread and returns a function that stops it.
-
-    Must be called on the event loop.
-
-    Raises:
-        OSError: the address cannot be bound.
-    """
-    registry = CollectorRegistry()
-    registry.register(collector)
-    host, _, port = address.rpartition(":")
-    server, thread = start_http_server(int(port), host.strip("[]") or "127.0.0.1", registry)
-    server.socket.listen()  # The default backlog of 5 is too easy to fill.
-    limiter = ConnectionLimiter(server.server_port)
-
-    def on_accept(request: object, client_address: object) -> bool:
-        del request, client_address
-        limiter.accepted()
-        return True
-
-    server.verify_request = on_accept  # type: ignore[method-assign]
-
-    def stop() -> None:
-        server.shutdown()
-        server.server_close()
-        thread.join(SCRAPE_WAIT_S)
-
-    return stop
 
 
 def _gauge(name: str, text: str, value: float) -> GaugeMetricFamily:

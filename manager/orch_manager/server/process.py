@@ -44,7 +44,6 @@ from orch_manager.members.roles import Roles
 from orch_manager.members.view import is_leader
 from orch_manager.observability.health import Health
 from orch_manager.observability.metrics import ManagerMetrics, RaftObserver, StateCollector
-from orch_manager.observability.metrics_http import MetricsServer
 from orch_manager.observability.object_events import record_object_events
 from orch_manager.relay.broker import RelayBroker
 from orch_manager.relay.delivery import ImageDelivery
@@ -69,6 +68,7 @@ from orch_rpc.addresses import Address
 from orch_rpc.audit import recording_to
 from orch_rpc.authorization import Authorization, ServerPolicy, current_call
 from orch_rpc.identity import IdentitySource
+from orch_rpc.metrics_server import LoopCollector, serve_metrics
 from orch_rpc.tls import ManagerChannels
 from orch_support import loggers
 
@@ -179,7 +179,7 @@ class Manager:
         )
         self._authority = CAService(self.store, clock=self._clock, ids=self._ids)
         self._dispatcher = DispatcherService(self.registry, self.leader, version=options.version)
-        self._metrics_server = MetricsServer(self.metrics.registry, options.metrics_address)
+        self._stop_metrics: Callable[[], None] | None = None
 
     async def run(self, stop: asyncio.Event) -> None:
         """Serves until `stop` is set.
@@ -267,7 +267,7 @@ class Manager:
         try:
             await self._wait_for_leader_services()
             await listening.start()
-            await self._metrics_server.start()
+            self._serve_metrics()
             if self._channels is not None and self._options.advertise_address is not None:
                 others.append(asyncio.create_task(self._join(self._options.advertise_address), name="join"))
             tasks += [asyncio.create_task(self._wait_for_failure(others), name="others")]
@@ -278,7 +278,6 @@ class Manager:
             await self._health.stop()
             await self._transfer_leadership()
             tasks += others
-            await self._metrics_server.stop()
             for session in list(self.registry.sessions.values()):
                 session.end("this manager is stopping", reconnect=True)
             await listening.stop()
@@ -288,6 +287,8 @@ class Manager:
             await self.leader_services.stop()
             if self._channels is not None:
                 await self._channels.close()
+            if self._stop_metrics is not None:
+                await asyncio.to_thread(self._stop_metrics)
 
     @staticmethod
     async def _wait_for_failure(others: list[asyncio.Task[None]]) -> None:
@@ -310,6 +311,14 @@ class Manager:
             address=address,
             first=self._options.join,
         ).run()
+
+    def _serve_metrics(self) -> None:
+        """Starts serving /metrics if an address is set. A failure is logged and does not stop the manager."""
+        if address := self._options.metrics_address:
+            try:
+                self._stop_metrics = serve_metrics(LoopCollector(self.metrics.registry), address)
+            except (OSError, ValueError) as error:
+                _log.error("metrics.listen_failed", address=address, reason=error)
 
     async def _transfer_leadership(self) -> None:
         """Transfers leadership before shutdown, so that the other managers need not wait for an election."""

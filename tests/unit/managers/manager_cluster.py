@@ -13,16 +13,17 @@ from pathlib import Path
 
 from free_ports import free_ports, is_listening
 from orch_agent.daemon import certificate_renewal
+from orch_agent.daemon.bootstrap import FirstNodeTrust, create_trust
 from orch_proto import control_pb2 as control
 from orch_proto.control_pb2_grpc import ControlStub
 from orch_proto.objects_pb2 import ChangeAction, Cluster, Node, StoreChanges
 from orch_proto.specs_pb2 import ConfigSpec, NodeAvailability, NodeRole
 from orch_proto.types_pb2 import Annotations, ObjectKind
 from orch_rpc.addresses import Address
-from orch_rpc.bootstrap import ClusterTrust, bootstrap_trust
 from orch_rpc.channels import unix_channel
 from orch_rpc.errors import OrchError, rpc_errors
 from orch_rpc.identity import Identity, IdentityStore
+from orch_rpc.tokens import JoinToken
 
 CLUSTER_ID = "c" * 25
 WAIT_S = 30.0
@@ -172,12 +173,12 @@ class ManagerCluster:
         self._directory = directory
         self._numbers = itertools.count(2)
         self.nodes: list[ManagerNode] = []
-        self.trust: ClusterTrust
+        self.trust: FirstNodeTrust
 
     async def bootstrap(self) -> ManagerNode:
         """Bootstraps the cluster with its first manager."""
         first = ManagerNode(self._directory, "m1")
-        self.trust = bootstrap_trust(CLUSTER_ID, "n" * 25, now_unix_ms=time.time_ns() // 1_000_000)
+        self.trust = create_trust(CLUSTER_ID, "n" * 25)
         first.install_identity(self.trust.identity)
         cluster = Cluster(id=CLUSTER_ID, root_ca=self.trust.root_ca)
         cluster.spec.annotations.name = "default"
@@ -199,7 +200,8 @@ class ManagerCluster:
         """Adds a manager with the manager join token."""
         through = through or self.nodes[0]
         node = ManagerNode(self._directory, f"m{next(self._numbers)}")
-        joined = await certificate_renewal.join(through.address, self.trust.manager_token, hostname=node.name)
+        token = JoinToken(self.trust.root_ca.certificate_digest, self.trust.root_ca.join_tokens.manager).to_text()
+        joined = await certificate_renewal.join(through.address, token, hostname=node.name)
         node.install_identity(joined.identity)
         node.startup_args = ["--join", str(through.address)]
         self.nodes.append(node)

@@ -13,26 +13,26 @@ from pathlib import Path
 from typing import Any
 
 from free_ports import free_ports, is_listening
+from orch_agent.daemon.bootstrap import FirstNodeTrust, create_trust
 from orch_proto import ca_pb2 as ca
 from orch_proto.ca_pb2_grpc import CAStub
 from orch_proto.control_pb2_grpc import ControlStub
 from orch_proto.objects_pb2 import ChangeAction, Cluster, Node, StoreChanges
 from orch_proto.specs_pb2 import NodeAvailability, NodeRole
 from orch_rpc.addresses import Address
-from orch_rpc.bootstrap import ClusterTrust, bootstrap_trust
 from orch_rpc.certificates import Authority
 from orch_rpc.channels import unix_channel
 from orch_rpc.errors import rpc_errors
 from orch_rpc.identity import Identity, IdentityStore
 from orch_rpc.tls import manager_channel
-from unit.trust.servers import TestCluster, now_unix_ms
+from unit.trust.servers import TestCluster
 
 CLUSTER_ID = "cluster1"
 FIRST_MANAGER = "manager1"
 _START_WAIT_S = 25.0
 
 
-def _initial_state(trust: ClusterTrust, address: Address) -> StoreChanges:
+def _initial_state(trust: FirstNodeTrust, address: Address) -> StoreChanges:
     """Returns the initial state that orchd writes for a new cluster."""
     cluster = Cluster(id=CLUSTER_ID, root_ca=trust.root_ca)
     cluster.spec.annotations.name = "default"
@@ -61,7 +61,7 @@ class RealManager:
         self.directory = directory
         self.address = Address("127.0.0.1", free_ports(2))
         self.socket = directory / "manager.sock"
-        self.trust = bootstrap_trust(CLUSTER_ID, FIRST_MANAGER, now_unix_ms=now_unix_ms())
+        self.trust = create_trust(CLUSTER_ID, FIRST_MANAGER)
         root = Authority(self.trust.root_ca.certificate_pem, self.trust.root_ca.key_pem)
         #: Issues certificates with the manager's root CA.
         self.cluster = TestCluster(CLUSTER_ID, root)

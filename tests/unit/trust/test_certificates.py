@@ -13,9 +13,9 @@ from cryptography.hazmat.primitives.asymmetric import rsa
 from hypothesis import given
 from hypothesis import strategies as st
 
+from orch_agent.daemon.bootstrap import create_trust
 from orch_proto import defaults
 from orch_rpc import certificates, tokens
-from orch_rpc.bootstrap import bootstrap_trust
 from orch_rpc.certificates import CertificateRole, Subject
 from orch_rpc.errors import FailedPrecondition, InvalidArgument, Unauthenticated
 from orch_rpc.identity import Identity, IdentitySource, IdentityStore
@@ -118,7 +118,7 @@ def test_token_secrets_are_not_leaked() -> None:
 def test_repr_hides_private_keys() -> None:
     """Logging an identity, an authority or a new cluster's credentials reveals no private key."""
     cluster = TestCluster()
-    trust = bootstrap_trust("c", "n", now_unix_ms=now_unix_ms())
+    trust = create_trust("c", "n")
     for text in (repr(cluster.manager()), repr(cluster.authority), repr(trust)):
         assert "PRIVATE" not in text
 

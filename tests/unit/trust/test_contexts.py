@@ -14,6 +14,7 @@ from orch._connection.contexts import Context, ContextStore
 from orch._connection.targets import find_target
 from orch_rpc.certificates import CertificateRole
 from orch_rpc.identity import Identity
+from orch_rpc.tokens import JoinToken
 from unit.cli.fake_control import orch
 from unit.trust.real_manager import RealManager, with_manager
 from unit.trust.servers import DAY_MS, TestCluster
@@ -78,7 +79,8 @@ def test_a_host_may_be_an_address_or_the_name_of_a_context(tmp_path: Path, monke
         monkeypatch.delenv("ORCH_HOST")
         monkeypatch.setenv("ORCH_CONTEXT", "prod")
         shown = await orch("cluster", "token", "manager", "-q")
-        assert shown.out == f"{manager.trust.manager_token}\n", shown.err
+        root = manager.trust.root_ca
+        assert shown.out == f"{JoinToken(root.certificate_digest, root.join_tokens.manager).to_text()}\n", shown.err
         rotated = await orch("cluster", "token", "manager", "--rotate", "-q")
         assert rotated.out not in ("", shown.out)
         assert (await orch("cluster", "ca")).out.encode() == manager.cluster.roots_pem

@@ -13,8 +13,6 @@ from prometheus_client import CollectorRegistry
 
 from free_ports import free_ports
 from orch_agent.daemon.certificate_renewal import join
-from orch_agent.observability.metrics import serve_metrics
-from orch_manager.observability.metrics_http import MetricsServer
 from orch_proto import control_pb2 as control
 from orch_proto import defaults
 from orch_proto.dispatcher_pb2 import AgentMessage
@@ -24,6 +22,7 @@ from orch_proto.types_pb2 import OBJECT_KIND_NODE
 from orch_rpc.connection_limits import Connection, excess, parse_peer
 from orch_rpc.errors import InvalidArgument, PermissionDenied, rpc_errors
 from orch_rpc.identity import Identity
+from orch_rpc.metrics_server import serve_metrics
 from orch_rpc.tls import joining_channel, manager_channel
 from unit.trust.real_manager import FIRST_MANAGER, RealManager, with_manager
 
@@ -138,16 +137,12 @@ def test_metrics_ports_limit_connections() -> None:
     """One address cannot hold many connections to the metrics port of a manager or an agent."""
 
     async def scenario() -> None:
-        port = free_ports(2)
-        server = MetricsServer(CollectorRegistry(), f"127.0.0.1:{port}")
-        await server.start()
-        stop = serve_metrics(CollectorRegistry(), f"127.0.0.1:{port + 1}")
+        port = free_ports(1)
+        stop = serve_metrics(CollectorRegistry(), f"127.0.0.1:{port}")
         try:
-            for listen_port in (port, port + 1):
-                await assert_idle_connections_are_limited(listen_port)
+            await assert_idle_connections_are_limited(port)
         finally:
             stop()
-            await server.stop()
 
     asyncio.run(scenario())
 
