@@ -3,7 +3,7 @@
 from pathlib import Path
 
 from orch_builder.builder import Builder
-from orch_builder.contexts import BuildContext
+from orch_builder.inputs.contexts import BuildContext
 from orch_images.model import ImageInfo
 
 

@@ -1,4 +1,5 @@
 """Builds images from Dockerfiles.
 
-Start with `builder.Builder`. All code is blocking, so the agent calls it from a thread or a worker process.
+`build_session.serve` serves one client, and `builder.Builder` runs its build. Both block, so the agent calls them in a
+worker process.
 """

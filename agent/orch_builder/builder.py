@@ -17,20 +17,21 @@ from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
-from orch_builder import reproducible, secret_files, sources
-from orch_builder.cache_mounts import CacheMounts
-from orch_builder.contexts import BuildContext
+from orch_builder.cache.cache_mounts import CacheMounts
+from orch_builder.containers.runner import RunSettings, StepRunner
 from orch_builder.dockerfile import metadata, mount_specs, stages
 from orch_builder.dockerfile.parser import Dockerfile, parse
 from orch_builder.errors import BuildError
 from orch_builder.events import Progress
-from orch_builder.job import FetchImage, Job
-from orch_builder.progress import StepLog
-from orch_builder.run_step import NETWORKS
-from orch_builder.runner import RunSettings, StepRunner
-from orch_builder.ssh_agents import NO_AGENTS, SshAgents
-from orch_builder.stage_build import build_stages
-from orch_builder.state import StageState, steps_from_history
+from orch_builder.inputs import secret_files, sources
+from orch_builder.inputs.contexts import BuildContext
+from orch_builder.inputs.ssh_agents import NO_AGENTS, SshAgents
+from orch_builder.steps import reproducible
+from orch_builder.steps.job import FetchImage, Job
+from orch_builder.steps.progress import StepLog
+from orch_builder.steps.run_step import NETWORKS
+from orch_builder.steps.stage_build import build_stages
+from orch_builder.steps.state import StageState, steps_from_history
 from orch_images import files, reference
 from orch_images.errors import ImageError
 from orch_images.host_platform import parse_platform

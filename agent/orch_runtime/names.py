@@ -43,3 +43,6 @@ CONTROL_PREFIX = "control:"
 INPUT_PREFIX = "input:"
 LOG_PREFIX = "log:"
 PIDFD_PREFIX = "end:"
+#: The variable that holds the scope's name, set by the bundled unit file. If it is unset, orchd manages cgroups without
+#: systemd.
+SCOPE_VARIABLE = "ORCHD_SCOPE"

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from building import DirectoryBuilder
-from orch_agent.image_jobs.build_runner import RuntimeStepRunner
+from orch_builder.containers.runtime_runner import RuntimeStepRunner
 from orch_images.store import ImageStore
 from orch_kernel.descriptors import pidfd_open
 from orch_runtime.client import RuntimeClient

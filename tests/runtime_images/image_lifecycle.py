@@ -8,10 +8,10 @@ import sys
 import threading
 from pathlib import Path
 
-from orch_agent.image_jobs.build_runner import RuntimeStepRunner
 from orch_builder.builder import Builder
-from orch_builder.contexts import BuildContext
-from orch_builder.runner import StepCommand
+from orch_builder.containers.runner import StepCommand
+from orch_builder.containers.runtime_runner import RuntimeStepRunner
+from orch_builder.inputs.contexts import BuildContext
 from orch_images.layers.snapshots import Snapshots
 from orch_images.registry.pull import pull
 from orch_images.registry.settings import Settings

@@ -13,11 +13,11 @@ from pathlib import Path
 import pytest
 
 from building import DirectoryBuilder
-from orch_agent.image_jobs import build_session
-from orch_agent.image_jobs.build_session import BuildEnvironment
+from orch_builder import build_session
+from orch_builder.build_session import BuildEnvironment
+from orch_builder.containers.runner import RunSettings
 from orch_builder.errors import BuildError, DockerfileError, StepFailed
 from orch_builder.events import BuildEvent, EventKind
-from orch_builder.runner import RunSettings
 from orch_cli.builds import client
 from orch_images.layers.merged import MergedTree
 from orch_images.model import ImageInfo

@@ -9,8 +9,8 @@ from pathlib import Path
 import pytest
 
 from building import DirectoryBuilder
-from orch_agent.image_jobs import step_containers
-from orch_agent.image_jobs.build_runner import RuntimeStepRunner
+from orch_builder.containers import step_containers
+from orch_builder.containers.runtime_runner import RuntimeStepRunner
 from orch_builder.errors import BuildError, StepFailed
 from orch_builder.events import BuildEvent, EventKind
 from orch_images.layers.merged import MergedTree
@@ -152,8 +152,8 @@ def test_rebuild_starts_at_the_first_change(builder: DirectoryBuilder, store: Im
 BUILD = """
 import pathlib, sys
 from orch_builder.builder import Builder
-from orch_builder.contexts import BuildContext
-from orch_agent.image_jobs.build_runner import RuntimeStepRunner
+from orch_builder.inputs.contexts import BuildContext
+from orch_builder.containers.runtime_runner import RuntimeStepRunner
 from orch_images.store import ImageStore
 builder = Builder(ImageStore(pathlib.Path(sys.argv[1]), durable=False), RuntimeStepRunner(sys.argv[2]))
 def report(event):

@@ -8,7 +8,7 @@ from pathlib import Path
 import yaml
 
 from building import DirectoryBuilder
-from orch_builder.contexts import BuildContext
+from orch_builder.inputs.contexts import BuildContext
 from orch_images.layers.snapshots import Snapshots
 from orch_images.store import ImageStore
 from orch_runtime.client import RuntimeClient

@@ -14,9 +14,9 @@ from pathlib import Path
 import pytest
 
 from building import DirectoryBuilder
-from orch_agent.image_jobs import step_containers
-from orch_agent.image_jobs.build_runner import RuntimeStepRunner
-from orch_builder.build_cache import BuildCache
+from orch_builder.cache.build_cache import BuildCache
+from orch_builder.containers import step_containers
+from orch_builder.containers.runtime_runner import RuntimeStepRunner
 from orch_images.layers.snapshots import Snapshots
 from orch_images.registry.pull import pull
 from orch_images.registry.settings import Settings

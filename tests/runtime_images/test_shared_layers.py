@@ -8,11 +8,11 @@ from pathlib import Path
 
 import pytest
 
-from orch_agent.image_jobs.build_runner import RuntimeStepRunner
 from orch_agent.observability.disk_usage import disk_usage
 from orch_agent.volumes.store import VolumeStore
+from orch_builder.containers.runner import StepCommand
+from orch_builder.containers.runtime_runner import RuntimeStepRunner
 from orch_builder.errors import BuildError
-from orch_builder.runner import StepCommand
 from orch_images import files
 from orch_images.layers.snapshots import Snapshots
 from orch_images.store import ImageStore

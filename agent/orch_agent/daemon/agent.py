@@ -25,8 +25,6 @@ from orch_agent.host.description import describe_node
 from orch_agent.host.health import NodeHealth
 from orch_agent.host.membership import NodeMembership
 from orch_agent.host.routes import watch_routes
-from orch_agent.image_jobs.build_callbacks import SOCKET_NAME as CALLBACK_SOCKET
-from orch_agent.image_jobs.build_callbacks import BuildCallbacks
 from orch_agent.image_jobs.build_server import BuildServer
 from orch_agent.image_jobs.gc import ImageGarbageCollector, Watermarks
 from orch_agent.image_jobs.peers import ImagePeers
@@ -48,8 +46,8 @@ from orch_agent.session.client import SessionClient
 from orch_agent.session.managers import ManagerQueue
 from orch_agent.session.refusals import RefusalReporter
 from orch_agent.session.relay import RelayServer
-from orch_agent.task.completions import Completions
 from orch_agent.task.controller import TaskContext
+from orch_agent.task.finished_jobs import FinishedJobs
 from orch_agent.task.preparation import TaskPreparer
 from orch_agent.task.record import TaskRecords
 from orch_agent.task.setup.mounts import mounts_volume
@@ -58,6 +56,8 @@ from orch_agent.volumes.store import VolumeStore
 from orch_agent.worker.disk_limits import enforce_disk_limits
 from orch_agent.worker.reporter import StatusReporter
 from orch_agent.worker.worker import Worker
+from orch_builder.callbacks.server import SOCKET_NAME as CALLBACK_SOCKET
+from orch_builder.callbacks.server import BuildCallbacks
 from orch_images import files
 from orch_images.layers.snapshots import Snapshots
 from orch_images.store import ImageStore
@@ -211,7 +211,7 @@ class Agent:
                 runtime=self._runtime,
                 preparer=self._preparer,
                 records=self._records,
-                completions=Completions(paths.state_dir / "completions"),
+                finished_jobs=FinishedJobs(paths.state_dir / "finished-jobs"),
                 report=self._report,
             ),
             preparer=self._preparer,

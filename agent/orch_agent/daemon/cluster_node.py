@@ -240,7 +240,7 @@ class ClusterNode:
         notes = await self.agent.stop_all_tasks(objects.NODE_STOP_REASON_LEAVE, LEAVE_WAIT_S)
         notes += await self.agent.remove_kernel_state(force=True)
         await self.stop()
-        for directory in ("manager", "logs", "snapshots", "uploads", "completions"):
+        for directory in ("manager", "logs", "snapshots", "uploads", "finished-jobs"):
             await asyncio.to_thread(shutil.rmtree, self._paths.state_dir / directory, ignore_errors=True)
         for directory in ("tasks", "runtime", "network"):
             await asyncio.to_thread(shutil.rmtree, self._paths.run_dir / directory, ignore_errors=True)

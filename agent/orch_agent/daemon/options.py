@@ -10,7 +10,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
 
-from orch_agent.host.systemd_scope import SCOPE_VARIABLE, ContainerScope
+from orch_agent.host.systemd_scope import ContainerScope
 from orch_agent.image_jobs.gc import Watermarks
 from orch_agent.rootless import directories
 from orch_model.access import privileges
@@ -19,6 +19,7 @@ from orch_proto import defaults
 from orch_proto.types_pb2 import GenericResource
 from orch_rpc.addresses import Address, parse_address
 from orch_rpc.errors import InvalidArgument
+from orch_runtime.names import SCOPE_VARIABLE
 
 GENERIC_RESOURCES_VARIABLE = "ORCHD_GENERIC_RESOURCES"
 ALLOW_VARIABLE = "ORCHD_ALLOW"

@@ -23,9 +23,6 @@ from orch_proto import defaults
 from orch_runtime.cgroups import read_cgroup_mounts
 from orch_runtime.errors import RuntimeUnavailable
 
-#: The variable that holds the scope's name, set by the bundled unit file. If it is unset, orchd manages cgroups without
-#: systemd.
-SCOPE_VARIABLE = "ORCHD_SCOPE"
 _SLICE = "system.slice"
 _RUNTIME_LEAF = "runtime"
 _PROPERTIES = (

@@ -18,7 +18,7 @@ from pathlib import Path
 
 import grpc
 
-from orch_builder.build_cache import BuildCache
+from orch_builder.cache.build_cache import BuildCache
 from orch_images.errors import ImageError, ImageInUse, ImageNotFound
 from orch_images.model import ImageInfo
 from orch_images.store import ImageStore

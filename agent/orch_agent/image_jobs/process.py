@@ -27,16 +27,16 @@ from pathlib import Path
 from types import FrameType
 from typing import Any, NoReturn
 
-from orch_agent.image_jobs import build_session
-from orch_agent.image_jobs.build_network import RoutedBuildNetwork
-from orch_agent.image_jobs.callback_client import report_refusal
-from orch_agent.image_jobs.registry_logins import decode_login
+from orch_builder import build_session
+from orch_builder.callbacks.client import report_refusal
+from orch_builder.containers.network import RoutedBuildNetwork
 from orch_builder.dockerfile.changes import apply_changes
 from orch_builder.errors import BuildError
 from orch_images.errors import ImageError, ImageNotFound, InvalidReference, NotPermitted
 from orch_images.export import ArchiveWriter
 from orch_images.manifests import Descriptor
 from orch_images.model import ImageInfo
+from orch_images.registry.credentials import decode_login
 from orch_images.registry.errors import NotInRegistry
 from orch_images.registry.meter import Transfer
 from orch_images.registry.pull import name_to_pull, pull

@@ -7,8 +7,8 @@ from pathlib import Path
 
 from orch_agent.errors import RelayFailed
 from orch_agent.image_jobs.pool import ImageWorkers, parse_transfer, run_job
-from orch_agent.image_jobs.registry_logins import encode_login
 from orch_images.errors import ImageError
+from orch_images.registry.credentials import encode_login
 from orch_proto import node_pb2 as calls
 from orch_support import loggers
 

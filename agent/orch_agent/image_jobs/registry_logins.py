@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable
 
-from orch_images.registry.credentials import Credentials, Login
 from orch_model.images.registries import is_cluster_login, login_name, registry_of, stack_of
 from orch_proto import node_pb2 as calls
 from orch_proto import objects_pb2 as objects
@@ -37,22 +36,3 @@ def _applies_to(secret: objects.Secret, stack_id: str, service: str) -> bool:
     # Users with a stack prefix can also create secrets outside a stack, but cannot use the names reserved for cluster
     # credentials.
     return secret.stack_id == stack_id if secret.stack_id else is_cluster_login(secret.spec.annotations.name)
-
-
-def encode_login(login: calls.RegistryLogin | None) -> dict[str, str]:
-    """Encodes credentials for an image worker. None becomes an empty dictionary."""
-    if login is None or not login.registry:
-        return {}
-    return {
-        "registry": login.registry,
-        "username": login.username,
-        "password": login.password,
-        "identity_token": login.identity_token,
-    }
-
-
-def decode_login(request: Mapping[str, str]) -> Login | None:
-    """Decodes the result of `encode_login`."""
-    if not request:
-        return None
-    return Login(request["registry"], Credentials(request["username"], request["password"], request["identity_token"]))

@@ -14,7 +14,6 @@ from dataclasses import replace
 
 from orch_agent.assignments import AssignedObjects, AssignmentDelta
 from orch_agent.errors import LinkLost, LinkRefused
-from orch_agent.image_jobs import step_containers
 from orch_agent.network.desired_state import (
     LocalNode,
     desired_network,
@@ -25,6 +24,7 @@ from orch_agent.network.desired_state import (
 )
 from orch_agent.network.port_conflicts import addresses_at
 from orch_agent.packet_client import JsonObject, PacketLink
+from orch_builder.containers import step_containers
 from orch_model.network.features import DIRECT_DRIVERS
 from orch_model.network.published_ports import is_interface_name
 from orch_network import limits, protocol

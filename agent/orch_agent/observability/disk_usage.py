@@ -6,7 +6,7 @@ from collections.abc import Collection, Iterable
 from pathlib import Path
 
 from orch_agent.volumes.store import VolumeStore
-from orch_builder.build_cache import BuildCache
+from orch_builder.cache.build_cache import BuildCache
 from orch_images import files
 from orch_images.layers.snapshots import Snapshots
 from orch_images.store import ImageStore

@@ -11,7 +11,6 @@ from pathlib import Path
 
 from orch_agent.doctor.network_check import NetworkDoctor
 from orch_agent.errors import AgentError
-from orch_agent.image_jobs.registry_logins import decode_login, encode_login
 from orch_agent.network.port_conflicts import try_ports
 from orch_agent.observability.disk_usage import container_usage, disk_usage
 from orch_agent.observability.stats import StatsReader
@@ -23,6 +22,7 @@ from orch_images.errors import ImageError, ImageInUse, ImageNotFound, InvalidRef
 from orch_images.files import tree_bytes
 from orch_images.layers.snapshots import Snapshots
 from orch_images.model import ImageInfo, write_config
+from orch_images.registry.credentials import decode_login, encode_login
 from orch_images.registry.errors import NotInRegistry
 from orch_images.registry.pull import describe, resolve
 from orch_images.store import ImageStore

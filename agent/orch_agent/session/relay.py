@@ -21,7 +21,6 @@ from orch_agent.image_jobs.build_server import BuildServer
 from orch_agent.image_jobs.gc import ImageGarbageCollector
 from orch_agent.image_jobs.peers import ImagePeers, archive_pipe, read_chunks
 from orch_agent.image_jobs.pool import ImageWorkers, parse_transfer, run_job
-from orch_agent.image_jobs.registry_logins import decode_login, encode_login
 from orch_agent.observability import log_reader as container_logs
 from orch_agent.observability.log_order import merge_by_time
 from orch_agent.runtime import EventSink
@@ -30,6 +29,7 @@ from orch_agent.session.client_threads import run_for_client
 from orch_agent.task.controller import TaskController
 from orch_agent.task.preparation import TaskPreparer
 from orch_images.model import ImageInfo
+from orch_images.registry.credentials import decode_login, encode_login
 from orch_images.registry.errors import RegistryDenied
 from orch_images.registry.pull import check_login
 from orch_images.store import ImageStore

@@ -18,9 +18,9 @@ from typing import Any, TypeVar
 from orch_agent.errors import LinkLost, LinkRefused, TaskFailure
 from orch_agent.network.port_conflicts import ports_in_host_mode
 from orch_agent.runtime import ContainerExit, ContainerView, Runtime
-from orch_agent.task.completions import Completions
 from orch_agent.task.connection_draining import ConnectionDrain
 from orch_agent.task.dependencies import TaskDependencies
+from orch_agent.task.finished_jobs import FinishedJobs
 from orch_agent.task.health import HealthView, run_next_probe
 from orch_agent.task.hooks import run_hooks
 from orch_agent.task.limits import set_limits
@@ -49,7 +49,7 @@ class TaskContext:
     runtime: Runtime
     preparer: TaskPreparer
     records: TaskRecords
-    completions: Completions
+    finished_jobs: FinishedJobs
     report: Callable[[str, types.TaskStatus], None]
 
 
@@ -183,7 +183,7 @@ class TaskController:
         await self._clean_up()
 
     async def _run_life_cycle(self) -> None:
-        if self.task.HasField("job_iteration") and self.task.id in self._context.completions:
+        if self.task.HasField("job_iteration") and self.task.id in self._context.finished_jobs:
             self._finish(types.TASK_STATE_COMPLETE, "finished before the node restarted")
             return
         if self._existing is None:
@@ -469,7 +469,7 @@ class TaskController:
     async def _clean_up(self) -> None:
         """Removes the container and its root file system. The log and record stay while the task is assigned."""
         if self.task.HasField("job_iteration") and self.status.state == types.TASK_STATE_COMPLETE:
-            await asyncio.to_thread(self._context.completions.add, self.task.id)
+            await asyncio.to_thread(self._context.finished_jobs.add, self.task.id)
         while not self._is_written:
             # Until the status is saved, the container is the only record of how the task ended.
             await asyncio.sleep(RECORD_RETRY_S)

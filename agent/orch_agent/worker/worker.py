@@ -10,7 +10,6 @@ from collections.abc import Callable, Collection, Iterable, Mapping
 from orch_agent.assignments import AssignedObjects, Assignments
 from orch_agent.errors import LinkLost, LinkRefused
 from orch_agent.host.membership import new_id
-from orch_agent.image_jobs import step_containers
 from orch_agent.network.sync import NetworkSync
 from orch_agent.packet_client import JsonObject
 from orch_agent.runtime import ContainerView, exit_from_event
@@ -20,6 +19,7 @@ from orch_agent.task.record import TaskRecord, TaskRecords
 from orch_agent.task.status import now_ms
 from orch_agent.worker import offline_restarts
 from orch_agent.worker.reporter import StatusReporter
+from orch_builder.containers import step_containers
 from orch_model.services.restart import stop_wait_ms
 from orch_proto import defaults
 from orch_proto import dispatcher_pb2 as dispatcher
@@ -152,7 +152,7 @@ class Worker:
                 self._reporter.report(task_id, controller.status)
         known = {*self.assigned.tasks, *self.controllers}
         self._group.create_task(asyncio.to_thread(self._preparer.sweep_logs, known))
-        self._group.create_task(asyncio.to_thread(self._context.completions.retain, known))
+        self._group.create_task(asyncio.to_thread(self._context.finished_jobs.retain, known))
 
     def _start(self, controller: TaskController) -> None:
         task_id = controller.task.id
@@ -205,7 +205,7 @@ class Worker:
 
     def _remove_files(self, task_id: str) -> None:
         self._records.forget(task_id)
-        self._context.completions.discard(task_id)
+        self._context.finished_jobs.discard(task_id)
         self._preparer.forget(task_id)
 
     # ---- without a leader --------------------------------------------------------------------------

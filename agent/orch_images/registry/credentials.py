@@ -1,10 +1,11 @@
 """Selects registry credentials: the cluster's, or those in the node's Docker configuration."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from pathlib import Path
 
 from orch_images.registry.errors import SettingsInvalid
+from orch_proto.node_pb2 import RegistryLogin
 from orch_support import docker_credentials
 from orch_support.docker_credentials import Credentials, DockerConfigError
 
@@ -34,3 +35,22 @@ def find(registry: str, path: Path | None = None) -> Credentials | None:
         return docker_credentials.find(registry, path)
     except DockerConfigError as error:
         raise SettingsInvalid(str(error)) from error
+
+
+def encode_login(login: RegistryLogin | None) -> dict[str, str]:
+    """Encodes credentials for an image worker. None becomes an empty dictionary."""
+    if login is None or not login.registry:
+        return {}
+    return {
+        "registry": login.registry,
+        "username": login.username,
+        "password": login.password,
+        "identity_token": login.identity_token,
+    }
+
+
+def decode_login(request: Mapping[str, str]) -> Login | None:
+    """Decodes the result of `encode_login`."""
+    if not request:
+        return None
+    return Login(request["registry"], Credentials(request["username"], request["password"], request["identity_token"]))

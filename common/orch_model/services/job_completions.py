@@ -1,4 +1,4 @@
-"""The state of a job's current run, derived from its tasks.
+"""Counts a job's completions: the state of its current run, derived from its tasks.
 
 Every run has its own ``spec_version``, so the tasks of earlier runs never count.
 """

@@ -11,9 +11,9 @@ from typing import Any, cast
 
 from orch_agent.errors import LinkRefused, TaskFailure
 from orch_agent.runtime import ContainerExit, ContainerRequest, ContainerView, Runtime
-from orch_agent.task.completions import Completions
 from orch_agent.task.controller import TaskContext, TaskController, now_ms
 from orch_agent.task.dependencies import TaskDependencies
+from orch_agent.task.finished_jobs import FinishedJobs
 from orch_agent.task.health import HealthPlan
 from orch_agent.task.preparation import PreparedTask, TaskPreparer
 from orch_agent.task.record import TaskRecord, TaskRecords
@@ -156,7 +156,7 @@ def make_harness(
         runtime=cast("Runtime", runtime),
         preparer=cast("TaskPreparer", preparer),
         records=records,
-        completions=Completions(directory.parent / "completions"),
+        finished_jobs=FinishedJobs(directory.parent / "finished-jobs"),
         report=lambda _task_id, status: reported.append(status),
     )
     task = record.task if record else objects.Task(id="t1", desired_state=desired, status=types.TaskStatus(state=known))

@@ -9,7 +9,6 @@ import pytest
 from orch_agent.errors import TaskFailure
 from orch_agent.task.setup.container_config import container_config
 from orch_agent.task.setup.privileges import apply_privileges, check_policy
-from orch_agent.unconfined import own_capabilities
 from orch_images.model import ImageConfig
 from orch_model.access import privileges
 from orch_model.access.node_policy import Policy
@@ -18,6 +17,7 @@ from orch_proto.objects_pb2 import Task
 from orch_proto.specs_pb2 import ContainerSpec
 from orch_proto.types_pb2 import MOUNT_TYPE_BIND, DeviceMapping, Mount
 from orch_runtime.capabilities import NUMBERS
+from orch_runtime.config.unconfined import own_capabilities
 
 NODE = NodeFacts("n1", "one", "linux", "amd64")
 

@@ -11,9 +11,9 @@ from typing import Any, cast
 from orch_agent.errors import LinkLost
 from orch_agent.network.sync import NetworkSync
 from orch_agent.runtime import ContainerRequest, ContainerView, Runtime
-from orch_agent.task.completions import Completions
 from orch_agent.task.controller import TaskContext, now_ms
 from orch_agent.task.dependencies import TaskDependencies, from_bytes, to_bytes
+from orch_agent.task.finished_jobs import FinishedJobs
 from orch_agent.task.preparation import TaskPreparer
 from orch_agent.task.record import TaskRecords
 from orch_agent.worker.reporter import StatusReporter
@@ -113,7 +113,7 @@ def make_node(directory: Path, group: asyncio.TaskGroup, runtime: ScriptedNode) 
         runtime=cast("Runtime", runtime),
         preparer=cast("TaskPreparer", preparer),
         records=records,
-        completions=Completions(directory.parent / "completions"),
+        finished_jobs=FinishedJobs(directory.parent / "finished-jobs"),
         report=reporter.report,
     )
     worker = Worker(

@@ -10,10 +10,10 @@ from pathlib import Path
 
 import pytest
 
-from orch_agent.image_jobs import build_session
-from orch_agent.image_jobs.build_session import BuildEnvironment
-from orch_builder.contexts import BuildContextStore, context_key
+from orch_builder import build_session
+from orch_builder.build_session import BuildEnvironment
 from orch_builder.errors import BuildError
+from orch_builder.inputs.contexts import BuildContextStore, context_key
 from orch_cli.builds import client
 from orch_cli.builds.listing import list_directory, read_ignore_rules
 from orch_cli.errors import CliError

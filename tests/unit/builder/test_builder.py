@@ -9,9 +9,9 @@ from pathlib import Path
 import pytest
 
 from building import DirectoryBuilder
+from orch_builder.containers.runner import Output, StepCommand
 from orch_builder.errors import BuildError, DockerfileError
 from orch_builder.events import BuildEvent, EventKind
-from orch_builder.runner import Output, StepCommand
 from orch_images.layers.merged import MergedTree, Node
 from orch_images.model import ImageInfo
 from orch_images.store import ImageStore

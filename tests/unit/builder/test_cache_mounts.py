@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from orch_builder.cache_mounts import CacheMounts
+from orch_builder.cache.cache_mounts import CacheMounts
 from orch_builder.dockerfile.mount_specs import MountSpec
 
 MEBIBYTE = 1024 * 1024

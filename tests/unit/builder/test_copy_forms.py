@@ -17,10 +17,10 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from building import DirectoryBuilder
+from orch_builder.containers.runner import Output, RunSettings, StepCommand
 from orch_builder.dockerfile.modes import ModeChange, read_mode
 from orch_builder.errors import BuildError
 from orch_builder.events import BuildEvent, EventKind
-from orch_builder.runner import Output, RunSettings, StepCommand
 from orch_images.layers.merged import MergedTree, Node
 from orch_images.model import ImageInfo
 from orch_images.store import ImageStore

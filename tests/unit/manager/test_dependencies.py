@@ -9,8 +9,8 @@ import pytest
 from orch_manager.control.stacks.specs import in_dependency_order
 from orch_manager.control.stacks.versions import with_new_spec
 from orch_manager.control_loops.orchestrator import rolling_update, slots
+from orch_manager.control_loops.orchestrator.decisions import Create, ServiceContext
 from orch_manager.control_loops.orchestrator.dependencies import restarts_with, start_waiting, waiting_reason
-from orch_manager.control_loops.orchestrator.slots import Create, ServiceContext
 from orch_manager.state import task_states
 from orch_proto.objects_pb2 import Service, Task
 from orch_proto.specs_pb2 import ServiceSpec

@@ -8,7 +8,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from orch_manager.control_loops.orchestrator import rolling_update, slots
-from orch_manager.control_loops.orchestrator.slots import Create, Decisions, ServiceContext, SetDesired
+from orch_manager.control_loops.orchestrator.decisions import Create, Decisions, ServiceContext, SetDesired
 from orch_manager.control_loops.scheduler.nodes import NodeSet
 from orch_manager.control_loops.scheduler.placement import place
 from orch_manager.state import task_states

@@ -9,7 +9,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from orch_manager.control_loops.orchestrator import slots
-from orch_manager.control_loops.orchestrator.slots import Create, ServiceContext, SetDesired
+from orch_manager.control_loops.orchestrator.decisions import Create, ServiceContext, SetDesired
 from orch_manager.state import task_states
 from orch_model.services import restart
 from orch_proto import defaults

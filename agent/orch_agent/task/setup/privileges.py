@@ -9,7 +9,6 @@ from typing import Any
 from orch_agent.errors import TaskFailure
 from orch_agent.task.setup.binds import BindRefused, BindSource, check_source
 from orch_agent.task.setup.mounts import expanded_file_system
-from orch_agent.unconfined import MAX_DEVICES, device_at, unconfine
 from orch_model.access import privileges
 from orch_model.access.node_policy import Policy, how_to_allow
 from orch_model.access.task_access import is_api_socket
@@ -17,6 +16,7 @@ from orch_model.compatibility import has_unknown_fields
 from orch_model.templates.placeholders import NodeFacts, expand
 from orch_proto import objects_pb2 as objects
 from orch_proto import types_pb2 as types
+from orch_runtime.config.unconfined import MAX_DEVICES, device_at, unconfine
 
 
 def check_policy(

@@ -9,7 +9,8 @@ from collections import Counter, deque
 from collections.abc import Iterator, Mapping, Sequence
 
 from orch_manager.control_loops.orchestrator import jobs, rolling_update, slots
-from orch_manager.control_loops.orchestrator.slots import Create, ServiceContext, SetDesired, Slots
+from orch_manager.control_loops.orchestrator.decisions import Create, ServiceContext, SetDesired
+from orch_manager.control_loops.orchestrator.slots import Slots
 from orch_manager.control_loops.scheduler.filters import Requirements, explain, first_rejection
 from orch_manager.control_loops.scheduler.nodes import NodeSet
 from orch_manager.control_loops.scheduler.placement import Placement, place

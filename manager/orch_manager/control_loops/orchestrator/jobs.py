@@ -13,8 +13,10 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping, Sequence
 
 from orch_manager.control_loops.orchestrator import slots
+from orch_manager.control_loops.orchestrator.decisions import Create, Decisions, ServiceContext, SetDesired
 from orch_manager.control_loops.orchestrator.dependencies import start_waiting
-from orch_manager.control_loops.orchestrator.slots import Create, Decisions, ServiceContext, SetDesired, Slots
+from orch_manager.control_loops.orchestrator.node_drain import eviction_reason
+from orch_manager.control_loops.orchestrator.slots import Slots
 from orch_manager.state import task_states
 from orch_manager.store.schema import copy_of
 from orch_model.services.job_completions import JobSlot, SlotState, current_run, is_active, retry_decision
@@ -94,7 +96,7 @@ def _stop_reason(task: Task, run: Mapping[Slot, JobSlot], context: ServiceContex
         return "ended"
     if run[slot_of(task)].task.id != task.id:
         return "another task has taken its slot"
-    reason, recheck_ms = slots.eviction_reason(task, context)
+    reason, recheck_ms = eviction_reason(task, context)
     if recheck_ms:
         decisions.wake_at(recheck_ms)
     return reason

@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterator, Mapping
 
 from orch_manager.clock import IdSource
 from orch_manager.control_loops.orchestrator import dependencies, jobs, rolling_update, slots, standalone
-from orch_manager.control_loops.orchestrator.slots import (
+from orch_manager.control_loops.orchestrator.decisions import (
     Create,
     Decisions,
     ServiceContext,

@@ -10,15 +10,15 @@ from __future__ import annotations
 from collections.abc import Iterable
 from dataclasses import dataclass, replace
 
-from orch_manager.control_loops.orchestrator.slots import (
+from orch_manager.control_loops.orchestrator.decisions import (
     Create,
     Decisions,
     ServiceContext,
     SetDesired,
     SetLimits,
     SetPlacement,
-    Slots,
 )
+from orch_manager.control_loops.orchestrator.slots import Slots
 from orch_manager.state import task_states
 from orch_model.services import restart
 from orch_model.services.modes import Slot, monitor_ms

@@ -16,81 +16,24 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import replace
 from functools import cached_property
 
+from orch_manager.control_loops.orchestrator.decisions import (
+    Create,
+    Decisions,
+    ServiceContext,
+    SetDesired,
+)
+from orch_manager.control_loops.orchestrator.node_drain import eviction_reason
 from orch_manager.control_loops.scheduler.constraints import first_violated
 from orch_manager.control_loops.scheduler.filters import Requirements, meets_placement
 from orch_manager.control_loops.scheduler.volumes import stays_with_volumes
 from orch_manager.state import task_states
 from orch_model.services import restart
 from orch_model.services.modes import Slot, concurrent_tasks, is_global, slot_of
-from orch_proto.objects_pb2 import Node, NodeState, Service, Task
-from orch_proto.specs_pb2 import NodeAvailability, ServiceSpec
-from orch_proto.types_pb2 import TaskState
-
-
-@dataclass(frozen=True, slots=True)
-class Create:
-    """An action that creates a task from the service's current spec."""
-
-    slot: Slot
-    reason: str
-    desired_state: TaskState.ValueType = task_states.RUNNING
-    not_before_ms: int = 0
-    restart_count: int = 0
-
-
-@dataclass(frozen=True, slots=True)
-class SetDesired:
-    """An action that changes a task's desired state."""
-
-    task: Task
-    desired_state: TaskState.ValueType
-    reason: str
-
-
-@dataclass(frozen=True, slots=True)
-class SetLimits:
-    """An action that applies the service's current limits to a running task."""
-
-    task: Task
-
-
-@dataclass(frozen=True, slots=True)
-class SetPlacement:
-    """An action that applies a new placement to a task whose node already satisfies it."""
-
-    task: Task
-
-
-Action = Create | SetDesired | SetLimits | SetPlacement
-
-
-@dataclass(slots=True)
-class Decisions:
-    """The actions to apply now, and when to reconcile again if nothing changes."""
-
-    actions: list[Action] = field(default_factory=list)
-    wake_ms: int | None = None
-
-    def wake_at(self, at_ms: int) -> None:
-        """Requests another reconciliation no later than `at_ms`."""
-        self.wake_ms = at_ms if self.wake_ms is None else min(self.wake_ms, at_ms)
-
-
-@dataclass(frozen=True, slots=True)
-class ServiceContext:
-    """The input to all decisions about one service."""
-
-    service: Service
-    tasks: Sequence[Task]
-    nodes: Mapping[str, Node]
-    now_ms: int
-    #: When this leader took over. Earlier time does not count against a task, because it may be due to clock skew.
-    leader_since_ms: int = 0
-    #: If set, changing the memory limit requires new tasks, because the scheduler enforces the quota.
-    has_memory_quota: bool = False
+from orch_proto.objects_pb2 import Node, Service, Task
+from orch_proto.specs_pb2 import ServiceSpec
 
 
 class Slots:
@@ -219,27 +162,6 @@ def _constraint_problem(task: Task, context: ServiceContext) -> str:
     node = context.nodes.get(task.node_id)
     broken = first_violated(tuple(context.service.spec.task.placement.constraints), node) if node is not None else ""
     return f"node {node.description.hostname or node.id} does not meet {broken}" if node is not None and broken else ""
-
-
-def eviction_reason(task: Task, context: ServiceContext) -> tuple[str, int]:
-    """Returns why a task must leave its node (or ""), and when a running grace period expires (or 0)."""
-    node = context.nodes.get(task.node_id)
-    if node is None:
-        return "its node was removed" if task.node_id else "", 0
-    name = node.description.hostname or node.id
-    if node.spec.availability == NodeAvailability.NODE_AVAILABILITY_DRAIN:
-        return f"node {name} is drained", 0
-    if reason := node.description.stop_reason:
-        # The disconnect grace period is for tasks that may still be running. These are known to be stopping.
-        return f"node {name} {task_states.stop_phrase(reason, is_down=not task_states.node_is_up(node))}", 0
-    broken = first_violated(tuple(task.spec.placement.constraints), node)
-    if broken:
-        return f"node {name} no longer meets {broken}", 0
-    if node.status.state == NodeState.NODE_STATE_DOWN:
-        # Read the grace period from the service, because users may change it while a node is down.
-        until = node.status.since_unix_ms + context.service.spec.task.disconnect_grace_ms
-        return (f"node {name} is down", 0) if context.now_ms >= until else ("", until)
-    return "", 0
 
 
 def decide(context: ServiceContext) -> Decisions:

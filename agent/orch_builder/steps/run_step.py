@@ -10,16 +10,16 @@ from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 
-from orch_builder import sources
+from orch_builder.containers.runner import Output, StepCommand, StepMount
 from orch_builder.dockerfile import metadata, mount_specs, stages
 from orch_builder.dockerfile.mount_specs import MountSpec
 from orch_builder.dockerfile.parser import Instruction
 from orch_builder.dockerfile.stages import Stage
 from orch_builder.errors import BuildError, DockerfileError, StepFailed
-from orch_builder.job import Job, PreparedStep, SourceLocation
-from orch_builder.runner import Output, StepCommand, StepMount
-from orch_builder.sources import Source
-from orch_builder.state import StageState
+from orch_builder.inputs import sources
+from orch_builder.inputs.sources import Source
+from orch_builder.steps.job import Job, PreparedStep, SourceLocation
+from orch_builder.steps.state import StageState
 from orch_images.errors import NotPermitted
 from orch_images.layers.merged import Attributes, LayerWriter
 from orch_images.rootfs import DEFAULT_PATH

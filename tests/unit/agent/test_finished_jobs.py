@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from orch_agent.runtime import ContainerExit
-from orch_agent.task.completions import Completions
+from orch_agent.task.finished_jobs import FinishedJobs
 from orch_proto import types_pb2 as types
 from unit.agent.scripted import make_harness, play
 
@@ -33,9 +33,9 @@ def test_an_unreported_completion_survives_a_reboot(tmp_path: Path, code: int, e
 
 def test_completions_of_removed_tasks_are_deleted(tmp_path: Path) -> None:
     """The directory does not grow with every run."""
-    completions = Completions(tmp_path)
+    finished_jobs = FinishedJobs(tmp_path)
     for task_id in "abc":
-        completions.add(task_id)
-    completions.discard("a")
-    completions.retain({"a", "b"})
+        finished_jobs.add(task_id)
+    finished_jobs.discard("a")
+    finished_jobs.retain({"a", "b"})
     assert [path.name for path in tmp_path.iterdir()] == ["b"]

@@ -9,8 +9,8 @@ from typing import Any
 
 import grpc
 
-from orch_agent.image_jobs.build_callbacks import BuildCallbacks
-from orch_agent.image_jobs.callback_client import cluster_login
+from orch_builder.callbacks.client import cluster_login
+from orch_builder.callbacks.server import BuildCallbacks
 from orch_images.registry.credentials import Credentials, Login
 from orch_proto.dispatcher_pb2 import BuildLoginRequest
 from orch_proto.dispatcher_pb2_grpc import RelayServicer, add_RelayServicer_to_server

@@ -8,17 +8,17 @@ from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from orch_builder.cache_mounts import CacheMounts
-from orch_builder.contexts import BuildContext
+from orch_builder.cache.cache_mounts import CacheMounts
+from orch_builder.containers.runner import Output, RunSettings, StepRunner
 from orch_builder.dockerfile.parser import Instruction
 from orch_builder.dockerfile.stages import BuildPlan, Stage
 from orch_builder.errors import BuildError
-from orch_builder.progress import StepLog
-from orch_builder.runner import Output, RunSettings, StepRunner
-from orch_builder.secret_files import SecretFiles
-from orch_builder.sources import SourceTree, context_tree
-from orch_builder.ssh_agents import SshAgents
-from orch_builder.state import StageState
+from orch_builder.inputs.contexts import BuildContext
+from orch_builder.inputs.secret_files import SecretFiles
+from orch_builder.inputs.sources import SourceTree, context_tree
+from orch_builder.inputs.ssh_agents import SshAgents
+from orch_builder.steps.progress import StepLog
+from orch_builder.steps.state import StageState
 from orch_images.errors import ImageError, ImageNotFound
 from orch_images.host_platform import PORTABLE
 from orch_images.layers.merged import MergedTree

@@ -7,8 +7,8 @@ import re
 from dataclasses import dataclass
 from typing import Any
 
+from orch_builder.containers.runner import BuildNetwork, RunSettings
 from orch_builder.errors import BuildError
-from orch_builder.runner import BuildNetwork, RunSettings
 from orch_model.builds import session as protocol
 from orch_model.limits import ULIMITS
 

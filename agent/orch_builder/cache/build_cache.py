@@ -6,9 +6,9 @@ The cache consists of step layers, `RUN --mount=type=cache` directories and uplo
 from dataclasses import dataclass
 from pathlib import Path
 
-from orch_builder import secret_files
-from orch_builder.cache_mounts import CacheMounts
-from orch_builder.contexts import BuildContextStore
+from orch_builder.cache.cache_mounts import CacheMounts
+from orch_builder.inputs import secret_files
+from orch_builder.inputs.contexts import BuildContextStore
 from orch_images.step_cache import STEP_BYTES_MAX
 from orch_images.store import ImageStore
 

@@ -13,10 +13,9 @@ import time
 from collections.abc import Iterator
 from pathlib import Path
 
-from orch_agent.image_jobs import step_containers
-from orch_agent.unconfined import unconfine
+from orch_builder.containers import step_containers
+from orch_builder.containers.runner import Output, StepCommand, StepMount
 from orch_builder.errors import BuildError
-from orch_builder.runner import Output, StepCommand, StepMount
 from orch_images.layers.merged import MergedTree, PathProblem
 from orch_images.layers.size_limit import LayerLimit
 from orch_kernel import KernelError
@@ -26,6 +25,7 @@ from orch_runtime.client import RuntimeClient
 from orch_runtime.config import DEFAULT_CAPABILITIES, DEFAULT_MOUNTS, compile_config, default_config
 from orch_runtime.config.default_seccomp import default_profile
 from orch_runtime.config.seccomp_profile import Host, resolve_profile
+from orch_runtime.config.unconfined import unconfine
 from orch_runtime.errors import RuntimeFailure, RuntimeUnavailable
 from orch_runtime.plan import OverlayRootfs, Plan
 from orch_runtime.protocol import STATUS_EXITED, ContainerState

@@ -6,14 +6,14 @@ from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, replace
 from pathlib import Path
 
-from orch_agent.image_jobs.build_runner import RuntimeStepRunner
-from orch_agent.image_jobs.callback_client import cluster_login
 from orch_builder.builder import Builder
-from orch_builder.contexts import BuildContext, BuildContextStore, context_key
+from orch_builder.callbacks.client import cluster_login
+from orch_builder.containers.runner import BuildNetwork, RunSettings
+from orch_builder.containers.runtime_runner import RuntimeStepRunner
 from orch_builder.events import BuildEvent, EventKind
-from orch_builder.request import BuildRequestReader, ContextListing
-from orch_builder.runner import BuildNetwork, RunSettings
-from orch_builder.ssh_agents import SshAgents
+from orch_builder.inputs.contexts import BuildContext, BuildContextStore, context_key
+from orch_builder.inputs.request import BuildRequestReader, ContextListing
+from orch_builder.inputs.ssh_agents import SshAgents
 from orch_images.errors import NotPermitted
 from orch_images.registry.pull import name_to_pull, pull
 from orch_images.store import ImageStore

@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from orch_builder.errors import ContextError
-from orch_builder.sources import Source, SourceTree
+from orch_builder.inputs.sources import Source, SourceTree
 from orch_images.errors import ArchiveRefused
 from orch_images.layers.merged import Attributes, LayerWriter, MergedTree, PathProblem
 from orch_images.layers.unpack import Extractor

@@ -7,8 +7,8 @@ import stat
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 
-from orch_builder.contexts import BuildContext
 from orch_builder.errors import ContextError
+from orch_builder.inputs.contexts import BuildContext
 from orch_images.layers.merged import Attributes, MergedTree, Node, PathProblem
 from orch_model.builds.file_patterns import IgnoreRules, PatternError, component_regex, has_wildcard
 

@@ -13,7 +13,7 @@ from pathlib import Path
 
 import grpc
 
-from orch_agent.image_jobs.registry_logins import encode_login
+from orch_images.registry.credentials import encode_login
 from orch_proto import dispatcher_pb2 as dispatcher
 from orch_proto import dispatcher_pb2_grpc
 from orch_rpc import servers

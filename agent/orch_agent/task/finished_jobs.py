@@ -17,8 +17,8 @@ from orch_support.state_files import sync_directory, write_file
 log = loggers.get("task")
 
 
-class Completions:
-    """The set of completed tasks. Each is stored as an empty file, so a power loss cannot leave a partial entry."""
+class FinishedJobs:
+    """The completed job tasks. Each is an empty file, so a power loss cannot leave a partial entry."""
 
     def __init__(self, root: Path) -> None:
         self._root = root

@@ -4,8 +4,7 @@ import json
 import socket
 from pathlib import Path
 
-from orch_agent.image_jobs.registry_logins import decode_login
-from orch_images.registry.credentials import Login
+from orch_images.registry.credentials import Login, decode_login
 from orch_proto import defaults
 
 _WAIT_S = 15.0

@@ -11,16 +11,16 @@ from concurrent.futures import Future, ThreadPoolExecutor
 from dataclasses import dataclass, replace
 from pathlib import Path
 
-from orch_builder import copy_step, copying, reproducible, run_step
-from orch_builder.contexts import BuildContext
+from orch_builder.containers.runner import Output
 from orch_builder.dockerfile import metadata, parser, stages
 from orch_builder.dockerfile.parser import Instruction
 from orch_builder.dockerfile.stages import SCRATCH, Stage
 from orch_builder.errors import BuildError, ContextError, StageStopped, StepFailed
-from orch_builder.job import Job, PreparedStep
-from orch_builder.progress import StepProgress
-from orch_builder.runner import Output
-from orch_builder.state import StageState
+from orch_builder.inputs.contexts import BuildContext
+from orch_builder.steps import copy_step, copying, reproducible, run_step
+from orch_builder.steps.job import Job, PreparedStep
+from orch_builder.steps.progress import StepProgress
+from orch_builder.steps.state import StageState
 from orch_images import files
 from orch_images.errors import ImageError
 from orch_images.host_platform import parse_platform

@@ -14,7 +14,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import TypeVar
 
-from orch_agent.image_jobs import step_containers
+from orch_builder.containers import step_containers
 from orch_builder.errors import BuildError
 from orch_kernel import KernelError, mounts
 from orch_kernel.process import CLONE_NEWNET, CLONE_NEWNS, setns, unshare

@@ -8,8 +8,8 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
-from orch_agent.host.systemd_scope import SCOPE_VARIABLE
 from orch_runtime.capabilities import NUMBERS
+from orch_runtime.names import SCOPE_VARIABLE
 
 MAX_DEVICES = 1024
 #: Entries in /dev that are private to each container, and the standard devices that every container gets.

@@ -7,16 +7,17 @@ from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path
 
-from orch_builder import copying, fetching, git_source, sources
+from orch_builder.containers.runner import Output
 from orch_builder.dockerfile import modes
 from orch_builder.dockerfile.lexer import Heredoc
 from orch_builder.dockerfile.parser import Instruction
 from orch_builder.dockerfile.stages import Stage
-from orch_builder.job import Job, PreparedStep
-from orch_builder.runner import Output
-from orch_builder.sources import Source, SourceTree
-from orch_builder.ssh_agents import DEFAULT_AGENT
-from orch_builder.state import StageState
+from orch_builder.inputs import fetching, git_source, sources
+from orch_builder.inputs.sources import Source, SourceTree
+from orch_builder.inputs.ssh_agents import DEFAULT_AGENT
+from orch_builder.steps import copying
+from orch_builder.steps.job import Job, PreparedStep
+from orch_builder.steps.state import StageState
 from orch_images.layers.merged import Attributes, LayerWriter, MergedTree
 from orch_images.limits import DEFAULT_UNPACK_LIMITS
 from orch_model.builds.expand import ExpansionError, expand_text

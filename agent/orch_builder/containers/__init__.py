@@ -1,0 +1,1 @@
+"""The containers that RUN steps run in, and their network."""

@@ -1,0 +1,1 @@
+"""What a build reads: the request, contexts, URLs, Git repositories, secrets and SSH agents."""

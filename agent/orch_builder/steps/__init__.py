@@ -1,0 +1,1 @@
+"""Executes the stages of a build and their COPY, ADD and RUN steps."""

@@ -1,0 +1,74 @@
+"""The input and the output of the orchestrator's decisions about one service."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+
+from orch_manager.state import task_states
+from orch_model.services.modes import Slot
+from orch_proto.objects_pb2 import Node, Service, Task
+from orch_proto.types_pb2 import TaskState
+
+
+@dataclass(frozen=True, slots=True)
+class Create:
+    """An action that creates a task from the service's current spec."""
+
+    slot: Slot
+    reason: str
+    desired_state: TaskState.ValueType = task_states.RUNNING
+    not_before_ms: int = 0
+    restart_count: int = 0
+
+
+@dataclass(frozen=True, slots=True)
+class SetDesired:
+    """An action that changes a task's desired state."""
+
+    task: Task
+    desired_state: TaskState.ValueType
+    reason: str
+
+
+@dataclass(frozen=True, slots=True)
+class SetLimits:
+    """An action that applies the service's current limits to a running task."""
+
+    task: Task
+
+
+@dataclass(frozen=True, slots=True)
+class SetPlacement:
+    """An action that applies a new placement to a task whose node already satisfies it."""
+
+    task: Task
+
+
+Action = Create | SetDesired | SetLimits | SetPlacement
+
+
+@dataclass(slots=True)
+class Decisions:
+    """The actions to apply now, and when to reconcile again if nothing changes."""
+
+    actions: list[Action] = field(default_factory=list)
+    wake_ms: int | None = None
+
+    def wake_at(self, at_ms: int) -> None:
+        """Requests another reconciliation no later than `at_ms`."""
+        self.wake_ms = at_ms if self.wake_ms is None else min(self.wake_ms, at_ms)
+
+
+@dataclass(frozen=True, slots=True)
+class ServiceContext:
+    """The input to all decisions about one service."""
+
+    service: Service
+    tasks: Sequence[Task]
+    nodes: Mapping[str, Node]
+    now_ms: int
+    #: When this leader took over. Earlier time does not count against a task, because it may be due to clock skew.
+    leader_since_ms: int = 0
+    #: If set, changing the memory limit requires new tasks, because the scheduler enforces the quota.
+    has_memory_quota: bool = False

@@ -1,0 +1,35 @@
+"""Decides whether a task must leave its node.
+
+A node is drained of its tasks when its availability is ``drain``, and when it shuts down or leaves the cluster. Tasks
+also leave a node that was removed, no longer meets their constraints, or stays down beyond their grace period.
+`slots` and `jobs` stop these tasks and create their replacements.
+"""
+
+from __future__ import annotations
+
+from orch_manager.control_loops.orchestrator.decisions import ServiceContext
+from orch_manager.control_loops.scheduler.constraints import first_violated
+from orch_manager.state import task_states
+from orch_proto.objects_pb2 import NodeState, Task
+from orch_proto.specs_pb2 import NodeAvailability
+
+
+def eviction_reason(task: Task, context: ServiceContext) -> tuple[str, int]:
+    """Returns why a task must leave its node (or ""), and when a running grace period expires (or 0)."""
+    node = context.nodes.get(task.node_id)
+    if node is None:
+        return "its node was removed" if task.node_id else "", 0
+    name = node.description.hostname or node.id
+    if node.spec.availability == NodeAvailability.NODE_AVAILABILITY_DRAIN:
+        return f"node {name} is drained", 0
+    if reason := node.description.stop_reason:
+        # The disconnect grace period is for tasks that may still be running. These are known to be stopping.
+        return f"node {name} {task_states.stop_phrase(reason, is_down=not task_states.node_is_up(node))}", 0
+    broken = first_violated(tuple(task.spec.placement.constraints), node)
+    if broken:
+        return f"node {name} no longer meets {broken}", 0
+    if node.status.state == NodeState.NODE_STATE_DOWN:
+        # Read the grace period from the service, because users may change it while a node is down.
+        until = node.status.since_unix_ms + context.service.spec.task.disconnect_grace_ms
+        return (f"node {name} is down", 0) if context.now_ms >= until else ("", until)
+    return "", 0
