@@ -13,8 +13,8 @@ To the keeper:
 
     {"op": "put", "name": N}            store the attached descriptors, replacing any with that name
     {"op": "drop", "name": N}           close the stored descriptors
-    {"op": "start", "name": N}          start another managed process and keep it running
-    {"op": "rest", "name": N}           stop restarting a managed process
+    {"op": "enable", "name": N}         start another managed process and keep it running
+    {"op": "disable", "name": N}        stop restarting a managed process
     {"op": "consumed", "offset": BYTES} the exit journal has been processed up to here (supervisor only)
     {"op": "shutdown"}                  stop the keeper (supervisor only)
 """
@@ -31,7 +31,7 @@ MAX_MESSAGE_BYTES = 4096
 #: The version of these messages, the exit journal and the command lines that the keeper runs. Incrementing it causes
 #: the keeper to be replaced on upgrade, which may lose the exit codes of running containers. Prefer compatible changes.
 PROTOCOL_VERSION = 1
-#: The keeper reports its version in this environment variable. If it is unset, the version is 1.
+#: The keeper reports its version in this environment variable.
 PROTOCOL_VARIABLE = "ORCH_KEEPER_PROTOCOL"
 CHANNEL_FD = 3
 CHANNEL_VARIABLE = "ORCH_KEEPER_FD"
@@ -128,11 +128,11 @@ class FdStore:
 
     def enable_process(self, name: str) -> None:
         """Asks the keeper to start another managed process and keep it running."""
-        self._send("start", name)
+        self._send("enable", name)
 
     def disable_process(self, name: str) -> None:
         """Asks the keeper not to restart a managed process when it exits."""
-        self._send("rest", name)
+        self._send("disable", name)
 
     def _send(self, operation: str, name: str, descriptors: list[int] | None = None) -> None:
         if self._channel is None:

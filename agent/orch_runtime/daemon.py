@@ -35,9 +35,9 @@ def keeper_argv(
     argv = [sys.executable, "-I", "-m", "orch_runtime.keeper", "--root", root, "--cgroup-parent", cgroup_parent]
     argv += ["--pool", str(pool_size)]
     for name, command in (managed_processes or {}).items():
-        argv += ["--ward", f"{name}={json.dumps(list(command))}"]
+        argv += ["--managed", f"{name}={json.dumps(list(command))}"]
     for name, command in (on_demand_processes or {}).items():
-        argv += ["--ward-on-demand", f"{name}={json.dumps(list(command))}"]
+        argv += ["--managed-on-demand", f"{name}={json.dumps(list(command))}"]
     return argv
 
 
@@ -95,7 +95,7 @@ def _daemonise(argv: list[str], log_path: str) -> None:
 def _replace_outdated_supervisor(root: str, deadline: float) -> None:
     """Stops a supervisor that predates the last upgrade and waits for the keeper to start a new one."""
     old = _version(root)
-    if old is None or old.get("code") == code_version():
+    if old is None or old["code"] == code_version():
         return
     os.kill(int(old["pid"]), signal.SIGTERM)
     while (new := _version(root)) is None or new["pid"] == old["pid"]:
@@ -107,7 +107,7 @@ def _replace_outdated_supervisor(root: str, deadline: float) -> None:
 def _stop_incompatible_keeper(root: str, deadline: float) -> None:
     """Stops a keeper that speaks another protocol version. Its containers keep running."""
     old = _version(root) if is_keeper_running(root) else None
-    if old is None or old.get("keeper_protocol", 1) == fdstore.PROTOCOL_VERSION:
+    if old is None or old["keeper_protocol"] == fdstore.PROTOCOL_VERSION:
         return
     os.kill(int(old["keeper_pid"]), signal.SIGTERM)
     while is_keeper_running(root):

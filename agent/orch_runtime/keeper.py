@@ -2,8 +2,8 @@
 
 It has three jobs:
 
-- It runs the managed processes and restarts them when they exit. These are the supervisor and any given with `--ward`.
-  One given with `--ward-on-demand` runs only between a `start` and a `rest` message.
+- It runs the managed processes and restarts them when they exit. These are the supervisor and any given with
+  `--managed`. One given with `--managed-on-demand` runs only between an `enable` and a `disable` message.
 - It stores file descriptors for them (`orch_kernel.fdstore`).
 - It appends every other child's exit to ROOT/exits.journal as "pid starttime status unix_ms", where status is the exit
   code or -N for signal N. It writes the entry before reaping the child, so the status is always either in the journal
@@ -184,10 +184,10 @@ class Keeper:
         if operation == "drop":
             for fd in managed.stored.pop(name, []):
                 os.close(fd)
-        elif operation in ("start", "rest"):
+        elif operation in ("enable", "disable"):
             for other in self.managed_processes:
                 # A disabled process is not killed. It exits by itself when it has finished its work.
-                other.enabled = operation == "start" if other.name == name else other.enabled
+                other.enabled = operation == "enable" if other.name == name else other.enabled
         elif managed.name == SUPERVISOR and operation == "consumed":
             size = os.fstat(self.journal).st_size
             if size >= JOURNAL_EMPTY_BYTES and message.get("offset") == size:
@@ -369,9 +369,9 @@ def parse_arguments(arguments: list[str]) -> tuple[str, list[str], list[ManagedP
         if position + 1 == len(arguments):
             raise SystemExit(f"keeper: {arguments[position]} needs a value")
         option, value = arguments[position], arguments[position + 1]
-        if option in ("--ward", "--ward-on-demand"):
+        if option in ("--managed", "--managed-on-demand"):
             name, _, argv = value.partition("=")
-            extra.append(ManagedProcess(name, [str(word) for word in json.loads(argv)], enabled=option == "--ward"))
+            extra.append(ManagedProcess(name, [str(word) for word in json.loads(argv)], enabled=option == "--managed"))
         elif option in ("--root", "--cgroup-parent", "--pool"):
             root = value if option == "--root" else root
             supervisor += [option, value]
@@ -384,7 +384,7 @@ def parse_arguments(arguments: list[str]) -> tuple[str, list[str], list[ManagedP
 
 
 def main(arguments: list[str]) -> int:
-    """Runs the keeper: --root ROOT --cgroup-parent PARENT [--pool N] [--ward[-on-demand] NAME=JSON_ARGV ...]."""
+    """Runs the keeper: --root ROOT --cgroup-parent PARENT [--pool N] [--managed[-on-demand] NAME=JSON_ARGV ...]."""
     sys.stderr = BestEffortStderr()
     root, supervisor, extra = parse_arguments(arguments)
     os.makedirs(root, 0o700, exist_ok=True)

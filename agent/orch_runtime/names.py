@@ -42,7 +42,8 @@ EVENT_EXEC_STARTED = "exec-started"
 CONTROL_PREFIX = "control:"
 INPUT_PREFIX = "input:"
 LOG_PREFIX = "log:"
-PIDFD_PREFIX = "end:"
+PIDFD_PREFIX = "pidfd:"
+
 #: The variable that holds the scope's name, set by the bundled unit file. If it is unset, orchd manages cgroups without
 #: systemd.
 SCOPE_VARIABLE = "ORCHD_SCOPE"

@@ -56,8 +56,7 @@ class MountPlan(TypedDict):
     Kind `bind` uses `source` and `recursive`. Any other kind is a file system type with mount(2) `flags` and `data`.
 
     For bind mounts, `subpath` selects a path within the source and resolves symlinks as if the source were `/`,
-    `no_symlinks` rejects symlinks in the source, and `hidden` lists paths to mask. Plans from older versions lack these
-    three keys.
+    `no_symlinks` rejects symlinks in the source, and `hidden` lists paths to mask.
     """
 
     kind: str
@@ -176,8 +175,7 @@ class Plan(TypedDict):
     """The complete description of a container.
 
     `shared` lists the namespaces (pid, ipc, uts, cgroup) that are shared with the host. `terminal` is the terminal size
-    as [rows, columns], with 0 for the kernel's default. `stdin` keeps standard input open for attached clients. Plans
-    from older versions lack these three keys.
+    as [rows, columns], with 0 for the kernel's default. `stdin` keeps standard input open for attached clients.
     """
 
     id: str

@@ -1,12 +1,10 @@
-"""An in-place upgrade from the previous release to the working tree, one node at a time."""
+"""An in-place upgrade to the same code under a higher version number, one node at a time."""
 
 from __future__ import annotations
 
 import os
 import shutil
 import signal
-import subprocess
-import sys
 import sysconfig
 import venv
 from collections.abc import Iterator
@@ -23,12 +21,16 @@ from cluster.playground_driver import ORCH, Playground, task_processes, unique_s
 from cluster.shared_playgrounds import build_test_image, running_playground
 from orch_agent.daemon.upgrade import network_process_ids
 
-pytestmark = pytest.mark.skipif(sys.version_info >= (3, 14), reason="the previous release needs Python 3.11 to 3.13")
-
-#: Move this forward with each release.
-PREVIOUS_RELEASE = "15074c6"
 REPOSITORY = Path(__file__).parents[2]
-SOURCE_DIRECTORIES = ("agent", "cli", "client", "common", "gateway", "manager", "proto")
+NEXT_VERSION = "999.0.0"
+#: What the next release appends to its files. Its protocol has one new feature.
+NEXT_RELEASE = {
+    "proto/orch_proto/version.py": f'VERSION = "{NEXT_VERSION}"',
+    "common/orch_model/compatibility.py": """
+AGENT_PROTOCOL_VERSION += 1
+_FEATURES = ((AGENT_PROTOCOL_VERSION, "volume driver_opts", lambda task: bool(task.spec.container.mounts)),)
+""",
+}
 STACK = """
 services:
   web:
@@ -59,26 +61,29 @@ networks:
 
 
 class Installation:
-    """A virtual environment with the previous release of orch, and the dependencies of the test environment."""
+    """A virtual environment with this tree of orch, and the dependencies of the test environment."""
 
     def __init__(self, directory: Path) -> None:
-        command = ["git", "-c", "safe.directory=*", "archive", PREVIOUS_RELEASE, *SOURCE_DIRECTORIES]
-        if not shutil.which("git") or not (REPOSITORY / ".git").exists():
-            pytest.skip("the previous release comes from the git history, and this is not a git checkout")
-        archive = subprocess.run(command, cwd=REPOSITORY, capture_output=True, check=False)
-        if archive.returncode:
-            pytest.skip(f"commit {PREVIOUS_RELEASE} is missing: run git fetch --unshallow")
         venv.create(directory, symlinks=True)
-        subprocess.run(["tar", "-x", "-C", directory], input=archive.stdout, check=True)
         for name in ("orch", "orchd"):
             script = directory / "bin" / name
             script.write_text(f"#!{directory}/bin/python\n{ORCH.with_name(name).read_text()}")
             script.chmod(0o755)
         self.orch = directory / "bin/orch"
         self._paths = next(directory.glob("lib/*/site-packages")) / "orch.pth"
-        self.install(directory)
+        self._next_tree = directory / "next"
+        self._install(REPOSITORY)
 
-    def install(self, tree: Path) -> None:
+    def upgrade(self) -> None:
+        """Installs a copy of this tree as the next release."""
+        for folder in {package.parent for package in REPOSITORY.glob("*/orch_*")}:
+            shutil.copytree(folder, self._next_tree / folder.name)
+        for name, addition in NEXT_RELEASE.items():
+            with (self._next_tree / name).open("a") as file:
+                file.write(addition)
+        self._install(self._next_tree)
+
+    def _install(self, tree: Path) -> None:
         """Makes every process that starts from now on run the code of a source tree."""
         directories = [str(package.parent) for package in tree.glob("*/orch_*") if package.is_dir()]
         self._paths.write_text("\n".join([*directories, sysconfig.get_path("purelib")]))
@@ -147,7 +152,7 @@ def test_upgrade_with_running_tasks(tmp_path: Path, busybox: str, monkeypatch: p
         before = task_processes([*web, *playground.wait_running("app_proxied", 1)])
 
         with uninterrupted_traffic(playground):
-            installation.install(REPOSITORY)
+            installation.upgrade()
             restart(playground, 1)
             wait_for(lambda: playground.info().nodes_by_state["ready"] == 2, "both nodes")
             playground.deploy("new", NEW_FEATURE, "--detach")
@@ -158,6 +163,7 @@ def test_upgrade_with_running_tasks(tmp_path: Path, busybox: str, monkeypatch: p
             restart(playground, 2)
             (scratch,) = playground.wait_running("new_scratch", 1)
 
+        assert playground.orch("node", "ls").stdout.count(NEXT_VERSION) == 2
         assert before.items() <= task_processes(playground.running()).items(), playground.log_tail(100)
         script = "grep -q '/scratch tmpfs' /proc/mounts && wget -qO- http://web/"
         assert playground.orch("exec", scratch.id, "sh", "-c", script).stdout == "hello\n"

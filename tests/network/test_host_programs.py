@@ -22,8 +22,8 @@ def test_host_program_keeps_its_port(lab: Lab, net: NetworkClient) -> None:
     for publish in (net.port_patch, lambda published: net.ports_set([published])):
         publish(port)
         assert call_echo(lab.client_path, lab.NODE_ADDRESS, 8080)["name"] == "program"
-    (warning,) = net.status()["warnings"]
-    assert warning.startswith("port 8080/tcp is not published on this node: ")
+    ((warning, _),) = net.status()["notes"]["network"]
+    assert warning == "port 8080/tcp is not published on this node"
     lab.kill()
     lab.start()
     restarted = lab.connect()

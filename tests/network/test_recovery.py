@@ -143,10 +143,6 @@ BREAKAGES = {
     ),
     "a task's link": (lambda lab: tool(lab.task_path("web0"), "ip", "link", "del", "eth0"), "task-link"),
     "a task's route": (lambda lab: tool(lab.task_path("web0"), "ip", "route", "del", "default"), "task-route"),
-    "a task's MAC": (
-        lambda lab: tool(lab.task_path("web0"), "ip", "link", "set", "eth0", "address", "02:42:0a:00:01:0a"),
-        "task-mac",
-    ),
     "a task's resolver": (
         lambda lab: tool(lab.task_path("client"), "nft", "flush", "ruleset"),
         "task-resolver",
@@ -251,13 +247,13 @@ def test_the_operators_chain_is_never_touched(lab: Lab, net: NetworkClient) -> N
 
 def test_a_firewall_that_drops_forwarded_packets_is_reported(lab: Lab, net: NetworkClient) -> None:
     """The status names any foreign chain whose policy drops forwarded packets."""
-    assert net.status()["firewalls"] == []
+    assert net.status()["notes"]["firewall"] == []
     tool(
         lab.node_path,
         "nft",
         "add table ip other; add chain ip other f { type filter hook forward priority 0; policy drop; }",
     )
-    (warning,) = net.status()["firewalls"]
+    ((warning, _),) = net.status()["notes"]["firewall"]
     assert "chain f of table ip other drops forwarded packets" in warning
 
 
@@ -352,7 +348,7 @@ class _Keeper:
                 os.close(old)
             if message["op"] == "put":
                 self.stored[message["name"]] = fds[0]
-            elif message["op"] == "rest":
+            elif message["op"] == "disable":
                 self.disabled.add(message["name"])
 
     def close(self) -> None:

@@ -1,11 +1,9 @@
-"""A new supervisor adopts containers from older versions, in every state file format."""
+"""An upgrade replaces the supervisor, and the keeper if necessary, while containers keep running."""
 
 from __future__ import annotations
 
 import json
 import os
-from pathlib import Path
-from typing import Any
 
 import pytest
 
@@ -14,30 +12,20 @@ from orch_runtime import daemon
 from orch_runtime.supervisor.container import STATE_VERSION
 from runtime.runtime_node import RuntimeNode, wait_for
 
-STATES = Path(__file__).parent / "states"
 SCRIPT = "trap 'echo last; exit 23' USR1; echo first; while :; do sleep 0.02; done"
 
 
-def _to_old_format(recorded: Any, live: Any) -> Any:
-    """Converts current state to an old format's keys, using the recorded values for keys that no longer exist."""
-    if isinstance(recorded, dict) and isinstance(live, dict):
-        return {key: _to_old_format(value, live.get(key, value)) for key, value in recorded.items()}
-    return live
-
-
-@pytest.mark.parametrize("version", range(STATE_VERSION + 1))
-def test_states_of_older_supervisors_are_adopted(own_node: RuntimeNode, version: int) -> None:
-    """Logging, exec and exit codes keep working for a container whose state has an older format."""
-    recorded = json.loads((STATES / f"state-{version}.json").read_text())
+@pytest.mark.parametrize("version", [STATE_VERSION, STATE_VERSION + 1])
+def test_containers_are_adopted_across_versions(own_node: RuntimeNode, version: int) -> None:
+    """Logging, exec and exit codes keep working, even if a later version with more keys wrote the state."""
     plan = own_node.plan(["sh", "-c", SCRIPT])
     with own_node.client() as client:
         pid = client.run(plan).pid
     wait_for(lambda: own_node.output(plan["id"]), "output")
     own_node.kill_keeper()
     state = own_node.root / "containers" / plan["id"] / "state.json"
-    old = _to_old_format(recorded, json.loads(state.read_text()))
-    assert recorded.get("version", 0) == version
-    state.write_text(json.dumps({**old, **({"version": version} if version else {})}, separators=(",", ":")))
+    written = {**json.loads(state.read_text()), "version": version, "unknown": 1}
+    state.write_text(json.dumps(written, separators=(",", ":")))
     own_node.start()
     with own_node.client() as client:
         assert (client.state(plan["id"]).status, client.state(plan["id"]).pid) == ("running", pid)

@@ -110,12 +110,6 @@ def activate_link(index: int, name: str) -> Request:
     return Request(f"activate {name}", RTM_GETLINK, 0, _IFINFO.pack(AF_UNSPEC, 0, index, 0, 0))
 
 
-def set_link_mac(index: int, name: str, mac: bytes) -> Request:
-    """Builds a request that changes a link's MAC, which also flushes its neighbours."""
-    body = _IFINFO.pack(AF_UNSPEC, 0, index, 0, 0) + attribute(IFLA_ADDRESS, mac)
-    return Request(f"set the MAC of {name}", RTM_NEWLINK, 0, body)
-
-
 def set_link_alias(index: int, name: str, alias: str) -> Request:
     """Builds a request that sets a link's alias, a description of up to 255 bytes that ``ip link`` shows."""
     body = _IFINFO.pack(AF_UNSPEC, 0, index, 0, 0) + text(IFLA_IFALIAS, alias)

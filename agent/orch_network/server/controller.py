@@ -259,8 +259,7 @@ class NetworkController:
         started = time.monotonic()
         current = self.tasks.get(task.task_id)
         if current is not None:
-            # Earlier versions did not record the stack.
-            if replace(current, stack_id=task.stack_id) != task:
+            if current != task:
                 raise Conflict(f"task {task.task_id} is attached with different addresses: detach it first")
             return self.paths.task(task.task_id)
         self.check_task(task)

@@ -8,7 +8,7 @@ from __future__ import annotations
 import contextlib
 import os
 import time
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from functools import partial
 
@@ -19,7 +19,7 @@ from orch_network.datapath.mtu import repair_mtus
 from orch_network.datapath.router import Router
 from orch_network.datapath.rules import task_ruleset
 from orch_network.datapath.tables import repair_ruleset
-from orch_network.datapath.task_link import TaskLinkEnd, link_mac
+from orch_network.datapath.task_link import TaskLinkEnd
 from orch_network.datapath.task_namespace import (
     InterfacePlan,
     TaskNamespaceHandle,
@@ -34,7 +34,6 @@ from orch_network.errors import NetworkError
 from orch_network.fields import Fields
 from orch_network.kernel import netns
 from orch_network.kernel import rtnetlink as rt
-from orch_network.kernel.netlink import NetlinkSocket
 from orch_network.kernel.nftables import Nftables
 from orch_network.protocol import Network, Task, read_network, read_task
 from orch_network.server.controller import KIND_NETWORK, KIND_TASK, NetworkController, adopt_sockets
@@ -213,7 +212,6 @@ def _repair_task(controller: NetworkController, task: Task) -> Repairs:
             if interface.position in broken or not router.has_link(task.task_id):
                 _relink(router, task.task_id, interface, fd)
                 repairs.append(("task-link", f"link {interface.name} of task {task.task_id} was missing"))
-        repairs += _repair_macs(controller, task, entered.link, links)
         missing = missing_configuration(entered.link, plan)
         if missing:
             controller.enable_ipv6(plan, fd)
@@ -226,22 +224,6 @@ def _repair_task(controller: NetworkController, task: Task) -> Repairs:
             repairs += [("task-resolver", f"task {task.task_id}: {text}") for text in entered.repair_resolver(sockets)]
     finally:
         entered.close()
-    return repairs
-
-
-def _repair_macs(
-    controller: NetworkController, task: Task, link: NetlinkSocket, links: Mapping[str, rt.Link]
-) -> Repairs:
-    """Updates MACs that earlier versions derived from the address. Routers now derive them from the link index."""
-    repairs: Repairs = []
-    for interface, attachment in zip(controller.plan(task), task.networks, strict=True):
-        router, current = controller.routers[attachment.network_id], links.get(interface.name)
-        if router.network.wire is not None or current is None or task.task_id not in router.tasks:
-            continue
-        mac = link_mac(router.tasks[task.task_id].index)
-        if current.mac != mac:
-            link.execute([rt.set_link_mac(interface.index, interface.name, mac)])
-            repairs.append(("task-mac", f"link {interface.name} of task {task.task_id} had the wrong MAC"))
     return repairs
 
 

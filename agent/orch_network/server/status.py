@@ -15,8 +15,8 @@ from orch_network.server.controller import NetworkController
 def status(controller: NetworkController) -> dict[str, object]:
     """Returns the desired and actual object counts, the networks and any problems, without changing anything.
 
-    ``notes`` maps a subject to (summary, detail) pairs for users. ``firewalls`` and ``warnings`` repeat them as plain
-    text for older agents. ``silent_nodes`` lists unresponsive WireGuard peers.
+    ``notes`` maps a subject to (summary, detail) pairs for users. ``silent_nodes`` lists unresponsive WireGuard
+    peers.
     """
     notes = {"firewall": controller.node.forward_warnings(), "network": _warnings(controller)}
     networks = {
@@ -47,9 +47,7 @@ def status(controller: NetworkController) -> dict[str, object]:
         "networks": networks,
         "tasks": sorted(controller.tasks),
         "notes": notes,
-        "firewalls": [": ".join(note) for note in notes["firewall"]],
         "silent_nodes": controller.encryption.silent_nodes(),
-        "warnings": [": ".join(note) for note in notes["network"]],
         "counters": stats(controller),
     }
 

@@ -192,7 +192,7 @@ def _start_container(prepared: PreparedChild, plan: Plan, fds: list[int]) -> Non
     identity.set_rlimits(process["rlimits"], warnings)
     env = execute.environment(process["env"], home)
     master = -1
-    size = plan.get("terminal")  # missing in plans from older versions
+    size = plan["terminal"]
     if size is not None:
         master, stdin = terminal.open_terminal(*size)
         terminal.mount_console(stdin)

@@ -66,7 +66,7 @@ def resolve_user(user: UserPlan) -> tuple[int, int, list[int], str]:
         SetupFailed: A name is unknown.
     """
     uid, gid, home = user["uid"], user["gid"], "/"
-    groups = [*user["additional_gids"], *_group_numbers(user.get("groups", []))]  # older plans have no names
+    groups = [*user["additional_gids"], *_group_numbers(user["groups"])]
     user_name, _, group_name = user["name"].partition(":")
     accounts = _lines("/etc/passwd")
     requested = user_name or str(uid)
@@ -167,6 +167,6 @@ def load_deferred_filter(process: ProcessPlan) -> None:
 
 
 def _load_seccomp(process: ProcessPlan) -> None:
-    seccomp = process.get("seccomp")  # missing in plans from older versions
+    seccomp = process["seccomp"]
     if seccomp is not None:
         load_filter(binascii.a2b_base64(seccomp["program"]), seccomp["flags"])

@@ -61,15 +61,15 @@ def open_rootfs(rootfs: RootfsPlan, base: str) -> int:
 
 def _open_source(mount: MountPlan, flags: int) -> int:
     """Clones a bind mount's source. Symlinks in a subpath are untrusted and cannot leave the source."""
-    subpath = mount.get("subpath", "")
-    if mount.get("no_symlinks"):
+    subpath = mount["subpath"]
+    if mount["no_symlinks"]:
         top = os.open("/", os.O_PATH)
         part = mounts.open_in_root(top, mount["source"], os.O_PATH, resolve=mounts.RESOLVE_NO_SYMLINKS)
     elif subpath:
         top = os.open(mount["source"], os.O_PATH | os.O_DIRECTORY)
         part = mounts.open_in_root(top, subpath, os.O_PATH)
     else:
-        no_follow = mounts.AT_SYMLINK_NOFOLLOW if mount.get("link") else 0
+        no_follow = mounts.AT_SYMLINK_NOFOLLOW if mount["link"] else 0
         return mounts.open_tree(mounts.AT_FDCWD, mount["source"], flags | no_follow)
     os.close(top)
     tree = mounts.open_tree(part, "", flags | mounts.AT_EMPTY_PATH)
@@ -91,7 +91,7 @@ def open_bind_sources(plan: Plan) -> list[int]:
         if mount["kind"] != "bind":
             trees.append(-1)
             continue
-        if mount.get("copy"):
+        if mount["copy"]:
             trees.append(os.open(mount["source"], os.O_RDONLY | os.O_NOFOLLOW))
             continue
         recursive = mount["recursive"]
@@ -134,7 +134,7 @@ def _private_copy(mount: MountPlan, source_fd: int) -> int:
 
 def _attach_mount(mount: MountPlan, tree: int, root_fd: int) -> None:
     target = mount["target"]
-    if mount.get("copy"):
+    if mount["copy"]:
         tree = _private_copy(mount, tree)
     elif tree < 0:
         options = [(key, value) for key, value in mount["options"]]
@@ -143,7 +143,7 @@ def _attach_mount(mount: MountPlan, tree: int, root_fd: int) -> None:
             mounts.set_mount_attributes(tree, 0, propagation=mounts.MS_SLAVE, name=target)
     fd = mounts.open_target(root_fd, target, directory=mounts.is_directory(tree), no_symlinks=target in _STRICT_TARGETS)
     mounts.move_mount_fd(tree, fd, f"{mount['source']} on {target}")
-    for path in mount.get("hidden", ()):
+    for path in mount["hidden"]:
         # Use the descriptor, because links in the image could redirect a second lookup of the target.
         _mask(tree, path)
     os.close(fd)

@@ -197,7 +197,7 @@ class ChildPool:
 
     def take(self, plan: Plan) -> Child:
         """Returns a pooled child that matches the plan, or forks a new one."""
-        if plan.get("shared"):
+        if plan["shared"]:
             return self.spawn(plan["stage"], plan["stage_key"], netns=plan["network"] == "new", shared=plan["shared"])
         self._start_rate.record_start(time.monotonic())
         self._stages, self._stage_key = plan["stage"], plan["stage_key"]

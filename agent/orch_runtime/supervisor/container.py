@@ -26,8 +26,7 @@ if TYPE_CHECKING:
     from orch_runtime.supervisor.children import Child
     from orch_runtime.supervisor.log_writer import LogPump
 
-#: Increment this for any change that an older supervisor would misread. Unknown keys are ignored. tests/runtime/states
-#: has a file of each version, which all later versions must adopt. Version 0 had no version key.
+#: Increment this for any change that an older supervisor would misread. Unknown keys are ignored.
 STATE_VERSION = 1
 _PERSISTENT = (
     "status",
@@ -127,9 +126,9 @@ class Container:
         self.bundle = plan["bundle"]
         self.annotations = plan["annotations"]
         self.log_options = plan["log"]  # type: ignore[assignment]  # a TypedDict is a dict
-        self.has_stdin = plan.get("stdin", False)
-        self.has_terminal = plan.get("terminal") is not None
-        self.shares_pids = "pid" in plan.get("shared", ())
+        self.has_stdin = plan["stdin"]
+        self.has_terminal = plan["terminal"] is not None
+        self.shares_pids = "pid" in plan["shared"]
 
     def to_wire(self) -> dict[str, object]:
         """Returns the fields of `protocol.ContainerState`."""
@@ -221,7 +220,7 @@ def _read_container(container_id: str, directory: str) -> Container:
             state.update(json.load(file))
     except FileNotFoundError:
         pass
-    if state.get("version", 0) > STATE_VERSION:
+    if state["version"] > STATE_VERSION:
         log(
             WARNING,
             "container.state_too_new",
@@ -232,7 +231,6 @@ def _read_container(container_id: str, directory: str) -> Container:
         )
     container = Container(container_id, directory)
     for key in _PERSISTENT:
-        if key in state:  # keys that an older version did not write keep their defaults
-            setattr(container, key, state[key])
+        setattr(container, key, state[key])
     container.apply_plan(plan)
     return container

@@ -19,7 +19,6 @@ from orch_runtime.errors import InvalidConfig, SupervisorRefused, WrongState
 from orch_runtime.keeper import start_time
 from orch_runtime.supervisor.commands import RECORD_PREFIX, RunningCommand, StreamingCommand
 from orch_runtime.supervisor.container import read_request
-from orch_runtime.supervisor.core import unix_ms
 from orch_runtime.supervisor.files import close_all
 from orch_runtime.supervisor.launch import restrict_mknod
 
@@ -185,10 +184,8 @@ class Execs:
             command.drain(self._supervisor.store.restored.pop(command.store_name, []))
             if not record["left"]:
                 command.hang_up()
-            elif record.get("ends_at_monotonic_ms"):
+            elif record["ends_at_monotonic_ms"]:
                 command.kill_after(max(record["ends_at_monotonic_ms"] - time.monotonic_ns() // 1_000_000, 0))
-            elif record.get("ends_at_unix_ms"):  # written by the previous version
-                command.kill_after(max(record["ends_at_unix_ms"] - unix_ms(), 0))
 
 
 def _discard_result(_result: dict[str, object]) -> None:

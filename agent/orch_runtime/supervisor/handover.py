@@ -4,8 +4,8 @@ A supervisor stops serving when its keeper dies, so that it does not compete wit
 however. A terminal is hung up when its master closes, and the exit status of a process that something else reaps is
 only available through a pidfd opened earlier.
 
-The old supervisor therefore waits on ROOT/estate.sock. Like the keeper, it sends {"name":N} with descriptors for each
-entry and then {"end":true}. The successor responds with "taken".
+The old supervisor therefore waits on ROOT/handover.sock. Like the keeper, it sends {"name":N} with descriptors for
+each entry and then {"end":true}. The successor responds with "taken".
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 
     from orch_runtime.supervisor.core import Supervisor
 
-_SOCKET_NAME = "estate.sock"
+_SOCKET_NAME = "handover.sock"
 _TAKEN = b"taken"
 _RESPONSE_TIMEOUT_S = 10.0
 #: How long to wait for a successor once all containers have exited.

@@ -47,7 +47,7 @@ def check_plan(plan: object, descriptors: list[int]) -> str:
     } - plan.keys()
     if missing:
         raise InvalidConfig("plan", f"lacks {', '.join(sorted(missing))}; create plans with compile_config")
-    if descriptors and plan.get("terminal") is not None:
+    if descriptors and plan["terminal"] is not None:
         raise InvalidConfig("process.terminal", "cannot be combined with client-supplied streams; omit one of them")
     container_id = plan["id"]
     if not isinstance(container_id, str) or not container_id or "/" in container_id or container_id.startswith("."):
@@ -133,20 +133,20 @@ def create_streams(plan: Plan, descriptors: list[int]) -> tuple[list[int], list[
 
 def _fill_streams(plan: Plan, streams: list[int], readers: list[int]) -> int:
     """Creates the pipes that the plan needs and returns the write end of stdin, or -1."""
-    if plan.get("terminal") is not None:
+    if plan["terminal"] is not None:
         reader, both = _create_pipe()
         os.close(both)
         readers.append(reader)
         return -1
-    if plan["log"] is not None or plan.get("stdin") or plan.get("attachable"):
+    if plan["log"] is not None or plan["stdin"] or plan["attachable"]:
         for position in (1, 2):
             reader, streams[position] = _create_pipe()
             readers.append(reader)
             # Lets a program reopen /dev/stdout even after its entry point has switched to another user.
             os.fchmod(reader, 0o622)
-    if not plan.get("stdin"):
+    if not plan["stdin"]:
         return -1
-    if plan.get("stdin_closable"):
+    if plan["stdin_closable"]:
         streams[0], writer = os.pipe2(os.O_CLOEXEC)
         os.set_blocking(writer, False)
         return writer

@@ -254,7 +254,7 @@ class Operations:
                 "code": self._code,
                 "pid": os.getpid(),
                 "keeper_pid": os.getppid(),
-                "keeper_protocol": int(os.environ.get(fdstore.PROTOCOL_VARIABLE, "1")),
+                "keeper_protocol": int(os.environ[fdstore.PROTOCOL_VARIABLE]),
                 "cgroup_version": supervisor.cgroups.version,
                 "containers": len(supervisor.containers),
                 "pool_hits": supervisor.pool.hits,

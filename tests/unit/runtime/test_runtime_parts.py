@@ -194,7 +194,7 @@ def test_network_usage() -> None:
 def test_keeper_arguments() -> None:
     """Managed processes are given as NAME=JSON. Unknown or incomplete options are rejected."""
     root, supervisor, managed_processes = parse_arguments(
-        ["--root", "/r", "--cgroup-parent", "/p", "--ward", 'n=["a", "b"]']
+        ["--root", "/r", "--cgroup-parent", "/p", "--managed", 'n=["a", "b"]']
     )
     assert (root, supervisor) == ("/r", ["--root", "/r", "--cgroup-parent", "/p"])
     assert [(managed.name, managed.argv) for managed in managed_processes] == [("n", ["a", "b"])]
