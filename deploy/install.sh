@@ -35,15 +35,15 @@ python=$(deploy/prepare-host.sh --print-python)
 venv=$stage/opt/orch/venv
 install -d "$stage/opt/orch/share" "$stage/usr/local/bin" "$stage/etc/systemd/system"
 # After a distribution upgrade, the environment has lost its interpreter or holds packages for the previous one.
-if ! "$venv/bin/python" -c 'import pip' 2>/dev/null || { [ -n "${PYTHON:-}" ] && [ ! "$venv/bin/python" -ef "$python" ]; }; then
-  "$python" -m venv --clear "$venv"
+if ! "$venv/bin/python" -I -c 'import pip' 2>/dev/null || { [ -n "${PYTHON:-}" ] && [ ! "$venv/bin/python" -ef "$python" ]; }; then
+  "$python" -I -m venv --clear "$venv"
 fi
 quiet=(--quiet --quiet --disable-pip-version-check --no-input)
 # The lock file includes development packages. Using it as constraints avoids installing them.
 constraints=$(mktemp)
 trap 'rm -f "$constraints"' EXIT
 sed -n 's/^\([a-z0-9-]*==[^ ]*\).*/\1/p' requirements-dev.lock >"$constraints"
-"$venv/bin/python" -m pip install "${quiet[@]}" --compile --upgrade --constraint "$constraints" .
+"$venv/bin/python" -I -m pip install "${quiet[@]}" --compile --upgrade --constraint "$constraints" .
 
 cp -r docs deploy/prometheus deploy/grafana "$stage/opt/orch/share/"
 # Copies keep the modes of the source tree, and an earlier installation may have used a stricter umask.

@@ -42,7 +42,7 @@ esac
 
 # Prints the real path of an interpreter, which is outside of any virtual environment; fails if it is too old.
 resolve_python() {
-  "$1" -c 'import os, sys; sys.version_info >= (3, 11) or sys.exit(1); print(os.path.realpath(sys._base_executable))' 2>/dev/null
+  "$1" -I -c 'import os, sys; sys.version_info >= (3, 11) or sys.exit(1); print(os.path.realpath(sys._base_executable))' 2>/dev/null
 }
 
 # Prints the interpreter to use. The arguments are candidates to try before those on PATH.
@@ -122,24 +122,24 @@ for need in "${needs[@]}"; do
   is_installed "${need%%:*}" || [[ " ${missing[*]-} " == *" $package "* ]] || missing+=("$package")
 done
 if [ "${1:-}" = --packages-only ]; then python=$(find_python); else python=$(find_python "$venv/bin/python"); fi
-"$python" -c 'import ensurepip, venv' 2>/dev/null || missing+=("${python##*/}-venv")
+"$python" -I -c 'import ensurepip, venv' 2>/dev/null || missing+=("${python##*/}-venv")
 [ ${#missing[@]} = 0 ] || install_packages "${missing[@]}"
 if [ "${1:-}" = --packages-only ]; then exit; fi
 
 # The stamp covers every input of .venv. It is written last, so an interrupted installation is redone.
-stamp="$python $("$python" -c 'import sys; print(sys.version)') $(cat pyproject.toml requirements-dev.lock | sha256sum) $PWD"
+stamp="$python $("$python" -I -c 'import sys; print(sys.version)') $(cat pyproject.toml requirements-dev.lock | sha256sum) $PWD"
 if [ "$(cat "$venv/orch-stamp" 2>/dev/null)" != "$stamp" ]; then
   say "creating $venv (with $python)"
-  if [ "$(resolve_python "$venv/bin/python")" != "$python" ] || ! "$venv/bin/python" -c 'import pip' 2>/dev/null; then
+  if [ "$(resolve_python "$venv/bin/python")" != "$python" ] || ! "$venv/bin/python" -I -c 'import pip' 2>/dev/null; then
     [ -e "$venv/pyvenv.cfg" ] || [ -z "$(ls -A "$venv" 2>/dev/null)" ] ||
       fail "cannot replace $venv: it is not a virtual environment; remove it, or set ORCH_VENV to another directory"
-    "$python" -m venv --clear "$venv"
+    "$python" -I -m venv --clear "$venv"
   fi
   quiet=(--quiet --quiet --disable-pip-version-check --no-input)
   # Install the hash-checked dependencies first, so that orch is built with the locked backend.
-  "$venv/bin/python" -m pip install "${quiet[@]}" --compile --require-hashes -r requirements-dev.lock
-  "$venv/bin/python" -m pip install "${quiet[@]}" --no-deps --no-build-isolation --editable .
+  "$venv/bin/python" -I -m pip install "${quiet[@]}" --compile --require-hashes -r requirements-dev.lock
+  "$venv/bin/python" -I -m pip install "${quiet[@]}" --no-deps --no-build-isolation --editable .
   printf '%s' "$stamp" >"$venv/orch-stamp"
 fi
 # An editable installation has no bytecode. A user who cannot write it would compile the sources for every command.
-"$venv/bin/python" -m compileall -qq agent cli client common gateway manager proto || say "cannot write bytecode; orch will start slowly"
+"$venv/bin/python" -I -m compileall -qq agent cli client common gateway manager proto || say "cannot write bytecode; orch will start slowly"

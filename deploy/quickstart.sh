@@ -52,7 +52,7 @@ say "Listing nodes and tasks: orch node ls, orch stack ps hello"
 
 url=http://172.31.250.11:8080/
 say "Fetching $url"
-.venv/bin/python - "$url" <<'PYTHON'
+.venv/bin/python -I - "$url" <<'PYTHON'
 import sys
 import time
 import urllib.error

@@ -1,4 +1,4 @@
-"""The network process: ``python -I -m orch_network.netd --root ROOT --node NAME [--resolv-conf PATH]``.
+"""The network process: ``python -m orch_network.netd --root ROOT --node NAME [--resolv-conf PATH]``.
 
 It is single-threaded because it switches namespaces, and it treats its initial namespace as the host. It can be killed
 at any time: the next process recovers from the journal in ROOT/wanted and from the kernel.
@@ -45,7 +45,7 @@ from orch_network.store import DesiredStateStore
 
 _LISTENER = "listener"
 _LOCK_NAME = "\0orch-netd"
-_USAGE = "usage: python -I -m orch_network.netd --root ROOT --node NAME [--resolv-conf PATH]"
+_USAGE = "usage: python -m orch_network.netd --root ROOT --node NAME [--resolv-conf PATH]"
 
 
 @dataclass(frozen=True, slots=True)

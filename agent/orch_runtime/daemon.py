@@ -14,6 +14,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from orch_kernel import fdstore
+from orch_kernel.interpreter import python_module
 from orch_runtime.client import RuntimeClient
 from orch_runtime.code_version import code_version
 from orch_runtime.errors import RuntimeUnavailable
@@ -32,7 +33,7 @@ def keeper_argv(
     pool_size: int = DEFAULT_POOL_SIZE,
 ) -> list[str]:
     """Returns the command that runs a keeper in the foreground. Managed processes are given as argv by name."""
-    argv = [sys.executable, "-I", "-m", "orch_runtime.keeper", "--root", root, "--cgroup-parent", cgroup_parent]
+    argv = python_module("orch_runtime.keeper", "--root", root, "--cgroup-parent", cgroup_parent)
     argv += ["--pool", str(pool_size)]
     for name, command in (managed_processes or {}).items():
         argv += ["--managed", f"{name}={json.dumps(list(command))}"]
@@ -157,7 +158,7 @@ def ensure_keeper(
         pool_size=pool_size,
     )
     # Daemonise from a fresh process. Forking the caller is unsafe because gRPC threads may hold locks.
-    launcher = [*launch_prefix, sys.executable, "-I", "-m", "orch_runtime.daemon", log_path, *command]
+    launcher = [*launch_prefix, *python_module("orch_runtime.daemon", log_path, *command)]
     subprocess.run(launcher, check=True, timeout=timeout_s, stdin=subprocess.DEVNULL)
     while not (is_keeper_running(root) and is_listening(root)):
         if time.monotonic() > deadline:

@@ -25,6 +25,7 @@ import sys
 import time
 
 from orch_kernel import fdstore, mounts, process
+from orch_kernel.interpreter import python_module
 from orch_runtime.log import ERROR, INFO, WARNING, log
 
 SUPERVISOR = "supervisor"
@@ -399,7 +400,7 @@ def main(arguments: list[str]) -> int:
     # Each container needs several descriptors, here and in the managed processes, which inherit the limit.
     hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
     resource.setrlimit(resource.RLIMIT_NOFILE, (hard_limit, hard_limit))
-    argv = [sys.executable, "-I", "-m", "orch_runtime.supervisor.main", *supervisor]
+    argv = python_module("orch_runtime.supervisor.main", *supervisor)
     keeper = Keeper(root, [ManagedProcess(SUPERVISOR, argv), *extra])
     log(INFO, "keeper.started")
     keeper.run()

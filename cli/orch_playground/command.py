@@ -9,7 +9,6 @@ import sys
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 from ipaddress import AddressValueError, IPv4Network, NetmaskValueError
-from pathlib import Path
 from typing import Any, Final
 
 from orch_playground import cluster, delays, faults, lifecycle, partition, power, record, status, tools
@@ -241,7 +240,7 @@ def _exec(options: argparse.Namespace, command: list[str]) -> int:
 
 def _environment(node: NodeLayout) -> dict[str, str]:
     """Returns an environment in which `orch` is this installation and connects to ``node``."""
-    own_directory = str(Path(sys.executable).parent)
+    own_directory = str(tools.scripts_directory())
     path = os.pathsep.join([own_directory, os.environ.get("PATH", os.defpath)])
     return {
         **os.environ,

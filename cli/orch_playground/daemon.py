@@ -5,10 +5,8 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import subprocess
-import sys
 import time
 from collections import deque
-from pathlib import Path
 from typing import Final
 
 from orch_playground import record, tools
@@ -34,7 +32,7 @@ def start(playground: PlaygroundRecord, node: NodeLayout) -> ProcessId:
     Raises:
         FailedPrecondition: A tool is missing, or the daemon exited immediately.
     """
-    orchd = Path(sys.executable).with_name("orchd")
+    orchd = tools.scripts_directory() / "orchd"
     node.state_dir.mkdir(parents=True, exist_ok=True)
     node.run_dir.mkdir(parents=True, exist_ok=True)
     if playground.share_images:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import subprocess
-import sys
 from collections.abc import Mapping
 from typing import Final
 
@@ -67,7 +66,7 @@ def apply(layout: Layout, delays: Mapping[str, Delay]) -> None:
 def _start(layout: Layout, slow: Mapping[str, Delay]) -> None:
     words = [f"{node}={delay.delay_ms},{delay.jitter_ms}" for node, delay in slow.items()]
     command = [tools.find("nsenter"), f"--net={layout.switch_path}", "--"]
-    command += [sys.executable, "-I", "-m", "orch_playground.delay_line", *words]
+    command += [*tools.PYTHON_MODULE, "orch_playground.delay_line", *words]
     with (layout.run_root / "delay.log").open("ab") as log:
         process = subprocess.Popen(
             command, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=log, cwd="/", start_new_session=True

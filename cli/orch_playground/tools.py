@@ -4,7 +4,10 @@ from __future__ import annotations
 
 import os
 import shutil
+import site
 import subprocess
+import sys
+import sysconfig
 from pathlib import Path
 from typing import Final
 
@@ -13,6 +16,8 @@ from orch_rpc.errors import FailedPrecondition, Internal
 _TIMEOUT_S: Final = 20
 #: An ordinary user's PATH lacks the sbin directories.
 _PATH: Final = os.pathsep.join([os.environ.get("PATH", os.defpath), "/usr/sbin", "/sbin"])
+#: Runs a module without importing from the current directory or PYTHONPATH.
+PYTHON_MODULE: Final = (sys.executable, "-EP", "-m")
 _PACKAGES: Final = {
     "ip": "iproute2",
     "mkfs.ext4": "e2fsprogs",
@@ -37,6 +42,13 @@ def find(tool: str) -> str:
             f"install it with: apt-get install {_PACKAGES.get(tool, tool)}",
         )
     return path
+
+
+def scripts_directory() -> Path:
+    """Returns the directory that holds `orch` and `orchd` of this installation."""
+    user = [sysconfig.get_path("scripts", "posix_user")] if site.ENABLE_USER_SITE else []
+    candidates = map(Path, [*user, sysconfig.get_path("scripts")])
+    return next((directory for directory in candidates if (directory / "orchd").exists()), Path(sys.executable).parent)
 
 
 def run(*command: str, stdin: str = "") -> None:

@@ -5,13 +5,13 @@ from __future__ import annotations
 import asyncio
 import json
 import os
-import sys
 from contextlib import suppress
 from typing import Self
 
 from orch_agent.client_stream import ClientStream
 from orch_agent.containers.supervisor_connection import SupervisorConnection
 from orch_agent.errors import RelayFailed
+from orch_kernel.interpreter import python_module
 from orch_proto import node_pb2 as calls
 from orch_runtime import names
 from orch_runtime.protocol import STATUS_PAUSED, STATUS_RUNNING
@@ -69,11 +69,7 @@ class Copy:
     async def __aenter__(self) -> Self:
         try:
             self._process = await asyncio.create_subprocess_exec(
-                sys.executable,
-                "-I",
-                "-m",
-                "orch_agent.containers.copy_worker",
-                json.dumps({**self._request, "root": self._root}),
+                *python_module("orch_agent.containers.copy_worker", json.dumps({**self._request, "root": self._root})),
                 stdin=asyncio.subprocess.PIPE,
                 stdout=asyncio.subprocess.PIPE,
                 stderr=asyncio.subprocess.PIPE,

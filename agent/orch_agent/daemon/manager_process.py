@@ -8,7 +8,8 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Final
 
-from orch_agent.host.processes import ChildProcess, python_module
+from orch_agent.host.processes import ChildProcess
+from orch_kernel.interpreter import python_module
 
 EXIT_STATE_UNUSABLE: Final = 3
 #: The manager's state is encrypted and no valid unlock key was provided.

@@ -14,7 +14,7 @@ from typing import Final
 
 from orch_agent.daemon.addresses import NodeAddresses
 from orch_agent.host.membership import NodeMembership
-from orch_agent.host.processes import python_module
+from orch_kernel.interpreter import python_module
 from orch_rpc.errors import InvalidArgument
 
 _WAIT_S: Final = 120.0

@@ -10,7 +10,8 @@ import time
 from collections.abc import AsyncIterator, Iterable
 from pathlib import Path
 
-from orch_agent.host.processes import RESTART_FIRST_S, RESTART_LAST_S, STEADY_S, python_module, stop_process
+from orch_agent.host.processes import RESTART_FIRST_S, RESTART_LAST_S, STEADY_S, stop_process
+from orch_kernel.interpreter import python_module
 from orch_model.gateway_listeners import GatewayListener, send_listener
 from orch_support import loggers
 

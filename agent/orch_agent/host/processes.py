@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import asyncio
-import sys
 import time
 from collections.abc import Sequence
 from pathlib import Path
 
+from orch_kernel.interpreter import python_module
 from orch_network.limits import PROXY_DIRECTORY
 from orch_support import loggers
 
@@ -20,11 +20,6 @@ STOP_WAIT_S = 10.0
 # options.
 NETWORK_MODULE = "orch_network.netd"
 PROXY_MODULE = "orch_network.proxy.main"
-
-
-def python_module(module: str, *arguments: str) -> list[str]:
-    """Returns the command line for an orch module. Isolated mode stops the environment from changing what runs."""
-    return [sys.executable, "-I", "-m", module, *arguments]
 
 
 class ChildProcess:

@@ -6,12 +6,12 @@ import asyncio
 import contextlib
 import json
 import socket
-import sys
 from collections.abc import AsyncIterator, Mapping
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
 
 from orch_agent.errors import RelayFailed
+from orch_kernel.interpreter import python_module
 from orch_proto.node_pb2 import ImageTransfer
 
 #: How long an idle fork server stays alive. It uses about 20 MiB.
@@ -88,10 +88,7 @@ class ImageWorkers:
         ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         with theirs:
             self._process = await asyncio.create_subprocess_exec(
-                sys.executable,
-                "-I",
-                "-m",
-                "orch_agent.image_jobs.process",
+                *python_module("orch_agent.image_jobs.process"),
                 stdin=theirs.fileno(),
                 stdout=asyncio.subprocess.DEVNULL,
                 start_new_session=True,

@@ -16,6 +16,7 @@ from pathlib import Path
 
 from orch_agent.rootless import RootlessError, id_maps, inside, slirp
 from orch_kernel import KernelError, process
+from orch_kernel.interpreter import python_module
 
 NAMESPACES = (
     process.CLONE_NEWUSER
@@ -30,7 +31,7 @@ NAMESPACES = (
 def command(state_dir: Path, run_dir: Path, arguments: Sequence[str]) -> list[str]:
     """Returns the command line of the parent process. `arguments` are passed on to orchd."""
     paths = ["--state-dir", str(state_dir.absolute()), "--run-dir", str(run_dir.absolute())]
-    return [sys.executable, "-I", "-m", "orch_agent.rootless.outside", str(run_dir.absolute()), *arguments, *paths]
+    return python_module("orch_agent.rootless.outside", str(run_dir.absolute()), *arguments, *paths)
 
 
 class RootlessParent:
@@ -44,7 +45,7 @@ class RootlessParent:
     def __init__(self, run_dir: Path, arguments: Sequence[str]) -> None:
         self._run_dir = run_dir
         self._api = run_dir / "slirp.sock"
-        self._orchd = [sys.executable, "-I", "-m", "orch_agent.orchd", *arguments, "--slirp-socket", str(self._api)]
+        self._orchd = python_module("orch_agent.orchd", *arguments, "--slirp-socket", str(self._api))
         self._init_pid = 0
 
     def run(self) -> int:

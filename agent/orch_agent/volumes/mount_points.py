@@ -12,19 +12,19 @@ import contextlib
 import hashlib
 import json
 import re
-import sys
 from collections import defaultdict
 from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Final
 
 from orch_agent.volumes.store import VolumeError
+from orch_kernel.interpreter import python_module
 from orch_model.volumes.drivers import FileSystem
 from orch_proto import defaults
 from orch_support import loggers
 
 log = loggers.get("volumes")
-_HELPER: Final = (sys.executable, "-P", "-m", "orch_agent.volumes.mount_helper")
+_HELPER: Final = python_module("orch_agent.volumes.mount_helper")
 _IMAGE_PREFIX: Final = "image-"
 #: How long a killed helper gets to exit. A process that is stuck in the kernel may never do so.
 _KILL_WAIT_S: Final = 1.0

@@ -1,4 +1,4 @@
-"""The proxy process: ``python -I -m orch_network.proxy.main DIRECTORY``.
+"""The proxy process: ``python -m orch_network.proxy.main DIRECTORY``.
 
 The keeper runs it in the host namespace and holds its listening sockets, so a crash drops established connections but
 refuses no new ones. It exits when it has no ports and no connections left. SIGUSR1 makes it hand over to a new process

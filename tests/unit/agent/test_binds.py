@@ -74,6 +74,14 @@ def test_the_state_directory_is_protected_inside_an_allowed_directory() -> None:
             check_source(source, Policy.of(), own, read_only=read_only)
 
 
+def test_the_user_site_cannot_be_written(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A task cannot change the code that `pip install --user` installed."""
+    monkeypatch.setattr("site.ENABLE_USER_SITE", True)
+    monkeypatch.setattr("site.USER_SITE", "/srv/home/.local/lib/site-packages")
+    with pytest.raises(BindRefused, match="orch's own files"):
+        check_source("/srv/home", Policy.of(), [], read_only=False)
+
+
 def test_replaceable_device_paths_need_privileged() -> None:
     """A container could put any device node at such a path."""
     assert privileges.required_by_container(ContainerSpec(devices=[DeviceMapping(host_path="/srv/disk")])) == (

@@ -7,6 +7,7 @@ no links, and every later use opens it with ``RESOLVE_NO_SYMLINKS``, so a swappe
 from __future__ import annotations
 
 import os
+import site
 import sys
 from collections.abc import Collection
 from dataclasses import dataclass
@@ -66,7 +67,8 @@ def check_source(source: str, policy: Policy, daemon_dirs: Collection[str], *, r
         raise BindRefused(f"{privilege}; {how_to_allow([privilege])}")
 
     own = [os.path.realpath(directory) for directory in daemon_dirs]
-    unwritable = _protected(path, policy, [*own, os.path.realpath(sys.prefix)], read_only=False)
+    code = [sys.prefix, site.getusersitepackages()] if site.ENABLE_USER_SITE else [sys.prefix]
+    unwritable = _protected(path, policy, [*own, *map(os.path.realpath, code)], read_only=False)
     protected = _protected(path, policy, own, read_only=True) if read_only else unwritable
     if protected and (not read_only or path in protected):
         advice = how_to_allow(bind_privilege(protected_path, read_only=read_only) for protected_path in protected)

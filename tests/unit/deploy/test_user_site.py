@@ -1,0 +1,38 @@
+"""After `pip install --user`, every program works, and none imports anything from the current directory."""
+
+from __future__ import annotations
+
+import pytest
+
+from user_installation import REPOSITORY, UserInstallation
+
+START_CHILD = """
+import os, sys
+from orch_kernel.interpreter import python_module
+os.execv(sys.executable, python_module(*sys.argv[1:]))
+"""
+
+
+@pytest.fixture(scope="module")
+def installation(tmp_path_factory: pytest.TempPathFactory) -> UserInstallation:
+    return UserInstallation(tmp_path_factory.mktemp("installation"))
+
+
+@pytest.mark.parametrize("command", ["orch --help", "orch version --client", "orchd --help", "orch-runtime --help"])
+def test_programs_ignore_the_current_directory(installation: UserInstallation, command: str) -> None:
+    """The entry points run the installed code."""
+    program, *arguments = command.split()
+    assert program in installation.run(installation.base / "bin" / program, *arguments)
+
+
+@pytest.mark.parametrize("module", ["orch_manager", "orch_gateway"])
+def test_child_processes_ignore_the_current_directory(installation: UserInstallation, module: str) -> None:
+    """A child process finds orch in the user site."""
+    assert "--run-dir" in installation.run(installation.python, "-P", "-c", START_CHILD, module, "--help")
+
+
+def test_python_is_started_in_known_places() -> None:
+    """All children start through `python_module`, except in the playground, which may not import it."""
+    sources = REPOSITORY.glob("*/orch*/**/*.py")
+    found = {str(path.relative_to(REPOSITORY)) for path in sources if "sys.executable" in path.read_text()}
+    assert found == {"agent/orch_kernel/interpreter.py", "cli/orch_playground/tools.py"}
