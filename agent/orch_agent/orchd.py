@@ -32,12 +32,13 @@ from orch_agent.daemon.shutdown import is_host_shutting_down
 from orch_agent.gateway.activation import GatewayActivator, gateway_command
 from orch_agent.gateway.node_sockets import DOCKER_SOCKET, open_node_sockets
 from orch_agent.host import systemd_notify
-from orch_agent.host.membership import NodeMembership, NodeStateFile, new_id
+from orch_agent.host.membership import NodeMembership, NodeStateFile
 from orch_agent.local_control.scope import check_local_scope
 from orch_agent.local_control.service import LocalControlService
 from orch_agent.network.data_path import check_data_path_port, resolve_data_path_address
 from orch_agent.rootless import RootlessError, outside
 from orch_kernel.mounts import unmount
+from orch_model.ids import new_id
 from orch_proto import daemon_pb2 as daemon
 from orch_proto import daemon_pb2_grpc, defaults
 from orch_proto import specs_pb2 as specs
@@ -50,7 +51,6 @@ from orch_support import loggers
 from orch_support.state_files import remove_file, write_file
 
 log = loggers.get("orchd")
-SOCKET_GROUP = "orch"
 GARBAGE_THRESHOLD = 20_000  # Measured in allocations. Messages are numerous and short-lived, and rarely form cycles.
 
 
@@ -106,8 +106,8 @@ class Orchd:
         server = servers.new_server(interceptors=[Authorization(ServerPolicy(check_scope=check_local_scope))])
         LocalControlService(lambda: self._member.agent.local_view if self._member else None).add_to(server)
         daemon_pb2_grpc.add_DaemonServicer_to_server(DaemonService(self), server)
-        await servers.start_on_unix_socket(server, self._options.run_dir / "orchd.sock", group=SOCKET_GROUP)
-        open_node_sockets(self._gateway, self._options.run_dir, SOCKET_GROUP, self._options.docker_tls)
+        await servers.start_on_unix_socket(server, self._options.run_dir / "orchd.sock", group=servers.SOCKET_GROUP)
+        open_node_sockets(self._gateway, self._options.run_dir, servers.SOCKET_GROUP, self._options.docker_tls)
         log.info("orchd.started", hostname=self.hostname, state_dir=self._options.state_dir)
         try:
             async with self._gateway.running(), asyncio.TaskGroup() as self._group:

@@ -1,12 +1,12 @@
 """The index of images and their names, stored in one file that is replaced atomically."""
 
 import json
-import time
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 
 from orch_images.errors import StoreCorrupt
+from orch_support.clock import now_unix_ms
 from orch_support.loggers import report_damage
 from orch_support.state_files import write_file
 
@@ -50,7 +50,7 @@ class Index:
 
         It is always later than the names' previous assignment, even if that came from a node whose clock is ahead.
         """
-        return max([time.time_ns() // 1_000_000, *(self.tagged_at.get(name, 0) + 1 for name in names)])
+        return max([now_unix_ms(), *(self.tagged_at.get(name, 0) + 1 for name in names)])
 
     def without_names(self, names: tuple[str, ...]) -> "Index":
         """Returns a copy of the index without the given names. Their images are kept."""

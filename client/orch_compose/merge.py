@@ -10,8 +10,9 @@ import posixpath
 from orch_compose.attributes import SERVICE, TOP
 from orch_compose.schema import Attribute, Merge, Shape, Table, find
 from orch_compose.syntax.nodes import ListNode, MapNode, Node, ScalarNode, is_null
-from orch_compose.syntax.short_forms import SECRETS_DIRECTORY, parse_ports, split_extra_host
+from orch_compose.syntax.short_forms import parse_ports, split_extra_host
 from orch_compose.syntax.yaml_reader import OVERRIDE, RESET
+from orch_model.services.container_settings import SECRETS_DIRECTORY
 from orch_model.volumes.short_syntax import parse_volume
 
 _ANY_ADDRESS = "0.0.0.0"  # noqa: S104 - only compared

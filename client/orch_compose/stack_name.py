@@ -6,9 +6,9 @@ import enum
 import os
 import re
 
+from orch_model.limits import STACK_NAME
 from orch_proto import defaults
 
-_STACK_NAME = re.compile(r"[a-z0-9][a-z0-9_-]*")
 #: Generic file names (up to the first dot) that are not used as stack names.
 _GENERIC_FILES = frozenset({"stack", "docker-stack", "compose", "docker-compose"})
 
@@ -27,7 +27,7 @@ def stack_name_problem(name: str) -> str:
     """Returns why ``name`` is not a valid stack name, or an empty string."""
     if len(name) > defaults.STACK_NAME_LENGTH:
         return f"it is longer than {defaults.STACK_NAME_LENGTH} characters"
-    if not _STACK_NAME.fullmatch(name):
+    if not STACK_NAME.fullmatch(name):
         return "it must start with a lowercase letter or digit and contain only lowercase letters, digits, - and _"
     return ""
 

@@ -16,6 +16,7 @@ from orch_docker.host_config import (
     port_bindings,
     published_ports,
 )
+from orch_model.enums import enum_word
 from orch_model.services.modes import is_standalone
 from orch_model.templates.placeholders import NodeFacts, container_id, expand, task_hostname, task_name
 from orch_proto.objects_pb2 import Task
@@ -61,7 +62,7 @@ class DescribedContainer:
         is_checked = self._healthcheck().get("Test", ["NONE"]) != ["NONE"]
         if is_checked and not status.health.state and is_running(self.task):
             return "starting" if status.state == TASK_STATE_STARTING else "healthy"
-        return HealthState.Name(status.health.state).removeprefix("HEALTH_STATE_").lower()
+        return enum_word(HealthState, status.health.state)
 
     def summary(self, now_ms: int) -> Json:
         """Returns the container's entry in a list."""

@@ -8,6 +8,7 @@ from typing import Final
 from orch_docker.container_state import is_running
 from orch_docker.documents import Json
 from orch_docker.standalone import restart_policy_document
+from orch_model.enums import enum_word
 from orch_model.templates.placeholders import NodeFacts, container_id, expand
 from orch_proto import defaults
 from orch_proto.objects_pb2 import Task
@@ -105,7 +106,7 @@ def published_ports(task: Task) -> list[Json]:
             "IP": port.host_ip or "0.0.0.0",  # noqa: S104 -- only displayed
             "PrivatePort": port.target_port,
             "PublicPort": port.published_port,
-            "Type": PortProtocol.Name(port.protocol).removeprefix("PORT_PROTOCOL_").lower(),
+            "Type": enum_word(PortProtocol, port.protocol),
         }
         for port in task.status.ports
     ]
@@ -124,7 +125,7 @@ def mount_points(task: Task, node: NodeFacts) -> list[Json]:
     """Returns ``Mounts``."""
     points = []
     for mount in task.spec.container.mounts:
-        kind, source = MountType.Name(mount.type).removeprefix("MOUNT_TYPE_").lower(), expand(mount.source, task, node)
+        kind, source = enum_word(MountType, mount.type), expand(mount.source, task, node)
         point = {
             "Type": kind,
             "Source": source,

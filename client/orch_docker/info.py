@@ -10,6 +10,7 @@ from typing import Final
 from orch_docker.cluster import cluster_document
 from orch_docker.documents import Json, timestamp
 from orch_docker.nodes import PLUGINS, description_document
+from orch_model.enums import enum_word
 from orch_proto.control_pb2 import ClusterInfoResponse
 from orch_proto.daemon_pb2 import MembershipState, NodeInfoResponse
 
@@ -86,7 +87,7 @@ def info_document(node: NodeInfoResponse) -> Json:
 
 def membership_state(node: NodeInfoResponse) -> str:
     """Returns Docker's ``LocalNodeState``, such as ``active``."""
-    return MembershipState.Name(node.state).removeprefix("MEMBERSHIP_STATE_").lower()
+    return enum_word(MembershipState, node.state)
 
 
 def manager_fields(status: ClusterInfoResponse) -> Json:

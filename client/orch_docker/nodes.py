@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Final
 
 from orch_docker.documents import Document, Json, object_header, omit_empty
+from orch_model.enums import enum_word
 from orch_model.nodes import node_availability, node_problems, node_role, node_state
 from orch_proto.objects_pb2 import Node, NodeDescription, Reachability
 from orch_proto.specs_pb2 import NodeAvailability, NodeRole, NodeSpec
@@ -40,7 +41,7 @@ def node_document(node: Node, tls_info: Json | None = None) -> Json:
     if node.manager.raft_id:
         document["ManagerStatus"] = {
             **omit_empty({"Leader": node.manager.leader}),
-            "Reachability": _last_word(Reachability.Name(node.manager.reachability)),
+            "Reachability": enum_word(Reachability, node.manager.reachability),
             "Addr": node.manager.address,
         }
     return document
@@ -99,7 +100,3 @@ def read_availability(document: Document) -> NodeAvailability.ValueType:
     if text not in {"", "ACTIVE", "PAUSE", "DRAIN"}:
         raise document.error("Availability", "expected active, pause or drain")
     return NodeAvailability.Value(f"NODE_AVAILABILITY_{text or 'UNSPECIFIED'}")
-
-
-def _last_word(enum_name: str) -> str:
-    return enum_name.rpartition("_")[2].lower()

@@ -9,6 +9,7 @@ from orch_docker.documents import Json, object_header, omit_empty, timestamp_ms
 from orch_docker.fields import write_fields
 from orch_docker.networks import LOCAL_NETWORKS, swarm_network_document
 from orch_docker.service_fields import ENDPOINT, GENERIC_RESOURCE, PORT_STATUS, PORTS, SERVICE, TASK
+from orch_model.enums import enum_word
 from orch_model.services.job_completions import SlotState, count_slots
 from orch_model.services.modes import JOB_MODES, concurrent_tasks, desired_tasks, is_global, is_job, monitor_ms
 from orch_proto import defaults
@@ -42,7 +43,7 @@ def service_document(service: Service, networks: Mapping[str, Network], *, inser
     if (status := service.update_status).state:
         document["UpdateStatus"] = omit_empty(
             {
-                "State": UpdateState.Name(status.state).removeprefix("UPDATE_STATE_").lower(),
+                "State": enum_word(UpdateState, status.state),
                 "StartedAt": timestamp_ms(status.started_at_unix_ms),
                 "CompletedAt": status.completed_at_unix_ms and timestamp_ms(status.completed_at_unix_ms),
                 "Message": f"waiting for {service.waits_for}" if service.waits_for else status.message,
@@ -151,7 +152,7 @@ def _task_status(task: Task) -> Json:
 
 
 def _state_name(state: TaskState.ValueType) -> str:
-    return TaskState.Name(state).removeprefix("TASK_STATE_").lower()
+    return enum_word(TaskState, state)
 
 
 def _with_prefix_length(address: str, network: Network | None) -> str:

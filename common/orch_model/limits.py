@@ -1,8 +1,9 @@
-"""Size limits of specs, and the names of ulimits.
+"""Size limits of specs, and the names that stacks and ulimits can have.
 
 The size limits keep every object small enough to be stored and sent to a node.
 """
 
+import re
 from collections.abc import Iterator
 from typing import Final
 
@@ -11,6 +12,7 @@ from google.protobuf.message import Message
 from orch_proto import defaults
 from orch_proto.specs_pb2 import ConfigSpec, SecretSpec, StackSpec
 
+STACK_NAME: Final = re.compile(r"[a-z0-9][a-z0-9_-]*")
 #: The resource limits of setrlimit(2), named as in Compose files.
 ULIMITS: Final = frozenset(
     [

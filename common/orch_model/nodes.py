@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
+from orch_model.enums import enum_word
 from orch_proto import defaults
 from orch_proto.node_pb2 import NodeCall
 from orch_proto.objects_pb2 import Node, NodeState
@@ -37,7 +38,7 @@ def node_role(node: Node) -> str:
 
 def node_availability(node: Node) -> str:
     """Returns ``active``, ``pause`` or ``drain``."""
-    return NodeAvailability.Name(node.spec.availability or NODE_AVAILABILITY_ACTIVE).rpartition("_")[2].lower()
+    return enum_word(NodeAvailability, node.spec.availability or NODE_AVAILABILITY_ACTIVE)
 
 
 def node_state(node: Node) -> str:

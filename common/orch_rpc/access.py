@@ -19,6 +19,7 @@ from typing import Any, Final
 
 from orch_model.access.stack_prefix import prefix_covers
 from orch_model.access.task_access import PREFIX_LABEL, api_grant
+from orch_model.enums import enum_word
 from orch_model.nodes import READ_ONLY_CALLS
 from orch_proto import control_pb2 as control
 from orch_proto.specs_pb2 import ContainerSpec
@@ -139,7 +140,7 @@ _NODE_RELAYS: Final = {
 
 def _kind_name(kind: ObjectKind.ValueType) -> str:
     try:
-        return ObjectKind.Name(kind).removeprefix("OBJECT_KIND_").lower()
+        return enum_word(ObjectKind, kind)
     except ValueError:
         return f"kind {kind}"
 

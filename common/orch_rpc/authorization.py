@@ -21,10 +21,12 @@ import grpc.aio
 from orch_proto.node_pb2 import RelayOutput
 from orch_rpc.access import RULES, AccessRule, Callers, category_of, describe_allowed_callers
 from orch_rpc.audit import AuditEntry, entry_for, record
-from orch_rpc.callers import ANONYMOUS, Caller, CallerKind, UserRole, caller_of, peer_of
+from orch_rpc.authentication import caller_of, peer_of
+from orch_rpc.callers import ANONYMOUS, Caller, CallerKind, UserRole
 from orch_rpc.errors import OrchError, PermissionDenied, Unauthenticated, Unavailable, from_call_error
 from orch_rpc.identity import REJOIN
 from orch_rpc.servers import with_behaviour
+from orch_support.clock import now_unix_ms
 
 # The class is generic in the type stubs but not at run time.
 if TYPE_CHECKING:
@@ -112,7 +114,7 @@ class ServerPolicy:
     #: Receives the audit entries.
     audit: Callable[[AuditEntry], None] = record
     #: Returns the current time.
-    clock_unix_ms: Callable[[], int] = lambda: time.time_ns() // 1_000_000
+    clock_unix_ms: Callable[[], int] = now_unix_ms
 
 
 class Authorization(_Interceptor):

@@ -19,7 +19,8 @@ import grpc.aio
 from orch_proto import defaults
 from orch_rpc.access import RULES, category_of
 from orch_rpc.audit import record_refusal
-from orch_rpc.callers import Caller, CallerKind, peer_of
+from orch_rpc.authentication import peer_of
+from orch_rpc.callers import Caller, CallerKind
 from orch_rpc.connection_limits import Peer, parse_peer
 from orch_rpc.errors import InvalidArgument, OrchError, PermissionDenied, Unauthenticated, Unavailable
 from orch_rpc.rate_limit import RateLimit

@@ -18,6 +18,7 @@ from typing import Final
 from orch_rpc import certificates
 from orch_rpc.certificates import CertificateInfo, CertificateRole
 from orch_rpc.errors import FailedPrecondition, InvalidArgument, Unauthenticated
+from orch_support import clock
 from orch_support.state_files import remove_file, sync_directory, write_file
 
 DIRECTORY_NAME: Final = "certificates"
@@ -35,10 +36,6 @@ REJOIN: Final = (
     "join again with a token (orch cluster join --token TOKEN HOST:2377; print one on a manager with "
     "orch cluster token worker): the node keeps its ID and its volumes"
 )
-
-
-def _now_unix_ms() -> int:
-    return time.time_ns() // 1_000_000
 
 
 @dataclass(frozen=True, slots=True)
@@ -89,7 +86,7 @@ class Identity:
         Raises:
             Unauthenticated: the certificate has expired.
         """
-        now = _now_unix_ms() if now_unix_ms is None else now_unix_ms
+        now = clock.now_unix_ms() if now_unix_ms is None else now_unix_ms
         expiry_ms = self.facts.not_after_unix_ms
         if now < expiry_ms:
             return

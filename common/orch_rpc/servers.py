@@ -29,6 +29,8 @@ else:
     _Interceptor = grpc.aio.ServerInterceptor
 
 _log = loggers.get("rpc")
+#: The group whose members may use the Unix sockets of a node.
+SOCKET_GROUP: Final = "orch"
 _SERVER_OPTIONS: Final[tuple[tuple[str, int], ...]] = (
     *COMMON_OPTIONS,
     ("grpc.max_send_message_length", defaults.RESPONSE_BYTES),

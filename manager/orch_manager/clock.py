@@ -4,7 +4,10 @@ from __future__ import annotations
 
 import random
 import time
-from typing import Final, Protocol
+from typing import Protocol
+
+from orch_model.ids import new_id
+from orch_support.clock import now_unix_ms
 
 
 class Clock(Protocol):
@@ -24,16 +27,11 @@ class SystemClock:
 
     def unix_ms(self) -> int:
         """Returns milliseconds since the epoch."""
-        return time.time_ns() // 1_000_000
+        return now_unix_ms()
 
     def monotonic_s(self) -> float:
         """Returns monotonic seconds."""
         return time.monotonic()
-
-
-_DIGITS: Final = "0123456789abcdefghijklmnopqrstuvwxyz"
-#: 25 base-36 digits hold 129 bits, as in Swarm.
-ID_LENGTH: Final = 25
 
 
 class IdSource:
@@ -44,7 +42,7 @@ class IdSource:
 
     def new(self) -> str:
         """Returns a new ID."""
-        return "".join(self._rng.choices(_DIGITS, k=ID_LENGTH))
+        return new_id(self._rng)
 
     def uniform(self, low: float, high: float) -> float:
         """Returns a random number between `low` and `high`."""

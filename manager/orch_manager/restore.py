@@ -15,7 +15,6 @@ import io
 import json
 import random
 import sys
-import time
 from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -36,6 +35,7 @@ from orch_rpc.backups import Backup, read_backup
 from orch_rpc.certificates import new_key, new_request
 from orch_rpc.errors import InvalidArgument, OrchError
 from orch_rpc.identity import Identity, IdentityStore
+from orch_support.clock import now_unix_ms
 
 
 @dataclass(frozen=True, slots=True)
@@ -111,7 +111,7 @@ def main() -> None:
         address = parse_address(arguments.advertise_address)
         with arguments.backup.open("rb") as stream:
             backup = read_backup(stream)
-        restored = restore(backup, time.time_ns() // 1_000_000)
+        restored = restore(backup, now_unix_ms())
         write(restored, backup, arguments.state_dir, arguments.identity_dir, str(address))
     except (OrchError, RaftError, OSError) as error:
         sys.exit(" ".join(str(error).split()))

@@ -8,10 +8,10 @@ from functools import partial
 import pytest
 from google.protobuf import text_format
 
-from orch_manager.clock import ID_LENGTH
 from orch_manager.dispatcher import statuses
 from orch_manager.state import task_states
 from orch_manager.store.transaction import Transaction
+from orch_model.ids import ID_LENGTH
 from orch_proto.dispatcher_pb2 import Replacement, StatusBatch
 from orch_proto.objects_pb2 import Node, NodeDescription, Task
 from orch_proto.specs_pb2 import NODE_AVAILABILITY_DRAIN

@@ -231,7 +231,7 @@ class Agent:
             runtime_socket=paths.runtime_root / "runtime.sock",
             network_socket=paths.network_root / "network.sock",
             host_gateway=membership.host,
-            socket=paths.manager_socket.with_name(SOCKET_NAME),
+            path=paths.manager_socket.with_name(SOCKET_NAME),
             callback_socket=callback_socket,
             policy=lambda: Policy.of(paths.policies, self._records.policy.cluster, self._records.policy.node),
             overlay_port=lambda: self._records.policy.data_path_port,

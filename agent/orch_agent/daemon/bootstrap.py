@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import ipaddress
-import time
 from dataclasses import dataclass
 
 from orch_agent.host.description import describe_node
 from orch_agent.host.membership import NodeMembership
+from orch_model.compatibility import SCHEMA_VERSION
 from orch_proto import daemon_pb2 as daemon
 from orch_proto import defaults
 from orch_proto import objects_pb2 as objects
@@ -17,8 +17,7 @@ from orch_rpc.certificates import CertificateRole, Subject, digest, new_authorit
 from orch_rpc.errors import InvalidArgument
 from orch_rpc.identity import Identity
 from orch_rpc.tokens import JoinToken, new_secret
-
-SCHEMA_VERSION = 1
+from orch_support.clock import now_unix_ms
 
 
 def _check_pools(network: specs.NetworkDefaults) -> None:
@@ -89,7 +88,7 @@ def initial_objects(
             objects.StoreChange(action=objects.CHANGE_ACTION_CREATE, object=objects.Object(cluster=cluster)),
             objects.StoreChange(action=objects.CHANGE_ACTION_CREATE, object=objects.Object(node=node)),
         ],
-        proposed_at_unix_ms=time.time_ns() // 1_000_000,
+        proposed_at_unix_ms=now_unix_ms(),
         reason="cluster init",
     )
 
@@ -125,7 +124,7 @@ class FirstNodeTrust:
 
 def create_trust(cluster_id: str, node_id: str) -> FirstNodeTrust:
     """Creates a root CA and issues the first node's certificate. Blocks for a few milliseconds."""
-    now = time.time_ns() // 1_000_000
+    now = now_unix_ms()
     authority = new_authority(cluster_id, now_unix_ms=now)
     key = new_key()
     subject = Subject(node_id, CertificateRole.MANAGER, cluster_id)

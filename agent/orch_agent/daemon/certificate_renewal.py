@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import asyncio
 import random
-import time
 from collections.abc import Awaitable, Callable, Iterable
 from dataclasses import dataclass
 from typing import Final
@@ -25,6 +24,7 @@ from orch_rpc.identity import Identity, IdentitySource, IdentityStore
 from orch_rpc.tls import fetch_root, joining_channel, manager_channel
 from orch_rpc.tokens import parse_token
 from orch_support import loggers
+from orch_support.clock import now_unix_ms
 
 log = loggers.get("certificates")
 _CALL_TIMEOUT_S: Final = defaults.RPC_TIMEOUT_MS / 1000
@@ -33,10 +33,6 @@ _RETRY_FIRST_S: Final = 1.0
 _RETRY_LAST_S: Final = 300.0
 #: The longest single sleep, so that a clock jump or a suspended host is noticed in time.
 _LONGEST_WAIT_S: Final = 600.0
-
-
-def _now_unix_ms() -> int:
-    return time.time_ns() // 1_000_000
 
 
 @dataclass(frozen=True, slots=True)
@@ -166,7 +162,7 @@ class CertificateRenewer:
         store: IdentityStore,
         managers: Callable[[], Iterable[str]],
         *,
-        clock_unix_ms: Callable[[], int] = _now_unix_ms,
+        clock_unix_ms: Callable[[], int] = now_unix_ms,
         random_source: random.Random | None = None,
     ) -> None:
         self._store = store

@@ -10,7 +10,6 @@ import asyncio
 import contextlib
 import shutil
 import subprocess
-import time
 from dataclasses import dataclass, replace
 from pathlib import Path
 
@@ -35,6 +34,7 @@ from orch_rpc.tokens import parse_token
 from orch_runtime.daemon import ensure_keeper, is_keeper_running
 from orch_runtime.errors import RuntimeFailure
 from orch_support import loggers
+from orch_support.clock import now_unix_ms
 
 log = loggers.get("member")
 KEEPER_CHECK_S = 1.0
@@ -118,7 +118,7 @@ class ClusterNode:
     @property
     def has_expired(self) -> bool:
         """Whether the certificate has expired, in which case other nodes reject this one."""
-        return self.certificate_expiry_unix_ms <= time.time_ns() // 1_000_000
+        return self.certificate_expiry_unix_ms <= now_unix_ms()
 
     @property
     def certificate_expiry_unix_ms(self) -> int:

@@ -22,6 +22,7 @@ from orch_agent.session.client import CLOSE_TIMEOUT_S, SessionClient
 from orch_agent.task.stopping import KILL_WAIT_S, LAST_GRACE_S
 from orch_agent.worker.reporter import StatusReporter
 from orch_agent.worker.worker import Worker
+from orch_model.enums import enum_word
 from orch_proto import defaults
 from orch_proto import objects_pb2 as objects
 from orch_proto import types_pb2 as types
@@ -64,7 +65,7 @@ class NodeShutdown:
         Returns:
             A note for each task that did not stop in time.
         """
-        log.info("node.stopping", reason=objects.NodeStopReason.Name(reason).rpartition("_")[2].lower())
+        log.info("node.stopping", reason=enum_word(objects.NodeStopReason, reason))
         # Requests that this node is forwarding to other nodes need its network for a moment longer.
         forward_until = time.monotonic() + (defaults.STOP_DELAY_MS / 1000 if self._network.published() else 0)
         self._network.close_ports()

@@ -7,7 +7,6 @@ any other network, so its results also hold for real tasks.
 from __future__ import annotations
 
 import asyncio
-import time
 from collections.abc import Callable, Collection, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, replace
@@ -29,6 +28,7 @@ from orch_network import protocol
 from orch_proto import node_pb2 as calls
 from orch_rpc.addresses import Address, parse_address
 from orch_support import loggers
+from orch_support.clock import now_unix_ms
 
 log = loggers.get("doctor")
 #: A check is closed automatically after this time if the client abandons it.
@@ -92,7 +92,7 @@ class NetworkDoctor:
         """
         if len(call.nodes) > plan.MAX_NODES:
             raise AgentError(f"cannot check {len(call.nodes)} nodes; the limit is {plan.MAX_NODES}")
-        arrived_ms = time.time_ns() // 1_000_000
+        arrived_ms = now_unix_ms()
         async with self._lock:
             match call.step:
                 case calls.EXAMINATION_STEP_OPEN:

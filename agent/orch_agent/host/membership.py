@@ -3,22 +3,14 @@
 from __future__ import annotations
 
 import json
-import secrets
 from dataclasses import asdict, dataclass
 from pathlib import Path
 
+from orch_model.ids import new_id
 from orch_rpc.addresses import parse_address
 from orch_rpc.errors import FailedPrecondition, InvalidArgument
 from orch_rpc.identity import RESTORE_OR_LEAVE, IdentityStore
 from orch_support.state_files import remove_file, write_file
-
-_ALPHABET = "0123456789abcdefghijklmnopqrstuvwxyz"
-ID_LENGTH = 25
-
-
-def new_id() -> str:
-    """Returns a random ID in Swarm's format: 25 base-36 characters."""
-    return "".join(secrets.choice(_ALPHABET) for _ in range(ID_LENGTH))
 
 
 @dataclass(frozen=True, slots=True)

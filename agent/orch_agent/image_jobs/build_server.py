@@ -11,8 +11,7 @@ import contextlib
 import struct
 from collections.abc import Callable, Mapping
 from pathlib import Path
-from socket import SO_PEERCRED, SOL_SOCKET
-from typing import TYPE_CHECKING
+from socket import SO_PEERCRED, SOL_SOCKET, socket
 
 from orch_agent.client_stream import ClientStream, Stream
 from orch_agent.image_jobs.pool import ImageWorkers
@@ -25,11 +24,7 @@ from orch_proto import node_pb2 as calls
 from orch_rpc import servers
 from orch_support import loggers
 
-if TYPE_CHECKING:
-    import socket as sockets
-
 log = loggers.get("build")
-SOCKET_GROUP = "orch"
 _PEER = struct.Struct("3i")
 
 
@@ -42,7 +37,7 @@ class BuildServer:
         runtime_socket: the socket of the runtime that runs build steps.
         network_socket: the control socket of the network process.
         host_gateway: the address at which steps reach this node.
-        socket: the path to listen on.
+        path: the path to listen on.
         callback_socket: the socket of `BuildCallbacks`.
         policy: returns the node's current policy.
         overlay_port: returns the overlay's current UDP port, or 0 for the default.
@@ -56,7 +51,7 @@ class BuildServer:
         runtime_socket: Path,
         network_socket: Path,
         host_gateway: str,
-        socket: Path,
+        path: Path,
         callback_socket: Path,
         policy: Callable[[], Policy],
         overlay_port: Callable[[], int],
@@ -71,7 +66,7 @@ class BuildServer:
             "host_gateway": host_gateway,
             "callback_socket": str(callback_socket),
         }
-        self._socket = socket
+        self._socket = path
 
     @property
     def _build_settings(self) -> dict[str, str]:
@@ -85,7 +80,7 @@ class BuildServer:
 
     async def run(self) -> None:
         """Accepts local connections until cancelled."""
-        with servers.unix_listener(self._socket, group=SOCKET_GROUP) as listener:
+        with servers.unix_listener(self._socket, group=servers.SOCKET_GROUP) as listener:
             try:
                 while True:
                     connection, _ = await asyncio.get_running_loop().sock_accept(listener)
@@ -94,7 +89,7 @@ class BuildServer:
             finally:
                 self._socket.unlink(missing_ok=True)
 
-    async def _hand_over(self, connection: sockets.socket) -> None:
+    async def _hand_over(self, connection: socket) -> None:
         _, uid, _ = _PEER.unpack(connection.getsockopt(SOL_SOCKET, SO_PEERCRED, _PEER.size))
         log.info("build.requested", uid=uid)
         connection.setblocking(True)  # noqa: FBT003 -- positional-only parameter

@@ -7,13 +7,13 @@ from collections.abc import Iterator, Mapping
 from typing import Final
 
 from orch_agent.local_control.scope import stack_of
-from orch_agent.task.status import now_ms
 from orch_model.event_history import EventHistory
 from orch_model.services.modes import is_standalone
 from orch_model.templates.placeholders import container_id
 from orch_proto import types_pb2 as types
 from orch_proto.control_pb2 import ObjectEvent
 from orch_proto.objects_pb2 import Task
+from orch_support.clock import now_unix_ms
 
 _HEALTH: Final = {types.HEALTH_STATE_HEALTHY: "healthy", types.HEALTH_STATE_UNHEALTHY: "unhealthy"}
 
@@ -28,7 +28,7 @@ class ContainerEventRecorder:
         self._statuses: dict[str, types.TaskStatus] = {}
         #: The latest task of each container. A standalone container has one task per run.
         self._latest_tasks: dict[str, str] = {}
-        self._started_at_unix_ms = now_ms()
+        self._started_at_unix_ms = now_unix_ms()
 
     def task_changed(self, task: Task, status: types.TaskStatus) -> None:
         """Records what has happened since the task's previous status."""

@@ -20,6 +20,7 @@ from orch_agent.host.description import memory_total_bytes
 from orch_agent.observability.stats import StatsReader
 from orch_agent.packet_client import JsonObject, PacketLink
 from orch_agent.task.controller import TaskController
+from orch_model.enums import enum_word
 from orch_model.labels import NAMESPACE_LABEL
 from orch_model.templates.placeholders import task_name
 from orch_proto import types_pb2 as types
@@ -164,7 +165,7 @@ class NodeCollector(Collector):
         states = GaugeMetricFamily("orch_agent_tasks", "Tasks on the node by observed state", labels=["state"])
         counts = {name.removeprefix("TASK_STATE_").lower(): 0 for name in types.TaskState.keys()}  # noqa: SIM118
         for controller in list(self._controllers.values()):
-            counts[types.TaskState.Name(controller.status.state).removeprefix("TASK_STATE_").lower()] += 1
+            counts[enum_word(types.TaskState, controller.status.state)] += 1
         for state, count in counts.items():
             states.add_metric([state], count)
         yield states

@@ -11,6 +11,7 @@ from dataclasses import asdict
 from orch_agent.runtime import Runtime
 from orch_proto import node_pb2 as calls
 from orch_runtime.protocol import ContainerStats
+from orch_support.clock import now_unix_ms
 
 CACHE_TTL_S = 1.0
 
@@ -35,7 +36,7 @@ class StatsReader:
             if time.monotonic() - self._read_at > CACHE_TTL_S:
                 self._stats = await self._runtime.stats()
                 self._read_at = time.monotonic()
-                self._read_at_unix_ms = time.time_ns() // 1_000_000
+                self._read_at_unix_ms = now_unix_ms()
             return self._stats
 
     async def for_tasks(self, task_ids: Collection[str]) -> list[calls.TaskStats]:

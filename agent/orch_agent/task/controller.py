@@ -27,7 +27,7 @@ from orch_agent.task.limits import set_limits
 from orch_agent.task.preparation import PreparedTask, TaskPreparer
 from orch_agent.task.record import TaskRecord, TaskRecords
 from orch_agent.task.start_gate import StartGate
-from orch_agent.task.status import OOM_NOTICE, StatusTracker, exit_failure, now_ms
+from orch_agent.task.status import OOM_NOTICE, StatusTracker, exit_failure
 from orch_agent.task.stopping import send_signal, terminate, thaw
 from orch_model.services.modes import is_standalone
 from orch_proto import defaults
@@ -35,6 +35,7 @@ from orch_proto import objects_pb2 as objects
 from orch_proto import types_pb2 as types
 from orch_runtime.errors import InvalidConfig
 from orch_support import loggers
+from orch_support.clock import now_unix_ms
 
 log = loggers.get("task")
 _T = TypeVar("_T")
@@ -153,7 +154,7 @@ class TaskController:
     def container_vanished(self) -> None:
         """Records an unknown exit status for a started container that the runtime no longer has."""
         if self._started and not self._exit.done():
-            self._exit.set_result(ContainerExit(code=None, oom_killed=False, finished_at_unix_ms=now_ms()))
+            self._exit.set_result(ContainerExit(code=None, oom_killed=False, finished_at_unix_ms=now_unix_ms()))
 
     # ---- life cycle --------------------------------------------------------------------------------
 
@@ -279,7 +280,9 @@ class TaskController:
             self.container_exited(started.exit)
         self.status.container.CopyFrom(
             types.ContainerStatus(
-                container_id=self.task.id, pid=started.pid, started_at_unix_ms=started.started_at_unix_ms or now_ms()
+                container_id=self.task.id,
+                pid=started.pid,
+                started_at_unix_ms=started.started_at_unix_ms or now_unix_ms(),
             )
         )
 

@@ -11,17 +11,14 @@ from orch_agent.errors import TaskFailure
 from orch_agent.runtime import ContainerExit, ContainerView
 from orch_agent.task.health import HealthView
 from orch_agent.task.record import TaskRecord
+from orch_model.enums import enum_word
 from orch_proto import objects_pb2 as objects
 from orch_proto import types_pb2 as types
 from orch_support import loggers
+from orch_support.clock import now_unix_ms
 
 log = loggers.get("task")
 OOM_NOTICE = "out of memory: a process of the container was killed"
-
-
-def now_ms() -> int:
-    """Returns the wall-clock time in Unix milliseconds."""
-    return time.time_ns() // 1_000_000
 
 
 def exit_failure(exit_status: ContainerExit) -> TaskFailure | None:
@@ -87,11 +84,11 @@ class StatusTracker:
         self.status.state = state
         self.status.paused = False
         self.set_message(message, notice)
-        self.status.timestamp_unix_ms = now_ms()
+        self.status.timestamp_unix_ms = now_unix_ms()
         self.status.applied_by = self._node_id
         # The leader's audit log records every transition. Here, only outcomes are logged at info level.
         write_log = self._log.info if state >= types.TASK_STATE_RUNNING else self._log.debug
-        name = types.TaskState.Name(state).removeprefix("TASK_STATE_").lower()
+        name = enum_word(types.TaskState, state)
         write_log("task.state", state=name, message=self.status.message, error=self.status.error)
         self.report()
 
@@ -148,7 +145,7 @@ class StatusTracker:
                 state=health.state,
                 failing_streak=health.failing_streak,
                 last_output=health.last_output,
-                last_probe_unix_ms=now_ms(),
+                last_probe_unix_ms=now_unix_ms(),
             )
         )
 
@@ -157,7 +154,7 @@ class StatusTracker:
         if exit_status.code is not None:
             self.status.container.exit_code = exit_status.code
         self.status.container.oom_killed = exit_status.oom_killed
-        self.status.container.finished_at_unix_ms = exit_status.finished_at_unix_ms or now_ms()
+        self.status.container.finished_at_unix_ms = exit_status.finished_at_unix_ms or now_unix_ms()
 
     def age_s(self) -> float:
         """Returns the container's uptime."""
@@ -166,4 +163,4 @@ class StatusTracker:
     @cached_property
     def _started_at_s(self) -> float:
         """The container's start time on the monotonic clock. It is computed once, so clock jumps do not affect it."""
-        return time.monotonic() - max(now_ms() - self.status.container.started_at_unix_ms, 0) / 1000
+        return time.monotonic() - max(now_unix_ms() - self.status.container.started_at_unix_ms, 0) / 1000

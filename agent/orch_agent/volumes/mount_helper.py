@@ -17,6 +17,7 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Final
 
+from orch_images.layers.merged import PathProblem, copy_from_image
 from orch_kernel import KernelError, mounts
 from orch_kernel.user_namespace import in_user_namespace
 
@@ -112,9 +113,6 @@ def _mount_layer(point: str, backing_file: str, size_bytes: int) -> None:
 def _populate(point: str, layers: Sequence[str], path: str) -> None:
     if os.statvfs(point).f_flag & os.ST_RDONLY or any(Path(point).iterdir()):
         return
-    from orch_agent.volumes.store import copy_from_image  # noqa: PLC0415
-    from orch_images.layers.merged import PathProblem  # noqa: PLC0415 - slow to import and rarely needed
-
     try:
         copy_from_image(layers, path, Path(point))
     except (OSError, PathProblem) as error:

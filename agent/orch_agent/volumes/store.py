@@ -6,14 +6,13 @@ unless `nocopy` is set. The layout on disk is `NAME/_data` and `NAME/volume.json
 
 import contextlib
 import json
-import os
 import secrets
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
 from orch_images import files
-from orch_images.layers.merged import MergedTree, PathProblem, copy_into_shared
+from orch_images.layers.merged import PathProblem, copy_from_image
 from orch_images.model import timestamp
 from orch_model.volumes.drivers import VOLUME_NAME
 from orch_support.loggers import report_damage
@@ -52,23 +51,6 @@ class Volume:
     created: str
     #: Describes the damage to `volume.json`. Empty if it is intact.
     damage: str = ""
-
-
-def copy_from_image(layers: Sequence[str], path: str, data: Path, on_start: Callable[[], None] = lambda: None) -> None:
-    """Copies a directory of an image into `data`, with owners and modes, if the image has that directory.
-
-    Raises:
-        PathProblem: the image's content cannot be copied.
-    """
-    tree = MergedTree(layers)
-    source = tree.lookup(path)
-    if source is None or not source.is_directory:
-        return
-    if tree.children(source):
-        on_start()
-    copy_into_shared(tree, source, str(data))
-    os.chown(data, source.status.st_uid, source.status.st_gid)
-    data.chmod(source.status.st_mode & 0o7777)
 
 
 class VolumeStore:

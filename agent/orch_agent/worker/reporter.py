@@ -6,7 +6,6 @@ Replacement tasks that the agent created while offline are reported too, ahead o
 from __future__ import annotations
 
 import asyncio
-import time
 from collections.abc import Callable, Collection, Iterable
 from itertools import islice
 from typing import TypeVar
@@ -15,6 +14,7 @@ from orch_proto import defaults
 from orch_proto import dispatcher_pb2 as dispatcher
 from orch_proto import types_pb2 as types
 from orch_rpc.batching import by_size
+from orch_support.clock import now_unix_ms
 
 _T = TypeVar("_T")
 
@@ -97,7 +97,7 @@ class StatusReporter:
         self._in_flight, self._replacements_in_flight = chosen, by_id
         return dispatcher.StatusBatch(
             batch=self._batch,
-            sent_at_unix_ms=time.time_ns() // 1_000_000,
+            sent_at_unix_ms=now_unix_ms(),
             updates=[dispatcher.TaskStatusUpdate(task_id=task_id, status=status) for task_id, status in chosen.items()],
             replacements=by_id.values(),
         )

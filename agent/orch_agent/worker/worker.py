@@ -9,17 +9,16 @@ from collections.abc import Callable, Collection, Iterable, Mapping
 
 from orch_agent.assignments import AssignedObjects, Assignments
 from orch_agent.errors import LinkLost, LinkRefused
-from orch_agent.host.membership import new_id
 from orch_agent.network.sync import NetworkSync
 from orch_agent.packet_client import JsonObject
 from orch_agent.runtime import ContainerView, exit_from_event
 from orch_agent.task.controller import TaskContext, TaskController
 from orch_agent.task.preparation import TaskPreparer
 from orch_agent.task.record import TaskRecord, TaskRecords
-from orch_agent.task.status import now_ms
 from orch_agent.worker import offline_restarts
 from orch_agent.worker.reporter import StatusReporter
 from orch_builder.containers import step_containers
+from orch_model.ids import new_id
 from orch_model.services.restart import stop_wait_ms
 from orch_proto import defaults
 from orch_proto import dispatcher_pb2 as dispatcher
@@ -27,6 +26,7 @@ from orch_proto import objects_pb2 as objects
 from orch_proto import types_pb2 as types
 from orch_runtime import protocol as runtime_protocol
 from orch_support import loggers
+from orch_support.clock import now_unix_ms
 
 OFFLINE_POLL_S = 0.5
 log = loggers.get("worker")
@@ -54,7 +54,7 @@ class Worker:
         reporter: StatusReporter,
         network: NetworkSync,
         group: asyncio.TaskGroup,
-        clock_ms: Callable[[], int] = now_ms,
+        clock_ms: Callable[[], int] = now_unix_ms,
     ) -> None:
         self.controllers: dict[str, TaskController] = {}
         #: Called for each task that is removed from the node.

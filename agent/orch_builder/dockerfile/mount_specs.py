@@ -10,6 +10,7 @@ from dataclasses import dataclass
 
 from orch_builder.dockerfile.parser import Instruction
 from orch_builder.errors import DockerfileError
+from orch_support.text import parse_boolean
 from orch_support.units import parse_size_bytes
 
 _ALIASES = {"dst": "target", "destination": "target", "src": "source", "readonly": "ro", "readwrite": "rw"}
@@ -143,11 +144,10 @@ def _read_only(kind: str, options: dict[str, str], fail: Fail) -> bool:
 
 
 def _boolean(text: str, name: str, fail: Fail) -> bool:
-    if text.lower() in ("true", "1"):
-        return True
-    if text.lower() in ("false", "0"):
-        return False
-    raise fail(f"--mount: {name}={text} is neither true nor false")
+    try:
+        return parse_boolean(text)
+    except ValueError:
+        raise fail(f"--mount: {name}={text} is neither true nor false") from None
 
 
 def _octal(text: str, fail: Fail) -> int:

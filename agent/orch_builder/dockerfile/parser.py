@@ -12,6 +12,7 @@ from dataclasses import dataclass, field, replace
 from orch_builder.dockerfile.lexer import Heredoc, LogicalLine, lex
 from orch_builder.errors import DockerfileError
 from orch_model.builds.expand import ExpansionError, split_words
+from orch_support.text import parse_boolean
 
 _FLAGS: Mapping[str, frozenset[str]] = {
     "FROM": frozenset({"platform"}),
@@ -25,7 +26,6 @@ INSTRUCTIONS_MAX = 10_000
 #: The maximum number of options per instruction.
 _OPTIONS_MAX = 200
 _SWITCHES = frozenset({"link", "parents", "unpack", "keep-git-dir"})
-_BOOLEANS = {"true": "true", "1": "true", "false": "", "0": ""}
 _NOT_IN_ONBUILD = ("ONBUILD", "FROM", "MAINTAINER")
 _SINGLE = ("STOPSIGNAL", "USER", "WORKDIR", "MAINTAINER")
 _COMMANDS = ("RUN", "CMD", "ENTRYPOINT", "SHELL")
@@ -193,10 +193,10 @@ class _Parser:
         raise self._error(f"{self._keyword} has more than {_OPTIONS_MAX} options; leave some out")
 
     def _switch(self, name: str, value: str | None) -> str:
-        known = _BOOLEANS.get((value or "true").lower())
-        if known is None:
-            raise self._error(f"--{name}={value} is neither true nor false")
-        return known
+        try:
+            return "true" if parse_boolean(value or "true") else ""
+        except ValueError:
+            raise self._error(f"--{name}={value} is neither true nor false") from None
 
     def _json(self) -> tuple[str, ...] | None:
         values = json_list(self._rest)

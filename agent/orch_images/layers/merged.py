@@ -13,6 +13,7 @@ import os
 import stat
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
+from pathlib import Path
 
 from orch_images.errors import ArchiveRefused, ImageError
 from orch_images.layers import xattrs
@@ -370,3 +371,20 @@ def _data_ranges(descriptor: int) -> Iterator[tuple[int, int]]:
             raise
         end = os.lseek(descriptor, start, os.SEEK_HOLE)
         yield start, end
+
+
+def copy_from_image(layers: Sequence[str], path: str, data: Path, on_start: Callable[[], None] = lambda: None) -> None:
+    """Copies a directory of an image into `data`, with owners and modes, if the image has that directory.
+
+    Raises:
+        PathProblem: the image's content cannot be copied.
+    """
+    tree = MergedTree(layers)
+    source = tree.lookup(path)
+    if source is None or not source.is_directory:
+        return
+    if tree.children(source):
+        on_start()
+    copy_into_shared(tree, source, str(data))
+    os.chown(data, source.status.st_uid, source.status.st_gid)
+    data.chmod(source.status.st_mode & 0o7777)

@@ -9,8 +9,8 @@ from typing import Final
 
 from orch_compose.project import Definition, Project
 from orch_compose.syntax.nodes import MapNode, Node, ScalarNode
-from orch_compose.syntax.short_forms import SECRETS_DIRECTORY
 from orch_compose.syntax.view import MappingView, variable_hint
+from orch_model.services.container_settings import SECRETS_DIRECTORY
 from orch_model.volumes.short_syntax import PROPAGATIONS, parse_volume
 from orch_proto.types_pb2 import (
     MOUNT_TYPE_BIND,

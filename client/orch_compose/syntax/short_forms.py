@@ -13,8 +13,6 @@ from typing import Final, NamedTuple
 MAX_PORTS: Final = 1024  # per range; each port becomes a rule on every node
 PROTOCOLS: Final = ("tcp", "udp", "sctp")
 _RANGE = re.compile(r"(\d{1,5})(?:-(\d{1,5}))?")
-#: Where a secret with a relative target is mounted.
-SECRETS_DIRECTORY = "/run/secrets"
 
 
 class Port(NamedTuple):

@@ -34,6 +34,8 @@ CAPABILITIES: Final = frozenset(
 DEVICE_RULE: Final = re.compile(r"[abc] (?:\d{1,7}|\*):(?:\d{1,7}|\*) [rwm]{1,3}")
 #: The sysctls that affect only the container's own namespaces.
 NAMESPACED_SYSCTL: Final = re.compile(r"net\..+|kernel\.(?:shm\w+|msg\w+|sem|domainname|hostname)|fs\.mqueue\..+")
+#: Where a secret with a relative target is mounted.
+SECRETS_DIRECTORY: Final = "/run/secrets"
 LOG_DRIVERS: Final = ("json-file", "local", "none")
 #: The values of a log option that select the default.
 UNSET_LOG_OPTION: Final = ("", "-1")

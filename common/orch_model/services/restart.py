@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass
 
+from orch_model.enums import enum_word
 from orch_proto import defaults
 from orch_proto.objects_pb2 import Task
 from orch_proto.types_pb2 import FAILURE_REASON_LOST, RestartCondition, RestartPolicy, TaskState
@@ -115,5 +116,5 @@ def decide_restart(task: Task, history: Sequence[Task], policy: RestartPolicy, n
 
 def state_reason(task: Task) -> str:
     """Describes how a task finished, for the status message of its replacement."""
-    name = TaskState.Name(task.status.state).removeprefix("TASK_STATE_").lower()
+    name = enum_word(TaskState, task.status.state)
     return f"{name} ({task.status.error})" if task.status.error else name

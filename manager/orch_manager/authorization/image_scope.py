@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import time
-
 from orch_manager.authorization.ownership import owns
 from orch_manager.store.tables import StoreReader
 from orch_model.access.image_scope import ImageScope, repository_of
@@ -12,6 +10,7 @@ from orch_model.images.image_mounts import all_images
 from orch_proto.node_pb2 import RelayCall
 from orch_proto.objects_pb2 import Service
 from orch_rpc.errors import PermissionDenied
+from orch_support.clock import now_unix_ms
 
 
 def confine_image_call(reader: StoreReader, prefix: str, call: RelayCall) -> None:
@@ -31,7 +30,7 @@ def confine_image_call(reader: StoreReader, prefix: str, call: RelayCall) -> Non
         raise PermissionDenied(*refusal)
     if call.HasField("image_fetch"):
         # A future timestamp would take precedence over an admin's later builds.
-        call.image_fetch.tagged_at_unix_ms = min(call.image_fetch.tagged_at_unix_ms, time.time_ns() // 1_000_000)
+        call.image_fetch.tagged_at_unix_ms = min(call.image_fetch.tagged_at_unix_ms, now_unix_ms())
 
 
 def _used_by_others(reader: StoreReader, prefix: str) -> tuple[str, ...]:

@@ -7,6 +7,7 @@ from orch_manager.ca import roots
 from orch_manager.store.schema import Kind, StoreObject, copy_of
 from orch_manager.store.tables import StoreReader
 from orch_manager.store.transaction import Transaction
+from orch_model.enums import enum_word
 from orch_proto.ca_pb2 import RootPhase
 from orch_proto.objects_pb2 import Cluster, IssuanceState, Node
 from orch_support import loggers
@@ -76,7 +77,7 @@ class CertificateRotation:
             edited_cluster = copy_of(cluster)
             edited_cluster.root_ca.CopyFrom(roots.next_phase(cluster.root_ca))
             transaction.stage(edited_cluster)
-            ended = RootPhase.Name(phase).removeprefix("ROOT_PHASE_").lower()
+            ended = enum_word(RootPhase, phase)
             _log.info("ca.rotation_advanced", cluster=cluster.id, ended=ended)
             self._dirty = True
 

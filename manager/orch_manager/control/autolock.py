@@ -14,6 +14,7 @@ from typing import Final
 from orch_manager.errors import translate_errors
 from orch_manager.store.store import Store
 from orch_manager.store.transaction import Transaction
+from orch_model.enums import enum_word
 from orch_proto.control_pb2 import UnlockKeyAction
 from orch_proto.objects_pb2 import Cluster, UnlockKey
 from orch_rpc.errors import FailedPrecondition, InvalidArgument
@@ -107,5 +108,5 @@ class UnlockKeys:
 
         with translate_errors(what):
             key = await self._store.update(write, reason="unlock key")
-        _log.info("autolock.changed", action=UnlockKeyAction.Name(action).removeprefix("UNLOCK_KEY_ACTION_").lower())
+        _log.info("autolock.changed", action=enum_word(UnlockKeyAction, action))
         return format_key(key)

@@ -22,12 +22,12 @@ from orch_model.access import privileges
 from orch_model.access.task_access import API_ROLES, api_grant
 from orch_model.generic_resources import reservation_problems
 from orch_model.images.registries import login_name, stack_of
-from orch_model.limits import spec_size_problems, stack_size_problems
+from orch_model.limits import STACK_NAME, spec_size_problems, stack_size_problems
 from orch_model.network.addressing import port_problem
 from orch_model.network.published_ports import ClusterPorts, PortIndex, host_port_of, is_interface_name
 from orch_model.network.routes import Subnet
 from orch_model.nodes import NODE_ATTRIBUTES
-from orch_model.services.container_settings import setting_problems
+from orch_model.services.container_settings import SECRETS_DIRECTORY, setting_problems
 from orch_model.services.modes import JOB_MODES
 from orch_model.templates.files import template_problem
 from orch_model.templates.placeholders import inserted_label_bytes
@@ -66,15 +66,14 @@ _Value = TypeVar("_Value")
 Problems = Iterator[str]
 NO_CONTENT: Final = "it has no content"
 
-_SERVICE_NAME: Final = re.compile(r"^[a-zA-Z0-9]([-_a-zA-Z0-9]*[a-zA-Z0-9])?$")
-_OBJECT_NAME: Final = re.compile(r"^[a-zA-Z0-9]+(?:[a-zA-Z0-9._-]*[a-zA-Z0-9])?$")
-_STACK_NAME: Final = re.compile(r"^[a-z0-9][a-z0-9_-]*$")
+_SERVICE_NAME: Final = re.compile(r"[a-zA-Z0-9]([-_a-zA-Z0-9]*[a-zA-Z0-9])?")
+_OBJECT_NAME: Final = re.compile(r"[a-zA-Z0-9]+(?:[a-zA-Z0-9._-]*[a-zA-Z0-9])?")
 _HEALTH_FORMS: Final = ("NONE", "CMD", "CMD-SHELL")
 
 
 def stack(spec: StackSpec) -> Problems:
     """Yields the problems with a stack, each prefixed with the affected object."""
-    if not _STACK_NAME.match(spec.name) or len(spec.name) > defaults.STACK_NAME_LENGTH:
+    if not STACK_NAME.fullmatch(spec.name) or len(spec.name) > defaults.STACK_NAME_LENGTH:
         yield (
             f"'{spec.name}' is not a valid stack name: use up to {defaults.STACK_NAME_LENGTH} lower-case "
             "letters, digits, _ and -, starting with a letter or digit"
@@ -112,7 +111,7 @@ def _duplicates(values: Iterable[_Value]) -> list[_Value]:
 def service(spec: ServiceSpec) -> Problems:
     """Yields the problems with a service."""
     name = spec.annotations.name
-    if not _SERVICE_NAME.match(name) or len(name) > defaults.SERVICE_NAME_LENGTH:
+    if not _SERVICE_NAME.fullmatch(name) or len(name) > defaults.SERVICE_NAME_LENGTH:
         yield (
             f"'{name}' is not a valid service name: use up to {defaults.SERVICE_NAME_LENGTH} letters, digits, "
             "- and _, starting and ending with a letter or digit"
@@ -260,7 +259,7 @@ def _container(container: ContainerSpec) -> Problems:
         if file_system_of(mount) and (problem := options_problem(mount.volume.driver.options)):
             yield f"driver_opts of volume {mount.source}: {problem}"
     yield from (f"two mounts have the target {target}" for target in dict.fromkeys(_duplicates(targets)))
-    files = [posixpath.join("/run/secrets", item.file.path or item.secret_name) for item in container.secrets]
+    files = [posixpath.join(SECRETS_DIRECTORY, item.file.path or item.secret_name) for item in container.secrets]
     files += [posixpath.join("/", item.file.path or item.config_name) for item in container.configs]
     yield from (f"two secrets or configs have the target {target}" for target in dict.fromkeys(_duplicates(files)))
     for label, value in (
@@ -349,7 +348,7 @@ def _pool(subnet: Subnet, pool: IpamPool) -> Problems:
 
 
 def _object_name(name: str, label: str, limit: int) -> Problems:
-    if not _OBJECT_NAME.match(name) or len(name) > limit:
+    if not _OBJECT_NAME.fullmatch(name) or len(name) > limit:
         yield (
             f"'{name}' is not a valid {label} name: use up to {limit} letters, digits and . - _, starting and "
             "ending with a letter or digit"

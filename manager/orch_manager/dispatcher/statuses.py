@@ -10,12 +10,12 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 
-from orch_manager.clock import ID_LENGTH
 from orch_manager.control_loops.scheduler.constraints import first_violated
 from orch_manager.state import task_states
 from orch_manager.store.store import Store
 from orch_manager.store.transaction import Transaction
 from orch_model import generic_resources
+from orch_model.ids import ID_LENGTH
 from orch_model.services import restart
 from orch_proto import defaults
 from orch_proto.dispatcher_pb2 import Replacement, StatusBatch, TaskStatusUpdate

@@ -19,7 +19,7 @@ from orch_manager.forwarding.leader import LeaderTracker
 from orch_manager.forwarding.methods import Method
 from orch_proto import defaults
 from orch_rpc.addresses import parse_address
-from orch_rpc.callers import caller_of
+from orch_rpc.authentication import caller_of
 from orch_rpc.errors import OutcomeUnknown, Unavailable
 from orch_rpc.tls import ManagerChannels
 from orch_rpc.tls_failures import never_connected

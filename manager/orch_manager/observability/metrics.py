@@ -20,6 +20,7 @@ from orch_manager.state import task_states
 from orch_manager.store.schema import SCHEMA
 from orch_manager.store.store import Store
 from orch_manager.store.tables import StoreReader
+from orch_model.enums import enum_word
 from orch_model.nodes import NODE_STATUSES, node_status
 from orch_model.services.job_completions import SlotState, count_slots
 from orch_model.services.modes import desired_tasks, is_job
@@ -105,7 +106,7 @@ class ManagerMetrics:
 
     def task_failed(self, task: Task) -> None:
         """Counts a failed task."""
-        reason = FailureReason.Name(task.status.reason).removeprefix("FAILURE_REASON_").lower()
+        reason = enum_word(FailureReason, task.status.reason)
         self.failures[task.service_id, reason] += 1
 
 
@@ -274,7 +275,7 @@ class StateCollector:
             )
             running.add_metric(named, alive)
             if service.update_status.state:
-                state = UpdateState.Name(service.update_status.state).removeprefix("UPDATE_STATE_").lower()
+                state = enum_word(UpdateState, service.update_status.state)
                 updating.add_metric([*named, state], 1)
         yield desired
         yield running

@@ -13,6 +13,7 @@ from orch_manager.store.changes import Event
 from orch_manager.store.schema import SCHEMA, StoreObject
 from orch_manager.store.store import Store
 from orch_manager.store.watch import Resync
+from orch_model.enums import enum_word
 from orch_model.event_history import EventHistory
 from orch_model.labels import is_listed
 from orch_model.nodes import node_availability, node_role, node_state
@@ -80,5 +81,5 @@ def _tracked_values(item: StoreObject) -> dict[str, str]:
     elif isinstance(item, Service):
         values = {"image": item.spec.task.container.image, "replicas": str(item.spec.mode.replicated.replicas)}
         if item.update_status.state:
-            values["updatestate"] = UpdateState.Name(item.update_status.state).removeprefix("UPDATE_STATE_").lower()
+            values["updatestate"] = enum_word(UpdateState, item.update_status.state)
     return values

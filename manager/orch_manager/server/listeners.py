@@ -22,7 +22,6 @@ from orch_support import loggers
 
 _log = loggers.get("manager")
 SOCKET_NAME: Final = "manager.sock"
-SOCKET_GROUP: Final = "orch"
 _STOP_GRACE_S: Final = 0.5
 #: Adds servicers to a server.
 AddServicers = Callable[[grpc.aio.Server], None]
@@ -91,7 +90,7 @@ class Listeners:
             credentials = joining_server_credentials(identity, ConnectionLimiter(address.for_joining.port).accepted)
             await servers.start_on_tls(self._joining, address.for_joining, credentials)
         # The socket comes last because its appearance signals that the manager is ready.
-        await servers.start_on_unix_socket(self._main, self._options.socket, group=SOCKET_GROUP)
+        await servers.start_on_unix_socket(self._main, self._options.socket, group=servers.SOCKET_GROUP)
         _log.info("manager.listening", socket=self._options.socket, address=address or "")
 
     async def stop(self) -> None:

@@ -16,8 +16,6 @@ Kind = type[StoreObject]
 AnyKind = type[Message]
 T = TypeVar("T", bound=StoreObject)
 
-#: The format version of snapshots and log entries. A manager rejects newer versions.
-SCHEMA_VERSION = 1
 #: The unique index of a kind, where it has one.
 NAME = "name"
 #: An object's keys in one index. There may be any number.

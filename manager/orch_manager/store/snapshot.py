@@ -7,8 +7,9 @@ from typing import BinaryIO
 from google.protobuf.message import DecodeError
 
 from orch_manager.store.errors import SnapshotUnreadable
-from orch_manager.store.schema import SCHEMA_VERSION, StoreObject, unwrap, wrap
+from orch_manager.store.schema import StoreObject, unwrap, wrap
 from orch_manager.store.tables import State
+from orch_model.compatibility import SCHEMA_VERSION
 from orch_proto.defaults import TRANSACTION_BYTES
 from orch_proto.objects_pb2 import Object, StoreSnapshotHeader
 

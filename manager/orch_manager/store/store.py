@@ -32,6 +32,7 @@ from orch_proto.defaults import (
 from orch_raft.engine import ConsensusEngine, StateMachine
 from orch_raft.errors import EngineStopped, NotLeader, ProposalError, ProposalOutcomeUnknown
 from orch_support import loggers
+from orch_support.clock import now_unix_ms
 
 _log = loggers.get("store")
 R = TypeVar("R")
@@ -42,10 +43,6 @@ MAX_WAITING_UPDATES = 10_000
 _BATCH_BUDGET_S = 0.01
 #: The delay between attempts to resolve a write with an unknown outcome.
 _SETTLE_RETRY_S = 0.1
-
-
-def _wall_clock_unix_ms() -> int:
-    return time.time_ns() // 1_000_000
 
 
 @dataclass(slots=True, eq=False)
@@ -97,7 +94,7 @@ class Store:
         self,
         make_engine: Callable[[StateMachine], ConsensusEngine],
         *,
-        clock_unix_ms: Callable[[], int] = _wall_clock_unix_ms,
+        clock_unix_ms: Callable[[], int] = now_unix_ms,
         verify: bool = False,
     ) -> None:
         self._clock_unix_ms = clock_unix_ms

@@ -11,7 +11,8 @@ from orch_raft.errors import SnapshotRefused
 from orch_raft.transport.client import GrpcTransport
 from orch_raft.transport.interface import Receiver
 from orch_raft.transport.wire import WireFormatError, decode, decode_meta
-from orch_rpc.callers import CallerKind, certificate_caller
+from orch_rpc.authentication import certificate_caller
+from orch_rpc.callers import CallerKind
 from orch_rpc.errors import FailedPrecondition, InvalidArgument, NotFound, PermissionDenied, Unavailable
 
 _CHUNK_TIMEOUT_S = defaults.RAFT_CHUNK_TIMEOUT_MS / 1000

@@ -11,7 +11,7 @@ from typing import Any, cast
 
 from orch_agent.errors import LinkRefused, TaskFailure
 from orch_agent.runtime import ContainerExit, ContainerRequest, ContainerView, Runtime
-from orch_agent.task.controller import TaskContext, TaskController, now_ms
+from orch_agent.task.controller import TaskContext, TaskController
 from orch_agent.task.dependencies import TaskDependencies
 from orch_agent.task.finished_jobs import FinishedJobs
 from orch_agent.task.health import HealthPlan
@@ -21,6 +21,7 @@ from orch_proto import objects_pb2 as objects
 from orch_proto import types_pb2 as types
 from orch_runtime.plan import OverlayRootfs
 from orch_runtime.protocol import ExecResult
+from orch_support.clock import now_unix_ms
 
 REQUEST = ContainerRequest({}, OverlayRootfs(("/l",), "/u", "/w"), None, None, None, init=False)
 
@@ -43,7 +44,7 @@ class ScriptedRuntime:
         if self.refuses:
             raise LinkRefused("start_failed", self.refuses)
         self.runs += 1
-        return ContainerView(container_id, 4711, now_ms(), None, warnings=self.warnings)
+        return ContainerView(container_id, 4711, now_unix_ms(), None, warnings=self.warnings)
 
     async def kill(self, _container_id: str, number: int) -> None:
         """Exits the container if the script lists the signal."""
@@ -63,7 +64,7 @@ class ScriptedRuntime:
     def end(self, code: int | None, *, oom_killed: bool = False) -> None:
         """Makes the container exit on its own."""
         assert self.controller is not None
-        self.controller.container_exited(ContainerExit(code, oom_killed, now_ms()))
+        self.controller.container_exited(ContainerExit(code, oom_killed, now_unix_ms()))
 
 
 @dataclass

@@ -12,12 +12,12 @@ import pytest
 from orch_agent.errors import TaskFailure
 from orch_agent.runtime import ContainerExit, ContainerView
 from orch_agent.task import controller, record
-from orch_agent.task.controller import now_ms
 from orch_agent.task.dependencies import TaskDependencies
 from orch_agent.task.health import HealthPlan
 from orch_agent.task.record import TaskRecords
 from orch_proto import objects_pb2 as objects
 from orch_proto import types_pb2 as types
+from orch_support.clock import now_unix_ms
 from unit.agent.scripted import ScriptedPreparer, ScriptedRuntime, make_harness, play
 
 
@@ -214,7 +214,7 @@ def test_running_container_is_adopted(tmp_path: Path) -> None:
 
     async def scenario() -> None:
         recorded = types.TaskStatus(state=types.TASK_STATE_RUNNING)
-        existing = ContainerView("t1", 4711, now_ms(), None)
+        existing = ContainerView("t1", 4711, now_unix_ms(), None)
         harness = make_harness(tmp_path, recorded=recorded, existing=existing)
         running_task = asyncio.create_task(harness.controller.run())
         for _ in range(50):
@@ -234,7 +234,9 @@ def test_exit_code_survives_agent_downtime(tmp_path: Path) -> None:
 
     async def scenario() -> None:
         recorded = types.TaskStatus(state=types.TASK_STATE_RUNNING)
-        existing = ContainerView("t1", 4711, now_ms(), ContainerExit(9, oom_killed=False, finished_at_unix_ms=now_ms()))
+        existing = ContainerView(
+            "t1", 4711, now_unix_ms(), ContainerExit(9, oom_killed=False, finished_at_unix_ms=now_unix_ms())
+        )
         harness = make_harness(tmp_path, recorded=recorded, existing=existing)
         await harness.controller.run()
         assert harness.states == ["FAILED"]
@@ -336,9 +338,9 @@ def test_requested_stop_during_agent_downtime_is_not_a_failure(tmp_path: Path) -
             await asyncio.sleep(0)
         running_task.cancel()
         await asyncio.wait({running_task})
-        end = ContainerExit(143, oom_killed=False, finished_at_unix_ms=now_ms())
+        end = ContainerExit(143, oom_killed=False, finished_at_unix_ms=now_unix_ms())
         restarted = make_harness(
-            tmp_path, record=TaskRecords(tmp_path).load()[0], existing=ContainerView("t1", 4711, now_ms(), end)
+            tmp_path, record=TaskRecords(tmp_path).load()[0], existing=ContainerView("t1", 4711, now_unix_ms(), end)
         )
         await restarted.controller.run()
         assert restarted.states == ["SHUTDOWN"]

@@ -10,13 +10,13 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from orch_agent.runtime import ContainerExit, ContainerView
-from orch_agent.task.controller import now_ms
 from orch_agent.task.record import TaskRecords
 from orch_agent.worker import offline_restarts, worker
 from orch_proto import defaults
 from orch_proto import dispatcher_pb2 as dispatcher
 from orch_proto import objects_pb2 as objects
 from orch_proto import types_pb2 as types
+from orch_support.clock import now_unix_ms
 from unit.agent.scripted import play
 from unit.agent.test_worker import Node, ScriptedNode, assigned, cancel_controllers, make_node, make_task
 
@@ -152,7 +152,9 @@ async def wait_for_replacement(node: Node, task_id: str) -> str:
 
 async def crash(node: Node, task_id: str) -> None:
     node.runtime.there.pop(task_id, None)
-    node.worker.controllers[task_id].container_exited(ContainerExit(1, oom_killed=False, finished_at_unix_ms=now_ms()))
+    node.worker.controllers[task_id].container_exited(
+        ContainerExit(1, oom_killed=False, finished_at_unix_ms=now_unix_ms())
+    )
     await node.until(task_id, FAILED)
 
 
@@ -243,7 +245,7 @@ def test_local_replacement_survives_an_agent_restart(tmp_path: Path) -> None:
             if taken:
                 cancel_controllers(node.worker)
             else:
-                node.worker.controllers[replacement_id].container_exited(ContainerExit(143, False, now_ms()))  # noqa: FBT003
+                node.worker.controllers[replacement_id].container_exited(ContainerExit(143, False, now_unix_ms()))  # noqa: FBT003
 
     there: dict[str, ContainerView] = {}
     replacement_id = ""

@@ -11,7 +11,7 @@ from typing import Any, cast
 from orch_agent.errors import LinkLost
 from orch_agent.network.sync import NetworkSync
 from orch_agent.runtime import ContainerRequest, ContainerView, Runtime
-from orch_agent.task.controller import TaskContext, now_ms
+from orch_agent.task.controller import TaskContext
 from orch_agent.task.dependencies import TaskDependencies, from_bytes, to_bytes
 from orch_agent.task.finished_jobs import FinishedJobs
 from orch_agent.task.preparation import TaskPreparer
@@ -21,6 +21,7 @@ from orch_agent.worker.worker import Worker
 from orch_proto import dispatcher_pb2 as dispatcher
 from orch_proto import objects_pb2 as objects
 from orch_proto import types_pb2 as types
+from orch_support.clock import now_unix_ms
 from unit.agent.scripted import ScriptedPreparer, play
 
 
@@ -43,7 +44,7 @@ class ScriptedNode:
     async def run(self, container_id: str, _request: ContainerRequest) -> ContainerView:
         """Starts a container, or waits for one that already exists."""
         self.requested.append(container_id)
-        self.there[container_id] = ContainerView(container_id, 4711, now_ms(), None)
+        self.there[container_id] = ContainerView(container_id, 4711, now_unix_ms(), None)
         return self.there[container_id]
 
     async def delete(self, container_id: str) -> None:
@@ -160,7 +161,7 @@ def test_early_assignments_lose_no_task(tmp_path: Path) -> None:
 
     async def scenario() -> None:
         write_record(tmp_path, make_task(), types.TASK_STATE_RUNNING)
-        runtime = ScriptedNode(there={"t1": ContainerView("t1", 4711, now_ms(), None)})
+        runtime = ScriptedNode(there={"t1": ContainerView("t1", 4711, now_unix_ms(), None)})
         async with asyncio.TaskGroup() as group:
             node = make_node(tmp_path, group, runtime)
             node.worker.apply_assignments(assigned(make_task(state=types.TASK_STATE_RUNNING), make_task("t2", slot=2)))
@@ -195,7 +196,7 @@ def test_adoption_is_retried_after_a_runtime_crash(tmp_path: Path) -> None:
 
     async def scenario() -> None:
         write_record(tmp_path, make_task(), types.TASK_STATE_RUNNING)
-        there = {name: ContainerView(name, 4711, now_ms(), None) for name in ("t1", "build-1")}
+        there = {name: ContainerView(name, 4711, now_unix_ms(), None) for name in ("t1", "build-1")}
         runtime = ScriptedNode(there=there, link_failures=1)
         async with asyncio.TaskGroup() as group:
             node = make_node(tmp_path, group, runtime)

@@ -38,6 +38,7 @@ def _global_start_first(web: Any) -> None:
     [
         (lambda web: web.task.container.ClearField("image"), "an image is required"),
         (lambda web: setattr(web.annotations, "name", "-x"), "is not a valid service name"),
+        (lambda web: setattr(web.annotations, "name", "web\n"), "is not a valid service name"),
         (lambda web: setattr(web.mode.replicated, "replicas", 10_001), "at most 10000"),
         (lambda web: setattr(web.mode.replicated_job, "total_completions", 10**9), "replicas: at most"),
         (lambda web: web.task.placement.constraints.append("zone == a"), "unknown key 'zone'"),

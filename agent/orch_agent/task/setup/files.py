@@ -15,6 +15,7 @@ from pathlib import Path, PurePosixPath
 from orch_agent.errors import TaskFailure
 from orch_agent.task.setup.templates import FileRenderer
 from orch_images.layers.merged import Attributes, LayerWriter, PathProblem
+from orch_model.services.container_settings import SECRETS_DIRECTORY
 from orch_model.templates.placeholders import NodeFacts, task_hostname
 from orch_network.dns.upstream import parse_resolv_conf
 from orch_proto import objects_pb2 as objects
@@ -122,7 +123,7 @@ def write_task_files(
         secret = secrets.get(reference.secret_id)
         if secret is None:
             raise _missing("secret", reference.secret_name)
-        target = _target(reference.file.path or reference.secret_name, "/run/secrets")
+        target = _target(reference.file.path or reference.secret_name, SECRETS_DIRECTORY)
         source = _write_data(directory / "secrets", reference.secret_id, reference.file, contents.render(secret))
         binds.append(BindFile(source, target, read_only=True))
     for use in task.spec.container.configs:

@@ -9,6 +9,7 @@ from orch_manager.control_loops.orchestrator.dependencies import start_waiting
 from orch_manager.control_loops.orchestrator.rolling_update import PAUSED, UNFINISHED
 from orch_manager.state import task_states
 from orch_manager.store.schema import copy_of
+from orch_model.enums import enum_word
 from orch_model.services.modes import is_job, is_standalone
 from orch_proto.control_pb2 import FieldChange
 from orch_proto.objects_pb2 import Service
@@ -77,7 +78,7 @@ def with_update_resumed(service: Service, now_ms: int) -> tuple[Service, FieldCh
     edited.update_status.CopyFrom(
         UpdateStatus(state=_RESUMED[state], started_at_unix_ms=now_ms, message="update resumed")
     )
-    old = UpdateState.Name(state).removeprefix("UPDATE_STATE_").lower()
+    old = enum_word(UpdateState, state)
     return edited, FieldChange(path="update", old_value=old, new_value="resumed")
 
 

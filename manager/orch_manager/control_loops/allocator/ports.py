@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Container, Iterator, Sequence
 
+from orch_model.enums import enum_word
 from orch_model.network.published_ports import ClusterPorts, host_port_of
 from orch_proto import defaults
 from orch_proto.types_pb2 import PortConfig, PortProtocol
@@ -11,7 +12,7 @@ from orch_proto.types_pb2 import PortConfig, PortProtocol
 
 def protocol_name(protocol: PortProtocol.ValueType) -> str:
     """Returns the display name of a protocol, such as "tcp"."""
-    return PortProtocol.Name(protocol).removeprefix("PORT_PROTOCOL_").lower() if protocol else "tcp"
+    return enum_word(PortProtocol, protocol) if protocol else "tcp"
 
 
 class PortAllocations:

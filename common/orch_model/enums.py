@@ -1,0 +1,18 @@
+"""The words that stand for the protocol's enum values in output, logs and metrics."""
+
+from __future__ import annotations
+
+import re
+from functools import cache
+from typing import Any
+
+
+@cache
+def enum_word(enum: Any, value: int) -> str:
+    """Returns a value's name in lower case and without its enum's prefix: ``running`` for ``TASK_STATE_RUNNING``.
+
+    Raises:
+        ValueError: the enum has no such value.
+    """
+    prefix = re.sub(r"(?<=.)(?=[A-Z])", "_", enum.DESCRIPTOR.name).upper()
+    return str(enum.Name(value)).removeprefix(f"{prefix}_").lower()

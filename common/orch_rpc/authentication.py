@@ -1,0 +1,126 @@
+"""Identifies the caller from its certificate, the Unix socket, or the metadata of a forwarded call."""
+
+from __future__ import annotations
+
+import json
+from dataclasses import replace
+from functools import lru_cache
+from typing import Any, Final
+from urllib.parse import unquote
+
+from orch_model.access.certificate_roles import CertificateRole
+from orch_rpc.callers import (
+    ACT_AS_KEY,
+    ANONYMOUS,
+    FORWARDED_CALLER_KEY,
+    LOCAL,
+    USER_ROLES,
+    Caller,
+    CallerKind,
+    UserRole,
+)
+from orch_rpc.certificates import facts
+from orch_rpc.errors import OrchError, PermissionDenied, Unauthenticated
+
+_MAX_FORWARDED_BYTES: Final = 1024
+_KNOWN_CERTIFICATES: Final = 1024  # cached to avoid parsing on every call
+_TLS_VERSION: Final = b"TLSv1.3"
+_NODE_KINDS: Final = {CertificateRole.MANAGER: CallerKind.MANAGER, CertificateRole.WORKER: CallerKind.WORKER}
+
+
+def caller_of(context: Any) -> Caller:
+    """Returns the original caller of a call, given its `grpc.aio.ServicerContext`.
+
+    Raises:
+        Unauthenticated: the connection has no valid identity.
+        PermissionDenied: the call was forwarded by a peer that is not a manager, or `act_as` is misused.
+    """
+    peer = peer_of(context)
+    metadata = context.invocation_metadata() or ()
+    if users := [value for key, value in metadata if key == ACT_AS_KEY]:
+        peer = _acting_user(users, peer)
+    forwarded = [value for key, value in metadata if key == FORWARDED_CALLER_KEY]
+    if not forwarded:
+        return peer
+    if peer.kind is not CallerKind.MANAGER:
+        raise PermissionDenied("cannot accept the call", f"only managers may forward calls, and {peer} is not one")
+    return _parse_caller(forwarded, peer)
+
+
+def _acting_user(values: list[bytes], peer: Caller) -> Caller:
+    what = "cannot act as another user"
+    if peer.kind is not CallerKind.LOCAL:
+        raise PermissionDenied(what, f"{peer} is not connected to the manager's Unix socket")
+    user = _parse_caller(values, peer)
+    if user.kind is not CallerKind.USER or not user.id or (user.stack_prefix and user.user_role is UserRole.ADMIN):
+        raise PermissionDenied(what, "the user needs a name and a role, and an admin cannot have a stack prefix")
+    return replace(user, address=user.address or peer.address)
+
+
+def peer_of(context: Any) -> Caller:
+    """Returns who is at the other end of the connection, ignoring any forwarded caller.
+
+    Raises:
+        Unauthenticated: the connection has no valid identity.
+    """
+    scheme, _, address = context.peer().partition(":")
+    return replace(_identity_of(context), address=scheme if scheme == "unix" else unquote(address))
+
+
+def _identity_of(context: Any) -> Caller:
+    what = "cannot accept the call"
+    if context.peer().startswith("unix:"):
+        return LOCAL
+    connection = context.auth_context()
+    if connection.get("transport_security_type") != [b"ssl"]:
+        raise Unauthenticated(what, "the connection is not encrypted", "connect to a manager's TLS port")
+    if connection.get("ssl_tls_version") != [_TLS_VERSION]:
+        raise Unauthenticated(what, "the connection does not use TLS 1.3", "use a client that supports it")
+    presented = connection.get("x509_pem_cert")
+    return certificate_caller(bytes(presented[0])) if presented else ANONYMOUS
+
+
+@lru_cache(maxsize=_KNOWN_CERTIFICATES)
+def certificate_caller(certificate_pem: bytes) -> Caller:
+    """Returns the holder of a certificate that the handshake has already verified.
+
+    Raises:
+        Unauthenticated: the certificate belongs to neither a node nor a user.
+    """
+    try:
+        found = facts(certificate_pem)
+    except OrchError as error:
+        raise Unauthenticated("cannot accept the call", f"the caller's certificate is invalid: {error.why}") from error
+    subject = found.subject
+    return Caller(
+        kind=_NODE_KINDS.get(subject.role, CallerKind.USER),
+        id=subject.name,
+        cluster_id=subject.cluster_id,
+        user_role=USER_ROLES.get(subject.role),
+        stack_prefix=subject.stack_prefix,
+        not_after_unix_ms=found.not_after_unix_ms,
+    )
+
+
+def _parse_caller(values: list[bytes], manager: Caller) -> Caller:
+    """Parses the caller from the metadata of a forwarded call."""
+    refused = PermissionDenied("cannot accept the call", f"{manager} forwarded a call with invalid caller metadata")
+    if len(values) != 1 or len(values[0]) > _MAX_FORWARDED_BYTES:
+        raise refused
+    try:
+        read = json.loads(values[0])
+        role = read["role"]
+        caller = Caller(
+            kind=CallerKind(read["kind"]),
+            id=str(read["id"]),
+            cluster_id=str(read["cluster"]),
+            user_role=UserRole(role) if role else None,
+            stack_prefix=str(read["prefix"]),
+            not_after_unix_ms=int(read["not_after"]),
+            address=str(read["address"]),
+        )
+    except (ValueError, KeyError, TypeError) as error:
+        raise refused from error
+    if (caller.kind is CallerKind.USER) != (caller.user_role is not None):
+        raise refused
+    return replace(caller, forwarded_by=manager.id)

@@ -1,0 +1,8 @@
+"""The wall clock, in the unit of stored timestamps."""
+
+import time
+
+
+def now_unix_ms() -> int:
+    """Returns the milliseconds since the epoch."""
+    return time.time_ns() // 1_000_000
