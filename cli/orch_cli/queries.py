@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import re
 import sys
 from collections.abc import Awaitable, Callable, Collection, Sequence
+from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Final
 
 from google.protobuf.message import Message
@@ -16,10 +18,12 @@ from orch_proto.objects_pb2 import Node, Object
 from orch_proto.types_pb2 import OBJECT_KIND_NODE, ObjectKind
 from orch_rpc.errors import OrchError
 from orch_support.text import did_you_mean
+from orch_support.units import parse_duration_ms
 
 if TYPE_CHECKING:
     from orch_proto.control_pb2_grpc import ControlAsyncStub
 
+_TIME = re.compile(r"\d{4}-\d\d-\d\d(?:T\d\d:\d\d(?::\d\d(?:\.\d+)?)?(?:Z|[+-]\d\d:?\d\d)?)?")
 #: Longer than the manager's own timeouts, so that its error arrives before the client gives up.
 CALL_TIMEOUT_S: Final = defaults.RPC_TIMEOUT_MS / 1000 + 5
 
@@ -97,6 +101,28 @@ def parse_pairs(values: Sequence[str], what: str) -> dict[str, str]:
             raise UsageError(f"invalid {what} {text!r}", "the name is missing", "use NAME=VALUE")
         result[name] = value
     return result
+
+
+def parse_time_ms(text: str, now_ms: int) -> int:
+    """Parses RFC 3339, Unix seconds or a duration before now into Unix milliseconds. An empty string gives 0.
+
+    Raises:
+        UsageError: the text is in none of these formats.
+    """
+    if not text:
+        return 0
+    if re.fullmatch(r"\d+(\.\d+)?", text):
+        return int(float(text) * 1000)
+    if _TIME.fullmatch(text):
+        try:
+            parsed = datetime.fromisoformat(text)
+        except ValueError as error:
+            raise UsageError(f"invalid time {text!r}", str(error), "use 2026-01-31T12:00:00Z, or 10m") from error
+        return int((parsed if parsed.tzinfo else parsed.replace(tzinfo=UTC)).timestamp() * 1000)
+    try:
+        return now_ms - parse_duration_ms(text)
+    except ValueError as error:
+        raise UsageError(f"invalid time {text!r}", str(error), "use 2026-01-31T12:00:00Z, or 10m") from error
 
 
 async def for_each(references: Sequence[str], work: Callable[[str], Awaitable[None]]) -> int:

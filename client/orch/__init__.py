@@ -20,6 +20,8 @@ from orch._secrets_configs import Configs, Secrets
 from orch._services import Services
 from orch._stacks import Stacks
 from orch._tasks.handle import Tasks
+from orch._tasks.process import ExecResult, Process
+from orch._tasks.stats import StatsSample
 from orch._volumes import Volumes
 from orch_rpc.errors import (
     AlreadyExists,
@@ -48,6 +50,7 @@ __all__ = [
     "Context",
     "ContextStore",
     "Daemon",
+    "ExecResult",
     "FailedPrecondition",
     "Images",
     "Internal",
@@ -65,10 +68,12 @@ __all__ = [
     "OutcomeUnknown",
     "PermissionDenied",
     "Principal",
+    "Process",
     "ResourceExhausted",
     "Secrets",
     "Services",
     "Stacks",
+    "StatsSample",
     "Tasks",
     "Unauthenticated",
     "Unavailable",

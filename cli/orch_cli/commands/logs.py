@@ -5,22 +5,18 @@ from __future__ import annotations
 import argparse
 import codecs
 import os
-import re
 import sys
 import time
-from datetime import UTC, datetime
+from contextlib import aclosing
 from typing import BinaryIO, Final
 
-from orch._connection.reconnect import read_logs
-from orch_cli.connection import calling, connection_of, control
+from orch_cli.connection import connect
 from orch_cli.errors import EXIT_OK, UsageError
 from orch_cli.handler import CommandHandler
 from orch_cli.output.escaping import escape, escape_except_colours, escape_line
-from orch_proto.control_pb2 import LogsRequest
-from orch_proto.node_pb2 import LogLine, LogsOptions
-from orch_support.units import parse_duration_ms
+from orch_cli.queries import parse_time_ms
+from orch_proto.node_pb2 import LogLine
 
-_TIME = re.compile(r"\d{4}-\d\d-\d\d(?:T\d\d:\d\d(?::\d\d(?:\.\d+)?)?(?:Z|[+-]\d\d:?\d\d)?)?")
 _COLOURS = (36, 33, 32, 35, 34, 96, 93, 92, 95, 94)
 
 
@@ -39,28 +35,6 @@ def _configure(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--raw", action="store_true", help="print the exact bytes, without a prefix")
     parser.add_argument("--no-task-ids", action="store_true", help="omit task IDs from the prefix")
     parser.add_argument("--no-trunc", action="store_true", help="show IDs in full")
-
-
-def parse_time_ms(text: str, now_ms: int) -> int:
-    """Parses RFC 3339, Unix seconds or a duration before now into Unix milliseconds. An empty string gives 0.
-
-    Raises:
-        UsageError: the text is in none of these formats.
-    """
-    if not text:
-        return 0
-    if re.fullmatch(r"\d+(\.\d+)?", text):
-        return int(float(text) * 1000)
-    if _TIME.fullmatch(text):
-        try:
-            parsed = datetime.fromisoformat(text)
-        except ValueError as error:
-            raise UsageError(f"invalid time {text!r}", str(error), "use 2026-01-31T12:00:00Z, or 10m") from error
-        return int((parsed if parsed.tzinfo else parsed.replace(tzinfo=UTC)).timestamp() * 1000)
-    try:
-        return now_ms - parse_duration_ms(text)
-    except ValueError as error:
-        raise UsageError(f"invalid time {text!r}", str(error), "use 2026-01-31T12:00:00Z, or 10m") from error
 
 
 def parse_tail(text: str) -> int:
@@ -85,20 +59,23 @@ async def _run(arguments: argparse.Namespace) -> int:
     now_ms = time.time_ns() // 1_000_000
     tail = parse_tail(arguments.tail)
     since, until = parse_time_ms(arguments.since, now_ms), parse_time_ms(arguments.until, now_ms)
-
-    options = LogsOptions(
-        follow=arguments.follow, since_unix_ms=since, until_unix_ms=until, tail_lines=tail, stdout=True, stderr=True
-    )
-    request = LogsRequest(targets=arguments.targets, stack=arguments.stack, options=options)
     out, err = (LineWriter(stream.buffer, arguments, colour=stream.isatty()) for stream in (sys.stdout, sys.stderr))
     # On a terminal, or with 2>&1, a line of one stream can interrupt a line of the other.
     if _is_same_file(sys.stdout.buffer, sys.stderr.buffer):
         err = out
     try:
-        async with control(arguments.host) as stub:
-            with calling("read the logs"):
-                async for response in read_logs(connection_of(stub), request):
-                    for line in response.lines:
+        async with connect(arguments) as cluster:
+            batches = cluster.tasks.log_batches(
+                *arguments.targets,
+                stack=arguments.stack,
+                follow=arguments.follow,
+                tail=tail,
+                since_unix_ms=since,
+                until_unix_ms=until,
+            )
+            async with aclosing(batches):
+                async for batch in batches:
+                    for line in batch:
                         (out if line.stream == "stdout" else err).write(line)
                     sys.stdout.flush()
                     sys.stderr.flush()

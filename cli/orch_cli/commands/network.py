@@ -10,7 +10,6 @@ from ipaddress import IPv4Network, IPv6Network
 from typing import Final
 
 from orch_cli.commands.inspect import run_inspect
-from orch_cli.commands.logs import parse_time_ms
 from orch_cli.commands.objects import remove
 from orch_cli.connection import calling, control
 from orch_cli.errors import EXIT_OK, UsageError
@@ -19,7 +18,7 @@ from orch_cli.lookups import refuse_predefined
 from orch_cli.output.inspection import add_inspect_options
 from orch_cli.output.listing import Listing, add_list_options, natural_key, print_listing, short_id
 from orch_cli.output.units import format_time
-from orch_cli.queries import CALL_TIMEOUT_S, fetch, note, parse_filters, parse_pairs, unwrap
+from orch_cli.queries import CALL_TIMEOUT_S, fetch, note, parse_filters, parse_pairs, parse_time_ms, unwrap
 from orch_model.network.features import ENCRYPTED_OPTION, MTU_OPTION
 from orch_model.network.pruning import unused_networks
 from orch_proto import defaults

@@ -12,7 +12,6 @@ from typing import Any, Final
 from orch._connection.reconnect import resuming
 from orch_cli.commands.audit import show_audit_log
 from orch_cli.commands.image.manage import image_rows, prune_nodes
-from orch_cli.commands.logs import parse_time_ms
 from orch_cli.connection import calling, connection_of, control, daemon
 from orch_cli.errors import EXIT_OK, CliError, UsageError
 from orch_cli.handler import CommandHandler
@@ -21,7 +20,7 @@ from orch_cli.output.inspection import chosen_template
 from orch_cli.output.listing import Listing, add_list_options, natural_key, print_listing
 from orch_cli.output.objects import to_json
 from orch_cli.output.units import format_size, format_time
-from orch_cli.queries import kind_name, parse_filters
+from orch_cli.queries import kind_name, parse_filters, parse_time_ms
 from orch_proto.control_pb2 import EventsRequest
 from orch_proto.daemon_pb2 import NodeInfoRequest
 from orch_proto.node_pb2 import DiskUsageCall, ImageListCall, ImagePruneCall, NodeCall

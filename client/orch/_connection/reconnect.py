@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncGenerator, Awaitable, Callable
 from contextlib import aclosing
 from typing import Any, Final, TypeVar
 
@@ -12,15 +12,11 @@ from orch._connection.connection import Connection
 from orch._connection.failover import probe_request
 from orch._connection.notices import Notice
 from orch_proto import defaults
-from orch_proto.control_pb2 import LogsRequest
-from orch_proto.node_pb2 import LogLine, LogLines
 from orch_rpc.errors import OrchError, OutcomeUnknown, Unavailable, rpc_errors
 
 RECONNECT_S: Final = defaults.CLIENT_RECONNECT_MS / 1000
 _FIRST_PAUSE_S: Final = 0.05
 _LAST_PAUSE_S: Final = 1.0
-#: Resumed logs start this long before the newest line seen, because the clocks of nodes differ.
-_LOG_OVERLAP_MS: Final = 60_000
 T = TypeVar("T")
 
 
@@ -118,59 +114,3 @@ async def resuming(
                 connection.on_notice(Notice(gap_warning))
         else:
             return
-
-
-class LogCursor:
-    """Remembers which log lines were shown, so that a reopened stream neither repeats nor skips any.
-
-    Args:
-        request: the original request.
-        now_unix_ms: when it was made.
-    """
-
-    def __init__(self, request: LogsRequest, now_unix_ms: int) -> None:
-        self._request = request
-        # Lines that --tail left out must not appear later.
-        self._floor_ms = max(request.options.since_unix_ms, now_unix_ms if request.options.tail_lines >= 0 else 0)
-        self._is_first = True
-        # By task and stream: the last timestamp, and the number of lines that have it.
-        self._shown: dict[tuple[str, str], tuple[int, int]] = {}
-        self._to_skip: dict[tuple[str, str], tuple[int, int]] = {}
-
-    def next_request(self) -> LogsRequest:
-        """Returns the original request first, then requests that overlap with what was shown."""
-        if self._is_first:
-            self._is_first = False
-            return self._request
-        self._to_skip = dict(self._shown)
-        newest_ms = max((at_ns for at_ns, _ in self._shown.values()), default=0) // 1_000_000
-        request = LogsRequest()
-        request.CopyFrom(self._request)
-        request.options.tail_lines = -1
-        request.options.since_unix_ms = max(self._floor_ms, newest_ms - _LOG_OVERLAP_MS)
-        return request
-
-    def advance(self, line: LogLine) -> bool:
-        """Records a line. Returns False if it was shown before."""
-        if not line.task_id:
-            return True
-        key, at_ns = (line.task_id, line.stream), line.timestamp_unix_ns
-        if key in self._to_skip:
-            last_ns, count = self._to_skip.pop(key)
-            if at_ns < last_ns or (at_ns == last_ns and count):
-                self._to_skip[key] = last_ns, count - (at_ns == last_ns)
-                return False
-        last_ns, count = self._shown.get(key, (0, 0))
-        self._shown[key] = at_ns, count + 1 if at_ns == last_ns else 1
-        return True
-
-
-async def read_logs(connection: Connection, request: LogsRequest) -> AsyncIterator[LogLines]:
-    """Yields the responses to ``request``. After an outage, followed logs resume where they left off."""
-    if not request.options.follow:
-        async for batch in connection.control.Logs(request):
-            yield batch
-        return
-    cursor = LogCursor(request, time.time_ns() // 1_000_000)
-    async for batch in resuming(connection, lambda: connection.control.Logs(cursor.next_request()), "read the logs"):
-        yield LogLines(lines=[line for line in batch.lines if cursor.advance(line)])

@@ -2,11 +2,285 @@
 
 from __future__ import annotations
 
+from collections.abc import AsyncGenerator, AsyncIterable, Mapping, Sequence
+from contextlib import aclosing
+
+from orch._node_stream import NodeStream, task_stream
 from orch._objects import Objects
+from orch._tasks.logs import read_logs
+from orch._tasks.process import MAX_OUTPUT_BYTES, ExecResult, Process
+from orch._tasks.stats import StatsSample, follow_stats, read_stats
+from orch_proto import node_pb2 as calls
+from orch_proto.control_pb2 import ExecStart, LogsRequest
+from orch_proto.node_pb2 import ContainerProcess, FileChange, LogLine, PathStat, RelayCall, RelayResult, TaskStats
 from orch_proto.objects_pb2 import Task
+from orch_rpc.errors import InvalidArgument
 
 
 class Tasks(Objects[Task]):
-    """Tasks: the containers of services."""
+    """Tasks: the containers of services, and the runs of standalone containers.
+
+    A `target` is a task's name (``shop_web.2``) or ID, or a service or standalone container. A service stands for its
+    running task with the lowest slot, but `pause`, `unpause`, `kill`, `stop` and `copy_to` refuse one that runs
+    several. Methods raise `NotFound` for an unknown target, and `FailedPrecondition` if it is not running.
+    """
 
     _type = Task
+
+    async def logs(
+        self,
+        *targets: str,
+        stack: str = "",
+        follow: bool = False,
+        tail: int | None = None,
+        since_unix_ms: int = 0,
+        until_unix_ms: int = 0,
+    ) -> AsyncGenerator[LogLine]:
+        """Yields the output of tasks from all nodes, in approximate time order.
+
+        The bytes ``line`` include the newline, and a long line arrives in parts. ``stream`` is ``stdout``, ``stderr``,
+        or ``orch`` for a remark, such as that a node is unreachable. Use `contextlib.aclosing` to stop early.
+
+        Args:
+            *targets: services, which stand for all their tasks, or tasks. They need not be running.
+            stack: selects all services of a stack instead.
+            follow: wait for more lines, including those of later tasks. After a manager fails, it resumes without
+                repeating or skipping lines.
+            tail: start with this many of the latest lines of each task. None means all.
+            since_unix_ms: skip the lines before this time.
+            until_unix_ms: skip the lines from this time on, and stop following then. 0 means no limit.
+
+        Raises:
+            NotFound: a target does not exist.
+        """
+        batches = self.log_batches(
+            *targets, stack=stack, follow=follow, tail=tail, since_unix_ms=since_unix_ms, until_unix_ms=until_unix_ms
+        )
+        async with aclosing(batches):
+            async for batch in batches:
+                for line in batch:
+                    yield line
+
+    def log_batches(
+        self,
+        *targets: str,
+        stack: str = "",
+        follow: bool = False,
+        tail: int | None = None,
+        since_unix_ms: int = 0,
+        until_unix_ms: int = 0,
+        stdout: bool = True,
+        stderr: bool = True,
+        reconnect: bool = True,
+    ) -> AsyncGenerator[list[LogLine]]:
+        """Works like `logs`, but yields the lines that arrive together, which is faster for large logs.
+
+        `stdout` and `stderr` select the streams. Without `reconnect`, following raises `Unavailable` instead of
+        waiting for a manager.
+        """
+        options = calls.LogsOptions(
+            follow=follow,
+            tail_lines=-1 if tail is None else tail,
+            since_unix_ms=since_unix_ms,
+            until_unix_ms=until_unix_ms,
+            stdout=stdout,
+            stderr=stderr,
+        )
+        request = LogsRequest(targets=targets, stack=stack, options=options)
+        return read_logs(self._connection, request, reconnect=reconnect)
+
+    async def exec(
+        self,
+        target: str,
+        command: Sequence[str],
+        *,
+        input: bytes = b"",  # noqa: A002 -- as in subprocess.run
+        env: Mapping[str, str] | None = None,
+        user: str = "",
+        working_dir: str = "",
+        max_output_bytes: int = MAX_OUTPUT_BYTES,
+    ) -> ExecResult:
+        """Runs a command in a task, and returns its exit code and output. A failing command raises no error.
+
+        `input` is its standard input, and the other arguments are as in `spawn`. Cancelling the call kills the command.
+
+        Raises:
+            ResourceExhausted: the output exceeds `max_output_bytes` (16 MiB by default). The command is killed.
+        """
+        async with self.spawn(target, command, env=env, user=user, working_dir=working_dir, stdin=bool(input)) as child:
+            return await child.communicate(input, max_output_bytes=max_output_bytes)
+
+    def spawn(
+        self,
+        target: str,
+        command: Sequence[str],
+        *,
+        env: Mapping[str, str] | None = None,
+        user: str = "",
+        working_dir: str = "",
+        stdin: bool = False,
+        tty: bool = False,
+        size: tuple[int, int] = (0, 0),
+        outlives_caller: bool = False,
+        exec_id: str = "",
+    ) -> Process:
+        """Runs a command in a task for the duration of an ``async with`` block, with streaming input and output.
+
+        Args:
+            target: where to run it.
+            command: the program and its arguments. No shell interprets them.
+            env: variables in addition to the container's.
+            user: ``USER[:GROUP]``, by default the container's.
+            working_dir: an absolute path, by default the container's.
+            stdin: keep standard input open for `Process.write`.
+            tty: give it a terminal.
+            size: the terminal's rows and columns.
+            outlives_caller: do not kill it when the block ends or the connection breaks.
+            exec_id: identifies the command in events. By default the node chooses an ID.
+
+        Raises:
+            InvalidArgument: `command` is a string.
+        """
+        action = f"run a command in {target}"
+        if isinstance(command, str):
+            raise InvalidArgument(f"cannot {action}", "the command is a string", 'pass a list, such as ["ls", "-l"]')
+        call = calls.ExecCall(
+            command=command,
+            env=[f"{name}={value}" for name, value in (env or {}).items()],
+            user=user,
+            working_dir=working_dir,
+            interactive=stdin,
+            tty=tty,
+            rows=size[0],
+            columns=size[1],
+            outlives_caller=outlives_caller,
+            exec_id=exec_id,
+        )
+        stream = task_stream(self._connection, ExecStart(target=target, call=call), action)
+        return Process(stream, has_terminal=tty, has_stdin=stdin)
+
+    def attach(self, target: str, *, stdin: bool = False, size: tuple[int, int] = (0, 0)) -> Process:
+        """Connects to the main process of a task for the duration of an ``async with`` block. It shows only new output.
+
+        Args:
+            target: the task. A standalone container may be attached to before it starts.
+            stdin: also connect to standard input, if the task keeps it open.
+            size: resizes the task's terminal to these rows and columns, unless they are zero.
+        """
+        call = RelayCall(attach=calls.AttachCall(rows=size[0], columns=size[1], no_stdin=not stdin))
+        return Process(self._stream(target, call, "attach to"))
+
+    async def copy_from(
+        self, target: str, path: str, *, follow_link: bool = False, contents_only: bool = False
+    ) -> AsyncGenerator[bytes]:
+        """Yields a tar archive of a file or directory in chunks. It comes from the node: do not trust its names.
+
+        Args:
+            target: the task.
+            path: the path in the container. The names in the archive start with its last component.
+            follow_link: if the path is a symbolic link, copy its target.
+            contents_only: start the names with ``.`` instead.
+        """
+        call = RelayCall(copy_out=calls.CopyOutCall(path=path, follow_link=follow_link, contents_only=contents_only))
+        async with self._stream(target, call, "copy from") as stream:
+            async for output in stream:
+                if data := output.data:
+                    yield data
+
+    async def copy_to(
+        self,
+        target: str,
+        path: str,
+        archive: bytes | AsyncIterable[bytes],
+        *,
+        keep_owners: bool = False,
+        source_name: str = "",
+        source_is_directory: bool = False,
+        contents_only: bool = False,
+    ) -> None:
+        """Extracts a tar archive in a task. If reading `archive` fails, the copy is cancelled with that exception.
+
+        Args:
+            target: the task.
+            path: an existing directory in the container, unless `source_name` is given.
+            archive: the archive, whole or in chunks.
+            keep_owners: keep the archive's owners. Otherwise root owns the files.
+            source_name: the one file or directory that the archive holds. `path` then follows the rules of
+                ``docker cp``, so it may also be a file to replace or a new name.
+            source_is_directory: whether `source_name` is a directory.
+            contents_only: copy that directory's contents without the directory itself.
+        """
+        copy = calls.CopyInCall(
+            path=path,
+            keep_owners=keep_owners,
+            source_name=source_name,
+            source_is_directory=source_is_directory,
+            contents_only=contents_only,
+        )
+        async with self._stream(target, RelayCall(copy_in=copy), "copy to") as stream:
+            stream.upload(archive)
+            await stream.result()
+
+    async def stat_path(self, target: str, path: str) -> PathStat:
+        """Returns the size, mode and modification time of a path in a task. Raises `NotFound` if it is missing."""
+        call = RelayCall(path_stat=calls.PathStatCall(path=path))
+        return (await self._call(target, call, "inspect a path in")).path_stat
+
+    async def changes(self, target: str) -> list[FileChange]:
+        """Returns the paths in a task that differ from its image."""
+        return list((await self._call(target, RelayCall(changes=calls.ChangesCall()), "list the changes of")).changes)
+
+    async def top(self, target: str) -> list[ContainerProcess]:
+        """Returns the processes of a task."""
+        call = RelayCall(processes=calls.ProcessesCall())
+        return list((await self._call(target, call, "list the processes of")).processes)
+
+    async def stats(self, task: Task) -> TaskStats | None:
+        """Returns a task's resource counters, which are up to a second old, or None if it is not running."""
+        return await read_stats(self._connection, task)
+
+    def follow_stats(self, *, stack: str = "") -> AsyncGenerator[StatsSample]:
+        """Yields the resource usage of all tasks, or those of a stack, about once per second.
+
+        A node that fails causes a notice. If a manager fails, it reconnects.
+        """
+        return follow_stats(self._connection, self, stack)
+
+    async def pause(self, target: str) -> None:
+        """Freezes all processes of a task."""
+        await self._call(target, RelayCall(pause=calls.PauseCall(paused=True)), "pause")
+
+    async def unpause(self, target: str) -> None:
+        """Resumes a paused task."""
+        await self._call(target, RelayCall(pause=calls.PauseCall(paused=False)), "unpause")
+
+    async def kill(self, target: str, signal: str | int = "KILL") -> int | None:
+        """Sends a signal, by name or number, to the main process. The restart policy applies if it exits.
+
+        Returns:
+            The exit code after SIGKILL. For other signals, it returns None without waiting.
+        """
+        result = await self._call(target, RelayCall(kill=calls.KillCall(signal=str(signal))), "kill")
+        return result.exit_code if result.HasField("exit_code") else None
+
+    async def stop(self, target: str, *, signal: str | int = "", grace_ms: int | None = None) -> None:
+        """Runs the ``pre_stop`` hooks, signals the main process and waits for its exit. The restart policy applies.
+
+        Args:
+            target: the task.
+            signal: replaces the container's stop signal.
+            grace_ms: replaces the container's time between that signal and SIGKILL.
+        """
+        call = RelayCall(kill=calls.KillCall(signal=str(signal), stop=True, grace_ms=grace_ms))
+        await self._call(target, call, "stop")
+
+    async def remove_container(self, task_id: str) -> None:
+        """Hides an exited task from Docker's list of containers. It stays in its service's history."""
+        await self._remove(task_id, container_only=True)
+
+    def _stream(self, target: str, call: RelayCall, verb: str) -> NodeStream:
+        return task_stream(self._connection, ExecStart(target=target, task_call=call), f"{verb} {target}")
+
+    async def _call(self, target: str, call: RelayCall, verb: str) -> RelayResult:
+        async with self._stream(target, call, verb) as stream:
+            return await stream.result()

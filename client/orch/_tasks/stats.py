@@ -1,0 +1,73 @@
+"""Samples the resource usage of tasks."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncGenerator
+from dataclasses import dataclass
+from functools import partial
+from typing import Final
+
+from orch._connection.connection import Connection
+from orch._connection.notices import Notice
+from orch._connection.reconnect import retrying
+from orch._node_calls import ask_nodes, call_nodes
+from orch._nodes import Nodes
+from orch._objects import Objects
+from orch_docker.container_state import is_running
+from orch_proto.node_pb2 import NodeCall, TaskStats, TaskStatsCall
+from orch_proto.objects_pb2 import Node, Task
+
+#: Slightly longer than the time for which nodes cache a sample.
+_INTERVAL_S: Final = 1.1
+_ACTION: Final = "read the resource usage of tasks"
+
+
+@dataclass(frozen=True)
+class StatsSample:
+    """The resource usage of tasks at two times. The difference between the counters gives rates, such as CPU load."""
+
+    #: The tasks, abridged as by ``brief``. Those that are not running have no counters.
+    tasks: list[Task]
+    #: The nodes by ID.
+    nodes: dict[str, Node]
+    #: The counters of the sample before, by task ID.
+    previous: dict[str, TaskStats]
+    #: The latest counters by task ID.
+    current: dict[str, TaskStats]
+
+
+async def read_stats(connection: Connection, task: Task) -> TaskStats | None:
+    """Returns the counters of one task, or None if it is not running."""
+    ask = partial(call_nodes, connection, NodeCall(task_stats=TaskStatsCall(task_ids=[task.id])), _ACTION, task.node_id)
+    found = (await ask())[0].result.task_stats.stats
+    if not found and is_running(task):
+        await asyncio.sleep(_INTERVAL_S)  # the node's cached sample may be older than the container
+        found = (await ask())[0].result.task_stats.stats
+    return found[0] if found else None
+
+
+async def follow_stats(connection: Connection, tasks: Objects[Task], stack: str) -> AsyncGenerator[StatsSample]:
+    """Yields samples of all nodes, also after an outage."""
+
+    async def sample() -> StatsSample:
+        current = await _read_all(connection)
+        listed = await (tasks.list(brief=True, stack=stack) if stack else tasks.list(brief=True))
+        return StatsSample(listed, {node.id: node for node in await Nodes(connection).list()}, previous, current)
+
+    previous = await _read_all(connection)
+    while True:
+        await asyncio.sleep(_INTERVAL_S)
+        latest = await retrying(connection, sample, _ACTION)
+        yield latest
+        previous = latest.current
+
+
+async def _read_all(connection: Connection) -> dict[str, TaskStats]:
+    found = {}
+    for response in await ask_nodes(connection, NodeCall(task_stats=TaskStatsCall()), _ACTION):
+        if response.result.HasField("error"):
+            what = f"cannot read statistics from node {response.node_hostname}"
+            connection.on_notice(Notice(what, response.result.error.message))
+        found.update({stats.task_id: stats for stats in response.result.task_stats.stats})
+    return found
