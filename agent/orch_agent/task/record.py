@@ -26,7 +26,7 @@ from orch_support.loggers import report_damage
 log = loggers.get("worker")
 _TASK_FILE = "task.pb"
 _STATUS_FILE = "status.pb"
-_DEPENDENCIES_FILE = "needs.pb"
+_DEPENDENCIES_FILE = "dependencies.pb"
 _ACKNOWLEDGED_FILE = "told"
 
 

@@ -66,7 +66,7 @@ class CacheMounts:
             name = self._create_and_lock(spec, directory, exit_stack, stop)
             data = directory / name
             # If two builds race, the first to take this lock fills a temporary directory and renames it.
-            with files.locked(directory / "making.lock"):
+            with files.locked(directory / "create.lock"):
                 if not data.exists():
                     temporary = directory / f".{name}"
                     files.remove_tree(temporary)
