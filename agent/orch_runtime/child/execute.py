@@ -6,12 +6,19 @@ import errno
 import os
 import signal
 import stat
+from ctypes import c_char_p, c_int, c_void_p
 
-from orch_kernel import KernelError, mounts
+from orch_kernel import KernelError, calls, mounts
 from orch_kernel import process as kernel
 from orch_runtime.errors import CANNOT_EXECUTE, NOT_FOUND, SetupFailed
 
 DEFAULT_PATH = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
+#: The signals that the supervisor ignores, because Python or its parent set them so.
+_IGNORED_SIGNALS = [int(number) for number in signal.valid_signals() if signal.getsignal(number) == signal.SIG_IGN]
+_NO_SIGNALS = bytes(128)  # an empty sigset_t
+
+_set_handler = calls.function("signal", c_int, c_void_p, result=c_void_p)
+_set_mask = calls.function("sigprocmask", c_int, c_char_p, c_void_p)
 
 
 def environment(entries: list[str], home: str) -> dict[str, str]:
@@ -96,13 +103,10 @@ def reset_signals() -> None:
 
     Python ignores some, and ignored or blocked signals stay that way across execve.
     """
-    for number in range(1, signal.NSIG):
-        if number not in (9, 19, 32, 33) and signal.getsignal(number) != signal.SIG_DFL:
-            try:
-                signal.signal(number, signal.SIG_DFL)
-            except (OSError, ValueError):
-                continue
-    signal.pthread_sigmask(signal.SIG_SETMASK, ())
+    # The functions of the `signal` module convert their results to enums, which takes 0.3 ms in a forked child.
+    for number in (signal.SIGINT, *_IGNORED_SIGNALS):
+        _set_handler(number, None)
+    _set_mask(signal.SIG_SETMASK, _NO_SIGNALS, None)
 
 
 def execute(args: list[str], env: dict[str, str]) -> None:
