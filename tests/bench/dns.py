@@ -18,7 +18,8 @@ from pathlib import Path
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
 from network.conftest import Lab
-from network.netlab import FRONT, inside, service, task, until
+from network.netlab import FRONT, service, task, until
+from process_state import in_network_namespace
 
 _QUESTION = bytes.fromhex("01000001000000000000") + b"\3web\0\0\1\0\1"
 _QUERIES = 20_000
@@ -85,8 +86,7 @@ def _measure(path: str, server: Server) -> None:
 
 
 def _client(path: str, server: Server) -> socket.socket:
-    with inside(path):
-        client = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
+    client = in_network_namespace(path, socket.socket, socket.AF_INET, socket.SOCK_DGRAM)
     client.settimeout(5)
     client.connect(server.address)
     return client

@@ -22,9 +22,10 @@ from pathlib import Path
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
 from network.conftest import Lab
-from network.netlab import FRONT, inside, service, task, tool, until
+from network.netlab import FRONT, service, task, tool, until
 from orch_network.client import NetworkClient
 from orch_network.protocol import Remote
+from process_state import in_network_namespace
 
 _WIRE = ("10.200.0.1", "10.200.0.2")
 _TASKS = ("10.0.1.10", "10.0.1.20")
@@ -198,8 +199,7 @@ def _timed(action: Callable[[], object]) -> float:
 
 
 def _persistent(path: str, address: str, count: int) -> list[float]:
-    with inside(path):
-        client = socket.socket()
+    client = in_network_namespace(path, socket.socket)
     with client:
         client.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         client.connect((address, _PORT))
@@ -218,8 +218,7 @@ def _fresh(path: str, address: str, count: int) -> list[float]:
             client.send(b"?")
             client.recv(16)
 
-    with inside(path):
-        return [_timed(ask) for _ in range(count)]
+    return in_network_namespace(path, lambda: [_timed(ask) for _ in range(count)])
 
 
 if __name__ == "__main__":

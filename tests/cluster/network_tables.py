@@ -7,7 +7,7 @@ from dataclasses import dataclass, fields
 from pathlib import Path
 
 from cluster.playground_driver import Playground
-from network.netlab import inside, tracked
+from network.netlab import tracked
 from orch_network import limits
 from orch_network.addresses import IPV4, format_address
 from orch_network.datapath.rules import ROUTER_BACKENDS
@@ -16,6 +16,7 @@ from orch_network.kernel import vxlan
 from orch_network.kernel.netlink import NETLINK_ROUTE, NetlinkSocket
 from orch_network.kernel.nftables import Nftables
 from orch_proto import objects_pb2, types_pb2
+from process_state import in_network_namespace
 
 
 @dataclass(frozen=True)
@@ -53,8 +54,7 @@ def router(playground: Playground, number: int, network_id: str) -> Path:
 
 def read_tables(path: Path, known: frozenset[str]) -> Tables:
     """Reads a router's tables. ``known`` holds the allocated addresses of its subnet."""
-    with inside(str(path)):
-        link, nftables = NetlinkSocket(NETLINK_ROUTE), Nftables()
+    link, nftables = in_network_namespace(path, lambda: (NetlinkSocket(NETLINK_ROUTE), Nftables()))
     try:
         links = list(map(rt.read_link, link.dump(rt.list_links())))
         number = next((item.index for item in links if item.name == limits.OVERLAY_LINK), 0)

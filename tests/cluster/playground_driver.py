@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import ctypes
 import os
 import subprocess
 import sys
@@ -10,7 +9,6 @@ import time
 import urllib.error
 import urllib.request
 from collections.abc import Callable, Iterable, Iterator
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from ipaddress import IPv4Network
@@ -24,6 +22,7 @@ from orch_playground.layout import Layout, NodeLayout
 from orch_playground.power import MODULES, processes_of, processes_of_part
 from orch_playground.processes import ProcessId, identify
 from orch_proto import control_pb2, control_pb2_grpc, objects_pb2, types_pb2
+from process_state import in_network_namespace
 
 ORCH = Path(sys.executable).with_name("orch")
 COMMAND_TIMEOUT_S = 50.0
@@ -41,7 +40,6 @@ __all__ = [
     "unique_subnet",
     "wait_for",
 ]
-_CLONE_NEWNET = 0x40000000  # include/uapi/linux/sched.h
 T = TypeVar("T")
 
 
@@ -344,20 +342,6 @@ class Playground:
 def on_node(layout: NodeLayout, function: Callable[[], T]) -> T:
     """Calls a function in a node's network namespace. Sockets that it creates stay in that namespace."""
     return in_network_namespace(layout.namespace_path, function)
-
-
-def in_network_namespace(path: Path, function: Callable[[], T]) -> T:
-    """Calls a function in a network namespace. Sockets that it creates stay in that namespace."""
-    libc = ctypes.CDLL(None, use_errno=True)
-
-    def inside() -> T:
-        with path.open("rb") as handle:
-            # This affects only the current thread, which exits afterwards.
-            assert libc.setns(handle.fileno(), _CLONE_NEWNET) == 0, os.strerror(ctypes.get_errno())
-        return function()
-
-    with ThreadPoolExecutor(max_workers=1) as thread:
-        return thread.submit(inside).result()
 
 
 def is_up(task: objects_pb2.Task) -> bool:

@@ -2,19 +2,20 @@
 
 from __future__ import annotations
 
-import contextlib
 import socket
+from functools import partial
 from pathlib import Path
 
 from cluster.playground_driver import Playground, wait_for
-from network.netlab import family_of, inside
+from network.netlab import family_of
 from orch_proto.objects_pb2 import Task
+from process_state import in_network_namespace
 
 
 def talk(address: str, port: int, kind: int = socket.SOCK_STREAM, *, path: Path | None = None) -> tuple[str, str]:
     """Returns the server's name and the client address that it saw. ``path`` selects a network namespace."""
-    with inside(str(path)) if path is not None else contextlib.nullcontext():
-        client = socket.socket(family_of(address), kind)
+    create = partial(socket.socket, family_of(address), kind)
+    client = in_network_namespace(path, create) if path is not None else create()
     with client:
         client.settimeout(5)
         client.connect((address, port))

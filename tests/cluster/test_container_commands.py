@@ -39,9 +39,11 @@ class Terminal:
 
     def __init__(self, playground: Playground, *args: str) -> None:
         self._seen = b""
-        self.pid, self.fd = pty.fork()
-        if self.pid == 0:
-            os.execve(ORCH, [str(ORCH), *args], {**os.environ, "ORCH_HOST": f"unix://{playground.node.manager_socket}"})
+        self.fd, theirs = pty.openpty()
+        env = {**os.environ, "ORCH_HOST": f"unix://{playground.node.manager_socket}"}
+        command = ["setsid", "--ctty", ORCH, *args]
+        self.process = subprocess.Popen(command, stdin=theirs, stdout=theirs, stderr=theirs, env=env)
+        os.close(theirs)
 
     def expect(self, expected: bytes, limit_s: float = 20.0) -> None:
         deadline = time.monotonic() + limit_s
@@ -58,7 +60,7 @@ class Terminal:
             while os.read(self.fd, 65536):
                 pass
         os.close(self.fd)
-        return os.waitstatus_to_exitcode(os.waitpid(self.pid, 0)[1])
+        return self.process.wait()
 
 
 def test_exec(web: Playground) -> None:
@@ -90,25 +92,25 @@ def test_exec_on_a_terminal(web: Playground) -> None:
     terminal.send(b"\x03")
     terminal.expect(b"caught")
     assert terminal.status() == 6
-    terminal = Terminal(web, "exec", "-it", "box_web.1", "sh", "-c", "echo started; sleep 61")
+    terminal = Terminal(web, "exec", "-it", "box_web.1", "sh", "-c", "echo started; sleep 610")
     terminal.expect(b"started")
     terminal.send(b"\x10\x11")
     assert terminal.status() == 0
-    web.orch("exec", "-d", "box_web.1", "sleep", "63")
+    web.orch("exec", "-d", "box_web.1", "sleep", "630")
     for part in ("supervisor", "orchd"):
         web.kill(part)
         if part == "orchd":
             web.restart_daemon()
         top = wait_for(lambda: web.orch("top", "box_web.1", ok=False).stdout, f"the node answers without its {part}")
-        assert "sleep 61" in top
-        assert "sleep 63" in top
+        assert "sleep 610" in top
+        assert "sleep 630" in top
 
 
 def test_a_command_ends_with_its_caller(web: Playground) -> None:
     """Killing the client terminates its command in the container."""
     terminal = Terminal(web, "exec", "-t", "box_web.1", "sh", "-c", "echo started; sleep 62")
     terminal.expect(b"started")
-    os.kill(terminal.pid, signal.SIGKILL)
+    terminal.process.kill()
     assert terminal.status() == -signal.SIGKILL
     wait_for(lambda: "sleep 62" not in web.orch("top", "box_web.1").stdout, "the command is ended")
 

@@ -11,8 +11,9 @@ import pytest
 
 from cluster.playground_driver import Playground, wait_for
 from cluster.talk import talk, tasks_by_node
-from network.netlab import addresses, inside, resolve, tool
+from network.netlab import addresses, resolve, tool
 from orch_proto.objects_pb2 import Task
+from process_state import in_network_namespace
 
 AAAA = 28
 STACK = """
@@ -90,8 +91,7 @@ def test_outbound_traffic_uses_the_node_address(dual: DualStack) -> None:
     (number, (_, path)), *_ = tasks_by_node(dual.playground, "one_web", 2).items()
     other = next(node for node in dual.playground.nodes if node.number != number)
     seen: list[str] = []
-    with inside(str(other.namespace_path)):
-        server = socket.create_server(("::", 8113), family=socket.AF_INET6)
+    server = in_network_namespace(other.namespace_path, socket.create_server, ("::", 8113), family=socket.AF_INET6)
 
     def accept() -> None:
         connection, (address, *_) = server.accept()
@@ -102,8 +102,7 @@ def test_outbound_traffic_uses_the_node_address(dual: DualStack) -> None:
         server.settimeout(20)
         thread = threading.Thread(target=accept)
         thread.start()
-        with inside(str(path)):
-            client = socket.socket(socket.AF_INET6)
+        client = in_network_namespace(path, socket.socket, socket.AF_INET6)
         with client:
             client.settimeout(20)
             client.connect((dual.address(other.number), 8113))

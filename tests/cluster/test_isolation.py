@@ -12,7 +12,8 @@ import pytest
 
 from cluster.playground_driver import Playground
 from cluster.talk import talk, tasks_by_node
-from network.netlab import addresses, inside, resolve
+from network.netlab import addresses, resolve
+from process_state import in_network_namespace
 
 SERVICES = ("web", "db")
 STACK = "services:" + "".join(
@@ -82,8 +83,7 @@ def test_tasks_on_one_network_reach_each_other(stacks: dict[str, list[Member]], 
 @contextlib.contextmanager
 def start_connections(member: Member, addresses: set[str]) -> Iterator[list[socket.socket]]:
     """Starts non-blocking connections from a task."""
-    with inside(str(member.path)):
-        clients = [socket.socket() for _ in addresses]
+    clients = in_network_namespace(member.path, lambda: [socket.socket() for _ in addresses])
     for client, address in zip(clients, addresses, strict=True):
         client.settimeout(0)
         client.connect_ex((address, 7))

@@ -3,15 +3,14 @@
 import os
 import signal
 import traceback
+import warnings
 from random import Random
 
 import pytest
 
 from fuzz.mutator import encode, mutate
 from fuzz.targets import TARGETS
-
-# The library warns about some malformed certificates, and the suite would turn that into an exception.
-pytestmark = pytest.mark.filterwarnings("ignore::UserWarning")
+from process_state import in_child
 
 CPU_LIMIT_S = 3
 LONG_FACTOR = 20
@@ -25,32 +24,31 @@ def _interrupt(*_: object) -> None:
     raise CpuLimitExceeded
 
 
+@in_child
 def fuzz(name: str, seed: str, factor: int) -> None:
+    # The library warns about some malformed certificates, and the suite would turn that into an exception.
+    warnings.simplefilter("ignore", UserWarning)
     target, random = TARGETS[name], Random(seed)
     for valid in target.seeds:
         target.parse(encode(valid))
     crashes = {}
-    previous = signal.signal(signal.SIGVTALRM, _interrupt)
-    try:
-        for _ in range(target.runs * factor):
-            data = mutate(random.choice(target.seeds), random)
-            signal.setitimer(signal.ITIMER_VIRTUAL, CPU_LIMIT_S)
-            try:
-                target.parse(data)
-            except target.errors:
-                pass
-            except (Exception, CpuLimitExceeded) as error:
-                frames = traceback.extract_tb(error.__traceback__)
-                own = [frame for frame in frames if "/orch_" in frame.filename] or frames
-                place = f"{own[-1].filename}:{own[-1].lineno} {type(error).__name__}"
-                crashes.setdefault(place, f"{place}: {str(error)!a:.100}\n  input: {data!r:.300}")
-                if isinstance(error, CpuLimitExceeded):
-                    break
-    finally:
-        signal.setitimer(signal.ITIMER_VIRTUAL, 0)
-        signal.signal(signal.SIGVTALRM, previous)
-    if crashes:
-        pytest.fail("\n".join([f"ORCH_FUZZ_SEED={seed}", *crashes.values()]), pytrace=False)
+    signal.signal(signal.SIGVTALRM, _interrupt)
+    for _ in range(target.runs * factor):
+        data = mutate(random.choice(target.seeds), random)
+        signal.setitimer(signal.ITIMER_VIRTUAL, CPU_LIMIT_S)
+        try:
+            target.parse(data)
+        except target.errors:
+            pass
+        except (Exception, CpuLimitExceeded) as error:
+            frames = traceback.extract_tb(error.__traceback__)
+            own = [frame for frame in frames if "/orch_" in frame.filename] or frames
+            place = f"{own[-1].filename}:{own[-1].lineno} {type(error).__name__}"
+            crashes.setdefault(place, f"{place}: {str(error)!a:.100}\n  input: {data!r:.300}")
+            if isinstance(error, CpuLimitExceeded):
+                break
+    signal.setitimer(signal.ITIMER_VIRTUAL, 0)
+    assert not crashes, "\n".join([f"ORCH_FUZZ_SEED={seed}", *crashes.values()])
 
 
 @pytest.mark.parametrize("name", TARGETS)

@@ -25,6 +25,7 @@ from gateway.clients import ApiClient
 from orch_gateway.docker.app import ROUTES
 from orch_gateway.docker.routing import ApiRoute
 from orch_proto import defaults
+from process_state import in_child
 
 TEXTS = [
     "",
@@ -176,15 +177,21 @@ def test_malformed_and_huge_requests(api: ApiClient) -> None:
 
 def test_flood_of_connections(playground: Playground, api: ApiClient) -> None:
     """Connections beyond a client's limit get 429, and the client can continue when it closes the others."""
+    api.get("/version")  # starts the gateway
+    gateway = playground.process("gateway")
+    flood(api)
+    wait_for(lambda: b" 200 " in first_bytes(api, b"GET /_ping HTTP/1.0\r\n\r\n"), "a free connection")
+    assert gateway.is_alive()
+
+
+@in_child
+def flood(api: ApiClient) -> None:
     _, open_files = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (open_files, open_files))
     with contextlib.ExitStack() as stack:
         clients = [stack.enter_context(api.connect()) for _ in range(3000)]
         # On a busy machine, the first connections may time out and make room for the last ones.
         assert any(client.recv(4096).startswith(b"HTTP/1.1 429") for client in reversed(clients))
-        gateway = playground.process("gateway")
-    wait_for(lambda: b" 200 " in first_bytes(api, b"GET /_ping HTTP/1.0\r\n\r\n"), "a free connection")
-    assert gateway.is_alive()
 
 
 @pytest.mark.long

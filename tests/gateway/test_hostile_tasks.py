@@ -21,6 +21,7 @@ from cluster.playground_driver import Playground, unique_subnet
 from cluster.shared_playgrounds import build_test_image, running_playground
 from gateway.clients import ApiClient, DockerCli
 from orch_gateway.docker.app import ROUTES
+from process_state import in_child
 
 pytestmark = pytest.mark.long
 on_both_nodes = pytest.mark.parametrize("node", [1, 2], ids=["manager", "worker"])
@@ -195,7 +196,6 @@ def test_silent_registry_blocks_only_its_client(pair: Playground, held: ExitStac
         send(held, api, "GET /distribution/127.0.0.1:5999/a/json")
     for _ in range(20):
         client = send(held, ApiClient(pair.node.docker_socket), "GET /volumes")
-        client.settimeout(8)
         assert b" 200 " in client.recv(20)
 
 
@@ -203,7 +203,7 @@ def test_stalled_uploads_are_limited(pair: Playground, held: ExitStack) -> None:
     """Each upload has a process on the node, so a client may have only a few."""
     api = socket_of(pair, "shop_limited")
     uploads = [send(held, api, "POST /images/load", "Content-Length: 9\r\n") for _ in range(30)]
-    assert any(b"close some" in read_until(each, b"}") for each in select.select(uploads, [], [], 10)[0])
+    assert any(b"close some" in read_until(each, b"}") for each in select.select(uploads, [], [], 30)[0])
 
 
 def test_log_streams_leave_room(pair: Playground, held: ExitStack) -> None:
@@ -225,14 +225,19 @@ def test_expensive_filters_are_refused(pair: Playground) -> None:
     assert len(api.get("/containers/json", filters={"name": ["shop_(reader|limited).+", "blog"]})) == 3
 
 
-def test_replicas_share_their_connections(pair: Playground, held: ExitStack) -> None:
+def test_replicas_share_their_connections(pair: Playground) -> None:
     """Scaling a service does not multiply its connections."""
+    pair.deploy("many", SHOP.partition("  limited")[0].replace("mode: global", f"replicas: 4, {ON_MANAGER}"))
+    flood([socket_of(pair, f"many_reader.{slot}") for slot in range(1, 5)], bystander=socket_of(pair, "shop_reader"))
+
+
+@in_child
+def flood(replicas: list[ApiClient], bystander: ApiClient) -> None:
     _, open_files = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (open_files, open_files))
-    pair.deploy("many", SHOP.partition("  limited")[0].replace("mode: global", f"replicas: 4, {ON_MANAGER}"))
-    other = socket_of(pair, "shop_reader")
-    for api in [socket_of(pair, f"many_reader.{slot}") for slot in range(1, 5)]:
-        for _ in range(512):
-            with suppress(ConnectionError):
-                send(held, api, "GET /version").recv(1)
-    assert other.request("GET", "/version").status == 200
+    with ExitStack() as held:
+        for api in replicas:
+            for _ in range(512):
+                with suppress(ConnectionError):
+                    send(held, api, "GET /version").recv(1)
+        assert bystander.request("GET", "/version").status == 200

@@ -20,9 +20,10 @@ from pathlib import Path
 
 from pip._internal.models.index import PyPI
 
-from cluster.playground_driver import in_network_namespace, wait_for
+from cluster.playground_driver import wait_for
 from guest import machine
 from guest.package_proxy import PackageProxy
+from process_state import in_network_namespace
 
 _HERE = Path(__file__).resolve().parent
 _SUBNET = "172.31.25"

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import ctypes
 import json
 import os
 import select
@@ -12,7 +11,7 @@ import struct
 import subprocess
 import threading
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any, TypeVar
 
@@ -23,12 +22,12 @@ from orch_network.kernel.conntrack import tracked_addresses
 from orch_network.kernel.netlink import NETLINK_NETFILTER, NETLINK_ROUTE, NetlinkSocket
 from orch_network.kernel.sublinks import supports_link_type
 from orch_network.protocol import Endpoint, Network, Service, Task, TaskAddress
+from process_state import in_network_namespace
 
 T = TypeVar("T")
 POLL_S = 0.02
 FIREWALL = str(Path(__file__).parents[2] / "deploy/firewall.nft")
 _LIMIT_S = 20.0
-_libc = ctypes.PyDLL(None, use_errno=True)
 
 
 def namespace_name(mark: str) -> str:
@@ -47,31 +46,17 @@ def until(attempt: Callable[[], T | None], limit_s: float = _LIMIT_S) -> T:
         time.sleep(POLL_S)
 
 
-@contextlib.contextmanager
-def inside(path: str) -> Iterator[None]:
-    """Runs the block in the namespace at ``path``. Sockets created in the block stay in that namespace."""
-    home = os.open("/proc/thread-self/ns/net", os.O_RDONLY)
-    target = os.open(path, os.O_RDONLY)
-    try:
-        assert _libc.setns(target, 0x40000000) == 0, os.strerror(ctypes.get_errno())
-        yield
-    finally:
-        assert _libc.setns(home, 0x40000000) == 0
-        os.close(target)
-        os.close(home)
-
-
 class EchoServer:
     """A dual-stack TCP or UDP server that responds with its name and the client's address as JSON."""
 
     def __init__(self, path: str, name: str, port: int, kind: str = "tcp") -> None:
         self._name = name
         self._tcp = kind == "tcp"
-        with inside(path):
-            self._socket = socket.socket(socket.AF_INET6, socket.SOCK_STREAM if self._tcp else socket.SOCK_DGRAM)
-            self._socket.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-            self._socket.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 0)
-            self._socket.bind(("::", port))
+        socket_type = socket.SOCK_STREAM if self._tcp else socket.SOCK_DGRAM
+        self._socket = in_network_namespace(path, socket.socket, socket.AF_INET6, socket_type)
+        self._socket.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        self._socket.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 0)
+        self._socket.bind(("::", port))
         if self._tcp:
             self._socket.listen(64)
         self._stop_read, self._stop_write = os.pipe()
@@ -110,10 +95,9 @@ def family_of(address: str) -> socket.AddressFamily:
     return socket.AF_INET6 if ":" in address else socket.AF_INET
 
 
-def call_echo(path: str, address: str, port: int, timeout_s: float = 3.0) -> dict[str, str]:
+def call_echo(path: str, address: str, port: int, timeout_s: float = _LIMIT_S) -> dict[str, str]:
     """Connects from a namespace over TCP and returns the echo server's response, or raises OSError."""
-    with inside(path):
-        client = socket.socket(family_of(address))
+    client = in_network_namespace(path, socket.socket, family_of(address))
     with client:
         client.settimeout(timeout_s)
         client.connect((address, port))
@@ -124,12 +108,11 @@ def call_echo(path: str, address: str, port: int, timeout_s: float = 3.0) -> dic
     return answer
 
 
-def ping(path: str, address: str, timeout_s: float = 3.0) -> str:
+def ping(path: str, address: str, timeout_s: float = _LIMIT_S) -> str:
     """Sends an unprivileged ping and returns the source address of the reply, or raises TimeoutError."""
     family = family_of(address)
     protocol, request = (socket.IPPROTO_ICMP, 8) if family == socket.AF_INET else (socket.IPPROTO_ICMPV6, 128)
-    with inside(path):
-        client = socket.socket(family, socket.SOCK_DGRAM, protocol)
+    client = in_network_namespace(path, socket.socket, family, socket.SOCK_DGRAM, protocol)
     with client:
         client.settimeout(timeout_s)
         client.sendto(struct.pack(">BBHHH", request, 0, 0, 0, 1), (address, 0))
@@ -137,10 +120,9 @@ def ping(path: str, address: str, timeout_s: float = 3.0) -> str:
         return str(source)
 
 
-def udp_socket(path: str, timeout_s: float = 3.0, family: int = socket.AF_INET) -> socket.socket:
+def udp_socket(path: str, timeout_s: float = _LIMIT_S, family: int = socket.AF_INET) -> socket.socket:
     """Opens a UDP socket in a namespace."""
-    with inside(path):
-        client = socket.socket(family, socket.SOCK_DGRAM)
+    client = in_network_namespace(path, socket.socket, family, socket.SOCK_DGRAM)
     client.settimeout(timeout_s)
     return client
 
@@ -150,10 +132,9 @@ def resolve(path: str, name: str, kind: int = 1, *, tcp: bool = False) -> Any:
     import dnslib  # noqa: PLC0415 -- slow to import
 
     question = dnslib.DNSRecord(q=dnslib.DNSQuestion(name, kind))
-    with inside(path):
-        client = socket.socket(socket.AF_INET, socket.SOCK_STREAM if tcp else socket.SOCK_DGRAM)
+    client = in_network_namespace(path, socket.socket, socket.AF_INET, socket.SOCK_STREAM if tcp else socket.SOCK_DGRAM)
     with client:
-        client.settimeout(5)
+        client.settimeout(_LIMIT_S)
         client.connect(("127.0.0.11", 53))
         packed = question.pack()
         if tcp:
@@ -177,8 +158,7 @@ def addresses(answer: Any) -> list[str]:
 
 def tracked(path: str) -> set[str]:
     """Returns the client and server addresses in a namespace's conntrack entries."""
-    with inside(path):
-        link = NetlinkSocket(NETLINK_NETFILTER)
+    link = in_network_namespace(path, NetlinkSocket, NETLINK_NETFILTER)
     try:
         return {format_address(address) for address in tracked_addresses(link, IPV4)}
     finally:

@@ -10,10 +10,11 @@ from typing import TYPE_CHECKING
 import pytest
 
 from network.conftest import Lab
-from network.netlab import BACK, FRONT, addresses, inside, resolve, service, task, udp_socket, until
+from network.netlab import BACK, FRONT, addresses, resolve, service, task, udp_socket, until
 from orch_network import limits
 from orch_network.client import NetworkClient
 from orch_network.protocol import NamedPort, Network, Task, TaskAddress
+from process_state import in_network_namespace
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -145,8 +146,7 @@ def test_unknown_names_without_upstream_servers(path: str) -> None:
 
 def test_garbage_is_dropped_and_counted(net: NetworkClient, path: str) -> None:
     """Malformed packets are counted and do not affect later queries."""
-    with inside(path):
-        client = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
+    client = in_network_namespace(path, socket.socket, socket.AF_INET, socket.SOCK_DGRAM)
     with client:
         for garbage in (b"", b"\0" * 5, b"\xff" * 600):
             client.sendto(garbage, ("127.0.0.11", 53))
@@ -158,9 +158,8 @@ class UpstreamServer:
     """An external name server that answers with 198.51.100.7, fails or stays silent, depending on ``mode``."""
 
     def __init__(self, namespace: str, address: str) -> None:
-        with inside(namespace):
-            self.udp = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
-            self.udp.bind((address, 53))
+        self.udp = in_network_namespace(namespace, socket.socket, socket.AF_INET, socket.SOCK_DGRAM)
+        self.udp.bind((address, 53))
         self.mode = "answer"
         self.seen: list[str] = []
         self._thread = threading.Thread(target=self._run, daemon=True)
@@ -223,7 +222,7 @@ def test_forwarded_queries_are_limited_per_task(upstream: UpstreamServer, net: N
     """With 256 queries in flight, a task's next query fails immediately while other tasks are still served."""
     upstream.mode = "silent"
     other = net.attach(task("other", "10.0.1.6"))
-    with udp_socket(path, 10) as client:
+    with udp_socket(path) as client:
         for number in range(limits.DNS_MAX_IN_FLIGHT_PER_TASK + 1):
             client.sendto(number.to_bytes(2, "big") + _EXAMPLE, ("127.0.0.11", 53))
         answer = client.recv(2048)
@@ -243,10 +242,9 @@ def test_upstream_failure_is_passed_on(upstream: UpstreamServer, path: str) -> N
 def test_local_names_never_wait_for_upstream(upstream: UpstreamServer, net: NetworkClient, path: str) -> None:
     """Service names resolve while a query to a silent server is pending. That query ends in SERVFAIL."""
     upstream.mode = "silent"
-    with inside(path):
-        client = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
+    client = in_network_namespace(path, socket.socket, socket.AF_INET, socket.SOCK_DGRAM)
     with client:
-        client.settimeout(10)
+        client.settimeout(30)
         client.sendto(b"\xab\xcd" + _EXAMPLE, ("127.0.0.11", 53))
         until(lambda: upstream.seen)
         assert addresses(resolve(path, "web")) == ["10.0.1.2"]

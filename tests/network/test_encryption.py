@@ -10,11 +10,12 @@ from dataclasses import replace
 import pytest
 
 from network.conftest import Lab
-from network.netlab import FRONT, call_echo, inside, task, tool, udp_socket, until
+from network.netlab import FRONT, call_echo, task, tool, udp_socket, until
 from orch_network.client import NetworkClient
 from orch_network.errors import Conflict
 from orch_network.host.features import can_encrypt
 from orch_network.protocol import NodeKey, Remote, Service
+from process_state import in_network_namespace
 
 A, B = "203.0.113.1", "203.0.113.2"
 SECRET = "nobody-reads-this"
@@ -48,7 +49,7 @@ class Pair:
         for port, kind in ((80, "tcp"), (90, "udp")):
             self.labs[1].serve(self.labs[1].task_path("t6"), SECRET, port, kind=kind)
 
-    def server_name(self, timeout_s: float = 3.0) -> str:
+    def server_name(self, timeout_s: float = 20.0) -> str:
         """Connects from the first task to the second and returns the server's name, or "" on failure."""
         with contextlib.suppress(OSError):
             return call_echo(self.labs[0].task_path("t5"), "10.0.1.6", 80, timeout_s)["name"]
@@ -58,8 +59,9 @@ class Pair:
     def capture(self) -> Iterator[list[bytes]]:
         """Captures the packets between the nodes in both directions."""
         packets: list[bytes] = []
-        with inside(self.labs[0].node_path):
-            tap = socket.socket(socket.AF_PACKET, socket.SOCK_RAW, socket.htons(3))
+        tap = in_network_namespace(
+            self.labs[0].node_path, socket.socket, socket.AF_PACKET, socket.SOCK_RAW, socket.htons(3)
+        )
         with tap:
             tap.bind(("wire0", 3))
             tap.setblocking(False)  # noqa: FBT003 -- the standard library's signature

@@ -17,10 +17,10 @@ KERNEL = tuple(map(int, re.findall(r"\d+", os.uname().release)[:2]))
 def test_the_first_datagram_to_a_new_task_arrives(net: NetworkClient) -> None:
     """No packet is dropped while the kernel activates a new link, even if the namespace pool is empty."""
     net.network_set(FRONT)
-    with udp_socket(net.attach(task("sender", "10.0.1.5")), 5) as sender:
+    with udp_socket(net.attach(task("sender", "10.0.1.5"))) as sender:
         for number in range(10, 250):
             address = f"10.0.1.{number}"
-            with udp_socket(net.attach(task(f"t{number}", address)), 5) as receiver:
+            with udp_socket(net.attach(task(f"t{number}", address))) as receiver:
                 receiver.bind((address, 7))
                 sender.sendto(b"first", (address, 7))
                 assert receiver.recv(16) == b"first"

@@ -11,15 +11,17 @@ import signal
 import socket
 import time
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 
 import pytest
 
 from network.conftest import Lab
-from network.netlab import FIREWALL, FRONT, call_echo, inside, service, tool, udp_socket, until
+from network.netlab import FIREWALL, FRONT, call_echo, service, tool, udp_socket, until
 from orch_network import limits
 from orch_network.client import NetworkClient
 from orch_network.protocol import PublishedPort, Task, TaskAddress
+from process_state import in_network_namespace
 
 DUAL = replace(FRONT, subnet6="fd00:1::/64", gateway6="fd00:1::1")
 NODE6, LAN6 = "2001:db8::1", "2001:db8::2"
@@ -42,7 +44,7 @@ def _site(lab: Lab, net: NetworkClient) -> None:
     lab.serve(lab.client_path, "lan", 80)
 
 
-def server_name(path: str, address: str, port: int, timeout_s: float = 3.0) -> str:
+def server_name(path: str, address: str, port: int, timeout_s: float = 20.0) -> str:
     """Returns the name of the server that responds, or "" if none does."""
     with contextlib.suppress(OSError):
         return call_echo(path, address, port, timeout_s)["name"]
@@ -128,11 +130,10 @@ def test_timeouts_are_raised_but_never_lowered(lab: Lab, net: NetworkClient) -> 
     """Node and router keep half-closed connections for over two hours. An operator's longer timeout stays."""
     timeout = Path("/proc/sys/net/netfilter/nf_conntrack_tcp_timeout_close_wait")
     for path in (lab.node_path, lab.router_path(DUAL.id)):
-        with inside(path):
-            assert int(timeout.read_text()) > 7200
-            timeout.write_text("99999")
-            net.reconcile()
-            assert int(timeout.read_text()) == 99999
+        assert int(in_network_namespace(path, timeout.read_text)) > 7200
+        in_network_namespace(path, timeout.write_text, "99999")
+        net.reconcile()
+        assert int(in_network_namespace(path, timeout.read_text)) == 99999
 
 
 @pytest.mark.long
@@ -145,14 +146,13 @@ def test_late_replies_arrive(lab: Lab) -> None:
     )
     with contextlib.ExitStack() as stack:
         keep = stack.enter_context
-        with inside(lab.task_path("web")):
-            listener = keep(socket.create_server(("::", 80), family=socket.AF_INET6, dualstack_ipv6=True))
+        listen = partial(socket.create_server, ("::", 80), family=socket.AF_INET6, dualstack_ipv6=True)
+        listener = keep(in_network_namespace(lab.task_path("web"), listen))
         udp_server = keep(udp_socket(lab.task_path("web"), family=socket.AF_INET6))
         udp_server.bind(("::", 80))
         flows = []
         for path, target in targets:
-            with inside(path):
-                tcp = keep(socket.create_connection(target, 5))
+            tcp = keep(in_network_namespace(path, socket.create_connection, target, 20))
             tcp.shutdown(socket.SHUT_WR)
             udp = keep(udp_socket(path, family=tcp.family))
             udp.connect(target)

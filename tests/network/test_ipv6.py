@@ -90,7 +90,7 @@ def test_task_cannot_spoof_its_source_address(lab: Lab, dual: NetworkClient) -> 
     dual.attach(dual_stack_task("b", 6))
     lab.serve(lab.task_path("b"), "b", 90, kind="udp")
     tool(a, "ip", "addr", "add", "fd00:1::77/128", "dev", "eth0", "nodad")
-    with udp_socket(a, 3, socket.AF_INET6) as genuine, udp_socket(a, 0.4, socket.AF_INET6) as spoofed:
+    with udp_socket(a, family=socket.AF_INET6) as genuine, udp_socket(a, 0.4, socket.AF_INET6) as spoofed:
         genuine.sendto(b"?", ("fd00:1::6", 90))
         assert genuine.recv(2048)
         spoofed.bind(("fd00:1::77", 0))

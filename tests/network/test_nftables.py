@@ -8,12 +8,12 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from network.netlab import inside
 from orch_kernel import KernelError
 from orch_network.datapath.rules import Ruleset
 from orch_network.datapath.tables import install, repair_elements
 from orch_network.kernel.nftables import TYPE_INET_SERVICE, TYPE_IPV4_ADDR, Chain, ElementSet, Nftables
 from orch_network.limits import TABLE
+from process_state import in_network_namespace
 
 if TYPE_CHECKING:
     from network.conftest import Lab
@@ -25,8 +25,7 @@ PORT_MAP = ElementSet("places", (TYPE_IPV4_ADDR, TYPE_INET_SERVICE), (TYPE_IPV4_
 def nftables(lab: Lab, monkeypatch: pytest.MonkeyPatch) -> Iterator[Nftables]:
     """Yields a table with an empty map, accessed through a socket with the kernel's default buffer limit."""
     monkeypatch.setattr("orch_network.kernel.netlink._BUFFER_BYTES", 212_992)  # the default net.core.wmem_max
-    with inside(lab.client_path):
-        nftables = Nftables()
+    nftables = in_network_namespace(lab.client_path, Nftables)
     install(nftables, Ruleset(chains=((Chain("user"), None),), sets=(PORT_MAP,)))
     yield nftables
     nftables.close()

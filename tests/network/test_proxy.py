@@ -18,11 +18,12 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from network.netlab import FRONT, call_echo, inside, task, until
+from network.netlab import FRONT, call_echo, task, until
 from orch_agent.daemon.upgrade import network_process_ids, replace_outdated_network_processes
 from orch_network.client import NetworkClient
 from orch_network.protocol import PublishedPort
 from orch_network.version import PROXY_VERSION_FILE
+from process_state import in_network_namespace
 
 if TYPE_CHECKING:
     from network.conftest import Lab
@@ -75,8 +76,7 @@ class Node:
 
     def connect(self, port: int = 8080) -> socket.socket:
         """Connects to the node from another host."""
-        with inside(self.lab.client_path):
-            client = socket.socket()
+        client = in_network_namespace(self.lab.client_path, socket.socket)
         client.settimeout(20)
         try:
             client.connect((self.lab.NODE_ADDRESS, port))
@@ -109,8 +109,7 @@ def node(lab: Lab) -> Iterator[Node]:
 
 def server(node: Node) -> socket.socket:
     """Returns a listening socket in the web task."""
-    with inside(node.lab.task_path("web")):
-        return socket.create_server(("", 80))
+    return in_network_namespace(node.lab.task_path("web"), socket.create_server, ("", 80))
 
 
 def read_all(sock: socket.socket) -> bytes:

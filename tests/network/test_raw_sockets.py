@@ -12,11 +12,12 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from network.netlab import FRONT, call_echo, family_of, inside, ping, task, udp_socket, until
+from network.netlab import FRONT, call_echo, family_of, ping, task, udp_socket, until
 from orch_network import limits
 from orch_network.addresses import mac_of
 from orch_network.client import NetworkClient
 from orch_network.protocol import Network, Task, TaskAddress
+from process_state import in_network_namespace
 
 if TYPE_CHECKING:
     from network.conftest import Lab
@@ -33,8 +34,7 @@ UNTRACKED_ICMPV6 = bytes([136]) + bytes(23)
 def capture(namespace: str) -> Iterator[list[bytes]]:
     """Collects the frames with `PAYLOAD` that reach a namespace; the list is filled when the block ends."""
     frames: list[bytes] = []
-    with inside(namespace):
-        tap = socket.socket(socket.AF_PACKET, socket.SOCK_RAW, socket.htons(ETH_P_ALL))
+    tap = in_network_namespace(namespace, socket.socket, socket.AF_PACKET, socket.SOCK_RAW, socket.htons(ETH_P_ALL))
     with tap:
         yield frames
         tap.settimeout(0.1)
@@ -54,7 +54,7 @@ def is_reachable(namespace: str, address: str) -> bool:
 
 def send_raw(namespace: str, protocol: int, header: bytes, destination: str) -> None:
     """Sends a header and `PAYLOAD` through a raw socket."""
-    with inside(namespace), socket.socket(family_of(destination), socket.SOCK_RAW, protocol) as raw:
+    with in_network_namespace(namespace, socket.socket, family_of(destination), socket.SOCK_RAW, protocol) as raw:
         raw.sendto(header + PAYLOAD, (destination, 0))
 
 
@@ -84,7 +84,7 @@ def test_a_task_cannot_impersonate_another_host(lab: Lab, net: NetworkClient) ->
     # The peer's own ICMP error quotes the payload.
     assert {socket.inet_ntoa(frame[26:30]) for frame in received} - {"10.0.1.7"} == {"10.0.1.5"}
 
-    with inside(attacker), socket.socket(socket.AF_PACKET, socket.SOCK_DGRAM) as raw:
+    with in_network_namespace(attacker, socket.socket, socket.AF_PACKET, socket.SOCK_DGRAM) as raw:
         raw.bind(("eth0", ETH_P_ARP))
         claim = raw.getsockname()[4] + socket.inet_aton("10.0.1.6")
         reply = struct.pack(">HHBBH", 1, 0x0800, 6, 4, 2) + claim + claim

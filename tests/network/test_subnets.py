@@ -6,10 +6,11 @@ import asyncio
 from dataclasses import replace
 
 from network.conftest import Lab
-from network.netlab import BACK, FRONT, call_echo, inside, service, task, tool
+from network.netlab import BACK, FRONT, call_echo, service, task, tool
 from orch_agent.host.routes import host_routes, watch_routes
 from orch_network.client import NetworkClient
 from orch_network.protocol import Task, TaskAddress
+from process_state import in_network_namespace
 
 
 def test_running_tasks_reach_an_added_subnet(lab: Lab, net: NetworkClient) -> None:
@@ -48,6 +49,5 @@ def test_a_node_reports_new_routes_of_all_tables(lab: Lab, net: NetworkClient) -
             await asyncio.wait_for(changed.wait(), 20)
         watcher.cancel()
 
-    with inside(lab.node_path):
-        asyncio.run(scenario())
-        assert host_routes() == ["10.8.0.0/16", "192.0.2.0/24", "fd12::/48"]
+    in_network_namespace(lab.node_path, asyncio.run, scenario())
+    assert in_network_namespace(lab.node_path, host_routes) == ["10.8.0.0/16", "192.0.2.0/24", "fd12::/48"]

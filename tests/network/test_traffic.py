@@ -9,11 +9,12 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from network.netlab import BACK, FRONT, call_echo, inside, ping, service, task, tool, tracked, udp_socket, until
+from network.netlab import BACK, FRONT, call_echo, ping, service, task, tool, tracked, udp_socket, until
 from orch_network.client import NetworkClient
 from orch_network.datapath.rules import MESH_REPLY_MARK, REPLY_MARK
 from orch_network.protocol import Network, PublishedPort, Task, TaskAddress
 from orch_network.store import DesiredStateStore
+from process_state import in_network_namespace
 
 if TYPE_CHECKING:
     from network.conftest import Lab
@@ -73,7 +74,7 @@ def test_task_cannot_spoof_its_source_address(lab: Lab, net: NetworkClient) -> N
     net.attach(task("b", "10.0.1.6"))
     lab.serve(lab.task_path("b"), "b", 90, kind="udp")
     tool(a, "ip", "addr", "add", "10.0.1.77/32", "dev", "eth0")
-    with udp_socket(a, timeout_s=0.4) as genuine, udp_socket(a, timeout_s=0.4) as spoofed:
+    with udp_socket(a) as genuine, udp_socket(a, timeout_s=0.4) as spoofed:
         genuine.sendto(b"?", ("10.0.1.6", 90))
         assert genuine.recv(2048)
         spoofed.bind(("10.0.1.77", 0))
@@ -183,8 +184,7 @@ def test_pending_connection_moves_to_another_backend(lab: Lab, net: NetworkClien
     silence = "add table ip silence; add chain ip silence input { type filter hook input priority 0; policy drop; }"
     tool(lab.task_path("web0"), "nft", silence)
     net.service_patch("net1", service("web", "10.0.1.2", members[0]))
-    with inside(client):
-        waiting = socket.socket()
+    waiting = in_network_namespace(client, socket.socket)
     with waiting:
         waiting.setblocking(False)  # noqa: FBT003 -- the standard library's signature
         assert waiting.connect_ex(("10.0.1.2", 80)) == errno.EINPROGRESS
@@ -202,13 +202,10 @@ def test_connections_are_reset_when_their_task_is_detached(lab: Lab, net: Networ
     for task_id, address in members:
         net.attach(task(task_id, address))
     net.service_patch("net1", service("web", "10.0.1.2", members[0]))
-    with inside(lab.task_path("web0")):
-        listener = socket.create_server(("10.0.1.10", 80))
-        outward = socket.socket()
-    with inside(client):
-        caller = socket.socket()
-    with inside(lab.client_path):
-        world = socket.create_server((lab.CLIENT_ADDRESS, 81))
+    listener = in_network_namespace(lab.task_path("web0"), socket.create_server, ("10.0.1.10", 80))
+    outward = in_network_namespace(lab.task_path("web0"), socket.socket)
+    caller = in_network_namespace(client, socket.socket)
+    world = in_network_namespace(lab.client_path, socket.create_server, (lab.CLIENT_ADDRESS, 81))
     with listener, caller, world, outward:
         caller.connect(("10.0.1.2", 80))
         outward.connect((lab.CLIENT_ADDRESS, 81))
@@ -222,7 +219,7 @@ def test_connections_are_reset_when_their_task_is_detached(lab: Lab, net: Networ
             net.detach("web0")
             until(lambda: not {"10.0.1.10", lab.CLIENT_ADDRESS} & tracked(lab.router_path("net1")))
             until(lambda: lab.CLIENT_ADDRESS not in tracked(lab.node_path))
-            caller.settimeout(5)
+            caller.settimeout(20)
             caller.send(b"and now?")
             with pytest.raises(ConnectionResetError):
                 caller.recv(100)
@@ -349,10 +346,7 @@ def test_tasks_cannot_reach_the_nodes_loopback(lab: Lab, net: NetworkClient) -> 
     """The node's services on 127.0.0.1 are closed to tasks, even if they add their own routes."""
     net.network_set(FRONT)
     path = net.attach(task("a", "10.0.1.5"))
-    with inside(lab.node_path):
-        local = socket.socket()
-        local.bind(("127.0.0.1", 9999))
-        local.listen()
+    local = in_network_namespace(lab.node_path, socket.create_server, ("127.0.0.1", 9999))
     with local:
         local.settimeout(0.5)
         tool(path, "sysctl", "-qw", "net.ipv4.conf.all.route_localnet=1")

@@ -12,6 +12,7 @@ from orch_images.layers.safe_path import OPAQUE_XATTR
 from orch_images.layers.unpack import Extractor
 from orch_images.limits import UnpackLimits
 from orch_images.tar.reader import TarStream
+from process_state import in_child
 from unit.images.archives import directory_entry, entry, hardlink, symlink, tar
 
 pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="unpacking sets owners and makes whiteouts: needs root")
@@ -30,20 +31,18 @@ def is_whiteout(path: Path) -> bool:
     return stat.S_ISCHR(status.st_mode) and status.st_rdev == 0
 
 
+@in_child
 def test_metadata_is_preserved(tmp_path: Path) -> None:
     """A file gets its entry's owner, mode (including setuid), time and attributes, regardless of the umask."""
-    old = os.umask(0o077)
-    try:
-        root = unpack(
-            tmp_path / "root",
-            directory_entry("d", mode=0o1777, mtime=5),
-            entry("d/f", b"hello", mode=0o6755, uid=12, gid=34, mtime=99, pax_headers={"SCHILY.xattr.user.a": "b"}),
-            entry("deep/er/g", b""),
-            symlink("l", "/etc/passwd"),
-            entry("pipe", type=tarfile.FIFOTYPE, mode=0o620),
-        )
-    finally:
-        os.umask(old)
+    os.umask(0o077)
+    root = unpack(
+        tmp_path / "root",
+        directory_entry("d", mode=0o1777, mtime=5),
+        entry("d/f", b"hello", mode=0o6755, uid=12, gid=34, mtime=99, pax_headers={"SCHILY.xattr.user.a": "b"}),
+        entry("deep/er/g", b""),
+        symlink("l", "/etc/passwd"),
+        entry("pipe", type=tarfile.FIFOTYPE, mode=0o620),
+    )
     status = (root / "d/f").stat()
     assert (stat.S_IMODE(status.st_mode), status.st_uid, status.st_gid) == (0o6755, 12, 34)
     assert status.st_mtime_ns == 99 * 10**9

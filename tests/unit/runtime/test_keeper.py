@@ -3,9 +3,7 @@
 from __future__ import annotations
 
 import os
-import signal
 import socket
-from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
@@ -14,33 +12,14 @@ from orch_kernel import fdstore
 from orch_runtime import keeper
 from orch_runtime.keeper import SUPERVISOR, Keeper, ManagedProcess
 from orch_runtime.supervisor.exits import ExitJournal
+from process_state import in_child
 
 
-@pytest.fixture
-def managed() -> ManagedProcess:
-    """A supervisor that was never started."""
-    return ManagedProcess(SUPERVISOR, ["/bin/true"])
-
-
-@pytest.fixture
-def watcher(tmp_path: Path, managed: ManagedProcess, monkeypatch: pytest.MonkeyPatch) -> Iterator[Keeper]:
-    """A keeper in this process. Signal handlers are restored afterwards."""
-    monkeypatch.setattr(keeper.process, "prctl", lambda *_: 0)
-    before = {number: signal.getsignal(number) for number in (signal.SIGCHLD, signal.SIGTERM)}
-    created = Keeper(str(tmp_path), [managed])
-    try:
-        yield created
-    finally:
-        signal.set_wakeup_fd(-1)
-        for number, handler in before.items():
-            signal.signal(number, handler)
-        created.poller.close()
-        for fd in (created.wakeup, created.journal, *(fd for stored in managed.stored.values() for fd in stored)):
-            os.close(fd)
-
-
-def test_descriptors_in_flight_are_stored(watcher: Keeper, managed: ManagedProcess) -> None:
+@in_child
+def test_descriptors_in_flight_are_stored(tmp_path: Path) -> None:
     """Descriptors that were in flight when the supervisor was killed are available to the next one."""
+    managed = ManagedProcess(SUPERVISOR, ["/bin/true"])
+    watcher = Keeper(str(tmp_path), [managed])
     ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
     ours.settimeout(0)
     managed.channel = ours
@@ -56,9 +35,11 @@ def test_descriptors_in_flight_are_stored(watcher: Keeper, managed: ManagedProce
     assert os.read(managed.stored["log:a"][0], 10) == b"x"
 
 
-def test_exit_is_deferred_on_a_full_disk(watcher: Keeper, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+@in_child
+def test_exit_is_deferred_on_a_full_disk(tmp_path: Path) -> None:
     """A child stays unreaped while the journal is unwritable. Its exit is later recorded exactly once."""
-    write = os.write
+    watcher = Keeper(str(tmp_path), [])
+    write, monkeypatch = os.write, pytest.MonkeyPatch()
     monkeypatch.setattr(keeper.os, "write", lambda fd, data: write(fd, data[:5]) if fd == watcher.journal else 0)
     child = os.posix_spawn("/bin/sh", ["sh", "-c", "exit 42"], {})
     os.waitid(os.P_PID, child, os.WEXITED | os.WNOWAIT)
