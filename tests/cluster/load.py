@@ -1,7 +1,7 @@
 """Sends small requests to a `talker` at a constant rate and records each outcome.
 
-As a program, it takes the requests per second followed by addresses, which it uses round-robin. When standard input is
-closed, it prints a `Tally` as JSON.
+As a program, it takes the requests per second followed by addresses, which it uses round-robin. For each line of
+input, it prints the number of completed requests. When standard input is closed, it prints a `Tally` as JSON.
 
 An address is KIND:HOST:PORT. `new` opens a connection per request, `kept` reuses one per address, and `udp` uses one
 flow per address. `optional` is like `new`, for a node that may be down: as with a load balancer, a request counts as
@@ -60,6 +60,12 @@ class Load:
             stdout=subprocess.PIPE,
             text=True,
         )
+
+    def completed(self) -> int:
+        """Returns how many requests have been answered or have failed so far."""
+        assert self._process.stdout is not None
+        print(file=self._process.stdin, flush=True)
+        return int(self._process.stdout.readline())
 
     def end(self) -> None:
         """Stops sending requests."""
@@ -213,14 +219,15 @@ async def _request(client: Client, address: str, tally: Tally, start_s: float) -
 
 async def _run(per_second: float, addresses: list[str]) -> Tally:
     loop = asyncio.get_running_loop()
-    over = asyncio.Event()
+    over, tally = asyncio.Event(), Tally()
 
     def until_stdin_closes() -> None:
-        sys.stdin.read()
+        for _ in sys.stdin:
+            print(tally.answered + len(tally.failures), flush=True)
         loop.call_soon_threadsafe(over.set)
 
     threading.Thread(target=until_stdin_closes, daemon=True).start()
-    tally, started_s, count = Tally(), time.monotonic(), 0
+    started_s, count = time.monotonic(), 0
     client = Client(tally)
     async with asyncio.TaskGroup() as group:
         while not over.is_set():

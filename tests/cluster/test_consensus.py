@@ -54,17 +54,23 @@ def run(
     return result
 
 
+def wait_for_writes(history: History, count: int) -> None:
+    """Waits until ``count`` writes have been acknowledged. A history without writes proves nothing."""
+    wait_for(lambda: acknowledged(history) >= count, f"{count} acknowledged writes", 60)
+
+
 @pytest.mark.timeout(180)
 def test_histories_under_faults_are_linearizable(trio: Playground, tmp_path: Path) -> None:
     """Reads and writes are linearizable while managers are killed, frozen, powered off and partitioned."""
-    nemesis = Nemesis(trio, random.Random("faults"))
+    nemesis, history = Nemesis(trio, random.Random("faults")), History()
 
     def disturb() -> None:
         for fault in nemesis.all_faults():
+            target = acknowledged(history) + 11
             fault()
+            wait_for_writes(history, target)
 
-    result = run(trio, disturb, "faults", tmp_path)
-    assert acknowledged(result.history) > 100
+    run(trio, disturb, "faults", tmp_path, history)
 
 
 @pytest.mark.timeout(120)
@@ -184,17 +190,19 @@ def test_a_hundred_leaders_killed_in_a_row_lose_nothing(trio: Playground, tmp_pa
 @pytest.mark.timeout(180)
 def test_every_manager_is_replaced_under_load(trio: Playground, tmp_path: Path) -> None:
     """No write fails while each manager in turn is demoted, leaves, rejoins and is promoted."""
+    history = History()
 
     def replace_all() -> None:
         for node in (1, 2, 3):
+            target = acknowledged(history) + 17
             replace_manager(trio, node)
+            wait_for_writes(history, target)
 
     before = raft_members(trio)
-    result = run(trio, replace_all, "replaced", tmp_path)
+    result = run(trio, replace_all, "replaced", tmp_path, history)
     after = raft_members(trio)
     assert len(after) == 3
     assert not before & after, "every manager must have a new Raft ID"
-    assert acknowledged(result.history) > 50
     # Only a manager that is being removed may refuse requests, and it must give that reason.
     refused = [reason for reason in result.history.refused if "nothing is listening" not in reason]
     assert all("was removed from the cluster" in reason for reason in refused), result.history.refused

@@ -51,7 +51,7 @@ def test_entries_survive_scaling_kills_and_deploys(guestbook: Playground) -> Non
     sign(guestbook, "before the kill")
     (redis,) = guestbook.wait_running("guestbook_redis", 1)
     # Redis syncs once per second, so a kill may lose the latest writes.
-    wait_for(lambda: "before the kill" in append_only_files(guestbook), "the entry on the disk", 10)
+    wait_for(lambda: "before the kill" in append_only_files(guestbook), "the entry on the disk")
     process = task_processes([redis])[redis.id]
     assert process is not None
     process.kill()

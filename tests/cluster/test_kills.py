@@ -112,7 +112,7 @@ def test_no_exit_code_is_lost_with_the_supervisor(clean: Playground) -> None:
         f"""\
   {name}:
     image: test:1
-    command: ["sh", "-c", "sleep {2 + code / 4}; exit {code}"]
+    command: ["sh", "-c", "until [ -e /go ]; do sleep 0.1; done; sleep {code / 4}; exit {code}"]
     deploy: {{restart_policy: {{condition: none}}}}"""
         for name, code in codes.items()
     )
@@ -130,8 +130,10 @@ def test_no_exit_code_is_lost_with_the_supervisor(clean: Playground) -> None:
             for name, status in over.items()
         }
 
-    for name in codes:
-        clean.wait_running(f"codes_{name}", 1)
+    tasks = [task for name in codes for task in clean.wait_running(f"codes_{name}", 1)]
+    for process in task_processes(tasks).values():
+        assert process is not None
+        Path(f"/proc/{process.pid}/root/go").touch()
     for _ in range(3):
         clean.kill("supervisor")
         time.sleep(0.3)

@@ -63,9 +63,12 @@ class Loads:
         self._inside = Load(PER_SECOND, [f"{kind}:{vip.address}:7" for kind in kinds], str(netns))
         self.began_s = time.monotonic()
 
-    def stop(self, requests: int) -> tuple[Tally, Tally]:
-        """Stops both generators once each has sent enough requests."""
-        time.sleep(max(0.0, self.began_s + requests / PER_SECOND - time.monotonic()))
+    def completed(self) -> int:
+        """Returns how many requests the slower generator has completed."""
+        return min(self._outside.completed(), self._inside.completed())
+
+    def stop(self) -> tuple[Tally, Tally]:
+        """Stops both generators."""
         for load in (self._outside, self._inside):
             load.end()
         return self._outside.tally(), self._inside.tally()
@@ -107,12 +110,13 @@ def test_no_request_is_lost(web: Playground, change: Callable[[Playground], None
     loads = Loads(web)
     survivors = {task.id for task in web.running("load_web")}
     try:
+        wait_for(loads.completed, "the first requests", 60)
         change(web)
-        while time.monotonic() < loads.began_s + requests / PER_SECOND:
+        while loads.completed() < requests:
             change(web)
             survivors &= {task.id for task in web.running("load_web")}
     finally:
-        tallies = loads.stop(requests)
+        tallies = loads.stop()
     survivors &= {task.id for task in web.running("load_web")}
     assert [task.id for task in web.running("load_client")] == [loads.client.id], "the client itself was replaced"
     for tally in tallies:
@@ -120,7 +124,6 @@ def test_no_request_is_lost(web: Playground, change: Callable[[Playground], None
         assert len(datagrams) == len(tally.failures), str(tally)
         # A response that is in flight when the kernel deletes its flow cannot be delivered.
         assert len(datagrams) <= max(2, tally.answered // 500), str(tally)
-        assert tally.answered > 0.8 * requests, "the load generator stalled"
         assert len(tally.by_server) >= 3, "the load was spread"
         assert tally.ended.keys().isdisjoint(task_id[:12] for task_id in survivors), (
             "a persistent connection was broken"
@@ -142,14 +145,14 @@ def test_a_dead_node_costs_the_requests_in_flight(web: Playground) -> None:
 
     loads = Loads(web, (1, 2))
     try:
-        time.sleep(2)  # let the load run before the failure
+        wait_for(lambda: loads.completed() >= 200, "requests before the failure", 60)
         web.power_off(3)
         died_s = time.monotonic() - loads.began_s
         wait_for(lambda: state() == objects_pb2.NODE_STATE_DOWN, "the node to be DOWN", 40)
         missed_s = time.monotonic() - loads.began_s
         web.wait_running("load_web", 3)
     finally:
-        tallies = loads.stop(1)
+        tallies = loads.stop()
         web.start(3)
         wait_for(lambda: state() == objects_pb2.NODE_STATE_READY, "the node's return", 40)
     for tally in tallies:

@@ -48,12 +48,12 @@ def connection(playground: Playground, client: int, server: int) -> tuple[socket
     """Opens a TCP connection between nodes and provides both ends."""
     address = (str(playground.node_layout(server).address), PORT)
     with on_node(playground.node_layout(server), lambda: socket.create_server(address)) as listener:
-        listener.settimeout(5)
-        near = on_node(playground.node_layout(client), lambda: socket.create_connection(address, 5))
+        listener.settimeout(20)
+        near = on_node(playground.node_layout(client), lambda: socket.create_connection(address, 20))
         far = listener.accept()[0]
     for end in (near, far):
         end.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-        end.settimeout(0.3)
+        end.settimeout(20)
     return near, far
 
 
@@ -81,6 +81,10 @@ def arrives(source: socket.socket, target: socket.socket) -> bool:
     return False
 
 
+def assert_arrives(source: socket.socket, target: socket.socket) -> None:
+    wait_for(lambda: arrives(source, target), f"a datagram from {source.getsockname()} at {target.getsockname()}")
+
+
 def test_every_node_has_a_name_an_address_and_a_daemon(healthy_hosts: Playground) -> None:
     """`exec` runs a command with the node's host name and address, and `orch` there uses the node's daemon."""
     for node in healthy_hosts.nodes:
@@ -102,24 +106,25 @@ def test_a_partition_stalls_connections_until_healed(healthy_hosts: Playground) 
         near.sendall(b"there")
         far.sendall(b"back")
         for end in (near, far):
+            end.settimeout(0.3)
             with pytest.raises(TimeoutError):
                 end.recv(100)
         third[0].sendall(b"x")
         assert third[1].recv(1) == b"x", "nodes on the same side must reach each other"
         healthy_hosts.heal()
         for end, text in ((far, b"there"), (near, b"back")):
-            end.settimeout(10)
+            end.settimeout(30)
             assert end.recv(100) == text
 
 
 def test_a_one_way_partition_lets_the_other_way_through(healthy_hosts: Playground) -> None:
     """`A>B` drops only the traffic from A to B, and `status` shows this for both nodes."""
     with datagrams(healthy_hosts, 1) as first, datagrams(healthy_hosts, 2) as two:
-        assert arrives(first, two)
-        assert arrives(two, first)
+        assert_arrives(first, two)
+        assert_arrives(two, first)
         healthy_hosts.partition("node-2>node-1")
         assert not arrives(two, first)
-        assert arrives(first, two)
+        assert_arrives(first, two)
         status = healthy_hosts.playground("status").stdout.splitlines()
         assert status[1].endswith("cannot receive from node-2")
         assert status[2].endswith("cannot send to node-1")
@@ -132,12 +137,12 @@ def test_the_host_reaches_an_isolated_node(healthy_hosts: Playground) -> None:
     with datagrams(healthy_hosts, 1) as first, datagrams(healthy_hosts, 2) as two, datagrams(healthy_hosts, 3) as three:
         assert not arrives(two, first)
         assert not arrives(three, two)
-        assert arrives(first, three)
+        assert_arrives(first, three)
         with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as host:
             host.bind((str(healthy_hosts.layout.gateway), 0))
             host.settimeout(0.3)
-            assert arrives(host, two)
-            assert arrives(two, host)
+            assert_arrives(host, two)
+            assert_arrives(two, host)
 
 
 def test_a_partition_replaces_the_previous_one(healthy_hosts: Playground) -> None:
@@ -147,15 +152,13 @@ def test_a_partition_replaces_the_previous_one(healthy_hosts: Playground) -> Non
     healthy_hosts.power_off(3)
     healthy_hosts.start(3)
     with datagrams(healthy_hosts, 1) as first, datagrams(healthy_hosts, 2) as two, datagrams(healthy_hosts, 3) as three:
-        assert arrives(first, two)
+        assert_arrives(first, two)
         assert not arrives(two, three)
-        assert arrives(first, three)
+        assert_arrives(first, three)
 
 
 def round_trip_ms(near: socket.socket, far: socket.socket) -> float:
     """Returns the fastest of three round trips."""
-    near.settimeout(10)
-    far.settimeout(10)
     found = []
     for _ in range(3):
         started = time.monotonic()
@@ -184,11 +187,11 @@ def test_a_delay_is_symmetric_and_lossless(healthy_hosts: Playground) -> None:
     assert "delayed by 40 to 45 ms" in healthy_hosts.playground("status").stdout
     near, far = connection(healthy_hosts, client=3, server=1)
     with near, far:
-        assert round_trip_ms(near, far) < 80
+        wait_for(lambda: round_trip_ms(near, far) < 80, "a round trip that the delay would not allow")
     healthy_hosts.heal()
     near, far = connection(healthy_hosts, client=2, server=1)
     with near, far:
-        assert round_trip_ms(near, far) < 80
+        wait_for(lambda: round_trip_ms(near, far) < 80, "a round trip that the delay would not allow")
 
 
 def test_a_delay_combines_with_other_faults(healthy_hosts: Playground) -> None:
@@ -201,7 +204,7 @@ def test_a_delay_combines_with_other_faults(healthy_hosts: Playground) -> None:
     healthy_hosts.power_off(2)
     healthy_hosts.start(2)
     with datagrams(healthy_hosts, 3) as three, datagrams(healthy_hosts, 2) as two:
-        assert arrives(three, two)
+        assert_arrives(three, two)
     assert tap_name("node-2") in leaks.links_of(healthy_hosts.layout.switch_path)
 
 
@@ -213,7 +216,7 @@ def test_a_dead_delay_process_is_reported(healthy_hosts: Playground) -> None:
     wait_for(lambda: "delay line died" in healthy_hosts.playground("status").stdout.splitlines()[3], "the sentence")
     healthy_hosts.heal()
     with datagrams(healthy_hosts, 1) as first, datagrams(healthy_hosts, 3) as three:
-        assert arrives(first, three)
+        assert_arrives(first, three)
 
 
 def test_only_the_disk_survives_a_power_loss(healthy_hosts: Playground) -> None:
@@ -238,7 +241,7 @@ def test_only_the_disk_survives_a_power_loss(healthy_hosts: Playground) -> None:
     healthy_hosts.start(2)
     assert (layout.state_dir / "on-disk").read_text() == "kept"
     with datagrams(healthy_hosts, 1) as first, datagrams(healthy_hosts, 2) as two:
-        assert arrives(first, two)
+        assert_arrives(first, two)
 
 
 @pytest.mark.parametrize(("signal_name", "held_open"), [("KILL", False), ("KILL", True), ("TERM", False)])

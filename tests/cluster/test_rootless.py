@@ -8,7 +8,6 @@ import signal
 import subprocess
 import sys
 import tempfile
-import time
 import urllib.request
 from collections.abc import Iterator
 from pathlib import Path
@@ -186,9 +185,7 @@ def test_killing_orchd_stops_all_tasks_until_it_restarts(user: User) -> None:
     assert wait_for(page, "the stack to be back", 30.0) == "hello\n"
     assert user.orch("exec", "web_web.1", "cat", "/kept/file") == "there\n"
     user.orch("stack", "rm", "web")
-    deadline = time.monotonic() + 10
-    while page():
-        assert time.monotonic() < deadline, "the port of a removed stack still answers"
+    wait_for(lambda: not page(), "the port of the removed stack to close")
 
 
 def test_unsupported_operations_are_refused(user: User) -> None:

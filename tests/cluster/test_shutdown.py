@@ -103,6 +103,7 @@ def test_a_node_drains_before_it_shuts_down(web: Playground, tmp_path: Path) -> 
     with socket.create_connection(address, timeout=10) as forwarded, ThreadPoolExecutor() as pool:
         load = Load(100, [f"new:{web.node_layout(number).address}:{PORT}" for number in (1, 2)])
         try:
+            wait_for(load.completed, "the first request")
             shutdown = pool.submit(shut_down, web, 3)
             wait_for(lambda: refuses(address), "the closed port")
             wait_for(lambda: sum(task.node_id != node_id for task in web.running("halt_web")) == 3, "the replacement")

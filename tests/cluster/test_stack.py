@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 
 from cluster.playground_driver import ORCH, Playground, task_processes, wait_for
+from cluster.test_client_failover import background
 from orch_proto import types_pb2
 
 pytestmark = pytest.mark.slow
@@ -395,22 +396,28 @@ services:
       migrate: {{condition: service_completed_successfully}}
   migrate:
     image: test:1
-    command: ["sh", "-c", 'sleep 3; echo {version} > /shared/schema']
+    command: ["sh", "-c", 'until [ -e /go ]; do sleep 0.1; done; sleep 2; echo {version} > /shared/schema']
     volumes: [shared:/shared]
     depends_on: [db]
   db:
     image: test:1
     command: ["sh", "-c", 'sleep {slow}; touch /up; {stop}']
-    healthcheck: {{test: ["CMD", "test", "-e", "/up"], interval: 100ms, start_period: 10s}}
+    healthcheck: {{test: ["CMD", "test", "-e", "/up"], interval: 100ms, start_period: 60s}}
 volumes: {{shared: }}
 """
 
 
-def test_services_wait_for_their_dependencies(clean: Playground) -> None:
+def test_services_wait_for_their_dependencies(clean: Playground, tmp_path: Path) -> None:
     """On both deploy and update, `web` starts after `db` is healthy and `migrate` has completed."""
+    host, output = f"unix://{clean.node.manager_socket}", tmp_path / "output"
     for version in ("one", "two"):
-        deployed = clean.deploy("order", DEPENDENT.format(version=version, slow=1, stop=QUICK_STOP))
-        assert "waits for order_migrate to complete" in deployed.stderr
+        file = clean.file(DEPENDENT.format(version=version, slow=1, stop=QUICK_STOP))
+        with background(output, "--host", host, "deploy", "--name", "order", file) as deploy:
+            wait_for(lambda: "waits for order_migrate to complete" in output.read_text(), "the reason to be shown", 60)
+            (migrate,) = task_processes(clean.wait_running("order_migrate", 1)).values()
+            assert migrate is not None
+            Path(f"/proc/{migrate.pid}/root/go").touch()
+            assert deploy.wait(60) == 0
         (web,) = clean.wait_running("order_web", 1)
         (db,) = clean.wait_running("order_db", 1)
         assert web.meta.created_at_unix_ms >= db.status.timestamp_unix_ms

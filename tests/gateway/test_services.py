@@ -98,7 +98,7 @@ def test_jobs_are_awaited(each_docker: DockerCli, web: str, mode: tuple[str, ...
 def test_failed_update_is_reported(each_docker: DockerCli, playground: Playground, web: str) -> None:
     """An update whose tasks crash ends with an error, and can be rolled back."""
     each_docker("service", "create", "--name", web, *QUICK, "test:1")
-    result = each_docker("service", "update", "--args=false", "--update-monitor=5s", web, ok=False)
+    result = each_docker("service", "update", "--args=false", "--update-monitor=5m", web, ok=False)
     assert result.status
     assert "update paused" in result.stderr
     each_docker("service", "update", "--rollback", web)

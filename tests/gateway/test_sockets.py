@@ -37,6 +37,7 @@ def test_idle_exit_loses_no_connection(tmp_path: Path) -> None:
             time.sleep(pause_ms / 1000)
             assert ApiClient(tmp_path / "docker.sock").request("GET", "/unknown").status == 404
         wait_for(lambda: not Path("/proc", starts.read_text().split()[-1]).exists(), "the gateway's exit")
+        assert ApiClient(tmp_path / "docker.sock").request("GET", "/unknown").status == 404
         assert len(starts.read_text().split()) > 1
 
     async def scenario() -> None:
@@ -54,7 +55,7 @@ def test_clients_are_disconnected_if_the_gateway_cannot_start(tmp_path: Path) ->
     async def scenario() -> bytes:
         gateway = GatewayActivator(["false"])
         open_node_sockets(gateway, tmp_path, "", None)
-        async with gateway.running(), asyncio.timeout(10):
+        async with gateway.running(), asyncio.timeout(30):
             reader, writer = await asyncio.open_unix_connection(tmp_path / "docker.sock")
             with contextlib.closing(writer):
                 return await reader.read()

@@ -56,9 +56,9 @@ def _node(rootfs: Path) -> Iterator[RuntimeNode]:
     finally:
         node.stop()
         try:
-            wait_for(lambda: not _processes(str(directory)), f"processes left: {_processes(str(directory))}", 5.0)
+            wait_for(lambda: not _processes(str(directory)), f"processes left: {_processes(str(directory))}", 20.0)
             assert _mounts(str(directory)) == []
-            wait_for(lambda: not _groups(node.top_cgroup), f"cgroups left: {_groups(node.top_cgroup)}", 5.0)
+            wait_for(lambda: not _groups(node.top_cgroup), f"cgroups left: {_groups(node.top_cgroup)}", 20.0)
         finally:
             log = node.root / "keeper.log"
             print(log.read_text()[-4000:] if log.exists() else "")  # shown with a failure

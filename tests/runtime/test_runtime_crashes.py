@@ -237,15 +237,14 @@ def test_managed_process_restarts_with_its_descriptors(own_node: RuntimeNode, tm
     program = (
         "import os, sys, time; from orch_kernel.fdstore import FdStore; s = FdStore.from_environment()\n"
         "s.restore()\n"
-        f"open({str(tmp_path / 'log')!r}, 'a').write(f'{{os.getpid()}} {{sorted(s.restored)}}\\n')\n"
         "s.put('pipe', list(os.pipe())) if not s.restored else None\n"
+        f"open({str(tmp_path / 'log')!r}, 'a').write(f'{{os.getpid()}} {{sorted(s.restored)}}\\n')\n"
         "time.sleep(60)\n"
     )
     python = str(Path(os.sys.executable))  # type: ignore[attr-defined]
     own_node.start(managed_processes={"helper": [python, "-I", "-c", program]})
     log = tmp_path / "log"
     wait_for(lambda: log.exists() and log.read_text().count("\n") == 1, "the managed process")
-    time.sleep(0.05)
     kill_and_wait(int(log.read_text().split()[0]))
     wait_for(lambda: log.read_text().count("\n") == 2, "the managed process again")
     assert log.read_text().splitlines()[1].endswith("['pipe']")

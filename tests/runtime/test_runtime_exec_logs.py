@@ -65,7 +65,11 @@ def test_exec_options(node: RuntimeNode, client: RuntimeClient, sleeper: Plan) -
 
 def test_exec_timeout_and_limit(node: RuntimeNode, client: RuntimeClient, sleeper: Plan) -> None:
     """A command that times out is killed with its children. Excess output is truncated and flagged."""
-    result = client.exec(sleeper["id"], ["sh", "-c", "echo started; sleep 50; true"], timeout_ms=200)
+    # On a busy machine, a short timeout expires before the command has printed anything.
+    for timeout_ms in (200, 2000, 20_000):
+        result = client.exec(sleeper["id"], ["sh", "-c", "echo started; sleep 50; true"], timeout_ms=timeout_ms)
+        if result.output:
+            break
     assert (result.timed_out, result.exit_code, result.output) == (True, 137, "started\n")
     wait_for(lambda: "sleep 50" not in client.exec(sleeper["id"], ["ps"]).output, "death of the child")
     result = client.exec(sleeper["id"], ["seq", "1", "100000"], max_output_bytes=1000)

@@ -30,7 +30,7 @@ def sleeper(node: RuntimeNode, client: RuntimeClient) -> Iterator[Plan]:
     client.delete(plan["id"], force=True)
 
 
-def read_until(fd: int, expected: bytes, limit_s: float = 10.0) -> bytes:
+def read_until(fd: int, expected: bytes, limit_s: float = 20.0) -> bytes:
     """Reads until `expected` appears, or fails with the output so far."""
     deadline = time.monotonic() + limit_s
     got = b""
@@ -51,7 +51,7 @@ class Terminal:
                 "exec", descriptors=[theirs.fileno()], id=container_id, args=args, terminal=True, **fields
             )
             theirs.close()
-            ours.settimeout(10)
+            ours.settimeout(20)
             _, rights, _, _ = ours.recvmsg(64, 64)
         self.fd = array.array("i", rights[0][2])[0]
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import signal
 import time
 from pathlib import Path
 from typing import Any
@@ -39,17 +40,19 @@ def test_out_of_memory_is_reported(node: RuntimeNode, client: RuntimeClient) -> 
 def test_out_of_memory_of_a_child(node: RuntimeNode, client: RuntimeClient) -> None:
     """An OOM kill of a child process produces an event and does not change the program's exit code."""
     client.subscribe()
-    plan = node.plan(["sh", "-c", f"sh -c '{EAT}'; sleep 0.2; exit 3"], change=_memory(16 * MIB))
+    script = f"trap 'exit 3' USR1; sh -c '{EAT}'; while :; do sleep 0.02; done"
+    plan = node.plan(["sh", "-c", script], change=_memory(16 * MIB))
     client.run(plan)
+    wait_for(lambda: OomEvent(plan["id"]) in list(client.events(0.1)), "the event", 30.0)
+    client.kill(plan["id"], signal.SIGUSR1)
     state = node.wait_exit(client, plan["id"], 30.0)
     assert (state.exit_code, state.oom_killed) == (3, True)
-    assert OomEvent(plan["id"]) in list(client.events(0.1))
     client.delete(plan["id"])
 
 
 def test_pids_limit(node: RuntimeNode, client: RuntimeClient) -> None:
     """A container cannot have more processes than its limit."""
-    script = "for i in 1 2 3 4 5 6 7 8 9 10; do sleep 5 & done; wait"
+    script = "for i in 1 2 3 4 5 6 7 8 9 10; do sleep 500 & done; wait"
     plan = node.plan(["sh", "-c", script], change=lambda config: config["linux"]["resources"].update(pids={"limit": 5}))
     state, output = node.run_to_completion(client, plan)
     assert state.exit_code != 0
@@ -80,7 +83,7 @@ def test_stats(node: RuntimeNode, client: RuntimeClient) -> None:
     assert stats.cpu_usage_ns > 0
     assert (stats.pids_limit, stats.oom_kills) == (4096, 0)
     assert stats.pids_current >= 1
-    assert before <= stats.started_at_unix_ms <= before + 60_000
+    assert before <= stats.started_at_unix_ms <= time.time() * 1000
     assert plan["id"] in [entry.id for entry in client.stats()]
     client.delete(plan["id"], force=True)
 

@@ -76,11 +76,11 @@ def test_terminated_by_handler_and_by_init(node: RuntimeNode, client: RuntimeCli
 
 def test_init_reaps_and_passes_the_code(node: RuntimeNode, client: RuntimeClient) -> None:
     """With `init`, the program is not PID 1, orphans are reaped and the program's exit code is preserved."""
-    script = "echo pid $$; (sleep 0.05 &) ; sleep 0.3; ps | grep -c '[Zz]ombie\\|\\[sleep\\]'; exit 9"
+    # A zombie stays in /proc.
+    script = "echo pid $$; orphan=$(sleep 0.05 & echo $!); while [ -e /proc/$orphan ]; do sleep 0.01; done; exit 9"
     state, output = node.run_to_completion(client, node.plan(["sh", "-c", script], init=True))
     assert state.exit_code == 9
     assert output.splitlines()[0] != "pid 1"
-    assert output.splitlines()[1] == "0"
 
 
 @pytest.mark.parametrize(

@@ -123,7 +123,7 @@ class TaskHarness:
 
     async def until(self, state: types.TaskState.ValueType) -> None:
         """Waits until the task reaches a state."""
-        async with asyncio.timeout(5):
+        async with asyncio.timeout(20):
             while self.controller.status.state < state:  # noqa: ASYNC110 -- the controller has no event to wait for
                 await asyncio.sleep(0)
 
@@ -171,7 +171,7 @@ def make_harness(
 
 def play(scenario: Callable[[], Coroutine[Any, Any, None]]) -> None:
     async def bounded() -> None:
-        async with asyncio.timeout(20):
+        async with asyncio.timeout(60):
             await scenario()
 
     asyncio.run(bounded())

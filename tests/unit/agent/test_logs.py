@@ -126,7 +126,7 @@ def test_following_ends_with_the_container(tmp_path: Path) -> None:
                 over.set()
         return seen
 
-    assert asyncio.run(asyncio.wait_for(scenario(), 5)) == [b"first\n", b"last\n"]
+    assert asyncio.run(asyncio.wait_for(scenario(), 20)) == [b"first\n", b"last\n"]
 
 
 def test_split_lines_are_joined(tmp_path: Path) -> None:

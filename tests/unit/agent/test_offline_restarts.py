@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Callable
 from pathlib import Path
 
 import pytest
@@ -140,9 +141,15 @@ def on_this_node(task_id: str = "t1") -> objects.Task:
     return created
 
 
+async def until(condition: Callable[[], bool]) -> None:
+    async with asyncio.timeout(20):
+        while not condition():  # noqa: ASYNC110 -- no event to wait for
+            await asyncio.sleep(0.001)
+
+
 async def wait_for_replacement(node: Node, task_id: str) -> str:
     """Waits until a task has a running replacement."""
-    async with asyncio.timeout(5):
+    async with asyncio.timeout(20):
         while True:
             for controller in node.worker.controllers.values():
                 if controller.task.replaces == task_id and controller.status.state == RUNNING:
@@ -185,7 +192,9 @@ def test_offline_worker_replaces_a_failed_task_and_reports_it(tmp_path: Path) ->
     play(scenario)
 
 
-def test_nothing_is_replaced_while_connected_or_during_an_election(tmp_path: Path) -> None:
+def test_nothing_is_replaced_while_connected_or_during_an_election(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """A leader change does not trigger local restarts."""
 
     async def scenario() -> None:
@@ -199,6 +208,7 @@ def test_nothing_is_replaced_while_connected_or_during_an_election(tmp_path: Pat
             await asyncio.sleep(0.15)
             assert list(node.worker.controllers) == ["t1"]
             assert not node.worker.is_offline
+            monkeypatch.setattr(defaults, "ALONE_AFTER_MS", 3_600_000)
             node.worker.session_lost()
             assert not node.worker.is_offline
             restarting.cancel()
@@ -274,8 +284,8 @@ def test_acknowledgement_survives_an_agent_restart(tmp_path: Path) -> None:
             node = make_node(tmp_path, group, ScriptedNode())
             restarting = group.create_task(node.worker.restart_while_offline())
             await node.worker.runtime_connected()
-            await asyncio.sleep(0.2)
-            assert node.worker.is_offline
+            await until(lambda: node.worker.is_offline)
+            await asyncio.sleep(0.15)  # gives a wrong replacement time to appear
             assert list(node.worker.controllers) == ["t1"]
             restarting.cancel()
 
@@ -300,12 +310,10 @@ def test_offline_task_history_is_limited(tmp_path: Path) -> None:
             for _ in range(defaults.REPLACEMENTS_KEPT + 4):
                 previous, before = last, set(node.worker.controllers)
                 await crash(node, previous)
-                async with asyncio.timeout(5):
-                    while not set(node.worker.controllers) - before:  # noqa: ASYNC110 -- no event to wait for
-                        await asyncio.sleep(0.001)
+                await until(lambda before=before: bool(set(node.worker.controllers) - before))
                 (last,) = set(node.worker.controllers) - before
                 await node.until(last, RUNNING)
-            await asyncio.sleep(0.05)
+            await until(lambda: len(node.reporter._replacements) <= defaults.REPLACEMENTS_KEPT + 1)
             batch = await node.reporter.next_batch()
             assert len(batch.replacements) == defaults.REPLACEMENTS_KEPT + 1
             known = "t1"

@@ -54,7 +54,7 @@ class Server:
 async def with_link(server: Server, link: PacketLink, scenario: Callable[[], object]) -> None:
     tasks = [asyncio.create_task(server.run()), asyncio.create_task(link.run())]
     try:
-        async with asyncio.timeout(10):
+        async with asyncio.timeout(20):
             await scenario()  # type: ignore[misc]
     finally:
         for task in tasks:

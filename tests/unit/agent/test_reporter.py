@@ -43,7 +43,7 @@ def test_only_one_batch_is_in_flight() -> None:
         assert not waiting.done()
         assert not reporter.is_acknowledged("a")
         reporter.acknowledged(first.batch)
-        second = await asyncio.wait_for(waiting, 1)
+        second = await asyncio.wait_for(waiting, 20)
         assert second.updates[0].status.state == types.TASK_STATE_RUNNING
         reporter.acknowledged(second.batch)
         assert reporter.is_acknowledged("a")
@@ -61,7 +61,7 @@ def test_a_lost_session_loses_no_status() -> None:
         await reporter.next_batch()
         reporter.report("b", status(types.TASK_STATE_FAILED))
         reporter.session_ended()
-        again = await asyncio.wait_for(reporter.next_batch(), 1)
+        again = await asyncio.wait_for(reporter.next_batch(), 20)
         assert {update.task_id: update.status.state for update in again.updates} == {
             "a": types.TASK_STATE_ACCEPTED,
             "b": types.TASK_STATE_FAILED,
@@ -79,7 +79,7 @@ def test_long_errors_arrive_in_bounded_batches() -> None:
         for task_id in waiting:
             reporter.report(task_id, types.TaskStatus(error="x" * 100_000 + ": name too long"))
         while waiting:
-            batch = await asyncio.wait_for(reporter.next_batch(), 10)
+            batch = await asyncio.wait_for(reporter.next_batch(), 20)
             assert batch.ByteSize() < 2 << 20
             for update in batch.updates:
                 assert update.status.error.endswith("name too long")

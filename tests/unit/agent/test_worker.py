@@ -97,7 +97,7 @@ class Node:
 
     async def until(self, task_id: str, state: types.TaskState.ValueType) -> None:
         """Waits until a task reaches a state."""
-        async with asyncio.timeout(5):
+        async with asyncio.timeout(20):
             while self.state_of(task_id) < state:  # noqa: ASYNC110 -- no event to wait for
                 await asyncio.sleep(0.001)
 
@@ -222,7 +222,7 @@ def test_task_removed_during_agent_downtime_is_stopped(tmp_path: Path) -> None:
             node = make_node(tmp_path, group, ScriptedNode())
             node.worker.apply_assignments(assigned())
             await node.worker.runtime_connected()
-            async with asyncio.timeout(5):
+            async with asyncio.timeout(20):
                 while node.worker.controllers:  # noqa: ASYNC110 -- no event to wait for
                     await asyncio.sleep(0.001)
             assert node.runtime.requested == []

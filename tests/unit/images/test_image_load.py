@@ -190,7 +190,9 @@ def test_killed_load_leaves_no_partial_layer(tmp_path: Path) -> None:
     seed = random.randrange(2**32)
     rng = random.Random(seed)
     killed_midway = 0
-    for _ in range(8):
+    for kills in range(100):
+        if kills >= 8 and killed_midway:
+            break
         process = subprocess.Popen(
             [sys.executable, "-c", LOADER, str(root), str(archive)], stdout=subprocess.PIPE, text=True
         )

@@ -66,8 +66,9 @@ def test_long_retry_after_fails_immediately(store: ImageStore, faulty: FaultyReg
     with pytest.raises(RegistryBusy, match=r"is rate limiting .*wait 3600 s"):
         run_pull(store, f"{faulty.host}/web:1")
     assert len(faulty.seen) == 1
-    later = format_datetime(datetime.now(UTC) + timedelta(seconds=900), usegmt=True)
-    assert 890 < pace.retry_after_s(later) <= 900
+    later = datetime.now(UTC).replace(microsecond=0) + timedelta(seconds=900)
+    delay_s = pace.retry_after_s(format_datetime(later, usegmt=True))
+    assert (later - datetime.now(UTC)).total_seconds() <= delay_s <= 900
     for invalid in ("soon", "-1", "9" * 400, "Fri, 99 Feb 2030 00:00:00 GMT", ""):
         assert pace.retry_after_s(invalid) == 0
 

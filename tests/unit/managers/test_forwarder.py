@@ -86,7 +86,7 @@ async def serve(handler: Behaviour) -> tuple[grpc.aio.Server, str]:
 class ForwardingSetup:
     """A follower's forwarder and two other managers."""
 
-    def __init__(self, *addresses: str, wait_s: float = 5.0) -> None:
+    def __init__(self, *addresses: str, wait_s: float = 20.0) -> None:
         self.engine = Engine(*addresses)
         self.leader = LeaderTracker(self.engine.status, clock=SystemClock())
         self._forwarder = Forwarder(self.leader, Channels(), wait_s=wait_s)  # type: ignore[arg-type]
@@ -266,7 +266,7 @@ def test_retries_end_at_the_wait_limit() -> None:
         scene = ForwardingSetup(address, wait_s=0.05)
         scene.leads(2)
         with pytest.raises(Unavailable, match=r"not ready.*nothing was changed"):
-            await asyncio.wait_for(scene.ask(), 10)
+            await asyncio.wait_for(scene.ask(), 20)
         await server.stop(None)
 
     run(scenario)

@@ -42,6 +42,15 @@ class Writer:
             else:
                 self.acknowledged.append(name)
 
+    async def wait_for_more(self, count: int) -> None:
+        """Waits until ``count`` further writes have been acknowledged."""
+        target = len(self.acknowledged) + count
+
+        async def is_reached() -> bool:
+            return len(self.acknowledged) >= target
+
+        await until(is_reached, f"{count} more writes are acknowledged")
+
 
 def test_every_manager_is_replaced_under_load_and_no_write_fails(tmp_path: Path) -> None:
     """All three managers, including the leader, are replaced without a failed or lost write."""
@@ -57,10 +66,10 @@ def test_every_manager_is_replaced_under_load_and_no_write_fails(tmp_path: Path)
                 writer.leaving.add(old.name)
                 await stays.set_role(old.node_id, NodeRole.NODE_ROLE_WORKER)
                 assert await old.wait_for_exit() == 5
+                await writer.wait_for_more(7)
             writer.is_done = True
             await writing
             assert not writer.failed, writer.failed[:3]
-            assert len(writer.acknowledged) > 20
             for node in cluster.alive():
                 found = await node.names()
                 assert set(writer.acknowledged) <= found

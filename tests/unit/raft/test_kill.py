@@ -27,10 +27,12 @@ def test_sigkill_keeps_acknowledged_writes(tmp_path: Path) -> None:
     seed = time.time_ns()
     rng = random.Random(seed)
     acknowledged: list[str] = []
-    for run in range(KILLS):
+    for run in range(10 * KILLS):
+        if run >= KILLS and len(acknowledged) > 100:  # a slow machine needs more runs
+            break
         printed = kill_after(directory, run, rng.uniform(0.0, 0.35))
         acknowledged += printed.split("\n")[1:-1]
-    assert len(acknowledged) > 100, f"hardly anything was acknowledged in {KILLS} runs (seed {seed})"
+    assert len(acknowledged) > 100, f"hardly anything was acknowledged (seed {seed})"
     commands = asyncio.run(read_back(directory))
     assert len(commands) == len(set(commands)), "a command was applied twice"
     missing = set(acknowledged) - set(commands)

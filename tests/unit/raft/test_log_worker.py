@@ -2,29 +2,39 @@
 
 import asyncio
 import threading
-import time
+from collections.abc import Callable
+from types import SimpleNamespace
+
+import pytest
 
 from orch_raft.log_worker import _FAST_JOB_S, _INLINE_AFTER_JOBS, LogWorker
 
 
-async def in_thread(worker: LogWorker, *, slow: bool = False) -> bool:
+@pytest.fixture(autouse=True)
+def clock(monkeypatch: pytest.MonkeyPatch) -> SimpleNamespace:
+    """The worker's clock, which stands still until a test changes ``now_s``."""
+    fake = SimpleNamespace(now_s=0.0, perf_counter=lambda: fake.now_s)
+    monkeypatch.setattr("orch_raft.log_worker.time", fake)
+    return fake
+
+
+async def in_thread(worker: LogWorker, work: Callable[[], None] = lambda: None) -> bool:
     """Runs a brief job and returns whether it ran in the worker thread."""
     done: asyncio.Future[str] = asyncio.get_running_loop().create_future()
 
     def job() -> str:
-        if slow:
-            time.sleep(2 * _FAST_JOB_S)
+        work()
         return threading.current_thread().name
 
     worker.submit(job, lambda name, _error: done.set_result(name), brief=True)
     assert not done.done(), "the callback must not run inside submit()"
-    async with asyncio.timeout(5):
+    async with asyncio.timeout(20):
         return await done == "raft-log-test"
 
 
 async def warm_up(worker: LogWorker) -> None:
-    """Runs fast jobs until one runs inline. This can take several attempts on a busy machine."""
-    for _ in range(50 * _INLINE_AFTER_JOBS):
+    """Runs fast jobs until one runs inline."""
+    for _ in range(_INLINE_AFTER_JOBS + 1):
         if not await in_thread(worker):
             return
     raise AssertionError("no job ran inline")
@@ -42,13 +52,16 @@ def test_brief_jobs_run_inline_on_fast_disk() -> None:
     asyncio.run(scenario())
 
 
-def test_slow_job_disables_inline_path() -> None:
+def test_slow_job_disables_inline_path(clock: SimpleNamespace) -> None:
     """A disk that becomes slow blocks the event loop only once."""
+
+    def slow() -> None:
+        clock.now_s += 2 * _FAST_JOB_S
 
     async def scenario() -> None:
         worker = LogWorker("raft-log-test")
         await warm_up(worker)
-        await in_thread(worker, slow=True)
+        await in_thread(worker, slow)
         assert all([await in_thread(worker) for _ in range(_INLINE_AFTER_JOBS)])
         worker.close()
 
@@ -66,13 +79,13 @@ def test_jobs_run_in_order() -> None:
         proceed = threading.Event()
 
         def first() -> None:
-            assert proceed.wait(5)
+            assert proceed.wait(20)
             order.append("first")
 
         worker.submit(first, lambda _result, _error: None)
         worker.submit(lambda: order.append("second"), lambda _result, _error: finished.set(), brief=True)
         proceed.set()
-        async with asyncio.timeout(5):
+        async with asyncio.timeout(20):
             await finished.wait()
         assert order == ["first", "second"]
         worker.close()

@@ -62,7 +62,7 @@ def serve(directory: Path, unlock_key: bytes | None = None) -> tuple[EngineStatu
         journal = Journal()
         engine = ReplicatedEngine(directory, journal, unlock_key=unlock_key)  # type: ignore[arg-type]
         await engine.start()
-        await engine.propose(b"new", timeout_s=5)
+        await engine.propose(b"new", timeout_s=20)
         status = engine.status()
         await engine.stop()
         return status, journal.applied

@@ -19,7 +19,7 @@ from orch_support import loggers
 from unit.raft.counting_machine import CountingMachine
 from unit.raft.memory_network import MemoryNetwork, MemoryTransport
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("steady_leader")]
 
 TIMEOUT_S = 20.0
 OPTIONS = EngineOptions(

@@ -14,7 +14,7 @@ from orch_raft.storage import bootstrap_cluster
 from unit.raft.counting_machine import CountingMachine
 from unit.raft.test_replicated_engine import OPTIONS, TIMEOUT_S, Cluster
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("steady_leader")]
 
 MEMBER = Member(5, "node-5", "192.0.2.5:2377")
 

@@ -20,7 +20,7 @@ from unit.raft.counting_machine import CountingMachine
 from unit.raft.tls_member import TlsMember
 from unit.trust.servers import TestCluster, store_with
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("steady_leader")]
 
 TIMEOUT_S = 20.0
 OPTIONS = EngineOptions(heartbeat_ms=50, election_ms=400, snapshot_every_entries=300, keep_entries=20)

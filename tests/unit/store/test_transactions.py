@@ -360,16 +360,17 @@ def test_writes_time_out(bench: StoreBench) -> None:
     """A write that times out in the queue had no effect. One that times out in flight has an unknown outcome."""
 
     async def body(store: Store) -> None:
-        held = asyncio.Event()
+        proposed, held = asyncio.Event(), asyncio.Event()
         propose = store.engine.propose
 
         async def slow(data: bytes, *, timeout_s: float) -> object:
+            proposed.set()
             await held.wait()
-            return await propose(data, timeout_s=timeout_s)
+            return await propose(data, timeout_s=max(timeout_s, 20))
 
         store.engine.propose = slow  # type: ignore[method-assign,assignment]  # a slow disk, seen from above
         under_way = asyncio.create_task(store.update(create(task("t1")), reason="test", timeout_s=0.1))
-        await asyncio.sleep(0.02)
+        await proposed.wait()
         waiting = asyncio.create_task(store.update(create(task("t2")), reason="test", timeout_s=0.1))
         with pytest.raises(ProposalOutcomeUnknown):
             await under_way

@@ -180,7 +180,7 @@ async def connection_error(channel: grpc.aio.Channel) -> Unavailable:
     """Makes a call that must fail to connect, and returns the error."""
     async with channel:
         with pytest.raises(Unavailable) as caught, rpc_errors("list the nodes"):
-            await ControlStub(channel).List(control.ListRequest(kind=ObjectKind.OBJECT_KIND_NODE), timeout=5)
+            await ControlStub(channel).List(control.ListRequest(kind=ObjectKind.OBJECT_KIND_NODE), timeout=20)
     assert caught.value.what == "cannot list the nodes"
     return caught.value
 

@@ -32,7 +32,7 @@ ISSUE = "/orch.v1.CA/IssueNodeCertificate"
 
 
 async def until(condition: Callable[[], bool]) -> None:
-    for _ in range(400):
+    for _ in range(1500):
         if condition():
             return
         await asyncio.sleep(0.02)

@@ -28,7 +28,7 @@ from orch_rpc.tls import manager_channel
 
 async def main():
     async with manager_channel(sys.argv[1], IdentityStore(Path(sys.argv[2])).load()) as channel:
-        await channel.unary_unary("/a/b")(b"", timeout=3)
+        await channel.unary_unary("/a/b")(b"", timeout=20)
 
 try:
     asyncio.run(main())
@@ -47,7 +47,7 @@ def negotiated_version(port: int, newest: ssl.TLSVersion, certificate: Path) -> 
     context.load_cert_chain(certificate)
     try:
         with (
-            socket.create_connection(("127.0.0.1", port), timeout=5) as connection,
+            socket.create_connection(("127.0.0.1", port), timeout=20) as connection,
             context.wrap_socket(connection) as encrypted,
         ):
             return encrypted.version() or ""
