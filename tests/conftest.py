@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import os
 import shutil
+from collections.abc import Iterator
 
 import pytest
 from hypothesis import HealthCheck, settings
 
+import process_state
 from cluster.shared_playgrounds import clean, playground, trio  # noqa: F401 -- fixtures
 
 # Tests run administration tools, which are not on an ordinary user's PATH.
@@ -20,6 +22,24 @@ os.environ["ORCH_MONITOR"] = "500ms"
 # the machine's load.
 settings.register_profile("repeatable", derandomize=True, deadline=None, suppress_health_check=[HealthCheck.too_slow])
 settings.load_profile("repeatable")
+
+_DESCRIPTORS = pytest.StashKey[list[int]]()
+
+
+def pytest_sessionstart(session: pytest.Session) -> None:
+    """Notes the descriptors that were inherited or belong to pytest."""
+    session.stash[_DESCRIPTORS] = process_state.open_descriptors()
+
+
+@pytest.fixture(autouse=True)
+def _unchanged_process(request: pytest.FixtureRequest) -> Iterator[None]:
+    """Fails a test that leaves its own process changed."""
+    descriptors = request.session.stash[_DESCRIPTORS]
+    before = process_state.snapshot(descriptors)
+    yield
+    after = process_state.snapshot(descriptors)
+    changed = [name for name in before | after if before.get(name) != after.get(name)]
+    assert not changed, f"the test changed its own process ({', '.join(changed)}): use monkeypatch or in_child"
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
