@@ -22,6 +22,8 @@ class Subcommand(NamedTuple):
     shortcuts: tuple[str, ...] = ()
     #: Whether ``orch --help`` lists the first shortcut.
     common: bool = False
+    #: Whether help, completion and the man page omit the command.
+    hidden: bool = False
 
 
 class CommandGroup(NamedTuple):
@@ -32,6 +34,11 @@ class CommandGroup(NamedTuple):
     aliases: tuple[str, ...] = ()
     #: The command to run if none is given.
     default: str = ""
+
+    @property
+    def listed(self) -> dict[str, Subcommand]:
+        """The commands that are not hidden."""
+        return {name: command for name, command in self.commands.items() if not command.hidden}
 
 
 GROUPS: Final[Mapping[str, CommandGroup]] = {
@@ -239,6 +246,25 @@ GROUPS: Final[Mapping[str, CommandGroup]] = {
             "inspect": Subcommand("inspect:INSPECT", "Show details of any object", shortcuts=("inspect",), common=True),
             "prune": Subcommand("system:PRUNE", "Remove unused images and the build cache"),
             "version": Subcommand("system:SHOW_VERSION", "Show versions", shortcuts=("version",), common=True),
+        },
+    ),
+    "playground": CommandGroup(
+        "Run a test cluster on this machine",
+        {
+            "up": Subcommand("playground:UP", "Create a playground and wait until its cluster is ready"),
+            "down": Subcommand("playground:DOWN", "Remove a playground and all its data, even if it is broken"),
+            "status": Subcommand("playground:STATUS", "Show a playground's nodes and injected faults"),
+            "env": Subcommand("playground:ENV", "Print shell commands that point orch and docker at a working manager"),
+            "kill": Subcommand(
+                "playground:KILL", "Simulate a power failure on a node, or send a signal to one of its processes"
+            ),
+            "start": Subcommand("playground:START", "Restart nodes or daemons that were killed"),
+            "exec": Subcommand("playground:EXEC", "Run a command on a node"),
+            "partition": Subcommand(
+                "playground:PARTITION", "Drop traffic between nodes, replacing any previous partition"
+            ),
+            "delay": Subcommand("playground:DELAY", "Delay packets to and from nodes"),
+            "heal": Subcommand("playground:HEAL", "Remove all partitions and delays"),
         },
     ),
 }

@@ -4,26 +4,45 @@ from __future__ import annotations
 
 import argparse
 import os
-from collections.abc import Coroutine, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from importlib import import_module
-from typing import Any
+from typing import TYPE_CHECKING, NamedTuple
 
 from orch_cli.command_table import GROUPS, CommandGroup, Subcommand
 from orch_cli.errors import EXIT_ERROR, EXIT_OK, EXIT_UNKNOWN_FLAG, UsageError
-from orch_cli.handler import CommandHandler, Parser
+from orch_cli.parser import Parser, global_parser, parse_global_options
 from orch_cli.substitutes import SUBSTITUTES
+from orch_proto.version import VERSION
 from orch_support.text import did_you_mean
+
+if TYPE_CHECKING:
+    from orch_cli.handler import CommandHandler
 
 _HELP = ("help", "-h", "--help")
 
 
-def dispatch(words: Sequence[str], host: str) -> int | Coroutine[Any, Any, int]:
-    """Calls the handler of the command in ``words``, or prints help.
+class Invocation(NamedTuple):
+    """A command that is ready to run."""
+
+    handler: CommandHandler
+    arguments: argparse.Namespace
+
+
+def dispatch(line: Sequence[str]) -> Invocation | int:
+    """Returns the command that a command line names, or prints help or the version and returns the exit status.
 
     Raises:
         UsageError: the command is unknown or its arguments are invalid.
     """
-    if not words or words[0] in _HELP:
+    options, words = parse_global_options(list(line))
+    if options.version:
+        print(f"orch {VERSION}")
+        return EXIT_OK
+    if options.stale:
+        os.environ["ORCH_STALE"] = "1"
+    if options.help:
+        words.insert(0, "help")
+    if not words or words[0] == "help":
         print_help(words[1] if len(words) > 1 and words[1] in GROUPS else None)
         return EXIT_OK if words else EXIT_ERROR
     shortcuts = {
@@ -35,7 +54,7 @@ def dispatch(words: Sequence[str], host: str) -> int | Coroutine[Any, Any, int]:
     first, *rest = [*shortcuts.get(words[0], words[:1]), *words[1:]]
     group_name = _canonical_name(first, GROUPS)
     if group_name is None:
-        raise _unknown(first, [*GROUPS, *shortcuts, "playground"], "orch")
+        raise _unknown(first, [*GROUPS, *shortcuts], "orch")
     group = GROUPS[group_name]
     if group.default and (not rest or rest[0].startswith("--format")):
         rest.insert(0, group.default)
@@ -44,30 +63,56 @@ def dispatch(words: Sequence[str], host: str) -> int | Coroutine[Any, Any, int]:
         return EXIT_OK if rest else EXIT_ERROR
     name = _canonical_name(rest[0], group.commands)
     if name is None:
-        raise _unknown(rest[0], list(group.commands), f"orch {group_name}")
-    handler, arguments = parse(group_name, name, rest[1:], host)
-    return handler.run(arguments)
+        raise _unknown(rest[0], list(group.listed), f"orch {group_name}")
+    return parse(group_name, name, rest[1:], options.host, stale=options.stale)
 
 
 def _canonical_name(word: str, table: Mapping[str, CommandGroup | Subcommand]) -> str | None:
     return next((name for name, entry in table.items() if word == name or word in entry.aliases), None)
 
 
-def parse(group_name: str, name: str, words: Sequence[str], host: str) -> tuple[CommandHandler, argparse.Namespace]:
+def parse(group_name: str, name: str, words: Sequence[str], host: str, *, stale: bool = False) -> Invocation:
     """Imports a command's handler and parses its arguments.
 
     Raises:
         UsageError: the arguments are invalid.
     """
     command = GROUPS[group_name].commands[name]
-    module, _, attribute = command.handler.partition(":")
-    handler: CommandHandler = getattr(import_module(f"orch_cli.commands.{module}"), attribute)
+    handler = _load_handler(command)
     parser = Parser(prog=f"orch {group_name} {name}", description=command.help, allow_abbrev=False)
     handler.configure(parser)
     arguments = parser.parse_words(list(words), options_first=handler.options_first)
-    arguments.host, arguments.command_group = host, group_name
-    arguments.stale = os.environ.get("ORCH_STALE", "") not in ("", "0")
-    return handler, arguments
+    arguments.host, arguments.stale, arguments.command_group = host, stale, group_name
+    return Invocation(handler, arguments)
+
+
+def _load_handler(command: Subcommand) -> CommandHandler:
+    module, _, attribute = command.handler.partition(":")
+    handler: CommandHandler = getattr(import_module(f"orch_cli.commands.{module}"), attribute)
+    return handler
+
+
+def describe_commands(*, shortcuts: bool) -> tuple[Parser, list[tuple[str, str, Parser]]]:
+    """Imports every command and builds one tree of parsers, for generating completion scripts and the man page.
+
+    Args:
+        shortcuts: whether to add the shortcuts as commands of their own.
+
+    Returns:
+        The root of the tree, and the group, name and parser of each command.
+    """
+    root, leaves = global_parser(), []
+    groups = root.add_subparsers(title="commands", metavar="COMMAND")
+    for group_name, group in GROUPS.items():
+        parent = groups.add_parser(group_name, aliases=group.aliases, help=group.help)
+        commands = parent.add_subparsers(metavar="COMMAND")
+        for name, command in group.listed.items():
+            parsers = [commands.add_parser(name, aliases=command.aliases, help=command.help)]
+            parsers += [groups.add_parser(shortcut, help=command.help) for shortcut in command.shortcuts if shortcuts]
+            for parser in parsers:
+                _load_handler(command).configure(parser)
+                leaves.append((group_name, name, parser))
+    return root, leaves
 
 
 def _unknown(word: str, known: list[str], where: str) -> UsageError:
@@ -83,7 +128,7 @@ def print_help(group_name: str | None = None) -> None:
     """Prints the commands of a group, or the top-level help."""
     if group_name is not None:
         group = GROUPS[group_name]
-        commands = {name: command.help for name, command in group.commands.items()}
+        commands = {name: command.help for name, command in group.listed.items()}
         lines = [f"Usage: orch {group_name} COMMAND", "", group.help, "", "Commands:", *_entries(commands)]
         lines += ["", f"Run `orch {group_name} COMMAND --help` for more."]
     else:
@@ -93,10 +138,7 @@ def print_help(group_name: str | None = None) -> None:
             for command in group.commands.values()
             if command.common
         }
-        groups = {
-            **{name: group.help for name, group in GROUPS.items()},
-            "playground": "Run a test cluster on this machine",
-        }
+        groups = {name: group.help for name, group in GROUPS.items()}
         lines = ["Usage: orch [--host HOST|CONTEXT] [--stale] COMMAND", "", "A small cluster orchestrator.", ""]
         lines += ["Common commands:", *_entries(common), "", "Management commands:", *_entries(groups)]
         lines += ["", "Run `orch COMMAND --help` for more. ORCH_HOST selects a manager; ORCH_DEBUG=1 shows tracebacks."]

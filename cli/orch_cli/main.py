@@ -5,11 +5,10 @@ from __future__ import annotations
 import os
 import sys
 import traceback
-from collections.abc import Coroutine, Sequence
-from typing import Any
+from collections.abc import Sequence
 
 from orch_cli.dispatch import dispatch
-from orch_cli.errors import EXIT_ERROR, CliError, UsageError, format_error, print_error
+from orch_cli.errors import EXIT_ERROR, CliError, format_error, print_error
 from orch_cli.output.escaping import EscapingStream
 from orch_support.errors import ExplainedError
 
@@ -21,7 +20,8 @@ def main(argv: Sequence[str] | None = None) -> int:
     streams = sys.stdout, sys.stderr
     sys.stdout, sys.stderr = (stream and EscapingStream(stream) for stream in streams)  # None if closed
     try:
-        return _finish(resolve(list(sys.argv[1:] if argv is None else argv)))
+        found = dispatch(sys.argv[1:] if argv is None else argv)
+        return found if isinstance(found, int) else found.handler.execute(found.arguments)
     except KeyboardInterrupt:
         return _INTERRUPTED
     except BrokenPipeError:
@@ -64,61 +64,6 @@ def report(error: Exception) -> int:
         file=sys.stderr,
     )
     return EXIT_ERROR
-
-
-def resolve(arguments: list[str]) -> int | Coroutine[Any, Any, int]:
-    """Finds a command and calls its handler.
-
-    Returns:
-        The exit status, or a coroutine that returns it.
-
-    Raises:
-        UsageError: the command is unknown or its arguments are invalid.
-    """
-    host, rest = _global_options(arguments)
-    if rest and rest[0] == "playground":
-        return _playground(rest[1:], host)
-    return dispatch(rest, host)
-
-
-def _finish(result: int | Coroutine[Any, Any, int]) -> int:
-    if isinstance(result, int):
-        return result
-    import asyncio
-
-    return asyncio.run(result)
-
-
-def _global_options(arguments: list[str]) -> tuple[str, list[str]]:
-    """Parses the global options. Returns the host and the remaining arguments."""
-    host = ""
-    rest = list(arguments)
-    while rest and rest[0].startswith("-"):
-        flag, equals, value = rest[0].partition("=")
-        if flag in ("-H", "--host"):
-            if not equals and len(rest) < 2:
-                raise UsageError("--host needs an address", "", "use --host unix:///run/orch/manager.sock")
-            host = value if equals else rest[1]
-            del rest[: 1 if equals else 2]
-        elif rest[0] == "--stale":
-            os.environ["ORCH_STALE"] = "1"
-            del rest[0]
-        elif flag in ("-v", "--version"):
-            return host, ["version", "--client"]
-        else:
-            break
-    return host, rest
-
-
-def _playground(arguments: list[str], host: str) -> int:
-    """Runs ``orch playground``, which parses its own arguments."""
-    if host:
-        raise UsageError(
-            "--host cannot be used with playground", "a playground is always on this machine", "omit --host"
-        )
-    from orch_playground import command
-
-    return int(command.run(arguments))
 
 
 if __name__ == "__main__":

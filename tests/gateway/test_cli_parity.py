@@ -59,7 +59,7 @@ def objects(api: ApiClient, playground: Playground) -> Iterator[None]:
 def test_every_service_flag_exists(docker: DockerCli, verb: str, capsys: pytest.CaptureFixture[str]) -> None:
     """The help lists every flag that docker's does."""
     with pytest.raises(SystemExit):
-        dispatch(["service", verb, "--help"], "")
+        dispatch(["service", verb, "--help"])
     flag = re.compile(r" (--?[a-z][a-z-]*)")
     assert set(flag.findall(docker("service", verb, "--help").stdout)) <= set(flag.findall(capsys.readouterr().out))
 
@@ -68,10 +68,15 @@ def test_every_service_flag_exists(docker: DockerCli, verb: str, capsys: pytest.
 def test_every_verb_exists_or_names_a_substitute(docker: DockerCli) -> None:
     """No docker command ends in a bare "unknown"."""
     missing = []
-    for group in ("", "swarm", "container", *GROUPS.keys() - {"cluster", "task", "registry", "quota", "doctor"}):
+    for group in (
+        "",
+        "swarm",
+        "container",
+        *GROUPS.keys() - {"cluster", "task", "registry", "quota", "doctor", "playground", "completion"},
+    ):
         for verb in re.findall(r"(?m)^  ([a-z][a-z-]+) +[A-Z]", docker(*group.split(), "--help").stdout):
             try:
-                dispatch([*group.split(), verb, "--help"], "")
+                dispatch([*group.split(), verb, "--help"])
             except SystemExit:
                 pass
             except UsageError as error:

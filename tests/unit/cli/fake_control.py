@@ -16,6 +16,7 @@ from typing import Any
 from google.protobuf.message import Message
 
 from orch_cli import main
+from orch_cli.dispatch import dispatch
 from orch_model.builds import session as build_session
 from orch_model.builds.session import BuildSession
 from orch_proto import control_pb2 as control
@@ -262,7 +263,8 @@ async def orch(*arguments: str) -> CliResult:
     out, err = (io.TextIOWrapper(io.BytesIO(), encoding="utf-8", write_through=True) for _ in range(2))
     with redirect_stdout(out), redirect_stderr(err):
         try:
-            result = main.resolve(list(arguments))
+            found = dispatch(arguments)
+            result = found if isinstance(found, int) else found.handler.run(found.arguments)
             status = result if isinstance(result, int) else await result
         except Exception as error:
             status = main.report(error)

@@ -3,7 +3,9 @@
 import pytest
 
 from orch_cli.command_table import GROUPS
-from orch_cli.dispatch import dispatch
+from orch_cli.dispatch import Invocation, dispatch
+from orch_cli.main import main
+from orch_proto.version import VERSION
 
 
 @pytest.mark.parametrize(
@@ -19,7 +21,7 @@ from orch_cli.dispatch import dispatch
 def test_alternative_names(words: str, expected: str, capsys: pytest.CaptureFixture[str]) -> None:
     """Shortcuts, aliases and default commands resolve to the full command."""
     with pytest.raises(SystemExit):
-        dispatch([*words.split(), "--help"], "")
+        dispatch([*words.split(), "--help"])
     assert f"orch {expected}" in capsys.readouterr().out
 
 
@@ -29,3 +31,41 @@ def test_top_level_names_are_unique() -> None:
     for group in GROUPS.values():
         names += [*group.aliases, *(name for command in group.commands.values() for name in command.shortcuts)]
     assert len(names) == len(set(names))
+
+
+def arguments_of(line: str) -> dict[str, object]:
+    found = dispatch(line.split())
+    assert isinstance(found, Invocation)
+    return vars(found.arguments)
+
+
+@pytest.mark.parametrize("options", ["-H one", "--host one", "--host=one", "-H two -H one"])
+def test_global_options_end_at_the_command(options: str) -> None:
+    """Later words belong to the command, even if they look like global options."""
+    arguments = arguments_of(f"{options} exec web grep -v --host -- -H")
+    assert (arguments["host"], arguments["command"]) == ("one", ["grep", "-v", "--host", "--", "-H"])
+
+
+def test_playground_exec_passes_its_command_unchanged() -> None:
+    """Only the first pair of hyphens is removed."""
+    arguments = arguments_of("playground exec --name other 1 -- env --name x -- ls")
+    assert (arguments["name"], arguments["command"]) == ("other", ["env", "--name", "x", "--", "ls"])
+
+
+@pytest.mark.parametrize(
+    ("line", "status", "text"),
+    [
+        ("--version", 0, f"orch {VERSION}\n"),
+        ("--help stack", 0, "Usage: orch stack COMMAND"),
+        ("--frobnicate service ls", 125, "flag '--frobnicate' is unknown"),
+        ("--host", 125, "expected one argument"),
+        ("playground", 1, "Usage: orch playground COMMAND"),
+        ("playground statsu", 1, "status"),
+        ("playground up --frobnicate", 125, "see `orch playground up --help`"),
+        ("-H one playground status", 1, "--host cannot be used with playground"),
+    ],
+)
+def test_help_and_errors(line: str, status: int, text: str, capsys: pytest.CaptureFixture[str]) -> None:
+    """Global options and the playground's commands report like every other command."""
+    assert main(line.split()) == status
+    assert text in "".join(capsys.readouterr())

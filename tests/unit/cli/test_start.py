@@ -25,7 +25,9 @@ def loaded(*words: str, host: str = "/nowhere/manager.sock") -> set[str]:
     return set(result.stdout.splitlines()[-1].split()[1:])
 
 
-@pytest.mark.parametrize("words", [["--help"], ["help", "stack"], ["stak"]])
+@pytest.mark.parametrize(
+    "words", [["--help"], ["--version"], ["help", "stack"], ["service", "--help"], ["playground", "--help"], ["stak"]]
+)
 def test_help_and_usage_errors_avoid_slow_imports(words: list[str]) -> None:
-    """Help and unknown commands do not import grpc, asyncio or YAML."""
+    """Help, the version and unknown commands do not import grpc, asyncio or YAML."""
     assert not loaded(*words) & NEEDS_GRPC

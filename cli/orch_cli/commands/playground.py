@@ -1,4 +1,4 @@
-"""The ``orch playground`` command line."""
+"""``orch playground``: a whole cluster on this machine, for experiments and failure testing."""
 
 from __future__ import annotations
 
@@ -6,94 +6,42 @@ import argparse
 import asyncio
 import os
 import sys
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from dataclasses import replace
 from ipaddress import AddressValueError, IPv4Network, NetmaskValueError
-from typing import Any, Final
+from typing import Final
 
+from orch_cli.errors import UsageError
+from orch_cli.handler import CommandHandler
 from orch_playground import cluster, delays, faults, lifecycle, partition, power, record, status, tools
 from orch_playground.layout import DEFAULT_NAME, DEFAULT_SUBNET, Layout, NodeLayout
 from orch_playground.record import PlaygroundRecord
-from orch_rpc.errors import FailedPrecondition, InvalidArgument, OrchError, PermissionDenied
-from orch_support.text import parse_boolean
+from orch_rpc.errors import FailedPrecondition, InvalidArgument, PermissionDenied
 
 _NODE_HELP: Final = "node-1, or 1"
-_SWITCH: Final[dict[str, Any]] = {
-    "nargs": "?",
-    "const": True,
-    "default": False,
-    "type": parse_boolean,
-    "metavar": "BOOL",
-}
-_Action = Callable[[argparse.Namespace, list[str]], int]
 
 
-def run(argv: Sequence[str]) -> int:
-    """Runs ``orch playground ARGV``. Returns 0 on success, 1 on failure and 2 on a usage error."""
-    words, command = _split_command(list(argv))
-    try:
-        options = _parser().parse_args(words)
-    except SystemExit as usage:
-        return usage.code if isinstance(usage.code, int) else 2
-    action: _Action = options.action
-    try:
+def _handler(
+    run: Callable[[argparse.Namespace], int],
+    configure: Callable[[argparse.ArgumentParser], None] = lambda _: None,
+    *,
+    options_first: bool = False,
+) -> CommandHandler:
+    """Returns a handler that takes ``--name``, and runs only as root and on this machine."""
+
+    def configure_with_name(parser: argparse.ArgumentParser) -> None:
+        parser.add_argument("--name", default=DEFAULT_NAME, help=f"playground name (default: {DEFAULT_NAME})")
+        configure(parser)
+
+    def check_and_run(options: argparse.Namespace) -> int:
+        if options.host:
+            raise UsageError(
+                "--host cannot be used with playground", "a playground is always on this machine", "omit --host"
+            )
         _require_root()
-        return action(options, command)
-    except OrchError as error:
-        print(f"orch: {error}", file=sys.stderr)
-        return 1
+        return run(options)
 
-
-def _split_command(argv: list[str]) -> tuple[list[str], list[str]]:
-    if "--" not in argv:
-        return argv, []
-    middle = argv.index("--")
-    return argv[:middle], argv[middle + 1 :]
-
-
-def _parser() -> argparse.ArgumentParser:
-    parser = argparse.ArgumentParser(
-        prog="orch playground", description="Run a whole cluster on this machine, for experiments and failure testing."
-    )
-    commands = parser.add_subparsers(metavar="COMMAND", required=True)
-
-    def add(name: str, action: _Action, text: str, epilog: str = "") -> argparse.ArgumentParser:
-        command = commands.add_parser(name, help=text, description=text, epilog=epilog)
-        command.add_argument("--name", default=DEFAULT_NAME, help=f"playground name (default: {DEFAULT_NAME})")
-        command.set_defaults(action=action)
-        return command
-
-    _configure_up(add("up", _up, "Create a playground and wait until its cluster is ready."))
-    add("down", _down, "Remove a playground and all its data, even if it is broken.")
-    add("status", _status, "Show a playground's nodes and injected faults.")
-    add("env", _env, "Print shell commands that point orch and docker at a working manager.")
-    _configure_kill(add("kill", _kill, "Simulate a power failure on a node, or send a signal to one of its processes."))
-    start = add("start", _start, "Restart nodes or daemons that were killed.")
-    start.add_argument("nodes", metavar="NODE", nargs="*", help=f"{_NODE_HELP} (default: all that are not running)")
-    execute = add("exec", _exec, "Run a command on a node: exec NODE -- COMMAND")
-    execute.add_argument("node", metavar="NODE", help=_NODE_HELP)
-    part = add(
-        "partition",
-        _partition,
-        "Drop traffic between nodes, replacing any previous partition. The host can still reach all nodes.",
-        "'node-1,node-2|node-3' separates groups; 'node-1>node-2' drops traffic from node-1 to node-2 only; "
-        "'node-3' isolates that node. Other links are unaffected. Quote the expression.",
-    )
-    part.add_argument("expressions", metavar="EXPRESSION", nargs="+", help="the nodes to separate")
-    delay = add(
-        "delay",
-        _delay,
-        "Delay packets to and from nodes. The round-trip time grows by twice the delay.",
-    )
-    delay.add_argument(
-        "words",
-        metavar="[NODE…] MS",
-        nargs="+",
-        help="a delay such as 50 or 1.5s, or 0 to remove it (default: all nodes)",
-    )
-    delay.add_argument("--jitter", default="0", metavar="MS", help="maximum random extra delay per packet")
-    add("heal", _heal, "Remove all partitions and delays.")
-    return parser
+    return CommandHandler(configure_with_name, check_and_run, options_first)
 
 
 def _configure_up(parser: argparse.ArgumentParser) -> None:
@@ -102,18 +50,18 @@ def _configure_up(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--subnet", default=str(DEFAULT_SUBNET), help=f"subnet for the nodes (default: {DEFAULT_SUBNET})"
     )
-    parser.add_argument("--metrics", **_SWITCH, help="expose metrics on the nodes' addresses")
+    parser.add_argument("--metrics", action="store_true", help="expose metrics on the nodes' addresses")
     parser.add_argument(
         "--own-images",
-        **_SWITCH,
+        action="store_true",
         help="give each node its own image store instead of sharing one",
     )
     parser.add_argument(
         "--no-disks",
-        **_SWITCH,
+        action="store_true",
         help="keep the nodes' state in plain directories; kill then keeps unsynced data",
     )
-    parser.add_argument("--no-cluster", **_SWITCH, help="start the daemons without creating a cluster")
+    parser.add_argument("--no-cluster", action="store_true", help="start the daemons without creating a cluster")
 
 
 def _configure_kill(parser: argparse.ArgumentParser) -> None:
@@ -129,6 +77,37 @@ def _configure_kill(parser: argparse.ArgumentParser) -> None:
     )
 
 
+def _configure_start(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument("nodes", metavar="NODE", nargs="*", help=f"{_NODE_HELP} (default: all that are not running)")
+
+
+def _configure_exec(parser: argparse.ArgumentParser) -> None:
+    parser.usage = "%(prog)s [--name NAME] NODE -- COMMAND ..."
+    parser.add_argument("node", metavar="NODE", help=_NODE_HELP)
+    parser.add_argument("command", metavar="COMMAND", nargs=argparse.REMAINDER, help="the command and its arguments")
+
+
+def _configure_partition(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument("expressions", metavar="EXPRESSION", nargs="+", help="the nodes to separate")
+    parser.epilog = (
+        "'node-1,node-2|node-3' separates groups; 'node-1>node-2' drops traffic from node-1 to node-2 only; "
+        "'node-3' isolates that node. Other links are unaffected, and the host can still reach all nodes. "
+        "Quote the expression."
+    )
+
+
+def _configure_delay(parser: argparse.ArgumentParser) -> None:
+    parser.usage = "%(prog)s [--name NAME] [--jitter MS] [NODE ...] MS"
+    parser.add_argument(
+        "words",
+        metavar="[NODE ...] MS",
+        nargs="+",
+        help="a delay such as 50 or 1.5s, or 0 to remove it (default: all nodes)",
+    )
+    parser.add_argument("--jitter", default="0", metavar="MS", help="maximum random extra delay per packet")
+    parser.epilog = "The round-trip time grows by twice the delay."
+
+
 def _require_root() -> None:
     if os.geteuid() != 0:
         raise PermissionDenied(
@@ -139,7 +118,7 @@ def _require_root() -> None:
 # ---- up, down ----------------------------------------------------------------------------------------
 
 
-def _up(options: argparse.Namespace, _: list[str]) -> int:
+def _up(options: argparse.Namespace) -> int:
     playground = PlaygroundRecord(
         _layout(options), managers=options.managers, show_metrics=options.metrics, share_images=not options.own_images
     )
@@ -187,7 +166,7 @@ def _welcome(playground: PlaygroundRecord, *, in_cluster: bool) -> str:
     return "\n".join([*lines, f"  Remove it all:                   orch playground down{option}"])
 
 
-def _down(options: argparse.Namespace, _: list[str]) -> int:
+def _down(options: argparse.Namespace) -> int:
     existed = lifecycle.down(options.name)
     print(f"Playground {options.name} removed." if existed else f"There is no playground {options.name}.")
     return 0
@@ -196,7 +175,7 @@ def _down(options: argparse.Namespace, _: list[str]) -> int:
 # ---- status, env, exec -------------------------------------------------------------------------------
 
 
-def _status(options: argparse.Namespace, _: list[str]) -> int:
+def _status(options: argparse.Namespace) -> int:
     rows = asyncio.run(status.rows(record.load(options.name)))
     widths = [max(len(row[column]) for row in [status.COLUMNS, *rows]) for column in range(len(status.COLUMNS))]
     for row in [status.COLUMNS, *rows]:
@@ -204,7 +183,7 @@ def _status(options: argparse.Namespace, _: list[str]) -> int:
     return 0
 
 
-def _env(options: argparse.Namespace, _: list[str]) -> int:
+def _env(options: argparse.Namespace) -> int:
     playground = record.load(options.name)
     response = asyncio.run(cluster.find_responsive_manager(playground))
     if response is None:
@@ -218,11 +197,14 @@ def _env(options: argparse.Namespace, _: list[str]) -> int:
     return 0
 
 
-def _exec(options: argparse.Namespace, command: list[str]) -> int:
+def _exec(options: argparse.Namespace) -> int:
+    command = options.command
     if not command:
         raise InvalidArgument(
             "nothing to run", "no command was given", "put it after two hyphens: exec node-1 -- ip address"
         )
+    if command[0].startswith("-"):
+        raise UsageError(f"cannot run {command[0]}", "it is not a command", "put options before the node")
     playground = record.load(options.name)
     node = playground.layout.node(options.node)
     if not node.namespace_path.exists():
@@ -253,7 +235,7 @@ def _environment(node: NodeLayout) -> dict[str, str]:
 # ---- failures ----------------------------------------------------------------------------------------
 
 
-def _kill(options: argparse.Namespace, _: list[str]) -> int:
+def _kill(options: argparse.Namespace) -> int:
     number = power.signal_number(options.signal)
     playground = record.load(options.name)
     node = playground.layout.node(options.node)
@@ -268,7 +250,7 @@ def _kill(options: argparse.Namespace, _: list[str]) -> int:
     return 0
 
 
-def _start(options: argparse.Namespace, _: list[str]) -> int:
+def _start(options: argparse.Namespace) -> int:
     playground = record.load(options.name)
     nodes = [playground.layout.node(name) for name in options.nodes]
     started = {node: power.start(playground, node) for node in nodes or playground.layout.nodes}
@@ -285,7 +267,7 @@ def _start(options: argparse.Namespace, _: list[str]) -> int:
     return 0
 
 
-def _partition(options: argparse.Namespace, _: list[str]) -> int:
+def _partition(options: argparse.Namespace) -> int:
     playground = record.load(options.name)
     cuts = partition.parse(playground.layout, options.expressions)
     with record.lock(playground.layout):
@@ -298,7 +280,7 @@ def _partition(options: argparse.Namespace, _: list[str]) -> int:
     return 0
 
 
-def _delay(options: argparse.Namespace, _: list[str]) -> int:
+def _delay(options: argparse.Namespace) -> int:
     playground = record.load(options.name)
     *names, time = options.words
     nodes = [playground.layout.node(name) for name in names] or playground.layout.nodes
@@ -318,7 +300,7 @@ def _delay(options: argparse.Namespace, _: list[str]) -> int:
     return 0
 
 
-def _heal(options: argparse.Namespace, _: list[str]) -> int:
+def _heal(options: argparse.Namespace) -> int:
     playground = record.load(options.name)
     with record.lock(playground.layout):
         partition.apply(playground.layout, frozenset())
@@ -326,3 +308,15 @@ def _heal(options: argparse.Namespace, _: list[str]) -> int:
         faults.save(playground.layout, faults.Faults())
     print("All nodes can reach each other.")
     return 0
+
+
+UP: Final = _handler(_up, _configure_up)
+DOWN: Final = _handler(_down)
+STATUS: Final = _handler(_status)
+ENV: Final = _handler(_env)
+KILL: Final = _handler(_kill, _configure_kill)
+START: Final = _handler(_start, _configure_start)
+EXEC: Final = _handler(_exec, _configure_exec, options_first=True)
+PARTITION: Final = _handler(_partition, _configure_partition)
+DELAY: Final = _handler(_delay, _configure_delay)
+HEAL: Final = _handler(_heal)
