@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Installs orch on this host in /opt/orch, and creates its systemd unit and the orch group.
+# Installs orch on this host in /opt/orch, with its systemd unit, the orch group, shell completion and a man page.
 #
 #   deploy/install.sh                 install or upgrade, and start the node daemon
 #   deploy/install.sh --no-start      install or upgrade only
@@ -40,16 +40,28 @@ if ! "$venv/bin/python" -I -c 'import pip' 2>/dev/null || { [ -n "${PYTHON:-}" ]
 fi
 quiet=(--quiet --quiet --disable-pip-version-check --no-input)
 # The lock file includes development packages. Using it as constraints avoids installing them.
-constraints=$(mktemp)
-trap 'rm -f "$constraints"' EXIT
+scratch=$(mktemp -d)
+trap 'rm -rf "$scratch"' EXIT
+constraints=$scratch/constraints
 sed -n 's/^\([a-z0-9-]*==[^ ]*\).*/\1/p' requirements-dev.lock >"$constraints"
-"$venv/bin/python" -I -m pip install "${quiet[@]}" --compile --upgrade --constraint "$constraints" .
+"$venv/bin/python" -I -m pip install "${quiet[@]}" --compile --upgrade --constraint "$constraints" . argparse-manpage
 
 cp -r docs deploy/prometheus deploy/grafana "$stage/opt/orch/share/"
 # Copies keep the modes of the source tree, and an earlier installation may have used a stricter umask.
 chmod -R go+rX "$stage/opt/orch"
 install -m 644 deploy/orchd.service "$stage/etc/systemd/system/orchd.service"
 ln -sf /opt/orch/venv/bin/orch "$stage/usr/local/bin/orch"
+
+# Installs the output of a command as the file $1. A failure leaves the previous file in place.
+install_output() {
+  "${@:2}" >"$scratch/output"
+  install -D -m 644 "$scratch/output" "$stage$1"
+}
+install_output /usr/local/share/bash-completion/completions/orch "$venv/bin/orch" completion bash
+install_output /usr/local/share/zsh/site-functions/_orch "$venv/bin/orch" completion zsh
+# Debian's fish does not search /usr/local.
+install_output /etc/fish/completions/orch.fish "$venv/bin/orch" completion fish
+install_output /usr/local/share/man/man1/orch.1 "$venv/bin/python" tools/man_page.py
 
 if [ -z "$stage" ]; then
   # Members of the group may use the manager's socket without being root.

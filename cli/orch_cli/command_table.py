@@ -267,4 +267,13 @@ GROUPS: Final[Mapping[str, CommandGroup]] = {
             "heal": Subcommand("playground:HEAL", "Remove all partitions and delays"),
         },
     ),
+    "completion": CommandGroup(
+        "Print shell completion scripts",
+        {
+            "bash": Subcommand("completion.scripts:BASH", "Print the completion script for bash"),
+            "zsh": Subcommand("completion.scripts:ZSH", "Print the completion script for zsh"),
+            "fish": Subcommand("completion.scripts:FISH", "Print the completion script for fish"),
+            "names": Subcommand("completion.names:NAMES", "List names for the completion scripts", hidden=True),
+        },
+    ),
 }

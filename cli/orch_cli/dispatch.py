@@ -51,7 +51,7 @@ def dispatch(line: Sequence[str]) -> Invocation | int:
         for name, command in group.commands.items()
         for shortcut in command.shortcuts
     }
-    first, *rest = [*shortcuts.get(words[0], words[:1]), *words[1:]]
+    first, *rest = [*shortcuts[words[0]], *words[1:]] if words[0] in shortcuts else words
     group_name = _canonical_name(first, GROUPS)
     if group_name is None:
         raise _unknown(first, [*GROUPS, *shortcuts], "orch")

@@ -20,6 +20,10 @@ LIMIT_S = 300
 #: On systemd-analyze's scale from 0 to 100.
 MAX_EXPOSURE = 60
 INSTALL = "umask 027 && chmod -R o-rwx orch && orch/deploy/install.sh"
+SHELL_FILES = (
+    "/usr/local/share/man/man1/orch.1 /usr/local/share/bash-completion/completions/orch "
+    "/usr/local/share/zsh/site-functions/_orch /etc/fish/completions/orch.fish"
+)
 DOCKERFILE = """\
 FROM scratch
 COPY busybox /bin/busybox
@@ -170,7 +174,7 @@ def remove(manager: Host, worker: Host) -> None:
     for host, leave in ((worker, "orch cluster leave"), (manager, "orch cluster leave --force")):
         host.run(f"{leave} && systemctl disable --now orchd")
         host.run("rm -r /opt/orch /usr/local/bin/orch /etc/systemd/system/orchd.service* /run/orch /var/lib/orch")
-        host.run("systemctl daemon-reload && groupdel orch")
+        host.run(f"rm {SHELL_FILES} && systemctl daemon-reload && groupdel orch")
         state = host.run(
             "ps -eo args; cat /proc/mounts; find /sys/fs/cgroup -type d; ip link; nft list tables; systemctl --all"
         )
@@ -182,6 +186,7 @@ STEPS = (join_behind_firewall, check_sandbox, restart_daemons, fill_run_director
 
 def _assert_usable_without_root(host: Host) -> None:
     host.run("usermod -aG orch admin && su - admin -c 'orch node info && cat /opt/orch/share/docs/README.md'")
+    host.run(f"su - admin -c 'for file in {SHELL_FILES}; do grep -q deploy $file || exit; done'")
 
 
 def _wait_for_nodes(manager: Host, *statuses: str) -> None:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import argparse
 import asyncio
 import os
-import sys
 from collections.abc import Callable
 from dataclasses import replace
 from ipaddress import AddressValueError, IPv4Network, NetmaskValueError

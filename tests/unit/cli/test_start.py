@@ -31,3 +31,9 @@ def loaded(*words: str, host: str = "/nowhere/manager.sock") -> set[str]:
 def test_help_and_usage_errors_avoid_slow_imports(words: list[str]) -> None:
     """Help, the version and unknown commands do not import grpc, asyncio or YAML."""
     assert not loaded(*words) & NEEDS_GRPC
+
+
+def test_only_the_scripts_import_their_generator() -> None:
+    """Looking up names does not import shtab."""
+    assert "shtab" in loaded("completion", "bash")
+    assert "shtab" not in loaded("completion", "names", "service")

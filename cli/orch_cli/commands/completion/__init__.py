@@ -1,0 +1,1 @@
+"""``orch completion``: shell completion scripts, and the names that they offer."""

@@ -1,0 +1,67 @@
+"""``orch completion names``, which the completion scripts run to list the names of objects."""
+
+from __future__ import annotations
+
+import argparse
+import asyncio
+import re
+from collections.abc import Iterable
+from contextlib import suppress
+from typing import Final
+
+import orch
+from orch_cli.errors import EXIT_ERROR, EXIT_OK
+from orch_cli.handler import CommandHandler
+from orch_cli.parser import parse_global_options
+from orch_model.services.modes import is_standalone
+from orch_model.templates.placeholders import slot_name
+from orch_support.errors import ExplainedError
+
+KINDS: Final = ("config", "container", "context", "network", "node", "secret", "service", "stack", "task")
+_TIMEOUT_S: Final = 2
+#: Bash inserts a name without quotes, so only names that mean nothing to a shell are offered.
+_PLAIN_NAME: Final = re.compile(r"\w[\w.-]*", re.ASCII)
+
+
+def _configure(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument("kinds", metavar="KIND[,KIND...]", help=", ".join(KINDS))
+    parser.add_argument("line", metavar="WORD", nargs=argparse.REMAINDER, help="the words typed so far, from orch on")
+
+
+async def _run(arguments: argparse.Namespace) -> int:
+    """Prints one name per line. A failure prints nothing, because the user is in the middle of a line."""
+    with suppress(ExplainedError, OSError):  # includes TimeoutError
+        async with asyncio.timeout(_TIMEOUT_S):
+            names = await _list(arguments.kinds.split(","), arguments.line[1:])
+        for name in sorted(filter(_PLAIN_NAME.fullmatch, names)):
+            print(name)
+        return EXIT_OK
+    return EXIT_ERROR
+
+
+async def _list(kinds: list[str], words: list[str]) -> set[str]:
+    if kinds == ["context"]:
+        return {"default", *orch.ContextStore().names()}
+    options, _ = parse_global_options(words)
+    # Stale reads need no leader, so names also complete while the user repairs a cluster.
+    async with orch.connect(options.host, stale=True, on_notice=lambda _: None) as cluster:
+        return {name for kind in kinds for name in await _names(cluster, kind)}
+
+
+async def _names(cluster: orch.Client, kind: str) -> Iterable[str]:
+    match kind:
+        case "service" | "container":
+            services = await cluster.services.list(brief=True)
+            return [each.spec.annotations.name for each in services if is_standalone(each) == (kind == "container")]
+        case "task":
+            return map(slot_name, await cluster.tasks.list(brief=True, desired_state="running"))
+        case "stack":
+            return [stack.annotations.name for stack in await cluster.stacks.list(brief=True)]
+        case "node":
+            return [node.spec.annotations.name or node.description.hostname for node in await cluster.nodes.list()]
+        case "network" | "secret" | "config":
+            return [each.spec.annotations.name for each in await getattr(cluster, f"{kind}s").list(brief=True)]
+    return ()
+
+
+NAMES: Final = CommandHandler(_configure, _run, options_first=True)
