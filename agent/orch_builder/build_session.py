@@ -10,7 +10,6 @@ from orch_builder.builder import Builder
 from orch_builder.callbacks.client import cluster_login
 from orch_builder.containers.runner import BuildNetwork, RunSettings
 from orch_builder.containers.runtime_runner import RuntimeStepRunner
-from orch_builder.events import BuildEvent, EventKind
 from orch_builder.inputs.contexts import BuildContext, BuildContextStore, context_key
 from orch_builder.inputs.request import BuildRequestReader, ContextListing
 from orch_builder.inputs.ssh_agents import SshAgents
@@ -20,6 +19,7 @@ from orch_images.store import ImageStore
 from orch_model.access.image_scope import UNLIMITED, ImageScope
 from orch_model.access.ulimits import excessive_ulimit
 from orch_model.builds import session as protocol
+from orch_model.builds.events import BuildEvent, BuildEventKind
 from orch_model.builds.session import BuildSession, SessionBroken
 
 
@@ -119,7 +119,9 @@ def _build(
     def fetch(name: str, platform: str) -> str:
         login = cluster_login(environment.callback_socket, name)
         name = name_to_pull(store, name, login)
-        pull(store, name, lambda text: progress(BuildEvent(EventKind.NOTE, 0, text)), login=login, platform=platform)
+        pull(
+            store, name, lambda text: progress(BuildEvent(BuildEventKind.NOTE, 0, text)), login=login, platform=platform
+        )
         return name
 
     # The runtime's directory is on the node's tmpfs.

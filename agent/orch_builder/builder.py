@@ -22,7 +22,6 @@ from orch_builder.containers.runner import RunSettings, StepRunner
 from orch_builder.dockerfile import metadata, mount_specs, stages
 from orch_builder.dockerfile.parser import Dockerfile, parse
 from orch_builder.errors import BuildError
-from orch_builder.events import Progress
 from orch_builder.inputs import secret_files, sources
 from orch_builder.inputs.contexts import BuildContext
 from orch_builder.inputs.ssh_agents import NO_AGENTS, SshAgents
@@ -38,6 +37,7 @@ from orch_images.host_platform import parse_platform
 from orch_images.model import ConfigDocument, ImageInfo, write_config
 from orch_images.reference import Reference
 from orch_images.store import ImageStore
+from orch_model.builds.events import Progress
 
 _NOT_LITERAL = frozenset("$\"'\\")
 

@@ -129,16 +129,16 @@ GROUPS: Final[Mapping[str, CommandGroup]] = {
             "import": Subcommand(
                 "image.transfer:IMPORT", "Create an image from a file system archive", shortcuts=("import",)
             ),
-            "build": Subcommand("image.manage:BUILD", "Build an image from a Dockerfile", shortcuts=("build",)),
+            "build": Subcommand("image.build:BUILD", "Build an image from a Dockerfile", shortcuts=("build",)),
             "inspect": Subcommand("image.manage:INSPECT", "Show details of images"),
             "history": Subcommand("image.history:HISTORY", "Show the layers of an image", shortcuts=("history",)),
             "tag": Subcommand("image.manage:TAG", "Tag an image", shortcuts=("tag",)),
             "rm": Subcommand("image.manage:RM", "Remove images", aliases=("remove",), shortcuts=("rmi",)),
-            "prune": Subcommand("image.manage:PRUNE", "Remove unused images"),
+            "prune": Subcommand("image.disk:PRUNE_IMAGES", "Remove unused images"),
         },
     ),
     "builder": CommandGroup(
-        "Manage the build cache", {"prune": Subcommand("image.manage:PRUNE_CACHE", "Remove the build cache")}
+        "Manage the build cache", {"prune": Subcommand("image.disk:PRUNE_CACHE", "Remove the build cache")}
     ),
     "registry": CommandGroup(
         "Manage registry credentials",
@@ -241,10 +241,10 @@ GROUPS: Final[Mapping[str, CommandGroup]] = {
     "system": CommandGroup(
         "Show events, versions and disk usage",
         {
-            "df": Subcommand("system:DF", "Show disk usage on the nodes"),
+            "df": Subcommand("image.disk:DF", "Show disk usage on the nodes"),
             "events": Subcommand("system:EVENTS", "Follow cluster events", shortcuts=("events",), common=True),
             "inspect": Subcommand("inspect:INSPECT", "Show details of any object", shortcuts=("inspect",), common=True),
-            "prune": Subcommand("system:PRUNE", "Remove unused images and the build cache"),
+            "prune": Subcommand("image.disk:PRUNE", "Remove unused images and the build cache"),
             "version": Subcommand("system:SHOW_VERSION", "Show versions", shortcuts=("version",), common=True),
         },
     ),

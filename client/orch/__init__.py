@@ -4,18 +4,23 @@ Start with `connect`. The names in ``__all__`` are the public interface, and eve
 """
 
 import orch_rpc as _rpc  # noqa: F401 -- first, because it configures gRPC
+from orch._builds.transports import build_locally
 from orch._client import Client, connect
 from orch._cluster import ClusterHandle
 from orch._connection.contexts import Context, ContextStore
 from orch._connection.notices import Notice, NoticeHandler
 from orch._containers.handle import Containers
 from orch._daemon import Daemon, connect_daemon
-from orch._images.handle import Images
+from orch._images.delivery import DeliveryResult
+from orch._images.handle import BuildStatus, Images
+from orch._images.transfer import TransferProgress
 from orch._local_sockets import LocalSockets, Principal
 from orch._networks import Networks
+from orch._node_calls import NodeResult
 from orch._node_stream import NodeStream
 from orch._nodes import Nodes
 from orch._objects import Objects, WriteResult
+from orch._registries import Registries
 from orch._secrets_configs import Configs, Secrets
 from orch._services import Services
 from orch._stacks import Stacks
@@ -23,6 +28,8 @@ from orch._tasks.handle import Tasks
 from orch._tasks.process import ExecResult, Process
 from orch._tasks.stats import StatsSample
 from orch._volumes import Volumes
+from orch_model.builds.events import BuildEvent, BuildEventKind
+from orch_model.builds.spec import Build
 from orch_rpc.errors import (
     AlreadyExists,
     Cancelled,
@@ -42,6 +49,10 @@ from orch_rpc.errors import (
 
 __all__ = [
     "AlreadyExists",
+    "Build",
+    "BuildEvent",
+    "BuildEventKind",
+    "BuildStatus",
     "Cancelled",
     "Client",
     "ClusterHandle",
@@ -50,6 +61,7 @@ __all__ = [
     "Context",
     "ContextStore",
     "Daemon",
+    "DeliveryResult",
     "ExecResult",
     "FailedPrecondition",
     "Images",
@@ -57,6 +69,7 @@ __all__ = [
     "InvalidArgument",
     "LocalSockets",
     "Networks",
+    "NodeResult",
     "NodeStream",
     "Nodes",
     "NotFound",
@@ -69,17 +82,20 @@ __all__ = [
     "PermissionDenied",
     "Principal",
     "Process",
+    "Registries",
     "ResourceExhausted",
     "Secrets",
     "Services",
     "Stacks",
     "StatsSample",
     "Tasks",
+    "TransferProgress",
     "Unauthenticated",
     "Unavailable",
     "Unimplemented",
     "Volumes",
     "WriteResult",
+    "build_locally",
     "connect",
     "connect_daemon",
 ]

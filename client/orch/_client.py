@@ -20,6 +20,7 @@ from orch._daemon import connect_daemon
 from orch._images.handle import Images
 from orch._networks import Networks
 from orch._nodes import Nodes
+from orch._registries import Registries
 from orch._secrets_configs import Configs, Secrets
 from orch._services import Services
 from orch._stacks import Stacks
@@ -53,6 +54,7 @@ class Client:
         self.networks: Networks = Networks(connection)
         self.volumes: Volumes = Volumes(connection)
         self.images: Images = Images(connection)
+        self.registries: Registries = Registries(connection)
         self.secrets: Secrets = Secrets(connection)
         self.configs: Configs = Configs(connection)
         self.cluster: ClusterHandle = ClusterHandle(connection)

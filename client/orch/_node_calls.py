@@ -2,12 +2,29 @@
 
 from __future__ import annotations
 
+from dataclasses import dataclass
+from typing import Generic, TypeVar
+
 from orch._connection.connection import Connection
 from orch._connection.notices import Notice
 from orch_model.nodes import call_timeout_s
 from orch_proto.control_pb2 import CallNodesRequest, NodeResponse
 from orch_proto.node_pb2 import NodeCall
 from orch_rpc.errors import NotFound, Unavailable, from_call_error, rpc_errors
+
+T = TypeVar("T")
+
+
+@dataclass(frozen=True)
+class NodeResult(Generic[T]):
+    """One node's answer to a call that went to several nodes."""
+
+    #: The node's ID.
+    node_id: str
+    #: The node's host name.
+    hostname: str
+    #: The answer.
+    value: T
 
 
 async def ask_nodes(

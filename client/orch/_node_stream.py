@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncGenerator, AsyncIterable, AsyncIterator, Callable, Coroutine
 from contextlib import suppress
+from functools import partial
 from typing import Any, Final, Self
 
 from orch._connection.connection import Connection
@@ -13,6 +14,7 @@ from orch_proto.node_pb2 import RelayCall, RelayInput, RelayOutput, RelayResult
 from orch_rpc.errors import Cancelled, Unavailable, from_call_error, rpc_errors
 
 _QUEUE_FRAMES: Final = 4
+_NODE_CALL_TIMEOUT_S: Final = 4 * 3600.0  # generous, because images can be large
 _FRAME_BYTES: Final = 256 * 1024
 
 
@@ -170,7 +172,6 @@ def task_stream(connection: Connection, start: ExecStart, action: str) -> NodeSt
 
 
 def node_stream(connection: Connection, call: RelayCall, action: str, node: str = "") -> NodeStream:
-    """Returns a stream to a node, by default the manager's own. `action` completes the message "cannot ..."."""
-    return NodeStream(
-        connection.control.SendToNode, SendToNodeRequest(start=SendToNodeStart(node=node, call=call)), action
-    )
+    """Returns a stream to a node, or to the manager's own if `node` is empty. `action` is as in `task_stream`."""
+    start = SendToNodeRequest(start=SendToNodeStart(node=node, call=call))
+    return NodeStream(partial(connection.control.SendToNode, timeout=_NODE_CALL_TIMEOUT_S), start, action)

@@ -2,11 +2,175 @@
 
 from __future__ import annotations
 
+import builtins
+import os
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from typing import Final
+
 from orch._connection.connection import Connection
+from orch._node_calls import NodeResult, ask_nodes, call_nodes
+from orch._nodes import Nodes
+from orch._objects import Objects
+from orch_model.volumes.drivers import ANONYMOUS_LABEL, LOCAL, is_local_driver
+from orch_proto import node_pb2 as calls
+from orch_proto.control_pb2 import ClusterInfoRequest, NodeResponse
+from orch_proto.node_pb2 import LocalVolume, NodeCall
+from orch_proto.objects_pb2 import Volume
+from orch_rpc.errors import FailedPrecondition, InvalidArgument, NotFound, OrchError, from_call_error, rpc_errors
+
+#: The maximum number of tasks listed when a volume is in use.
+_USERS_SHOWN: Final = 3
+_LIST_ADVICE: Final = "`orch volume ls` lists the volumes"
 
 
 class Volumes:
-    """The volumes on the nodes."""
+    """The volumes on the nodes. Each node has its own copy of a volume, with its own data.
+
+    A `node` argument is a name or ID. If a method asks several nodes, it raises an error only if all of them fail, and
+    reports other failures as notices.
+    """
 
     def __init__(self, connection: Connection) -> None:
         self._connection = connection
+
+    async def list(self, *, node: str = "") -> builtins.list[LocalVolume]:
+        """Returns the volumes of one node, or of all ready nodes."""
+        return _volumes(await self._ask(node))
+
+    async def inspect(self, name: str, *, node: str = "") -> builtins.list[LocalVolume]:
+        """Returns each node's copy of a volume.
+
+        Raises:
+            NotFound: no node has it.
+        """
+        if copies := [volume for volume in await self.list(node=node) if volume.name == name]:
+            return copies
+        raise NotFound(f"cannot inspect the volume {name}", "it was not found", _LIST_ADVICE)
+
+    async def create(
+        self,
+        name: str = "",
+        *,
+        driver: str = LOCAL,
+        labels: Mapping[str, str] | None = None,
+        options: Mapping[str, str] | None = None,
+        node: str = "",
+    ) -> LocalVolume:
+        """Creates a volume on a node unless it exists, and returns it.
+
+        Args:
+            name: its name. Without one, the volume is anonymous and gets a random name.
+            driver: only ``local`` exists.
+            labels: its labels.
+            options: ``type``, ``device`` and ``o``, to mount a file system such as NFS.
+            node: the node. The default is the manager's.
+
+        Raises:
+            InvalidArgument: the name, the driver or an option is invalid.
+            AlreadyExists: the volume exists with other options.
+        """
+        if not is_local_driver(driver):
+            raise InvalidArgument(f"invalid driver {driver!r}", "orch has no volume plugins", "use the local driver")
+        if not name:
+            name, labels = os.urandom(32).hex(), {**(labels or {}), ANONYMOUS_LABEL: ""}
+        action = f"create the volume {name}"
+        with rpc_errors(action):
+            node = node or (await self._connection.control.ClusterInfo(ClusterInfoRequest())).node_id
+        call = NodeCall(volume_create=calls.VolumeCreateCall(name=name, labels=labels, options=options))
+        return (await call_nodes(self._connection, call, action, node))[0].result.volume_create
+
+    async def prune(
+        self, *, named: bool = False, only: calls.PruneFilter | None = None, node: str = ""
+    ) -> builtins.list[NodeResult[calls.VolumePruneResult]]:
+        """Deletes the anonymous volumes that no task uses, with their data.
+
+        Args:
+            named: also delete the named volumes that no service mounts.
+            only: delete only the volumes that match.
+            node: only this node.
+        """
+        call = NodeCall(volume_prune=calls.VolumePruneCall(all=named, filter=only))
+        responses = await call_nodes(self._connection, call, "remove unused volumes", node)
+        return [NodeResult(each.node_id, each.node_hostname, each.result.volume_prune) for each in responses]
+
+    async def remove(self, name: str, *, missing_ok: bool = False, node: str = "") -> builtins.list[str]:
+        """Deletes a volume and its data from one node, or from all nodes unless a task on any of them uses it.
+
+        Args:
+            name: the volume.
+            missing_ok: succeed if it does not exist.
+            node: only this node.
+
+        Returns:
+            The host names of the unreachable nodes. They may still have a copy.
+
+        Raises:
+            NotFound: no reachable node has it.
+            FailedPrecondition: it is in use, or a node failed to remove it.
+        """
+        what = f"cannot remove the volume {name}"
+        if node:
+            if not await self._remove_copy(name, node) and not missing_ok:
+                raise NotFound(what, f"node {node} does not have it", _LIST_ADVICE)
+            return []
+        responses = await self._ask("")
+        responded = {response.node_id for response in responses}
+        nodes = await Nodes(self._connection).list()
+        silent = sorted(each.description.hostname or each.id for each in nodes if each.id not in responded)
+        copies = [volume for volume in _volumes(responses) if volume.name == name]
+        if not copies and not missing_ok:
+            raise NotFound(what, "no reachable node has it" if silent else "no node has it", _LIST_ADVICE)
+        _require_unused(copies, what)
+        failures = []
+        for copy in copies:
+            try:
+                await self._remove_copy(name, copy.node_id)
+            except OrchError as error:
+                failures.append(f"node {copy.node_hostname}: {error}")
+        if failures:
+            raise FailedPrecondition(what, "; ".join(failures), "`orch volume ls` shows the remaining copies")
+        if not silent:
+            await _Records(self._connection).remove_unless_in_stack(name)
+        return silent
+
+    async def _ask(self, node: str) -> builtins.list[NodeResponse]:
+        call = NodeCall(volume_list=calls.VolumeListCall())
+        return await call_nodes(self._connection, call, "list the volumes", node)
+
+    async def _remove_copy(self, name: str, node: str) -> bool:
+        """Removes a node's copy, and returns whether it had one."""
+        call = NodeCall(volume_remove=calls.VolumeRemoveCall(name=name))
+        action = f"remove the volume {name}"
+        (response,) = await ask_nodes(self._connection, call, action, node)
+        error = response.result.error
+        if error.code and error.code not in ("NOT_FOUND", "INVALID_ARGUMENT"):  # no volume has an invalid name
+            raise from_call_error(error.code, error.message)
+        return not error.code
+
+
+class _Records(Objects[Volume]):
+    """What the cluster stores about volumes, such as their driver options."""
+
+    _type = Volume
+
+    async def remove_unless_in_stack(self, name: str) -> None:
+        for record in await self.list(name=name):
+            if record.spec.annotations.name == name and not record.stack_id:  # the filter also matches partial names
+                with suppress(NotFound, FailedPrecondition):
+                    await self._remove(record.id)
+
+
+def _volumes(responses: Sequence[NodeResponse]) -> list[LocalVolume]:
+    """Returns the listed volumes. The manager's word about their nodes replaces the nodes' own."""
+    for response in responses:
+        for volume in response.result.volume_list.volumes:
+            volume.node_id, volume.node_hostname = response.node_id, response.node_hostname
+    return [volume for response in responses for volume in response.result.volume_list.volumes]
+
+
+def _require_unused(copies: Sequence[LocalVolume], what: str) -> None:
+    if users := [f"{task} on node {copy.node_hostname}" for copy in copies for task in copy.used_by]:
+        more = f" and {len(users) - _USERS_SHOWN} more" if len(users) > _USERS_SHOWN else ""
+        why = f"it is used by {', '.join(users[:_USERS_SHOWN])}{more}"
+        raise FailedPrecondition(what, why, "remove the service first, or scale it to 0")

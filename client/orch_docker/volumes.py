@@ -2,12 +2,8 @@
 
 from __future__ import annotations
 
-import os
-from collections.abc import Mapping
-
-from orch_docker.documents import InvalidDocumentError, Json, timestamp_ms
-from orch_model.volumes.drivers import ANONYMOUS_LABEL, is_local_driver
-from orch_proto.node_pb2 import LocalVolume, NodeCall, VolumeCreateCall
+from orch_docker.documents import Json, timestamp_ms
+from orch_proto.node_pb2 import LocalVolume
 
 
 def volume_document(volume: LocalVolume) -> Json:
@@ -21,16 +17,3 @@ def volume_document(volume: LocalVolume) -> Json:
         "Options": dict(volume.options) or None,
         "Scope": "local",
     }
-
-
-def volume_create_call(name: str, driver: str, labels: Mapping[str, str], options: Mapping[str, str]) -> NodeCall:
-    """Returns the call that creates a volume. Without a name, the volume is anonymous and gets a random one.
-
-    Raises:
-        InvalidDocumentError: The driver would need a plugin.
-    """
-    if not is_local_driver(driver):
-        raise InvalidDocumentError(f"invalid driver {driver!r}: orch has no volume plugins; use the local driver")
-    if not name:
-        name, labels = os.urandom(32).hex(), {**labels, ANONYMOUS_LABEL: ""}
-    return NodeCall(volume_create=VolumeCreateCall(name=name, labels=labels, options=options))

@@ -132,6 +132,12 @@ class Backend:
         with rpc_errors("query the node daemon"):
             return await self.daemon.NodeInfo(NodeInfoRequest())
 
+    async def node_id(self) -> str:
+        """Returns this node's ID. Raises `Unavailable` if the node is not in a cluster."""
+        if node_id := (await self.node_info()).node_id:
+            return node_id
+        raise Unavailable("this node is not in a cluster", "", 'use "docker swarm init" or "docker swarm join"')
+
     async def get(self, cls: type[T], reference: str) -> T:
         """Returns an object by name, ID or ID prefix.
 

@@ -13,15 +13,15 @@ from pathlib import Path
 import pytest
 
 from building import DirectoryBuilder
+from orch._builds import session as client
 from orch_builder import build_session
 from orch_builder.build_session import BuildEnvironment
 from orch_builder.containers.runner import RunSettings
 from orch_builder.errors import BuildError, DockerfileError, StepFailed
-from orch_builder.events import BuildEvent, EventKind
-from orch_cli.builds import client
 from orch_images.layers.merged import MergedTree
 from orch_images.model import ImageInfo
 from orch_images.store import ImageStore
+from orch_model.builds.events import BuildEvent, BuildEventKind
 from orch_model.builds.session import BuildSession
 from orch_model.builds.spec import Build
 
@@ -40,7 +40,7 @@ def paths(store: ImageStore, info: ImageInfo) -> set[str]:
 
 
 def cached(events: list[BuildEvent]) -> list[int]:
-    return [event.step for event in events if event.kind is EventKind.CACHED]
+    return [event.step for event in events if event.kind is BuildEventKind.CACHED]
 
 
 def test_cache_mount_persists_outside_layers(builder: DirectoryBuilder, store: ImageStore, context: Context) -> None:
@@ -114,7 +114,7 @@ def test_secrets_are_visible_only_to_their_step(
     assert list(secrets.iterdir()) == []
     found = subprocess.run(["grep", "-r", "geheim-4711", str(store.root)], capture_output=True, check=False)
     assert found.returncode == 1
-    assert any("secret other was not given" in event.text for event in events if event.kind is EventKind.WARNING)
+    assert any("secret other was not given" in event.text for event in events if event.kind is BuildEventKind.WARNING)
     with pytest.raises(DockerfileError, match=r"Dockerfile:4: RUN needs the secret must"):
         builder.build_directory(context("RUN --mount=type=secret,id=must,required true\n"))
 

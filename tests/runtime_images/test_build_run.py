@@ -12,10 +12,10 @@ from building import DirectoryBuilder
 from orch_builder.containers import step_containers
 from orch_builder.containers.runtime_runner import RuntimeStepRunner
 from orch_builder.errors import BuildError, StepFailed
-from orch_builder.events import BuildEvent, EventKind
 from orch_images.layers.merged import MergedTree
 from orch_images.model import ImageInfo
 from orch_images.store import ImageStore
+from orch_model.builds.events import BuildEvent, BuildEventKind
 from orch_runtime.client import RuntimeClient
 
 Context = Callable[..., Path]
@@ -30,7 +30,7 @@ def content(store: ImageStore, info: ImageInfo, path: str) -> str:
 def outputs(events: list[BuildEvent]) -> list[str]:
     """Returns the output lines of commands."""
     exporting = {event.step for event in events if event.text == "exporting to image"}
-    return [event.text for event in events if event.kind is EventKind.OUTPUT and event.step not in exporting]
+    return [event.text for event in events if event.kind is BuildEventKind.OUTPUT and event.step not in exporting]
 
 
 def test_run_writes_files_with_the_steps_environment(
@@ -133,7 +133,7 @@ def test_rebuild_starts_at_the_first_change(builder: DirectoryBuilder, store: Im
     def build(**options: bool) -> tuple[str, list[int]]:
         events: list[BuildEvent] = []
         info = builder.build_directory(directory, progress=events.append, **options)  # type: ignore[arg-type]
-        return info.id, [event.step for event in events if event.kind is EventKind.CACHED]
+        return info.id, [event.step for event in events if event.kind is BuildEventKind.CACHED]
 
     first, cached = build()
     assert cached == []
@@ -184,7 +184,7 @@ def test_killed_build_leaves_an_abandoned_container(tmp_path: Path, runtime_sock
     DirectoryBuilder(store, RuntimeStepRunner(runtime_socket)).build_directory(
         directory, tag="t", progress=events.append
     )
-    assert [event.step for event in events if event.kind is EventKind.CACHED] == [2, 3]
+    assert [event.step for event in events if event.kind is BuildEventKind.CACHED] == [2, 3]
 
 
 def test_build_survives_a_supervisor_crash(builder: DirectoryBuilder, runtime_socket: str, context: Context) -> None:
@@ -193,7 +193,7 @@ def test_build_survives_a_supervisor_crash(builder: DirectoryBuilder, runtime_so
 
     def progress(event: BuildEvent) -> None:
         lines.append(event.text)
-        if event.kind is EventKind.OUTPUT and event.text == "before":
+        if event.kind is BuildEventKind.OUTPUT and event.text == "before":
             with RuntimeClient(runtime_socket) as client:
                 os.kill(client.version()["pid"], signal.SIGKILL)
 

@@ -3,7 +3,7 @@
 import threading
 import time
 
-from orch_builder.events import BuildEvent, EventKind, Progress
+from orch_model.builds.events import BuildEvent, BuildEventKind, Progress
 
 
 class StepProgress:
@@ -17,21 +17,21 @@ class StepProgress:
 
     def cached(self) -> None:
         """Reports a cache hit."""
-        self._emit(EventKind.CACHED)
+        self._emit(BuildEventKind.CACHED)
 
     def output(self, line: str) -> None:
         """Reports one line of command output."""
-        self._emit(EventKind.OUTPUT, line)
+        self._emit(BuildEventKind.OUTPUT, line)
 
     def done(self) -> None:
         """Reports that the step succeeded."""
-        self._emit(EventKind.DONE)
+        self._emit(BuildEventKind.DONE)
 
     def failed(self, text: str) -> None:
         """Reports that the step failed, and why."""
-        self._emit(EventKind.FAILED, text)
+        self._emit(BuildEventKind.FAILED, text)
 
-    def _emit(self, kind: EventKind, text: str = "") -> None:
+    def _emit(self, kind: BuildEventKind, text: str = "") -> None:
         self._log.emit(BuildEvent(kind, self._number, text, time.monotonic() - self._started_s))
 
 
@@ -49,12 +49,12 @@ class StepLog:
         with self._lock:
             self._number += 1
             step = StepProgress(self, self._number)
-            self._progress(BuildEvent(EventKind.STARTED, self._number, text))
+            self._progress(BuildEvent(BuildEventKind.STARTED, self._number, text))
         return step
 
     def emit_warning(self, text: str) -> None:
         """Reports a warning."""
-        self.emit(BuildEvent(EventKind.WARNING, 0, text))
+        self.emit(BuildEvent(BuildEventKind.WARNING, 0, text))
 
     def emit(self, event: BuildEvent) -> None:
         """Sends an event to the callback."""

@@ -5,22 +5,15 @@ from __future__ import annotations
 import argparse
 import getpass
 import sys
-from typing import Final
+from collections.abc import Coroutine
+from typing import Any, Final
 
-from orch_cli.connection import calling, control
-from orch_cli.deploy.transfer import send_to_node
-from orch_cli.errors import EXIT_OK, CliError, UsageError
+from orch_cli.connection import connect
+from orch_cli.errors import EXIT_OK, UsageError
 from orch_cli.handler import CommandHandler
 from orch_cli.output.listing import Listing, add_list_options, natural_key, print_listing
 from orch_cli.output.units import format_ago
-from orch_cli.queries import CALL_TIMEOUT_S, fetch
-from orch_model.images.registries import DEFAULT_REGISTRY, login_name, stack_of
-from orch_proto.control_pb2 import CreateRequest, RemoveRequest, Spec, UpdateRequest
-from orch_proto.node_pb2 import RegistryCheckCall, RegistryLogin, RelayCall
-from orch_proto.objects_pb2 import Secret
-from orch_proto.specs_pb2 import SecretSpec
-from orch_proto.types_pb2 import OBJECT_KIND_SECRET, Annotations
-from orch_rpc.errors import NotFound
+from orch_model.images.registries import DEFAULT_REGISTRY, stack_of
 
 CREDENTIALS: Final = Listing(
     columns=(("Registry", "REGISTRY"), ("Stack", "STACK"), ("UpdatedAt", "UPDATED")),
@@ -78,57 +71,29 @@ def _read_credentials(arguments: argparse.Namespace) -> tuple[str, str]:
     return username, password
 
 
-async def _run_login(arguments: argparse.Namespace) -> int:
+def _run_login(arguments: argparse.Namespace) -> Coroutine[Any, Any, int]:
+    # Ctrl-C cannot interrupt a prompt once the event loop runs.
+    return _login(arguments, _registry(arguments, "login"), *_read_credentials(arguments))
 
-    registry = _registry(arguments, "login")
-    username, password = _read_credentials(arguments)
-    login = RegistryLogin(registry=registry, username=username, password=password)
-    name = login_name(registry)
-    secret = SecretSpec(annotations=Annotations(name=name), data=login.SerializeToString(), registry=registry)
-    action = f"log in to {registry}"
-    async with control(arguments.host) as stub:
-        check = RelayCall(registry_check=RegistryCheckCall(login=login))
-        await send_to_node(stub, check, iter(()), action=action)
-        present = [
-            item.id
-            for item in await fetch(stub, OBJECT_KIND_SECRET)
-            if isinstance(item, Secret) and item.spec.annotations.name == name
-        ]
-        with calling(action):
-            if present:
-                change = UpdateRequest(kind=OBJECT_KIND_SECRET, id=present[0], spec=Spec(secret=secret))
-                await stub.Update(change, timeout=CALL_TIMEOUT_S)
-            else:
-                await stub.Create(CreateRequest(spec=Spec(secret=secret)), timeout=CALL_TIMEOUT_S)
+
+async def _login(arguments: argparse.Namespace, registry: str, username: str, password: str) -> int:
+    async with connect(arguments) as cluster:
+        await cluster.registries.login(registry, username, password)
     print(f"Login Succeeded: the cluster pulls from {registry} as {username}")
     return EXIT_OK
 
 
 async def _run_logout(arguments: argparse.Namespace) -> int:
-
     registry = _registry(arguments, "logout")
-    async with control(arguments.host) as stub:
-        try:
-            with calling(f"log out of {registry}"):
-                request = RemoveRequest(kind=OBJECT_KIND_SECRET, reference=login_name(registry))
-                await stub.Remove(request, timeout=CALL_TIMEOUT_S)
-        except NotFound as error:
-            why = "the cluster has no credentials for it"
-            raise CliError(
-                f"cannot log out of {registry}", why, "`orch registry ls` lists the stored credentials"
-            ) from error
+    async with connect(arguments) as cluster:
+        await cluster.registries.logout(registry)
     print(f"Removed the cluster's credentials for {registry}")
     return EXIT_OK
 
 
-def _configure_ls(parser: argparse.ArgumentParser) -> None:
-    add_list_options(parser)
-
-
 async def _run_ls(arguments: argparse.Namespace) -> int:
-
-    async with control(arguments.host) as stub:
-        secrets = await fetch(stub, OBJECT_KIND_SECRET)
+    async with connect(arguments) as cluster:
+        secrets = await cluster.registries.list()
     rows = [
         {
             "Registry": secret.spec.registry,
@@ -137,7 +102,6 @@ async def _run_ls(arguments: argparse.Namespace) -> int:
             "Name": secret.spec.annotations.name,
         }
         for secret in secrets
-        if isinstance(secret, Secret) and secret.spec.registry
     ]
     print_listing(CREDENTIALS, sorted(rows, key=lambda row: (natural_key(row["Registry"]), row["Stack"])), arguments)
     return EXIT_OK
@@ -145,4 +109,4 @@ async def _run_ls(arguments: argparse.Namespace) -> int:
 
 LOGIN: Final = CommandHandler(_configure_login, _run_login)
 LOGOUT: Final = CommandHandler(_configure_registry, _run_logout)
-LS: Final = CommandHandler(_configure_ls, _run_ls)
+LS: Final = CommandHandler(add_list_options, _run_ls)

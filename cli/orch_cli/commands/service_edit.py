@@ -8,17 +8,15 @@ import time
 from contextlib import suppress
 from typing import TYPE_CHECKING, Final
 
-from orch._service_logins import login_secret
+from orch import Registries
 from orch_cli.commands.service import add_wait_options, wait_for_services
 from orch_cli.commands.stack.deploy import APPLY_TIMEOUT_S, parse_timeout_s
 from orch_cli.connection import calling, control
 from orch_cli.deploy.pruning import wait_for_removal
-from orch_cli.deploy.registry_auth import local_login
 from orch_cli.errors import UsageError
 from orch_cli.handler import CommandHandler
 from orch_cli.queries import fetch, get, note
 from orch_cli.service_flags.editing import add_spec_flags, build_spec, given_flags
-from orch_model.images.registries import registry_of
 from orch_proto.control_pb2 import CreateRequest, Spec, UpdateRequest, UpdateResponse
 from orch_proto.objects_pb2 import Network, Service
 from orch_proto.specs_pb2 import SecretSpec, ServiceSpec, StackSpec
@@ -59,7 +57,7 @@ async def _run_create(arguments: argparse.Namespace) -> int:
     async with control(arguments.host) as stub:
         await wait_for_removal(stub, StackSpec(services=[spec]), started + timeout_s)
         with calling(f"create the service {spec.annotations.name}"):
-            request = CreateRequest(spec=Spec(service=spec), credentials=_credentials(spec, arguments))
+            request = CreateRequest(spec=Spec(service=spec), credentials=await _credentials(spec, arguments))
             response = await stub.Create(request, timeout=APPLY_TIMEOUT_S)
         _print_result(response.object.service.id, [*warnings, *response.warnings], arguments)
         return await wait_for_services(stub, [response.object.service], arguments, started)
@@ -98,7 +96,7 @@ async def _try_update(stub: ControlAsyncStub, arguments: argparse.Namespace) -> 
         version_index=service.meta.version_index,
         rollback=arguments.rollback,
         spec=None if arguments.rollback else Spec(service=spec),
-        credentials=_credentials(spec, arguments),
+        credentials=await _credentials(spec, arguments),
     )
     with calling(f"update the service {arguments.reference}"):
         response: UpdateResponse = await stub.Update(request, timeout=APPLY_TIMEOUT_S)
@@ -106,10 +104,8 @@ async def _try_update(stub: ControlAsyncStub, arguments: argparse.Namespace) -> 
     return response
 
 
-def _credentials(spec: ServiceSpec, arguments: argparse.Namespace) -> SecretSpec | None:
-    if arguments.with_registry_auth and (login := local_login(registry_of(spec.task.container.image))):
-        return login_secret(login, spec)
-    return None
+async def _credentials(spec: ServiceSpec, arguments: argparse.Namespace) -> SecretSpec | None:
+    return next(iter(await Registries.credentials_for(spec)), None) if arguments.with_registry_auth else None
 
 
 def _print_result(result: str, warnings: list[str], arguments: argparse.Namespace) -> None:

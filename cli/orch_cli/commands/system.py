@@ -1,4 +1,4 @@
-"""``orch version``, ``orch events``, ``orch system df`` and ``orch system prune``."""
+"""``orch version`` and ``orch events``."""
 
 from __future__ import annotations
 
@@ -11,19 +11,15 @@ from typing import Any, Final
 
 from orch._connection.reconnect import resuming
 from orch_cli.commands.audit import show_audit_log
-from orch_cli.commands.image.manage import image_rows, prune_nodes
 from orch_cli.connection import calling, connection_of, control, daemon
 from orch_cli.errors import EXIT_OK, CliError, UsageError
 from orch_cli.handler import CommandHandler
-from orch_cli.lookups import call_nodes
 from orch_cli.output.inspection import chosen_template
-from orch_cli.output.listing import Listing, add_list_options, natural_key, print_listing
 from orch_cli.output.objects import to_json
-from orch_cli.output.units import format_size, format_time
+from orch_cli.output.units import format_time
 from orch_cli.queries import kind_name, parse_filters, parse_time_ms
 from orch_proto.control_pb2 import EventsRequest
 from orch_proto.daemon_pb2 import NodeInfoRequest
-from orch_proto.node_pb2 import DiskUsageCall, ImageListCall, ImagePruneCall, NodeCall
 from orch_proto.version import VERSION
 
 
@@ -109,87 +105,5 @@ async def _run_events(arguments: argparse.Namespace) -> int:
     return EXIT_OK
 
 
-USAGES: Final = Listing(
-    columns=(
-        ("Node", "NODE"),
-        ("Type", "TYPE"),
-        ("Total", "TOTAL"),
-        ("Active", "ACTIVE"),
-        ("Size", "SIZE"),
-        ("Reclaimable", "RECLAIMABLE"),
-    ),
-    quiet="Size",
-)
-
-
-IMAGE_USAGES: Final = Listing(
-    columns=(
-        ("Node", "NODE"),
-        ("Repository", "REPOSITORY"),
-        ("Tag", "TAG"),
-        ("ID", "IMAGE ID"),
-        ("Size", "SIZE"),
-        ("SharedSize", "SHARED SIZE"),
-        ("UniqueSize", "UNIQUE SIZE"),
-    ),
-    quiet="ID",
-)
-
-
-def _configure_df(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument("--node", default="", metavar="NODE", help="only this node (default: all nodes)")
-    parser.add_argument("-v", "--verbose", action="store_true", help="show the shared and unique size of each image")
-    add_list_options(parser)
-
-
-async def _run_df(arguments: argparse.Namespace) -> int:
-
-    async with control(arguments.host) as stub:
-        if arguments.verbose:
-            call = NodeCall(image_list=ImageListCall())
-            listed = await call_nodes(stub, call, arguments.node, "read the image sizes")
-            images = [
-                row
-                for response in listed
-                for image in response.result.image_list.images
-                for row in image_rows(image, response.node_hostname, no_trunc=False)
-            ]
-            images.sort(key=lambda row: (natural_key(row["Node"]), natural_key(row["Repository"]), row["Tag"]))
-            print_listing(IMAGE_USAGES, images, arguments)
-            return EXIT_OK
-        call = NodeCall(disk_usage=DiskUsageCall())
-        responses = await call_nodes(stub, call, arguments.node, "read the disk usage")
-    rows = []
-    for response in sorted(responses, key=lambda each: natural_key(each.node_hostname)):
-        for usage in response.result.disk_usage.usages:
-            share = f" ({100 * usage.reclaimable_bytes // usage.size_bytes}%)" if usage.size_bytes else ""
-            rows.append(
-                {
-                    "Node": response.node_hostname or response.node_id,
-                    "Type": usage.kind,
-                    "Total": str(usage.total),
-                    "Active": str(usage.active),
-                    "Size": format_size(usage.size_bytes),
-                    "Reclaimable": format_size(usage.reclaimable_bytes) + share,
-                }
-            )
-    print_listing(USAGES, rows, arguments)
-    return EXIT_OK
-
-
-def _configure_prune(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument("-a", "--all", action="store_true", help="also remove unused tagged images")
-    parser.add_argument("-f", "--force", action="store_true", help="ignored: orch never asks for confirmation")
-    parser.add_argument("--node", default="", metavar="NODE", help="only this node (default: all nodes)")
-
-
-async def _run_prune(arguments: argparse.Namespace) -> int:
-
-    prune_calls = [ImagePruneCall(all=arguments.all), ImagePruneCall(only_build_cache=True)]
-    return await prune_nodes(arguments, prune_calls, "free disk space")
-
-
-DF: Final = CommandHandler(_configure_df, _run_df)
-PRUNE: Final = CommandHandler(_configure_prune, _run_prune)
 SHOW_VERSION: Final = CommandHandler(_configure_version, _run_version)
 EVENTS: Final = CommandHandler(_configure_events, _run_events)

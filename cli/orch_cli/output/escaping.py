@@ -13,7 +13,8 @@ from typing import TextIO
 #: C0, DEL, C1, and the surrogates that Python writes as raw bytes. The notation keeps JSON output valid and lossless.
 _IN_LINE = {code: f"\\u{code:04x}" for code in (*range(0x20), *range(0x7F, 0xA0), *range(0xDC80, 0xDD00))}
 _IN_TEXT = {code: escaped for code, escaped in _IN_LINE.items() if chr(code) not in "\n\t"}
-_COLOUR = r"(\x1b\[[0-9;:]*m)"
+_COLOUR = re.compile(r"(\x1b\[[0-9;:]*m)")
+_SEQUENCE = re.compile(r"\x1b\[[0-?]*[ -/]*[@-~]")
 
 
 def escape(text: str) -> str:
@@ -30,18 +31,14 @@ def escape_except_colours(text: str) -> str:
     """Like `escape`, but keeps colours (SGR sequences of ECMA-48) and resets them at the end."""
     if "\x1b" not in text:
         return escape(text)
-
-    parts = re.split(_COLOUR, text)
+    parts = _COLOUR.split(text)
     parts[::2] = map(escape, parts[::2])
     return "".join(parts) + "\x1b[0m"
 
 
 def strip_sequences(text: str) -> str:
     """Returns a program's output without colours and cursor movements, which would be noise once escaped."""
-    if "\x1b" not in text:
-        return text
-
-    return re.sub(r"\x1b\[[0-?]*[ -/]*[@-~]", "", text)
+    return _SEQUENCE.sub("", text)
 
 
 class EscapingStream:

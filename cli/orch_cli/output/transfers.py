@@ -3,9 +3,14 @@
 from __future__ import annotations
 
 import shutil
+import sys
 import time
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from typing import Final, TextIO
 
+from orch import TransferProgress
+from orch_cli.errors import format_error
 from orch_cli.output.escaping import redraw
 from orch_cli.output.listing import truncate
 from orch_cli.output.units import format_elapsed
@@ -53,6 +58,17 @@ class TransferDisplay:
         self._drawn = 0
         self._logged: dict[str, tuple[object, float]] = {}
 
+    def show(self, progress: TransferProgress) -> None:
+        """Shows a report from the client."""
+        if progress.is_last:
+            self.finish(progress.node)
+        if progress.counts is not None:
+            self.update(progress.counts, progress.node)
+        elif error := progress.error:
+            self.message(format_error(f"node {progress.node}: {error.what}", error.why, error.advice))
+        else:
+            self.message(progress.message)
+
     def message(self, text: str) -> None:
         """Prints a permanent line."""
         self._write(text.rstrip("\n") + "\n")
@@ -85,3 +101,13 @@ class TransferDisplay:
         self._stream.write(text + "".join(f"{truncate(line, width)}\n" for line in self._lines.values()))
         self._stream.flush()
         self._drawn = len(self._lines)
+
+
+@contextmanager
+def transfer_display(*, quiet: bool = False) -> Iterator[Callable[[TransferProgress], None]]:
+    """Yields the function that shows a transfer on standard error, and removes its byte counts at the end."""
+    display = TransferDisplay(sys.stderr, quiet=quiet)
+    try:
+        yield display.show
+    finally:
+        display.finish()

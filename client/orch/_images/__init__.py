@@ -1,1 +1,1 @@
-"""Images: their transfers, builds and registries."""
+"""Images and their transfers."""

@@ -2,11 +2,346 @@
 
 from __future__ import annotations
 
+import asyncio
+import builtins
+from collections.abc import AsyncGenerator, AsyncIterable, Callable, Iterable, Sequence
+from contextlib import aclosing
+from dataclasses import dataclass
+from typing import BinaryIO
+
+from orch._builds.transports import build_locally, build_through_manager
 from orch._connection.connection import Connection
+from orch._images.delivery import DeliveryResult, deliver, inspect_call, source_of
+from orch._images.transfer import OnProgress, TransferProgress, outputs, transfer
+from orch._node_calls import NodeResult, ask_nodes, call_nodes
+from orch_model.builds.events import BuildEvent
+from orch_model.builds.spec import Build, sort_builds
+from orch_proto import node_pb2 as calls
+from orch_proto.control_pb2 import NodeResponse
+from orch_proto.node_pb2 import NodeCall, RelayCall
+
+
+@dataclass(frozen=True)
+class BuildStatus:
+    """Reports that one of several builds has started or ended."""
+
+    #: The build.
+    build: Build
+    #: False before its first event. True after its last one, whether or not it succeeded.
+    has_ended: bool
 
 
 class Images:
-    """The images on the nodes."""
+    """The images on the nodes. Each node has its own images and tags.
+
+    A `node` argument is a name or ID. If a method asks several nodes, it raises an error only if all of them fail, and
+    reports other failures as notices. Transfers and relayed builds are limited to four hours.
+    """
 
     def __init__(self, connection: Connection) -> None:
         self._connection = connection
+
+    async def list(self, *, node: str = "") -> builtins.list[calls.ImageSummary]:
+        """Returns the images of one node, or of all ready nodes. An image appears once for each node that has it."""
+        call = NodeCall(image_list=calls.ImageListCall())
+        responses = await call_nodes(self._connection, call, "list the images", node)
+        return [_located(image, response) for response in responses for image in response.result.image_list.images]
+
+    async def inspect(self, reference: str, *, node: str = "") -> builtins.list[calls.ImageInspectResult]:
+        """Returns the image with a name or ID, once for each node that has it. The images may differ.
+
+        Raises:
+            NotFound: no node has it.
+        """
+        responses = await call_nodes(self._connection, inspect_call(reference), f"inspect the image {reference}", node)
+        for response in responses:
+            _located(response.result.image_inspect.image, response)
+        return [response.result.image_inspect for response in responses]
+
+    async def tag(self, source: str, target: str, *, node: str = "") -> None:
+        """Gives the image `source` the name `target`, on one node or on all nodes that have it.
+
+        Raises:
+            NotFound: no node has it.
+        """
+        # Tag by ID. Otherwise a node with an outdated image under the source name would give it the newest tag.
+        image = await self._tagged_last(source, node)
+        call = NodeCall(image_tag=calls.ImageTagCall(source=image.id, target=target))
+        await call_nodes(self._connection, call, f"tag the image {source}", node)
+
+    async def remove(
+        self, reference: str, *, force: bool = False, node: str = ""
+    ) -> builtins.list[NodeResult[calls.ImageRemoveResult]]:
+        """Removes a name, and the image with its last name, from one node or from all nodes that have it.
+
+        Args:
+            reference: a name or ID.
+            force: remove the image even if stopped tasks use it.
+            node: only this node.
+
+        Raises:
+            NotFound: no node has it.
+            FailedPrecondition: it is in use.
+        """
+        call = NodeCall(image_remove=calls.ImageRemoveCall(reference=reference, force=force))
+        responses = await call_nodes(self._connection, call, f"remove the image {reference}", node)
+        return [NodeResult(each.node_id, each.node_hostname, each.result.image_remove) for each in responses]
+
+    async def prune(
+        self,
+        *,
+        tagged: bool = False,
+        only: calls.PruneFilter | None = None,
+        node: str = "",
+        on_progress: OnProgress = None,
+    ) -> calls.ImagePruneResult:
+        """Removes a node's untagged images that no task or service needs.
+
+        Args:
+            tagged: also remove tagged images and the build cache.
+            only: remove only the images that match, and keep the build cache.
+            node: the node. The default is the manager's.
+            on_progress: receives the progress.
+        """
+        call = RelayCall(image_prune=calls.ImagePruneCall(all=tagged, filter=only))
+        action = f"remove unused images on node {node}" if node else "remove unused images"
+        return (await transfer(self._connection, call, action, node, on_progress=on_progress)).image_prune
+
+    async def prune_build_cache(self, *, node: str = "", on_progress: OnProgress = None) -> calls.ImagePruneResult:
+        """Removes the unused build cache of a node, by default the manager's."""
+        call = RelayCall(image_prune=calls.ImagePruneCall(only_build_cache=True))
+        action = f"remove the build cache on node {node}" if node else "remove the build cache"
+        return (await transfer(self._connection, call, action, node, on_progress=on_progress)).image_prune
+
+    async def disk_usage(
+        self, *, node: str = "", only_containers: bool = False
+    ) -> builtins.list[NodeResult[calls.DiskUsageResult]]:
+        """Measures the images, containers, volumes and build cache of one node, or of all ready nodes.
+
+        Args:
+            node: only this node.
+            only_containers: skip the other kinds, because measuring volumes can take long.
+        """
+        call = NodeCall(disk_usage=calls.DiskUsageCall(only_containers=only_containers))
+        responses = await call_nodes(self._connection, call, "read the disk usage", node)
+        return [NodeResult(each.node_id, each.node_hostname, each.result.disk_usage) for each in responses]
+
+    # ---- transfers -----------------------------------------------------------------------------------
+
+    async def resolve(
+        self, reference: str, *, node: str, login: calls.RegistryLogin | None = None
+    ) -> calls.ImageResolveResult:
+        """Asks an image's registry from a node for its digest and platforms. `login` and errors are as in `pull`."""
+        call = NodeCall(image_resolve=calls.ImageResolveCall(reference=reference, login=login, describe=True))
+        return (await call_nodes(self._connection, call, f"resolve {reference}", node))[0].result.image_resolve
+
+    async def pull(
+        self,
+        reference: str,
+        *,
+        platform: str = "",
+        login: calls.RegistryLogin | None = None,
+        node: str = "",
+        on_progress: OnProgress = None,
+    ) -> None:
+        """Downloads an image from its registry to a node.
+
+        Args:
+            reference: ``NAME[:TAG|@DIGEST]``.
+            platform: ``OS/ARCH[/VARIANT]``. The default is the best match for the node.
+            login: the credentials. The default is the cluster's, or else the node's own.
+            node: the node. The default is the manager's.
+            on_progress: receives the progress.
+
+        Raises:
+            NotFound: the registry has no such image.
+            OrchError: the registry is unreachable or denies access.
+        """
+        call = RelayCall(image_pull=calls.ImagePullCall(reference=reference, login=login, platform=platform))
+        await transfer(self._connection, call, f"pull {reference}", node, on_progress=on_progress)
+
+    async def push(
+        self,
+        reference: str,
+        *,
+        login: calls.RegistryLogin | None = None,
+        node: str = "",
+        on_progress: OnProgress = None,
+    ) -> calls.ManifestDescriptor:
+        """Uploads an image to the registry in its name, and returns the digest and size of its manifest.
+
+        Args:
+            reference: ``NAME[:TAG]``.
+            login: as in `pull`.
+            node: the source. The default is any node that has the image.
+            on_progress: receives the progress.
+
+        Raises:
+            NotFound: no node has the image.
+            FailedPrecondition: nodes have different images under the name, or the registry refuses the image.
+        """
+        action, pushed = f"push {reference}", calls.ManifestDescriptor()
+        source = source_of(await call_nodes(self._connection, inspect_call(reference), action, node), "", action)
+        call = RelayCall(image_push=calls.ImagePushCall(reference=reference, login=login))
+        async with aclosing(outputs(self._connection, call, action, source.node_id, on_progress=on_progress)) as stream:
+            async for output in stream:
+                pushed.MergeFrom(output.pushed)
+        return pushed
+
+    async def deliver(self, reference: str, *, node: str = "", on_progress: OnProgress = None) -> DeliveryResult:
+        """Sends an image, without a registry, to every ready node that lacks it or has another under its name.
+
+        Args:
+            reference: the image's name.
+            node: the source, if nodes have different images under the name.
+            on_progress: receives the progress of all nodes.
+
+        Raises:
+            NotFound: no node has the image.
+            FailedPrecondition: nodes have different images under the name.
+        """
+        return await deliver(self._connection, reference, "", node, on_progress or _ignore)
+
+    async def save(self, first: str, *others: str, node: str = "") -> AsyncGenerator[bytes]:
+        """Yields the chunks of an archive that has the formats of both ``docker save`` and an OCI layout.
+
+        Args:
+            first: the name or ID of an image.
+            *others: more images from the same node. Shared layers are saved once.
+            node: the source. The default is the node that tagged `first` last.
+
+        Raises:
+            NotFound: the node lacks an image.
+        """
+        node_id, references = (await self._tagged_last(first, node)).node_id, (first, *others)
+        call = RelayCall(image_save=calls.ImageSaveCall(references=references))
+        async with aclosing(outputs(self._connection, call, f"save {' '.join(references)}", node_id)) as stream:
+            async for output in stream:
+                if output.data:
+                    yield output.data
+
+    async def load(
+        self, archive: BinaryIO | AsyncIterable[bytes], *, node: str = "", on_progress: OnProgress = None
+    ) -> builtins.list[calls.ImageSummary]:
+        """Loads the images in an archive into a node, and returns them.
+
+        Args:
+            archive: an open file or its chunks, in the format of ``docker save`` or an OCI layout.
+            node: the node. The default is the manager's.
+            on_progress: receives the progress.
+
+        Raises:
+            OrchError: the archive is unreadable or invalid.
+        """
+        call = RelayCall(image_load=calls.ImageLoadCall())
+        loaded = await transfer(self._connection, call, "load images", node, on_progress=on_progress, upload=archive)
+        return [*loaded.images]
+
+    async def import_archive(
+        self,
+        archive: BinaryIO | AsyncIterable[bytes],
+        reference: str,
+        *,
+        changes: Iterable[str] = (),
+        platform: str = "",
+        node: str = "",
+        on_progress: OnProgress = None,
+    ) -> calls.ImageSummary:
+        """Creates an image from a root file system, and returns it.
+
+        Args:
+            archive: an open tar file or its chunks.
+            reference: the image's name.
+            changes: Dockerfile instructions for its configuration, such as ``CMD ["/bin/sh"]``.
+            platform: its ``OS/ARCH[/VARIANT]``. The default is the node's.
+            node: the node. The default is the manager's.
+            on_progress: receives the progress.
+
+        Raises:
+            OrchError: the archive is unreadable or invalid, or a change is invalid.
+        """
+        call = RelayCall(image_import=calls.ImageImportCall(reference=reference, changes=changes, platform=platform))
+        action = f"import {reference or 'an image'}"
+        return (await transfer(self._connection, call, action, node, on_progress=on_progress, upload=archive)).images[0]
+
+    async def _tagged_last(self, reference: str, node: str) -> calls.ImageSummary:
+        images = (found.image for found in await self.inspect(reference, node=node))
+        return max(images, key=lambda image: image.tagged_at_unix_ms)
+
+    # ---- builds --------------------------------------------------------------------------------------
+
+    async def build(
+        self, build: Build, *, node: str = "", on_event: Callable[[BuildEvent], object] | None = None
+    ) -> str:
+        """Builds an image on a node from files on this machine, and returns its ID. Cancelling stops the build.
+
+        Args:
+            build: what to build, such as ``Build("./web", image="web:1")``.
+            node: the node. The default is the manager's.
+            on_event: receives the progress and the output of the steps.
+
+        Raises:
+            InvalidArgument: a local input, such as the context or the Dockerfile, is unusable.
+            FailedPrecondition: the Dockerfile is invalid, or a step failed.
+            NotFound: a base image does not exist.
+            PermissionDenied: the node's policy forbids a step.
+            Unavailable: the connection to the builder was lost.
+        """
+        socket = "" if node else self._connection.local_socket
+        if socket and (image_id := await build_locally(build, socket, on_event=on_event)):
+            return image_id
+        return await build_through_manager(self._connection, build, node, on_event)
+
+    async def needed_builds(self, builds: Sequence[Build], *, always: bool = False) -> builtins.list[Build]:
+        """Returns the builds that `build_and_deliver` would run."""
+        if always:
+            return [*builds]
+        exists = await asyncio.gather(*(self._exists(build.image) for build in builds))
+        return [build for build, present in zip(builds, exists, strict=True) if build.always or not present]
+
+    async def build_and_deliver(
+        self,
+        builds: Sequence[Build],
+        *,
+        always: bool = False,
+        on_progress: Callable[[BuildStatus | BuildEvent | TransferProgress], object] | None = None,
+    ) -> None:
+        """Builds the images that no trusted node has, in the order of their dependencies, and delivers them.
+
+        A failed delivery is not an error, because the node fetches the image when a task needs it.
+
+        Args:
+            builds: the builds, for example those of a stack file. If several name the same image, the first wins.
+            always: rebuild existing images too.
+            on_progress: receives the progress.
+
+        Raises:
+            OrchError: as in `build`.
+        """
+        report = on_progress or _ignore
+        done: set[str] = set()
+        for build in sort_builds(await self.needed_builds(builds, always=always)):
+            if build.image not in done:
+                done.add(build.image)
+                report(BuildStatus(build, has_ended=False))
+                try:
+                    image_id = await self.build(build, on_event=on_progress)
+                finally:
+                    report(BuildStatus(build, has_ended=True))
+                await deliver(self._connection, build.image, image_id, "", report)
+
+    async def _exists(self, image: str) -> bool:
+        """Returns whether the image exists on a ready node that is a trusted source for its name."""
+        responses = await ask_nodes(self._connection, inspect_call(image), f"look for the image {image}")
+        results = (each.result for each in responses)
+        return any(each.HasField("image_inspect") and not each.image_inspect.image.unconfirmed for each in results)
+
+
+def _located(image: calls.ImageSummary, response: NodeResponse) -> calls.ImageSummary:
+    """Replaces the node's own word about its identity with the manager's."""
+    image.node_id, image.node_hostname = response.node_id, response.node_hostname
+    return image
+
+
+def _ignore(_progress: object) -> None:
+    pass

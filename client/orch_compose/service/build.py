@@ -24,7 +24,7 @@ def read_build(view: MappingView, image: str, root: MappingView, project: Projec
     node = view.get("build")
     always = view.text("pull_policy") == "build"
     if isinstance(node, ScalarNode):
-        return Build(_context(node.text, project), image=image, always=always, platform=view.text("platform"))
+        return Build(_context(node.text, project), image=image, always=always, platform=view.text("platform") or "")
     if not isinstance(node, MapNode):
         return None
     table = view.view("build")
@@ -57,15 +57,15 @@ def read_build(view: MappingView, image: str, root: MappingView, project: Projec
         named=_build_contexts(table, root, project),
         build_args={name: value for name, value in args.items() if value is not None},
         labels=table.label_pairs("labels"),
-        target=table.text("target"),
-        no_cache=table.boolean("no_cache"),
+        target=table.text("target") or "",
+        no_cache=bool(table.boolean("no_cache")),
         no_cache_stages=table.unique_strings("no_cache_filter"),
         cache_from=_cache_images(table),
-        pull=table.boolean("pull"),
+        pull=bool(table.boolean("pull")),
         network=_build_network(table),
         platform=_build_platform(table, view),
         hosts={entry.hostname: entry.address for entry in read_hosts(table)},
-        shm_bytes=table.size_bytes("shm_size", 1),
+        shm_bytes=table.size_bytes("shm_size", 1) or 0,
         ulimits={limit.name: [limit.soft, limit.hard] for limit in read_ulimits(table)},
         allow=["security.insecure"] if _is_insecure(table) else [],
     )

@@ -4,8 +4,6 @@ The syntax follows Docker's references: Go's filepath.Match, plus `**` for any n
 
 No pattern causes exponential backtracking. The text between two stars has a fixed length, so if its first occurrence
 does not lead to a match, no later one does. Atomic groups therefore commit to the first occurrence.
-
-The command line imports this module for every build, so it avoids slow imports.
 """
 
 from __future__ import annotations

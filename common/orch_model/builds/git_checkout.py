@@ -16,6 +16,8 @@ _SETTINGS = {"GIT_ALLOW_PROTOCOL": "http:https:git:ssh", "LC_ALL": "C"}
 #: Set inside Git hooks, where they would redirect the checkout to the caller's repository.
 _REPOSITORY_VARIABLES = ("GIT_DIR", "GIT_WORK_TREE", "GIT_INDEX_FILE", "GIT_OBJECT_DIRECTORY", "GIT_COMMON_DIR")
 
+Run = Callable[..., subprocess.CompletedProcess[bytes]]
+
 
 class GitError(Exception):
     """A repository cannot be checked out. The message says why and what to do."""
@@ -50,8 +52,12 @@ def parse(text: str) -> GitSource:
     return GitSource(url, ref, directory.strip("/"))
 
 
-def check_out(source: GitSource, target: Path, environment: Mapping[str, str], *, keep_git: bool) -> None:
+def check_out(
+    source: GitSource, target: Path, environment: Mapping[str, str], *, keep_git: bool, run: Run = subprocess.run
+) -> None:
     """Checks out a repository and its submodules into the empty directory `target`; `keep_git` keeps `.git`.
+
+    `run` replaces `subprocess.run`, for a caller that must be able to interrupt git.
 
     Raises:
         GitError: git fails or times out.
@@ -71,8 +77,8 @@ def check_out(source: GitSource, target: Path, environment: Mapping[str, str], *
             *arguments,
         ]
         try:
-            result = subprocess.run(
-                command, env=environment, capture_output=True, check=False, timeout=TIMEOUT_S, umask=0o022
+            result = run(
+                command, env=environment, stdout=subprocess.PIPE, stderr=subprocess.PIPE, timeout=TIMEOUT_S, umask=0o022
             )
         except subprocess.TimeoutExpired:
             raise GitError(f"git took more than {TIMEOUT_S:g} s; clone it yourself") from None

@@ -1,22 +1,18 @@
-"""The description of an image build, as given by ``orch build`` or a stack file.
-
-``orch build`` imports this module at start-up, so it avoids typing and dataclasses.
-"""
+"""The description of an image build, as given by ``orch build`` or a stack file."""
 
 from __future__ import annotations
 
-import os
 from collections.abc import Mapping, Sequence
+from dataclasses import KW_ONLY, dataclass, field
+from pathlib import PurePath
 
 #: Marks a named context as an image instead of a directory, as in docker buildx.
 IMAGE = "docker-image://"
 
-#: Options that are sent to the node unchanged. Each corresponds to a flag of ``orch build``.
-OPTIONS = frozenset(
-    (
-        "build_args", "labels", "target", "network", "platform", "no_cache", "no_cache_stages", "cache_from", "pull",
-        "hosts", "shm_bytes", "ulimits", "allow",
-    )
+#: The fields of `Build` that are sent to the node unchanged.
+_OPTIONS = (
+    "build_args", "labels", "target", "network", "platform", "no_cache", "no_cache_stages", "cache_from", "pull",
+    "hosts", "shm_bytes", "ulimits", "allow",
 )  # fmt: skip
 
 
@@ -25,54 +21,93 @@ def is_remote(context: str) -> bool:
     return context.startswith(("http://", "https://", "git://", "ssh://", "git@", "github.com/"))
 
 
+@dataclass(frozen=True)
 class Build:
-    """An image to build: its context, Dockerfile and options.
+    """An image to build: its context, Dockerfile and options."""
 
-    Args:
-        context: an absolute path or a Git URL; empty for a build without a context.
-        image: the image name; empty for an untagged image.
-        tags: additional names.
-        always: whether to build the image even if a node already has it.
-        dockerfile: an absolute path, or a path in the Git context. Defaults to ``Dockerfile`` in the context.
-        inline: the text of the Dockerfile, used instead of a file.
-        secrets: data for RUN --mount=type=secret, by ID.
-        agents: agent sockets or key files for RUN --mount=type=ssh, by ID. An empty path means SSH_AUTH_SOCK.
-        named: named contexts for FROM and ``from=``: directories, or images as ``docker-image://NAME``.
-        options: any of `OPTIONS`.
-    """
+    #: A directory or a Git URL (``URL[#REF[:DIRECTORY]]``). Empty for a build without a context.
+    context: str
+    _: KW_ONLY
+    #: The image name. Empty for an untagged image.
+    image: str = ""
+    #: Additional names.
+    tags: Sequence[str] = ()
+    #: Whether a deploy builds the image even if a node already has it.
+    always: bool = False
+    #: An absolute path, or a path in the context. The default is ``Dockerfile`` in the context.
+    dockerfile: str = ""
+    #: The text of the Dockerfile, used instead of a file.
+    inline: str = ""
+    #: Data for ``RUN --mount=type=secret``, by ID.
+    secrets: Mapping[str, bytes] = field(default_factory=dict, repr=False)
+    #: Agent sockets or key files for ``RUN --mount=type=ssh``, by ID. An empty path means ``$SSH_AUTH_SOCK``.
+    agents: Mapping[str, str] = field(default_factory=dict)
+    #: Named contexts for ``FROM`` and ``from=``: directories, Git URLs, or images as ``docker-image://NAME``.
+    named: Mapping[str, str] = field(default_factory=dict)
+    #: The values of ``ARG`` instructions.
+    build_args: Mapping[str, str] = field(default_factory=dict)
+    #: Labels for the image.
+    labels: Mapping[str, str] = field(default_factory=dict)
+    #: The stage to build. The default is the last one.
+    target: str = ""
+    #: The network of ``RUN``: ``default``, ``host`` or ``none``.
+    network: str = ""
+    #: ``OS/ARCH``. The default is the node's platform.
+    platform: str = ""
+    #: Whether to ignore the build cache.
+    no_cache: bool = False
+    #: The stages that ignore the build cache.
+    no_cache_stages: Sequence[str] = ()
+    #: Local or remote images to use as cache sources.
+    cache_from: Sequence[str] = ()
+    #: Whether to check for newer base images.
+    pull: bool = False
+    #: Addresses by name, for ``/etc/hosts`` during ``RUN``.
+    hosts: Mapping[str, str] = field(default_factory=dict)
+    #: The size of ``/dev/shm`` during ``RUN``, or 0 for the default.
+    shm_bytes: int = 0
+    #: Resource limits for ``RUN``, such as ``{"nofile": [soft, hard]}``.
+    ulimits: Mapping[str, Sequence[int]] = field(default_factory=dict)
+    #: Entitlements. ``security.insecure`` permits ``RUN --security=insecure``, if the node allows it.
+    allow: Sequence[str] = ()
 
-    def __init__(
-        self,
-        context: str,
-        *,
-        image: str = "",
-        tags: Sequence[str] = (),
-        always: bool = False,
-        dockerfile: str = "",
-        inline: str = "",
-        secrets: Mapping[str, bytes] | None = None,
-        agents: Mapping[str, str] | None = None,
-        named: Mapping[str, str] | None = None,
-        **options: object,
-    ) -> None:
-        assert options.keys() <= OPTIONS, "unknown build option"
-        self.context = context
-        self.image = image
-        self.tags = tags
-        self.always = always
-        self.dockerfile = dockerfile
-        self.inline = inline
-        self.secrets = secrets or {}
-        self.agents = agents or {}
-        self.named = named or {}
-        self.options = {name: value for name, value in options.items() if value}
+    @property
+    def options(self) -> dict[str, object]:
+        """The options that are set and go to the node unchanged."""
+        return {name: value for name in _OPTIONS if (value := getattr(self, name))}
 
     @property
     def dockerfile_path(self) -> str:
         """The path of the Dockerfile. With an inline Dockerfile, the path need not exist."""
-        return self.dockerfile or os.path.join(self.context, "Dockerfile")  # noqa: PTH118 -- pathlib is slow to import
+        return self.dockerfile or str(PurePath(self.context, "Dockerfile"))
 
     @property
     def directories(self) -> dict[str, str]:
         """The named contexts that are not images."""
         return {name: value for name, value in self.named.items() if not value.startswith(IMAGE)}
+
+
+def sort_builds(builds: Sequence[Build]) -> list[Build]:
+    """Sorts builds so that each comes after those whose images are its named contexts."""
+    left, ordered = list(builds), []
+    while left:
+        missing = {f"{IMAGE}{build.image}" for build in left}
+        ready = [build for build in left if missing.isdisjoint(build.named.values())]
+        # In a cycle, the first build fails and reports the missing image.
+        ordered += ready or left
+        left = [build for build in left if build not in ready] if ready else []
+    return ordered
+
+
+def decode_dockerfile(data: bytes) -> str:
+    """Decodes a Dockerfile.
+
+    Raises:
+        ValueError: it is empty or not valid UTF-8. The arguments are the reason and advice.
+    """
+    if not data.strip():
+        raise ValueError("it is empty", "a Dockerfile needs at least a FROM instruction")
+    try:
+        return data.decode()
+    except UnicodeDecodeError as error:
+        raise ValueError(str(error), "save the Dockerfile as UTF-8") from error

@@ -5,13 +5,12 @@ from __future__ import annotations
 import base64
 import json
 
-from orch._service_logins import login_secret
+from orch import InvalidArgument, Registries
 from orch_docker.documents import Document
 from orch_gateway.docker.routing import ApiRequest
 from orch_model.images.registries import registry_of
 from orch_proto.node_pb2 import RegistryLogin
 from orch_proto.specs_pb2 import SecretSpec, ServiceSpec
-from orch_rpc.errors import InvalidArgument
 
 
 def parse_login(auth: Document, registry: str) -> RegistryLogin | None:
@@ -42,7 +41,7 @@ def header_login(request: ApiRequest, image: str) -> RegistryLogin | None:
     return parse_login(Document(auth, "X-Registry-Auth"), registry_of(image))
 
 
-def service_credentials(request: ApiRequest, service: ServiceSpec) -> SecretSpec | None:
+async def service_credentials(request: ApiRequest, service: ServiceSpec) -> SecretSpec | None:
     """Returns the credentials to store with a service, if any. Raises `InvalidArgument` for a malformed header."""
     login = header_login(request, service.task.container.image)
-    return login_secret(login, service) if login else None
+    return (await Registries.credentials_for(service, login))[0] if login else None

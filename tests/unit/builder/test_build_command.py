@@ -6,12 +6,13 @@ from pathlib import Path
 
 import pytest
 
-from orch_cli.builds.options import configure
-from orch_cli.builds.request import encode_request
+from orch import InvalidArgument
+from orch._builds.inputs import local_inputs
+from orch._builds.request import encode_request
 from orch_cli.commands.image import build as command
-from orch_cli.deploy.build import sort_builds
+from orch_cli.commands.image.build import configure
 from orch_cli.errors import CliError, UsageError
-from orch_model.builds.spec import Build
+from orch_model.builds.spec import Build, sort_builds
 from unit.compose.loading import load, problems
 
 
@@ -58,7 +59,7 @@ def test_dockerfile_from_any_path_or_stdin(tmp_path: Path, monkeypatch: pytest.M
     with pytest.raises(UsageError):
         parse_request("-", "-f", "Dockerfile")
     for missing in ("none", "context"):
-        with pytest.raises(CliError):
+        with pytest.raises(InvalidArgument):
             encode_request(parse_request("context", "-f", missing), progress=False)
 
 
@@ -82,16 +83,13 @@ def test_rare_options_are_read(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delenv("SSH_AUTH_SOCK", raising=False)
     for words in (
         *("--add-host x", "--shm-size much", "--ulimit nofile", "--ulimit nofile=a", "--cache-from type=gha"),
-        *(
-            "--build-context x",
-            "--build-context x=ftp://y",
-            "--ssh default",
-            "--ssh a=/nowhere",
-            "--ssh a=/etc/hosts",
-        ),
+        *("--build-context x", "--build-context x=ftp://y"),
     ):
         with pytest.raises(UsageError):
             parse_request(*words.split())
+    for agent in ("default", "a=/nowhere", "a=/etc/hosts"):
+        with pytest.raises(InvalidArgument, match=f"--ssh {agent}"), local_inputs(parse_request("--ssh", agent)):
+            pass
 
 
 def test_secrets_come_from_files_and_variables(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -7,9 +7,9 @@ from pathlib import Path
 
 import pytest
 
-from orch_cli.builds.inputs import local_inputs
-from orch_cli.builds.request import encode_request
-from orch_cli.errors import CliError
+from orch import InvalidArgument
+from orch._builds.inputs import local_inputs
+from orch._builds.request import encode_request
 from orch_model.builds.spec import Build
 from unit.compose.loading import load
 
@@ -35,7 +35,7 @@ def test_git_contexts_are_checked_out(tmp_path: Path, serving_git: str, monkeypa
         assert sorted(path.name for path in Path(local.directories["all"]).iterdir()) == ["Dockerfile", "app", "out"]
     assert not Path(local.context).exists()
     for fragment, message in {"#none": "git says", "#v1:out": "out is not in", "": "Dockerfile is not in"}.items():
-        with pytest.raises(CliError) as raised, local_inputs(build_of(f"'{url}{fragment}'")):
+        with pytest.raises(InvalidArgument) as raised, local_inputs(build_of(f"'{url}{fragment}'")):
             pass
         assert message in raised.value.why
 
@@ -44,7 +44,7 @@ def test_git_contexts_are_checked_out(tmp_path: Path, serving_git: str, monkeypa
 def test_key_file_is_served_by_a_temporary_agent(tmp_path: Path) -> None:
     """The key is needed only for building, and its agent exits with the build."""
     build = build_of(f"{{ssh: {{deploy: {tmp_path}/key}}}}")
-    with pytest.raises(CliError, match="deploy="), local_inputs(build):
+    with pytest.raises(InvalidArgument, match="deploy="), local_inputs(build):
         pass
     subprocess.run(["ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-f", tmp_path / "key"], check=True)
     with local_inputs(build) as local:
@@ -84,7 +84,7 @@ def test_ignore_files_stay_inside(tmp_path: Path, serving_git: str, monkeypatch:
     (work / name).symlink_to(canary)
     (work / "own").symlink_to(tmp_path / "own")
     commit_all(work)
-    with pytest.raises(CliError) as raised, local_inputs(build_of(f"'{serving_git}/.git'")):
+    with pytest.raises(InvalidArgument) as raised, local_inputs(build_of(f"'{serving_git}/.git'")):
         pass
     assert name in raised.value.why
     assert canary.exists()

@@ -10,13 +10,13 @@ from pathlib import Path
 
 import pytest
 
+from orch import BuildEvent, BuildEventKind, FailedPrecondition, InvalidArgument
+from orch._builds import session as client
+from orch._builds.listing import list_directory, read_ignore_rules
 from orch_builder import build_session
 from orch_builder.build_session import BuildEnvironment
 from orch_builder.errors import BuildError
 from orch_builder.inputs.contexts import BuildContextStore, context_key
-from orch_cli.builds import client
-from orch_cli.builds.listing import list_directory, read_ignore_rules
-from orch_cli.errors import CliError
 from orch_images.errors import ImageError
 from orch_images.layers.merged import MergedTree
 from orch_images.store import ImageStore
@@ -48,7 +48,7 @@ class Node:
         self.directory = directory / "context"
         self.directory.mkdir()
         self.sent: list[bytes] = []
-        self.events: list[list[object]] = []
+        self.events: list[BuildEvent] = []
 
     def write(self, **contents: str) -> None:
         for name, text in contents.items():
@@ -67,7 +67,7 @@ class Node:
             with ours:
                 directory = "" if options.pop("no_directory", False) else str(self.directory)
                 requested = Build(directory, inline=dockerfile, **options)  # type: ignore[arg-type]
-                image = client.build(session, requested, self)
+                image = client.build(session, requested, self.events.append)
         finally:
             serving.join(20)
             self.sent = session.files
@@ -76,19 +76,13 @@ class Node:
         self.tree = MergedTree(store.lower_dirs(store.resolve(image)))
         return [node.path for node in self.tree.walk(self.tree.root()) if not node.is_directory]
 
-    def show(self, event: list[object]) -> None:
-        self.events.append(event)
-
-    def close(self) -> None:
-        self.events.append(["closed"])
-
     def _serve(self, connection: socket.socket) -> None:
         session = BuildSession(connection)
         with connection:
             try:
                 build_session.serve(session, self.place, lambda: None)
             except (BuildError, ImageError) as error:
-                session.send_json(protocol.FAILURE, {"code": "", "message": str(error)})
+                session.send_json(protocol.FAILURE, {"code": "FAILED_PRECONDITION", "message": str(error)})
 
     def text(self, path: str) -> str:
         node = self.tree.lookup(path)
@@ -100,7 +94,7 @@ class Node:
 def node(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Node]:
     """A node without images. All files count as old enough for their timestamps to be trusted."""
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
-    monkeypatch.setattr("orch_cli.builds.listing._RECENT_CHANGE_NS", -(10**12))
+    monkeypatch.setattr("orch._builds.listing._RECENT_CHANGE_NS", -(10**12))
     return Node(tmp_path)
 
 
@@ -115,7 +109,7 @@ def test_only_changed_files_are_uploaded(node: Node) -> None:
     assert node.build(ALL) == ["/a", "/d/b", "/d/c", "/e", "/link"]
     assert sorted(node.sent) == [b"A", b"B", b"C", b"E"]
     assert node.build(ALL) == ["/a", "/d/b", "/d/c", "/e", "/link"]
-    assert (node.sent, [event[0] for event in node.events].count("cached")) == ([], 1)
+    assert (node.sent, [event.kind for event in node.events].count(BuildEventKind.CACHED)) == ([], 1)
     node.write(d__b="changed")
     (node.directory / "link").unlink()
     (node.directory / "link").symlink_to("d")
@@ -131,7 +125,7 @@ def test_only_changed_files_are_uploaded(node: Node) -> None:
 
 def test_file_that_changed_just_now_is_sent_again(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
     """A file can change twice within one clock tick, so recent timestamps cannot be trusted."""
-    monkeypatch.setattr("orch_cli.builds.listing._RECENT_CHANGE_NS", 10**12)
+    monkeypatch.setattr("orch._builds.listing._RECENT_CHANGE_NS", 10**12)
     node.write(a="A")
     node.build(ALL)
     node.build(ALL)
@@ -159,7 +153,7 @@ def test_dockerignore_excludes_files(node: Node) -> None:
     (node.directory / ".dockerignore").write_text("log\ndrop\n!drop/b\n!drop/deep/c\n.dockerignore\n")
     assert node.build(ALL) == ["/drop/b", "/drop/deep/c", "/keep"]
     assert sorted(node.sent) == [b"b", b"c", b"k"]
-    with pytest.raises(CliError, match=r"cannot build") as caught:
+    with pytest.raises(FailedPrecondition, match=r"cannot build") as caught:
         node.build("FROM scratch\nCOPY log /\n")
     assert "'log' does not exist in the build context" in caught.value.why
     assert ".dockerignore" in caught.value.why
@@ -168,7 +162,7 @@ def test_dockerignore_excludes_files(node: Node) -> None:
     rules = read_ignore_rules(str(node.directory), str(node.directory / "my"))
     assert [entry[0] for entry in list_directory(str(node.directory), rules)] == ["log"]
     (node.directory / "my.dockerignore").write_text("[\n")
-    with pytest.raises(CliError, match=r"my\.dockerignore"):
+    with pytest.raises(InvalidArgument, match=r"my\.dockerignore"):
         read_ignore_rules(str(node.directory), str(node.directory / "my"))
 
 
@@ -190,7 +184,7 @@ def test_files_keep_their_times_unless_a_date_is_given(node: Node) -> None:
 def test_build_without_context(node: Node) -> None:
     """A Dockerfile alone is enough unless it copies from the context."""
     assert node.build("FROM scratch\nCOPY <<EOF /made\nx\nEOF\n", no_directory=True) == ["/made"]
-    with pytest.raises(CliError) as caught:
+    with pytest.raises(FailedPrecondition) as caught:
         node.build("FROM scratch\nCOPY no-such /\n", no_directory=True)
     assert "'no-such' does not exist in the build context (none was given)" in caught.value.why
 
@@ -220,10 +214,10 @@ def test_cache_from_reuses_layers(node: Node) -> None:
     dockerfile = "FROM scratch AS one\nCOPY a /\nFROM one AS two\nWORKDIR /w\nCOPY b .\n"
     node.build(dockerfile, image="made:1")
     ImageStore(node.place.images).steps.clear()
-    cached: Callable[[], int] = lambda: [event[0] for event in node.events].count("cached")  # noqa: E731
+    cached: Callable[[], int] = lambda: [event.kind for event in node.events].count(BuildEventKind.CACHED)  # noqa: E731
     node.build(dockerfile, cache_from=["made:1", "missing:1"])
     assert cached() == 3
-    assert any("missing:1 as a cache source" in str(event[2]) for event in node.events)
+    assert any("missing:1 as a cache source" in event.text for event in node.events)
     node.build(dockerfile)
     assert cached() == 0
     node.build(dockerfile, no_cache_stages=["two"])

@@ -11,10 +11,10 @@ import pytest
 from building import DirectoryBuilder
 from orch_builder.containers.runner import Output, StepCommand
 from orch_builder.errors import BuildError, DockerfileError
-from orch_builder.events import BuildEvent, EventKind
 from orch_images.layers.merged import MergedTree, Node
 from orch_images.model import ImageInfo
 from orch_images.store import ImageStore
+from orch_model.builds.events import BuildEvent, BuildEventKind
 from unit.images.archives import directory_entry, entry, hardlink, symlink, tar
 
 pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="layers hold owners: needs root")
@@ -49,7 +49,7 @@ class Project:
         return builder.build_directory(self.directory, progress=self.events.append, **options)  # type: ignore[arg-type]
 
     def cached(self) -> list[int]:
-        return [event.step for event in self.events if event.kind is EventKind.CACHED]
+        return [event.step for event in self.events if event.kind is BuildEventKind.CACHED]
 
     def node(self, info: ImageInfo, path: str) -> Node:
         node = MergedTree(self.store.lower_dirs(info)).lookup(path, follow=False)
@@ -365,7 +365,7 @@ def test_wrong_value_is_found_before_the_first_step(project: Project, last: str)
 def test_unused_build_arguments_cause_a_warning(project: Project) -> None:
     """An undeclared build argument causes a warning, unless Docker predefines it."""
     project.build("FROM scratch\nARG A\n", build_args={"A": "1", "B": "2", "HTTP_PROXY": "p"})
-    warnings = [event.text for event in project.events if event.kind is EventKind.WARNING]
+    warnings = [event.text for event in project.events if event.kind is BuildEventKind.WARNING]
     assert warnings == ["the build argument B is not declared by any ARG"]
 
 

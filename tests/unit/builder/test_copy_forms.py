@@ -20,10 +20,10 @@ from building import DirectoryBuilder
 from orch_builder.containers.runner import Output, RunSettings, StepCommand
 from orch_builder.dockerfile.modes import ModeChange, read_mode
 from orch_builder.errors import BuildError
-from orch_builder.events import BuildEvent, EventKind
 from orch_images.layers.merged import MergedTree, Node
 from orch_images.model import ImageInfo
 from orch_images.store import ImageStore
+from orch_model.builds.events import BuildEvent, BuildEventKind
 
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(os.geteuid() != 0, reason="layers hold owners: needs root")]
 
@@ -57,7 +57,7 @@ class Project:
         return builder.build_directory(self.directory, progress=self.events.append, **options)  # type: ignore[arg-type]
 
     def cached(self) -> list[int]:
-        return [event.step for event in self.events if event.kind is EventKind.CACHED]
+        return [event.step for event in self.events if event.kind is BuildEventKind.CACHED]
 
     def node(self, info: ImageInfo, path: str) -> Node:
         node = MergedTree(self.store.lower_dirs(info)).lookup(path, follow=False)

@@ -5,16 +5,17 @@ import re
 
 import pytest
 
-from orch_cli.builds.progress import plain_line
-from orch_cli.builds.terminal import TerminalBuildProgress
+from orch import BuildEvent, BuildEventKind
+from orch_cli.output.build_terminal import TerminalBuildProgress
+from orch_cli.output.builds import plain_line
 
-EVENTS: list[list[object]] = [
-    ["begun", 1, "[1/3] FROM base", 0],
-    ["cached", 1, "", 0.0],
-    ["begun", 2, "[2/3] RUN make", 0],
-    *[["output", 2, f"line {number}\x1b[2J\x07", 0.5] for number in range(30)],
-    ["warning", 0, "beware", 0],
-    ["failed", 2, "it ended with 2", 1.25],
+EVENTS: list[BuildEvent] = [
+    BuildEvent(BuildEventKind.STARTED, 1, "[1/3] FROM base", 0),
+    BuildEvent(BuildEventKind.CACHED, 1, "", 0.0),
+    BuildEvent(BuildEventKind.STARTED, 2, "[2/3] RUN make", 0),
+    *[BuildEvent(BuildEventKind.OUTPUT, 2, f"line {number}\x1b[2J\x07", 0.5) for number in range(30)],
+    BuildEvent(BuildEventKind.WARNING, 0, "beware", 0),
+    BuildEvent(BuildEventKind.FAILED, 2, "it ended with 2", 1.25),
 ]
 
 

@@ -11,7 +11,8 @@ from typing import Any
 
 import pytest
 
-from orch_cli.builds.client import build
+from orch import Unavailable
+from orch._builds.session import build
 from orch_cli.containers.archive import Unpacker
 from orch_cli.errors import CliError
 from orch_model.builds import session
@@ -94,6 +95,8 @@ def test_copy_follows_a_linked_destination_but_never_replaces_it(decoy: Path) ->
     [
         *((session.NEED, request) for request in (["", [1]], ["", [2]], ["", ["../key"]], ["..", [0]], 7)),
         (session.RESULT, {"id": "--privileged other"}),
+        (session.EVENT, ["done", 1, "", "soon"]),
+        (session.FAILURE, []),
     ],
 )
 def test_build_rejects_invalid_responses(
@@ -108,8 +111,8 @@ def test_build_rejects_invalid_responses(
     with client, node:
         session.BuildSession(node).send_json(kind, response)
         node.shutdown(socket.SHUT_WR)
-        with pytest.raises(CliError) as caught:
-            build(session.BuildSession(client), Build(context=str(context)), None)
+        with pytest.raises(Unavailable) as caught:
+            build(session.BuildSession(client), Build(context=str(context)), lambda _event: None)
         assert caught.value.why.startswith(("the node requested", "the node sent"))
         assert b"mine" not in node.recv(65536)
 

@@ -1,51 +1,79 @@
-"""``orch image build`` and ``orch build``: builds an image from a Dockerfile.
-
-This module is on the fast path described in `orch_cli.builds`, so its imports must stay cheap.
-"""
+"""``orch image build`` and ``orch build``: builds an image from a Dockerfile."""
 
 from __future__ import annotations
 
+import argparse
 import os
 import sys
-from argparse import Namespace
 from collections.abc import Coroutine
-from typing import Any
+from functools import partial
+from typing import Any, Final
 
-from orch_cli.builds import local
-from orch_cli.builds.client import Progress
-from orch_cli.builds.progress import make_progress
-from orch_cli.builds.relayed import build_through_manager
-from orch_cli.builds.request import decode_dockerfile, read_bytes
-from orch_cli.builds.ssh import read_agents
-from orch_cli.connection import control
+import orch
+from orch_cli.connection import connect
 from orch_cli.errors import EXIT_OK, CliError, UsageError
+from orch_cli.handler import CommandHandler
+from orch_cli.output.builds import build_display
+from orch_cli.queries import parse_pairs
 from orch_compose.syntax.short_forms import parse_extra_host
 from orch_model.builds.session import DOCKERFILE_BYTES_MAX
-from orch_model.builds.spec import IMAGE, Build, is_remote
+from orch_model.builds.spec import IMAGE, decode_dockerfile, is_remote
 from orch_support.units import parse_size_bytes
 
 _SECRET_BYTES = 500 * 1024
 _SECRETS_BYTES = 2 * 1024 * 1024
 _EPOCH = "SOURCE_DATE_EPOCH"
+_STYLES = ("auto", "plain", "tty", "quiet")
 
 
-def run(arguments: Namespace) -> int | Coroutine[Any, Any, int]:
-    """Builds the image and prints its ID."""
-    spec = build_spec(arguments)
-    progress = make_progress("quiet" if arguments.quiet else arguments.progress)
-    connection = None if arguments.node else local.connect(arguments.host)
-    if connection is None:
-        return _run_remotely(arguments, spec, progress)
-    return _finish(arguments, local.build_locally(connection, spec, progress))
+def configure(parser: argparse.ArgumentParser) -> None:
+    """Adds the build options to a parser."""
+    add = parser.add_argument
+    repeatable = partial(add, action="append", default=[])
+    path_help = "build context (default: the current directory); - reads a Dockerfile from stdin, with no context"
+    add("path", metavar="PATH", nargs="?", default=".", help=path_help)
+    repeatable("-t", "--tag", metavar="NAME[:TAG]", help="name of the image (repeatable)")
+    file_help = "path of the Dockerfile, or - for stdin (default: PATH/Dockerfile)"
+    add("-f", "--file", default="", metavar="FILE", help=file_help)
+    repeatable("--build-arg", metavar="NAME=VALUE", help="set an ARG; NAME alone takes the value from the environment")
+    repeatable("--label", metavar="NAME=VALUE", help="set a label on the image")
+    secret_help = "secret for RUN --mount=type=secret (default source: the variable or file named ID)"  # noqa: S105
+    repeatable("--secret", metavar="id=ID[,src=FILE|,env=NAME]", help=secret_help)
+    add("--target", default="", metavar="STAGE", help="build up to this stage")
+    network_help = "network mode for RUN: default, host or none"
+    add("--network", default="", metavar="MODE", choices=("default", "host", "none"), help=network_help)
+    add("--platform", default="", metavar="OS/ARCH", help="target platform (default: the node's platform)")
+    add("--no-cache", action="store_true", help="do not use the build cache")
+    repeatable("--no-cache-filter", metavar="STAGE", help="do not use the cache for this stage (repeatable)")
+    repeatable("--cache-from", metavar="IMAGE", help="use a local or remote image as a cache source")
+    add("--pull", action="store_true", help="always check for newer base images")
+    repeatable("--build-context", metavar="NAME=PATH", help="additional context: a directory or docker-image://IMAGE")
+    repeatable("--ssh", metavar="default|ID[=SOCKET]", help="forward an SSH agent to RUN --mount=type=ssh")
+    repeatable("--add-host", metavar="NAME:ADDRESS", help="add an entry to /etc/hosts for RUN")
+    add("--shm-size", default="", metavar="SIZE", help="size of /dev/shm for RUN, such as 64m")
+    repeatable("--ulimit", metavar="NAME=SOFT[:HARD]", help="set a resource limit for RUN")
+    repeatable("--allow", metavar="security.insecure", help="permit RUN --security=insecure, if the node allows it")
+    add("--progress", default="", metavar="HOW", choices=_STYLES, help=f"progress style: {', '.join(_STYLES)}")
+    add("--iidfile", default="", metavar="FILE", help="write the image ID to this file")
+    add("-q", "--quiet", action="store_true", help="print only the image ID")
+    add("--node", default="", metavar="NODE", help="target node (default: the manager's node)")
 
 
-async def _run_remotely(arguments: Namespace, spec: Build, progress: Progress | None) -> int:
+def _run(arguments: argparse.Namespace) -> Coroutine[Any, Any, int]:
+    # Ctrl-C cannot interrupt a read of standard input once the event loop runs.
+    return _build(arguments, build_spec(arguments))
 
-    async with control(arguments.host) as stub:
-        return _finish(arguments, await build_through_manager(stub, spec, arguments.node, progress))
+
+async def _build(arguments: argparse.Namespace, build: orch.Build) -> int:
+    with build_display("quiet" if arguments.quiet else arguments.progress) as show:
+        identifier = None if arguments.node else await orch.build_locally(build, arguments.host, on_event=show)
+        if identifier is None:
+            async with connect(arguments) as cluster:
+                identifier = await cluster.images.build(build, node=arguments.node, on_event=show)
+    return _finish(arguments, identifier)
 
 
-def _finish(arguments: Namespace, identifier: str) -> int:
+def _finish(arguments: argparse.Namespace, identifier: str) -> int:
     print(identifier)
     if arguments.iidfile:
         try:
@@ -57,7 +85,7 @@ def _finish(arguments: Namespace, identifier: str) -> int:
     return EXIT_OK
 
 
-def build_spec(arguments: Namespace) -> Build:
+def build_spec(arguments: argparse.Namespace) -> orch.Build:
     """Returns the build that the arguments describe.
 
     Raises:
@@ -78,16 +106,24 @@ def build_spec(arguments: Namespace) -> Build:
     else:
         context = os.path.abspath(arguments.path)
         dockerfile, inline = _dockerfile(arguments.file, context)
-    return Build(
+    try:
+        hosts = dict(map(parse_extra_host, arguments.add_host))
+        shm_bytes = parse_size_bytes(arguments.shm_size) if arguments.shm_size else 0
+        ulimits = dict(map(_ulimit, arguments.ulimit))
+    except ValueError as error:
+        raise UsageError("invalid build options", str(error), "see orch build --help") from error
+    return orch.Build(
         context,
         image=arguments.tag[0] if arguments.tag else "",
         tags=arguments.tag[1:],
         dockerfile=dockerfile,
         inline=inline,
         secrets=_secrets(arguments.secret),
-        named=dict(_named(text) for text in arguments.build_context),
+        named={
+            name: _named(name, value) for name, value in parse_pairs(arguments.build_context, "build context").items()
+        },
         build_args=_build_args(arguments.build_arg),
-        labels=dict(_pair(text, "label") for text in arguments.label),
+        labels=parse_pairs(arguments.label, "label"),
         target=arguments.target,
         network=arguments.network,
         platform=arguments.platform,
@@ -96,25 +132,11 @@ def build_spec(arguments: Namespace) -> Build:
         cache_from=[_cache_image(text) for text in arguments.cache_from],
         pull=arguments.pull,
         allow=_split(arguments.allow),
-        **(
-            _extra_options(arguments)
-            if arguments.ssh or arguments.add_host or arguments.shm_size or arguments.ulimit
-            else {}
-        ),
+        agents={name or "default": path for name, _, path in (text.partition("=") for text in arguments.ssh)},
+        hosts=hosts,
+        shm_bytes=shm_bytes,
+        ulimits=ulimits,
     )
-
-
-def _extra_options(arguments: Namespace) -> dict[str, Any]:
-    """Parses the options that need slow imports."""
-    try:
-        return {
-            "agents": read_agents(arguments.ssh),
-            "hosts": dict(parse_extra_host(text) for text in arguments.add_host),
-            "shm_bytes": parse_size_bytes(arguments.shm_size) if arguments.shm_size else None,
-            "ulimits": dict(_ulimit(text) for text in arguments.ulimit),
-        }
-    except ValueError as error:
-        raise UsageError("invalid build options", str(error), "see orch build --help") from error
 
 
 def _ulimit(text: str) -> tuple[str, list[int]]:
@@ -142,14 +164,13 @@ def _cache_image(text: str) -> str:
     return options["ref"]
 
 
-def _named(text: str) -> tuple[str, str]:
-    name, value = _pair(text, "build context")
+def _named(name: str, value: str) -> str:
     if value.startswith(IMAGE) or is_remote(value):
-        return name, value
+        return value
     if "://" in value or not value:
         why = "a context must be a directory, a Git URL or an image"
-        raise UsageError(f"--build-context {text}", why, f"use NAME=DIRECTORY or NAME={IMAGE}IMAGE")
-    return name, os.path.abspath(value)
+        raise UsageError(f"--build-context {name}={value}", why, f"use NAME=DIRECTORY or NAME={IMAGE}IMAGE")
+    return os.path.abspath(value)
 
 
 def _dockerfile(path: str, context: str) -> tuple[str, str]:
@@ -167,14 +188,10 @@ def _standard_input() -> str:
     data = sys.stdin.buffer.read(DOCKERFILE_BYTES_MAX + 1)
     if len(data) > DOCKERFILE_BYTES_MAX:
         raise UsageError("cannot build with standard input", "it is larger than 1 MiB", "pass a Dockerfile")
-    return decode_dockerfile(data, "standard input")
-
-
-def _pair(text: str, what: str) -> tuple[str, str]:
-    name, _, value = text.partition("=")
-    if not name:
-        raise UsageError(f"invalid {what} {text!r}", "the name is missing", "use NAME=VALUE")
-    return name, value
+    try:
+        return decode_dockerfile(data)
+    except ValueError as error:
+        raise CliError("cannot build with standard input", *error.args) from error
 
 
 def _build_args(values: list[str]) -> dict[str, str]:
@@ -202,9 +219,7 @@ def _secrets(values: list[str]) -> dict[str, bytes]:
             path, variable = ("", identifier) if identifier in os.environ else (identifier, "")
         if variable and variable not in os.environ:
             raise UsageError(f"--secret {text}", f"the variable {variable} is not set", "set it, or use src=FILE")
-        result[identifier] = (
-            os.environ[variable].encode() if variable else read_bytes(path, _SECRET_BYTES, "check the path")
-        )
+        result[identifier] = os.environ[variable].encode() if variable else _read_secret(path)
     if sum(map(len, result.values())) > _SECRETS_BYTES:
         raise UsageError(
             "the secrets are too large",
@@ -212,3 +227,17 @@ def _secrets(values: list[str]) -> dict[str, bytes]:
             "pass fewer or smaller secrets",
         )
     return result
+
+
+def _read_secret(path: str) -> bytes:
+    try:
+        with open(path, "rb") as file:
+            data = file.read(_SECRET_BYTES + 1)
+    except OSError as error:
+        raise CliError(f"cannot read {path}", error.strerror or str(error), "check the path") from error
+    if len(data) > _SECRET_BYTES:
+        raise CliError(f"cannot use {path}", f"it is larger than {_SECRET_BYTES} bytes", "use a smaller file")
+    return data
+
+
+BUILD: Final = CommandHandler(configure, _run)

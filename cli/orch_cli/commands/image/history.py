@@ -7,14 +7,12 @@ import json
 from collections.abc import Iterable, Mapping
 from typing import Any, Final
 
-from orch_cli.connection import control
+from orch_cli.connection import connect
 from orch_cli.errors import EXIT_OK
 from orch_cli.handler import CommandHandler
-from orch_cli.lookups import call_nodes
 from orch_cli.output.listing import Listing, add_list_options, print_listing
 from orch_cli.output.units import format_ago, format_size, format_time
 from orch_docker.images import history_documents
-from orch_proto.node_pb2 import ImageInspectCall, NodeCall
 
 _HISTORY_COLUMNS: Final = Listing(
     columns=(("CreatedSince", "CREATED"), ("CreatedBy", "CREATED BY"), ("Size", "SIZE"), ("Comment", "COMMENT")),
@@ -31,11 +29,8 @@ def _configure_history(parser: argparse.ArgumentParser) -> None:
 
 
 async def _run_history(arguments: argparse.Namespace) -> int:
-
-    async with control(arguments.host) as stub:
-        call = NodeCall(image_inspect=ImageInspectCall(reference=arguments.reference))
-        responses = await call_nodes(stub, call, arguments.node, f"show the history of {arguments.reference}")
-    found = responses[0].result.image_inspect
+    async with connect(arguments) as cluster:
+        found = (await cluster.images.inspect(arguments.reference, node=arguments.node))[0]
     rows = history_rows(json.loads(found.config_json or b"{}"), found.layer_bytes, no_trunc=arguments.no_trunc)
     print_listing(_HISTORY_COLUMNS, rows, arguments)
     return EXIT_OK

@@ -3,33 +3,20 @@
 from __future__ import annotations
 
 import argparse
+import asyncio
 import contextlib
 import sys
 import tempfile
-from collections.abc import Iterator
+from collections.abc import AsyncIterator, Callable, Iterator
 from pathlib import Path
 from typing import BinaryIO, Final
 
-from orch_cli.connection import control
-from orch_cli.deploy.delivery import deliver_image, tagged_last
-from orch_cli.deploy.transfer import send_to_node
+import orch
+from orch_cli.connection import connect
 from orch_cli.errors import EXIT_ERROR, EXIT_OK, CliError, UsageError
 from orch_cli.handler import CommandHandler
-from orch_cli.lookups import call_nodes
-from orch_cli.output.transfers import TransferDisplay
+from orch_cli.output.transfers import transfer_display
 from orch_compose.syntax.short_forms import image_reference_problem
-from orch_proto import defaults
-from orch_proto.node_pb2 import (
-    ImageImportCall,
-    ImageInspectCall,
-    ImageLoadCall,
-    ImagePullCall,
-    ImagePushCall,
-    ImageSaveCall,
-    ImageSummary,
-    NodeCall,
-    RelayCall,
-)
 
 # ---- pull, push --------------------------------------------------------------------------------------------
 
@@ -47,11 +34,10 @@ def _configure_pull(parser: argparse.ArgumentParser) -> None:
 
 
 async def _run_pull(arguments: argparse.Namespace) -> int:
-
     if problem := image_reference_problem(arguments.reference):
         raise UsageError(f"{arguments.reference!r} is not a valid image name", problem, "use name:tag")
-    call = RelayCall(image_pull=ImagePullCall(reference=arguments.reference, platform=arguments.platform))
-    await _send(arguments, call, iter(()), f"pull {arguments.reference}")
+    async with _transferring(arguments) as (images, show):
+        await images.pull(arguments.reference, platform=arguments.platform, node=arguments.node, on_progress=show)
     print(arguments.reference)
     return EXIT_OK
 
@@ -66,9 +52,8 @@ def _configure_push(parser: argparse.ArgumentParser) -> None:
 
 
 async def _run_push_to_cluster(arguments: argparse.Namespace) -> int:
-
-    async with control(arguments.host) as stub:
-        delivered = await deliver_image(stub, arguments.reference, node=arguments.node, quiet=arguments.quiet)
+    async with _transferring(arguments) as (images, show):
+        delivered = await images.deliver(arguments.reference, node=arguments.node, on_progress=show)
     if not delivered.received and not delivered.failed and not arguments.quiet:
         print(f"all {len(delivered.up_to_date)} ready nodes already have the image", file=sys.stderr)
     print(arguments.reference)
@@ -78,17 +63,8 @@ async def _run_push_to_cluster(arguments: argparse.Namespace) -> int:
 async def _run_push(arguments: argparse.Namespace) -> int:
     if arguments.to_cluster:
         return await _run_push_to_cluster(arguments)
-
-    action = f"push {arguments.reference}"
-    async with control(arguments.host) as stub:
-        call = NodeCall(image_inspect=ImageInspectCall(reference=arguments.reference))
-        holders = await call_nodes(stub, call, arguments.node, action)
-    if len({holder.result.image_inspect.image.id for holder in holders}) > 1:
-        names = ", ".join(holder.node_hostname for holder in holders)
-        why = f"the name refers to different images on {names}"
-        raise CliError(f"cannot {action}", why, "select the source with --node NODE")
-    arguments.node = holders[0].node_id
-    await _send(arguments, RelayCall(image_push=ImagePushCall(reference=arguments.reference)), iter(()), action)
+    async with _transferring(arguments) as (images, show):
+        await images.push(arguments.reference, node=arguments.node, on_progress=show)
     print(arguments.reference)
     return EXIT_OK
 
@@ -105,18 +81,13 @@ def _configure_save(parser: argparse.ArgumentParser) -> None:
 
 
 async def _run_save(arguments: argparse.Namespace) -> int:
-
-    action = f"save {' '.join(arguments.references)}"
     if not arguments.output and sys.stdout.isatty():
         raise UsageError("standard output is a terminal", "an archive cannot be written to it", "use -o FILE or a pipe")
-    async with control(arguments.host) as stub:
-        inspect_call = NodeCall(image_inspect=ImageInspectCall(reference=arguments.references[0]))
-        holders = await call_nodes(stub, inspect_call, arguments.node, action)
-        call = RelayCall(image_save=ImageSaveCall(references=arguments.references))
+    async with connect(arguments) as cluster:
         with _atomic_output(arguments.output) as file:
-            await send_to_node(
-                stub, call, iter(()), action=action, node=tagged_last(holders).node_id, on_data=file.write
-            )
+            async with contextlib.aclosing(cluster.images.save(*arguments.references, node=arguments.node)) as chunks:
+                async for chunk in chunks:
+                    await asyncio.to_thread(file.write, chunk)
     return EXIT_OK
 
 
@@ -142,19 +113,6 @@ def _atomic_output(path: str) -> Iterator[BinaryIO]:
 # ---- load, import -----------------------------------------------------------------------------
 
 
-def _chunks(stream: BinaryIO, name: str) -> Iterator[bytes]:
-    """Yields a stream in chunks that fit into a relay frame."""
-    with stream:
-        while True:
-            try:
-                chunk = stream.read(defaults.RELAY_CHUNK_BYTES)
-            except OSError as error:
-                raise CliError(f"cannot read {name}", error.strerror or str(error)) from error
-            if not chunk:
-                return
-            yield chunk
-
-
 def _open(path: str) -> BinaryIO:
     if path == "-":
         if sys.stdin.isatty():
@@ -176,11 +134,10 @@ def _configure_load(parser: argparse.ArgumentParser) -> None:
 
 
 async def _run_load(arguments: argparse.Namespace) -> int:
-
-    path = arguments.input or arguments.archive or "-"
-    stream = _open(path)
-    images = await _send(arguments, RelayCall(image_load=ImageLoadCall()), _chunks(stream, path), f"load {path}")
-    for image in images:
+    with _open(arguments.input or arguments.archive or "-") as archive:
+        async with _transferring(arguments) as (images, show):
+            loaded = await images.load(archive, node=arguments.node, on_progress=show)
+    for image in loaded:
         for reference in image.references or [image.id]:
             print(f"Loaded image: {reference}")
     return EXIT_OK
@@ -208,26 +165,27 @@ def _configure_import(parser: argparse.ArgumentParser) -> None:
 
 
 async def _run_import(arguments: argparse.Namespace) -> int:
-
-    stream = _open(arguments.archive)
-    call = RelayCall(
-        image_import=ImageImportCall(
-            reference=arguments.reference, changes=arguments.change, platform=arguments.platform
-        )
-    )
-    for image in await _send(arguments, call, _chunks(stream, arguments.archive), f"import {arguments.archive}"):
-        print(image.id)
+    with _open(arguments.archive) as archive:
+        async with _transferring(arguments) as (images, show):
+            image = await images.import_archive(
+                archive,
+                arguments.reference,
+                changes=arguments.change,
+                platform=arguments.platform,
+                node=arguments.node,
+                on_progress=show,
+            )
+    print(image.id)
     return EXIT_OK
 
 
-async def _send(
-    arguments: argparse.Namespace, call: RelayCall, chunks: Iterator[bytes], action: str
-) -> list[ImageSummary]:
-
-    display = TransferDisplay(sys.stderr, quiet=arguments.quiet)
-    async with control(arguments.host) as stub:
-        result = await send_to_node(stub, call, chunks, action=action, node=arguments.node, display=display)
-    return list(result.images)
+@contextlib.asynccontextmanager
+async def _transferring(
+    arguments: argparse.Namespace,
+) -> AsyncIterator[tuple[orch.Images, Callable[[orch.TransferProgress], None]]]:
+    async with connect(arguments) as cluster:
+        with transfer_display(quiet=arguments.quiet) as show:
+            yield cluster.images, show
 
 
 PULL: Final = CommandHandler(_configure_pull, _run_pull)

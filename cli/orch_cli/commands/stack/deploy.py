@@ -11,14 +11,13 @@ import sys
 import time
 from typing import TYPE_CHECKING, Final
 
+from orch import Images, Registries
 from orch_cli.commands.stack.files import add_file_options, read_files
-from orch_cli.connection import calling, control
-from orch_cli.deploy.build import build_images, needed_builds
+from orch_cli.connection import calling, connection_of, control
 from orch_cli.deploy.convergence import ServiceConvergence
 from orch_cli.deploy.plan import format_plan
 from orch_cli.deploy.progress import make_progress
 from orch_cli.deploy.pruning import wait_for_removal, wait_removed
-from orch_cli.deploy.registry_auth import add_credentials
 from orch_cli.deploy.wait import WaitResult, wait_converged
 from orch_cli.deploy.watch import stack_filter
 from orch_cli.errors import (
@@ -32,6 +31,7 @@ from orch_cli.errors import (
     format_error,
 )
 from orch_cli.handler import CommandHandler
+from orch_cli.output.builds import StackBuildDisplay
 from orch_cli.output.listing import table_lines
 from orch_cli.output.objects import to_json
 from orch_cli.output.publishing import publishing_lines
@@ -110,7 +110,7 @@ def _configure_plan(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--format", choices=("text", "json"), default="text", help="output format")
 
 
-def _load(arguments: argparse.Namespace) -> LoadedStack:
+async def _load(arguments: argparse.Namespace) -> LoadedStack:
     files, options = read_files(arguments)
     stack = load_stack(files, options)
     for warning in stack.warnings:
@@ -118,7 +118,7 @@ def _load(arguments: argparse.Namespace) -> LoadedStack:
     if arguments.monitor:
         _set_default_monitor(stack, arguments.monitor)
     if arguments.with_registry_auth:
-        add_credentials(stack.spec)
+        stack.spec.secrets.extend(await Registries.credentials_for(stack.spec))
     return stack
 
 
@@ -158,13 +158,14 @@ async def run_deploy(arguments: argparse.Namespace) -> int:
     """Loads the stack file, builds its images, applies the stack and waits for it to converge."""
     started = time.monotonic()
     timeout_s = parse_timeout_s(arguments.timeout)
-    stack = _load(arguments)
+    stack = await _load(arguments)
 
     async with control(arguments.host) as stub:
         if stack.name_source is not NameSource.COMMAND_LINE and not arguments.quiet:
             print(f"Deploying stack {stack.spec.name} (from {stack.name_source})", flush=True)
         if stack.builds:
-            await build_images(stub, arguments.host, stack.builds, always=arguments.build, quiet=arguments.quiet)
+            show = None if arguments.quiet else StackBuildDisplay().show
+            await Images(connection_of(stub)).build_and_deliver(stack.builds, always=arguments.build, on_progress=show)
         request = _request(stack, arguments)
         await wait_for_removal(stub, stack.spec, started + timeout_s)
         response = await _apply(stub, request, started + timeout_s)
@@ -362,7 +363,7 @@ async def print_last_lines(stub: ControlAsyncStub, task_id: str, name: str) -> N
 async def _plan_request(stub: ControlAsyncStub, stack: LoadedStack, arguments: argparse.Namespace) -> ApplyStackRequest:
     request = _request(stack, arguments)
     if stack.builds:
-        builds = await needed_builds(stub, stack.builds, always=arguments.build)
+        builds = await Images(connection_of(stub)).needed_builds(stack.builds, always=arguments.build)
         request.images_to_build.extend(build.image for build in builds)
     return request
 
@@ -370,7 +371,7 @@ async def _plan_request(stub: ControlAsyncStub, stack: LoadedStack, arguments: a
 async def run_plan(arguments: argparse.Namespace) -> int:
     """Shows what a deploy would change. The exit status is 0 for no changes, 1 for changes and 255 for an error."""
     try:
-        stack = _load(arguments)
+        stack = await _load(arguments)
         async with control(arguments.host) as stub:
             try:
                 request = await _plan_request(stub, stack, arguments)
@@ -384,7 +385,7 @@ async def run_plan(arguments: argparse.Namespace) -> int:
         raise CliError(
             "the stack file has problems", "see above", "fix the file and try again", status=EXIT_PLAN_ERROR
         ) from error
-    except CliError as error:
+    except (CliError, OrchError) as error:
         raise CliError(error.what, error.why, error.advice, status=EXIT_PLAN_ERROR) from error
     for warning in response.warnings:
         print(f"warning: {warning}", file=sys.stderr)

@@ -8,6 +8,7 @@ from typing import Final
 
 from aiohttp import web
 
+from orch import InvalidArgument
 from orch_docker.documents import Json, timestamp
 from orch_docker.images import image_summary_document
 from orch_docker.volumes import volume_document
@@ -15,12 +16,10 @@ from orch_gateway.docker.engine.containers.listing import describe
 from orch_gateway.docker.engine.containers.lookup import local_containers
 from orch_gateway.docker.engine.containers.sizes import ContainerSizes
 from orch_gateway.docker.engine.images import node_images
-from orch_gateway.docker.engine.node_calls import call_node
 from orch_gateway.docker.engine.volumes import node_volumes
 from orch_gateway.docker.routing import ApiRequest, ApiRoute
-from orch_proto.node_pb2 import DiskUsage, DiskUsageCall, NodeCall
+from orch_proto.node_pb2 import DiskUsage
 from orch_rpc.callers import UserRole
-from orch_rpc.errors import InvalidArgument
 
 _FIELDS: Final = {"image": "Images", "container": "Containers", "volume": "Volumes", "build-cache": "BuildCache"}
 
@@ -30,10 +29,10 @@ async def system_df(request: ApiRequest) -> web.Response:
     backend, kinds = request.backend, set(request.http.query.getall("type", _FIELDS))
     if unknown := kinds - _FIELDS.keys():
         raise InvalidArgument(f"invalid type {min(unknown)!r}", "", f"use one of {', '.join(_FIELDS)}")
-    result = await call_node(backend, NodeCall(disk_usage=DiskUsageCall()))
-    usages = {usage.kind: usage for usage in result.disk_usage.usages}
+    measured = (await backend.client.images.disk_usage(node=await backend.node_id()))[0].value
+    usages = {usage.kind: usage for usage in measured.usages}
     images = await node_images(backend)
-    containers = await _containers(request, ContainerSizes(result.disk_usage, images))
+    containers = await _containers(request, ContainerSizes(measured, images))
     users = Counter(container["ImageID"] for container in containers)
     sizes = usages["Local Volumes"].item_bytes
     lists = {

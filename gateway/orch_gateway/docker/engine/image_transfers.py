@@ -2,17 +2,19 @@
 
 from __future__ import annotations
 
+import asyncio
 import re
-from collections.abc import AsyncGenerator, Sequence
+from collections.abc import AsyncGenerator, Callable, Coroutine
 from contextlib import aclosing, suppress
-from typing import Final
+from functools import partial
+from typing import Any, Final
 
 from aiohttp import web
 
+from orch import InvalidArgument, NotFound, TransferProgress, Unauthenticated, Unimplemented
 from orch_docker.documents import Json, omit_empty
 from orch_docker.images import tags_of
 from orch_gateway.docker.engine.images import find_image, node_images, with_tag
-from orch_gateway.docker.engine.node_calls import call_node, relay_outputs, relay_result
 from orch_gateway.docker.registry_auth import header_login, parse_login
 from orch_gateway.docker.routing import ApiRequest, ApiRoute
 from orch_gateway.docker.streams import json_line, stream_bytes, stream_json
@@ -21,7 +23,6 @@ from orch_model.images.registries import DEFAULT_REGISTRY, registry_of
 from orch_proto import defaults
 from orch_proto import node_pb2 as calls
 from orch_rpc.callers import UserRole
-from orch_rpc.errors import InvalidArgument, NotFound, Unauthenticated, Unimplemented
 
 _PHASES: Final = {
     calls.ImageTransfer.PHASE_PULLING: "Downloading",
@@ -29,6 +30,8 @@ _PHASES: Final = {
     calls.ImageTransfer.PHASE_COMPRESSING: "Preparing",
     calls.ImageTransfer.PHASE_PUSHING: "Pushing",
 }
+#: Byte counts are dropped while a slow client has this many reports to read. Messages are a few per layer.
+_PENDING_REPORTS: Final = 256
 #: For display only: clients redraw the lines with the same ID in place.
 _LAYER_LINE: Final = re.compile(r"(?P<id>[0-9a-f]{12}): (?P<status>[A-Z].*)")
 
@@ -41,7 +44,7 @@ async def check_login(request: ApiRequest) -> web.Response:
     login = parse_login(auth, registry_of(f"{host}/") if "." in host else host)
     if login is None:
         raise Unauthenticated(f"cannot log in to {host}", "the user name or password is empty")
-    await relay_result(request.backend, calls.RelayCall(registry_check=calls.RegistryCheckCall(login=login)))
+    await request.backend.client.registries.check(login, node=await request.backend.node_id())
     return web.json_response({"IdentityToken": "", "Status": "Login Succeeded"})
 
 
@@ -50,8 +53,8 @@ async def inspect_distribution(request: ApiRequest) -> web.Response:
     name = request.reference
     if await _is_local_only(request, name):
         raise NotFound(f"image {name} is not from a registry", "it was built or loaded on this node")
-    call = calls.ImageResolveCall(reference=name, login=header_login(request, name), describe=True)
-    found = (await call_node(request.backend, calls.NodeCall(image_resolve=call))).image_resolve
+    login = header_login(request, name)
+    found = await request.backend.client.images.resolve(name, login=login, node=await request.backend.node_id())
     manifest = found.manifest
     descriptor = {"mediaType": manifest.media_type, "digest": manifest.digest, "size": manifest.size_bytes}
     platforms = [
@@ -80,18 +83,22 @@ async def create_image(request: ApiRequest) -> web.StreamResponse:
         raise Unimplemented("cannot import from a URL", "", "use curl URL | docker import - NAME")
     if request.text("message"):
         raise Unimplemented("cannot import with a message", "", "use --change 'LABEL comment=TEXT'")
-    call = calls.ImageImportCall(
-        reference=with_tag(request.text("repo"), request.text("tag")),
+    image = await request.backend.client.images.import_archive(
+        request.http.content.iter_chunked(defaults.RELAY_CHUNK_BYTES),
+        with_tag(request.text("repo"), request.text("tag")),
         changes=request.http.query.getall("changes", []),
         platform=request.text("platform"),
+        node=await request.backend.node_id(),
     )
-    (image,) = await _upload(request, calls.RelayCall(image_import=call))
     return web.Response(body=json_line({"status": image.id}), content_type="application/json")
 
 
 async def _pull(request: ApiRequest, name: str) -> AsyncGenerator[Json]:
-    call = calls.ImagePullCall(reference=name, login=header_login(request, name), platform=request.text("platform"))
-    async with aclosing(_progress(request, calls.RelayCall(image_pull=call))) as messages:
+    login, node_id = header_login(request, name), await request.backend.node_id()
+    pull = partial(
+        request.backend.client.images.pull, name, login=login, platform=request.text("platform"), node=node_id
+    )
+    async with aclosing(_progress(pull)) as messages:
         # The first message precedes the registry's response. Holding it back lets a missing image be a 404.
         for message in (await anext(messages), await anext(messages)):
             yield message
@@ -104,49 +111,59 @@ async def _pull(request: ApiRequest, name: str) -> AsyncGenerator[Json]:
 async def push_image(request: ApiRequest) -> web.StreamResponse:
     """Pushes one tag, or all tags of a repository."""
     names = await _local_names(request, with_tag(request.reference, request.text("tag")))
+    images, node_id = request.backend.client.images, await request.backend.node_id()
 
-    async def push() -> AsyncGenerator[Json]:
+    async def push_all() -> AsyncGenerator[Json]:
         for name in names:
-            call = calls.ImagePushCall(reference=name, login=header_login(request, name))
-            async with aclosing(_progress(request, calls.RelayCall(image_push=call))) as messages:
+            push = partial(images.push, name, login=header_login(request, name), node=node_id)
+            async with aclosing(_progress(push, name.rpartition(":")[2])) as messages:
                 async for message in messages:
                     yield message
 
-    return await stream_json(request, push())
+    return await stream_json(request, push_all())
 
 
-async def _progress(request: ApiRequest, call: calls.RelayCall) -> AsyncGenerator[Json]:
-    async with aclosing(relay_outputs(request.backend, call)) as outputs:
-        async for output in outputs:
-            match output.WhichOneof("output"):
-                case "build_progress":
-                    layer = _LAYER_LINE.fullmatch(text := output.build_progress.text)
-                    yield {**layer.groupdict(), "progressDetail": {}} if layer else {"status": text}
-                case "image_transfer":
-                    transfer = output.image_transfer
-                    yield {
-                        "id": transfer.layer or "total",
-                        "status": _PHASES.get(transfer.phase, "Waiting"),
-                        "progressDetail": {"current": transfer.done_bytes, "total": transfer.total_bytes},
-                    }
-                case "pushed":
-                    tag = call.image_push.reference.rpartition(":")[2]
-                    pushed = {"Tag": tag, "Digest": output.pushed.digest, "Size": output.pushed.size_bytes}
-                    yield {"progressDetail": {}, "aux": pushed}
+async def _progress(
+    transfer: Callable[..., Coroutine[Any, Any, calls.ManifestDescriptor | None]], tag: str = ""
+) -> AsyncGenerator[Json]:
+    """Runs a pull, or the push of `tag`, and yields Docker's progress messages."""
+    reports: asyncio.Queue[TransferProgress | None] = asyncio.Queue()
+
+    def report(progress: TransferProgress) -> None:
+        if progress.counts is None or reports.qsize() < _PENDING_REPORTS:
+            reports.put_nowait(progress)
+
+    running = asyncio.create_task(transfer(on_progress=report))
+    running.add_done_callback(lambda _: reports.put_nowait(None))
+    try:
+        while progress := await reports.get():
+            yield _progress_message(progress)
+        if pushed := running.result():
+            yield {"progressDetail": {}, "aux": {"Tag": tag, "Digest": pushed.digest, "Size": pushed.size_bytes}}
+    finally:
+        running.cancel()
+        await asyncio.gather(running, return_exceptions=True)
+
+
+def _progress_message(progress: TransferProgress) -> Json:
+    if counts := progress.counts:
+        return {
+            "id": counts.layer or "total",
+            "status": _PHASES.get(counts.phase, "Waiting"),
+            "progressDetail": {"current": counts.done_bytes, "total": counts.total_bytes},
+        }
+    layer = _LAYER_LINE.fullmatch(progress.message)
+    return {**layer.groupdict(), "progressDetail": {}} if layer else {"status": progress.message}
 
 
 async def load_images(request: ApiRequest) -> web.Response:
     """Loads the images in an archive."""
     lines: list[str] = []
-    for image in await _upload(request, calls.RelayCall(image_load=calls.ImageLoadCall())):
+    archive = request.http.content.iter_chunked(defaults.RELAY_CHUNK_BYTES)
+    for image in await request.backend.client.images.load(archive, node=await request.backend.node_id()):
         lines += [f"Loaded image: {tag}\n" for tag in tags_of(image)] or [f"Loaded image ID: {image.id}\n"]
     body = b"".join(json_line({"stream": line}) for line in dict.fromkeys(lines))
     return web.Response(body=body, content_type="application/json")
-
-
-async def _upload(request: ApiRequest, call: calls.RelayCall) -> Sequence[calls.ImageSummary]:
-    chunks = request.http.content.iter_chunked(defaults.RELAY_CHUNK_BYTES)
-    return (await relay_result(request.backend, call, chunks)).images
 
 
 async def save_images(request: ApiRequest) -> web.StreamResponse:
@@ -154,15 +171,9 @@ async def save_images(request: ApiRequest) -> web.StreamResponse:
     requested = [request.reference] if "id" in request.http.match_info else request.http.query.getall("names", [])
     if not requested:
         raise InvalidArgument("cannot save images", "the parameter names is missing")
-    call = calls.ImageSaveCall(references=[name for each in requested for name in await _local_names(request, each)])
-
-    async def archive() -> AsyncGenerator[bytes]:
-        async with aclosing(relay_outputs(request.backend, calls.RelayCall(image_save=call))) as outputs:
-            async for output in outputs:
-                if output.data:
-                    yield output.data
-
-    return await stream_bytes(request, archive(), "application/x-tar")
+    names = [name for each in requested for name in await _local_names(request, each)]
+    archive = request.backend.client.images.save(*names, node=await request.backend.node_id())
+    return await stream_bytes(request, archive, "application/x-tar")
 
 
 async def _local_names(request: ApiRequest, name: str) -> list[str]:

@@ -11,17 +11,16 @@ from typing import Final
 
 from aiohttp import web
 
+from orch import FailedPrecondition, InvalidArgument, NotFound
 from orch_docker.documents import Json
 from orch_docker.images import history_documents, image_document, image_summary_document, tags_of
 from orch_gateway.backend import Backend
-from orch_gateway.docker.engine.node_calls import call_node, relay_result
 from orch_gateway.docker.errors import ApiError
 from orch_gateway.docker.routing import ApiRequest, ApiRoute
 from orch_model.access.image_scope import repository_of
 from orch_model.prune_filters import is_selected
 from orch_proto import node_pb2 as calls
 from orch_rpc.callers import UserRole
-from orch_rpc.errors import FailedPrecondition, InvalidArgument, NotFound
 
 #: For all patterns of a request together. Translating a pattern takes quadratic time.
 _MAX_PATTERN_CHARACTERS: Final = 512
@@ -29,8 +28,8 @@ _MAX_PATTERN_CHARACTERS: Final = 512
 
 async def node_images(backend: Backend) -> list[calls.ImageSummary]:
     """Returns this node's images, newest first."""
-    result = await call_node(backend, calls.NodeCall(image_list=calls.ImageListCall()))
-    return sorted(result.image_list.images, key=lambda image: -image.created_at_unix_ms)
+    images = await backend.client.images.list(node=await backend.node_id())
+    return sorted(images, key=lambda image: -image.created_at_unix_ms)
 
 
 async def find_image(backend: Backend, reference: str) -> calls.ImageInspectResult:
@@ -39,9 +38,9 @@ async def find_image(backend: Backend, reference: str) -> calls.ImageInspectResu
     Raises:
         NotFound: There is none. docker-py recognises the message.
     """
-    call = calls.NodeCall(image_inspect=calls.ImageInspectCall(reference=reference))
+    node_id = await backend.node_id()
     try:
-        return (await call_node(backend, call)).image_inspect
+        return (await backend.client.images.inspect(reference, node=node_id))[0]
     except NotFound as error:
         raise NotFound(f"No such image: {reference}") from error
 
@@ -103,28 +102,29 @@ async def image_history(request: ApiRequest) -> web.Response:
 
 async def tag_image(request: ApiRequest) -> web.Response:
     """Gives an image another name."""
-    found = await find_image(request.backend, request.reference)
-    call = calls.ImageTagCall(source=found.image.id, target=with_tag(request.text("repo"), request.text("tag")))
-    await call_node(request.backend, calls.NodeCall(image_tag=call))
+    image = (await find_image(request.backend, request.reference)).image
+    target = with_tag(request.text("repo"), request.text("tag"))
+    await request.backend.client.images.tag(image.id, target, node=image.node_id)
     return web.Response(status=201)
 
 
 async def remove_image(request: ApiRequest) -> web.Response:
     """Removes a name, and the image with its last name."""
-    await find_image(request.backend, request.reference)
-    call = calls.ImageRemoveCall(reference=request.reference, force=request.flag("force"))
+    node_id = (await find_image(request.backend, request.reference)).image.node_id
+    images = request.backend.client.images
     try:
-        result = await call_node(request.backend, calls.NodeCall(image_remove=call))
+        (removed,) = await images.remove(request.reference, force=request.flag("force"), node=node_id)
     except FailedPrecondition as error:
         raise ApiError(409, f"conflict: {error}") from error
-    return web.json_response(_removals(result.image_remove))
+    return web.json_response(_removals(removed.value))
 
 
 async def prune_images(request: ApiRequest) -> web.Response:
     """Removes the images that no task or service needs."""
     filters = request.filters("dangling", "label", "label!", "until")
-    call = calls.ImagePruneCall(all=filters.flag("dangling") is False, filter=filters.prune_filter())
-    pruned = (await relay_result(request.backend, calls.RelayCall(image_prune=call))).image_prune
+    pruned = await request.backend.client.images.prune(
+        tagged=filters.flag("dangling") is False, only=filters.prune_filter(), node=await request.backend.node_id()
+    )
     return web.json_response({"ImagesDeleted": _removals(pruned) or None, "SpaceReclaimed": pruned.freed_bytes})
 
 
@@ -138,8 +138,8 @@ async def prune_build_cache(request: ApiRequest) -> web.Response:
     freed_bytes = 0
     # An error would fail `docker system prune --filter`, after it has removed everything else.
     if not any(map(request.filters(*keys).values, keys)) and not request.integer("keep-storage", 0):
-        call = calls.RelayCall(image_prune=calls.ImagePruneCall(only_build_cache=True))
-        freed_bytes = (await relay_result(request.backend, call)).image_prune.freed_bytes
+        node_id = await request.backend.node_id()
+        freed_bytes = (await request.backend.client.images.prune_build_cache(node=node_id)).freed_bytes
     return web.json_response({"CachesDeleted": None, "SpaceReclaimed": freed_bytes})
 
 

@@ -6,19 +6,18 @@ from typing import Final
 
 from aiohttp import web
 
-from orch_docker.volumes import volume_create_call, volume_document
+from orch import FailedPrecondition, NotFound, Unavailable
+from orch_docker.volumes import volume_document
 from orch_gateway.backend import Backend
-from orch_gateway.docker.engine.node_calls import call_node
 from orch_gateway.docker.errors import ApiError
 from orch_gateway.docker.routing import ApiRequest, ApiRoute
-from orch_proto.node_pb2 import LocalVolume, NodeCall, VolumeListCall, VolumePruneCall, VolumeRemoveCall
+from orch_proto.node_pb2 import LocalVolume
 from orch_rpc.callers import UserRole
-from orch_rpc.errors import FailedPrecondition, InvalidArgument, NotFound, Unavailable
 
 
 async def node_volumes(backend: Backend) -> list[LocalVolume]:
     """Returns the volumes of this node that the client may see."""
-    return list((await call_node(backend, NodeCall(volume_list=VolumeListCall()))).volume_list.volumes)
+    return await backend.client.volumes.list(node=await backend.node_id())
 
 
 async def list_volumes(request: ApiRequest) -> web.Response:
@@ -41,10 +40,13 @@ async def list_volumes(request: ApiRequest) -> web.Response:
 
 async def inspect_volume(request: ApiRequest) -> web.Response:
     """Describes a volume."""
-    for volume in await node_volumes(request.backend):
-        if volume.name == request.reference:
-            return web.json_response(volume_document(volume))
-    raise _no_such_volume(request)
+    try:
+        (volume,) = await request.backend.client.volumes.inspect(
+            request.reference, node=await request.backend.node_id()
+        )
+    except NotFound as error:
+        raise _no_such_volume(request) from error
+    return web.json_response(volume_document(volume))
 
 
 async def create_volume(request: ApiRequest) -> web.Response:
@@ -52,19 +54,23 @@ async def create_volume(request: ApiRequest) -> web.Response:
     body = await request.document()
     if "ClusterVolumeSpec" in body:
         raise body.error("ClusterVolumeSpec", "orch has no CSI plugins; use the local driver, which can mount NFS")
-    call = volume_create_call(
-        body.text("Name"), body.text("Driver"), body.mapping("Labels"), body.mapping("DriverOpts")
+    volume = await request.backend.client.volumes.create(
+        body.text("Name"),
+        driver=body.text("Driver"),
+        labels=body.mapping("Labels"),
+        options=body.mapping("DriverOpts"),
+        node=await request.backend.node_id(),
     )
-    return web.json_response(volume_document((await call_node(request.backend, call)).volume_create), status=201)
+    return web.json_response(volume_document(volume), status=201)
 
 
 async def remove_volume(request: ApiRequest) -> web.Response:
     """Removes this node's copy of a volume."""
+    node_id = await request.backend.node_id()
     try:
-        await call_node(request.backend, NodeCall(volume_remove=VolumeRemoveCall(name=request.reference)))
-    except (NotFound, InvalidArgument) as error:
-        if not request.flag("force"):
-            raise _no_such_volume(request) from error
+        await request.backend.client.volumes.remove(request.reference, missing_ok=request.flag("force"), node=node_id)
+    except NotFound as error:
+        raise _no_such_volume(request) from error
     except FailedPrecondition as error:
         raise ApiError(409, f"volume is in use: {error}") from error
     return web.Response(status=204)
@@ -73,14 +79,15 @@ async def remove_volume(request: ApiRequest) -> web.Response:
 async def prune_volumes(request: ApiRequest) -> web.Response:
     """Removes unused volumes. From API 1.42 on, named volumes need the filter ``all``."""
     filters = request.filters("all", "label", "label!")
-    call = VolumePruneCall(all=filters.flag("all") or request.version < (1, 42), filter=filters.prune_filter())
+    named, only = filters.flag("all") or request.version < (1, 42), filters.prune_filter()
     if not request.backend.is_manager:
         raise Unavailable(
             "cannot prune volumes on a worker",
             "only managers know which of them services need",
             "run orch volume prune --node NODE on a manager",
         )
-    pruned = (await call_node(request.backend, NodeCall(volume_prune=call))).volume_prune
+    node_id = await request.backend.node_id()
+    pruned = (await request.backend.client.volumes.prune(named=named, only=only, node=node_id))[0].value
     return web.json_response({"VolumesDeleted": list(pruned.deleted), "SpaceReclaimed": pruned.freed_bytes})
 
 

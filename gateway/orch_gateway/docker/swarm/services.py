@@ -72,7 +72,7 @@ async def create_service(request: ApiRequest) -> web.Response:
     if not spec.annotations.name:
         spec.annotations.name = f"{request.backend.principal.stack_prefix or 'service'}_{secrets.token_hex(4)}"
     await _wait_for_release(request, spec)
-    create = CreateRequest(spec=Spec(service=spec), credentials=service_credentials(request, spec))
+    create = CreateRequest(spec=Spec(service=spec), credentials=await service_credentials(request, spec))
     response = await request.backend.control.Create(create)
     warnings += response.warnings
     return web.json_response({"ID": response.object.service.id, "Warnings": warnings or None}, status=201)
@@ -110,7 +110,7 @@ async def _try_update(request: ApiRequest) -> web.Response:
     if not update.rollback:
         spec, warnings = read_service_spec(body, service.spec, state.networks.values())
         await _wait_for_release(request, spec)
-        update.MergeFrom(UpdateRequest(spec=Spec(service=spec), credentials=service_credentials(request, spec)))
+        update.MergeFrom(UpdateRequest(spec=Spec(service=spec), credentials=await service_credentials(request, spec)))
     with rpc_errors(f"update service {request.reference}"):
         response = await request.backend.control.Update(update)
     return web.json_response({"Warnings": [*warnings, *response.warnings] or None})

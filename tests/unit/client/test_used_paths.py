@@ -4,8 +4,8 @@ from pathlib import Path
 
 import pytest
 
-from orch_cli.builds.listing import list_directory
-from orch_cli.builds.used_paths import UsedPaths, copied_patterns
+from orch._builds.listing import list_directory
+from orch._builds.used_paths import UsedPaths, copied_patterns
 
 
 def test_sources_of_plain_copy_lines_are_found() -> None:

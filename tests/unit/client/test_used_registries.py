@@ -4,7 +4,7 @@ from typing import Any
 
 import pytest
 
-from orch_cli.builds.used_registries import used_registries
+from orch._builds.used_registries import used_registries
 
 
 @pytest.mark.parametrize(

@@ -5,42 +5,34 @@ from __future__ import annotations
 import os
 import stat
 import threading
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from socket import AF_UNIX, SHUT_RDWR, SOCK_STREAM, socket
 
-from orch_cli.builds.request import read_bytes
-from orch_cli.errors import UsageError
+from orch._builds.request import read_bytes
 from orch_model.builds import session as protocol
 from orch_model.builds.session import BuildSession, SessionBroken
+from orch_rpc.errors import InvalidArgument
 
 _READ_BYTES = 64 * 1024
 _NUMBER_BYTES = 4
 
 
-def read_agents(values: Sequence[str]) -> dict[str, str]:
-    """Parses ``--ssh`` values (``default``, ``ID`` or ``ID=PATH``) into socket or key paths by ID.
+def agent_path(name: str, path: str) -> str:
+    """Returns the agent socket or key file for an entry of `Build.agents`.
 
     Raises:
-        UsageError: a value does not lead to an agent or a private key.
+        InvalidArgument: the entry does not lead to an agent or a private key.
     """
-    found = {}
-    for text in values:
-        name, _, path = text.partition("=")
-        path = path or os.environ.get("SSH_AUTH_SOCK", "")
-        if not path:
-            raise UsageError(
-                f"--ssh {text}", "SSH_AUTH_SOCK is not set", 'start an agent: eval "$(ssh-agent)"; ssh-add'
-            )
-        try:
-            is_socket = stat.S_ISSOCK(os.stat(path).st_mode)
-        except OSError as error:
-            raise UsageError(f"--ssh {text}", f"{path}: {error.strerror}", "specify an agent socket") from error
-        if not is_socket and b"PRIVATE KEY" not in read_bytes(path, _READ_BYTES, "specify a private key"):
-            raise UsageError(
-                f"--ssh {text}", f"{path} is neither an agent's socket nor a private key", "check the path"
-            )
-        found[name or "default"] = path
-    return found
+    what = f"--ssh {name}={path}" if path else f"--ssh {name}"
+    if not (path := path or os.environ.get("SSH_AUTH_SOCK", "")):
+        raise InvalidArgument(what, "SSH_AUTH_SOCK is not set", 'start an agent: eval "$(ssh-agent)"; ssh-add')
+    try:
+        is_socket = stat.S_ISSOCK(os.stat(path).st_mode)
+    except OSError as error:
+        raise InvalidArgument(what, f"{path}: {error.strerror}", "specify an agent socket") from error
+    if not is_socket and b"PRIVATE KEY" not in read_bytes(path, _READ_BYTES, "specify a private key"):
+        raise InvalidArgument(what, f"{path} is neither an agent's socket nor a private key", "check the path")
+    return path
 
 
 class SshAgentProxy:
@@ -70,6 +62,11 @@ class SshAgentProxy:
                     connection.shutdown(SHUT_RDWR)
             except OSError:  # the agent exited; the reader thread reports it
                 return
+
+    def close(self) -> None:
+        """Ends the open agent connections, and with them their threads."""
+        for number in list(self._open):
+            self.received(protocol.AGENT_CLOSE, number)
 
     def _connect(self, number: bytes, path: str) -> None:
         connection = socket(AF_UNIX, SOCK_STREAM)

@@ -8,13 +8,14 @@ from __future__ import annotations
 
 import os
 import stat
+import threading
 import time
 from collections.abc import Container, Iterator
 
-from orch_cli.builds.request import read_bytes
-from orch_cli.errors import CliError
+from orch._builds.request import read_bytes
 from orch_model.builds.file_patterns import IgnoreRules, PatternError
 from orch_model.builds.session import CONTEXT_BYTES_MAX, ENTRIES_MAX
+from orch_rpc.errors import Cancelled, InvalidArgument
 
 Entry = list[str | int]
 
@@ -28,33 +29,35 @@ def read_ignore_rules(directory: str, dockerfile: str) -> IgnoreRules | None:
     """Reads ``<dockerfile>.dockerignore``, or else the context's ``.dockerignore``. Returns None if neither exists.
 
     Raises:
-        CliError: the file cannot be read, or a pattern is malformed.
+        InvalidArgument: the file cannot be read, or a pattern is malformed.
     """
     for path in (f"{dockerfile}.dockerignore", os.path.join(directory, IGNORE_FILE)):
         if not os.path.exists(path):
             continue
         data = read_bytes(path, _IGNORE_BYTES, "correct or remove it")
-
         try:
             return IgnoreRules(data.decode("utf-8-sig").splitlines())
         except (PatternError, UnicodeDecodeError) as error:
-            raise CliError(f"cannot use {path}", str(error), "correct the line") from error
+            raise InvalidArgument(f"cannot use {path}", str(error), "correct the line") from error
     return None
 
 
-def list_directory(directory: str, rules: IgnoreRules | None, used: Container[str] | None = None) -> list[Entry]:
+def list_directory(
+    directory: str, rules: IgnoreRules | None, used: Container[str] | None = None, stop: threading.Event | None = None
+) -> list[Entry]:
     """Lists a directory tree in a deterministic order, with each directory before its contents.
 
     If `used` is given, only those paths are listed.
 
     Raises:
-        CliError: the directory cannot be read, or exceeds the limits of a build context.
+        InvalidArgument: the directory cannot be read, or exceeds the limits of a build context.
+        Cancelled: `stop` was set.
     """
     entries: list[Entry] = []
     size = 0
     newest_ns = time.time_ns() - _RECENT_CHANGE_NS
     try:
-        for path, status, target in _walk(directory, rules, used):
+        for path, status, target in _walk(directory, rules, used, stop):
             mode = status.st_mode
             entry: Entry = [path, mode, max(0, status.st_mtime_ns)]
             if stat.S_ISREG(mode):
@@ -67,24 +70,26 @@ def list_directory(directory: str, rules: IgnoreRules | None, used: Container[st
             if len(entries) > ENTRIES_MAX or size > CONTEXT_BYTES_MAX:
                 limit = f"{ENTRIES_MAX} entries" if len(entries) > ENTRIES_MAX else f"{CONTEXT_BYTES_MAX >> 30} GiB"
                 why = f"it has more than {limit}"
-                raise CliError(f"cannot build from {directory}", why, f"exclude unneeded files in {IGNORE_FILE}")
+                raise InvalidArgument(f"cannot build from {directory}", why, f"exclude unneeded files in {IGNORE_FILE}")
     except OSError as error:
         why = f"{error.filename or directory}: {error.strerror}"
-        raise CliError(f"cannot read {directory}", why, f"fix it, or exclude it in {IGNORE_FILE}") from error
+        raise InvalidArgument(f"cannot read {directory}", why, f"fix it, or exclude it in {IGNORE_FILE}") from error
     return entries
 
 
 def _walk(
-    directory: str, rules: IgnoreRules | None, used: Container[str] | None
+    directory: str, rules: IgnoreRules | None, used: Container[str] | None, stop: threading.Event | None
 ) -> Iterator[tuple[str, os.stat_result, str]]:
     """Yields the path, status and link target of each entry to send. Skips sockets, pipes and devices."""
     #: A stack of directories to scan, each with its ignored parents, which a negated pattern may include again.
     pending: list[tuple[str, tuple[tuple[str, os.stat_result], ...]]] = [("", ())]
     needed = set()
     while pending:
+        if stop and stop.is_set():
+            raise Cancelled("the build was cancelled")
         current, above = pending.pop()
         with os.scandir(f"{directory}/{current}") as scan:
-            found = sorted(scan, key=_name)
+            found = sorted(scan, key=lambda entry: entry.name)
         below = []
         for entry in found:
             path = f"{current}/{entry.name}" if current else entry.name
@@ -102,7 +107,3 @@ def _walk(
             if kind == stat.S_IFDIR and (is_kept or (rules is not None and rules.has_exceptions)):
                 below.append((path, () if is_kept else (*above, (path, status))))
         pending += reversed(below)
-
-
-def _name(entry: os.DirEntry[str]) -> str:
-    return entry.name

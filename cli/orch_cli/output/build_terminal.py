@@ -5,8 +5,10 @@ from __future__ import annotations
 import shutil
 import threading
 import time
+from dataclasses import dataclass, field
 from typing import TextIO
 
+from orch import BuildEvent, BuildEventKind
 from orch_cli.output.escaping import redraw, strip_sequences, write_control
 
 #: Lines of output shown for a running step.
@@ -18,13 +20,13 @@ _REDRAW_S = 0.1
 _WRAP_OFF, _WRAP_ON = "\x1b[?7l", "\x1b[?7h"
 
 
+@dataclass
 class _Step:
-    def __init__(self, text: str, started_s: float) -> None:
-        self.text = text
-        self.started_s = started_s
-        self.duration_s: float | None = None
-        self.mark = ""
-        self.output: list[str] = []
+    text: str
+    started_s: float
+    duration_s: float | None = None
+    mark: str = ""
+    output: list[str] = field(default_factory=list)
 
     def line(self, now_s: float, width: int) -> str:
         """Formats the step as one line with its duration aligned to the right."""
@@ -38,7 +40,7 @@ class TerminalBuildProgress:
 
     def __init__(self, stream: TextIO) -> None:
         self._stream = stream
-        self._steps: dict[object, _Step] = {}
+        self._steps: dict[int, _Step] = {}
         self._warnings: list[str] = []
         self._note = ""
         self._started_s = time.monotonic()
@@ -47,25 +49,24 @@ class TerminalBuildProgress:
         self._finished = threading.Event()
         self._draw_thread: threading.Thread | None = None
 
-    def show(self, event: list[object]) -> None:
-        """Records an event: its kind, step number, text, and the seconds since the step started."""
-        kind, number, text, elapsed_s = event
-        line = _printable(str(text))
+    def show(self, event: BuildEvent) -> None:
+        """Records an event."""
+        kind, line = event.kind, _printable(event.text)
         if self._draw_thread is None:  # start lazily, so that a rejected build draws nothing
             self._draw_thread = threading.Thread(target=self._redraw, daemon=True)
             self._draw_thread.start()
         with self._lock:
-            step = self._steps.get(number)
-            if kind == "begun":
-                self._steps[number] = _Step(line, time.monotonic())
+            step = self._steps.get(event.step)
+            if kind is BuildEventKind.STARTED:
+                self._steps[event.step] = _Step(line, time.monotonic())
             elif step is None:
-                self._warnings += [f"WARNING: {line}"] if kind == "warning" else []
+                self._warnings += [f"WARNING: {line}"] if kind is BuildEventKind.WARNING else []
                 self._note = line
-            elif kind == "output":
+            elif kind is BuildEventKind.OUTPUT:
                 step.output = [*step.output[1 - _FAILED_LINES :], line]
             else:
-                step.duration_s = elapsed_s if isinstance(elapsed_s, int | float) else 0.0
-                step.mark = {"cached": "CACHED ", "failed": "ERROR "}.get(str(kind), "")
+                step.duration_s = event.elapsed_s
+                step.mark = {BuildEventKind.CACHED: "CACHED ", BuildEventKind.FAILED: "ERROR "}.get(kind, "")
 
     def close(self) -> None:
         """Draws the final state, followed by the output of failed steps."""

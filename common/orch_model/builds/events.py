@@ -1,11 +1,11 @@
-"""Progress events of a build, which the CLI renders for the user."""
+"""The progress events that a builder sends to its client."""
 
 import enum
 from collections.abc import Callable
 from dataclasses import dataclass
 
 
-class EventKind(enum.Enum):
+class BuildEventKind(enum.Enum):
     """The type of a build event."""
 
     STARTED = "begun"
@@ -19,13 +19,15 @@ class EventKind(enum.Enum):
 
 @dataclass(frozen=True, slots=True)
 class BuildEvent:
-    """A progress event."""
+    """A progress event of a build."""
 
-    kind: EventKind
+    #: What happened.
+    kind: BuildEventKind
     #: Steps are numbered from 1 across all stages. 0 means the build as a whole.
     step: int
+    #: The instruction, a line of output or a message, depending on the kind.
     text: str = ""
-    #: The time since the step started.
+    #: Seconds since the step started.
     elapsed_s: float = 0.0
 
 

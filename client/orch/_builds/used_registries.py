@@ -11,7 +11,7 @@ import re
 from collections.abc import Iterator, Mapping
 from typing import Any
 
-from orch_cli.builds.used_paths import joined_lines
+from orch._builds.used_paths import joined_lines
 from orch_model.builds.expand import expand, split_words
 from orch_model.images.registries import registry_of
 

@@ -1,0 +1,125 @@
+"""``orch system df|prune``, ``orch image prune`` and ``orch builder prune``: shows and frees disk space on nodes."""
+
+from __future__ import annotations
+
+import argparse
+from functools import partial
+from typing import Final
+
+from orch_cli.connection import connect
+from orch_cli.errors import EXIT_OK
+from orch_cli.handler import CommandHandler
+from orch_cli.output.images import image_rows
+from orch_cli.output.listing import Listing, add_list_options, natural_key, print_listing
+from orch_cli.output.transfers import transfer_display
+from orch_cli.output.units import format_size
+from orch_cli.queries import for_each
+from orch_proto.node_pb2 import ImagePruneResult
+from orch_proto.objects_pb2 import NodeState
+
+USAGES: Final = Listing(
+    columns=(
+        ("Node", "NODE"),
+        ("Type", "TYPE"),
+        ("Total", "TOTAL"),
+        ("Active", "ACTIVE"),
+        ("Size", "SIZE"),
+        ("Reclaimable", "RECLAIMABLE"),
+    ),
+    quiet="Size",
+)
+
+
+IMAGE_USAGES: Final = Listing(
+    columns=(
+        ("Node", "NODE"),
+        ("Repository", "REPOSITORY"),
+        ("Tag", "TAG"),
+        ("ID", "IMAGE ID"),
+        ("Size", "SIZE"),
+        ("SharedSize", "SHARED SIZE"),
+        ("UniqueSize", "UNIQUE SIZE"),
+    ),
+    quiet="ID",
+)
+
+
+def _configure_df(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument("--node", default="", metavar="NODE", help="only this node (default: all nodes)")
+    parser.add_argument("-v", "--verbose", action="store_true", help="show the shared and unique size of each image")
+    add_list_options(parser)
+
+
+async def _run_df(arguments: argparse.Namespace) -> int:
+    async with connect(arguments) as cluster:
+        if arguments.verbose:
+            images = await cluster.images.list(node=arguments.node)
+            rows = [row for image in images for row in image_rows(image, no_trunc=False)]
+            rows.sort(key=lambda row: (natural_key(row["Node"]), natural_key(row["Repository"]), row["Tag"]))
+            print_listing(IMAGE_USAGES, rows, arguments)
+            return EXIT_OK
+        nodes = await cluster.images.disk_usage(node=arguments.node)
+    rows = []
+    for node in sorted(nodes, key=lambda each: natural_key(each.hostname)):
+        for usage in node.value.usages:
+            share = f" ({100 * usage.reclaimable_bytes // usage.size_bytes}%)" if usage.size_bytes else ""
+            rows.append(
+                {
+                    "Node": node.hostname or node.node_id,
+                    "Type": usage.kind,
+                    "Total": str(usage.total),
+                    "Active": str(usage.active),
+                    "Size": format_size(usage.size_bytes),
+                    "Reclaimable": format_size(usage.reclaimable_bytes) + share,
+                }
+            )
+    print_listing(USAGES, rows, arguments)
+    return EXIT_OK
+
+
+def _configure_prune(parser: argparse.ArgumentParser, all_help: str) -> None:
+    parser.add_argument("-a", "--all", action="store_true", help=all_help)
+    parser.add_argument("-f", "--force", action="store_true", help="ignored: orch never asks for confirmation")
+    parser.add_argument("--node", default="", metavar="NODE", help="only this node (default: all nodes)")
+
+
+async def _run_prune(arguments: argparse.Namespace, *, images: bool = False, cache: bool = False) -> int:
+    """Prunes one node or all ready nodes, and prints what was removed."""
+    freed: list[int] = []
+    async with connect(arguments) as cluster:
+        if arguments.node:
+            nodes = [await cluster.nodes.get(arguments.node)]
+        else:
+            nodes = [node for node in await cluster.nodes.list() if node.status.state == NodeState.NODE_STATE_READY]
+        names = {node.id: node.description.hostname for node in nodes}
+
+        def report(pruned: ImagePruneResult, node_id: str) -> None:
+            freed.append(pruned.freed_bytes)
+            for name in pruned.untagged:
+                print(f"Untagged: {name} ({names[node_id]})")
+            for identifier in pruned.deleted:
+                print(f"Deleted: {identifier} ({names[node_id]})", flush=True)
+
+        async def handle(node_id: str) -> None:
+            with transfer_display() as show:
+                if images:
+                    report(await cluster.images.prune(tagged=arguments.all, node=node_id, on_progress=show), node_id)
+                if cache:
+                    report(await cluster.images.prune_build_cache(node=node_id, on_progress=show), node_id)
+
+        status = await for_each(list(names), handle)
+    print(f"Freed: {format_size(sum(freed))}")
+    return status
+
+
+DF: Final = CommandHandler(_configure_df, _run_df)
+PRUNE: Final = CommandHandler(
+    partial(_configure_prune, all_help="also remove unused tagged images"), partial(_run_prune, images=True, cache=True)
+)
+PRUNE_IMAGES: Final = CommandHandler(
+    partial(_configure_prune, all_help="also remove unused tagged images and the build cache"),
+    partial(_run_prune, images=True),
+)
+PRUNE_CACHE: Final = CommandHandler(
+    partial(_configure_prune, all_help="ignored: all unused cache entries are removed"), partial(_run_prune, cache=True)
+)

@@ -1,0 +1,117 @@
+"""Prepares a build's inputs on the client: checks out Git contexts, and loads SSH key files into agents."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import tempfile
+import threading
+import time
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager, suppress
+from dataclasses import replace
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+from orch._builds.listing import IGNORE_FILE
+from orch._builds.ssh import agent_path
+from orch_model.builds import git_checkout
+from orch_model.builds.spec import Build, is_remote
+from orch_rpc.errors import Cancelled, InvalidArgument
+
+_PASSPHRASE_TIMEOUT_S = 120
+_STOP_POLL_S = 0.05
+
+
+@contextmanager
+def local_inputs(build: Build, stop: threading.Event | None = None) -> Iterator[Build]:
+    """Yields a copy of the build that names only absolute directories and agent sockets. Removes them afterwards.
+
+    Raises:
+        InvalidArgument: a repository cannot be fetched, or a key cannot be loaded.
+        Cancelled: `stop` was set.
+    """
+    run = partial(_run, stop or threading.Event())
+    with ExitStack() as cleanup:
+        paths = {name: agent_path(name, path) for name, path in build.agents.items()}
+        agents = {
+            name: _start_agent(path, cleanup, run) if os.path.isfile(path) else path for name, path in paths.items()
+        }
+        environment = dict(os.environ)
+        if "default" in agents:
+            environment["SSH_AUTH_SOCK"] = agents["default"]
+        keep_git = build.build_args.get("BUILDKIT_CONTEXT_KEEP_GIT_DIR") in ("1", "true")
+        check_out = partial(git_checkout.check_out, environment=environment, keep_git=keep_git, run=run)
+
+        def directory(context: str, *files: str) -> str:
+            if is_remote(context):
+                return _fetch(context, _temporary_directory(cleanup), files, check_out)
+            return context and os.path.abspath(context)
+
+        dockerfile = build.dockerfile or "Dockerfile"
+        context = directory(build.context, *(() if build.inline or os.path.isabs(dockerfile) else (dockerfile,)))
+        named = {**build.named, **{name: directory(value) for name, value in build.directories.items()}}
+        yield replace(build, context=context, dockerfile=os.path.join(context, dockerfile), agents=agents, named=named)
+
+
+def _run(
+    stop: threading.Event, command: list[str], *, timeout: float, **options: Any
+) -> subprocess.CompletedProcess[bytes]:
+    """Works like `subprocess.run`, but kills the program and raises `Cancelled` once `stop` is set."""
+    deadline_s = time.monotonic() + timeout
+    with subprocess.Popen(command, **options) as process:
+        while not stop.is_set() and time.monotonic() < deadline_s:
+            with suppress(subprocess.TimeoutExpired):
+                output = process.communicate(timeout=_STOP_POLL_S)
+                return subprocess.CompletedProcess(command, process.returncode, *output)
+        process.kill()
+    raise Cancelled("the build was cancelled") if stop.is_set() else subprocess.TimeoutExpired(command, timeout)
+
+
+def _temporary_directory(cleanup: ExitStack) -> Path:
+    return Path(cleanup.enter_context(tempfile.TemporaryDirectory(prefix="orch-build-"))).resolve()
+
+
+def _fetch(
+    url: str, target: Path, files: tuple[str, ...], check_out: Callable[[git_checkout.GitSource, Path], None]
+) -> str:
+    """Checks out a context that must contain ``files``, and returns its directory."""
+    what = f"cannot build from {git_checkout.without_credentials(url)}"
+    try:
+        source = git_checkout.parse(f"https://{url}" if url.startswith("github.com/") else url)
+        check_out(source, target)
+    except git_checkout.GitError as error:
+        raise InvalidArgument(what, str(error)) from error
+    except FileNotFoundError as error:
+        raise InvalidArgument(what, "git is not installed on this host", "install git") from error
+    directory = target / source.directory
+    ignore_files = filter(Path.exists, (directory / f"{name}{IGNORE_FILE}" for name in ("", "Dockerfile", *files)))
+    for path in (directory, *(directory / name for name in files), *ignore_files):
+        # A symbolic link in the repository must not expose the client's files.
+        if not path.exists() or not path.resolve().is_relative_to(target):
+            why = f"{path.relative_to(target)} is not in the repository"
+            raise InvalidArgument(what, why, "check the directory in URL#REF:DIRECTORY and the name of the Dockerfile")
+    return str(directory.resolve())
+
+
+def _start_agent(key: str, cleanup: ExitStack, run: git_checkout.Run) -> str:
+    """Starts an SSH agent that holds one key, and returns its socket."""
+    socket = str(_temporary_directory(cleanup) / "agent")
+    what, hint = f"cannot load the SSH key {key}", "load it with ssh-add, and omit the path"
+    try:
+        agent = cleanup.enter_context(
+            subprocess.Popen(["ssh-agent", "-D", "-a", socket], stdout=subprocess.PIPE, stderr=subprocess.DEVNULL)
+        )
+        cleanup.callback(agent.terminate)
+        assert agent.stdout is not None
+        agent.stdout.readline()  # The agent prints its address once it is listening.
+        environment = {**os.environ, "SSH_AUTH_SOCK": socket}
+        with open(key, "rb") as file:
+            options = {"stdin": file, "stdout": subprocess.DEVNULL, "stderr": subprocess.PIPE, "env": environment}
+            run(["ssh-add", "-"], timeout=_PASSPHRASE_TIMEOUT_S, **options).check_returncode()
+    except subprocess.CalledProcessError as error:
+        raise InvalidArgument(what, error.stderr.decode("utf-8", "replace").strip(), hint) from error
+    except (OSError, subprocess.TimeoutExpired) as error:
+        raise InvalidArgument(what, str(error), hint) from error
+    return socket

@@ -1,0 +1,89 @@
+"""Distributes an image between nodes without a registry."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, replace
+from typing import Final
+
+from orch._connection.connection import Connection
+from orch._images.transfer import TransferProgress, transfer
+from orch._node_calls import ask_nodes
+from orch_proto.control_pb2 import NodeResponse
+from orch_proto.node_pb2 import ImageFetchCall, ImageInspectCall, NodeCall, RelayCall
+from orch_rpc.errors import FailedPrecondition, NotFound, OrchError
+
+#: Limits the load on the node from which the others fetch the image.
+_MAX_CONCURRENT: Final = 3
+
+
+@dataclass(frozen=True)
+class DeliveryResult:
+    """The host names of the nodes, grouped by the outcome of a delivery."""
+
+    #: The nodes that already had the image.
+    up_to_date: tuple[str, ...]
+    #: The nodes that fetched it.
+    received: tuple[str, ...]
+    #: Pairs of host name and reason.
+    failed: tuple[tuple[str, str], ...]
+
+
+def inspect_call(reference: str) -> NodeCall:
+    """Returns the call that looks for an image on a node."""
+    return NodeCall(image_inspect=ImageInspectCall(reference=reference))
+
+
+async def deliver(
+    connection: Connection, reference: str, image_id: str, node: str, report: Callable[[TransferProgress], object]
+) -> DeliveryResult:
+    """Implements `Images.deliver`. If `image_id` is empty, the image is the one that `reference` names on `node`."""
+    action = f"deliver {reference}"
+    responses = await ask_nodes(connection, inspect_call(reference), action)
+    image_id = image_id or source_of(responses, node, action).result.image_inspect.image.id
+    up_to_date = [response for response in responses if response.result.image_inspect.image.id == image_id]
+    missing = [response for response in responses if response.result.image_inspect.image.id != image_id]
+    tagged_at = max((response.result.image_inspect.image.tagged_at_unix_ms for response in up_to_date), default=0)
+    call = RelayCall(image_fetch=ImageFetchCall(reference=reference, image_id=image_id, tagged_at_unix_ms=tagged_at))
+    slots = asyncio.Semaphore(_MAX_CONCURRENT)
+    failed: list[tuple[str, str]] = []
+    received: list[str] = []
+
+    async def fetch(node_id: str, name: str) -> None:
+        try:
+            async with slots:
+                await transfer(connection, call, action, node_id, on_progress=lambda at: report(replace(at, node=name)))
+        except OrchError as error:
+            failed.append((name, error.why or error.what))
+            report(TransferProgress(error=error, node=name, is_last=True))
+        else:
+            received.append(name)
+            report(TransferProgress(f"{reference} delivered to {name}", node=name, is_last=True))
+
+    async with asyncio.TaskGroup() as group:
+        for response in missing:
+            group.create_task(fetch(response.node_id, response.node_hostname))
+    return DeliveryResult(
+        tuple(response.node_hostname for response in up_to_date), tuple(sorted(received)), tuple(sorted(failed))
+    )
+
+
+def source_of(responses: Sequence[NodeResponse], node: str, action: str) -> NodeResponse:
+    """Returns the response to `inspect_call` of a node that has the image: of `node`, unless that is empty.
+
+    Raises:
+        NotFound: no such node has the image.
+        FailedPrecondition: the nodes have different images under the name.
+    """
+    holders = [response for response in responses if response.result.HasField("image_inspect")]
+    if node:
+        holders = [response for response in holders if node in (response.node_hostname, response.node_id)]
+    if len({response.result.image_inspect.image.id for response in holders}) > 1:
+        names = ", ".join(response.node_hostname for response in holders)
+        why = f"the name refers to different images on {names}"
+        raise FailedPrecondition(f"cannot {action}", why, "select the source with --node NODE")
+    if not holders:
+        why = f"node {node} does not have it" if node else "no ready node has it"
+        raise NotFound(f"cannot {action}", why, "`orch image ls` shows the images of the nodes")
+    return holders[0]

@@ -1,0 +1,89 @@
+"""Runs a long call on a node, such as an image load or pull, and reports its progress."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncGenerator, AsyncIterable, AsyncIterator, Callable
+from contextlib import aclosing
+from dataclasses import dataclass
+from typing import BinaryIO
+
+from orch._connection.connection import Connection
+from orch._node_stream import node_stream
+from orch_proto import defaults
+from orch_proto.node_pb2 import ImageTransfer, RelayCall, RelayOutput, RelayResult
+from orch_rpc.errors import InvalidArgument, OrchError
+
+
+@dataclass(frozen=True)
+class TransferProgress:
+    """A report from a transfer. It has one of `message`, `counts` and `error`."""
+
+    #: A line for the user.
+    message: str = ""
+    #: The current phase and its byte counts.
+    counts: ImageTransfer | None = None
+    #: Only in a delivery: why `node` did not get the image.
+    error: OrchError | None = None
+    #: Only in a delivery: the host name of the receiving node.
+    node: str = ""
+    #: Only in a delivery: whether this is the last report about `node`.
+    is_last: bool = False
+
+
+OnProgress = Callable[[TransferProgress], object] | None
+
+
+async def outputs(
+    connection: Connection,
+    call: RelayCall,
+    action: str,
+    node: str,
+    *,
+    on_progress: OnProgress = None,
+    upload: BinaryIO | AsyncIterable[bytes] | bytes = b"",
+) -> AsyncGenerator[RelayOutput]:
+    """Runs a call and yields the node's messages, except for progress. The last one is the result.
+
+    Args:
+        connection: reaches the manager.
+        call: the operation to run.
+        action: completes the message "cannot ...".
+        node: the node's name or ID, or an empty string for the manager's node.
+        on_progress: receives the progress.
+        upload: the call's input.
+    """
+    async with node_stream(connection, call, action, node) as stream:
+        stream.upload(upload if isinstance(upload, bytes | AsyncIterable) else _read(upload))
+        async for output in stream:
+            if output.WhichOneof("output") not in ("build_progress", "image_transfer"):
+                yield output
+            elif on_progress:
+                counts = output.image_transfer if output.HasField("image_transfer") else None
+                on_progress(TransferProgress(output.build_progress.text, counts))
+
+
+async def transfer(
+    connection: Connection,
+    call: RelayCall,
+    action: str,
+    node: str,
+    *,
+    on_progress: OnProgress = None,
+    upload: BinaryIO | AsyncIterable[bytes] | bytes = b"",
+) -> RelayResult:
+    """Works like `outputs`, but returns only the result."""
+    result = RelayResult()
+    async with aclosing(outputs(connection, call, action, node, on_progress=on_progress, upload=upload)) as messages:
+        async for output in messages:
+            result = output.result
+    return result
+
+
+async def _read(file: BinaryIO) -> AsyncIterator[bytes]:
+    try:
+        while chunk := await asyncio.to_thread(file.read, defaults.RELAY_CHUNK_BYTES):
+            yield chunk
+    except OSError as error:
+        name = getattr(file, "name", "the archive")
+        raise InvalidArgument(f"cannot read {name}", error.strerror or str(error)) from error
