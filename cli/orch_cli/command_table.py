@@ -242,10 +242,10 @@ GROUPS: Final[Mapping[str, CommandGroup]] = {
         "Show events, versions and disk usage",
         {
             "df": Subcommand("image.disk:DF", "Show disk usage on the nodes"),
-            "events": Subcommand("system:EVENTS", "Follow cluster events", shortcuts=("events",), common=True),
+            "events": Subcommand("events:EVENTS", "Follow cluster events", shortcuts=("events",), common=True),
             "inspect": Subcommand("inspect:INSPECT", "Show details of any object", shortcuts=("inspect",), common=True),
             "prune": Subcommand("image.disk:PRUNE", "Remove unused images and the build cache"),
-            "version": Subcommand("system:SHOW_VERSION", "Show versions", shortcuts=("version",), common=True),
+            "version": Subcommand("version:SHOW_VERSION", "Show versions", shortcuts=("version",), common=True),
         },
     ),
     "playground": CommandGroup(

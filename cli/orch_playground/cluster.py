@@ -7,22 +7,14 @@ import time
 from collections.abc import Coroutine, Iterable
 from typing import Any, Final
 
+from orch import Client, OrchError, Unavailable, connect, connect_daemon
 from orch_playground import daemon
 from orch_playground.layout import NodeLayout
 from orch_playground.processes import ProcessId
 from orch_playground.record import PlaygroundRecord
 from orch_proto import (
-    ca_pb2,
-    ca_pb2_grpc,
-    control_pb2,
-    control_pb2_grpc,
-    daemon_pb2,
-    daemon_pb2_grpc,
     objects_pb2,
-    types_pb2,
 )
-from orch_rpc.channels import unix_channel
-from orch_rpc.errors import OrchError, rpc_errors
 
 _READY_TIMEOUT_S: Final = 40.0
 _CALL_TIMEOUT_S: Final = 2.0
@@ -58,40 +50,21 @@ async def bootstrap(playground: PlaygroundRecord) -> None:
     daemons = playground.daemons
     first, *others = playground.layout.nodes
     await daemon.wait_until_responsive(first, daemons[first.hostname])
-    await _init(first)
-    if others:
-        tokens = await _tokens(first)
+    async with connect_daemon(str(first.manager_socket)) as node:
+        await node.init(advertise_address=str(first.address))
+    async with connect(str(first.manager_socket)) as client:
+        tokens = await client.cluster.join_tokens()
         await _run_concurrently(
             _join(node, daemons[node.hostname], first, tokens.manager if playground.is_manager(node) else tokens.worker)
             for node in others
         )
-    await _wait_until_ready(playground, first)
-
-
-async def _init(node: NodeLayout) -> None:
-    with rpc_errors("create the cluster"):
-        async with unix_channel(node.daemon_socket) as channel:
-            stub: daemon_pb2_grpc.DaemonAsyncStub = daemon_pb2_grpc.DaemonStub(channel)
-            request = daemon_pb2.InitClusterRequest(advertise_address=str(node.address))
-            await stub.InitCluster(request, timeout=_READY_TIMEOUT_S)
+        await _wait_until_ready(playground, first, client)
 
 
 async def _join(node: NodeLayout, identity: ProcessId, first: NodeLayout, token: str) -> None:
     await daemon.wait_until_responsive(node, identity)
-    request = daemon_pb2.JoinClusterRequest(
-        remote_address=str(first.address), token=token, advertise_address=str(node.address)
-    )
-    with rpc_errors(f"join {node.hostname}"):
-        async with unix_channel(node.daemon_socket) as channel:
-            stub: daemon_pb2_grpc.DaemonAsyncStub = daemon_pb2_grpc.DaemonStub(channel)
-            await stub.JoinCluster(request, timeout=_READY_TIMEOUT_S)
-
-
-async def _tokens(node: NodeLayout) -> ca_pb2.JoinTokensResponse:
-    with rpc_errors("read the join tokens"):
-        async with unix_channel(node.manager_socket) as channel:
-            stub: ca_pb2_grpc.CAAsyncStub = ca_pb2_grpc.CAStub(channel)
-            return await stub.JoinTokens(ca_pb2.JoinTokensRequest(), timeout=_CALL_TIMEOUT_S)
+    async with connect_daemon(str(node.manager_socket)) as joining:
+        await joining.join(str(first.address), token, advertise_address=str(node.address))
 
 
 async def list_nodes(node: NodeLayout) -> list[objects_pb2.Node]:
@@ -100,30 +73,19 @@ async def list_nodes(node: NodeLayout) -> list[objects_pb2.Node]:
     Raises:
         OrchError: The manager does not respond.
     """
-    return [item.node for item in await _list(node, types_pb2.OBJECT_KIND_NODE)]
+    try:
+        async with asyncio.timeout(_CALL_TIMEOUT_S), connect(str(node.manager_socket)) as client:
+            return await client.nodes.list()
+    except TimeoutError as error:
+        raise Unavailable(f"cannot query the manager on {node.hostname}", "it does not respond") from error
 
 
-async def _list(node: NodeLayout, kind: types_pb2.ObjectKind.ValueType) -> list[objects_pb2.Object]:
-    with rpc_errors(f"query the manager on {node.hostname}"):
-        async with unix_channel(node.manager_socket) as channel:
-            stub: control_pb2_grpc.ControlAsyncStub = control_pb2_grpc.ControlStub(channel)
-            response = await stub.List(control_pb2.ListRequest(kind=kind), timeout=_CALL_TIMEOUT_S)
-            return list(response.objects)
-
-
-async def _info(node: NodeLayout) -> control_pb2.ClusterInfoResponse:
-    with rpc_errors(f"query the manager on {node.hostname}"):
-        async with unix_channel(node.manager_socket) as channel:
-            stub: control_pb2_grpc.ControlAsyncStub = control_pb2_grpc.ControlStub(channel)
-            return await stub.ClusterInfo(control_pb2.ClusterInfoRequest(), timeout=_CALL_TIMEOUT_S)
-
-
-async def _wait_until_ready(playground: PlaygroundRecord, manager: NodeLayout) -> None:
+async def _wait_until_ready(playground: PlaygroundRecord, manager: NodeLayout, client: Client) -> None:
     deadline = time.monotonic() + _READY_TIMEOUT_S
     why = "no node has registered"
     while time.monotonic() < deadline:
         try:
-            state = await _info(manager)
+            state = await client.cluster.info(timeout_s=_CALL_TIMEOUT_S)
         except OrchError as error:
             why = str(error)
         else:

@@ -9,13 +9,12 @@ import time
 from collections import deque
 from typing import Final
 
+from orch import FailedPrecondition, OutcomeUnknown, Unavailable, connect_daemon
 from orch_playground import record, tools
 from orch_playground.layout import NodeLayout
 from orch_playground.processes import ProcessId, identify
 from orch_playground.record import PlaygroundRecord
-from orch_proto import daemon_pb2, daemon_pb2_grpc
-from orch_rpc.channels import unix_channel
-from orch_rpc.errors import FailedPrecondition, OutcomeUnknown, Unavailable, rpc_errors
+from orch_proto import daemon_pb2
 
 _START_TIMEOUT_S: Final = 30.0
 _CALL_TIMEOUT_S: Final = 2.0
@@ -98,9 +97,7 @@ async def info(node: NodeLayout) -> daemon_pb2.NodeInfoResponse | None:
     if identity is None or not identity.is_alive() or identity.is_stopped():
         return None
     try:
-        with rpc_errors(f"query {node.hostname}"):
-            async with unix_channel(node.daemon_socket) as channel:
-                stub: daemon_pb2_grpc.DaemonAsyncStub = daemon_pb2_grpc.DaemonStub(channel)
-                return await stub.NodeInfo(daemon_pb2.NodeInfoRequest(), timeout=_CALL_TIMEOUT_S)
+        async with connect_daemon(str(node.manager_socket)) as daemon:
+            return await daemon.info(timeout_s=_CALL_TIMEOUT_S)
     except (Unavailable, OutcomeUnknown):
         return None

@@ -7,10 +7,12 @@ import orch_rpc as _rpc  # noqa: F401 -- first, because it configures gRPC
 from orch._builds.transports import build_locally
 from orch._client import Client, connect
 from orch._cluster import ClusterHandle
-from orch._connection.contexts import Context, ContextStore
+from orch._connection.contexts import DEFAULT_CONTEXT, Context, ContextStore
 from orch._connection.notices import Notice, NoticeHandler
+from orch._connection.targets import default_host
 from orch._containers.handle import Containers
 from orch._daemon import Daemon, connect_daemon
+from orch._examination import Examination
 from orch._images.delivery import DeliveryResult
 from orch._images.handle import BuildStatus, Images
 from orch._images.transfer import TransferProgress
@@ -21,7 +23,7 @@ from orch._node_stream import NodeStream
 from orch._nodes import Nodes
 from orch._objects import Objects, WriteResult
 from orch._registries import Registries
-from orch._secrets_configs import Configs, Secrets
+from orch._secrets_configs import Configs, DataObjects, Secrets
 from orch._services import Services
 from orch._stacks import Stacks
 from orch._tasks.handle import Tasks
@@ -30,6 +32,7 @@ from orch._tasks.stats import StatsSample
 from orch._volumes import Volumes
 from orch_model.builds.events import BuildEvent, BuildEventKind
 from orch_model.builds.spec import Build
+from orch_rpc.callers import UserRole
 from orch_rpc.errors import (
     AlreadyExists,
     Cancelled,
@@ -48,6 +51,7 @@ from orch_rpc.errors import (
 )
 
 __all__ = [
+    "DEFAULT_CONTEXT",
     "AlreadyExists",
     "Build",
     "BuildEvent",
@@ -61,7 +65,9 @@ __all__ = [
     "Context",
     "ContextStore",
     "Daemon",
+    "DataObjects",
     "DeliveryResult",
+    "Examination",
     "ExecResult",
     "FailedPrecondition",
     "Images",
@@ -93,9 +99,11 @@ __all__ = [
     "Unauthenticated",
     "Unavailable",
     "Unimplemented",
+    "UserRole",
     "Volumes",
     "WriteResult",
     "build_locally",
     "connect",
     "connect_daemon",
+    "default_host",
 ]

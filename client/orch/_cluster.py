@@ -2,23 +2,284 @@
 
 from __future__ import annotations
 
-from orch._connection.connection import CALL_TIMEOUT_S, Connection
-from orch_proto.control_pb2 import ClusterInfoRequest, ClusterInfoResponse, ReportRefusalRequest
-from orch_rpc.errors import rpc_errors
+import asyncio
+from collections.abc import AsyncGenerator, Callable, Iterable
+from typing import BinaryIO, Final, Literal
+
+from orch._connection.connection import CALL_TIMEOUT_S, Connection, closing_call
+from orch._connection.notices import Notice
+from orch._connection.reconnect import resuming, retrying
+from orch._objects import WriteResult, as_filters, repeat_if_out_of_date
+from orch_proto import ca_pb2 as ca
+from orch_proto import control_pb2 as control
+from orch_proto import defaults
+from orch_proto.objects_pb2 import Cluster
+from orch_proto.specs_pb2 import ClusterSpec, Quota
+from orch_proto.types_pb2 import OBJECT_KIND_CLUSTER
+from orch_rpc.backups import write_part
+from orch_rpc.callers import UserRole
+from orch_rpc.errors import InvalidArgument, NotFound, Unavailable, rpc_errors
+
+_POLL_S: Final = 0.5
+_BACKUP_TIMEOUT_S: Final = 180.0
 
 
 class ClusterHandle:
-    """The cluster as a whole: its settings, trust, events and backups."""
+    """The cluster as a whole: its settings, trust, events and backups.
+
+    Changes, tokens, keys, backups and the audit log are for admins. Other users get `PermissionDenied`.
+    """
 
     def __init__(self, connection: Connection) -> None:
         self._connection = connection
 
-    async def info(self, *, timeout_s: float = CALL_TIMEOUT_S) -> ClusterInfoResponse:
+    # ---- settings --------------------------------------------------------------------------------
+
+    async def info(self, *, timeout_s: float = CALL_TIMEOUT_S) -> control.ClusterInfoResponse:
         """Returns the cluster, its managers, the usage of its quotas, and the numbers of its objects."""
         with rpc_errors("read the cluster state"):
-            return await self._connection.control.ClusterInfo(ClusterInfoRequest(), timeout=timeout_s)
+            return await self._connection.control.ClusterInfo(control.ClusterInfoRequest(), timeout=timeout_s)
+
+    async def get(self, *, stale: bool = False, timeout_s: float = CALL_TIMEOUT_S) -> Cluster:
+        """Returns the stored cluster, whose ``spec`` holds the settings.
+
+        Args:
+            stale: accept the manager's own copy, without asking the leader.
+            timeout_s: how long to wait for the answer, in seconds.
+        """
+        request = control.GetRequest(kind=OBJECT_KIND_CLUSTER, stale=stale)
+        with rpc_errors("read the cluster"):
+            return (await self._connection.control.Get(request, timeout=timeout_s)).object.cluster
+
+    async def update(self, cluster: Cluster, spec: ClusterSpec) -> WriteResult[Cluster]:
+        """Replaces the settings.
+
+        Raises:
+            OutOfDate: the cluster has changed since `cluster` was read. `edit` retries instead.
+        """
+        request = control.UpdateRequest(
+            kind=OBJECT_KIND_CLUSTER,
+            id=cluster.id,
+            version_index=cluster.meta.version_index,
+            spec=control.Spec(cluster=spec),
+        )
+        with rpc_errors("update the cluster"):
+            response = await self._connection.control.Update(request)
+        return WriteResult(response.object.cluster, tuple(response.warnings))
+
+    async def edit(self, edit: Callable[[ClusterSpec], None]) -> WriteResult[Cluster]:
+        """Changes the settings with a function that edits them in place. It runs again after a concurrent change."""
+
+        async def attempt() -> WriteResult[Cluster]:
+            cluster = await self.get()
+            edit(cluster.spec)
+            return await self.update(cluster, cluster.spec)
+
+        return await repeat_if_out_of_date(attempt)
+
+    async def set_quota(
+        self,
+        prefix: str,
+        *,
+        tasks: int | Literal["unlimited"] | None = None,
+        memory_bytes: int | Literal["unlimited"] | None = None,
+    ) -> WriteResult[Cluster]:
+        """Creates or changes the quota that all stacks with a name prefix share. `info` reports its usage.
+
+        Args:
+            prefix: the start of the stack names, such as ``shop-``.
+            tasks: the total number of tasks. None keeps the current limit.
+            memory_bytes: the total of their memory limits. None keeps the current limit.
+
+        Raises:
+            InvalidArgument: the prefix or a limit is not valid.
+        """
+
+        def edit(spec: ClusterSpec) -> None:
+            quota = next((each for each in spec.quotas if each.prefix == prefix), None)
+            if quota is None:
+                quota = spec.quotas.add(prefix=prefix)
+            _set_limit(quota, "tasks", tasks)
+            _set_limit(quota, "memory_bytes", memory_bytes)
+            spec.quotas.sort(key=lambda each: each.prefix)
+
+        return await self.edit(edit)
+
+    async def remove_quota(self, prefix: str) -> WriteResult[Cluster]:
+        """Removes the quota for a prefix. Raises `NotFound` if there is none."""
+
+        def edit(spec: ClusterSpec) -> None:
+            prefixes = [quota.prefix for quota in spec.quotas]
+            if prefix not in prefixes:
+                raise NotFound(f"cannot remove the quota for {prefix}", "it does not exist", "see orch quota ls")
+            del spec.quotas[prefixes.index(prefix)]
+
+        return await self.edit(edit)
+
+    # ---- trust -----------------------------------------------------------------------------------
+
+    async def join_tokens(self, *, rotate_worker: bool = False, rotate_manager: bool = False) -> ca.JoinTokensResponse:
+        """Returns the tokens and manager addresses for `Daemon.join`. Rotating a token invalidates the old one."""
+        request = ca.JoinTokensRequest(rotate_worker=rotate_worker, rotate_manager=rotate_manager)
+        with rpc_errors(f"{'rotate' if rotate_worker or rotate_manager else 'show'} the join token"):
+            return await self._connection.ca.JoinTokens(request)
+
+    async def root_ca(self) -> ca.RootStatusResponse:
+        """Returns the trusted root certificates, and the progress of a rotation if one is under way."""
+        with rpc_errors("show the root certificate"):
+            return await self._connection.ca.RootStatus(ca.RootStatusRequest())
+
+    async def rotate_root_ca(
+        self, *, wait: bool = True, on_progress: Callable[[ca.RootStatusResponse], None] = lambda _: None
+    ) -> ca.RootStatusResponse:
+        """Replaces the root CA without downtime. The join tokens change, and users need new certificates.
+
+        Args:
+            wait: return only when every node has dropped the old root. A node that is down delays this indefinitely.
+            on_progress: receives the status about twice a second while waiting.
+        """
+        with rpc_errors("rotate the root certificate"):
+            status = await self._connection.ca.RotateRoot(ca.RotateRootRequest())
+        action = "follow the rotation, which continues in the background (orch cluster ca --status)"
+        while wait and status.phase != ca.ROOT_PHASE_STEADY:
+            on_progress(status)
+            await asyncio.sleep(_POLL_S)
+            status = await retrying(
+                self._connection, lambda: self._connection.ca.RootStatus(ca.RootStatusRequest()), action
+            )
+        return status
+
+    async def issue_user_certificate(
+        self, csr_pem: bytes, user: str, role: UserRole, *, stack_prefix: str = "", lifetime_ms: int = 0
+    ) -> ca.IssueUserCertificateResponse:
+        """Signs the certificate for a `Context`. It cannot be revoked, except by rotating the root CA.
+
+        Args:
+            csr_pem: a signing request (RFC 2986) for the user's key. Only its public key is used.
+            user: the name in the audit log.
+            role: what the user may do.
+            stack_prefix: limits the role ``deploy`` to the stacks with this prefix.
+            lifetime_ms: the validity period, or 0 for the default.
+        """
+        request = ca.IssueUserCertificateRequest(
+            csr_pem=csr_pem,
+            user=user,
+            role=ca.UserRole.Value(f"USER_ROLE_{role.upper()}"),
+            stack_prefix=stack_prefix,
+            lifetime_ms=lifetime_ms,
+        )
+        with rpc_errors(f"issue a certificate for {user}"):
+            return await self._connection.ca.IssueUserCertificate(request)
+
+    async def issue_server_certificate(self, *names: str) -> ca.IssueServerCertificateResponse:
+        """Returns a key and a TLS certificate for DNS names and IP addresses. Only the manager's socket serves this."""
+        with rpc_errors("get a server certificate from this node's manager"):
+            return await self._connection.ca.IssueServerCertificate(
+                ca.IssueServerCertificateRequest(names=names), timeout=defaults.NODE_CALL_TIMEOUT_MS / 1000
+            )
+
+    async def unlock_key(self) -> str:
+        """Returns the key for `Daemon.unlock`, or an empty string if autolock is off."""
+        return await self._unlock_key(control.UNLOCK_KEY_ACTION_SHOW)
+
+    async def set_autolock(self, *, enabled: bool) -> str:
+        """Sets whether managers need a key to decrypt their state when they start. Returns the `unlock_key`."""
+        return await self._unlock_key(control.UNLOCK_KEY_ACTION_LOCK if enabled else control.UNLOCK_KEY_ACTION_DISABLE)
+
+    async def rotate_unlock_key(self) -> str:
+        """Invalidates the unlock key and returns the new one."""
+        return await self._unlock_key(control.UNLOCK_KEY_ACTION_ROTATE)
+
+    async def _unlock_key(self, action: control.UnlockKeyAction.ValueType) -> str:
+        with rpc_errors("lock the cluster"):
+            return (await self._connection.control.UnlockKey(control.UnlockKeyRequest(action=action))).unlock_key
+
+    async def backup(self, file: BinaryIO) -> None:
+        """Writes the state to an empty file, for `Daemon.restore`. It contains all secrets and keys unencrypted.
+
+        Raises:
+            Unavailable: the backup is incomplete.
+            OSError: the file cannot be written.
+        """
+        part = control.BackupPart()
+        with rpc_errors("create a backup"):
+            async with closing_call(
+                self._connection.control.Backup(control.BackupRequest(), timeout=_BACKUP_TIMEOUT_S)
+            ) as parts:
+                async for part in parts:
+                    await asyncio.to_thread(write_part, file, part)
+        if not part.HasField("trailer"):
+            raise Unavailable("cannot create a backup", "the manager sent an incomplete backup", "try again")
+
+    # ---- events ----------------------------------------------------------------------------------
+
+    def events(
+        self, *filters: control.Filter, since_unix_ms: int = 0, **where: str | Iterable[str]
+    ) -> AsyncGenerator[control.ClusterEvent]:
+        """Follows what happens in the cluster, and why. After an outage it resumes, with a notice about the gap.
+
+        Args:
+            *filters: conditions, as in `Objects.list`.
+            since_unix_ms: start with the retained events since this time, instead of with new ones.
+            **where: conditions with the keys ``id``, ``name``, ``label``, ``stack``, ``service`` and ``node``.
+
+        Raises:
+            Unavailable: reconnecting failed.
+        """
+        request = control.EventsRequest(since_unix_ms=since_unix_ms, filters=[*filters, *as_filters(**where)])
+        gap = "events that occurred while contact was lost are not shown"
+        return resuming(
+            self._connection, lambda: self._connection.control.Events(request), "follow the events", gap_warning=gap
+        )
+
+    async def object_events(
+        self, *, since_unix_ns: int = 0, follow: bool = False
+    ) -> AsyncGenerator[control.ObjectEvent]:
+        """Yields the retained creations, updates and removals of objects, which ``docker events`` shows.
+
+        With `follow`, it continues with new ones until the connection fails.
+        """
+        request = control.ObjectEventsRequest(since_unix_ns=since_unix_ns, follow=follow)
+        with rpc_errors("read the cluster's events"):
+            async with closing_call(self._connection.control.ObjectEvents(request)) as events:
+                async for event in events:
+                    yield event
+
+    async def audit_log(
+        self, *, since_unix_ms: int = 0, follow: bool = False
+    ) -> AsyncGenerator[control.AuditLogResponse]:
+        """Yields the audit records of all managers in pages, and with `follow` continues with new ones.
+
+        A page names the managers that did not answer in ``missing_managers``. Each of them also causes a notice.
+
+        Raises:
+            Unavailable: reconnecting failed.
+        """
+        connection, request = self._connection, control.AuditLogRequest(since_unix_ms=since_unix_ms)
+        missing: set[str] = set()
+        while True:
+            page = await retrying(connection, lambda: connection.control.AuditLog(request), "read the audit log")
+            for name in sorted(set(page.missing_managers) - missing):
+                connection.on_notice(Notice(f"manager {name} does not answer; its records are missing until it does"))
+            missing = set(page.missing_managers)
+            request.cursors.update(page.cursors)
+            yield page
+            if len(page.records) < defaults.AUDIT_PAGE_RECORDS:
+                if not follow:
+                    return
+                await asyncio.sleep(_POLL_S)
 
     async def report_refusal(self, subject: str, reason: str) -> None:
         """Records in the audit log that this program refused something, such as ``copy from web.1:/etc``."""
         with rpc_errors("record a denial"):
-            await self._connection.control.ReportRefusal(ReportRefusalRequest(object=subject, reason=reason))
+            await self._connection.control.ReportRefusal(control.ReportRefusalRequest(object=subject, reason=reason))
+
+
+def _set_limit(quota: Quota, field: Literal["tasks", "memory_bytes"], limit: int | str | None) -> None:
+    if limit == "unlimited":
+        quota.ClearField(field)
+    elif limit is not None:
+        try:
+            setattr(quota, field, limit)
+        except ValueError as error:
+            raise InvalidArgument(f"cannot set the quota for {quota.prefix}", f"{limit} is out of range") from error

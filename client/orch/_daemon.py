@@ -5,17 +5,22 @@ from __future__ import annotations
 import asyncio
 import os
 import time
-from collections.abc import AsyncIterator
+from collections.abc import AsyncGenerator, AsyncIterator
 from contextlib import asynccontextmanager
-from typing import Final
+from typing import BinaryIO, Final
 
-from orch._connection.connection import CALL_TIMEOUT_S, Connection, check_socket
+from orch._connection.connection import CALL_TIMEOUT_S, Connection, check_socket, closing_call
 from orch._connection.targets import daemon_socket
-from orch_proto.daemon_pb2 import NodeInfoRequest, NodeInfoResponse
+from orch_proto import daemon_pb2 as daemon
+from orch_proto.control_pb2 import ObjectEvent, ObjectEventsRequest
+from orch_proto.specs_pb2 import NODE_AVAILABILITY_ACTIVE, ClusterSpec, NodeAvailability
 from orch_rpc.channels import unix_channel
 from orch_rpc.errors import rpc_errors
 
 _POLL_S: Final = 0.05
+#: Longer than the daemon waits for a manager to start, or for a demotion and its tasks to stop.
+_MEMBERSHIP_TIMEOUT_S: Final = 180.0
+_CHUNK_BYTES: Final = 1024 * 1024
 
 
 class Daemon:
@@ -27,15 +32,128 @@ class Daemon:
     def __init__(self, connection: Connection) -> None:
         self._connection = connection
 
-    async def info(self, *, with_host: bool = False, timeout_s: float = CALL_TIMEOUT_S) -> NodeInfoResponse:
+    async def info(self, *, with_host: bool = False, timeout_s: float = CALL_TIMEOUT_S) -> daemon.NodeInfoResponse:
         """Returns the node's ID, role and membership state.
 
         Args:
             with_host: also describe the machine, which reads its disk.
             timeout_s: how long to wait for the answer, in seconds.
         """
+        request = daemon.NodeInfoRequest(with_host=with_host)
         with rpc_errors("query this node's daemon"):
-            return await self._connection.daemon.NodeInfo(NodeInfoRequest(with_host=with_host), timeout=timeout_s)
+            return await self._connection.daemon.NodeInfo(request, timeout=timeout_s)
+
+    async def init(
+        self,
+        spec: ClusterSpec | None = None,
+        *,
+        advertise_address: str = "",
+        listen_address: str = "",
+        data_path_address: str = "",
+        availability: NodeAvailability.ValueType = NODE_AVAILABILITY_ACTIVE,
+    ) -> daemon.InitClusterResponse:
+        """Creates a cluster with this node as its manager. The daemon chooses the addresses that are left empty.
+
+        Args:
+            spec: the settings that differ from the defaults.
+            advertise_address: ``HOST[:PORT]`` at which other nodes reach this node.
+            listen_address: ``HOST[:PORT]`` on which the manager listens.
+            data_path_address: the address or interface for traffic between tasks.
+            availability: whether the node accepts tasks.
+
+        Raises:
+            FailedPrecondition: the node is in a cluster already.
+        """
+        request = daemon.InitClusterRequest(
+            spec=spec,
+            advertise_address=advertise_address,
+            listen_address=listen_address,
+            data_path_address=data_path_address,
+            availability=availability,
+        )
+        with rpc_errors("create a cluster"):
+            return await self._connection.daemon.InitCluster(request, timeout=_MEMBERSHIP_TIMEOUT_S)
+
+    async def join(
+        self,
+        manager: str,
+        token: str,
+        *,
+        advertise_address: str = "",
+        listen_address: str = "",
+        data_path_address: str = "",
+        availability: NodeAvailability.ValueType = NODE_AVAILABILITY_ACTIVE,
+    ) -> daemon.JoinClusterResponse:
+        """Joins a cluster through the manager at ``HOST[:PORT]``. The options are those of `init`.
+
+        The token comes from `ClusterHandle.join_tokens`, and determines the node's role.
+
+        Raises:
+            FailedPrecondition: the node is in a cluster already.
+            Unavailable: the manager does not answer.
+        """
+        request = daemon.JoinClusterRequest(
+            remote_address=manager,
+            token=token,
+            advertise_address=advertise_address,
+            listen_address=listen_address,
+            data_path_address=data_path_address,
+            availability=availability,
+        )
+        with rpc_errors("join the cluster"):
+            return await self._connection.daemon.JoinCluster(request, timeout=_MEMBERSHIP_TIMEOUT_S)
+
+    async def leave(self, *, force: bool = False) -> tuple[str, ...]:
+        """Leaves the cluster, which stops this node's containers. Returns notes for the user.
+
+        Raises:
+            FailedPrecondition: the cluster needs this manager, and `force` is not set.
+        """
+        request = daemon.LeaveClusterRequest(force=force)
+        with rpc_errors("leave the cluster"):
+            return tuple((await self._connection.daemon.LeaveCluster(request, timeout=_MEMBERSHIP_TIMEOUT_S)).notes)
+
+    async def unlock(self, key: str) -> None:
+        """Starts a locked manager with the key from `ClusterHandle.unlock_key`."""
+        request = daemon.UnlockClusterRequest(unlock_key=key)
+        with rpc_errors("unlock the cluster"):
+            await self._connection.daemon.UnlockCluster(request, timeout=_MEMBERSHIP_TIMEOUT_S)
+
+    async def recover(self) -> daemon.RecoverClusterResponse:
+        """Makes this manager the only one, after a permanent loss of quorum.
+
+        If the other managers still have a quorum, this splits the cluster in two.
+        """
+        request = daemon.RecoverClusterRequest()
+        with rpc_errors("recover the cluster"):
+            return await self._connection.daemon.RecoverCluster(request, timeout=_MEMBERSHIP_TIMEOUT_S)
+
+    async def restore(
+        self, file: BinaryIO, *, advertise_address: str = "", listen_address: str = "", data_path_address: str = ""
+    ) -> daemon.RestoreClusterResponse:
+        """Recreates a cluster from a `ClusterHandle.backup`, with this node as its manager. See `init` for the options.
+
+        Raises:
+            InvalidArgument: the file is not a complete backup.
+        """
+
+        async def requests() -> AsyncIterator[daemon.RestoreClusterRequest]:
+            yield daemon.RestoreClusterRequest(
+                advertise_address=advertise_address, listen_address=listen_address, data_path_address=data_path_address
+            )
+            while data := await asyncio.to_thread(file.read, _CHUNK_BYTES):
+                yield daemon.RestoreClusterRequest(data=data)
+
+        with rpc_errors("restore the cluster"):
+            return await self._connection.daemon.RestoreCluster(requests(), timeout=_MEMBERSHIP_TIMEOUT_S)
+
+    async def container_events(self, *, since_unix_ns: int = 0, follow: bool = False) -> AsyncGenerator[ObjectEvent]:
+        """Yields the retained events of this node's containers, and with `follow` continues with new ones."""
+        request = ObjectEventsRequest(since_unix_ns=since_unix_ns, follow=follow)
+        with rpc_errors("read the node's events"):
+            async with closing_call(self._connection.daemon.ContainerEvents(request)) as events:
+                async for event in events:
+                    yield event
 
 
 @asynccontextmanager

@@ -2,11 +2,84 @@
 
 from __future__ import annotations
 
-from orch._objects import Objects
+import builtins
+from collections.abc import Callable
+from contextlib import suppress
+
+from orch._objects import Objects, WriteResult
+from orch._services import Services
+from orch_model.network.features import PREDEFINED
+from orch_model.prune_filters import is_selected
+from orch_proto.control_pb2 import CreateRequest, Spec
+from orch_proto.node_pb2 import PruneFilter
 from orch_proto.objects_pb2 import Network
+from orch_proto.specs_pb2 import NetworkSpec
+from orch_rpc.errors import FailedPrecondition, InvalidArgument, NotFound
 
 
 class Networks(Objects[Network]):
-    """The networks of the cluster."""
+    """The networks of the cluster. The predefined ``bridge``, ``host`` and ``none`` are not among them."""
 
     _type = Network
+
+    async def get(self, reference: str) -> Network:
+        """Returns the network with a name, an ID or a unique prefix of an ID.
+
+        Raises:
+            NotFound: the user can see no such network.
+            InvalidArgument: the network is predefined, or several match.
+        """
+        _refuse_predefined("inspect", reference)
+        return await super().get(reference)
+
+    async def create(self, spec: NetworkSpec) -> WriteResult[Network]:
+        """Creates a network. The spec needs only a name; the default is an overlay with the next free subnet.
+
+        Raises:
+            AlreadyExists: the name is taken.
+            InvalidArgument: the spec is not valid.
+        """
+        return await self._create(CreateRequest(spec=Spec(network=spec)), spec.annotations.name)
+
+    async def remove(self, reference: str) -> None:
+        """Removes a network.
+
+        Raises:
+            FailedPrecondition: it is in use.
+            InvalidArgument: it is predefined.
+        """
+        _refuse_predefined("remove", reference)
+        await self._remove(reference)
+
+    async def unused(self, conditions: PruneFilter | None = None) -> builtins.list[Network]:
+        """Returns the networks that no service needs, optionally selected by labels and age."""
+        networks, services = await self.list(), await Services(self._connection).list()
+        used = {item.target for each in services if not each.pending_delete for item in each.spec.task.networks}
+        conditions = conditions or PruneFilter()
+        return [
+            network
+            for network in networks
+            if network.id not in used
+            and not network.pending_delete
+            and is_selected(conditions, network.spec.annotations.labels, network.meta.created_at_unix_ms)
+        ]
+
+    async def prune(
+        self, conditions: PruneFilter | None = None, *, on_removed: Callable[[str], None] = lambda _: None
+    ) -> builtins.list[str]:
+        """Removes the `unused` networks that have no tasks, and returns their names. `on_removed` gets each at once."""
+        removed = []
+        for network in await self.unused(conditions):
+            with suppress(FailedPrecondition, NotFound):
+                await self._remove(network.id)
+                removed.append(network.spec.annotations.name)
+                on_removed(removed[-1])
+        return removed
+
+
+def _refuse_predefined(verb: str, reference: str) -> None:
+    if reference in PREDEFINED:
+        why = "it is predefined on every node and has no settings"
+        raise InvalidArgument(
+            f"cannot {verb} the network {reference}", why, "orch network ls lists the cluster's networks"
+        )

@@ -62,6 +62,8 @@ class PermissionDenied(OrchError):
     """Raised when the caller's role does not allow the call."""
 
     code = StatusCode.PERMISSION_DENIED
+    #: Whether a manager or a daemon denied the call itself, in which case it has written the audit record.
+    is_audited = False
 
 
 class Unauthenticated(OrchError):
@@ -195,4 +197,7 @@ def rpc_errors(doing: str = "") -> Iterator[None]:
     except grpc.RpcError as error:
         code = error.code() if hasattr(error, "code") else StatusCode.UNKNOWN
         details = (error.details() if hasattr(error, "details") else str(error)) or ""
-        raise from_status(code, details, doing=doing) from error
+        failure = from_status(code, details, doing=doing)
+        if isinstance(failure, PermissionDenied):
+            failure.is_audited = True
+        raise failure from error

@@ -13,15 +13,12 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any, Final
 
-from orch import Principal
+from orch import Principal, UserRole, connect
 from orch_model.access.certificate_roles import STACK_PREFIX_URI
 from orch_model.gateway_listeners import GatewayListener
 from orch_proto import defaults
-from orch_proto.ca_pb2 import IssueServerCertificateRequest, IssueServerCertificateResponse
-from orch_proto.ca_pb2_grpc import CAStub
-from orch_rpc.callers import USER_ROLES, UserRole
-from orch_rpc.channels import unix_channel
-from orch_rpc.errors import rpc_errors
+from orch_proto.ca_pb2 import IssueServerCertificateResponse
+from orch_rpc.callers import USER_ROLES
 
 _PEER_CREDENTIALS: Final = struct.Struct("iII")  # struct ucred
 
@@ -71,12 +68,8 @@ class TlsContexts:
                 self._contexts.clear()
                 self._expires_at = time.monotonic() + defaults.GATEWAY_TRUST_CACHE_MS / 1000
             if local_address not in self._contexts:
-                request = IssueServerCertificateRequest(names=[*self._names, local_address])
-                async with unix_channel(self._manager_socket) as channel:
-                    with rpc_errors("get a server certificate from this node's manager"):
-                        issued = await CAStub(channel).IssueServerCertificate(
-                            request, timeout=defaults.NODE_CALL_TIMEOUT_MS / 1000
-                        )
+                async with connect(str(self._manager_socket.absolute())) as client:
+                    issued = await client.cluster.issue_server_certificate(*self._names, local_address)
                 context = self._contexts[local_address] = _server_context(issued, self._manager_socket.parent)
                 self._roots = set(context.get_ca_certs(binary_form=True))
             return self._contexts[local_address]

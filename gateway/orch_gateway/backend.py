@@ -1,4 +1,4 @@
-"""The gRPC side of the gateway. Every call is made in the name of the HTTP client, with that client's rights."""
+"""The gateway's access to the cluster. Every call is made in the name of the HTTP client, with that client's rights."""
 
 from __future__ import annotations
 
@@ -6,22 +6,18 @@ import time
 from pathlib import Path
 from typing import TYPE_CHECKING, Final, TypeVar, cast
 
-import grpc.aio
-
-from orch import Client, Daemon, LocalSockets, Principal
+from orch import Client, Daemon, LocalSockets, OrchError, OutcomeUnknown, Principal, Unavailable
 from orch_proto import defaults
-from orch_proto.control_pb2 import Filter, GetRequest, ListRequest, ReportRefusalRequest
-from orch_proto.daemon_pb2 import NodeInfoRequest, NodeInfoResponse
+from orch_proto.control_pb2 import Filter, GetRequest, ListRequest
+from orch_proto.daemon_pb2 import NodeInfoResponse
 from orch_proto.objects_pb2 import Cluster, Config, Network, Node, Secret, Service, Stack, Task, Volume
 from orch_proto.types_pb2 import ObjectKind
-from orch_rpc.errors import OrchError, Unavailable, rpc_errors
+from orch_rpc.errors import rpc_errors
 from orch_rpc.rate_limit import RateLimit
 from orch_support import loggers
 
 if TYPE_CHECKING:
-    from orch_proto.ca_pb2_grpc import CAAsyncStub
     from orch_proto.control_pb2_grpc import ControlAsyncStub
-    from orch_proto.daemon_pb2_grpc import DaemonAsyncStub
 
 log = loggers.get("gateway")
 T = TypeVar("T", bound=Cluster | Config | Network | Node | Secret | Service | Stack | Task | Volume)
@@ -63,10 +59,8 @@ class Backend:
             upstreams.is_leaderless = False
         elif not upstreams.is_leaderless:
             try:
-                await self.control.Get(GetRequest(kind=kind_of(Cluster)), timeout=_ELECTION_WAIT_S)
-            except grpc.aio.AioRpcError as error:
-                if error.code() not in {grpc.StatusCode.DEADLINE_EXCEEDED, grpc.StatusCode.UNAVAILABLE}:
-                    raise
+                await self.client.cluster.get(timeout_s=_ELECTION_WAIT_S)
+            except (OutcomeUnknown, Unavailable):
                 upstreams.is_leaderless = True
         self._bypasses_manager = upstreams.is_leaderless
 
@@ -100,28 +94,12 @@ class Backend:
         """To be removed: use `client`."""
         return self.client._connection.control  # noqa: SLF001
 
-    @property
-    def daemon(self) -> DaemonAsyncStub:
-        """To be removed: use `local_daemon`."""
-        return self.local_daemon._connection.daemon  # noqa: SLF001
-
-    @property
-    def ca(self) -> CAAsyncStub:
-        """To be removed: use `client`."""
-        return self.client._connection.ca  # noqa: SLF001
-
-    async def cluster(self) -> Cluster:
-        """Returns the cluster as this manager knows it, without asking the leader."""
-        with rpc_errors("read the cluster"):
-            return (await self.control.Get(GetRequest(kind=kind_of(Cluster), stale=True))).object.cluster
-
     async def report_denial(self, subject: str, error: OrchError) -> None:
         """Records a request that the gateway denied: in the audit log, or failing that in the node's log."""
         name, reason = self.principal.name, error.why or error.what
         subject = subject[: defaults.AUDIT_TEXT_CHARACTERS].encode(errors="replace").decode()
         try:
-            with rpc_errors("record a denial"):
-                await self.control.ReportRefusal(ReportRefusalRequest(object=subject, reason=reason))
+            await self.client.cluster.report_refusal(subject, reason)
         except OrchError:
             if not self._upstreams.logged_denials.delay_s(name, now := time.monotonic()):
                 self._upstreams.logged_denials.charge(name, now)
@@ -129,8 +107,7 @@ class Backend:
 
     async def node_info(self) -> NodeInfoResponse:
         """Returns this node's ID, role and membership state."""
-        with rpc_errors("query the node daemon"):
-            return await self.daemon.NodeInfo(NodeInfoRequest())
+        return await self.local_daemon.info()
 
     async def node_id(self) -> str:
         """Returns this node's ID. Raises `Unavailable` if the node is not in a cluster."""

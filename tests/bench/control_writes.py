@@ -18,9 +18,7 @@ from pathlib import Path
 
 sys.path.insert(0, str(Path(__file__).parents[1]))
 
-from orch_cli import connection
-from orch_proto import control_pb2 as control
-from orch_proto.types_pb2 import ObjectKind
+import orch
 
 VALUE_BYTES = 480
 
@@ -29,20 +27,16 @@ async def measure(seconds: float, clients: int) -> None:
     """Prints the write rate and latency."""
     durations_ms: list[float] = []
     until_s = time.perf_counter() + seconds
-    async with connection.control() as stub:
+    async with orch.connect() as cluster:
 
         async def write() -> None:
             while time.perf_counter() < until_s:
-                request = control.CreateRequest()
-                request.spec.config.annotations.name = f"bench-{secrets.token_hex(8)}"
-                request.spec.config.data = os.urandom(VALUE_BYTES)
+                name, data = f"bench-{secrets.token_hex(8)}", os.urandom(VALUE_BYTES)
                 start_s = time.perf_counter()
-                created = await stub.Create(request)
+                created = await cluster.configs.create(name, data)
                 durations_ms.append((time.perf_counter() - start_s) * 1000)
                 start_s = time.perf_counter()
-                await stub.Remove(
-                    control.RemoveRequest(kind=ObjectKind.OBJECT_KIND_CONFIG, reference=created.object.config.id)
-                )
+                await cluster.configs.remove(created.value.id)
                 durations_ms.append((time.perf_counter() - start_s) * 1000)
 
         started_s = time.perf_counter()

@@ -10,17 +10,16 @@ import sys
 from pathlib import Path
 from typing import Final
 
-from orch._connection.contexts import DEFAULT_CONTEXT, Context, ContextStore, check_name, from_json
-from orch._connection.targets import CONTEXT_VARIABLE, HOST_VARIABLE, default_host
-from orch_cli.errors import EXIT_ERROR, EXIT_OK, CliError, UsageError, format_error
+from orch import DEFAULT_CONTEXT, Context, ContextStore, OrchError, default_host
+from orch_cli.errors import EXIT_ERROR, EXIT_OK, CliError, UsageError, print_error
 from orch_cli.handler import CommandHandler
+from orch_cli.output.contexts import write_context
 from orch_cli.output.inspection import add_inspect_options, print_inspected
 from orch_cli.output.listing import Listing, add_list_options, natural_key, print_listing
 from orch_cli.output.units import format_time
 from orch_cli.queries import note
 from orch_proto import defaults
 from orch_rpc.addresses import Address, parse_address
-from orch_rpc.errors import OrchError
 from orch_rpc.identity import Identity
 from orch_support.state_files import write_file
 
@@ -55,13 +54,12 @@ def _row(store: ContextStore, name: str, current: str) -> dict[str, str]:
             "Expires": format_time(identity.facts.not_after_unix_ms),
         }
         identity.check_valid()
-    except (CliError, OrchError) as error:
+    except OrchError as error:
         row["Error"] = error.why or error.what
     return row
 
 
 def _identity(context: Context) -> Identity:
-
     return Identity(context.certificate.encode(), context.key.encode(), context.roots.encode())
 
 
@@ -94,9 +92,8 @@ def _configure_create(parser: argparse.ArgumentParser) -> None:
 
 
 def _run_create(arguments: argparse.Namespace) -> int:
-
     context = Context(
-        name=check_name(arguments.name),
+        name=arguments.name,
         endpoints=tuple(str(parse_address(each.removeprefix("tcp://"))) for each in arguments.endpoint),
         certificate=_read(arguments.cert),
         key=_read(arguments.key),
@@ -136,7 +133,7 @@ def _configure_import(parser: argparse.ArgumentParser) -> None:
 
 
 def _run_import(arguments: argparse.Namespace) -> int:
-    return _save(from_json(_read(arguments.file), arguments.file, arguments.name), replace=arguments.replace)
+    return _save(Context.from_json(_read(arguments.file), arguments.file, arguments.name), replace=arguments.replace)
 
 
 def _configure_name(parser: argparse.ArgumentParser) -> None:
@@ -144,10 +141,9 @@ def _configure_name(parser: argparse.ArgumentParser) -> None:
 
 
 def _run_use(arguments: argparse.Namespace) -> int:
-
     ContextStore().use(arguments.name)
     print(arguments.name)
-    for variable in (HOST_VARIABLE, CONTEXT_VARIABLE):
+    for variable in ("ORCH_HOST", "ORCH_CONTEXT"):
         if os.environ.get(variable):
             note(f"{variable} overrides the current context; run: unset {variable}")
     return EXIT_OK
@@ -163,8 +159,8 @@ def _run_rm(arguments: argparse.Namespace) -> int:
         try:
             store.remove(name)
             print(name)
-        except CliError as error:
-            print(format_error(error.what, error.why, error.advice), file=sys.stderr)
+        except OrchError as error:
+            print_error(error)
             status = EXIT_ERROR
     return status
 
@@ -175,7 +171,6 @@ def _configure_inspect(parser: argparse.ArgumentParser) -> None:
 
 
 def _run_inspect(arguments: argparse.Namespace) -> int:
-
     store = ContextStore()
     shown = []
     for name in arguments.names or [store.current()]:
@@ -221,7 +216,6 @@ def _configure_docker_env(parser: argparse.ArgumentParser) -> None:
 
 
 def _run_docker_env(arguments: argparse.Namespace) -> int:
-
     context, directory = ContextStore().load(arguments.name), arguments.directory.absolute()
     files = {
         directory / "ca.pem": context.roots,
@@ -242,26 +236,6 @@ def _run_docker_env(arguments: argparse.Namespace) -> int:
     print("export DOCKER_TLS_VERIFY=1")
     print(f"export DOCKER_CERT_PATH={shlex.quote(str(directory))}")
     return EXIT_OK
-
-
-def write_context(context: Context, path: str) -> None:
-    """Writes a context to a new file, or to standard output for ``-``.
-
-    Raises:
-        UsageError: standard output is a terminal, or the file exists.
-    """
-    if path == "-":
-        if sys.stdout.isatty():
-            raise UsageError(
-                "refusing to print the context to a terminal", "it contains a private key", "specify a file"
-            )
-        sys.stdout.write(context.to_json())
-        return
-    if os.path.exists(path):
-        raise UsageError(f"cannot write {path}", "it already exists", "remove it, or choose another file")
-    write_file(Path(path), context.to_json().encode())
-    print(path)
-    note("this file contains a private key (mode 0600); anyone who has it can act as this user")
 
 
 CREATE: Final = CommandHandler(_configure_create, _run_create)

@@ -5,29 +5,22 @@ from __future__ import annotations
 import argparse
 import ipaddress
 import time
-from contextlib import suppress
 from ipaddress import IPv4Network, IPv6Network
 from typing import Final
 
 from orch_cli.commands.inspect import run_inspect
-from orch_cli.commands.objects import remove
-from orch_cli.connection import calling, control
+from orch_cli.connection import connect
 from orch_cli.errors import EXIT_OK, UsageError
 from orch_cli.handler import CommandHandler
-from orch_cli.lookups import refuse_predefined
 from orch_cli.output.inspection import add_inspect_options
 from orch_cli.output.listing import Listing, add_list_options, natural_key, print_listing, short_id
 from orch_cli.output.units import format_time
-from orch_cli.queries import CALL_TIMEOUT_S, fetch, note, parse_filters, parse_pairs, parse_time_ms, unwrap
+from orch_cli.queries import for_each, note, parse_filters, parse_pairs, parse_time_ms
 from orch_model.network.features import ENCRYPTED_OPTION, MTU_OPTION
-from orch_model.network.pruning import unused_networks
 from orch_proto import defaults
-from orch_proto.control_pb2 import CreateRequest, RemoveRequest, Spec
 from orch_proto.node_pb2 import PruneFilter
-from orch_proto.objects_pb2 import Network, Service
 from orch_proto.specs_pb2 import NetworkSpec
-from orch_proto.types_pb2 import OBJECT_KIND_NETWORK, OBJECT_KIND_SERVICE, Annotations, Ipam, IpamPool
-from orch_rpc.errors import FailedPrecondition, NotFound
+from orch_proto.types_pb2 import Annotations, Ipam, IpamPool
 from orch_support.text import is_decimal
 
 NETWORKS: Final = Listing(
@@ -51,13 +44,12 @@ def _configure_ls(parser: argparse.ArgumentParser) -> None:
 
 
 async def _run_ls(arguments: argparse.Namespace) -> int:
-
     filters = parse_filters(arguments.filter, (*NETWORK_FILTERS, "scope"))
     # The scope follows from the driver, so the client applies this filter. Docker calls the cluster scope "swarm".
     scopes = {value.replace("swarm", "cluster") for each in filters if each.key == "scope" for value in each.values}
     filters = [each for each in filters if each.key != "scope"]
-    async with control(arguments.host) as stub:
-        networks = await fetch(stub, OBJECT_KIND_NETWORK, filters)
+    async with connect(arguments) as cluster:
+        networks = await cluster.networks.list(*filters)
     rows = [
         {
             "ID": short_id(network.id, full=arguments.no_trunc),
@@ -73,7 +65,6 @@ async def _run_ls(arguments: argparse.Namespace) -> int:
             "CreatedAt": format_time(network.meta.created_at_unix_ms),
         }
         for network in networks
-        if isinstance(network, Network)
     ]
     rows = [row for row in rows if not scopes or row["Scope"] in scopes]
     print_listing(NETWORKS, sorted(rows, key=lambda row: natural_key(row["Name"])), arguments)
@@ -126,7 +117,6 @@ def _configure_create(parser: argparse.ArgumentParser) -> None:
 
 
 def _take_mtu(options: dict[str, str]) -> int:
-
     found = [value for name in ("mtu", MTU_OPTION) if (value := options.pop(name, None)) is not None]
     if not found:
         return 0
@@ -161,7 +151,6 @@ def _pools(arguments: argparse.Namespace) -> list[IpamPool]:
 
 
 def _network(option: str, text: str) -> IPv4Network | IPv6Network:
-
     try:
         return ipaddress.ip_network(text)
     except ValueError as error:
@@ -171,7 +160,6 @@ def _network(option: str, text: str) -> IPv4Network | IPv6Network:
 
 
 async def _run_create(arguments: argparse.Namespace) -> int:
-
     pools = _pools(arguments)
     options = parse_pairs(arguments.opt, "option")
     encrypted = options.pop(ENCRYPTED_OPTION, "false").lower() not in ("false", "0")
@@ -187,12 +175,8 @@ async def _run_create(arguments: argparse.Namespace) -> int:
         disable_ipv4=arguments.disable_ipv4,
         ipam=Ipam(driver="default", pools=pools) if pools else None,
     )
-    async with control(arguments.host) as stub:
-        with calling(f"create the network {arguments.name}"):
-            response = await stub.Create(CreateRequest(spec=Spec(network=spec)), timeout=CALL_TIMEOUT_S)
-    created = unwrap(response.object)
-    assert isinstance(created, Network)
-    print(created.id)
+    async with connect(arguments) as cluster:
+        print((await cluster.networks.create(spec)).value.id)
     return EXIT_OK
 
 
@@ -201,10 +185,13 @@ def _configure_rm(parser: argparse.ArgumentParser) -> None:
 
 
 async def _run_rm(arguments: argparse.Namespace) -> int:
+    async with connect(arguments) as cluster:
 
-    for reference in arguments.references:
-        refuse_predefined("remove", reference)
-    return await remove(arguments, OBJECT_KIND_NETWORK)
+        async def handle(reference: str) -> None:
+            await cluster.networks.remove(reference)
+            print(reference)
+
+        return await for_each(arguments.references, handle)
 
 
 def _configure_prune(parser: argparse.ArgumentParser) -> None:
@@ -215,22 +202,13 @@ def _configure_prune(parser: argparse.ArgumentParser) -> None:
 
 
 async def _run_prune(arguments: argparse.Namespace) -> int:
-
     filters = {each.key: list(each.values) for each in parse_filters(arguments.filter, ("label", "label!", "until"))}
     limits_ms = [parse_time_ms(text, int(time.time() * 1000)) for text in filters.get("until", ())]
     conditions = PruneFilter(
         labels=filters.get("label"), excluded_labels=filters.get("label!"), until_unix_ms=min(limits_ms, default=None)
     )
-    removed = 0
-    async with control(arguments.host) as stub:
-        networks = [each for each in await fetch(stub, OBJECT_KIND_NETWORK) if isinstance(each, Network)]
-        services = [each for each in await fetch(stub, OBJECT_KIND_SERVICE) if isinstance(each, Service)]
-        for network in unused_networks(networks, services, conditions):
-            name = network.spec.annotations.name
-            with suppress(FailedPrecondition, NotFound), calling(f"remove the network {name}"):
-                await stub.Remove(RemoveRequest(kind=OBJECT_KIND_NETWORK, reference=network.id), timeout=CALL_TIMEOUT_S)
-                print(name)
-                removed += 1
+    async with connect(arguments) as cluster:
+        removed = await cluster.networks.prune(conditions, on_removed=print)
     if not removed:
         note("No unused networks to remove")
     return EXIT_OK

@@ -3,31 +3,26 @@
 from __future__ import annotations
 
 import argparse
-from collections.abc import Mapping
-from typing import TYPE_CHECKING, Final
+import json
+from typing import Final
 
-from orch_cli.commands.cluster.lifecycle import print_node_info
+import orch
 from orch_cli.commands.inspect import run_inspect
-from orch_cli.commands.policy_flags import add_policy_flags, apply_policy_flags, has_policy_flags
-from orch_cli.connection import calling, control
+from orch_cli.connection import connect
 from orch_cli.errors import EXIT_OK, UsageError
 from orch_cli.handler import CommandHandler
-from orch_cli.lookups import find_node
 from orch_cli.output.inspection import add_inspect_options
 from orch_cli.output.listing import Listing, add_list_options, natural_key, print_listing
+from orch_cli.output.objects import to_json
 from orch_cli.output.tasks import TASK_FILTERS, TASKS, task_rows
 from orch_cli.output.units import format_memory
-from orch_cli.queries import CALL_TIMEOUT_S, fetch, for_each, nodes_by_id, note, parse_filters, parse_pairs
+from orch_cli.policy_flags import add_policy_flags, apply_policy_flags, has_policy_flags
+from orch_cli.queries import for_each, note, parse_filters, parse_pairs
 from orch_model.generic_resources import values_by_kind
 from orch_model.nodes import node_problems, node_status
-from orch_proto.control_pb2 import ClusterInfoRequest, Spec, UpdateRequest
-from orch_proto.objects_pb2 import Node, Reachability, Task
-from orch_proto.specs_pb2 import NODE_ROLE_MANAGER, NodeAvailability
-from orch_proto.types_pb2 import OBJECT_KIND_NODE, OBJECT_KIND_TASK
-from orch_rpc.errors import OutOfDate
-
-if TYPE_CHECKING:
-    from orch_proto.control_pb2_grpc import ControlAsyncStub
+from orch_proto.daemon_pb2 import MembershipState
+from orch_proto.objects_pb2 import Node, Reachability
+from orch_proto.specs_pb2 import NODE_ROLE_MANAGER, NodeAvailability, NodeRole, NodeSpec
 
 NODES: Final = Listing(
     columns=(
@@ -58,13 +53,10 @@ def _configure_ls(parser: argparse.ArgumentParser) -> None:
 
 
 async def _run_ls(arguments: argparse.Namespace) -> int:
-
     filters = parse_filters(arguments.filter, NODE_FILTERS)
-    async with control(arguments.host) as stub:
-        nodes = await fetch(stub, OBJECT_KIND_NODE, filters)
-        with calling("read the cluster state"):
-            info = await stub.ClusterInfo(ClusterInfoRequest(), timeout=CALL_TIMEOUT_S)
-    rows = [node_row(node, info.node_id) for node in nodes if isinstance(node, Node)]
+    async with connect(arguments) as cluster:
+        nodes, info = await cluster.nodes.list(*filters), await cluster.cluster.info()
+    rows = [node_row(node, info.node_id) for node in nodes]
     listing = NODES
     if any(row["Problems"] for row in rows):
         listing = NODES._replace(columns=(*NODES.columns, ("Problems", "PROBLEMS")))
@@ -106,17 +98,15 @@ def _configure_ps(parser: argparse.ArgumentParser) -> None:
 
 
 async def _run_ps(arguments: argparse.Namespace) -> int:
-
     filters = parse_filters(arguments.filter, TASK_FILTERS)
     identifiers: set[str] = set()
-    async with control(arguments.host) as stub:
+    async with connect(arguments) as cluster:
 
         async def handle(reference: str) -> None:
-            identifiers.add((await find_node(stub, reference)).id)
+            identifiers.add((await cluster.nodes.get(reference)).id)
 
         status = await for_each(arguments.references or ["self"], handle)
-        tasks = [task for task in await fetch(stub, OBJECT_KIND_TASK, filters) if isinstance(task, Task)]
-        nodes = await nodes_by_id(stub)
+        tasks, nodes = await cluster.tasks.list(*filters, brief=True), await cluster.nodes.by_id()
     own = [task for task in tasks if task.node_id in identifiers]
     print_listing(
         TASKS, task_rows(own, nodes, no_trunc=arguments.no_trunc, resolve=not arguments.no_resolve), arguments
@@ -153,54 +143,19 @@ def _add_force(parser: argparse.ArgumentParser) -> None:
 
 
 async def _run_update(arguments: argparse.Namespace) -> int:
-
     labels = parse_pairs(arguments.label_add, "label")
     if not (
         arguments.availability or labels or arguments.hostname or arguments.label_rm or has_policy_flags(arguments)
     ):
         raise UsageError("nothing to change", "no options were given", "see `orch node update --help`")
-    async with control(arguments.host) as stub:
-        await _change(
-            stub,
-            arguments.reference,
-            _availability(arguments.availability),
-            labels,
-            arguments.label_rm,
-            policy_flags=arguments,
-            force=arguments.force,
-            hostname=arguments.hostname,
-        )
-    print(arguments.hostname or arguments.reference)
-    return EXIT_OK
 
-
-def _availability(word: str | None) -> NodeAvailability.ValueType | None:
-
-    return None if word is None else NodeAvailability.Value(f"NODE_AVAILABILITY_{word.upper()}")
-
-
-async def _change(
-    stub: ControlAsyncStub,
-    reference: str,
-    availability: NodeAvailability.ValueType | None,
-    add: Mapping[str, str],
-    remove: list[str],
-    *,
-    policy_flags: argparse.Namespace | None = None,
-    force: bool,
-    hostname: str = "",
-) -> None:
-    """Updates a node's spec, retrying on version conflicts."""
-    for attempt in range(3):
-        node = await find_node(stub, reference)
-        spec = node.spec
-        if availability is not None:
-            spec.availability = availability
-        spec.annotations.name = hostname or spec.annotations.name
-        if policy_flags is not None:
-            apply_policy_flags(policy_flags, spec.policy)
-        spec.annotations.labels.update(add)
-        for name in remove:
+    def edit(spec: NodeSpec) -> None:
+        if arguments.availability:
+            spec.availability = NodeAvailability.Value(f"NODE_AVAILABILITY_{arguments.availability.upper()}")
+        spec.annotations.name = arguments.hostname or spec.annotations.name
+        apply_policy_flags(arguments, spec.policy)
+        spec.annotations.labels.update(labels)
+        for name in arguments.label_rm:
             if name not in spec.annotations.labels:
                 raise UsageError(
                     f"cannot remove the label {name!r}",
@@ -208,20 +163,17 @@ async def _change(
                     "`orch node inspect` shows its labels",
                 )
             del spec.annotations.labels[name]
-        request = UpdateRequest(
-            kind=OBJECT_KIND_NODE, id=node.id, version_index=node.meta.version_index, spec=Spec(node=spec), force=force
-        )
-        try:
-            with calling(f"update the node {reference}"):
-                response = await stub.Update(request, timeout=CALL_TIMEOUT_S)
-        except OutOfDate:
-            # Status updates also change the version, so retry on a fresh copy.
-            if attempt == 2:
-                raise
-        else:
-            for warning in response.warnings:
-                note(f"warning: {warning}")
-            return
+
+    async with connect(arguments) as cluster:
+        result = await cluster.nodes.edit(arguments.reference, edit, force=arguments.force)
+    _report(arguments.hostname or arguments.reference, result)
+    return EXIT_OK
+
+
+def _report(name: str, result: orch.WriteResult[Node]) -> None:
+    for warning in result.warnings:
+        note(f"warning: {warning}")
+    print(name)
 
 
 def _configure_references(parser: argparse.ArgumentParser) -> None:
@@ -233,23 +185,22 @@ def _configure_drain(parser: argparse.ArgumentParser) -> None:
     _add_force(parser)
 
 
-async def _set_availability(arguments: argparse.Namespace, word: str, *, force: bool = False) -> int:
-
-    async with control(arguments.host) as stub:
+async def _run_drain(arguments: argparse.Namespace) -> int:
+    async with connect(arguments) as cluster:
 
         async def handle(reference: str) -> None:
-            await _change(stub, reference, _availability(word), {}, [], force=force)
-            print(reference)
+            _report(reference, await cluster.nodes.drain(reference, force=arguments.force))
 
         return await for_each(arguments.references, handle)
 
 
-async def _run_drain(arguments: argparse.Namespace) -> int:
-    return await _set_availability(arguments, "drain", force=arguments.force)
-
-
 async def _run_activate(arguments: argparse.Namespace) -> int:
-    return await _set_availability(arguments, "active")
+    async with connect(arguments) as cluster:
+
+        async def handle(reference: str) -> None:
+            _report(reference, await cluster.nodes.activate(reference))
+
+        return await for_each(arguments.references, handle)
 
 
 # ---- info --------------------------------------------------------------------------------------------
@@ -260,8 +211,24 @@ def _configure_info(parser: argparse.ArgumentParser) -> None:
 
 
 async def _run_info(arguments: argparse.Namespace) -> int:
-
-    return await print_node_info(arguments.host, as_json=arguments.format == "json")
+    async with orch.connect_daemon(arguments.host) as daemon:
+        info = await daemon.info()
+    if arguments.format == "json":
+        print(json.dumps(to_json(info), indent=4, ensure_ascii=False))
+        return EXIT_OK
+    lines = [
+        ("State", MembershipState.Name(info.state).removeprefix("MEMBERSHIP_STATE_").lower()),
+        ("Node", info.node_id),
+        ("Cluster", info.cluster_id),
+        ("Role", NodeRole.Name(info.role).removeprefix("NODE_ROLE_").lower()),
+        ("Host", info.hostname),
+        ("Version", info.version),
+        ("Manager", "running" if info.manager_running else "not running"),
+        ("Session", "connected" if info.session_connected else "not connected"),
+        ("Error", info.error),
+    ]
+    print("\n".join(f"{label + ':':<10} {value}" for label, value in lines if value))
+    return EXIT_OK
 
 
 LS: Final = CommandHandler(_configure_ls, _run_ls)

@@ -4,21 +4,14 @@ from __future__ import annotations
 
 import argparse
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Final
+from typing import Final, Literal
 
-from orch_cli.connection import calling, control
-from orch_cli.errors import EXIT_OK, CliError, UsageError
+from orch_cli.connection import connect
+from orch_cli.errors import EXIT_OK, UsageError
 from orch_cli.handler import CommandHandler
 from orch_cli.output.listing import Listing, add_list_options, print_listing
 from orch_cli.output.units import format_memory
-from orch_cli.queries import CALL_TIMEOUT_S
-from orch_proto.control_pb2 import ClusterInfoRequest, ClusterInfoResponse, Spec, UpdateRequest
-from orch_proto.specs_pb2 import Quota
-from orch_proto.types_pb2 import OBJECT_KIND_CLUSTER
 from orch_support.units import parse_size_bytes
-
-if TYPE_CHECKING:
-    from orch_proto.control_pb2_grpc import ControlAsyncStub
 
 _UNLIMITED: Final = "unlimited"
 _QUOTAS: Final = Listing(
@@ -33,29 +26,6 @@ _QUOTAS: Final = Listing(
 )
 
 
-async def _info(stub: ControlAsyncStub) -> ClusterInfoResponse:
-
-    with calling("read the quotas"):
-        return await stub.ClusterInfo(ClusterInfoRequest(), timeout=CALL_TIMEOUT_S)
-
-
-async def _change(arguments: argparse.Namespace, edit: Callable[[dict[str, Quota]], None]) -> int:
-    """Applies ``edit`` to the quotas by prefix, and stores the result."""
-    async with control(arguments.host) as stub:
-        cluster = (await _info(stub)).cluster
-        quotas = {quota.prefix: quota for quota in cluster.spec.quotas}
-        edit(quotas)
-        spec = Spec(cluster=cluster.spec)
-        spec.cluster.ClearField("quotas")
-        spec.cluster.quotas.extend(quotas[prefix] for prefix in sorted(quotas))
-        version = cluster.meta.version_index
-        request = UpdateRequest(kind=OBJECT_KIND_CLUSTER, id=cluster.id, version_index=version, spec=spec)
-        with calling("change the quota"):
-            await stub.Update(request, timeout=CALL_TIMEOUT_S)
-    print(arguments.prefix)
-    return EXIT_OK
-
-
 def _configure_prefix(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("prefix", metavar="PREFIX", help="stack name prefix, such as shop-")
 
@@ -67,42 +37,35 @@ def _configure_set(parser: argparse.ArgumentParser) -> None:
 
 
 async def _run_set(arguments: argparse.Namespace) -> int:
-
     what = f"cannot set the quota for {arguments.prefix}"
     if arguments.tasks is None and arguments.memory is None:
         raise UsageError(what, "no limit was given", "add --tasks or --memory")
     try:
-        requested = Quota(
-            prefix=arguments.prefix,
-            tasks=None if arguments.tasks in (None, _UNLIMITED) else int(arguments.tasks),
-            memory_bytes=None if arguments.memory in (None, _UNLIMITED) else parse_size_bytes(arguments.memory),
-        )
+        tasks, memory_bytes = _limit(arguments.tasks, int), _limit(arguments.memory, parse_size_bytes)
     except ValueError as error:
         raise UsageError(what, "a limit is not valid", f"use --tasks 20, --memory 8G, or {_UNLIMITED}") from error
+    async with connect(arguments) as cluster:
+        await cluster.cluster.set_quota(arguments.prefix, tasks=tasks, memory_bytes=memory_bytes)
+    print(arguments.prefix)
+    return EXIT_OK
 
-    def edit(quotas: dict[str, Quota]) -> None:
-        quota = quotas.setdefault(requested.prefix, Quota())
-        quota.MergeFrom(requested)
-        if arguments.tasks == _UNLIMITED:
-            quota.ClearField("tasks")
-        if arguments.memory == _UNLIMITED:
-            quota.ClearField("memory_bytes")
 
-    return await _change(arguments, edit)
+def _limit(text: str | None, parse: Callable[[str], int]) -> int | Literal["unlimited"] | None:
+    if text is None:
+        return None
+    return _UNLIMITED if text == _UNLIMITED else parse(text)
 
 
 async def _run_rm(arguments: argparse.Namespace) -> int:
-    def edit(quotas: dict[str, Quota]) -> None:
-        if quotas.pop(arguments.prefix, None) is None:
-            raise CliError(f"cannot remove the quota for {arguments.prefix}", "it does not exist", "see orch quota ls")
-
-    return await _change(arguments, edit)
+    async with connect(arguments) as cluster:
+        await cluster.cluster.remove_quota(arguments.prefix)
+    print(arguments.prefix)
+    return EXIT_OK
 
 
 async def _run_ls(arguments: argparse.Namespace) -> int:
-
-    async with control(arguments.host) as stub:
-        info = await _info(stub)
+    async with connect(arguments) as cluster:
+        info = await cluster.cluster.info()
     rows = [
         {
             "Prefix": each.quota.prefix,

@@ -4,23 +4,20 @@ from __future__ import annotations
 
 import argparse
 import sys
-from typing import Final
+from typing import Any, Final
 
+import orch
 from orch_cli.commands.inspect import run_inspect
-from orch_cli.commands.objects import remove
-from orch_cli.connection import calling, control
+from orch_cli.connection import connect
 from orch_cli.errors import EXIT_OK, CliError, UsageError
 from orch_cli.handler import CommandHandler
 from orch_cli.output.inspection import add_inspect_options
 from orch_cli.output.listing import Listing, add_list_options, natural_key, print_listing
 from orch_cli.output.units import format_ago
-from orch_cli.queries import CALL_TIMEOUT_S, fetch, kind_name, parse_filters, parse_pairs, unwrap
+from orch_cli.queries import for_each, parse_filters, parse_pairs
 from orch_model.templates import files
 from orch_proto import defaults
-from orch_proto.control_pb2 import CreateRequest, Spec
-from orch_proto.objects_pb2 import Config, Secret
-from orch_proto.specs_pb2 import ConfigSpec, SecretSpec
-from orch_proto.types_pb2 import OBJECT_KIND_CONFIG, OBJECT_KIND_SECRET, Annotations, ObjectKind
+from orch_proto.objects_pb2 import Config
 
 _FILTERS = ("id", "name", "label", "stack")
 SECRETS: Final = Listing(
@@ -34,9 +31,8 @@ CONFIGS: Final = Listing(
 )
 
 
-def _kind(arguments: argparse.Namespace) -> ObjectKind.ValueType:
-
-    return OBJECT_KIND_SECRET if arguments.command_group == "secret" else OBJECT_KIND_CONFIG
+def _objects(cluster: orch.Client, arguments: argparse.Namespace) -> orch.DataObjects[Any]:
+    return cluster.secrets if arguments.command_group == "secret" else cluster.configs
 
 
 def _configure_ls(parser: argparse.ArgumentParser) -> None:
@@ -46,8 +42,8 @@ def _configure_ls(parser: argparse.ArgumentParser) -> None:
 async def _run_ls(arguments: argparse.Namespace) -> int:
     """Lists secrets or configs by name."""
     filters = parse_filters(arguments.filter, _FILTERS)
-    async with control(arguments.host) as stub:
-        items = await fetch(stub, _kind(arguments), filters)
+    async with connect(arguments) as cluster:
+        items = await _objects(cluster, arguments).list(*filters, brief=True)
     rows = [
         {
             "ID": item.id,
@@ -58,7 +54,6 @@ async def _run_ls(arguments: argparse.Namespace) -> int:
             "Digest": item.content_digest if isinstance(item, Config) else "",
         }
         for item in items
-        if isinstance(item, Secret | Config)
     ]
     listing = SECRETS if arguments.command_group == "secret" else CONFIGS
     print_listing(listing, sorted(rows, key=lambda row: natural_key(row["Name"])), arguments)
@@ -80,20 +75,13 @@ def _configure_create(parser: argparse.ArgumentParser) -> None:
 
 async def _run_create(arguments: argparse.Namespace) -> int:
     """Creates a secret or config and prints its ID."""
-    kind = _kind(arguments)
-    secret = kind == OBJECT_KIND_SECRET
-    data = read_data(arguments.file, defaults.SECRET_BYTES if secret else defaults.CONFIG_BYTES)
-    annotations = Annotations(name=arguments.name, labels=parse_pairs(arguments.label, "label"))
-    if secret:
-        spec = Spec(secret=SecretSpec(annotations=annotations, data=data, templated=bool(arguments.template_driver)))
-    else:
-        spec = Spec(config=ConfigSpec(annotations=annotations, data=data, templated=bool(arguments.template_driver)))
-    async with control(arguments.host) as stub:
-        with calling(f"create the {kind_name(kind)} {arguments.name}"):
-            response = await stub.Create(CreateRequest(spec=spec), timeout=CALL_TIMEOUT_S)
-    item = unwrap(response.object)
-    assert isinstance(item, Secret | Config)
-    print(item.id)
+    limit = defaults.SECRET_BYTES if arguments.command_group == "secret" else defaults.CONFIG_BYTES
+    data, labels = read_data(arguments.file, limit), parse_pairs(arguments.label, "label")
+    async with connect(arguments) as cluster:
+        created = await _objects(cluster, arguments).create(
+            arguments.name, data, labels=labels, templated=bool(arguments.template_driver)
+        )
+    print(created.value.id)
     return EXIT_OK
 
 
@@ -131,8 +119,13 @@ def _configure_inspect(parser: argparse.ArgumentParser) -> None:
 
 
 async def _run_rm(arguments: argparse.Namespace) -> int:
+    async with connect(arguments) as cluster:
 
-    return await remove(arguments, _kind(arguments))
+        async def handle(reference: str) -> None:
+            await _objects(cluster, arguments).remove(reference)
+            print(reference)
+
+        return await for_each(arguments.references, handle)
 
 
 LS: Final = CommandHandler(_configure_ls, _run_ls)

@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import socket
-from collections.abc import AsyncGenerator, Callable
+from collections.abc import AsyncGenerator, AsyncIterable, Callable
+from contextlib import aclosing
 from functools import cached_property, partial
-from typing import TYPE_CHECKING, Any, Final, cast
+from typing import TYPE_CHECKING, Any, Final, TypeVar, cast
 
 import grpc.aio
 
@@ -25,6 +26,7 @@ if TYPE_CHECKING:
 CALL_TIMEOUT_S: Final = defaults.RPC_TIMEOUT_MS / 1000 + 5
 _CONNECT_TIMEOUT_S: Final = 5.0
 
+T = TypeVar("T")
 Metadata = tuple[tuple[str, str | bytes], ...]
 
 
@@ -96,6 +98,11 @@ class _CallDefaults:
                 await call.aclose()
             else:
                 call.cancel()
+
+
+def closing_call(call: AsyncIterable[T]) -> aclosing[AsyncGenerator[T]]:
+    """Returns a context manager that cancels a streaming call on exit. The stubs' types lack ``aclose``."""
+    return aclosing(cast("AsyncGenerator[T]", call))
 
 
 def check_socket(path: str, peer: str, advice: str) -> None:

@@ -18,7 +18,7 @@ from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Final
+from typing import Final, Self
 
 from orch_rpc.errors import AlreadyExists, FailedPrecondition, InvalidArgument, NotFound, OrchError, Unauthenticated
 from orch_support.state_files import write_file
@@ -33,7 +33,11 @@ DEFAULT_CONTEXT: Final = "default"
 
 @dataclass(frozen=True, slots=True)
 class Context:
-    """The addresses of a cluster and the user's credentials for it."""
+    """The addresses of a cluster and the user's credentials for it.
+
+    Raises:
+        InvalidArgument: the name is invalid or reserved.
+    """
 
     name: str
     #: ``host:port`` of managers, tried in order.
@@ -47,6 +51,9 @@ class Context:
     description: str = ""
     #: When the certificate expires, or 0 if that is unknown. It is kept here because parsing certificates is slow.
     expires_at_unix_ms: int = 0
+
+    def __post_init__(self) -> None:
+        _check_name(self.name)
 
     def check_valid(self) -> None:
         """Raises `Unauthenticated` if the certificate has expired."""
@@ -69,8 +76,41 @@ class Context:
         }
         return json.dumps(values, indent=2) + "\n"
 
+    @classmethod
+    def from_json(cls, text: str, source: str, name: str = "") -> Self:
+        """Parses what `to_json` wrote, such as the file from ``orch cluster user add``.
 
-def check_name(name: str) -> str:
+        Args:
+            text: the contents of the file.
+            source: the file name, for error messages.
+            name: overrides the name in the file.
+
+        Raises:
+            InvalidArgument: the text is not a valid context.
+        """
+        what = f"cannot read the context in {source}"
+        try:
+            values = json.loads(text)
+        except ValueError as error:
+            raise InvalidArgument(
+                what, f"it is not valid JSON ({error})", "export it again: orch context export"
+            ) from error
+        if not isinstance(values, Mapping) or values.get("orch_context") != _FORMAT:
+            raise InvalidArgument(
+                what, "it is not in a supported context format", "export it again: orch context export"
+            )
+        endpoints, expiry_ms = values.get("endpoints"), values.get("expires_at_unix_ms", 0)
+        texts = {key: values.get(key, "") for key in ("name", "description", "certificate", "key", "roots")}
+        has_texts = all(isinstance(each, str) for each in texts.values())
+        if not (has_texts and isinstance(endpoints, list) and isinstance(expiry_ms, int)):
+            raise InvalidArgument(what, "a field is missing or invalid", "export it again: orch context export")
+        if not 0 < len(endpoints) <= _MAX_ENDPOINTS or not all(isinstance(each, str) for each in endpoints):
+            raise InvalidArgument(what, f"it must list between 1 and {_MAX_ENDPOINTS} addresses", "export it again")
+        texts["name"] = name or texts["name"]
+        return cls(endpoints=tuple(endpoints), expires_at_unix_ms=expiry_ms, **texts)
+
+
+def _check_name(name: str) -> str:
     """Validates a context name and returns it.
 
     Raises:
@@ -89,37 +129,6 @@ def check_name(name: str) -> str:
     return name
 
 
-def from_json(text: str, source: str, name: str = "") -> Context:
-    """Parses a context file.
-
-    Args:
-        text: the contents of the file.
-        source: the file name, for error messages.
-        name: overrides the name in the file.
-
-    Raises:
-        InvalidArgument: the text is not a valid context.
-    """
-    what = f"cannot read the context in {source}"
-    try:
-        values = json.loads(text)
-    except ValueError as error:
-        raise InvalidArgument(
-            what, f"it is not valid JSON ({error})", "export it again: orch context export"
-        ) from error
-    if not isinstance(values, Mapping) or values.get("orch_context") != _FORMAT:
-        raise InvalidArgument(what, "it is not in a supported context format", "export it again: orch context export")
-    endpoints, expiry_ms = values.get("endpoints"), values.get("expires_at_unix_ms", 0)
-    texts = {key: values.get(key, "") for key in ("name", "description", "certificate", "key", "roots")}
-    has_texts = all(isinstance(each, str) for each in texts.values())
-    if not (has_texts and isinstance(endpoints, list) and isinstance(expiry_ms, int)):
-        raise InvalidArgument(what, "a field is missing or invalid", "export it again: orch context export")
-    if not 0 < len(endpoints) <= _MAX_ENDPOINTS or not all(isinstance(each, str) for each in endpoints):
-        raise InvalidArgument(what, f"it must list between 1 and {_MAX_ENDPOINTS} addresses", "export it again")
-    texts["name"] = check_name(name or texts["name"])
-    return Context(endpoints=tuple(endpoints), expires_at_unix_ms=expiry_ms, **texts)
-
-
 class ContextStore:
     """The current user's saved contexts."""
 
@@ -128,7 +137,7 @@ class ContextStore:
         self._directory = directory or Path(os.environ.get("ORCH_CONFIG") or os.path.join(base, "orch"))
 
     def _path(self, name: str) -> Path:
-        return self._directory / "contexts" / f"{check_name(name)}.json"
+        return self._directory / "contexts" / f"{_check_name(name)}.json"
 
     def names(self) -> list[str]:
         """Returns the sorted names of all saved contexts."""
@@ -149,7 +158,7 @@ class ContextStore:
             raise NotFound(f"there is no context {name!r}", "", "`orch context ls` lists the contexts") from error
         except (OSError, UnicodeDecodeError) as error:
             raise InvalidArgument(f"cannot read the context {name!r}", str(error), f"check {path}") from error
-        return from_json(text, str(path), name)
+        return Context.from_json(text, str(path), name)
 
     def save(self, context: Context, *, replace: bool = False) -> None:
         """Saves a context.

@@ -6,9 +6,9 @@ from collections.abc import Callable
 from functools import partial
 from typing import Final
 
-import grpc
 from aiohttp import web
 
+from orch import Internal, InvalidArgument, NotFound, OrchError, PermissionDenied, UserRole
 from orch_docker.documents import InvalidDocumentError
 from orch_gateway.backend import Backend
 from orch_gateway.docker import events, system, unsupported
@@ -20,8 +20,7 @@ from orch_gateway.docker.routing import ApiRequest, ApiRoute
 from orch_gateway.docker.streams import allow_tcp_upgrades
 from orch_gateway.docker.swarm import cluster, networks, nodes, secrets_configs, services, tasks
 from orch_gateway.docker.versions import API_HEADERS, API_VERSION, negotiate
-from orch_rpc.callers import UserRole
-from orch_rpc.errors import Internal, InvalidArgument, NotFound, OrchError, PermissionDenied, rpc_errors
+from orch_rpc.errors import rpc_errors
 from orch_support import loggers
 
 #: The endpoints for the objects of this node, most of which need no quorum.
@@ -79,8 +78,7 @@ async def _serve(route: ApiRoute, authenticate: Authenticate, http: web.Request)
     finally:
         if route.method not in {"GET", "HEAD"}:
             http.app[MIRRORS].note_write()
-    # The manager has already recorded its own denials.
-    if isinstance(failure, PermissionDenied) and not isinstance(failure.__cause__, grpc.RpcError):
+    if isinstance(failure, PermissionDenied) and not failure.is_audited:
         await backend.report_denial(f"{http.method} {http.path}", failure)
     if http.writer.output_size:
         raise failure  # The response has begun, so aiohttp closes the connection.

@@ -6,22 +6,22 @@ from typing import Final
 
 from aiohttp import web
 
-from orch_rpc import errors
+import orch
 
-_STATUS: Final[dict[type[errors.OrchError], int]] = {
-    errors.InvalidArgument: 400,
-    errors.FailedPrecondition: 400,
-    errors.ResourceExhausted: 400,
-    errors.Unauthenticated: 401,
-    errors.PermissionDenied: 403,
-    errors.NotFound: 404,
-    errors.AlreadyExists: 409,
-    errors.Unimplemented: 501,
-    errors.Unavailable: 503,
+_STATUS: Final[dict[type[orch.OrchError], int]] = {
+    orch.InvalidArgument: 400,
+    orch.FailedPrecondition: 400,
+    orch.ResourceExhausted: 400,
+    orch.Unauthenticated: 401,
+    orch.PermissionDenied: 403,
+    orch.NotFound: 404,
+    orch.AlreadyExists: 409,
+    orch.Unimplemented: 501,
+    orch.Unavailable: 503,
 }
 
 
-class ApiError(errors.OrchError):
+class ApiError(orch.OrchError):
     """An error whose HTTP status differs from the usual one for its cause."""
 
     def __init__(self, status: int, message: str) -> None:
@@ -29,10 +29,10 @@ class ApiError(errors.OrchError):
         self.status = status
 
 
-def error_response(error: errors.OrchError) -> web.Response:
+def error_response(error: orch.OrchError) -> web.Response:
     """Returns the response for an error."""
     usual = next((status for cls, status in _STATUS.items() if isinstance(error, cls)), 500)
     # Clients retry when the message ends with these words.
-    suffix = ": update out of sequence" if isinstance(error, errors.OutOfDate) else ""
+    suffix = ": update out of sequence" if isinstance(error, orch.OutOfDate) else ""
     status = error.status if isinstance(error, ApiError) else usual
     return web.json_response({"message": f"{error}{suffix}"}, status=status)

@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import AsyncGenerator, Callable
+from collections.abc import AsyncGenerator
 from contextlib import aclosing, suppress
-from typing import Final
+from functools import partial
+from typing import Final, Protocol
 
 from aiohttp import web
 
+from orch import Cancelled, InvalidArgument, OrchError, OutcomeUnknown, Unavailable, UserRole
 from orch_docker.containers import swarm_labels
 from orch_docker.documents import Json
 from orch_gateway.backend import Backend
@@ -18,11 +20,8 @@ from orch_gateway.docker.routing import ApiRequest, ApiRoute
 from orch_gateway.docker.streams import stream_json
 from orch_model.access.image_scope import repository_of
 from orch_model.templates.placeholders import container_id, task_name
-from orch_proto.control_pb2 import ObjectEvent, ObjectEventsRequest
-from orch_proto.objects_pb2 import Task
+from orch_proto.control_pb2 import ObjectEvent
 from orch_proto.types_pb2 import OBJECT_KIND_TASK, ObjectKind
-from orch_rpc.callers import UserRole
-from orch_rpc.errors import Cancelled, InvalidArgument, OrchError, OutcomeUnknown, Unavailable, rpc_errors
 
 #: Filters that select an object by the start of its name or ID.
 _OBJECT_FILTERS: Final = ("config", "container", "daemon", "network", "node", "plugin", "secret", "service", "volume")
@@ -30,7 +29,9 @@ _RECONNECT_S: Final = 1.0
 _REPORT_WAIT_S: Final = 1.0
 _REPORT_POLL_S: Final = 0.02
 
-_Source = Callable[[Backend, ObjectEventsRequest], AsyncGenerator[ObjectEvent]]
+
+class _Source(Protocol):
+    def __call__(self, *, since_unix_ns: int, follow: bool) -> AsyncGenerator[ObjectEvent]: ...
 
 
 async def events(request: ApiRequest) -> web.StreamResponse:
@@ -55,8 +56,9 @@ async def events(request: ApiRequest) -> web.StreamResponse:
 
 async def _merged(backend: Backend, since_ns: int, until_ns: int) -> AsyncGenerator[ObjectEvent]:
     """Yields the past events of both sources in order, and then new ones until `until_ns`, unless that is 0."""
-    now_ns, sources = time.time_ns(), (_container_events, _cluster_events)
-    past = [event for source in sources async for event in source(backend, ObjectEventsRequest(since_unix_ns=since_ns))]
+    now_ns = time.time_ns()
+    sources: tuple[_Source, ...] = (backend.local_daemon.container_events, partial(_cluster_events, backend))
+    past = [event for source in sources async for event in source(since_unix_ns=since_ns, follow=False)]
     for event in sorted(past, key=lambda event: event.time_unix_ns):
         if event.time_unix_ns < now_ns:
             yield event
@@ -82,7 +84,7 @@ async def _follow(
     """Follows a source across restarts of the manager and changes of the node's role."""
     try:
         while True:
-            async with aclosing(source(backend, ObjectEventsRequest(since_unix_ns=since_ns, follow=True))) as stream:
+            async with aclosing(source(since_unix_ns=since_ns, follow=True)) as stream:
                 async for event in stream:
                     since_ns = event.time_unix_ns + 1
                     await _wait_until_reported(backend, event)
@@ -92,26 +94,13 @@ async def _follow(
         await queue.put(error)
 
 
-async def _container_events(backend: Backend, request: ObjectEventsRequest) -> AsyncGenerator[ObjectEvent]:
-    call = backend.daemon.ContainerEvents(request)
-    try:
-        with rpc_errors("read the node's events"):
-            async for event in call:
-                yield event
-    finally:
-        await call.aclose()  # type: ignore[attr-defined]
-
-
-async def _cluster_events(backend: Backend, request: ObjectEventsRequest) -> AsyncGenerator[ObjectEvent]:
+async def _cluster_events(backend: Backend, *, since_unix_ns: int, follow: bool) -> AsyncGenerator[ObjectEvent]:
     if not backend.is_manager:
         return
-    call = backend.control.ObjectEvents(request)
-    try:
-        with suppress(Unavailable, Cancelled, OutcomeUnknown), rpc_errors("read the cluster's events"):
-            async for event in call:
+    with suppress(Unavailable, Cancelled, OutcomeUnknown):
+        async with aclosing(backend.client.cluster.object_events(since_unix_ns=since_unix_ns, follow=follow)) as stream:
+            async for event in stream:
                 yield event
-    finally:
-        await call.aclose()  # type: ignore[attr-defined]
 
 
 async def _wait_until_reported(backend: Backend, event: ObjectEvent) -> None:
@@ -122,7 +111,7 @@ async def _wait_until_reported(backend: Backend, event: ObjectEvent) -> None:
     with suppress(TimeoutError, OrchError):
         async with asyncio.timeout(remaining_s):
             while True:
-                status = (await backend.get(Task, event.id)).status
+                status = (await backend.client.tasks.get(event.id)).status
                 if status.HasField("container") and status.state >= event.task.status.state:
                     return
                 await asyncio.sleep(_REPORT_POLL_S)

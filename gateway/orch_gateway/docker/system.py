@@ -7,15 +7,12 @@ from typing import Final
 
 from aiohttp import web
 
+from orch import OrchError, UserRole
 from orch_docker.info import info_document, manager_fields, membership_state
 from orch_gateway.docker.routing import ApiRequest, ApiRoute
 from orch_gateway.docker.versions import API_VERSION, MIN_API_VERSION
 from orch_model.images.platforms import normal_architecture
-from orch_proto.control_pb2 import ClusterInfoRequest
-from orch_proto.daemon_pb2 import NodeInfoRequest
 from orch_proto.version import VERSION
-from orch_rpc.callers import UserRole
-from orch_rpc.errors import OrchError, rpc_errors
 
 
 async def ping(request: ApiRequest) -> web.Response:
@@ -43,12 +40,10 @@ async def version(_request: ApiRequest) -> web.Response:
 
 async def info(request: ApiRequest) -> web.Response:
     """Describes the host and its place in the cluster."""
-    node = await request.backend.daemon.NodeInfo(NodeInfoRequest(with_host=True))
-    document = info_document(node)
+    document = info_document(await request.backend.local_daemon.info(with_host=True))
     if request.backend.is_manager:
         try:
-            with rpc_errors("query the manager"):
-                document["Swarm"] |= manager_fields(await request.backend.control.ClusterInfo(ClusterInfoRequest()))
+            document["Swarm"] |= manager_fields(await request.backend.client.cluster.info())
         except OrchError as error:
             document["Swarm"] |= {"ControlAvailable": True, "Error": str(error)}
     return web.json_response(document)

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from itertools import permutations
 
-from orch_cli.doctor.diagnosis import Examination, Finding, diagnose
+from orch import Examination
+from orch_cli.doctor.diagnosis import Finding, diagnose
 from orch_proto.node_pb2 import ExaminedNode, NetworkExamineResult, NodeFinding, PeerProbe
 
 NAMES = ("a", "b", "c", "d")

@@ -4,19 +4,22 @@ from __future__ import annotations
 
 import argparse
 import json
+import os
 from collections.abc import Mapping
-from typing import Final
+from typing import Any, Final
 
-from orch_cli.commands.cluster.info import cluster_info, docker_info
-from orch_cli.connection import calling, daemon, wait_for_daemon
+import orch
+from orch_cli.connection import connect
 from orch_cli.errors import EXIT_OK
 from orch_cli.handler import CommandHandler
 from orch_cli.output.inspection import chosen_template
 from orch_cli.output.objects import to_json
-from orch_cli.queries import CALL_TIMEOUT_S, note
+from orch_cli.queries import note
+from orch_docker.info import info_document, manager_fields
 from orch_proto.control_pb2 import ClusterInfoResponse, RaftMemberStatus
-from orch_proto.daemon_pb2 import InitClusterRequest, LeaveClusterRequest, MembershipState, NodeInfoRequest
-from orch_proto.specs_pb2 import ClusterSpec, NetworkDefaults, NodeAvailability, NodeRole, OrchestrationConfig
+from orch_proto.specs_pb2 import ClusterSpec, NetworkDefaults, NodeAvailability, OrchestrationConfig
+
+_DAEMON_START_S: Final = 8.0
 
 
 def _configure_init(parser: argparse.ArgumentParser) -> None:
@@ -57,7 +60,6 @@ def _configure_init(parser: argparse.ArgumentParser) -> None:
 
 
 async def _run_init(arguments: argparse.Namespace) -> int:
-
     pools = [pool for text in arguments.default_addr_pool for pool in text.split(",")]
     network = NetworkDefaults(
         address_pools=pools,
@@ -70,17 +72,14 @@ async def _run_init(arguments: argparse.Namespace) -> int:
         if arguments.task_history_limit is not None
         else None,
     )
-    request = InitClusterRequest(
-        advertise_address=arguments.advertise_addr,
-        listen_address=arguments.listen_addr,
-        data_path_address=arguments.data_path_addr,
-        availability=NodeAvailability.Value(f"NODE_AVAILABILITY_{arguments.availability.upper()}"),
-        spec=spec,
-    )
-    await wait_for_daemon(arguments.host)
-    async with daemon(arguments.host) as stub:
-        with calling("create a cluster"):
-            response = await stub.InitCluster(request, timeout=CALL_TIMEOUT_S + 20)
+    async with orch.connect_daemon(arguments.host, wait_s=_DAEMON_START_S) as daemon:
+        response = await daemon.init(
+            spec,
+            advertise_address=arguments.advertise_addr,
+            listen_address=arguments.listen_addr,
+            data_path_address=arguments.data_path_addr,
+            availability=NodeAvailability.Value(f"NODE_AVAILABILITY_{arguments.availability.upper()}"),
+        )
     print(f"Cluster {response.cluster_id} created; this node ({response.node_id}) is its manager.")
     if response.worker_join_command:
         print(f"\nTo add a worker, run this command on it:\n\n    {response.worker_join_command}\n")
@@ -97,11 +96,9 @@ def _configure_leave(parser: argparse.ArgumentParser) -> None:
 
 
 async def _run_leave(arguments: argparse.Namespace) -> int:
-
-    async with daemon(arguments.host) as stub:
-        with calling("leave the cluster"):
-            response = await stub.LeaveCluster(LeaveClusterRequest(force=arguments.force), timeout=120)
-    for text in response.notes:
+    async with orch.connect_daemon(arguments.host) as daemon:
+        notes = await daemon.leave(force=arguments.force)
+    for text in notes:
         note(text)
     print("Node left the cluster.")
     return EXIT_OK
@@ -112,11 +109,10 @@ def _configure_info(parser: argparse.ArgumentParser) -> None:
 
 
 async def _run_info(arguments: argparse.Namespace) -> int:
-
     if template := chosen_template(arguments.format):
-        print(template.render(await docker_info(arguments.host)))
+        print(template.render(await _docker_info(arguments)))
         return EXIT_OK
-    info = await cluster_info(arguments.host)
+    info = await _cluster_info(arguments)
     if arguments.format == "json":
         print(json.dumps(to_json(info), indent=4, ensure_ascii=False))
         return EXIT_OK
@@ -141,6 +137,28 @@ async def _run_info(arguments: argparse.Namespace) -> int:
     for text in info.warnings:
         note(f"warning: {text}")
     return EXIT_OK
+
+
+async def _cluster_info(arguments: argparse.Namespace) -> ClusterInfoResponse:
+    async with connect(arguments) as cluster:
+        return await cluster.cluster.info()
+
+
+async def _docker_info(arguments: argparse.Namespace) -> dict[str, Any]:
+    """Returns the fields of ``docker info``, also on a node without a manager. A remote host has only the cluster's."""
+    try:
+        async with orch.connect_daemon(arguments.host) as daemon:
+            node = await daemon.info(with_host=True)
+    except orch.InvalidArgument:  # the host is remote
+        status = await _cluster_info(arguments)
+        return {"ServerVersion": status.version, "Swarm": {"NodeID": status.node_id, **manager_fields(status)}}
+    document = info_document(node)
+    if os.path.exists(node.manager_socket):  # noqa: ASYNC240 - nothing else runs meanwhile
+        try:
+            document["Swarm"] |= manager_fields(await _cluster_info(arguments))
+        except orch.OrchError as error:
+            document["Swarm"] |= {"ControlAvailable": True, "Error": str(error)}
+    return document
 
 
 def _leader(info: ClusterInfoResponse) -> str:
@@ -179,29 +197,6 @@ def _member_status(member: RaftMemberStatus) -> str:
 def _counts(counts: Mapping[str, int]) -> str:
     """Formats counts by state, such as ``2 ready, 1 down``."""
     return ", ".join(f"{count} {state}" for state, count in sorted(counts.items()) if count) or "none"
-
-
-async def print_node_info(host: str, *, as_json: bool) -> int:
-    """Prints the state of the local node (``orch node info``)."""
-    async with daemon(host) as stub:
-        with calling("query this node's daemon"):
-            info = await stub.NodeInfo(NodeInfoRequest(), timeout=CALL_TIMEOUT_S)
-    if as_json:
-        print(json.dumps(to_json(info), indent=4, ensure_ascii=False))
-        return EXIT_OK
-    lines = [
-        ("State", MembershipState.Name(info.state).removeprefix("MEMBERSHIP_STATE_").lower()),
-        ("Node", info.node_id),
-        ("Cluster", info.cluster_id),
-        ("Role", NodeRole.Name(info.role).removeprefix("NODE_ROLE_").lower()),
-        ("Host", info.hostname),
-        ("Version", info.version),
-        ("Manager", "running" if info.manager_running else "not running"),
-        ("Session", "connected" if info.session_connected else "not connected"),
-        ("Error", info.error),
-    ]
-    print("\n".join(f"{label + ':':<10} {value}" for label, value in lines if value))
-    return EXIT_OK
 
 
 INIT: Final = CommandHandler(_configure_init, _run_init)

@@ -5,17 +5,9 @@ from __future__ import annotations
 import argparse
 from typing import Final
 
-from orch_cli.connection import calling, control
+from orch_cli.connection import connect
 from orch_cli.errors import EXIT_OK
 from orch_cli.handler import CommandHandler
-from orch_cli.queries import CALL_TIMEOUT_S
-from orch_proto.control_pb2 import (
-    UNLOCK_KEY_ACTION_DISABLE,
-    UNLOCK_KEY_ACTION_LOCK,
-    UNLOCK_KEY_ACTION_ROTATE,
-    UNLOCK_KEY_ACTION_SHOW,
-    UnlockKeyRequest,
-)
 
 _KEY_INSTRUCTIONS: Final = """\
 After a manager restarts, run orch cluster unlock on its host and enter this key:
@@ -34,24 +26,20 @@ def _configure_lock(parser: argparse.ArgumentParser) -> None:
 
 
 async def _run_lock(arguments: argparse.Namespace) -> int:
-
-    action = UNLOCK_KEY_ACTION_LOCK
-    if arguments.rotate:
-        action = UNLOCK_KEY_ACTION_ROTATE
-    elif arguments.show:
-        action = UNLOCK_KEY_ACTION_SHOW
-    elif arguments.off:
-        action = UNLOCK_KEY_ACTION_DISABLE
-    async with control(arguments.host) as stub:
-        with calling("lock the cluster"):
-            response = await stub.UnlockKey(UnlockKeyRequest(action=action), timeout=CALL_TIMEOUT_S)
-    if not response.unlock_key:
+    async with connect(arguments) as cluster:
+        if arguments.rotate:
+            key = await cluster.cluster.rotate_unlock_key()
+        elif arguments.show:
+            key = await cluster.cluster.unlock_key()
+        else:
+            key = await cluster.cluster.set_autolock(enabled=not arguments.off)
+    if not key:
         if not arguments.quiet:
             print("The cluster is not locked: managers start without a key.")
     elif arguments.quiet or arguments.show:
-        print(response.unlock_key)
+        print(key)
     else:
-        print(_KEY_INSTRUCTIONS.format(key=response.unlock_key))
+        print(_KEY_INSTRUCTIONS.format(key=key))
     return EXIT_OK
 
 

@@ -5,28 +5,23 @@ from __future__ import annotations
 import argparse
 from typing import Final
 
-from orch_cli.connection import calling, control
+from orch_cli.connection import connect
 from orch_cli.errors import EXIT_OK
 from orch_cli.handler import CommandHandler
 from orch_cli.output.listing import table_lines
-from orch_cli.queries import CALL_TIMEOUT_S, nodes_by_id
 from orch_model.access.node_policy import DEFAULT_RULES
-from orch_proto.control_pb2 import ClusterInfoRequest
 from orch_proto.specs_pb2 import PolicyRules
 
 
 async def _run(arguments: argparse.Namespace) -> int:
-
-    async with control(arguments.host) as stub:
-        nodes = await nodes_by_id(stub)
-        with calling("read the cluster state"):
-            info = await stub.ClusterInfo(ClusterInfoRequest(), timeout=CALL_TIMEOUT_S)
+    async with connect(arguments) as cluster:
+        nodes, settings = await cluster.nodes.list(), (await cluster.cluster.get()).spec
     levels = []
-    for node in sorted(nodes.values(), key=lambda each: each.description.hostname):
+    for node in sorted(nodes, key=lambda each: each.description.hostname):
         name = node.description.hostname or node.id
         levels.append((f"node {name}", node.spec.policy))
         levels.append((f"orchd on {name}", PolicyRules(allow=node.description.policies)))
-    levels += [("cluster", info.cluster.spec.policy), ("default", PolicyRules(allow=DEFAULT_RULES.allow))]
+    levels += [("cluster", settings.policy), ("default", PolicyRules(allow=DEFAULT_RULES.allow))]
     rows = [
         (level, effect, privilege)
         for level, rules in levels

@@ -6,21 +6,16 @@ import argparse
 import getpass
 import os
 import sys
-from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Final
 
-from orch_cli.connection import calling, control, daemon
+import orch
+from orch_cli.connection import connect
 from orch_cli.errors import EXIT_OK, CliError, UsageError
 from orch_cli.handler import CommandHandler
-from orch_proto.control_pb2 import BackupRequest
-from orch_proto.daemon_pb2 import JoinClusterRequest, RecoverClusterRequest, RestoreClusterRequest, UnlockClusterRequest
 from orch_proto.specs_pb2 import NODE_ROLE_MANAGER, NodeAvailability
-from orch_rpc.backups import write_part
 from orch_support.state_files import replacing
 
-_CHUNK_BYTES: Final = 1024 * 1024
-_LONG_CALL_S: Final = 180.0
 _UNLOCK_VARIABLE: Final = "ORCH_UNLOCK_KEY"
 
 
@@ -47,19 +42,16 @@ def _configure_join(parser: argparse.ArgumentParser) -> None:
 
 
 async def _run_join(arguments: argparse.Namespace) -> int:
-
     token = sys.stdin.readline().strip() if arguments.token == "-" else arguments.token  # noqa: S105 -- not a secret
-    request = JoinClusterRequest(
-        remote_address=arguments.manager,
-        token=token,
-        advertise_address=arguments.advertise_addr,
-        listen_address=arguments.listen_addr,
-        data_path_address=arguments.data_path_addr,
-        availability=NodeAvailability.Value(f"NODE_AVAILABILITY_{arguments.availability.upper()}"),
-    )
-    async with daemon(arguments.host) as stub:
-        with calling("join the cluster"):
-            response = await stub.JoinCluster(request, timeout=_LONG_CALL_S)
+    async with orch.connect_daemon(arguments.host) as daemon:
+        response = await daemon.join(
+            arguments.manager,
+            token,
+            advertise_address=arguments.advertise_addr,
+            listen_address=arguments.listen_addr,
+            data_path_address=arguments.data_path_addr,
+            availability=NodeAvailability.Value(f"NODE_AVAILABILITY_{arguments.availability.upper()}"),
+        )
     role = "manager" if response.role == NODE_ROLE_MANAGER else "worker"
     print(f"This node ({response.node_id}) joined the cluster as a {role}.")
     return EXIT_OK
@@ -73,15 +65,13 @@ def _configure_unlock(parser: argparse.ArgumentParser) -> None:
 
 
 async def _run_unlock(arguments: argparse.Namespace) -> int:
-
     key = os.environ.get(_UNLOCK_VARIABLE, "")
     if not key:
         key = getpass.getpass("Unlock key: ") if sys.stdin.isatty() else sys.stdin.readline()
     if not key.strip():
         raise UsageError("cannot unlock", "no key was given", f"set {_UNLOCK_VARIABLE}, or enter the key at the prompt")
-    async with daemon(arguments.host) as stub:
-        with calling("unlock the cluster"):
-            await stub.UnlockCluster(UnlockClusterRequest(unlock_key=key.strip()), timeout=_LONG_CALL_S)
+    async with orch.connect_daemon(arguments.host) as daemon:
+        await daemon.unlock(key.strip())
     print("The manager of this node is unlocked.")
     return EXIT_OK
 
@@ -93,7 +83,6 @@ def _configure_recover(parser: argparse.ArgumentParser) -> None:
 
 
 async def _run_recover(arguments: argparse.Namespace) -> int:
-
     if not arguments.force:
         raise UsageError(
             "cannot recover the cluster without --force",
@@ -101,9 +90,8 @@ async def _run_recover(arguments: argparse.Namespace) -> int:
             "clusters, and changes that only they have would be lost",
             "if most managers are permanently lost, run: orch cluster recover --force",
         )
-    async with daemon(arguments.host) as stub:
-        with calling("recover the cluster"):
-            response = await stub.RecoverCluster(RecoverClusterRequest(), timeout=_LONG_CALL_S)
+    async with orch.connect_daemon(arguments.host) as daemon:
+        response = await daemon.recover()
     print(f"Cluster {response.cluster_id} recovered with this node ({response.node_id}) as its only manager.")
     print("To reinstate a lost manager that returns, run orch node demote NODE, then orch node promote NODE.")
     return EXIT_OK
@@ -119,18 +107,11 @@ def _configure_backup(parser: argparse.ArgumentParser) -> None:
 
 
 async def _run_backup(arguments: argparse.Namespace) -> int:
-
     path: Path = arguments.file
     try:
         with replacing(path) as stream:
-            async with control(arguments.host) as stub:
-                with calling("create a backup"):
-                    last = ""
-                    async for part in stub.Backup(BackupRequest(), timeout=_LONG_CALL_S):
-                        last = part.WhichOneof("part") or ""
-                        write_part(stream, part)
-            if last != "trailer":
-                raise CliError("cannot create a backup", "the manager sent an incomplete backup", "try again")
+            async with connect(arguments) as cluster:
+                await cluster.cluster.backup(stream)
             size = stream.tell()
     except OSError as error:
         raise CliError(
@@ -147,25 +128,18 @@ def _configure_restore(parser: argparse.ArgumentParser) -> None:
 
 
 async def _run_restore(arguments: argparse.Namespace) -> int:
-
-    async def chunks() -> AsyncIterator[RestoreClusterRequest]:
-
-        with arguments.file.open("rb") as stream:
-            yield RestoreClusterRequest(
-                advertise_address=arguments.advertise_addr,
-                listen_address=arguments.listen_addr,
-                data_path_address=arguments.data_path_addr,
-            )
-            while data := stream.read(_CHUNK_BYTES):
-                yield RestoreClusterRequest(data=data)
-
     if not os.access(arguments.file, os.R_OK):
         raise CliError(
             "cannot restore", f"{arguments.file} cannot be read", "specify a file created by orch cluster backup"
         )
-    async with daemon(arguments.host) as stub:
-        with calling("restore the cluster"):
-            response = await stub.RestoreCluster(chunks(), timeout=_LONG_CALL_S)
+    with arguments.file.open("rb") as stream:
+        async with orch.connect_daemon(arguments.host) as daemon:
+            response = await daemon.restore(
+                stream,
+                advertise_address=arguments.advertise_addr,
+                listen_address=arguments.listen_addr,
+                data_path_address=arguments.data_path_addr,
+            )
     print(f"Cluster {response.cluster_id} is restored; this node ({response.node_id}) is its only manager.")
     print("Nodes that know this address reconnect automatically. Former managers are workers until promoted.")
     print("Remove the nodes that are gone, to free their names: orch node rm --force ID")

@@ -3,36 +3,24 @@
 from __future__ import annotations
 
 import argparse
-import asyncio
 import sys
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
-from orch._connection.contexts import Context, check_name
-from orch._connection.reconnect import retrying
-from orch_cli.commands.context import write_context
-from orch_cli.connection import authority, calling, connection_of
+from orch import Context, UserRole
+from orch_cli.connection import connect
 from orch_cli.errors import EXIT_OK, CliError, UsageError
 from orch_cli.handler import CommandHandler
+from orch_cli.output.contexts import write_context
 from orch_cli.output.units import format_time
-from orch_cli.queries import CALL_TIMEOUT_S, note
-from orch_proto import ca_pb2 as ca
+from orch_cli.queries import note
 from orch_proto.ca_pb2 import (
     ROOT_PHASE_DROPPING,
     ROOT_PHASE_RENEWING,
-    ROOT_PHASE_STEADY,
-    JoinTokensRequest,
-    RootStatusRequest,
     RootStatusResponse,
-    RotateRootRequest,
 )
 from orch_rpc.addresses import parse_address
 from orch_rpc.certificates import new_key, new_request
 from orch_support.units import parse_duration_ms
-
-if TYPE_CHECKING:
-    from orch_proto.ca_pb2_grpc import CAAsyncStub
-
-_POLL_S: Final = 0.5
 
 # ---- token ---------------------------------------------------------------------------------------
 
@@ -44,14 +32,11 @@ def _configure_token(parser: argparse.ArgumentParser) -> None:
 
 
 async def _run_token(arguments: argparse.Namespace) -> int:
-
     worker = arguments.role == "worker"
-    request = JoinTokensRequest(
-        rotate_worker=arguments.rotate and worker, rotate_manager=arguments.rotate and not worker
-    )
-    async with authority(arguments.host) as stub:
-        with calling(f"{'rotate' if arguments.rotate else 'show'} the join token"):
-            response = await stub.JoinTokens(request, timeout=CALL_TIMEOUT_S)
+    async with connect(arguments) as cluster:
+        response = await cluster.cluster.join_tokens(
+            rotate_worker=arguments.rotate and worker, rotate_manager=arguments.rotate and not worker
+        )
     token = response.worker if worker else response.manager
     if arguments.quiet:
         print(token)
@@ -74,16 +59,22 @@ def _configure_ca(parser: argparse.ArgumentParser) -> None:
 
 
 async def _run_ca(arguments: argparse.Namespace) -> int:
+    previous = ""
 
-    async with authority(arguments.host) as stub:
+    def show_progress(status: RootStatusResponse) -> None:
+        nonlocal previous
+        line = "; ".join(_describe(status)[-2:])
+        if line != previous and not arguments.quiet:
+            note(line)
+        previous = line
+
+    async with connect(arguments) as cluster:
         if arguments.rotate:
-            with calling("rotate the root certificate"):
-                status = await stub.RotateRoot(RotateRootRequest(), timeout=CALL_TIMEOUT_S)
-            if not arguments.detach:
-                status = await _wait_for_rotation(stub, status, quiet=arguments.quiet)
+            status = await cluster.cluster.rotate_root_ca(wait=not arguments.detach, on_progress=show_progress)
         else:
-            with calling("show the root certificate"):
-                status = await stub.RootStatus(RootStatusRequest(), timeout=CALL_TIMEOUT_S)
+            status = await cluster.cluster.root_ca()
+    if arguments.rotate and not arguments.detach and not arguments.quiet:
+        note("root CA rotated; the join tokens have changed, and users need new certificates (orch cluster user add)")
     if arguments.status or arguments.detach:
         print("\n".join(_describe(status)))
     else:
@@ -91,26 +82,7 @@ async def _run_ca(arguments: argparse.Namespace) -> int:
     return EXIT_OK
 
 
-async def _wait_for_rotation(stub: CAAsyncStub, status: RootStatusResponse, *, quiet: bool) -> RootStatusResponse:
-    """Reports progress until the rotation finishes, including the nodes that it is waiting for."""
-    previous = ""
-    while status.phase != ROOT_PHASE_STEADY:
-        line = "; ".join(_describe(status)[-2:])
-        if line != previous and not quiet:
-            note(line)
-        previous = line
-        await asyncio.sleep(_POLL_S)
-        action = "follow the rotation, which continues in the background (orch cluster ca --status)"
-        status = await retrying(
-            connection_of(stub), lambda: stub.RootStatus(RootStatusRequest(), timeout=CALL_TIMEOUT_S), action
-        )
-    if not quiet:
-        note("root CA rotated; the join tokens have changed, and users need new certificates (orch cluster user add)")
-    return status
-
-
 def _describe(status: RootStatusResponse) -> list[str]:
-
     done = f"{status.nodes_done} of {status.nodes} nodes"
     phases = {
         ROOT_PHASE_RENEWING: f"rotation 1/2: {done} have a certificate from the new root",
@@ -156,28 +128,25 @@ def _configure_user(parser: argparse.ArgumentParser) -> None:
 
 
 async def _run_user(arguments: argparse.Namespace) -> int:
-
     try:
         lifetime_ms = parse_duration_ms(arguments.lifetime)
     except ValueError as error:
         raise UsageError(f"invalid lifetime {arguments.lifetime!r}", str(error), "use 30d or 12h") from error
     key = new_key()
-    request = ca.IssueUserCertificateRequest(
-        csr_pem=new_request(key),
-        user=arguments.name,
-        role=ca.UserRole.Value(f"USER_ROLE_{arguments.role.upper()}"),
-        stack_prefix=arguments.stack_prefix,
-        lifetime_ms=lifetime_ms,
-    )
-    async with authority(arguments.host) as stub:
-        with calling(f"issue a certificate for {arguments.name}"):
-            issued = await stub.IssueUserCertificate(request, timeout=CALL_TIMEOUT_S)
-            named = arguments.endpoint or (await stub.JoinTokens(ca.JoinTokensRequest())).manager_addresses
+    async with connect(arguments) as cluster:
+        issued = await cluster.cluster.issue_user_certificate(
+            new_request(key),
+            arguments.name,
+            UserRole(arguments.role),
+            stack_prefix=arguments.stack_prefix,
+            lifetime_ms=lifetime_ms,
+        )
+        named = arguments.endpoint or (await cluster.cluster.join_tokens()).manager_addresses
     if not named:
         raise CliError(
             "cannot create the context", "no manager advertises an address", "specify one with --endpoint HOST"
         )
-    name = check_name("".join(each if each.isalnum() or each in "_.-" else "-" for each in arguments.name))
+    name = "".join(each if each.isalnum() or each in "_.-" else "-" for each in arguments.name)
     context = Context(
         name=name,
         endpoints=tuple(str(parse_address(each)) for each in named),

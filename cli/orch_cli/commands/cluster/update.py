@@ -5,18 +5,15 @@ from __future__ import annotations
 import argparse
 from typing import Final
 
-from orch_cli.commands.policy_flags import add_policy_flags, apply_policy_flags, has_policy_flags
-from orch_cli.connection import calling, control
+from orch_cli.connection import connect
 from orch_cli.errors import EXIT_OK, UsageError
 from orch_cli.handler import CommandHandler
-from orch_cli.queries import CALL_TIMEOUT_S
-from orch_proto.control_pb2 import ClusterInfoRequest, Spec, UpdateRequest
-from orch_proto.types_pb2 import OBJECT_KIND_CLUSTER
+from orch_cli.policy_flags import add_policy_flags, apply_policy_flags, has_policy_flags
+from orch_proto.specs_pb2 import ClusterSpec
 from orch_support.units import parse_duration_ms
 
 
 def _duration_ms(text: str) -> int:
-
     try:
         return parse_duration_ms(text)
     except ValueError as error:
@@ -56,7 +53,6 @@ def _configure_update(parser: argparse.ArgumentParser) -> None:
 
 
 async def _run_update(arguments: argparse.Namespace) -> int:
-
     settings = (
         arguments.cert_expiry,
         arguments.dispatcher_heartbeat,
@@ -65,10 +61,8 @@ async def _run_update(arguments: argparse.Namespace) -> int:
     )
     if all(value is None for value in settings) and not has_policy_flags(arguments):
         raise UsageError("cannot update the cluster", "no options were given", "see orch cluster update --help")
-    async with control(arguments.host) as stub:
-        with calling("read the cluster state"):
-            info = await stub.ClusterInfo(ClusterInfoRequest(), timeout=CALL_TIMEOUT_S)
-        spec = info.cluster.spec
+
+    def edit(spec: ClusterSpec) -> None:
         apply_policy_flags(arguments, spec.policy)
         if arguments.cert_expiry is not None:
             spec.ca.node_certificate_lifetime_ms = arguments.cert_expiry
@@ -78,14 +72,9 @@ async def _run_update(arguments: argparse.Namespace) -> int:
             spec.orchestration.task_history_limit = arguments.task_history_limit
         if arguments.data_path_port is not None:
             spec.network.data_path_port = arguments.data_path_port
-        request = UpdateRequest(
-            kind=OBJECT_KIND_CLUSTER,
-            id=info.cluster.id,
-            version_index=info.cluster.meta.version_index,
-            spec=Spec(cluster=spec),
-        )
-        with calling("update the cluster"):
-            await stub.Update(request, timeout=CALL_TIMEOUT_S)
+
+    async with connect(arguments) as cluster:
+        await cluster.cluster.edit(edit)
     print("Cluster updated.")
     return EXIT_OK
 

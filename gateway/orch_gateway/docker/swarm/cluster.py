@@ -6,79 +6,62 @@ from typing import Any, Final
 
 from aiohttp import web
 
+from orch import FailedPrecondition, OrchError, OutOfDate, Unavailable, UserRole
 from orch_docker.cluster import cluster_document, read_cluster_spec
 from orch_docker.documents import Document
 from orch_docker.nodes import read_availability
 from orch_gateway.docker.errors import ApiError
 from orch_gateway.docker.routing import ApiRequest, ApiRoute
-from orch_proto import control_pb2 as control
-from orch_proto import daemon_pb2 as daemon
-from orch_proto.ca_pb2 import JoinTokensRequest, JoinTokensResponse, RotateRootRequest
-from orch_proto.objects_pb2 import Cluster
+from orch_proto.ca_pb2 import JoinTokensResponse
+from orch_proto.daemon_pb2 import MEMBERSHIP_STATE_INACTIVE
 from orch_proto.specs_pb2 import ClusterSpec
-from orch_proto.types_pb2 import OBJECT_KIND_CLUSTER
-from orch_rpc.callers import UserRole
-from orch_rpc.errors import FailedPrecondition, OrchError, OutOfDate, Unavailable, rpc_errors
 
-#: Longer than the daemon waits for a manager to start, or for a demotion and its tasks to stop.
-_MEMBERSHIP_TIMEOUT_S: Final = 180.0
 _ALREADY_MEMBER: Final = 'This node is already part of a swarm. Use "docker swarm leave" to leave it first.'
 
 
 async def inspect_cluster(request: ApiRequest) -> web.Response:
     """Returns the cluster. The join tokens are empty unless the client is an administrator."""
     backend = request.backend
-    document = cluster_document(await backend.get(Cluster, ""))
+    document = cluster_document(await backend.client.cluster.get())
     is_admin = backend.principal.role is UserRole.ADMIN
-    tokens = await backend.ca.JoinTokens(JoinTokensRequest()) if is_admin else JoinTokensResponse()
+    tokens = await backend.client.cluster.join_tokens() if is_admin else JoinTokensResponse()
     return web.json_response({**document, "JoinTokens": {"Worker": tokens.worker, "Manager": tokens.manager}})
 
 
 async def update_cluster(request: ApiRequest) -> web.Response:
     """Changes settings, turns autolock on or off, and rotates tokens, the unlock key or the root CA."""
-    backend, what = request.backend, "cannot update the cluster"
+    handle, what = request.backend.client.cluster, "cannot update the cluster"
     version, document = request.integer("version"), await request.document()
-    cluster = await backend.get(Cluster, "")
+    cluster = await handle.get()
     if version != cluster.meta.version_index:
         raise OutOfDate(what, "it has changed", "read it again and retry")
     spec = read_cluster_spec(document, cluster.spec)
-    lock_action = _lock_action(request, document.child("EncryptionConfig"), is_locked=cluster.spec.autolock)
-    rotates_root = spec.ca.force_rotate != cluster.spec.ca.force_rotate
-    if rotates_root and cluster.root_ca.summary.rotating:
-        raise FailedPrecondition(what, "a root CA rotation is under way", "check its progress with orch cluster ca")
-    await backend.control.Update(
-        control.UpdateRequest(
-            kind=OBJECT_KIND_CLUSTER, id=cluster.id, version_index=version, spec=control.Spec(cluster=spec)
-        )
-    )
-    worker, manager = request.flag("rotateWorkerToken"), request.flag("rotateManagerToken")
-    if worker or manager:
-        await backend.ca.JoinTokens(JoinTokensRequest(rotate_worker=worker, rotate_manager=manager))
-    if lock_action is not None:
-        await backend.control.UnlockKey(control.UnlockKeyRequest(action=lock_action))
-    if rotates_root:
-        await backend.ca.RotateRoot(RotateRootRequest())
-    return web.Response()
-
-
-def _lock_action(
-    request: ApiRequest, encryption: Document, *, is_locked: bool
-) -> control.UnlockKeyAction.ValueType | None:
-    if "AutoLockManagers" in encryption and encryption.flag("AutoLockManagers") != is_locked:
-        return control.UNLOCK_KEY_ACTION_DISABLE if is_locked else control.UNLOCK_KEY_ACTION_LOCK
-    if not request.flag("rotateManagerUnlockKey"):
-        return None
-    if not is_locked:
+    encryption, is_locked = document.child("EncryptionConfig"), cluster.spec.autolock
+    toggles_lock = "AutoLockManagers" in encryption and encryption.flag("AutoLockManagers") != is_locked
+    rotates_key = not toggles_lock and request.flag("rotateManagerUnlockKey")
+    if rotates_key and not is_locked:
         raise FailedPrecondition(
             "cannot rotate the unlock key", "autolock is off", "run docker swarm update --autolock"
         )
-    return control.UNLOCK_KEY_ACTION_ROTATE
+    rotates_root = spec.ca.force_rotate != cluster.spec.ca.force_rotate
+    if rotates_root and cluster.root_ca.summary.rotating:
+        raise FailedPrecondition(what, "a root CA rotation is under way", "check its progress with orch cluster ca")
+    await handle.update(cluster, spec)
+    worker, manager = request.flag("rotateWorkerToken"), request.flag("rotateManagerToken")
+    if worker or manager:
+        await handle.join_tokens(rotate_worker=worker, rotate_manager=manager)
+    if toggles_lock:
+        await handle.set_autolock(enabled=not is_locked)
+    if rotates_key:
+        await handle.rotate_unlock_key()
+    if rotates_root:
+        await handle.rotate_root_ca(wait=False)
+    return web.Response()
 
 
 async def unlock_key(request: ApiRequest) -> web.Response:
     """Returns the unlock key, which is empty while autolock is off."""
-    response = await request.backend.control.UnlockKey(control.UnlockKeyRequest(action=control.UNLOCK_KEY_ACTION_SHOW))
-    return web.json_response({"UnlockKey": response.unlock_key})
+    return web.json_response({"UnlockKey": await request.backend.client.cluster.unlock_key()})
 
 
 async def init(request: ApiRequest) -> web.Response:
@@ -91,14 +74,13 @@ async def init(request: ApiRequest) -> web.Response:
     locks = any(part.flag("AutoLockManagers") for part in (document, document.child("Spec").child("EncryptionConfig")))
     node_id = (await backend.node_info()).node_id
     if not node_id:
-        creation = daemon.InitClusterRequest(spec=spec, **_node_options(document))
-        node_id = (await backend.daemon.InitCluster(creation, timeout=_MEMBERSHIP_TIMEOUT_S)).node_id
+        node_id = (await backend.local_daemon.init(spec, **_node_options(document))).node_id
     elif document.flag("ForceNewCluster"):
-        await backend.daemon.RecoverCluster(daemon.RecoverClusterRequest(), timeout=_MEMBERSHIP_TIMEOUT_S)
+        await backend.local_daemon.recover()
     else:
         raise Unavailable(_ALREADY_MEMBER)
     if locks:
-        await backend.control.UnlockKey(control.UnlockKeyRequest(action=control.UNLOCK_KEY_ACTION_LOCK))
+        await backend.client.cluster.set_autolock(enabled=True)
     return web.json_response(node_id)
 
 
@@ -107,13 +89,11 @@ async def join(request: ApiRequest) -> web.Response:
     backend, document = request.backend, await request.document()
     if (await backend.node_info()).node_id:
         raise Unavailable(_ALREADY_MEMBER)
-    joining = daemon.JoinClusterRequest(token=document.text("JoinToken"), **_node_options(document))
+    token, options = document.text("JoinToken"), _node_options(document)
     failure: OrchError | None = None
     for address in document.texts("RemoteAddrs"):
-        joining.remote_address = address
         try:
-            with rpc_errors("join the cluster"):
-                await backend.daemon.JoinCluster(joining, timeout=_MEMBERSHIP_TIMEOUT_S)
+            await backend.local_daemon.join(address, token, **options)
             return web.Response()
         except Unavailable as error:
             failure = error
@@ -122,12 +102,10 @@ async def join(request: ApiRequest) -> web.Response:
 
 async def leave(request: ApiRequest) -> web.Response:
     """Leaves the cluster, which stops this node's containers."""
-    if (await request.backend.node_info()).state == daemon.MEMBERSHIP_STATE_INACTIVE:
+    if (await request.backend.node_info()).state == MEMBERSHIP_STATE_INACTIVE:
         raise Unavailable("This node is not part of a swarm")
-    leaving = daemon.LeaveClusterRequest(force=request.flag("force"))
     try:
-        with rpc_errors("leave the cluster"):
-            await request.backend.daemon.LeaveCluster(leaving, timeout=_MEMBERSHIP_TIMEOUT_S)
+        await request.backend.local_daemon.leave(force=request.flag("force"))
     except FailedPrecondition as error:
         raise ApiError(503, str(error)) from error
     return web.Response()
@@ -135,10 +113,10 @@ async def leave(request: ApiRequest) -> web.Response:
 
 async def unlock(request: ApiRequest) -> web.Response:
     """Unlocks this node's manager."""
-    unlocking = daemon.UnlockClusterRequest(unlock_key=(await request.document()).text("UnlockKey"))
+    key = (await request.document()).text("UnlockKey")
     if request.backend.is_manager:
         raise ApiError(409, "swarm is not locked")
-    await request.backend.daemon.UnlockCluster(unlocking, timeout=_MEMBERSHIP_TIMEOUT_S)
+    await request.backend.local_daemon.unlock(key)
     return web.Response()
 
 

@@ -2,32 +2,27 @@
 
 from __future__ import annotations
 
-from contextlib import suppress
 from ipaddress import ip_interface
 from typing import Final
 
 from aiohttp import web
 
+from orch import AlreadyExists, NotFound, PermissionDenied, UserRole
 from orch_docker.documents import Json
 from orch_docker.networks import INGRESS, LOCAL_NETWORKS, network_document, read_network_spec
-from orch_gateway.backend import Backend, kind_of
+from orch_gateway.backend import Backend
 from orch_gateway.docker.filters import Filters
 from orch_gateway.docker.polling import find
 from orch_gateway.docker.routing import ApiRequest, ApiRoute
-from orch_model.network.pruning import unused_networks
 from orch_model.templates.placeholders import container_id, task_name
-from orch_proto.control_pb2 import CreateRequest, RemoveRequest, Spec
-from orch_proto.node_pb2 import PruneFilter
 from orch_proto.objects_pb2 import Network, Service, Task
 from orch_proto.types_pb2 import TASK_STATE_RUNNING
-from orch_rpc.callers import UserRole
-from orch_rpc.errors import AlreadyExists, FailedPrecondition, NotFound, PermissionDenied, rpc_errors
 
 _VIRTUAL: Final = (*LOCAL_NETWORKS.values(), INGRESS)
 
 
 async def _stored_networks(backend: Backend) -> list[Network]:
-    networks = await backend.all(Network) if backend.is_manager else []
+    networks = await backend.client.networks.list() if backend.is_manager else []
     return [network for network in networks if not network.pending_delete]
 
 
@@ -48,12 +43,6 @@ async def find_network(backend: Backend, reference: str) -> Network:
     return find("network", networks, reference, lambda network: network.spec.annotations.name)
 
 
-async def _unused(backend: Backend, conditions: PruneFilter) -> list[Network]:
-    if not backend.is_manager:
-        return []
-    return unused_networks(await backend.all(Network), await backend.all(Service), conditions)
-
-
 def _matches(filters: Filters, network: Json, unused: set[str]) -> bool:
     return (
         filters.matches("id", network["Id"].startswith)
@@ -70,11 +59,8 @@ async def list_networks(request: ApiRequest) -> web.Response:
     """Lists the networks."""
     filters = request.filters("dangling", "driver", "id", "label", "name", "scope", "type")
     filters.restrict("type", "builtin", "custom")
-    unused = (
-        {network.id for network in await _unused(request.backend, PruneFilter())}
-        if filters.values("dangling")
-        else set()
-    )
+    wants_unused = filters.values("dangling") and request.backend.is_manager
+    unused = {network.id for network in await request.backend.client.networks.unused()} if wants_unused else set()
     documents = map(network_document, await _all_networks(request.backend))
     return web.json_response([document for document in documents if _matches(filters, document, unused)])
 
@@ -89,13 +75,13 @@ async def inspect_network(request: ApiRequest) -> web.Response:
     if network in _VIRTUAL:
         return web.json_response(document)
     node_id = (await backend.node_info()).node_id
-    tasks = await (backend.all(Task) if request.flag("verbose") else backend.all(Task, node=node_id))
+    tasks = await (backend.client.tasks.list() if request.flag("verbose") else backend.client.tasks.list(node=node_id))
     members = [(task, endpoint) for task in tasks if (endpoint := _endpoint(task, network))]
     document["Containers"] = {container_id(task): endpoint for task, endpoint in members if task.node_id == node_id}
     if request.flag("verbose"):
         document["Services"] = {
             service.spec.annotations.name: _service(service, network, members)
-            for service in await backend.all(Service)
+            for service in await backend.client.services.list()
             if any(item.target == network.id for item in service.spec.task.networks)
         }
     return web.json_response(document)
@@ -140,8 +126,8 @@ async def create_network(request: ApiRequest) -> web.Response:
         raise PermissionDenied(f"{name} is a pre-defined network and cannot be created")
     if any(network.spec.annotations.name == name for network in await _all_networks(request.backend)):
         raise AlreadyExists(f"network with name {name} already exists")  # scripts look for Docker's words
-    response = await request.backend.control.Create(CreateRequest(spec=Spec(network=spec)))
-    return web.json_response({"Id": response.object.network.id, "Warning": "; ".join(warnings)}, status=201)
+    created = await request.backend.client.networks.create(spec)
+    return web.json_response({"Id": created.value.id, "Warning": "; ".join(warnings)}, status=201)
 
 
 async def remove_network(request: ApiRequest) -> web.Response:
@@ -149,18 +135,14 @@ async def remove_network(request: ApiRequest) -> web.Response:
     network = await find_network(request.backend, request.reference)
     if network in _VIRTUAL:
         raise PermissionDenied(f"{network.spec.annotations.name} is a pre-defined network and cannot be removed")
-    await request.backend.control.Remove(RemoveRequest(kind=kind_of(Network), reference=network.id))
+    await request.backend.client.networks.remove(network.id)
     return web.Response(status=204)
 
 
 async def prune_networks(request: ApiRequest) -> web.Response:
     """Removes the unused networks."""
     conditions = request.filters("label", "label!", "until").prune_filter()
-    removed = []
-    for network in await _unused(request.backend, conditions):
-        with suppress(FailedPrecondition, NotFound), rpc_errors("remove a network"):
-            await request.backend.control.Remove(RemoveRequest(kind=kind_of(Network), reference=network.id))
-            removed.append(network.spec.annotations.name)
+    removed = await request.backend.client.networks.prune(conditions) if request.backend.is_manager else []
     return web.json_response({"NetworksDeleted": removed})
 
 

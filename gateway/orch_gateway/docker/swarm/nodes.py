@@ -7,6 +7,7 @@ from typing import Final
 
 from aiohttp import web
 
+from orch import OutOfDate, UserRole
 from orch_docker.cluster import tls_info
 from orch_docker.documents import Json
 from orch_docker.nodes import node_document, read_node_spec
@@ -14,12 +15,8 @@ from orch_gateway.docker.filters import Filters
 from orch_gateway.docker.polling import polled
 from orch_gateway.docker.routing import ApiRequest, ApiRoute
 from orch_gateway.mirror import MirroredState
-from orch_proto.control_pb2 import RemoveRequest, Spec, UpdateRequest
 from orch_proto.objects_pb2 import Cluster, Node
 from orch_proto.specs_pb2 import NODE_ROLE_MANAGER
-from orch_proto.types_pb2 import OBJECT_KIND_NODE
-from orch_rpc.callers import UserRole
-from orch_rpc.errors import OutOfDate
 
 
 def list_nodes(request: ApiRequest, state: MirroredState) -> str:
@@ -33,27 +30,23 @@ def list_nodes(request: ApiRequest, state: MirroredState) -> str:
 
 async def inspect_node(request: ApiRequest) -> web.Response:
     """Returns one node."""
-    node = await request.backend.get(Node, request.reference)
-    return web.json_response(_document(node, await request.backend.cluster()))
+    node = await request.backend.client.nodes.get(request.reference)
+    return web.json_response(_document(node, await request.backend.client.cluster.get(stale=True)))
 
 
 async def update_node(request: ApiRequest) -> web.Response:
     """Changes a node's labels, role or availability."""
     version, document = request.integer("version"), await request.document()
-    node = await request.backend.get(Node, request.reference)
+    node = await request.backend.client.nodes.get(request.reference)
     if version != node.meta.version_index:
         raise OutOfDate(f"cannot update node {request.reference}", "it has changed", "read it again and retry")
-    spec = Spec(node=read_node_spec(document, node.spec))
-    await request.backend.control.Update(
-        UpdateRequest(kind=OBJECT_KIND_NODE, id=node.id, version_index=version, spec=spec)
-    )
+    await request.backend.client.nodes.update(node, read_node_spec(document, node.spec))
     return web.Response()
 
 
 async def remove_node(request: ApiRequest) -> web.Response:
     """Removes a node from the cluster."""
-    removal = RemoveRequest(kind=OBJECT_KIND_NODE, reference=request.reference, force=request.flag("force"))
-    await request.backend.control.Remove(removal)
+    await request.backend.client.nodes.remove(request.reference, force=request.flag("force"))
     return web.Response()
 
 

@@ -4,32 +4,33 @@ from __future__ import annotations
 
 import base64
 from functools import partial
-from typing import Final
+from typing import Any, Final
 
 from aiohttp import web
 
+from orch import DataObjects, InvalidArgument, NotFound, UserRole
 from orch_docker.documents import Document
 from orch_docker.secrets_configs import data_document
-from orch_gateway.backend import kind_of
 from orch_gateway.docker.routing import ApiRequest, ApiRoute
 from orch_model.labels import is_listed
 from orch_model.templates import files
-from orch_proto.control_pb2 import CreateRequest, RemoveRequest, Spec, UpdateRequest
 from orch_proto.objects_pb2 import Config, Secret
-from orch_rpc.callers import UserRole
-from orch_rpc.errors import InvalidArgument, NotFound
+from orch_proto.specs_pb2 import ConfigSpec, SecretSpec
 
 _Kind = type[Secret | Config]
 
 
-def _read_spec(kind: _Kind, body: Document) -> Spec:
+def _objects(kind: _Kind, request: ApiRequest) -> DataObjects[Any]:
+    return request.backend.client.secrets if kind is Secret else request.backend.client.configs
+
+
+def _read_spec(kind: _Kind, body: Document) -> SecretSpec | ConfigSpec:
     if body.child("Driver").text("Name"):
         raise body.error("Driver", "external secret stores are not supported: send the data instead")
     templating = body.child("Templating").text("Name")
     if templating not in {"", files.DRIVER}:
         raise body.error("Templating", f"the only template driver is {files.DRIVER}")
-    wrapper = Spec()
-    spec = wrapper.secret if kind is Secret else wrapper.config
+    spec = SecretSpec() if kind is Secret else ConfigSpec()
     spec.annotations.name = body.text("Name")
     spec.annotations.labels.update(body.mapping("Labels"))
     spec.templated = bool(templating)
@@ -37,13 +38,13 @@ def _read_spec(kind: _Kind, body: Document) -> Spec:
         spec.data = base64.b64decode("".join(body.text("Data").splitlines()), validate=True)
     except ValueError as error:
         raise body.error("Data", "expected base64") from error
-    return wrapper
+    return spec
 
 
 async def _find(kind: _Kind, request: ApiRequest) -> Secret | Config:
     missing = NotFound(f"{kind.__name__.lower()} {request.reference} not found")
     try:
-        item: Secret | Config = await request.backend.get(kind, request.reference)
+        item: Secret | Config = await _objects(kind, request).get(request.reference)
     except NotFound as error:
         raise missing from error
     if not is_listed(item):
@@ -53,7 +54,7 @@ async def _find(kind: _Kind, request: ApiRequest) -> Secret | Config:
 
 async def _list(kind: _Kind, request: ApiRequest) -> web.Response:
     filters = request.filters("id", "label", "name", "names")
-    items: list[Secret | Config] = await request.backend.all(kind)
+    items: list[Secret | Config] = await _objects(kind, request).list()
     documents = [
         data_document(item)
         for item in filter(is_listed, items)
@@ -72,10 +73,12 @@ async def _inspect(kind: _Kind, request: ApiRequest) -> web.Response:
 async def _create(kind: _Kind, request: ApiRequest) -> web.Response:
     body = await request.document()
     spec = _read_spec(kind, body)
-    if kind is Secret and not spec.secret.data:
+    if kind is Secret and not spec.data:
         raise body.error("Data", "a secret cannot be empty")
-    created = (await request.backend.control.Create(CreateRequest(spec=spec))).object
-    return web.json_response({"ID": created.secret.id or created.config.id}, status=201)
+    created = await _objects(kind, request).create(
+        spec.annotations.name, spec.data, labels=spec.annotations.labels, templated=spec.templated
+    )
+    return web.json_response({"ID": created.value.id}, status=201)
 
 
 async def _update(kind: _Kind, request: ApiRequest) -> web.Response:
@@ -84,19 +87,17 @@ async def _update(kind: _Kind, request: ApiRequest) -> web.Response:
         raise InvalidArgument(f"invalid version {version}", "", "send the object's Version.Index")
     item = await _find(kind, request)
     spec = _read_spec(kind, await request.document())
-    new = spec.secret if kind is Secret else spec.config
     name = item.spec.annotations.name
-    if new.annotations.name != name or (new.data and new.templated != item.spec.templated):
+    if spec.annotations.name != name or (spec.data and spec.templated != item.spec.templated):
         raise InvalidArgument(f"cannot update {name}", "only updates to Labels are allowed")
-    await request.backend.control.Update(
-        UpdateRequest(kind=kind_of(kind), id=item.id, version_index=version, spec=spec)
-    )
+    item.meta.version_index = version
+    await _objects(kind, request).update(item, spec)
     return web.Response()
 
 
 async def _remove(kind: _Kind, request: ApiRequest) -> web.Response:
     item = await _find(kind, request)
-    await request.backend.control.Remove(RemoveRequest(kind=kind_of(kind), reference=item.id))
+    await _objects(kind, request).remove(item.id)
     return web.Response(status=204)
 
 

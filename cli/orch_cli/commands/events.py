@@ -1,0 +1,90 @@
+"""``orch events``: follows the cluster's events, or the audit records of all managers."""
+
+from __future__ import annotations
+
+import argparse
+import json
+import time
+from typing import Final
+
+from orch_cli.commands.logs import parse_time_ms
+from orch_cli.connection import connect
+from orch_cli.errors import EXIT_ERROR, EXIT_OK, UsageError
+from orch_cli.handler import CommandHandler
+from orch_cli.output.inspection import chosen_template
+from orch_cli.output.objects import to_json
+from orch_cli.output.units import format_time
+from orch_cli.queries import kind_name, parse_filters
+from orch_proto.control_pb2 import AuditRecord
+
+_AUDIT_FILTERS: Final = ("caller", "address", "method", "object", "decision", "outcome")
+
+
+def _configure(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument("--audit", action="store_true", help="show the audit log of all managers (admins only)")
+    parser.add_argument("--no-follow", action="store_true", help="with --audit: exit after the stored records")
+    parser.add_argument(
+        "--since", default="", metavar="TIME", help="show events since this time (2026-01-31T12:00:00Z or 10m)"
+    )
+    parser.add_argument(
+        "-f", "--filter", metavar="KEY=VALUE", action="append", default=[], help="show only matching events"
+    )
+    parser.add_argument("--format", default="text", help="text, json or a Go template, such as {{.Action}}")
+
+
+async def _run(arguments: argparse.Namespace) -> int:
+    since = parse_time_ms(arguments.since, time.time_ns() // 1_000_000)
+    if arguments.audit:
+        return await _show_audit_log(arguments, since)
+    if arguments.no_follow:
+        raise UsageError("cannot show events", "--no-follow applies only to the audit log", "add --audit")
+    template = chosen_template(arguments.format)
+    filters = parse_filters(arguments.filter, ("id", "name", "label", "stack", "service", "node"))
+    async with connect(arguments) as cluster:
+        async for event in cluster.cluster.events(*filters, since_unix_ms=since):
+            if template:
+                fields = {
+                    "Type": kind_name(event.kind),
+                    "Action": event.action,
+                    "Actor": {"ID": event.object_id, "Attributes": {**event.attributes, "name": event.object_name}},
+                    "Reason": event.reason,
+                    "Time": event.timestamp_unix_ms // 1000,
+                    "TimeNano": event.timestamp_unix_ms * 10**6,
+                }
+                print(template.render(fields), flush=True)
+            elif arguments.format == "json":
+                print(json.dumps(to_json(event), ensure_ascii=False), flush=True)
+            else:
+                reason = f": {event.reason}" if event.reason else ""
+                stamp = format_time(event.timestamp_unix_ms)
+                print(f"{stamp} {kind_name(event.kind)} {event.object_name} {event.action}{reason}", flush=True)
+    return EXIT_OK
+
+
+async def _show_audit_log(arguments: argparse.Namespace, since_unix_ms: int) -> int:
+    """Prints the stored records, then new ones. With ``--no-follow``, fails if a manager's records are missing."""
+    filters = parse_filters(arguments.filter, _AUDIT_FILTERS)
+    template = chosen_template(arguments.format)
+    render = template.render if template else json.dumps
+    is_complete = True
+    async with connect(arguments) as cluster:
+        async for page in cluster.cluster.audit_log(since_unix_ms=since_unix_ms, follow=not arguments.no_follow):
+            is_complete = not page.missing_managers
+            for record in page.records:
+                if all(any(value in getattr(record, each.key) for value in each.values) for each in filters):
+                    print(_as_text(record) if arguments.format == "text" else render(_fields(record)), flush=True)
+    return EXIT_OK if is_complete else EXIT_ERROR
+
+
+def _fields(record: AuditRecord) -> dict[str, object]:
+    """Formats a record as it appears in the managers' audit files."""
+    return {field.name: getattr(record, field.name) for field in record.DESCRIPTOR.fields}
+
+
+def _as_text(record: AuditRecord) -> str:
+    names = ("caller", "address", "via", "manager", "object", "reason")
+    pairs = (f"{name}={json.dumps(value, ensure_ascii=False)}" for name in names if (value := getattr(record, name)))
+    return " ".join((format_time(record.timestamp_unix_ms), record.decision, record.method, record.outcome, *pairs))
+
+
+EVENTS: Final = CommandHandler(_configure, _run)

@@ -1,0 +1,125 @@
+"""Tests the network between the nodes."""
+
+from __future__ import annotations
+
+import time
+import uuid
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass, field
+
+from orch._connection.connection import Connection
+from orch._node_calls import ask_nodes
+from orch_model.nodes import node_problems
+from orch_proto import defaults, node_pb2
+from orch_proto.node_pb2 import (
+    ExaminationStep,
+    ExaminedNode,
+    NetworkExamineCall,
+    NetworkExamineResult,
+    NodeCall,
+    NodeCallResult,
+    PeerProbe,
+)
+from orch_proto.objects_pb2 import Cluster, Node, NodeState
+from orch_rpc.errors import Unavailable
+
+
+@dataclass(slots=True)
+class Examination:
+    """The test results from all nodes."""
+
+    #: The nodes that were asked to take part.
+    nodes: Sequence[ExaminedNode]
+    #: The results of local checks, by node ID.
+    opened: dict[str, NetworkExamineResult] = field(default_factory=dict)
+    #: The results of peer probes, by node ID.
+    probed: dict[str, NetworkExamineResult] = field(default_factory=dict)
+    #: The errors of reachable nodes that could not take part, by node ID.
+    refused: dict[str, str] = field(default_factory=dict)
+    #: Why a connected node cannot start tasks, by node ID.
+    unhealthy: dict[str, str] = field(default_factory=dict)
+    #: Clocks of nodes in Unix milliseconds, by node ID, read within ``clocks_took_ms``.
+    clocks: dict[str, int] = field(default_factory=dict)
+    clocks_took_ms: int = 0
+    #: The UDP port for overlay traffic.
+    data_path_port: int = defaults.DATA_PATH_PORT
+
+    def name(self, node_id: str) -> str:
+        """Returns a node's hostname."""
+        return next(node.hostname or node.node_id for node in self.nodes if node.node_id == node_id)
+
+    def probes(self) -> Iterable[tuple[str, str, PeerProbe]]:
+        """Yields the source node ID, target node ID and result of each probe."""
+        for source, result in self.probed.items():
+            for probe in result.probes:
+                yield source, probe.node_id, probe
+
+    def in_overlay(self) -> set[str]:
+        """Returns the IDs of the nodes that should be reachable over an overlay."""
+        failed = {
+            node_id
+            for node_id, result in self.opened.items()
+            if any(complaint.subject == "overlay" for complaint in result.complaints)
+        }
+        eligible = {node.node_id for node in self.nodes if node.answers and node.data_path_address}
+        return eligible & self.opened.keys() - failed
+
+
+async def examine(connection: Connection, members: Sequence[Node], cluster: Cluster) -> Examination:
+    """Opens an examination on all nodes, lets them probe each other, and closes it."""
+    nodes = [
+        ExaminedNode(
+            node_id=node.id,
+            hostname=node.description.hostname,
+            data_path_address=node.description.data_path_address,
+            answers=node.status.state == NodeState.NODE_STATE_READY,
+            manager_address=node.manager.address,
+        )
+        for node in members
+    ]
+    nodes.sort(key=lambda node: node.node_id)
+    found = Examination(nodes, data_path_port=cluster.spec.network.data_path_port or defaults.DATA_PATH_PORT)
+    found.unhealthy = {node.id: problems for node in members if (problems := node_problems(node))}
+    identifier = uuid.uuid4().hex
+    opened = await _step(connection, identifier, node_pb2.EXAMINATION_STEP_OPEN, nodes, found.data_path_port)
+    try:
+        for node in nodes:
+            response = opened.get(node.node_id)
+            if response is None or response.error.code == "UNAVAILABLE":
+                node.answers = False
+            elif response.HasField("error"):
+                found.refused[node.node_id] = " ".join(response.error.message.split())
+            else:
+                found.opened[node.node_id] = response.network_examine
+        if not found.opened and not found.refused:
+            advice = f"check `orch node ls`; nodes must reach the managers on port {defaults.MANAGER_PORT}/tcp"
+            raise Unavailable("cannot examine the network", "no node responds to the manager", advice)
+        probed = await _step(connection, identifier, node_pb2.EXAMINATION_STEP_PROBE, nodes)
+        found.probed = {
+            node_id: response.network_examine
+            for node_id, response in probed.items()
+            if response.HasField("network_examine")
+        }
+    finally:
+        started = time.monotonic()
+        closed = await _step(connection, identifier, node_pb2.EXAMINATION_STEP_CLOSE, ())
+        found.clocks_took_ms = round((time.monotonic() - started) * 1000)
+    found.clocks = {
+        node_id: response.network_examine.clock_unix_ms
+        for node_id, response in closed.items()
+        if response.HasField("network_examine")
+    }
+    return found
+
+
+async def _step(
+    connection: Connection,
+    identifier: str,
+    step: ExaminationStep.ValueType,
+    nodes: Sequence[ExaminedNode],
+    data_path_port: int = 0,
+) -> dict[str, NodeCallResult]:
+    """Runs one step on every ready node and returns the results by node ID."""
+    call = NetworkExamineCall(examination_id=identifier, step=step, nodes=nodes, data_path_port=data_path_port)
+    responses = await ask_nodes(connection, NodeCall(network_examine=call), "examine the network")
+    return {response.node_id: response.result for response in responses}
