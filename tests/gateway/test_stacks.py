@@ -147,6 +147,15 @@ def test_networks_are_pruned_by_filter(playground: Playground, docker: DockerCli
     assert {item["Name"] for item in api.get("/networks", filters={"type": ["builtin"]})} == {"bridge", "host", "none"}
 
 
+def test_a_predefined_network_does_not_stop_other_removals(playground: Playground, docker: DockerCli) -> None:
+    """Both tools refuse to remove a predefined network, and still remove the other networks."""
+    for tool in (docker, playground.orch):
+        tool("network", "create", "-d", "overlay", "spare")
+        result = tool("network", "rm", "host", "spare", ok=False)
+        assert result.stdout == "spare\n"
+        assert "predefined" in result.stderr.replace("-", "")
+
+
 @pytest.mark.long
 def test_a_limited_client_manages_only_its_own_stack(playground: Playground, docker: DockerCli, file: Path) -> None:
     """Docker's client works through a socket that is limited to a stack prefix."""

@@ -169,6 +169,19 @@ def test_invalid_context_files_are_rejected(tmp_path: Path, text: str) -> None:
     asyncio.run(scenario())
 
 
+def test_damaged_and_missing_contexts_are_reported(config_directory: Path) -> None:
+    """`context ls` shows why a context is unusable, and `context rm` continues after a missing one."""
+    (config_directory / "contexts").mkdir(parents=True)
+    (config_directory / "contexts" / "broken.json").write_text("{")
+
+    async def scenario() -> None:
+        assert "broken: it is not valid JSON" in (await orch("context", "ls", "--format", "{{.Id}}: {{.Error}}")).out
+        removed = await orch("context", "rm", "gone", "broken")
+        assert (removed.status, removed.out) == (1, "broken\n")
+
+    asyncio.run(scenario())
+
+
 def test_context_names_cannot_escape_the_directory(config_directory: Path) -> None:
     """A context name cannot be a path."""
     for name in ("../x", "a/b", "", ".hidden", "default"):

@@ -1,0 +1,86 @@
+"""The client's handles for the cluster, nodes, networks and configs, against a real manager."""
+
+from __future__ import annotations
+
+import asyncio
+import io
+from collections.abc import Awaitable, Callable
+from pathlib import Path
+
+import pytest
+
+import orch
+from orch_proto.specs_pb2 import ClusterSpec, ConfigSpec, NetworkSpec, NodeSpec, Quota
+from orch_proto.types_pb2 import Annotations
+from orch_rpc.backups import read_backup
+from unit.trust.real_manager import RealManager, with_manager
+
+
+def with_client(directory: Path, scenario: Callable[[orch.Client], Awaitable[None]]) -> None:
+    async def run(manager: RealManager) -> None:
+        async with orch.connect(f"unix://{manager.socket}") as client:
+            await scenario(client)
+
+    with_manager(directory, run)
+
+
+def test_concurrent_edits_are_all_kept(tmp_path: Path) -> None:
+    """An edit of the cluster or of a node starts over after another change, whereas an update fails."""
+
+    def limit_history(spec: ClusterSpec) -> None:
+        spec.orchestration.task_history_limit = 2
+
+    def label(name: str) -> Callable[[NodeSpec], None]:
+        return lambda spec: spec.annotations.labels.update({name: "yes"})
+
+    async def scenario(client: orch.Client) -> None:
+        before = await client.cluster.get()
+        await asyncio.gather(client.cluster.edit(limit_history), client.cluster.set_quota("shop", tasks=3))
+        spec = (await client.cluster.get()).spec
+        assert (spec.orchestration.task_history_limit, spec.quotas) == (2, [Quota(prefix="shop", tasks=3)])
+        with pytest.raises(orch.OutOfDate):
+            await client.cluster.update(before, before.spec)
+        await asyncio.gather(client.nodes.edit("self", label("a")), client.nodes.edit("self", label("b")))
+        assert set((await client.nodes.get("self")).spec.annotations.labels) == {"a", "b"}
+        assert await client.nodes.promote("self") is None
+
+    with_client(tmp_path, scenario)
+
+
+def test_a_quota_keeps_the_limits_that_are_not_given(tmp_path: Path) -> None:
+    """Setting one limit leaves the other, and a limit that is out of range changes nothing."""
+
+    async def scenario(client: orch.Client) -> None:
+        await client.cluster.set_quota("shop", tasks=3, memory_bytes=2**30)
+        await client.cluster.set_quota("blog", tasks=0)
+        await client.cluster.set_quota("shop", tasks="unlimited")
+        with pytest.raises(orch.InvalidArgument, match="-1 is out of range"):
+            await client.cluster.set_quota("shop", tasks=-1)
+        blog, shop = Quota(prefix="blog", tasks=0), Quota(prefix="shop", memory_bytes=2**30)
+        assert (await client.cluster.get()).spec.quotas == [blog, shop]
+        assert (await client.cluster.remove_quota("blog")).value.spec.quotas == [shop]
+        with pytest.raises(orch.NotFound):
+            await client.cluster.remove_quota("blog")
+
+    with_client(tmp_path, scenario)
+
+
+def test_configs_and_networks_are_created_backed_up_and_removed(tmp_path: Path) -> None:
+    """New labels keep a config's data, a backup is complete, and pruning returns the names of the networks."""
+
+    async def scenario(client: orch.Client) -> None:
+        config = (await client.configs.create("motd", b"good morning")).value
+        await client.configs.update(config, ConfigSpec(annotations=Annotations(name="motd", labels={"a": "b"})))
+        spec = (await client.configs.get("motd")).spec
+        assert (spec.data, dict(spec.annotations.labels)) == (b"good morning", {"a": "b"})
+        await client.cluster.backup(file := io.BytesIO())
+        file.seek(0)
+        assert read_backup(file).header.cluster_id == (await client.cluster.get()).id
+        await client.configs.remove("motd")
+        assert not await client.configs.list()
+        await client.networks.create(NetworkSpec(annotations=Annotations(name="spare")))
+        assert await client.networks.prune() == ["spare"]
+        with pytest.raises(orch.InvalidArgument, match="predefined"):
+            await client.networks.get("host")
+
+    with_client(tmp_path, scenario)
