@@ -7,14 +7,13 @@ import json
 import time
 from typing import Final
 
-from orch_cli.commands.logs import parse_time_ms
 from orch_cli.connection import connect
 from orch_cli.errors import EXIT_ERROR, EXIT_OK, UsageError
 from orch_cli.handler import CommandHandler
 from orch_cli.output.inspection import chosen_template
 from orch_cli.output.objects import to_json
 from orch_cli.output.units import format_time
-from orch_cli.queries import kind_name, parse_filters
+from orch_cli.queries import kind_name, parse_filters, parse_time_ms
 from orch_proto.control_pb2 import AuditRecord
 
 _AUDIT_FILTERS: Final = ("caller", "address", "method", "object", "decision", "outcome")
