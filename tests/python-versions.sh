@@ -16,6 +16,7 @@ selection=(
   tests/unit/runtime
   tests/unit/playground
   tests/unit/cli
+  tests/unit/client
   tests/runtime/test_runtime_escapes.py
   tests/cluster/test_hello.py
   tests/cluster/test_stack.py::test_a_killed_task_is_replaced_in_its_slot

@@ -2,18 +2,20 @@
 
 from __future__ import annotations
 
+import argparse
 import json
 from collections.abc import Sequence
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from google.protobuf.message import Message
 
-from orch_cli.errors import CliError
-from orch_cli.lookups import call_nodes, find_node, refuse_predefined, volume_copies
+from orch import Client, InvalidArgument, NotFound, Objects, OrchError, PermissionDenied
+from orch_cli.connection import connect
+from orch_cli.output.inspection import print_inspected
 from orch_cli.output.networks import members
 from orch_cli.output.objects import to_json
-from orch_cli.queries import fetch, get
+from orch_cli.queries import for_each
 from orch_docker.containers import DescribedContainer
 from orch_docker.documents import Document
 from orch_docker.images import image_document
@@ -23,13 +25,25 @@ from orch_docker.secrets_configs import data_document
 from orch_docker.service_to_docker import service_document, task_document
 from orch_docker.volumes import volume_document
 from orch_model.templates.placeholders import NodeFacts, container_id, slot_name, task_name
-from orch_proto import types_pb2 as types
-from orch_proto.node_pb2 import ImageInspectCall, NodeCall, VolumeListCall
 from orch_proto.objects_pb2 import Config, Node, Secret, Service, Task
-from orch_rpc.errors import InvalidArgument, NotFound, OrchError, PermissionDenied
 
-if TYPE_CHECKING:
-    from orch_proto.control_pb2_grpc import ControlAsyncStub
+#: In the order of the search. Images and volumes come last because every node must be asked for them.
+KINDS: Final = ("container", "service", "node", "network", "secret", "config", "stack", "image", "volume")
+
+
+async def run_inspect(arguments: argparse.Namespace) -> int:
+    """Prints the objects that exist and reports those that do not. The command's group gives their kind."""
+    kind = getattr(arguments, "type", arguments.command_group)
+    found: list[InspectedObject] = []
+    async with connect(arguments) as cluster:
+        inspector = ObjectInspector(cluster, getattr(arguments, "node", ""), docker_form=bool(arguments.format))
+
+        async def handle(reference: str) -> None:
+            found.extend(await (inspector.describe(kind, reference) if kind else inspector.search(KINDS, reference)))
+
+        status = await for_each(arguments.references, handle)
+    print_inspected(arguments, [item.value for item in found], [item.document for item in found])
+    return status
 
 
 class InspectedObject(NamedTuple):
@@ -44,9 +58,9 @@ class InspectedObject(NamedTuple):
 class ObjectInspector:
     """Looks up objects: images and volumes on `node` if given. Without `docker_form`, documents may be empty."""
 
-    def __init__(self, stub: ControlAsyncStub, node: str, *, docker_form: bool) -> None:
-        self._stub, self._node, self._docker_form = stub, node, docker_form
-        self._lists: dict[int, dict[str, Any]] = {}
+    def __init__(self, cluster: Client, node: str, *, docker_form: bool) -> None:
+        self._cluster, self._node, self._docker_form = cluster, node, docker_form
+        self._lists: dict[str, dict[str, Any]] = {}
 
     async def search(self, kinds: Sequence[str], reference: str) -> list[InspectedObject]:
         """Returns the first exact match among the kinds, or else the first other match. Raises `OrchError` if none."""
@@ -77,12 +91,7 @@ class ObjectInspector:
             return await self._volumes(reference)
         if kind == "network":
             return [await self._network(reference)]
-        item: Any
-        if kind == "node":
-            item = await find_node(self._stub, reference)
-        else:
-            stored_as = "task" if kind == "container" else kind
-            item = await get(self._stub, types.ObjectKind.Value(f"OBJECT_KIND_{stored_as.upper()}"), reference)
+        item = await self._handle(kind).get(reference)
         value, document = to_json(item), {}
         if self._docker_form:
             document = await self._document(item)
@@ -90,61 +99,52 @@ class ObjectInspector:
                 value, document = value | document, await self._container(item)
         return [InspectedObject(value, document, reference in _full_names(item))]
 
-    async def _all(self, kind: types.ObjectKind.ValueType) -> dict[str, Any]:
+    def _handle(self, kind: str) -> Objects[Any]:
+        handle: Objects[Any] = getattr(self._cluster, "tasks" if kind == "container" else f"{kind}s")
+        return handle
+
+    async def _all(self, kind: str) -> dict[str, Any]:
         if kind not in self._lists:
-            items: list[Any] = await fetch(self._stub, kind)
-            self._lists[kind] = {item.id: item for item in items}
+            self._lists[kind] = {item.id: item for item in await self._handle(kind).list(brief=True)}
         return self._lists[kind]
 
     async def _document(self, item: Message) -> dict[str, Any]:
-
         if isinstance(item, Node):
             return node_document(item)
         if isinstance(item, Service):
-            return service_document(item, await self._all(types.OBJECT_KIND_NETWORK), insert_defaults=True)
+            return service_document(item, await self._all("network"), insert_defaults=True)
         if isinstance(item, Task):
-            return task_document(item, await self._all(types.OBJECT_KIND_NETWORK))
+            return task_document(item, await self._all("network"))
         return data_document(item) if isinstance(item, Secret | Config) else to_json(item)
 
     async def _container(self, task: Task) -> dict[str, Any]:
-
-        node = (await self._all(types.OBJECT_KIND_NODE)).get(task.node_id)
+        node = (await self._all("node")).get(task.node_id)
         facts = NodeFacts.of(node) if node else NodeFacts(task.node_id, "")
-        names = {key: each.spec.annotations.name for key, each in (await self._all(types.OBJECT_KIND_NETWORK)).items()}
+        names = {key: each.spec.annotations.name for key, each in (await self._all("network")).items()}
         spec, image = task.spec.container, Document(None)
-        with suppress(OrchError, CliError):  # The image was removed, or the node is down.
+        with suppress(OrchError):  # The image was removed, or the node is down.
             image = Document((await self._images(spec.image_digest or spec.image, task.node_id))[0].value)
         return DescribedContainer(task, facts, names, image.text("id"), image.child("config").child("config")).details()
 
     async def _network(self, reference: str) -> InspectedObject:
-
-        refuse_predefined("inspect", reference)
-        network: Any = await get(self._stub, types.OBJECT_KIND_NETWORK, reference)
-        services, tasks = await self._all(types.OBJECT_KIND_SERVICE), await self._all(types.OBJECT_KIND_TASK)
-        nodes = {key: node.description.hostname for key, node in (await self._all(types.OBJECT_KIND_NODE)).items()}
+        network = await self._cluster.networks.get(reference)
+        services, tasks = await self._all("service"), await self._all("task")
+        nodes = {key: node.description.hostname for key, node in (await self._all("node")).items()}
         value = to_json(network) | {"services": members(network.id, [*services.values()], [*tasks.values()], nodes)}
         return InspectedObject(value, network_document(network), reference in _full_names(network))
 
     async def _images(self, reference: str, node: str) -> list[InspectedObject]:
-
-        call = NodeCall(image_inspect=ImageInspectCall(reference=reference))
         found: dict[str, InspectedObject] = {}
-        for response in await call_nodes(self._stub, call, node, f"inspect the image {reference}"):
-            result = response.result.image_inspect
+        for result in await self._cluster.images.inspect(reference, node=node):
             if result.image.id not in found:
                 value = {**to_json(result.image), "nodes": [], "config": json.loads(result.config_json or b"{}")}
                 document = image_document(result, (1, 45)) if self._docker_form else {}
                 found[result.image.id] = InspectedObject(value, document)
-            found[result.image.id].value["nodes"].append(response.node_hostname)
+            found[result.image.id].value["nodes"].append(result.image.node_hostname)
         return list(found.values())
 
     async def _volumes(self, name: str) -> list[InspectedObject]:
-
-        responses = await call_nodes(self._stub, NodeCall(volume_list=VolumeListCall()), self._node, "find the volumes")
-        if not (found := volume_copies(responses, name)):
-            raise NotFound(
-                f"cannot inspect the volume {name}", "it was not found", "`orch volume ls` lists the volumes"
-            )
+        found = await self._cluster.volumes.inspect(name, node=self._node)
         documents = ({**volume_document(each), "Node": each.node_hostname, "UsedBy": [*each.used_by]} for each in found)
         return [InspectedObject(document, document) for document in documents]
 

@@ -46,15 +46,6 @@ def report(error: Exception) -> int:
     if isinstance(error, ExplainedError):
         print_error(error)
         return error.status if isinstance(error, CliError) else EXIT_ERROR
-    from orch_compose.syntax.report import ComposeError
-
-    if isinstance(error, ComposeError):
-        for problem in error.problems:
-            print(problem, file=sys.stderr)
-        count = len(error.problems)
-        what = "the stack file has a problem" if count == 1 else f"the stack file has {count} problems"
-        print(format_error(what, "see above", "nothing was changed; fix the file and try again"), file=sys.stderr)
-        return EXIT_ERROR
     if isinstance(error, OSError):
         print(format_error("operating system error", str(error)), file=sys.stderr)
         return EXIT_ERROR

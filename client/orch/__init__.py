@@ -11,6 +11,9 @@ from orch._connection.contexts import DEFAULT_CONTEXT, Context, ContextStore
 from orch._connection.notices import Notice, NoticeHandler
 from orch._connection.targets import default_host
 from orch._containers.handle import Containers
+from orch._convergence.evaluation import ServiceConvergence, ServiceProgress
+from orch._convergence.pulls import TaskTransfer
+from orch._convergence.wait import NotConvergedError, Outcome, Progress
 from orch._daemon import Daemon, connect_daemon
 from orch._examination import Examination
 from orch._images.delivery import DeliveryResult
@@ -21,15 +24,19 @@ from orch._networks import Networks
 from orch._node_calls import NodeResult
 from orch._node_stream import NodeStream
 from orch._nodes import Nodes
-from orch._objects import Objects, WriteResult
+from orch._objects import Objects, WriteResult, repeat_if_out_of_date
 from orch._registries import Registries
 from orch._secrets_configs import Configs, DataObjects, Secrets
 from orch._services import Services
-from orch._stacks import Stacks
+from orch._stack_files import StackFileError, check_stack, load_stack
+from orch._stacks import Deployment, RemovalTimeoutError, StackRemoval, Stacks
 from orch._tasks.handle import Tasks
 from orch._tasks.process import ExecResult, Process
 from orch._tasks.stats import StatsSample
 from orch._volumes import Volumes
+from orch_compose.loader import LoadedStack
+from orch_compose.stack_name import NameSource
+from orch_compose.syntax.report import Problem
 from orch_model.builds.events import BuildEvent, BuildEventKind
 from orch_model.builds.spec import Build
 from orch_rpc.callers import UserRole
@@ -67,33 +74,46 @@ __all__ = [
     "Daemon",
     "DataObjects",
     "DeliveryResult",
+    "Deployment",
     "Examination",
     "ExecResult",
     "FailedPrecondition",
     "Images",
     "Internal",
     "InvalidArgument",
+    "LoadedStack",
     "LocalSockets",
+    "NameSource",
     "Networks",
     "NodeResult",
     "NodeStream",
     "Nodes",
+    "NotConvergedError",
     "NotFound",
     "Notice",
     "NoticeHandler",
     "Objects",
     "OrchError",
     "OutOfDate",
+    "Outcome",
     "OutcomeUnknown",
     "PermissionDenied",
     "Principal",
+    "Problem",
     "Process",
+    "Progress",
     "Registries",
+    "RemovalTimeoutError",
     "ResourceExhausted",
     "Secrets",
+    "ServiceConvergence",
+    "ServiceProgress",
     "Services",
+    "StackFileError",
+    "StackRemoval",
     "Stacks",
     "StatsSample",
+    "TaskTransfer",
     "Tasks",
     "TransferProgress",
     "Unauthenticated",
@@ -103,7 +123,10 @@ __all__ = [
     "Volumes",
     "WriteResult",
     "build_locally",
+    "check_stack",
     "connect",
     "connect_daemon",
     "default_host",
+    "load_stack",
+    "repeat_if_out_of_date",
 ]

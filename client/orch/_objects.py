@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import builtins
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
-from typing import Any, Final, Generic, TypeVar
+from typing import Any, Final, Generic, TypeVar, cast
 
 from orch._connection.connection import CALL_TIMEOUT_S, Connection
 from orch_proto.control_pb2 import (
@@ -73,6 +73,33 @@ class Objects(Generic[T]):
         """
         request = ListRequest(filters=[*filters, *as_filters(**where)], brief=brief)
         return [self._unwrap(item) async for page in self._pages(request) for item in page.objects]
+
+    async def refresh(self, known: Mapping[str, T], revision: str) -> tuple[Mapping[str, T], str]:
+        """Brings a copy of all objects up to date. Only those that have changed are transferred.
+
+        Args:
+            known: the objects that the last call returned; empty at first. They are not modified.
+            revision: the revision that the last call returned; empty at first.
+
+        Returns:
+            The objects by ID, oldest first, and the revision of the cluster. Unchanged objects are those of `known`.
+            If the revision is the same, no object of any kind has changed.
+        """
+        first, items = None, {}
+        async for page in self._pages(ListRequest(changed_since=revision)):
+            first = first or page
+            for wrapper in page.objects:
+                # A copy, because a part of a message keeps the whole page in memory.
+                item = cast("T", self._type.FromString(self._unwrap(wrapper).SerializeToString()))
+                items[item.id] = item
+        assert first is not None
+        if first.revision == revision:
+            return known, revision
+        items = {**known, **items}
+        current = {key: items[key] for key in first.ids if key in items}
+        if revision and len(current) < len(first.ids):  # an old object has come into the user's scope
+            return await self.refresh({}, "")
+        return current, first.revision
 
     async def _pages(self, request: ListRequest) -> AsyncIterator[ListResponse]:
         request.kind, request.paged = self._kind, True

@@ -2,31 +2,214 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+import builtins
+import time
+from collections.abc import AsyncGenerator, Callable, Mapping
+from contextlib import aclosing
+from dataclasses import replace
+from typing import Final
 
-from orch._objects import Objects, WriteResult, repeat_if_out_of_date
-from orch_proto.control_pb2 import Spec, UpdateRequest
+from orch._convergence.evaluation import ServiceConvergence
+from orch._convergence.removal import RELEASE_TIMEOUT_S, wait_for_release
+from orch._convergence.wait import WAIT_TIMEOUT_S, Outcome, Progress, follow_progress, require_converged
+from orch._objects import Objects, WriteResult, as_filters, repeat_if_out_of_date
+from orch._registries import Registries
+from orch_proto.control_pb2 import CreateRequest, ScaleServicesRequest, ServiceScale, Spec, UpdateRequest
+from orch_proto.node_pb2 import RegistryLogin
 from orch_proto.objects_pb2 import Service
-from orch_proto.specs_pb2 import ServiceSpec
+from orch_proto.specs_pb2 import SecretSpec, ServiceSpec
+from orch_rpc.errors import InvalidArgument, NotFound, rpc_errors
+
+#: The timeout of a write, including the time that the manager needs to resolve images.
+APPLY_TIMEOUT_S: Final = 30.0
 
 
 class Services(Objects[Service]):
-    """Services, whether or not they belong to a stack."""
+    """Services, whether or not they belong to a stack.
+
+    A write returns when the cluster has stored it. `wait` and `wait_converged` follow its effect.
+    """
 
     _type = Service
 
-    async def update(self, service: Service, spec: ServiceSpec) -> WriteResult[Service]:
-        """Replaces the spec of a service that was read before."""
-        request = UpdateRequest(id=service.id, version_index=service.meta.version_index, spec=Spec(service=spec))
-        return await self._update(request, service.spec.annotations.name)
+    async def create(
+        self, spec: ServiceSpec, *, registry_auth: bool | RegistryLogin = False, timeout_s: float = RELEASE_TIMEOUT_S
+    ) -> WriteResult[Service]:
+        """Creates a service.
 
-    async def edit(self, reference: str, edit: Callable[[ServiceSpec], None]) -> WriteResult[Service]:
-        """Lets a function change the latest spec of a service or standalone container, and stores the result."""
+        A removed service keeps its name and ports until its tasks have stopped. If `spec` needs them, this waits.
+
+        Args:
+            spec: needs at least a name and an image.
+            registry_auth: the credentials that nodes pull the image with. True sends those of ``docker login``.
+            timeout_s: how long to wait for removed services, in seconds; at most 120.
+
+        Raises:
+            InvalidArgument: the spec is not valid.
+            AlreadyExists: the name is taken.
+            FailedPrecondition: a port is taken, or a policy or quota forbids the service.
+        """
+        request = CreateRequest(spec=Spec(service=spec), credentials=await _credentials(spec, registry_auth))
+        await wait_for_release(self._connection, [spec], timeout_s)
+        return await self._create(request, spec.annotations.name, APPLY_TIMEOUT_S)
+
+    async def update(
+        self,
+        service: Service,
+        spec: ServiceSpec,
+        *,
+        registry_auth: bool | RegistryLogin = False,
+        timeout_s: float = RELEASE_TIMEOUT_S,
+    ) -> WriteResult[Service]:
+        """Replaces the spec of a service that was read before. If its tasks change, a rolling update begins.
+
+        The manager writes to services too, so `edit` is usually easier. The options and other errors are those of
+        `create`.
+
+        Raises:
+            OutOfDate: the service has changed since it was read.
+        """
+        request = UpdateRequest(
+            id=service.id,
+            version_index=service.meta.version_index,
+            spec=Spec(service=spec),
+            credentials=await _credentials(spec, registry_auth),
+        )
+        old_ports = () if spec is service.spec else service.spec.endpoint.ports
+        if any(port not in old_ports for port in spec.endpoint.ports):
+            await wait_for_release(self._connection, [ServiceSpec(endpoint=spec.endpoint)], timeout_s)
+        return await self._update(request, service.spec.annotations.name, APPLY_TIMEOUT_S)
+
+    async def edit(
+        self,
+        reference: str,
+        edit: Callable[[ServiceSpec], None],
+        *,
+        registry_auth: bool | RegistryLogin = False,
+        timeout_s: float = RELEASE_TIMEOUT_S,
+    ) -> WriteResult[Service]:
+        """Lets a function change the latest spec of a service or standalone container, and stores the result.
+
+        If the service changes meanwhile, `edit` is called again. The options and errors are those of `update`.
+        """
 
         async def attempt() -> WriteResult[Service]:
             service, spec = await self.get(reference), ServiceSpec()
             spec.CopyFrom(service.spec)
             edit(spec)
-            return await self.update(service, spec)
+            return await self.update(service, spec, registry_auth=registry_auth, timeout_s=timeout_s)
 
         return await repeat_if_out_of_date(attempt)
+
+    async def scale(self, reference: str, replicas: int) -> WriteResult[Service]:
+        """Sets the number of replicas of a service, or of completions of a job.
+
+        Raises:
+            NotFound: there is no such service.
+            InvalidArgument: the service is global, or the number is negative or too large.
+        """
+        return WriteResult((await self.scale_many({reference: replicas}))[0])
+
+    async def scale_many(self, replicas: Mapping[str, int]) -> builtins.list[Service]:
+        """Scales several services, given by name or ID, in one transaction. The errors are those of `scale`."""
+        action = f"scale {', '.join(replicas)}"
+        if any(count < 0 for count in replicas.values()):
+            raise InvalidArgument(f"cannot {action}", "the number of replicas is negative")
+        scales = [ServiceScale(service=name, replicas=count) for name, count in replicas.items()]
+        with rpc_errors(action):
+            return [*(await self._connection.control.ScaleServices(ScaleServicesRequest(scales=scales))).services]
+
+    async def rollback(
+        self, service: str | Service, *, force: bool = False, registry_auth: bool | RegistryLogin = False
+    ) -> WriteResult[Service]:
+        """Returns a service to its previous spec in a rolling update. Wait for it with ``rolling_back=True``.
+
+        Args:
+            service: a name or ID, or a service that must not have changed since it was read.
+            force: also revert a rollback, which restores the abandoned spec.
+            registry_auth: as in `create`.
+
+        Raises:
+            FailedPrecondition: there is no previous spec, or the service has been rolled back already.
+            OutOfDate: the service has changed since it was read.
+        """
+        stored = await self.get(service) if isinstance(service, str) else service
+        request = UpdateRequest(
+            id=stored.id,
+            version_index=0 if isinstance(service, str) else stored.meta.version_index,
+            rollback=True,
+            force=force,
+            credentials=await _credentials(stored.previous_spec, registry_auth),
+        )
+        return await self._update(request, stored.spec.annotations.name, APPLY_TIMEOUT_S)
+
+    async def restart(self, reference: str) -> WriteResult[Service]:
+        """Replaces all tasks of a service in a rolling update. Raises `NotFound` if there is no such service."""
+        return await self._update(UpdateRequest(id=reference, restart=True), reference)
+
+    async def remove(self, reference: str) -> None:
+        """Removes a service without waiting for its tasks to stop. Raises `NotFound` if there is no such service."""
+        await self._remove(reference)
+
+    async def wait(
+        self,
+        *services: str | Service,
+        timeout_s: float = WAIT_TIMEOUT_S,
+        since_unix_ms: int = 0,
+        rolling_back: bool = False,
+    ) -> AsyncGenerator[Progress]:
+        """Yields the progress of services until they have converged or clearly will not, like `Stacks.wait`.
+
+        Args:
+            *services: names, IDs, or services as a write returned them.
+            timeout_s: the time limit in seconds.
+            since_unix_ms: when the change began; now by default. A rollback that finished earlier is not a failure.
+            rolling_back: a completed rollback counts as converged.
+
+        Raises:
+            NotFound: a service does not exist.
+            Unavailable: contact with the managers was lost and not restored in time.
+        """
+        since_unix_ms = since_unix_ms or time.time_ns() // 1_000_000
+        found = [await self.get(each) if isinstance(each, str) else each for each in services]
+        if removed := [_name(each) for each in found if each.pending_delete]:
+            raise NotFound(f"cannot wait for {', '.join(removed)}", "it is being removed")
+        names = frozenset(map(_name, found))
+        filters = as_filters(service=[*(each.id for each in found), *names])
+        subject = ", ".join(sorted(names))
+        updates = follow_progress(
+            self._connection, subject, filters, names=names, since_unix_ms=since_unix_ms, timeout_s=timeout_s
+        )
+        async with aclosing(updates):
+            async for progress in updates:
+                is_done = rolling_back and progress.outcome is Outcome.ROLLED_BACK and not _is_paused(progress)
+                yield replace(progress, outcome=Outcome.CONVERGED) if is_done else progress
+
+    async def wait_converged(
+        self,
+        *services: str | Service,
+        timeout_s: float = WAIT_TIMEOUT_S,
+        since_unix_ms: int = 0,
+        rolling_back: bool = False,
+    ) -> Progress:
+        """Returns the last value of `wait`, which has the same arguments and errors.
+
+        Raises:
+            NotConvergedError: the outcome is not `Outcome.CONVERGED`.
+        """
+        names = [each if isinstance(each, str) else _name(each) for each in services]
+        updates = self.wait(*services, timeout_s=timeout_s, since_unix_ms=since_unix_ms, rolling_back=rolling_back)
+        return await require_converged(updates, ", ".join(names), f"orch service ps {' '.join(names)} --no-trunc")
+
+
+def _name(service: Service) -> str:
+    return service.spec.annotations.name
+
+
+def _is_paused(progress: Progress) -> bool:
+    return any(each.verdict in (ServiceConvergence.PAUSED, ServiceConvergence.BLOCKED) for each in progress.services)
+
+
+async def _credentials(spec: ServiceSpec, auth: bool | RegistryLogin) -> SecretSpec | None:  # noqa: FBT001
+    found = await Registries.credentials_for(spec, None if auth is True else auth) if auth else []
+    return next(iter(found), None)

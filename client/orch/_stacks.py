@@ -2,11 +2,302 @@
 
 from __future__ import annotations
 
-from orch._objects import Objects
+import asyncio
+import getpass
+import os
+import time
+from collections.abc import AsyncGenerator, Callable, Sequence
+from contextlib import aclosing, suppress
+from dataclasses import dataclass
+from typing import Final, Literal
+
+from orch._connection.notices import Notice
+from orch._convergence.removal import RELEASE_TIMEOUT_S, wait_for_release, wait_until_gone
+from orch._convergence.wait import WAIT_TIMEOUT_S, Progress, follow_progress, require_converged
+from orch._convergence.watch import StackState, follow
+from orch._images.handle import BuildStatus, Images
+from orch._images.transfer import TransferProgress
+from orch._objects import Objects, as_filters
+from orch._registries import Registries
+from orch._services import APPLY_TIMEOUT_S
+from orch._stack_files import load_stack
+from orch_compose.loader import LoadedStack
+from orch_model.builds.events import BuildEvent
+from orch_model.limits import stack_size_problems
+from orch_proto import defaults
+from orch_proto.control_pb2 import (
+    CHANGE_KIND_REMOVE,
+    ApplyStackRequest,
+    ApplyStackResponse,
+    ObjectChange,
+    PlanStackResponse,
+    RemoveStackRequest,
+)
 from orch_proto.objects_pb2 import Stack
+from orch_rpc.errors import InvalidArgument, NotFound, OrchError, OutcomeUnknown, Unavailable, rpc_errors
+
+_SOURCE_BYTES: Final = 256 * 1024  # larger stack files are not stored in the history
+_PRUNE_TIMEOUT_S: Final = defaults.DEPLOY_PRUNE_WAIT_MS / 1000
+_REMOVE_TIMEOUT_S: Final = 120.0  # longer than any usual grace period
+
+
+@dataclass(frozen=True)
+class Deployment:
+    """A version of a stack that the cluster has stored. Its tasks may not be running yet."""
+
+    #: The stack's name.
+    name: str
+    #: The stack's ID.
+    id: str
+    #: The number of the version in the stack's history.
+    version: int
+    #: The full names of the services that the file declares.
+    services: tuple[str, ...]
+    #: When the deploy began, in milliseconds since the Unix epoch.
+    started_at_unix_ms: int
+    #: What happened to each object.
+    changes: Sequence[ObjectChange] = ()
+    #: The manager's doubts about the stack, as sentences for the user.
+    warnings: tuple[str, ...] = ()
+
+
+@dataclass(frozen=True)
+class StackRemoval:
+    """The removal of a stack."""
+
+    #: The stack's name.
+    name: str
+    #: The stack's ID.
+    id: str
+    #: The objects whose removal has begun.
+    changes: Sequence[ObjectChange]
+    #: The names of the stack's volumes. They and their data are kept.
+    kept_volumes: tuple[str, ...]
+
+
+class RemovalTimeoutError(OrchError):
+    """Raised when a removed stack still exists at the time limit. Its removal continues."""
 
 
 class Stacks(Objects[Stack]):
     """Stacks: services that are deployed together from a Compose file."""
 
     _type = Stack
+
+    async def deploy(
+        self,
+        stack: str | os.PathLike[str] | LoadedStack,
+        *,
+        prune: bool = False,
+        build: bool = False,
+        resolve_image: Literal["always", "changed", "never"] = "always",
+        registry_auth: bool = False,
+        timeout_s: float = RELEASE_TIMEOUT_S,
+        on_build: Callable[[BuildStatus | BuildEvent | TransferProgress], object] | None = None,
+    ) -> Deployment:
+        """Builds a stack's missing images, then creates or updates the stack in one transaction.
+
+        It returns before the tasks run: pass the result to `wait` or `wait_converged`. If the stack needs the name or a
+        port of a removed service, the deploy first waits until that service's tasks have stopped.
+
+        Args:
+            stack: the path of a stack file, whose warnings become notices, or the result of `load_stack`.
+            prune: remove the stack's services, networks, secrets and configs that are not in the file.
+            build: also build the images that already exist.
+            resolve_image: when to resolve image tags to digests.
+            registry_auth: send the credentials of ``docker login`` for the stack's registries to the nodes.
+            timeout_s: how long to wait for removed services (at most 120 s) and to retry while no manager answers (at
+                most 30 s), in seconds. Builds are not interrupted, but their time counts.
+            on_build: receives the progress of builds, as in `Images.build_and_deliver`.
+
+        Raises:
+            StackFileError: the file is not valid.
+            InvalidArgument: the file cannot be read, or the manager rejects the stack.
+            FailedPrecondition: something that the stack needs is missing or in use, or a policy or quota forbids it.
+        """
+        started_at_unix_ms, deadline_s = time.time_ns() // 1_000_000, time.monotonic() + timeout_s
+        loaded = await self._loaded(stack)
+        request = await _request(loaded, prune=prune, resolve_image=resolve_image, registry_auth=registry_auth)
+        await Images(self._connection).build_and_deliver(loaded.builds, always=build, on_progress=on_build)
+        spec = request.spec
+        with suppress(Unavailable):  # applying retries and reports this
+            await wait_for_release(self._connection, spec.services, deadline_s - time.monotonic(), spec.name)
+        response = await self._apply(request, deadline_s)
+        return Deployment(
+            name=spec.name,
+            id=response.stack_id,
+            version=response.version,
+            services=tuple(service.annotations.name for service in spec.services),
+            started_at_unix_ms=started_at_unix_ms,
+            changes=response.changes,
+            warnings=tuple(response.warnings),
+        )
+
+    async def plan(
+        self,
+        stack: str | os.PathLike[str] | LoadedStack,
+        *,
+        prune: bool = False,
+        build: bool = False,
+        resolve_image: Literal["always", "changed", "never"] = "always",
+        registry_auth: bool = False,
+    ) -> PlanStackResponse:
+        """Returns what `deploy` would change and where new tasks would run. It has the same arguments and errors."""
+        loaded = await self._loaded(stack)
+        request = await _request(loaded, prune=prune, resolve_image=resolve_image, registry_auth=registry_auth)
+        builds = await Images(self._connection).needed_builds(loaded.builds, always=build)
+        request.images_to_build.extend(each.image for each in builds)
+        with rpc_errors(f"plan the stack {request.spec.name}"):
+            return await self._connection.control.PlanStack(request, timeout=APPLY_TIMEOUT_S)
+
+    async def wait(self, stack: str | Deployment, *, timeout_s: float = WAIT_TIMEOUT_S) -> AsyncGenerator[Progress]:
+        """Yields a stack's progress until it has converged or clearly will not. The last value has the `Outcome`.
+
+        Values arrive after each change, and up to ten times a second without one. A service has converged when its
+        tasks have passed their health check or stayed up for ``update_config.monitor``; a job, when it has completed.
+
+        Args:
+            stack: the result of `deploy`, or a name. A name stands for the stack's latest version, whoever deployed
+                it, so any rollback since that version was stored gives `Outcome.ROLLED_BACK`.
+            timeout_s: the time limit in seconds.
+
+        Raises:
+            NotFound: no stack has this name, or it is being removed.
+            Unavailable: contact with the managers was lost and not restored in time.
+        """
+        if isinstance(stack, str):
+            stack = _latest_deployment(await self.get(stack))
+        updates = follow_progress(
+            self._connection,
+            stack.name,
+            as_filters(stack=[stack.id, stack.name]),
+            names=frozenset(stack.services),
+            since_unix_ms=stack.started_at_unix_ms,
+            timeout_s=timeout_s,
+        )
+        async with aclosing(updates):
+            async for progress in updates:
+                yield progress
+
+    async def wait_converged(self, stack: str | Deployment, *, timeout_s: float = WAIT_TIMEOUT_S) -> Progress:
+        """Returns the last value of `wait`, which has the same arguments and errors.
+
+        Raises:
+            NotConvergedError: the outcome is not `Outcome.CONVERGED`.
+        """
+        name = stack if isinstance(stack, str) else stack.name
+        updates = self.wait(stack, timeout_s=timeout_s)
+        return await require_converged(updates, f"the stack {name}", f"orch stack ps {name} --no-trunc")
+
+    async def wait_pruned(self, deployment: Deployment, *, timeout_s: float = _PRUNE_TIMEOUT_S) -> Sequence[str]:
+        """Waits until the objects that a deploy has pruned are gone, for at most `timeout_s` and 30 seconds.
+
+        Returns:
+            The names of the objects that are still in use. They are removed later.
+        """
+        pruned = [change for change in deployment.changes if change.change == CHANGE_KIND_REMOVE]
+        return await wait_until_gone(self._connection, pruned, min(timeout_s, _PRUNE_TIMEOUT_S))
+
+    async def remove(self, name: str, *, wait: bool = True) -> StackRemoval:
+        """Removes a stack with its services, networks, secrets and configs. Volumes are kept.
+
+        Args:
+            name: the stack's name.
+            wait: return only after `wait_removed`.
+
+        Raises:
+            NotFound: there is no such stack.
+            RemovalTimeoutError: see `wait_removed`.
+        """
+        stack = Stack()
+        with suppress(NotFound):  # the removal tells a missing stack from a forbidden one
+            stack = await self.get(name)
+        with rpc_errors(f"remove the stack {name}"):
+            response = await self._connection.control.RemoveStack(RemoveStackRequest(name=name))
+        kept_volumes = tuple(volume.annotations.name for volume in stack.current.spec.volumes)
+        removal = StackRemoval(name, response.stack_id, response.changes, kept_volumes)
+        if wait:
+            await self.wait_removed(removal)
+        return removal
+
+    async def wait_removed(self, removal: StackRemoval, *, timeout_s: float = _REMOVE_TIMEOUT_S) -> None:
+        """Waits until a removed stack and its tasks are gone.
+
+        Raises:
+            RemovalTimeoutError: they still exist after `timeout_s` seconds.
+        """
+        state, filters = StackState(removal.name), as_filters(stack=[removal.id, removal.name])
+        async with aclosing(follow(self._connection, state, filters, time.monotonic() + timeout_s)) as changes:
+            async for _ in changes:
+                is_gone = state.stack is None or state.stack.id != removal.id
+                tasks = (task for own in state.tasks.values() for task in own.values())
+                if is_gone and not any(task.stack_id in ("", removal.id) for task in tasks):
+                    return
+        raise RemovalTimeoutError(
+            f"the stack {removal.name} has not been removed yet",
+            f"{max(state.task_count(), 1)} tasks are left after {timeout_s:g} s",
+            f"the removal continues; `orch stack ps {removal.name}` shows what is left",
+        )
+
+    async def _loaded(self, stack: str | os.PathLike[str] | LoadedStack) -> LoadedStack:
+        if isinstance(stack, LoadedStack):
+            return stack
+        loaded = await asyncio.to_thread(load_stack, stack)
+        for warning in loaded.warnings:
+            self._connection.on_notice(Notice(str(warning)))
+        return loaded
+
+    async def _apply(self, request: ApplyStackRequest, deadline_s: float) -> ApplyStackResponse:
+        """Applies the stack, retrying if no manager is available or the response was lost.
+
+        Retrying is safe: applying is idempotent, and the request ID keeps a job from running twice.
+        """
+        pause_s, is_reported = 0.05, False
+        give_up_s = min(deadline_s, time.monotonic() + APPLY_TIMEOUT_S)
+        while True:
+            try:
+                with rpc_errors(f"deploy the stack {request.spec.name}"):
+                    return await self._connection.control.ApplyStack(
+                        request, timeout=APPLY_TIMEOUT_S, wait_for_ready=False
+                    )
+            except (OutcomeUnknown, Unavailable) as error:
+                if time.monotonic() + pause_s >= give_up_s:
+                    raise
+                if not is_reported:
+                    is_reported = True
+                    self._connection.on_notice(Notice(error.what, f"{error.why}; retrying"))
+                await asyncio.sleep(pause_s)
+                pause_s = min(pause_s * 2, 1.0)
+
+
+async def _request(stack: LoadedStack, *, prune: bool, resolve_image: str, registry_auth: bool) -> ApplyStackRequest:
+    request = ApplyStackRequest(
+        spec=stack.spec,
+        source=stack.source if len(stack.source.encode()) <= _SOURCE_BYTES else "# too large to be kept",
+        author=_author(),
+        prune=prune,
+        resolve_image=resolve_image,
+        request_id=os.urandom(16).hex(),
+    )
+    if registry_auth:
+        request.spec.secrets.extend(await Registries.credentials_for(stack.spec))
+    # The manager checks this too, but a much larger request would not reach it.
+    for problem in stack_size_problems(request.spec):
+        raise InvalidArgument(f"cannot deploy stack {stack.spec.name}", problem, "fix the stack file and try again")
+    return request
+
+
+def _author() -> str:
+    """Returns the name of the deploying user, or of the user who ran sudo."""
+    try:
+        return os.environ.get("SUDO_USER") or getpass.getuser()
+    except (KeyError, OSError):  # a user ID without a name
+        return str(os.getuid())
+
+
+def _latest_deployment(stack: Stack) -> Deployment:
+    name, version = stack.annotations.name, stack.current
+    if stack.pending_delete:
+        raise NotFound(f"cannot wait for the stack {name}", "it is being removed")
+    services = tuple(service.annotations.name for service in version.spec.services)
+    return Deployment(name, stack.id, version.number, services, version.deployed_at_unix_ms)

@@ -12,13 +12,12 @@ import time
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from functools import cached_property
-from typing import Any, Final, TypeVar
+from typing import Final, TypeVar
 
+from orch import OrchError
 from orch_docker.documents import Json
-from orch_gateway.backend import Backend, T, kind_of
-from orch_proto.control_pb2 import ListRequest
+from orch_gateway.backend import Backend
 from orch_proto.objects_pb2 import Cluster, Network, Node, Service, Task
-from orch_rpc.errors import OrchError, rpc_errors
 
 _Rendered = TypeVar("_Rendered", Service, Task)
 _EQUAL_VERSIONS: Final = 8
@@ -33,7 +32,7 @@ class MirroredState:
     tasks: Mapping[str, Task] = field(default_factory=dict)
     networks: Mapping[str, Network] = field(default_factory=dict)
     nodes: Mapping[str, Node] = field(default_factory=dict)
-    clusters: Mapping[str, Cluster] = field(default_factory=dict)
+    cluster: Cluster = field(default_factory=Cluster)
     #: The JSON of services and tasks, by ID.
     rendered: dict[str, str] = field(default_factory=dict)
     #: The recent versions at which each service was seen with its current spec.
@@ -96,14 +95,15 @@ class Mirror:
 
 async def _refreshed(backend: Backend, old: MirroredState) -> MirroredState:
     # The later lists may be newer than this revision. The next refresh then repeats their changes.
-    services, revision = await _updated(backend, Service, old.services, old.revision)
+    client = backend.client
+    services, revision = await client.services.refresh(old.services, old.revision)
     if revision == old.revision:
         return old
-    (tasks, _), (networks, _), (nodes, _), (clusters, _) = await asyncio.gather(
-        _updated(backend, Task, old.tasks, old.revision),
-        _updated(backend, Network, old.networks, old.revision),
-        _updated(backend, Node, old.nodes, old.revision),
-        _updated(backend, Cluster, old.clusters, old.revision),
+    (tasks, _), (networks, _), (nodes, _), cluster = await asyncio.gather(
+        client.tasks.refresh(old.tasks, old.revision),
+        client.networks.refresh(old.networks, old.revision),
+        client.nodes.refresh(old.nodes, old.revision),
+        client.cluster.get(stale=True),  # the manager has just confirmed its state
     )
     rendered = {
         key: text
@@ -111,7 +111,7 @@ async def _refreshed(backend: Backend, old: MirroredState) -> MirroredState:
         if services.get(key) is old.services.get(key) and tasks.get(key) is old.tasks.get(key)
     }
     versions = {key: _equal_versions(service, old) for key, service in services.items()}
-    return MirroredState(revision, services, tasks, networks, nodes, clusters, rendered, versions)
+    return MirroredState(revision, services, tasks, networks, nodes, cluster, rendered, versions)
 
 
 def _equal_versions(service: Service, old: MirroredState) -> tuple[int, ...]:
@@ -121,27 +121,3 @@ def _equal_versions(service: Service, old: MirroredState) -> tuple[int, ...]:
     if before is None or (before.spec, before.spec_version) != (service.spec, service.spec_version):
         return (service.meta.version_index,)
     return (service.meta.version_index, *old.equal_versions[service.id])[:_EQUAL_VERSIONS]
-
-
-async def _updated(backend: Backend, cls: type[T], known: Mapping[str, T], since: str) -> tuple[Mapping[str, T], str]:
-    """Returns the current objects of a kind and their revision, given those of the revision `since`."""
-    name = cls.__name__.lower()
-    request = ListRequest(kind=kind_of(cls), paged=True, changed_since=since)
-    with rpc_errors(f"list the {name}s"):
-        first = page = await backend.control.List(request)
-        if first.revision == since:
-            return known, since
-        items: dict[str, Any] = dict(known)
-        while True:
-            for wrapper in page.objects:
-                # A copy, because a part of a message keeps the whole page in memory.
-                item = cls.FromString(getattr(wrapper, name).SerializeToString())
-                items[item.id] = item
-            if not page.next_page_token:
-                break
-            request.page_token = page.next_page_token
-            page = await backend.control.List(request)
-    current = {key: items[key] for key in first.ids if key in items}
-    if since and len(current) < len(first.ids):  # an old object has come into the client's scope
-        return await _updated(backend, cls, {}, "")
-    return current, first.revision

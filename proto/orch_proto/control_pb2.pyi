@@ -444,7 +444,7 @@ Global___GetResponse: _TypeAlias = GetResponse  # noqa: Y015
 @_typing.final
 class Filter(_message.Message):
     """The values of one key are ORed, and different keys are ANDed.
-    Keys: id, name, label, stack, service, node, desired-state, mode, role, membership, driver.
+    Keys: id, name, label, stack, service, node, desired-state, mode, role, membership, driver, removing (true or false).
     """
 
     DESCRIPTOR: _descriptor.Descriptor

@@ -19,7 +19,7 @@ from cluster.node_registry import busybox_image, registry_on_first_node
 from cluster.playground_driver import Playground, on_node, unique_subnet, wait_for
 from cluster.shared_playgrounds import running_playground
 from gateway.clients import ApiClient, DockerCli
-from orch import Principal
+from orch import Principal, Services
 from orch_gateway.backend import Backend, Upstreams
 from orch_gateway.docker.app import add_docker_api
 from orch_proto import defaults
@@ -144,19 +144,20 @@ def test_update_is_retried_after_a_race(api: ApiClient, web: str, monkeypatch: p
 
     async def scenario() -> None:
         app, upstreams, lags = aiohttp_web.Application(), Upstreams(api.path.parent), iter([1])
-        update = upstreams.manager.Update
+        update = Services._update
 
-        def late_update(request: Any, **options: Any) -> Any:
+        def late_update(services: Services, request: Any, *rest: Any) -> Any:
             request.version_index -= next(lags, 0)
-            return update(request, **options)
+            return update(services, request, *rest)
 
-        monkeypatch.setattr(upstreams.manager, "Update", late_update)
+        monkeypatch.setattr(Services, "_update", late_update)
         add_docker_api(app, lambda _http: Backend(upstreams, Principal("racer", UserRole.ADMIN)))
         async with test_utils.TestClient(test_utils.TestServer(app)) as client:
             service = await (await client.get(f"/services/{web}")).json()
             path = f"/services/{web}/update?version={service['Version']['Index']}"
             response = await client.post(path, json=service["Spec"] | {"Labels": {}})
             assert response.status == 200, await response.text()
+        assert not list(lags)
 
     asyncio.run(scenario())
 

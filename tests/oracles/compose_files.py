@@ -18,9 +18,8 @@ import sys
 from collections import Counter
 from pathlib import Path
 
-from orch_cli.commands.stack.files import add_file_options, read_files
-from orch_cli.errors import CliError
-from orch_compose.loader import build_stack, load_model
+from orch_compose.loader import LoadOptions, SourceFile, build_stack, load_model
+from orch_compose.syntax.encoding import decode
 from orch_compose.syntax.report import ComposeError
 from orch_manager.control import validation
 
@@ -43,12 +42,11 @@ def accepting_oracles(path: Path, compose: str) -> list[str]:
 
 def orch_problems(path: Path) -> list[str]:
     """Returns orch's reasons to refuse the file."""
-    parser = argparse.ArgumentParser()
-    add_file_options(parser)
+    files = [SourceFile(str(path), decode(path.read_bytes()))]
+    options = LoadOptions(str(path.parent), os.environ, "test", frozenset("*"))
     try:
-        files, options = read_files(parser.parse_args([str(path), "--stack", "test", "--profile", "*"]))
         return list(validation.stack(build_stack(load_model(files, options), "", check_only=True).spec))
-    except (ComposeError, CliError) as error:
+    except ComposeError as error:
         return str(error).splitlines()
 
 

@@ -6,7 +6,7 @@ import asyncio
 
 import pytest
 
-from orch_cli.deploy.convergence import ServiceConvergence, evaluate_service
+from orch._convergence.evaluation import ServiceConvergence, evaluate_service
 from orch_proto import types_pb2 as types
 from orch_proto.objects_pb2 import Task
 from simulation.test_deploy_changes import GLOBAL, NOWHERE, ROLL_BACK, START_FIRST, V2, Cluster, deployed, shop

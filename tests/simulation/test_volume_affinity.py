@@ -7,7 +7,7 @@ from collections.abc import Awaitable, Callable
 
 import pytest
 
-from orch_cli.deploy.convergence import is_unplaced
+from orch._convergence.evaluation import is_unplaced
 from orch_manager.control.volume_claims import drop_claims
 from orch_manager.control_loops.scheduler.volumes import stays_with_volumes
 from orch_manager.state import task_states

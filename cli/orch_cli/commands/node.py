@@ -7,10 +7,10 @@ import json
 from typing import Final
 
 import orch
-from orch_cli.commands.inspect import run_inspect
 from orch_cli.connection import connect
 from orch_cli.errors import EXIT_OK, UsageError
 from orch_cli.handler import CommandHandler
+from orch_cli.inspector import run_inspect
 from orch_cli.output.inspection import add_inspect_options
 from orch_cli.output.listing import Listing, add_list_options, natural_key, print_listing
 from orch_cli.output.objects import to_json

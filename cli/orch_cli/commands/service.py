@@ -3,32 +3,21 @@
 from __future__ import annotations
 
 import argparse
-import sys
-import time
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
-from orch_cli.commands.inspect import run_inspect
-from orch_cli.commands.objects import remove
-from orch_cli.commands.stack.deploy import parse_timeout_s, print_last_lines
-from orch_cli.connection import calling, control
-from orch_cli.deploy.convergence import ServiceConvergence
-from orch_cli.deploy.progress import make_progress
-from orch_cli.deploy.wait import wait_converged
-from orch_cli.errors import EXIT_OK, EXIT_TIMEOUT, EXIT_UNPLACEABLE, UsageError, format_error
+from orch_cli.connection import connect
+from orch_cli.errors import EXIT_OK, UsageError
 from orch_cli.handler import CommandHandler
+from orch_cli.inspector import run_inspect
 from orch_cli.output.inspection import add_inspect_options
 from orch_cli.output.listing import add_list_options, print_listing
 from orch_cli.output.services import SERVICE_FILTERS, SERVICES, service_rows
 from orch_cli.output.tasks import TASK_FILTERS, TASKS, task_rows
-from orch_cli.queries import CALL_TIMEOUT_S, fetch, for_each, get, nodes_by_id, note, parse_filters
+from orch_cli.queries import for_each, parse_filters
+from orch_cli.waiting import Waiter, add_wait_options
 from orch_model.services.modes import desired_tasks
 from orch_proto import defaults
-from orch_proto.control_pb2 import Filter, ScaleServicesRequest, ServiceScale, UpdateRequest
 from orch_proto.objects_pb2 import Service, Task
-from orch_proto.types_pb2 import OBJECT_KIND_SERVICE, OBJECT_KIND_TASK
-
-if TYPE_CHECKING:
-    from orch_proto.control_pb2_grpc import ControlAsyncStub
 
 
 def _configure_ls(parser: argparse.ArgumentParser) -> None:
@@ -36,15 +25,11 @@ def _configure_ls(parser: argparse.ArgumentParser) -> None:
 
 
 async def _run_ls(arguments: argparse.Namespace) -> int:
-
     filters = parse_filters(arguments.filter, SERVICE_FILTERS)
-    async with control(arguments.host) as stub:
-        services = await fetch(stub, OBJECT_KIND_SERVICE, filters)
-        tasks = await fetch(stub, OBJECT_KIND_TASK)
-    rows = service_rows(
-        [item for item in services if isinstance(item, Service)], [item for item in tasks if isinstance(item, Task)]
-    )
-    print_listing(SERVICES, rows, arguments)
+    async with connect(arguments) as cluster:
+        services = await cluster.services.list(*filters)
+        tasks = await cluster.tasks.list(brief=True)
+    print_listing(SERVICES, service_rows(services, tasks), arguments)
     return EXIT_OK
 
 
@@ -55,24 +40,21 @@ def _configure_ps(parser: argparse.ArgumentParser) -> None:
 
 
 async def _run_ps(arguments: argparse.Namespace) -> int:
-
     filters = parse_filters(arguments.filter, TASK_FILTERS)
     found: list[Service] = []
     tasks: list[Task] = []
-    async with control(arguments.host) as stub:
+    async with connect(arguments) as cluster:
 
         async def handle(reference: str) -> None:
-            service = await get(stub, OBJECT_KIND_SERVICE, reference)
-            assert isinstance(service, Service)
-            found.append(service)
+            found.append(await cluster.services.get(reference))
 
         status = await for_each(arguments.references, handle)
         identifiers = {service.id for service in found}
         if found:
             values = [*identifiers, *(service.spec.annotations.name for service in found)]
-            listed = await fetch(stub, OBJECT_KIND_TASK, [*filters, Filter(key="service", values=values)])
-            tasks = [task for task in listed if isinstance(task, Task) and task.service_id in identifiers]
-        nodes = await nodes_by_id(stub)
+            listed = await cluster.tasks.list(*filters, brief=True, service=values)
+            tasks = [task for task in listed if task.service_id in identifiers]
+        nodes = await cluster.nodes.by_id()
     rows = task_rows(tasks, nodes, no_trunc=arguments.no_trunc, resolve=not arguments.no_resolve)
     print_listing(TASKS, rows, arguments)
     return status
@@ -104,69 +86,13 @@ def parse_scales(texts: list[str]) -> dict[str, int]:
 
 
 async def _run_scale(arguments: argparse.Namespace) -> int:
-
     scales = parse_scales(arguments.scales)
-    parse_timeout_s(arguments.timeout)  # fails before anything changes
-    started = time.monotonic()
-    async with control(arguments.host) as stub:
-        request = ScaleServicesRequest(
-            scales=[ServiceScale(service=name, replicas=count) for name, count in scales.items()]
-        )
-        with calling(f"scale {', '.join(scales)}"):
-            response = await stub.ScaleServices(request, timeout=CALL_TIMEOUT_S)
-        for service in response.services:
-            print(f"{service.spec.annotations.name} scaled to {desired_tasks(service)}")
-        sys.stdout.flush()
-        return await wait_for_services(stub, list(response.services), arguments, started)
-
-
-def add_wait_options(parser: argparse.ArgumentParser) -> None:
-    """Adds the options that `wait_for_services` reads."""
-    parser.add_argument("-d", "--detach", action="store_true", help="do not wait for the services to converge")
-    parser.add_argument("--timeout", default="", metavar="DURATION", help="how long to wait")
-    parser.add_argument("-q", "--quiet", action="store_true", help="do not show progress")
-
-
-async def wait_for_services(
-    stub: ControlAsyncStub,
-    services: list[Service],
-    arguments: argparse.Namespace,
-    started: float,
-    *,
-    rolling_back: bool = False,
-) -> int:
-    """Waits for convergence unless detached, and returns a deploy's exit status. `started` is in monotonic seconds."""
-    if arguments.detach:
-        return EXIT_OK
-
-    names = frozenset(service.spec.annotations.name for service in services)
-    filters = [Filter(key="service", values=[*(service.id for service in services), *names])]
-    timeout_s = parse_timeout_s(arguments.timeout)
-    progress = make_progress("quiet" if arguments.quiet else "auto", "", sys.stderr)
-    outcome = await wait_converged(
-        stub, ", ".join(sorted(names)), filters, names=names, progress=progress, timeout_s=timeout_s, started=started
-    )
-    if outcome.detached:
-        note("\nno longer waiting; the change continues: follow it with `orch service ls`")
-        return EXIT_OK
-    if outcome.warning:
-        note(outcome.warning)
-    is_rolled_back = {item.verdict for item in outcome.services} <= {
-        ServiceConvergence.CONVERGED,
-        ServiceConvergence.ROLLED_BACK,
-    }
-    if rolling_back and outcome.services and is_rolled_back:
-        return EXIT_OK
-    if outcome.status != EXIT_OK:
-        bad = [item for item in outcome.services if item.verdict is not ServiceConvergence.CONVERGED]
-        for item in bad:
-            if item.failing_task:
-                await print_last_lines(stub, item.failing_task, item.name)
-        reasons = "; ".join(f"{item.name}: {item.reason or item.verdict.value}" for item in bad)
-        late = {EXIT_TIMEOUT: f"have not converged within {timeout_s:g} s", EXIT_UNPLACEABLE: "cannot be placed"}
-        what = f"{', '.join(sorted(names))} {late.get(outcome.status, 'did not converge')}"
-        note(format_error(what, reasons, f"`orch service ps {' '.join(sorted(names))} --no-trunc` shows every task"))
-    return outcome.status
+    waiter = Waiter(arguments)
+    async with connect(arguments, waiter.on_notice) as cluster:
+        services = await cluster.services.scale_many(scales)
+        for service in services:
+            print(f"{service.spec.annotations.name} scaled to {desired_tasks(service)}", flush=True)
+        return await waiter.wait_for_services(cluster, services)
 
 
 # ---- rollback, restart -------------------------------------------------------------------------------
@@ -187,18 +113,14 @@ async def _run_restart(arguments: argparse.Namespace) -> int:
 
 async def _change(arguments: argparse.Namespace, *, rollback: bool) -> int:
     """Rolls services back or restarts their tasks, as a rolling update."""
-    parse_timeout_s(arguments.timeout)  # fails before anything changes
-    started = time.monotonic()
-    services = []
-    async with control(arguments.host) as stub:
+    waiter, services = Waiter(arguments), []
+    async with connect(arguments, waiter.on_notice) as cluster:
         for reference in arguments.references:
-            request = UpdateRequest(kind=OBJECT_KIND_SERVICE, id=reference, rollback=rollback, restart=not rollback)
-            with calling(f"{'roll back' if rollback else 'restart'} {reference}"):
-                response = await stub.Update(request, timeout=CALL_TIMEOUT_S)
-            services.append(response.object.service)
+            changed = await (cluster.services.rollback(reference) if rollback else cluster.services.restart(reference))
+            services.append(changed.value)
             verb = "is rolling back to its previous version" if rollback else "is restarting"
-            print(f"{response.object.service.spec.annotations.name} {verb}", flush=True)
-        return await wait_for_services(stub, services, arguments, started, rolling_back=rollback)
+            print(f"{changed.value.spec.annotations.name} {verb}", flush=True)
+        return await waiter.wait_for_services(cluster, services, rolling_back=rollback)
 
 
 # ---- inspect, rm -------------------------------------------------------------------------------------
@@ -214,8 +136,13 @@ def _configure_inspect(parser: argparse.ArgumentParser) -> None:
 
 
 async def _run_rm(arguments: argparse.Namespace) -> int:
+    async with connect(arguments) as cluster:
 
-    return await remove(arguments, OBJECT_KIND_SERVICE)
+        async def handle(reference: str) -> None:
+            await cluster.services.remove(reference)
+            print(reference)
+
+        return await for_each(arguments.references, handle)
 
 
 LS: Final = CommandHandler(_configure_ls, _run_ls)

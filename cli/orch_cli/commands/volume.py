@@ -6,10 +6,10 @@ import argparse
 import sys
 from typing import Final
 
-from orch_cli.commands.inspect import run_inspect
 from orch_cli.connection import connect
 from orch_cli.errors import EXIT_ERROR, EXIT_OK, UsageError, format_error
 from orch_cli.handler import CommandHandler
+from orch_cli.inspector import run_inspect
 from orch_cli.output.inspection import add_inspect_options
 from orch_cli.output.listing import Listing, add_list_options, natural_key, print_listing
 from orch_cli.output.units import format_size, format_time

@@ -5,19 +5,19 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Mapping
 from functools import lru_cache
-from typing import Final
+from typing import Final, TypeVar
 from weakref import WeakKeyDictionary
 
 from aiohttp import web
 
-from orch import Principal
-from orch_gateway.backend import Backend, T
+from orch import InvalidArgument, NotFound, Principal
+from orch_gateway.backend import Backend
 from orch_gateway.docker.routing import ApiRequest, Handler
 from orch_gateway.docker.versions import API_HEADERS
 from orch_gateway.mirror import Mirror, MirroredState
 from orch_proto import defaults
-from orch_rpc.errors import InvalidArgument, NotFound
 
+T = TypeVar("T")
 #: How many clients have a mirror, and how many responses of which size each one keeps.
 _MIRRORS: Final = 16
 _RESPONSES: Final = 128

@@ -5,12 +5,11 @@ from __future__ import annotations
 import base64
 import json
 
-from orch import InvalidArgument, Registries
+from orch import InvalidArgument
 from orch_docker.documents import Document
 from orch_gateway.docker.routing import ApiRequest
 from orch_model.images.registries import registry_of
 from orch_proto.node_pb2 import RegistryLogin
-from orch_proto.specs_pb2 import SecretSpec, ServiceSpec
 
 
 def parse_login(auth: Document, registry: str) -> RegistryLogin | None:
@@ -39,9 +38,3 @@ def header_login(request: ApiRequest, image: str) -> RegistryLogin | None:
     except (ValueError, RecursionError):
         raise InvalidArgument("invalid X-Registry-Auth header", "it is not base64-encoded JSON") from None
     return parse_login(Document(auth, "X-Registry-Auth"), registry_of(image))
-
-
-async def service_credentials(request: ApiRequest, service: ServiceSpec) -> SecretSpec | None:
-    """Returns the credentials to store with a service, if any. Raises `InvalidArgument` for a malformed header."""
-    login = header_login(request, service.task.container.image)
-    return (await Registries.credentials_for(service, login))[0] if login else None

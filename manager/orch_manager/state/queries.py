@@ -270,6 +270,8 @@ def _matches(reader: StoreReader, key: str, value: str, item: StoreObject) -> bo
         return value in _service_mode(item)
     if key == "role":
         return value in _role(item)
+    if key == "removing":
+        return value == ("true" if getattr(item, "pending_delete", False) else "false")
     if key == "membership":
         return isinstance(item, Node) and value == "accepted"
     return isinstance(item, Network) and value == (item.spec.driver or "overlay")
@@ -283,7 +285,7 @@ def _on_node(reader: StoreReader, task: Task, value: str) -> bool:
 
 _KEYS: Final = (
     "id", "name", "label", "node.label", "stack", "service", "node", "desired-state", "mode", "role",
-    "membership", "driver",
+    "membership", "driver", "removing",
 )  # fmt: skip
 
 

@@ -10,8 +10,8 @@ from pathlib import Path
 
 import pytest
 
+from orch._convergence import wait
 from orch_cli.command_table import GROUPS
-from orch_cli.deploy import wait
 from orch_cli.dispatch import parse
 from orch_proto.types_pb2 import TaskState, UpdateState
 from unit.cli.fake_control import CliResult, FakeControl, orch, serving, spec_of

@@ -7,9 +7,9 @@ import io
 
 import pytest
 
-from orch_cli.deploy.convergence import ServiceConvergence, ServiceProgress
-from orch_cli.deploy.progress import JsonProgress, PlainProgress, TerminalProgress
+from orch._convergence.evaluation import ServiceConvergence, ServiceProgress
 from orch_cli.errors import UsageError
+from orch_cli.output.convergence import JsonProgress, PlainProgress, TerminalProgress
 from orch_cli.output.listing import Listing, natural_key, print_listing
 from orch_cli.output.tasks import format_ports, task_rows
 from orch_cli.output.units import format_ago, format_size

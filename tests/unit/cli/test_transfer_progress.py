@@ -3,9 +3,9 @@
 import io
 import json
 
-from orch_cli.deploy.convergence import ServiceConvergence, ServiceProgress
-from orch_cli.deploy.progress import make_progress
-from orch_cli.deploy.pulls import TaskTransfer
+from orch._convergence.evaluation import ServiceConvergence, ServiceProgress
+from orch._convergence.pulls import TaskTransfer
+from orch_cli.output.convergence import make_progress
 from orch_proto.node_pb2 import ImageTransfer
 
 WEB = ServiceProgress(

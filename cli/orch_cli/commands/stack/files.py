@@ -5,13 +5,13 @@ from __future__ import annotations
 import argparse
 import os
 import sys
-from typing import Final
+from collections.abc import Callable
+from typing import BinaryIO, Final, TypeVar
 
+import orch
 from orch_cli.errors import CliError, UsageError
-from orch_compose.loader import LoadOptions, SourceFile, read_from_disk
-from orch_compose.syntax.encoding import decode
-from orch_proto import defaults
 
+T = TypeVar("T")
 DEFAULT_FILES: Final = (
     "stack.yml",
     "stack.yaml",
@@ -58,12 +58,12 @@ def add_file_options(parser: argparse.ArgumentParser) -> None:
     )
 
 
-def read_files(arguments: argparse.Namespace) -> tuple[list[SourceFile], LoadOptions]:
-    """Reads the files given on the command line.
+def read_files(arguments: argparse.Namespace, load: Callable[..., T]) -> T:
+    """Passes the files of the command line to `orch.load_stack` or `orch.check_stack`.
 
     Raises:
         UsageError: no file was found, or the stack name is ambiguous.
-        CliError: a file cannot be read.
+        CliError: the stack is not valid. Its problems have been printed.
     """
     paths = [path for item in arguments.compose_file for path in item.split(",") if path]
     stack = arguments.stack
@@ -81,31 +81,18 @@ def read_files(arguments: argparse.Namespace) -> tuple[list[SourceFile], LoadOpt
                 f"the current directory contains none of {', '.join(DEFAULT_FILES)}",
                 "for example: `orch deploy FILE`",
             )
-    files = [_read(path) for path in paths]
-    first = next((path for path in paths if path != "-"), "")
-    options = LoadOptions(
-        directory=os.path.dirname(os.path.abspath(first)) if first else os.getcwd(),
-        environment=dict(os.environ),
-        stack=stack,
-        profiles=frozenset(name for item in arguments.profile for name in item.split(",")),
-        env_files=tuple(_read(path) for path in arguments.env_file),
-    )
-    return files, options
-
-
-def _read(path: str) -> SourceFile:
-
     try:
-        if path == "-":
-            data = sys.stdin.buffer.read(defaults.STACK_FILE_BYTES + 1)
-        else:
-            data = read_from_disk(path, defaults.STACK_FILE_BYTES)
-    except OSError as error:
-        raise CliError(
-            f"cannot read {path}",
-            error.strerror or str(error),
-            "check the path; it is relative to the current directory",
-        ) from error
-    if len(data) > defaults.STACK_FILE_BYTES:
-        raise CliError(f"{path} is too large", f"the limit is {defaults.STACK_FILE_BYTES} bytes", "split the stack")
-    return SourceFile("<stdin>" if path == "-" else path, decode(data))
+        return load(
+            *map(_source, paths),
+            name=stack,
+            profiles=[name for item in arguments.profile for name in item.split(",")],
+            env_files=[*map(_source, arguments.env_file)],
+        )
+    except orch.StackFileError as error:
+        for problem in error.problems:
+            print(problem, file=sys.stderr)
+        raise CliError(error.what, "see above", error.advice) from error
+
+
+def _source(path: str) -> str | BinaryIO:
+    return sys.stdin.buffer if path == "-" else path

@@ -24,7 +24,7 @@ def list_nodes(request: ApiRequest, state: MirroredState) -> str:
     filters = request.filters("id", "name", "label", "node.label", "role", "membership")
     filters.restrict("role", "manager", "worker")
     filters.restrict("membership", "accepted", "pending")
-    nodes, (cluster,) = state.nodes.values(), state.clusters.values()
+    nodes, cluster = state.nodes.values(), state.cluster
     return json.dumps([_document(node, cluster) for node in nodes if _matches(node, filters)])
 
 

@@ -2,33 +2,24 @@
 
 from __future__ import annotations
 
-import asyncio
 import json
 import secrets
-import time
-from contextlib import suppress
 from typing import Final
 
 from aiohttp import web
 
+from orch import InvalidArgument, NotFound, OutOfDate, repeat_if_out_of_date
 from orch_docker.service_from_docker import read_service_spec
 from orch_docker.service_to_docker import service_document, service_status_document
 from orch_gateway.docker.filters import Filters
 from orch_gateway.docker.polling import MIRRORS, find, polled
-from orch_gateway.docker.registry_auth import service_credentials
+from orch_gateway.docker.registry_auth import header_login
 from orch_gateway.docker.routing import ApiRequest, ApiRoute
 from orch_gateway.mirror import MirroredState
-from orch_model.network.published_ports import ClusterPorts
-from orch_proto import defaults
-from orch_proto.control_pb2 import CreateRequest, RemoveRequest, Spec, UpdateRequest
+from orch_proto.node_pb2 import RegistryLogin
 from orch_proto.objects_pb2 import Service
 from orch_proto.specs_pb2 import ServiceSpec
-from orch_proto.types_pb2 import OBJECT_KIND_SERVICE
 from orch_rpc.callers import UserRole
-from orch_rpc.errors import InvalidArgument, NotFound, OutOfDate, rpc_errors
-
-_POLL_S: Final = 0.1
-_UPDATE_RETRIES: Final = 2
 
 
 def find_service(state: MirroredState, reference: str) -> Service:
@@ -71,11 +62,8 @@ async def create_service(request: ApiRequest) -> web.Response:
     spec, warnings = read_service_spec(await request.document())
     if not spec.annotations.name:
         spec.annotations.name = f"{request.backend.principal.stack_prefix or 'service'}_{secrets.token_hex(4)}"
-    await _wait_for_release(request, spec)
-    create = CreateRequest(spec=Spec(service=spec), credentials=await service_credentials(request, spec))
-    response = await request.backend.control.Create(create)
-    warnings += response.warnings
-    return web.json_response({"ID": response.object.service.id, "Warnings": warnings or None}, status=201)
+    created = await request.backend.client.services.create(spec, registry_auth=_registry_auth(request, spec))
+    return web.json_response({"ID": created.value.id, "Warnings": [*warnings, *created.warnings] or None}, status=201)
 
 
 async def update_service(request: ApiRequest) -> web.Response:
@@ -83,10 +71,7 @@ async def update_service(request: ApiRequest) -> web.Response:
 
     The manager also writes to services, for example to allocate their ports. Such writes do not fail an update.
     """
-    for _ in range(_UPDATE_RETRIES):
-        with suppress(OutOfDate):
-            return await _try_update(request)
-    return await _try_update(request)
+    return await repeat_if_out_of_date(lambda: _try_update(request))
 
 
 async def _try_update(request: ApiRequest) -> web.Response:
@@ -99,27 +84,20 @@ async def _try_update(request: ApiRequest) -> web.Response:
         raise OutOfDate(
             f"cannot update service {request.reference}", "it has changed since it was read", "read it again"
         )
-    update = UpdateRequest(
-        kind=OBJECT_KIND_SERVICE,
-        id=service.id,
-        version_index=service.meta.version_index,
-        rollback=rollback == "previous",
-        force=rollback == "previous",  # Swarm also rolls back a rollback.
-    )
+    services = request.backend.client.services
     warnings: list[str] = []
-    if not update.rollback:
+    if rollback == "previous":
+        updated = await services.rollback(service, force=True)  # Swarm also rolls back a rollback.
+    else:
         spec, warnings = read_service_spec(body, service.spec, state.networks.values())
-        await _wait_for_release(request, spec)
-        update.MergeFrom(UpdateRequest(spec=Spec(service=spec), credentials=await service_credentials(request, spec)))
-    with rpc_errors(f"update service {request.reference}"):
-        response = await request.backend.control.Update(update)
-    return web.json_response({"Warnings": [*warnings, *response.warnings] or None})
+        updated = await services.update(service, spec, registry_auth=_registry_auth(request, spec))
+    return web.json_response({"Warnings": [*warnings, *updated.warnings] or None})
 
 
 async def remove_service(request: ApiRequest) -> web.Response:
     """Removes a service without waiting for its tasks."""
     service = find_service(await _latest(request), request.reference)
-    await request.backend.control.Remove(RemoveRequest(kind=OBJECT_KIND_SERVICE, reference=service.id))
+    await request.backend.client.services.remove(service.id)
     return web.Response()
 
 
@@ -127,20 +105,8 @@ async def _latest(request: ApiRequest) -> MirroredState:
     return await request.http.app[MIRRORS].latest(request.backend)
 
 
-async def _wait_for_release(request: ApiRequest, spec: ServiceSpec) -> None:
-    """Waits for removed services to release the name and ports, which Swarm frees at once."""
-    deadline_s = time.monotonic() + defaults.REDEPLOY_WAIT_MS / 1000
-    while time.monotonic() < deadline_s:
-        services = (await _latest(request)).services.values()
-        if not any(other.pending_delete and _conflicts(other, spec) for other in services):
-            break
-        await asyncio.sleep(_POLL_S)
-
-
-def _conflicts(other: Service, spec: ServiceSpec) -> bool:
-    ports = ClusterPorts()
-    ports.add([*other.endpoint.ports, *other.spec.endpoint.ports], other.id)
-    return other.spec.annotations.name == spec.annotations.name or any(map(ports.owner_of, spec.endpoint.ports))
+def _registry_auth(request: ApiRequest, spec: ServiceSpec) -> RegistryLogin | bool:
+    return header_login(request, spec.task.container.image) or False
 
 
 def _matches(service: Service, filters: Filters) -> bool:

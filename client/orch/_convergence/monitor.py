@@ -10,7 +10,7 @@ import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 
-from orch_cli.deploy.convergence import (
+from orch._convergence.evaluation import (
     ServiceConvergence,
     ServiceProgress,
     apply_dependencies,

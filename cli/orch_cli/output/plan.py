@@ -1,7 +1,8 @@
-"""Formats the output of ``orch plan``: the changes to a stack and the placement of its tasks."""
+"""Formats the changes to a stack, as ``orch deploy`` makes and ``orch plan`` predicts them."""
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from typing import Final
 
 from orch_cli.output.listing import truncate
@@ -11,6 +12,7 @@ from orch_proto.control_pb2 import (
     CHANGE_KIND_REMOVE,
     CHANGE_KIND_REPLACE,
     CHANGE_KIND_UPDATE,
+    ObjectChange,
     PlacementPlan,
     PlanStackResponse,
 )
@@ -22,7 +24,36 @@ _MARKS: Final = {
     CHANGE_KIND_REPLACE: ("±", "replace the tasks"),
     CHANGE_KIND_REMOVE: ("-", "remove"),
 }
+_VERBS: Final = {
+    CHANGE_KIND_CREATE: "Creating",
+    CHANGE_KIND_UPDATE: "Updating",
+    CHANGE_KIND_REPLACE: "Updating",
+    CHANGE_KIND_REMOVE: "Removing",
+}
+#: The order in which Docker prints changes.
+_ORDER: Final = ("stack", "network", "volume", "secret", "config", "service")
 _VALUE_LENGTH: Final = 60
+
+
+def change_lines(changes: Iterable[ObjectChange]) -> list[str]:
+    """Returns a line for each object that is being changed."""
+    lines = []
+    for change in sorted(changes, key=_order):
+        if change.change in _VERBS:
+            note = " (replacing its tasks)" if change.change == CHANGE_KIND_REPLACE else ""
+            if any(field.path == "update" for field in change.fields):
+                note = " (resuming its paused update)"
+            lines.append(f"{_VERBS[change.change]} {_kind(change)} {change.name}{note}")
+    return lines
+
+
+def _order(change: ObjectChange) -> tuple[int, str]:
+    kind = _kind(change)
+    return _ORDER.index(kind) if kind in _ORDER else len(_ORDER), change.name
+
+
+def _kind(change: ObjectChange) -> str:
+    return ObjectKind.Name(change.kind).removeprefix("OBJECT_KIND_").lower()
 
 
 def format_plan(name: str, response: PlanStackResponse) -> list[str]:
@@ -31,8 +62,7 @@ def format_plan(name: str, response: PlanStackResponse) -> list[str]:
     changes = [change for change in response.changes if change.change != CHANGE_KIND_NONE]
     for change in changes:
         mark, word = _MARKS.get(change.change, ("?", "change"))
-        kind = ObjectKind.Name(change.kind).removeprefix("OBJECT_KIND_").lower()
-        lines.append(f"{mark} {kind} {change.name}: {word}")
+        lines.append(f"{mark} {_kind(change)} {change.name}: {word}")
         for field in change.fields:
             old, new = truncate(field.old_value, _VALUE_LENGTH), truncate(field.new_value, _VALUE_LENGTH)
             suffix = "  (restarts tasks)" if field.restarts_tasks else ""

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from orch_cli.deploy.convergence import ServiceConvergence
-from orch_cli.deploy.monitor import TaskMonitor
+from orch._convergence.evaluation import ServiceConvergence
+from orch._convergence.monitor import TaskMonitor
 from orch_manager.state import task_states
 from orch_proto.objects_pb2 import Service, Task
 from orch_proto.types_pb2 import TaskState

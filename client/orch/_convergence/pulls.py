@@ -5,20 +5,17 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
-from orch_cli.connection import calling
-from orch_cli.deploy.convergence import ServiceConvergence, ServiceProgress
-from orch_cli.deploy.watch import StackState
+from orch._connection.connection import Connection
+from orch._convergence.evaluation import ServiceConvergence, ServiceProgress
+from orch._convergence.watch import StackState
 from orch_model.images.image_mounts import all_images
 from orch_proto.control_pb2 import CallNodesRequest, NodeResponse
 from orch_proto.node_pb2 import ImageTransfer, ImageTransfersCall, NodeCall
 from orch_proto.objects_pb2 import Task
 from orch_proto.types_pb2 import TASK_STATE_PREPARING, TASK_STATE_RUNNING
-from orch_rpc.errors import OrchError
-
-if TYPE_CHECKING:
-    from orch_proto.control_pb2_grpc import ControlAsyncStub
+from orch_rpc.errors import OrchError, rpc_errors
 
 _POLL_S: Final = 0.5
 _TIMEOUT_S: Final = 2.0
@@ -32,6 +29,7 @@ class TaskTransfer:
 
     #: Host name of the task's node.
     node: str
+    #: The phase of the download, and its progress in bytes.
     transfer: ImageTransfer
 
 
@@ -39,12 +37,12 @@ class PullTracker:
     """Polls the nodes on which tasks of a stack are being prepared.
 
     Args:
-        stub: the control API.
+        connection: reaches the nodes.
         state: the stack, kept up to date by the caller.
     """
 
-    def __init__(self, stub: ControlAsyncStub, state: StackState) -> None:
-        self._stub = stub
+    def __init__(self, connection: Connection, state: StackState) -> None:
+        self._connection = connection
         self._state = state
         self._responses: dict[str, NodeResponse] = {}
 
@@ -76,7 +74,7 @@ class PullTracker:
     async def _call(self, node_id: str) -> list[NodeResponse]:
         request = CallNodesRequest(node=node_id, call=NodeCall(image_transfers=ImageTransfersCall()))
         try:
-            with calling("read the progress of image downloads"):
-                return list((await self._stub.CallNodes(request, timeout=_TIMEOUT_S)).answers)
+            with rpc_errors("read the progress of image downloads"):
+                return list((await self._connection.control.CallNodes(request, timeout=_TIMEOUT_S)).answers)
         except OrchError:
             return []  # the task's state is shown instead, and the watch reports a lost manager

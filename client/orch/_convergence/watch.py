@@ -5,13 +5,13 @@ from __future__ import annotations
 import asyncio
 import math
 import time
-from collections.abc import AsyncGenerator, Callable, Sequence
-from contextlib import suppress
-from typing import TYPE_CHECKING, Final
+from collections.abc import AsyncGenerator, Sequence
+from contextlib import aclosing, suppress
+from typing import Any, Final
 
+from orch._connection.connection import CALL_TIMEOUT_S, Connection
+from orch._connection.notices import Notice
 from orch._connection.reconnect import Outage
-from orch_cli.connection import calling
-from orch_cli.queries import CALL_TIMEOUT_S, note
 from orch_proto.control_pb2 import (
     WATCH_ACTION_REMOVED,
     WATCH_ACTION_SNAPSHOT_END,
@@ -21,10 +21,7 @@ from orch_proto.control_pb2 import (
 )
 from orch_proto.objects_pb2 import Service, Stack, Task
 from orch_proto.types_pb2 import OBJECT_KIND_SERVICE, OBJECT_KIND_STACK, OBJECT_KIND_TASK
-from orch_rpc.errors import OrchError, OutcomeUnknown, OutOfDate, ResourceExhausted, Unavailable
-
-if TYPE_CHECKING:
-    from orch_proto.control_pb2_grpc import ControlAsyncStub
+from orch_rpc.errors import OrchError, OutcomeUnknown, OutOfDate, ResourceExhausted, Unavailable, rpc_errors
 
 COALESCE_S: Final = 0.02  # batches bursts of changes without a noticeable delay
 _TICK_PER_TASK_S: Final = 0.0002  # callers evaluate every task at each tick
@@ -41,8 +38,6 @@ class StackState:
         self.complete = False
         #: Set while there is no contact with a manager.
         self.outage: Outage | None = None
-        #: Tells the user that contact was lost or restored.
-        self.notify: Callable[[str], None] = lambda text: note(f"orch: {text}")
 
     def clear(self) -> None:
         """Discards the state in preparation for a new snapshot."""
@@ -79,18 +74,13 @@ class StackState:
         return sum(map(len, self.tasks.values()))
 
 
-def stack_filter(stack_id: str, name: str) -> Filter:
-    """Returns a filter that matches a stack's objects by stack ID or name."""
-    return Filter(key="stack", values=[stack_id, name])
-
-
 async def follow(
-    stub: ControlAsyncStub, state: StackState, filters: Sequence[Filter], deadline: float, *, tick_s: float = math.inf
+    connection: Connection, state: StackState, filters: Sequence[Filter], deadline: float, *, tick_s: float = math.inf
 ) -> AsyncGenerator[None, None]:
     """Yields whenever ``state`` changes, at most once per ``COALESCE_S``. Reconnects if the manager fails.
 
     Args:
-        stub: the control API.
+        connection: is told when contact is lost or restored.
         state: the copy to keep up to date.
         filters: selects the objects to watch.
         deadline: the ``time.monotonic()`` value at which to stop.
@@ -101,7 +91,7 @@ async def follow(
         Unavailable: contact was lost and not restored in time.
     """
     changed = asyncio.Event()
-    reader = asyncio.create_task(_read(stub, state, filters, changed))
+    reader = asyncio.create_task(_read(connection, state, filters, changed))
     waiter: asyncio.Task[bool] | None = None
     try:
         while (remaining := deadline - time.monotonic()) > 0:
@@ -132,39 +122,41 @@ def _request(filters: Sequence[Filter]) -> WatchRequest:
     return WatchRequest(kinds=[OBJECT_KIND_STACK, OBJECT_KIND_SERVICE, OBJECT_KIND_TASK], filters=filters, brief=True)
 
 
-async def read_current(stub: ControlAsyncStub, name: str, filters: Sequence[Filter]) -> StackState | None:
+async def read_current(connection: Connection, name: str, filters: Sequence[Filter]) -> StackState | None:
     """Reads a linearizable snapshot of a stack. Returns None if no manager can provide one now.
 
     A silent watch does not prove that nothing has happened: its manager may have frozen a moment ago.
     """
     state = StackState(name)
-    with suppress(Unavailable, OutcomeUnknown, ResourceExhausted), calling(f"read the stack {name}"):
-        async for event in stub.Watch(_request(filters), timeout=CALL_TIMEOUT_S):
-            state.apply(event)
-            if state.complete:
-                return state
+    with suppress(Unavailable, OutcomeUnknown, ResourceExhausted), rpc_errors(f"read the stack {name}"):
+        events: Any = connection.control.Watch(_request(filters), timeout=CALL_TIMEOUT_S)
+        async with aclosing(events):
+            async for event in events:
+                state.apply(event)
+                if state.complete:
+                    return state
     return None
 
 
-async def _read(stub: ControlAsyncStub, state: StackState, filters: Sequence[Filter], changed: asyncio.Event) -> None:
+async def _read(connection: Connection, state: StackState, filters: Sequence[Filter], changed: asyncio.Event) -> None:
     """Reads the stream into ``state``, and reopens it after a temporary failure."""
     action = f"watch the stack {state.name}"
     state.clear()
     while True:
         cause: OrchError = Unavailable(f"cannot {action}", "the manager ended the stream")
         try:
-            with calling(action):
-                async for event in stub.Watch(_request(filters)):
+            with rpc_errors(action):
+                async for event in connection.control.Watch(_request(filters)):
                     state.apply(event)
                     if state.complete:
                         if state.outage is not None:
                             state.outage = None
-                            state.notify("reconnected")
+                            connection.on_notice(Notice("reconnected"))
                         changed.set()
         except (Unavailable, OutcomeUnknown, OutOfDate, ResourceExhausted) as error:
             cause = error
         state.clear()
         if state.outage is None:
             state.outage = Outage(cause)
-            state.notify(": ".join(state.outage.notice[:2]))
+            connection.on_notice(state.outage.notice)
         await state.outage.pause()

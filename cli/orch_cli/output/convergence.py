@@ -9,8 +9,7 @@ import time
 from collections.abc import Mapping, Sequence
 from typing import Final, Protocol, TextIO
 
-from orch_cli.deploy.convergence import ServiceConvergence, ServiceProgress
-from orch_cli.deploy.pulls import TaskTransfer
+from orch import ServiceConvergence, ServiceProgress, TaskTransfer
 from orch_cli.output.escaping import escape_line, redraw
 from orch_cli.output.listing import truncate
 from orch_cli.output.transfers import LOG_INTERVAL_S, describe_transfer, phase_name

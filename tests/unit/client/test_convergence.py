@@ -8,10 +8,11 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from orch_cli.deploy.convergence import ServiceConvergence, ServiceProgress, evaluate_service, evaluate_services
-from orch_cli.deploy.wait import exit_status, is_stuck
+from orch._convergence.evaluation import ServiceConvergence, ServiceProgress, evaluate_service, evaluate_services
+from orch._convergence.wait import is_stuck
 from orch_proto.objects_pb2 import Service, Task
 from orch_proto.types_pb2 import HealthState, RestartCondition, TaskState, UpdateState
+from unit.client.test_wait import exit_status
 
 PENDING, STARTING, RUNNING = TaskState.TASK_STATE_PENDING, TaskState.TASK_STATE_STARTING, TaskState.TASK_STATE_RUNNING
 SHUTDOWN, FAILED = TaskState.TASK_STATE_SHUTDOWN, TaskState.TASK_STATE_FAILED

@@ -11,9 +11,11 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field, replace
 from typing import Final
 
-from orch_cli.output.tasks import state_name, task_name
+from orch_model.enums import enum_word
+from orch_model.labels import NAMESPACE_LABEL
 from orch_model.services.job_completions import SlotState, current_run
 from orch_model.services.modes import Slot, desired_tasks, is_global, is_job, slot_of
+from orch_model.templates.placeholders import slot_name
 from orch_proto.objects_pb2 import Service, Task
 from orch_proto.types_pb2 import DependencyCondition, Endpoint, HealthState, RestartCondition, TaskState, UpdateState
 
@@ -23,15 +25,24 @@ _NO_ELIGIBLE_NODE = "no active node meets its constraints"
 class ServiceConvergence(enum.Enum):
     """The state of one service during a deploy."""
 
+    #: The desired tasks run and have stayed up, or a job has completed.
     CONVERGED = "converged"
+    #: Tasks are starting, stopping or being monitored.
     WORKING = "working"
-    WAITING = "waiting"  # waiting for a dependency
-    BLOCKED = "held up"  # a dependency cannot make progress
-    UNPLACED = "unplaced"  # no node can run the missing tasks
+    #: It is waiting for a dependency.
+    WAITING = "waiting"
+    #: A dependency cannot make progress.
+    BLOCKED = "held up"
+    #: No node can run the missing tasks.
+    UNPLACED = "unplaced"
+    #: It is returning to its previous spec.
     ROLLING_BACK = "rolling back"
+    #: Its update or rollback was paused after a failure.
     PAUSED = "paused"
+    #: It runs with its previous spec again.
     ROLLED_BACK = "rolled back"
-    FAILED = "failed"  # the missing tasks keep crashing or will not be restarted
+    #: The missing tasks keep crashing or will not be restarted.
+    FAILED = "failed"
 
 
 @dataclass(frozen=True, slots=True)
@@ -46,11 +57,13 @@ class ServiceProgress:
     running: int
     #: The number of consecutive failures that preceded the current tasks.
     restarts: int
+    #: The state of the service.
     verdict: ServiceConvergence
     #: Why the service has not converged; empty if there is nothing to report.
     reason: str = ""
     #: The ID of the failed task that the reason refers to, if any.
     failing_task: str = ""
+    #: The published ports and virtual IP addresses.
     endpoint: Endpoint = field(default_factory=Endpoint, compare=False)
     #: The number of completed tasks in a job's current run; None for other services.
     completed: int | None = None
@@ -175,7 +188,7 @@ def _evaluate_job(service: Service, tasks: Iterable[Task]) -> ServiceProgress:
 def _permanent_failure(tasks: Iterable[Task]) -> tuple[str, str]:
     """Returns the reason and task ID for the latest of several permanently failed tasks."""
     last = max(tasks, key=lambda task: task.status.timestamp_unix_ms)
-    why = last.status.error or last.status.message or state_name(last.status.state)
+    why = last.status.error or last.status.message or enum_word(TaskState, last.status.state)
     return f"{short_name(last)} failed: {why}; its restart policy allows no more attempts", last.id
 
 
@@ -267,10 +280,10 @@ def _main_reason(service: Service, live: list[Task], ended: list[Task]) -> tuple
     # Failures of earlier versions are irrelevant.
     failed = _newest_failure([task for task in (*live, *ended) if is_current(task, service)], slots)
     if failed is not None:
-        why = failed.status.error or failed.status.message or state_name(failed.status.state)
-        return f"{short_name(failed)} {state_name(failed.status.state)}: {why}", failed.id
+        why = failed.status.error or failed.status.message or enum_word(TaskState, failed.status.state)
+        return f"{short_name(failed)} {enum_word(TaskState, failed.status.state)}: {why}", failed.id
     task = max(waiting, key=_severity)
-    why = task.status.error or task.status.message or state_name(task.status.state)
+    why = task.status.error or task.status.message or enum_word(TaskState, task.status.state)
     if task.status.health.state == HealthState.HEALTH_STATE_UNHEALTHY:
         why = f"unhealthy: {task.status.health.last_output.strip() or 'the health check failed'}"
     elif task.status.state == TaskState.TASK_STATE_STARTING and task.status.health.failing_streak:
@@ -297,8 +310,8 @@ def _newest_failure(tasks: Iterable[Task], slots: set[Slot] | None) -> Task | No
 
 def short_name(task: Task) -> str:
     """Returns a task's name without the stack prefix, such as ``web.2``."""
-    name = task_name(task)
-    stack = task.service_labels.get("com.docker.stack.namespace", "")
+    name = slot_name(task)
+    stack = task.service_labels.get(NAMESPACE_LABEL, "")
     return name.removeprefix(f"{stack}_") if stack else name
 
 

@@ -2,15 +2,23 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+
 import pytest
 
-from orch_cli.deploy.convergence import ServiceConvergence, ServiceProgress
-from orch_cli.deploy.monitor import TaskMonitor
-from orch_cli.deploy.wait import exit_status, is_stuck
+from orch._convergence.evaluation import ServiceConvergence, ServiceProgress
+from orch._convergence.monitor import TaskMonitor
+from orch._convergence.wait import is_stuck, outcome_of
+from orch_cli.waiting import EXIT_STATUS
 from orch_proto import types_pb2 as types
 from orch_proto.objects_pb2 import Service, Task
 
 EPOCH_S = 1_000_000
+
+
+def exit_status(services: Sequence[ServiceProgress]) -> int | None:
+    """Returns the exit status of a deploy that has reached this state, or None if it keeps waiting."""
+    return EXIT_STATUS.get(outcome_of(services))
 
 
 class Stack:

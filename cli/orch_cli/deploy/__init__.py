@@ -1,1 +1,0 @@
-"""The client side of a deploy: builds and distributes images, and waits for the stack to converge."""

@@ -1,0 +1,161 @@
+"""What commands that wait for convergence share: options, the time limit, Ctrl-C and exit statuses."""
+
+from __future__ import annotations
+
+import argparse
+import asyncio
+import signal
+import sys
+import time
+from collections.abc import AsyncGenerator, Sequence
+from contextlib import aclosing, suppress
+from typing import Final
+
+import orch
+from orch_cli.connection import print_notice
+from orch_cli.errors import (
+    EXIT_ERROR,
+    EXIT_OK,
+    EXIT_ROLLED_BACK,
+    EXIT_TIMEOUT,
+    EXIT_UNPLACEABLE,
+    UsageError,
+    format_error,
+)
+from orch_cli.output.convergence import DeployProgress, make_progress
+from orch_cli.queries import note
+from orch_proto import defaults
+from orch_proto.objects_pb2 import Service
+from orch_support.units import parse_duration_ms
+
+EXIT_STATUS: Final[dict[orch.Outcome | None, int]] = {
+    orch.Outcome.CONVERGED: EXIT_OK,
+    orch.Outcome.FAILED: EXIT_ERROR,
+    orch.Outcome.TIMED_OUT: EXIT_TIMEOUT,
+    orch.Outcome.ROLLED_BACK: EXIT_ROLLED_BACK,
+    orch.Outcome.UNPLACEABLE: EXIT_UNPLACEABLE,
+}
+_LOG_LINES: Final = 10
+_LOG_TIMEOUT_S: Final = 5.0
+
+
+def add_wait_options(parser: argparse.ArgumentParser) -> None:
+    """Adds the options that `Waiter` reads."""
+    parser.add_argument("-d", "--detach", action="store_true", help="do not wait for the services to converge")
+    minutes = defaults.DEPLOY_TIMEOUT_MS // 60_000
+    parser.add_argument("--timeout", default="", metavar="DURATION", help=f"how long to wait (default: {minutes}m)")
+    parser.add_argument("-q", "--quiet", action="store_true", help="do not show progress")
+
+
+class Waiter:
+    """Times a command from its start, and shows its wait. Create it before anything changes.
+
+    Raises:
+        UsageError: ``--timeout`` is not a valid duration.
+    """
+
+    def __init__(self, arguments: argparse.Namespace) -> None:
+        self._arguments = arguments
+        self._started_s, self._started_unix_ms = time.monotonic(), time.time_ns() // 1_000_000
+        self._display: DeployProgress | None = None
+        text = arguments.timeout
+        try:
+            self.timeout_s = (parse_duration_ms(text) if text else defaults.DEPLOY_TIMEOUT_MS) / 1000
+        except ValueError as error:
+            raise UsageError(f"invalid --timeout {text!r}", str(error), "use --timeout 2m") from error
+
+    @property
+    def elapsed_s(self) -> float:
+        """The time since the command started."""
+        return time.monotonic() - self._started_s
+
+    @property
+    def left_s(self) -> float:
+        """The time until ``--timeout``."""
+        return self.timeout_s - self.elapsed_s
+
+    def on_notice(self, notice: orch.Notice) -> None:
+        """Prints a notice of the client, through the progress display if there is one."""
+        if self._display is None:
+            print_notice(notice)
+        else:
+            self._display.notify(": ".join(filter(None, notice[:2])))
+
+    async def follow(
+        self, updates: AsyncGenerator[orch.Progress], stack: str = "", style: str = "auto"
+    ) -> orch.Progress | None:
+        """Shows a wait in a ``--progress`` style. Returns its last value, or None after Ctrl-C."""
+        display = self._display = make_progress("quiet" if self._arguments.quiet else style, stack, sys.stderr)
+
+        async def show() -> orch.Progress:
+            async with aclosing(updates):
+                while not (progress := await anext(updates)).outcome:
+                    display.update(progress.services, self.elapsed_s, progress.transfers)
+                return progress
+
+        loop, showing = asyncio.get_running_loop(), asyncio.create_task(show())
+        with suppress(NotImplementedError, RuntimeError):
+            loop.add_signal_handler(signal.SIGINT, showing.cancel)
+        try:
+            await asyncio.wait([showing])
+            return None if showing.cancelled() else showing.result()
+        finally:
+            with suppress(NotImplementedError, RuntimeError):
+                loop.remove_signal_handler(signal.SIGINT)
+            showing.cancel()
+            await asyncio.gather(showing, return_exceptions=True)
+            display.close()
+            self._display = None
+
+    async def wait_for_services(
+        self, cluster: orch.Client, services: Sequence[Service], *, rolling_back: bool = False
+    ) -> int:
+        """Waits for convergence unless detached, and returns a deploy's exit status."""
+        if self._arguments.detach:
+            return EXIT_OK
+        progress = await self.follow(
+            cluster.services.wait(
+                *services, timeout_s=self.left_s, since_unix_ms=self._started_unix_ms, rolling_back=rolling_back
+            )
+        )
+        if progress is None:
+            note("\nno longer waiting; the change continues: follow it with `orch service ls`")
+            return EXIT_OK
+        await print_details(cluster, progress)
+        if status := EXIT_STATUS[progress.outcome]:
+            names = sorted({service.spec.annotations.name for service in services})
+            late = {
+                EXIT_TIMEOUT: f"have not converged within {self.timeout_s:g} s",
+                EXIT_UNPLACEABLE: "cannot be placed",
+            }
+            what = f"{', '.join(names)} {late.get(status, 'did not converge')}"
+            note(
+                format_error(what, progress.reasons, f"`orch service ps {' '.join(names)} --no-trunc` shows every task")
+            )
+        return status
+
+
+async def print_details(cluster: orch.Client, progress: orch.Progress) -> None:
+    """Points out one-shot tasks that are still running, and prints the last output of failed tasks."""
+    if names := ", ".join(service.name for service in progress.services if service.unfinished):
+        note(f"warning: still running, so the exit status is not known: {names}")
+        note(
+            "         to wait for a one-shot task, use `deploy.mode: replicated-job`; for a server, add a health check"
+        )
+    if progress.outcome is not orch.Outcome.CONVERGED:
+        for service in progress.unconverged:
+            if service.failing_task:
+                await _print_last_lines(cluster, service.failing_task, service.name)
+
+
+async def _print_last_lines(cluster: orch.Client, task_id: str, name: str) -> None:
+    try:
+        async with asyncio.timeout(_LOG_TIMEOUT_S):
+            lines = [line async for line in cluster.tasks.logs(task_id, tail=_LOG_LINES) if line.stream != "orch"]
+    except (orch.OrchError, TimeoutError) as error:
+        note(f"(the output of {name} cannot be shown: {str(error) or 'its node does not respond'})")
+        return
+    if lines:
+        note(f"last output of {name}:")
+        for line in lines[-_LOG_LINES:]:
+            note("    " + line.line.decode("utf-8", "replace").rstrip("\n"))

@@ -1,0 +1,1 @@
+"""Waits for services to converge, and for removed objects to disappear."""

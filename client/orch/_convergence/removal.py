@@ -1,0 +1,85 @@
+"""Waits until removed objects are gone."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Iterable, Sequence
+from typing import Final
+
+from orch._connection.connection import Connection
+from orch._connection.notices import Notice
+from orch._objects import Objects
+from orch_model.labels import NAMESPACE_LABEL
+from orch_model.network.published_ports import ClusterPorts
+from orch_proto import defaults
+from orch_proto.control_pb2 import GetRequest, ObjectChange
+from orch_proto.objects_pb2 import Service
+from orch_proto.specs_pb2 import ServiceSpec
+from orch_proto.types_pb2 import OBJECT_KIND_SERVICE
+from orch_rpc.errors import NotFound, rpc_errors
+
+RELEASE_TIMEOUT_S: Final = defaults.REDEPLOY_WAIT_MS / 1000
+_POLL_S: Final = 0.1
+
+
+class _StoredServices(Objects[Service]):
+    _type = Service
+
+
+async def wait_for_release(
+    connection: Connection, specs: Sequence[ServiceSpec], timeout_s: float, stack: str = ""
+) -> None:
+    """Waits for the removed services that hold a name or port of `specs` (docs/decisions/0040-stacks-from-labels.md).
+
+    It raises no error at the time limit: the manager then refuses the write, and names the service.
+
+    Args:
+        connection: is told about the wait.
+        specs: the services that are about to be written.
+        timeout_s: the time limit. `RELEASE_TIMEOUT_S` applies too.
+        stack: the stack that is about to be deployed. If it was removed, all its services have to go first.
+    """
+    removed = await _StoredServices(connection).list(removing="true")
+    if not removed:
+        return
+    names, ports = {spec.annotations.name for spec in specs}, ClusterPorts()
+    for spec in specs:
+        ports.add(spec.endpoint.ports, "wanted")
+
+    def is_holder(service: Service) -> bool:
+        held = [*service.endpoint.ports, *service.spec.endpoint.ports]
+        return service.spec.annotations.name in names or any(map(ports.owner_of, held))
+
+    if not any(map(is_holder, removed)):
+        return
+    awaited = [
+        ObjectChange(kind=OBJECT_KIND_SERVICE, id=service.id, name=service.spec.annotations.name)
+        for service in removed
+        if is_holder(service) or (stack and service.spec.annotations.labels.get(NAMESPACE_LABEL) == stack)
+    ]
+    connection.on_notice(
+        Notice("waiting for removed services to stop", ", ".join(sorted(each.name for each in awaited)))
+    )
+    await wait_until_gone(connection, awaited, min(timeout_s, RELEASE_TIMEOUT_S))
+
+
+async def wait_until_gone(connection: Connection, removed: Iterable[ObjectChange], timeout_s: float) -> list[str]:
+    """Returns the names of the objects that still exist at the time limit."""
+    deadline_s, left = time.monotonic() + timeout_s, []
+    for change in removed:
+        while await _exists(connection, change):
+            if time.monotonic() >= deadline_s:
+                left.append(change.name)
+                break
+            await asyncio.sleep(_POLL_S)
+    return left
+
+
+async def _exists(connection: Connection, change: ObjectChange) -> bool:
+    try:
+        with rpc_errors(f"wait for the removal of {change.name}"):
+            await connection.control.Get(GetRequest(kind=change.kind, reference=change.id))
+    except NotFound:
+        return False
+    return True

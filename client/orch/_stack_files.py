@@ -1,0 +1,112 @@
+"""Reads stack files from the disk and hands them to the Compose loader."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from typing import Any, BinaryIO
+
+from orch_compose import loader
+from orch_compose.loader import LoadedStack, LoadOptions, SourceFile
+from orch_compose.syntax.encoding import decode
+from orch_compose.syntax.nodes import to_plain
+from orch_compose.syntax.report import ComposeError, Problem
+from orch_proto import defaults
+from orch_rpc.errors import InvalidArgument
+
+
+class StackFileError(InvalidArgument):
+    """Raised when a stack file is not valid."""
+
+    def __init__(self, problems: Sequence[Problem]) -> None:
+        what = "the stack file has a problem" if len(problems) == 1 else f"the stack file has {len(problems)} problems"
+        super().__init__(what, "\n".join(map(str, problems)), "nothing was changed; fix the file and try again")
+        #: Every error that was found, ordered by file and line.
+        self.problems = tuple(problems)
+
+
+def load_stack(
+    *files: str | os.PathLike[str] | BinaryIO,
+    name: str = "",
+    profiles: Iterable[str] = (),
+    env_files: Iterable[str | os.PathLike[str] | BinaryIO] = (),
+    environment: Mapping[str, str] | None = None,
+) -> LoadedStack:
+    """Loads a stack from files in the format of the Compose Specification. It needs no cluster.
+
+    The result's ``spec`` may be changed before it is passed to `Stacks.deploy` or `Stacks.plan`.
+
+    Args:
+        *files: paths or open binary files; later ones override earlier ones. Relative paths inside them start from the
+            directory of the first path.
+        name: the stack's name. `NameSource` lists the defaults.
+        profiles: the profiles whose services are included. ``*`` selects all.
+        env_files: files with variables for interpolation. The default is ``.env`` next to the first file.
+        environment: variables that take precedence over those files. The default is this process's environment.
+
+    Raises:
+        StackFileError: the stack is not valid.
+        InvalidArgument: a file cannot be read, or is too large.
+    """
+    with _compose_errors():
+        return loader.load_stack(*_read_all(files, name, profiles, env_files, environment))
+
+
+def check_stack(
+    *files: str | os.PathLike[str] | BinaryIO,
+    name: str = "",
+    profiles: Iterable[str] = (),
+    env_files: Iterable[str | os.PathLike[str] | BinaryIO] = (),
+    environment: Mapping[str, str] | None = None,
+) -> tuple[dict[str, Any], tuple[Problem, ...]]:
+    """Validates a stack as `load_stack` does, except that a secret or config without content is only a warning.
+
+    Returns:
+        The merged and interpolated file as plain values, and the warnings.
+    """
+    with _compose_errors():
+        model = loader.load_model(*_read_all(files, name, profiles, env_files, environment))
+        warnings = loader.build_stack(model, "", check_only=True).warnings
+    plain = to_plain(model.root)
+    assert isinstance(plain, dict)
+    rest = {key: value for key, value in plain.items() if key not in ("name", "version")}
+    return {"name": model.name, **rest}, warnings
+
+
+@contextmanager
+def _compose_errors() -> Iterator[None]:
+    try:
+        yield
+    except ComposeError as error:
+        raise StackFileError(error.problems) from error
+
+
+def _read_all(
+    files: Sequence[str | os.PathLike[str] | BinaryIO],
+    name: str,
+    profiles: Iterable[str],
+    env_files: Iterable[str | os.PathLike[str] | BinaryIO],
+    environment: Mapping[str, str] | None,
+) -> tuple[list[SourceFile], LoadOptions]:
+    first = next((file for file in files if isinstance(file, str | os.PathLike)), "")
+    return [_read(file) for file in files], LoadOptions(
+        directory=os.path.dirname(os.path.abspath(first)) if first else os.getcwd(),
+        environment=dict(os.environ if environment is None else environment),
+        stack=name,
+        profiles=frozenset(profiles),
+        env_files=tuple(map(_read, env_files)),
+    )
+
+
+def _read(file: str | os.PathLike[str] | BinaryIO) -> SourceFile:
+    limit = defaults.STACK_FILE_BYTES
+    name = os.fspath(file) if isinstance(file, str | os.PathLike) else str(getattr(file, "name", "<stream>"))
+    try:
+        data = loader.read_from_disk(name, limit) if isinstance(file, str | os.PathLike) else file.read(limit + 1)
+    except OSError as error:
+        advice = "check the path; it is relative to the current directory"
+        raise InvalidArgument(f"cannot read {name}", error.strerror or str(error), advice) from error
+    if len(data) > limit:
+        raise InvalidArgument(f"{name} is too large", f"the limit is {limit} bytes", "split the stack")
+    return SourceFile(name, decode(data))
