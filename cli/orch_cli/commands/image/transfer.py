@@ -13,6 +13,7 @@ from typing import BinaryIO, Final
 
 import orch
 from orch_cli.connection import connect
+from orch_cli.containers.terminal import standard_input
 from orch_cli.errors import EXIT_ERROR, EXIT_OK, CliError, UsageError
 from orch_cli.handler import CommandHandler
 from orch_cli.output.transfers import transfer_display
@@ -113,11 +114,11 @@ def _atomic_output(path: str) -> Iterator[BinaryIO]:
 # ---- load, import -----------------------------------------------------------------------------
 
 
-def _open(path: str) -> BinaryIO:
+def _open(path: str) -> contextlib.AbstractContextManager[BinaryIO | AsyncIterator[bytes]]:
     if path == "-":
         if sys.stdin.isatty():
             raise UsageError("standard input is a terminal", "expected an archive", "specify a file, or use a pipe")
-        return sys.stdin.buffer
+        return contextlib.nullcontext(standard_input())
     try:
         return open(path, "rb")
     except OSError as error:
