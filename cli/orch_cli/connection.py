@@ -14,9 +14,7 @@ from orch_cli.errors import format_error
 from orch_rpc.errors import rpc_errors
 
 if TYPE_CHECKING:
-    from orch_proto.ca_pb2_grpc import CAAsyncStub
     from orch_proto.control_pb2_grpc import ControlAsyncStub
-    from orch_proto.daemon_pb2_grpc import DaemonAsyncStub
 
 
 def connect(
@@ -50,25 +48,3 @@ async def control(host: str = "") -> AsyncIterator[ControlAsyncStub]:
 def connection_of(stub: Any) -> Any:
     """To be removed."""
     return stub.connection
-
-
-@asynccontextmanager
-async def authority(host: str = "") -> AsyncIterator[CAAsyncStub]:
-    """To be removed: use `connect`."""
-    async with control(host) as other:
-        stub: Any = connection_of(other).ca
-        stub.connection = connection_of(other)
-        yield stub
-
-
-@asynccontextmanager
-async def daemon(host: str = "", wait_s: float = 0) -> AsyncIterator[DaemonAsyncStub]:
-    """To be removed: use `orch.connect_daemon`."""
-    async with orch.connect_daemon(host, wait_s=wait_s) as node:
-        yield node._connection.daemon  # noqa: SLF001
-
-
-async def wait_for_daemon(host: str = "") -> None:
-    """To be removed: use `orch.connect_daemon` with ``wait_s=8``."""
-    async with daemon(host, 8):
-        pass

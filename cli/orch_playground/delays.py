@@ -6,11 +6,11 @@ import subprocess
 from collections.abc import Mapping
 from typing import Final
 
+from orch import FailedPrecondition, InvalidArgument
 from orch_playground import delay_line, network, tools
 from orch_playground.faults import Delay
 from orch_playground.layout import Layout
 from orch_playground.processes import in_network_namespace, kill_until_gone
-from orch_rpc.errors import FailedPrecondition, InvalidArgument
 from orch_support.units import parse_duration_ns
 
 _KILL_TIMEOUT_S: Final = 5.0

@@ -13,10 +13,10 @@ import struct
 from pathlib import Path
 from typing import Final
 
+from orch import OrchError
 from orch_playground import tools
 from orch_playground.layout import NodeLayout
 from orch_playground.processes import wait_until
-from orch_rpc.errors import OrchError
 
 _MAX_BYTES: Final = 64 << 30
 _RELEASE_TIMEOUT_S: Final = 2.0

@@ -9,8 +9,8 @@ from ipaddress import IPv4Address, IPv4Network
 from pathlib import Path
 from typing import Final
 
+from orch import InvalidArgument, NotFound
 from orch_proto import defaults
-from orch_rpc.errors import InvalidArgument, NotFound
 
 DEFAULT_NAME: Final = "playground"
 #: Near the end of Docker's 172.x address pools, so rarely in use. Overlaps are rejected.

@@ -7,11 +7,11 @@ import sys
 from itertools import chain
 from typing import Final
 
+from orch import Internal, OrchError
 from orch_playground import cleanup, cluster, daemon, disk, network, power, record
 from orch_playground.layout import NodeLayout
 from orch_playground.processes import in_network_namespace, kill_until_gone
 from orch_playground.record import PlaygroundRecord
-from orch_rpc.errors import Internal, OrchError
 
 _KILL_TIMEOUT_S: Final = 20.0
 

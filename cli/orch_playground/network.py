@@ -12,9 +12,9 @@ from ipaddress import IPv4Address, IPv4Network
 from pathlib import Path
 from typing import Final, TextIO
 
+from orch import FailedPrecondition
 from orch_playground import partition, tools
 from orch_playground.layout import Layout, NodeLayout
-from orch_rpc.errors import FailedPrecondition
 
 _LINKS: Final = Path("/sys/class/net")
 _ROUTES: Final = Path("/proc/net/route")

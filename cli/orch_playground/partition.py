@@ -6,10 +6,10 @@ from collections.abc import Sequence
 from itertools import chain, permutations, product
 from typing import Final
 
+from orch import InvalidArgument
 from orch_playground import tools
 from orch_playground.delay_line import tap_name
 from orch_playground.layout import Layout
-from orch_rpc.errors import InvalidArgument
 
 #: The (source, destination) hostname pairs whose traffic is dropped.
 Cuts = frozenset[tuple[str, str]]

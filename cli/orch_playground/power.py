@@ -8,6 +8,7 @@ from itertools import chain
 from pathlib import Path
 from typing import Final
 
+from orch import FailedPrecondition, Internal, InvalidArgument
 from orch_playground import cleanup, daemon, delays, disk, faults, network, record
 from orch_playground.layout import NodeLayout
 from orch_playground.processes import (
@@ -18,7 +19,6 @@ from orch_playground.processes import (
     with_directory_option,
 )
 from orch_playground.record import PlaygroundRecord
-from orch_rpc.errors import FailedPrecondition, Internal, InvalidArgument
 
 #: Seconds from SIGTERM to SIGKILL, as when a host shuts down.
 SHUTDOWN_GRACE_S: Final = 10.0

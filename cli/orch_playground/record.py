@@ -12,9 +12,9 @@ from ipaddress import IPv4Network
 from pathlib import Path
 from typing import Final
 
+from orch import FailedPrecondition, NotFound
 from orch_playground.layout import DEFAULT_SUBNET, NAMESPACES, Layout, NodeLayout
 from orch_playground.processes import ProcessId
-from orch_rpc.errors import FailedPrecondition, NotFound
 
 #: A valid record is only a few hundred bytes long.
 _MAX_BYTES: Final = 64 * 1024

@@ -11,7 +11,7 @@ import sysconfig
 from pathlib import Path
 from typing import Final
 
-from orch_rpc.errors import FailedPrecondition, Internal
+from orch import FailedPrecondition, Internal
 
 _TIMEOUT_S: Final = 20
 #: An ordinary user's PATH lacks the sbin directories.

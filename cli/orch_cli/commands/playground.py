@@ -10,12 +10,12 @@ from dataclasses import replace
 from ipaddress import AddressValueError, IPv4Network, NetmaskValueError
 from typing import Final
 
+from orch import FailedPrecondition, InvalidArgument, PermissionDenied
 from orch_cli.errors import UsageError
 from orch_cli.handler import CommandHandler
 from orch_playground import cluster, delays, faults, lifecycle, partition, power, record, status, tools
 from orch_playground.layout import DEFAULT_NAME, DEFAULT_SUBNET, Layout, NodeLayout
 from orch_playground.record import PlaygroundRecord
-from orch_rpc.errors import FailedPrecondition, InvalidArgument, PermissionDenied
 
 _NODE_HELP: Final = "node-1, or 1"
 
