@@ -220,7 +220,7 @@ class ClusterHandle:
 
         Args:
             *filters: conditions, as in `Objects.list`.
-            since_unix_ms: start with the retained events since this time, instead of with new ones.
+            since_unix_ms: reserved for past events. Managers do not store them, so a time raises `InvalidArgument`.
             **where: conditions with the keys ``id``, ``name``, ``label``, ``stack``, ``service`` and ``node``.
 
         Raises:
@@ -282,4 +282,5 @@ def _set_limit(quota: Quota, field: Literal["tasks", "memory_bytes"], limit: int
         try:
             setattr(quota, field, limit)
         except ValueError as error:
-            raise InvalidArgument(f"cannot set the quota for {quota.prefix}", f"{limit} is out of range") from error
+            what = f"cannot set the quota for {quota.prefix}"
+            raise InvalidArgument(what, f"{limit} is out of range", "use 0 or more, or unlimited") from error

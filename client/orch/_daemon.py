@@ -89,7 +89,8 @@ class Daemon:
         The token comes from `ClusterHandle.join_tokens`, and determines the node's role.
 
         Raises:
-            FailedPrecondition: the node is in a cluster already.
+            FailedPrecondition: the node is in another cluster.
+            Unauthenticated: the cluster rejects the token.
             Unavailable: the manager does not answer.
         """
         request = daemon.JoinClusterRequest(
