@@ -10,7 +10,8 @@ from orch._cluster import ClusterHandle
 from orch._connection.contexts import DEFAULT_CONTEXT, Context, ContextStore
 from orch._connection.notices import Notice, NoticeHandler
 from orch._connection.targets import default_host
-from orch._containers.handle import Containers
+from orch._containers.container import Container, ContainerNotStarted
+from orch._containers.handle import Containers, container_spec
 from orch._convergence.evaluation import ServiceConvergence, ServiceProgress
 from orch._convergence.pulls import TaskTransfer
 from orch._convergence.wait import NotConvergedError, Outcome, Progress
@@ -68,6 +69,8 @@ __all__ = [
     "Client",
     "ClusterHandle",
     "Configs",
+    "Container",
+    "ContainerNotStarted",
     "Containers",
     "Context",
     "ContextStore",
@@ -126,6 +129,7 @@ __all__ = [
     "check_stack",
     "connect",
     "connect_daemon",
+    "container_spec",
     "default_host",
     "load_stack",
     "repeat_if_out_of_date",

@@ -8,7 +8,7 @@ import signal
 import sys
 import termios
 import tty
-from collections.abc import AsyncIterator, Callable, Iterator
+from collections.abc import AsyncGenerator, Callable, Iterator
 from contextlib import contextmanager
 
 READ_BYTES = 65536
@@ -61,7 +61,7 @@ def forwarding_signals(call: Callable[[int], None]) -> Iterator[None]:
             loop.remove_signal_handler(number)
 
 
-async def standard_input() -> AsyncIterator[bytes]:
+async def standard_input() -> AsyncGenerator[bytes]:
     """Yields data from standard input until end of file, without changing the terminal's mode."""
     loop = asyncio.get_running_loop()
     ready = asyncio.Event()

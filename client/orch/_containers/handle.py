@@ -2,11 +2,166 @@
 
 from __future__ import annotations
 
+import copy
+from collections.abc import AsyncIterator, Mapping, Sequence
+from contextlib import asynccontextmanager, suppress
+
 from orch._connection.connection import Connection
+from orch._containers.container import Container, ContainerNotStarted, watch_container
+from orch._containers.networks import resolve_network, set_attachment
+from orch._networks import Networks
+from orch._services import Services
+from orch._tasks.handle import Tasks
+from orch._tasks.process import ExecResult
+from orch_docker.documents import Document
+from orch_docker.standalone import random_name, read_standalone_spec
+from orch_model.services.modes import is_standalone
+from orch_proto.control_pb2 import CreateRequest, Spec
+from orch_proto.objects_pb2 import Service, Task
+from orch_proto.specs_pb2 import ServiceSpec
+from orch_proto.types_pb2 import NetworkAttachmentConfig
+from orch_rpc.errors import AlreadyExists, InvalidArgument, NotFound, rpc_errors
+
+
+def container_spec(
+    image: str, command: Sequence[str] = (), *, name: str = "", env: Mapping[str, str] | None = None
+) -> ServiceSpec:
+    """Returns a spec for `Containers.create` with the defaults of ``docker run``. Edit it for other settings.
+
+    Args:
+        image: is pulled if no node has it.
+        command: replaces the image's command, but not its entrypoint.
+        name: the container's name and DNS name. The default is random.
+        env: environment variables.
+
+    Raises:
+        InvalidArgument: `command` is a string.
+    """
+    if isinstance(command, str):
+        raise InvalidArgument("invalid command", "it is a string", 'pass a list, such as ["ls", "-l"]')
+    variables = [f"{key}={value}" for key, value in (env or {}).items()]
+    body = Document({"Image": image, "Cmd": list(command), "Env": variables})
+    return read_standalone_spec(body, name or random_name(), "")[0]
 
 
 class Containers:
-    """Standalone containers, which belong to no service."""
+    """Standalone containers, which belong to no service. `Tasks` reads their logs and runs commands in them.
+
+    A user who is limited to a stack prefix passes it as `stack_prefix`, to get a default network of their own.
+    """
 
     def __init__(self, connection: Connection) -> None:
         self._connection = connection
+
+    async def run(
+        self,
+        image: str,
+        command: Sequence[str] = (),
+        *,
+        env: Mapping[str, str] | None = None,
+        input: bytes = b"",  # noqa: A002 -- as in subprocess.run
+    ) -> ExecResult:
+        """Runs a container to its end on any node, removes it, and returns its exit code and output.
+
+        `input` is its standard input, and the other arguments are as in `container_spec`.
+
+        Raises:
+            ContainerNotStarted: no node can run it, or its command could not be started.
+            ResourceExhausted: the output exceeds 16 MiB.
+        """
+        spec = container_spec(image, command, env=env)
+        spec.task.standalone.auto_remove = True
+        spec.task.standalone.stdin_once = spec.task.container.open_stdin = bool(input)
+        async with self.create(spec) as container:
+            try:
+                async with Tasks(self._connection).attach(container.task.id, stdin=bool(input)) as process:
+                    await container.start()
+                    return await process.communicate(input)
+            finally:
+                await container.remove(force=True)
+
+    @asynccontextmanager
+    async def create(self, spec: ServiceSpec, *, stack_prefix: str = "") -> AsyncIterator[Container]:
+        """Creates a container from a `container_spec`, and yields it once it is ready for `Container.start`.
+
+        The container outlives the ``async with`` block.
+
+        Raises:
+            AlreadyExists: the name is taken.
+            ContainerNotStarted: it cannot run. It has already been removed.
+        """
+        request = CreateRequest(spec=Spec(service=spec))
+        for attachment in request.spec.service.task.networks:
+            attachment.target = await resolve_network(self._connection, attachment.target, stack_prefix)
+        try:
+            with rpc_errors("create the container"):
+                created = await self._connection.control.Create(request)
+        except AlreadyExists as error:
+            reason = "the name is already in use by a container or service"
+            raise AlreadyExists(error.what, reason, "remove it, or choose another name") from error
+        async with watch_container(self._connection, created.object.service.id) as container:
+            container.warnings += created.warnings
+            try:
+                await container.prepare()
+            except ContainerNotStarted:
+                await container.remove()
+                raise
+            yield container
+
+    @asynccontextmanager
+    async def open(self, container: str | Task) -> AsyncIterator[Container]:
+        """Yields an existing container, given its name, its ID or one of its tasks.
+
+        Raises:
+            NotFound: there is no such container.
+        """
+        container_id = await self.find_id(container) if isinstance(container, str) else container.service_id
+        if not container_id:
+            raise NotFound(
+                f"cannot find container '{container}'",
+                "no container from orch run has this name or ID",
+                "list them with orch ps -a; for a service, use orch service scale or orch service rm",
+            )
+        async with watch_container(self._connection, container_id) as found:
+            yield found
+
+    async def find_id(self, reference: str) -> str | None:
+        """Returns the full ID of the container with a name, ID or task ID, or None if there is none."""
+        with suppress(NotFound):
+            if is_standalone(service := await Services(self._connection).get(reference)):
+                return service.id
+        with suppress(NotFound):
+            if is_standalone(task := await Tasks(self._connection).get(reference)):
+                return task.service_id
+        return None
+
+    async def connect(self, target: str, network: str | NetworkAttachmentConfig, *, stack_prefix: str = "") -> Service:
+        """Connects a container or a service to a network.
+
+        A service begins a rolling update. A container keeps running, and the change is in effect on return.
+
+        Args:
+            target: the name or ID of a container or service.
+            network: a name or ID, or an attachment that also has aliases or addresses.
+            stack_prefix: see the class.
+
+        Returns:
+            The container or service as it was before.
+
+        Raises:
+            AlreadyExists: it is already connected.
+            FailedPrecondition: its networks cannot be changed, or the node could not apply the change.
+        """
+        attachment = NetworkAttachmentConfig(target=network) if isinstance(network, str) else copy.copy(network)
+        attachment.target = await resolve_network(self._connection, attachment.target, stack_prefix)
+        return await self._set_attachment(target, attachment.target, attachment)
+
+    async def disconnect(self, target: str, network: str, *, stack_prefix: str = "") -> Service:
+        """Undoes `connect`, in the same way. Raises `FailedPrecondition` if the target is not connected."""
+        return await self._set_attachment(target, await resolve_network(self._connection, network, stack_prefix), None)
+
+    async def _set_attachment(self, target: str, reference: str, attachment: NetworkAttachmentConfig | None) -> Service:
+        network = await Networks(self._connection).get(reference)
+        service = await Services(self._connection).get(await self.find_id(target) or target)
+        await set_attachment(self._connection, service, network, attachment)
+        return service

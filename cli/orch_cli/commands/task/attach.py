@@ -3,18 +3,15 @@
 from __future__ import annotations
 
 import argparse
-import asyncio
-from contextlib import ExitStack
+from contextlib import nullcontext
 from typing import Final
 
-from orch_cli.connection import control
+from orch_cli.connection import connect
 from orch_cli.containers.keys import DetachKeys, parse_keys
-from orch_cli.containers.session import AttachSession, forward_output
-from orch_cli.containers.stream import task_stream
+from orch_cli.containers.session import forward_streams
 from orch_cli.containers.terminal import forwarding_signals, terminal_size
+from orch_cli.errors import EXIT_OK
 from orch_cli.handler import CommandHandler
-from orch_proto.control_pb2 import ExecStart
-from orch_proto.node_pb2 import AttachCall, RelayCall, RelayInput
 
 
 def _configure(parser: argparse.ArgumentParser) -> None:
@@ -31,23 +28,14 @@ def _configure(parser: argparse.ArgumentParser) -> None:
 
 
 async def _run(arguments: argparse.Namespace) -> int:
-
     keys = DetachKeys(parse_keys(arguments.detach_keys))
-    rows, columns = terminal_size()
-    call = RelayCall(attach=AttachCall(rows=rows, columns=columns, no_stdin=arguments.no_stdin))
-    start = ExecStart(target=arguments.target, task_call=call)
-    async with control(arguments.host) as stub, task_stream(stub, start, f"attach to {arguments.target}") as stream:
-        with ExitStack() as stack:
-            if arguments.sig_proxy:
-                stack.enter_context(forwarding_signals(lambda number: stream.send_now(RelayInput(signal=number))))
+    async with (
+        connect(arguments) as cluster,
+        cluster.tasks.attach(arguments.target, stdin=not arguments.no_stdin, size=terminal_size()) as process,
+    ):
+        with forwarding_signals(process.send_signal) if arguments.sig_proxy else nullcontext():
             # As in Docker, end of input detaches but leaves the task's standard input open.
-            session = AttachSession(stream, keys, stack, at_end=RelayInput(detach=True))
-            try:
-                return await forward_output(stream, session.start)
-            finally:
-                if session.input_task is not None:
-                    session.input_task.cancel()
-                    await asyncio.wait({session.input_task})
+            return await forward_streams(process, keys, detach_at_end=True) or EXIT_OK
 
 
 ATTACH: Final = CommandHandler(_configure, _run)

@@ -6,23 +6,19 @@ import argparse
 import asyncio
 import os
 import sys
-from typing import TYPE_CHECKING, Final, NamedTuple
+from collections.abc import AsyncGenerator, AsyncIterable, AsyncIterator
+from contextlib import aclosing, asynccontextmanager, nullcontext
+from typing import Final, NamedTuple
 
-from orch_cli.connection import calling, control
+import orch
+from orch_cli.connection import connect
 from orch_cli.containers.archive import Unpacker, UnsafeArchiveError, is_local_directory, pack, source_name
-from orch_cli.containers.stream import TaskStream, task_stream
 from orch_cli.errors import EXIT_OK, UsageError
 from orch_cli.handler import CommandHandler
 from orch_cli.output.units import format_size
 from orch_cli.queries import note
 from orch_proto import defaults
-from orch_proto.control_pb2 import ExecStart, ReportRefusalRequest
-from orch_proto.node_pb2 import CopyInCall, CopyOutCall, RelayCall, RelayInput
-from orch_rpc.errors import OrchError
 from orch_support.text import base_name
-
-if TYPE_CHECKING:
-    from orch_proto.control_pb2_grpc import ControlAsyncStub
 
 _FRAME_BYTES = 128 * 1024
 
@@ -65,11 +61,11 @@ async def _run(arguments: argparse.Namespace) -> int:
                 "the path is missing", "expected one after the colon", f"use {location.target or 'web.1'}:/path"
             )
 
-    async with control(arguments.host) as stub:
+    async with connect(arguments) as cluster:
         if source.target:
-            copied = await _copy_out(stub, source, destination.path, arguments)
+            copied = await _copy_out(cluster, source, destination.path, arguments)
         else:
-            copied = await _copy_in(stub, source.path, destination, arguments)
+            copied = await _copy_in(cluster, source.path, destination, arguments)
     if not arguments.quiet and "-" not in (source.path, destination.path):
         print(f"Copied {format_size(copied)} to {arguments.destination}", file=sys.stderr)
     return EXIT_OK
@@ -78,20 +74,16 @@ async def _run(arguments: argparse.Namespace) -> int:
 # ---- out -------------------------------------------------------------------------------------------------------------
 
 
-async def _copy_out(
-    stub: ControlAsyncStub, source: CopyLocation, destination: str, arguments: argparse.Namespace
-) -> int:
-
+async def _copy_out(cluster: orch.Client, source: CopyLocation, destination: str, arguments: argparse.Namespace) -> int:
     if destination == "-" and sys.stdout.isatty():
         raise UsageError(
             "cannot write a tar archive", "standard output is a terminal", "redirect it, or specify a directory"
         )
-    call = RelayCall(copy_out=CopyOutCall(path=source.path, follow_link=arguments.follow_link))
-    async with task_stream(
-        stub, ExecStart(target=source.target, task_call=call), f"copy from {source.target}"
-    ) as stream:
+    async with aclosing(
+        cluster.tasks.copy_from(source.target, source.path, follow_link=arguments.follow_link)
+    ) as chunks:
         if destination == "-":
-            return await _drain(stream, sys.stdout.fileno())
+            return await _drain(chunks, sys.stdout.fileno())
         unpacker = Unpacker(
             destination,
             contents_only=source.path.endswith("/."),
@@ -109,12 +101,12 @@ async def _copy_out(
                 await asyncio.to_thread(unpack)
             except UnsafeArchiveError as error:
                 # Reported here, because the node decides when the stream ends.
-                await _report_refusal(stub, source, error.why)
+                await _report_refusal(cluster, source, error.why)
                 raise
 
         unpacking = asyncio.create_task(unpack_or_report())
         try:
-            copied = await _drain(stream, writer)
+            copied = await _drain(chunks, writer)
         except BrokenPipeError:
             copied = 0  # extraction failed, and its error is raised below
         except BaseException:
@@ -131,25 +123,22 @@ async def _copy_out(
         return copied
 
 
-async def _report_refusal(stub: ControlAsyncStub, source: CopyLocation, reason: str) -> None:
+async def _report_refusal(cluster: orch.Client, source: CopyLocation, reason: str) -> None:
     """Adds a refused copy to the audit log, or warns if that fails."""
     # The reason quotes file names from the node, which may be huge or invalid UTF-8.
     reason = reason[: defaults.AUDIT_TEXT_CHARACTERS].encode(errors="replace").decode()
-    request = ReportRefusalRequest(object=f"copy from {source.target}:{source.path}", reason=reason)
     try:
-        with calling("report the refusal"):
-            await stub.ReportRefusal(request, timeout=defaults.NODE_CALL_TIMEOUT_MS / 1000)
-    except OrchError as error:
+        await cluster.cluster.report_refusal(f"copy from {source.target}:{source.path}", reason)
+    except orch.OrchError as error:
         note(f"orch: warning: the refused copy may be missing from the audit log: {error.why or error.what}")
 
 
-async def _drain(stream: TaskStream, descriptor: int) -> int:
+async def _drain(chunks: AsyncIterable[bytes], descriptor: int) -> int:
     """Writes the incoming archive to a file descriptor and returns its size in bytes."""
     copied = 0
-    async for output in stream.outputs():
-        if output.WhichOneof("output") == "data":
-            copied += len(output.data)
-            await asyncio.to_thread(_write_all, descriptor, output.data)
+    async for data in chunks:
+        copied += len(data)
+        await asyncio.to_thread(_write_all, descriptor, data)
     return copied
 
 
@@ -162,58 +151,48 @@ def _write_all(descriptor: int, data: bytes) -> None:
 # ---- in --------------------------------------------------------------------------------------------------------------
 
 
-async def _copy_in(
-    stub: ControlAsyncStub, source: str, destination: CopyLocation, arguments: argparse.Namespace
-) -> int:
-
+async def _copy_in(cluster: orch.Client, source: str, destination: CopyLocation, arguments: argparse.Namespace) -> int:
     follow = arguments.follow_link or source.endswith("/")
     is_directory = source != "-" and is_local_directory(source, follow_link=follow)
-    copy = CopyInCall(
-        path=destination.path,
-        source_name="" if source == "-" else source_name(source),
-        contents_only=source.endswith("/.") or source == ".",
-        source_is_directory=is_directory,
-        keep_owners=arguments.archive,
-    )
-    start = ExecStart(target=destination.target, task_call=RelayCall(copy_in=copy))
-    async with task_stream(stub, start, f"copy to {destination.target}") as stream:
-        return await _feed(stream, source, copy.source_name, follow_link=follow)
+    name, copied = "" if source == "-" else source_name(source), 0
+
+    async def chunks() -> AsyncGenerator[bytes]:
+        nonlocal copied
+        async with nullcontext(0) if source == "-" else _packing(source, name, follow_link=follow) as descriptor:
+            while data := await asyncio.to_thread(os.read, descriptor, _FRAME_BYTES):
+                copied += len(data)
+                yield data
+
+    async with aclosing(chunks()) as archive:
+        await cluster.tasks.copy_to(
+            destination.target,
+            destination.path,
+            archive,
+            keep_owners=arguments.archive,
+            source_name=name,
+            source_is_directory=is_directory,
+            contents_only=source.endswith("/.") or source == ".",
+        )
+    return copied
 
 
-async def _feed(stream: TaskStream, source: str, name: str, *, follow_link: bool) -> int:
-    """Sends an archive of a local path, or standard input, once the node is ready. Returns its size in bytes."""
-    copied = 0
+@asynccontextmanager
+async def _packing(source: str, name: str, *, follow_link: bool) -> AsyncIterator[int]:
+    """Yields a pipe from which to read the archive of a local path. Raises at the end if it is incomplete."""
     reader, writer = os.pipe()
 
-    def write_archive() -> list[str]:
+    def write_archive() -> None:
         with os.fdopen(writer, "wb") as tar:
-            return pack(source, name, tar, follow_link=follow_link)
-
-    async def send() -> None:
-        nonlocal copied
-        packing = asyncio.create_task(asyncio.to_thread(write_archive)) if source != "-" else None
-        while data := await asyncio.to_thread(os.read, reader if packing is not None else 0, _FRAME_BYTES):
-            copied += len(data)
-            await stream.send(RelayInput(data=data))
-        if packing is not None:
-            for text in await packing:
+            for text in pack(source, name, tar, follow_link=follow_link):
                 note(f"orch: {text}")
-        await stream.send(RelayInput(end_of_data=True))
 
-    sending: asyncio.Task[None] | None = None
+    packing = asyncio.create_task(asyncio.to_thread(write_archive))
     try:
-        async for output in stream.outputs():
-            if output.WhichOneof("output") == "ready":
-                sending = asyncio.create_task(send())
-        if sending is not None:
-            await sending
+        yield reader
     finally:
-        os.close(reader)
-        if sending is None:
-            os.close(writer)
-        elif not sending.done():
-            sending.cancel()
-    return copied
+        os.close(reader)  # ends the thread if the copy failed
+        await asyncio.gather(packing, return_exceptions=True)
+    packing.result()
 
 
 CP: Final = CommandHandler(_configure, _run)

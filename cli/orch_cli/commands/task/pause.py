@@ -3,20 +3,17 @@
 from __future__ import annotations
 
 import argparse
-from typing import TYPE_CHECKING, Final
+from collections.abc import Awaitable, Callable
+from functools import partial
+from typing import Final
 
-from orch_cli.connection import control
-from orch_cli.containers.stream import task_stream
-from orch_cli.errors import CliError
+import orch
+from orch_cli.connection import connect
 from orch_cli.handler import CommandHandler
 from orch_cli.output.listing import Listing, add_list_options, print_listing, truncate
 from orch_cli.output.units import format_ago, format_memory
 from orch_cli.queries import for_each
-from orch_proto.control_pb2 import ExecStart
-from orch_proto.node_pb2 import ContainerProcess, KillCall, PauseCall, ProcessesCall, RelayCall, RelayResult
-
-if TYPE_CHECKING:
-    from orch_proto.control_pb2_grpc import ControlAsyncStub
+from orch_proto.node_pb2 import ContainerProcess
 
 PROCESSES: Final = Listing(
     columns=(
@@ -41,37 +38,14 @@ def _configure(parser: argparse.ArgumentParser) -> None:
     )
 
 
-async def _call(stub: ControlAsyncStub, target: str, call: RelayCall, action: str) -> RelayResult:
-
-    async with task_stream(stub, ExecStart(target=target, task_call=call), action) as stream:
-        async for output in stream.outputs():
-            if output.WhichOneof("output") == "result":
-                return output.result
-    raise CliError(f"cannot {action}", "the node returned no result", "check the orchd log on the node")
-
-
-async def _call_each(arguments: argparse.Namespace, call: RelayCall, verb: str) -> int:
-
-    async with control(arguments.host) as stub:
+async def _call_each(call: Callable[[orch.Tasks, str], Awaitable[object]], arguments: argparse.Namespace) -> int:
+    async with connect(arguments) as cluster:
 
         async def work(target: str) -> None:
-            await _call(stub, target, call, f"{verb} {target}")
+            await call(cluster.tasks, target)
             print(target)
 
         return await for_each(arguments.targets, work)
-
-
-async def _set_paused(arguments: argparse.Namespace, *, paused: bool) -> int:
-
-    return await _call_each(arguments, RelayCall(pause=PauseCall(paused=paused)), "pause" if paused else "unpause")
-
-
-async def _run_pause(arguments: argparse.Namespace) -> int:
-    return await _set_paused(arguments, paused=True)
-
-
-async def _run_unpause(arguments: argparse.Namespace) -> int:
-    return await _set_paused(arguments, paused=False)
 
 
 def _configure_kill(parser: argparse.ArgumentParser) -> None:
@@ -80,8 +54,7 @@ def _configure_kill(parser: argparse.ArgumentParser) -> None:
 
 
 async def _run_kill(arguments: argparse.Namespace) -> int:
-
-    return await _call_each(arguments, RelayCall(kill=KillCall(signal=arguments.signal)), "kill")
+    return await _call_each(partial(orch.Tasks.kill, signal=arguments.signal), arguments)
 
 
 def _configure_top(parser: argparse.ArgumentParser) -> None:
@@ -92,11 +65,9 @@ def _configure_top(parser: argparse.ArgumentParser) -> None:
 
 
 async def _run_top(arguments: argparse.Namespace) -> int:
-
-    async with control(arguments.host) as stub:
-        call = RelayCall(processes=ProcessesCall())
-        result = await _call(stub, arguments.target, call, f"list the processes of {arguments.target}")
-    rows = [process_row(process, no_trunc=arguments.no_trunc) for process in result.processes]
+    async with connect(arguments) as cluster:
+        processes = await cluster.tasks.top(arguments.target)
+    rows = [process_row(process, no_trunc=arguments.no_trunc) for process in processes]
     print_listing(PROCESSES, rows, arguments)
     return 0
 
@@ -117,7 +88,7 @@ def process_row(process: ContainerProcess, *, no_trunc: bool = False) -> dict[st
     }
 
 
-PAUSE: Final = CommandHandler(_configure, _run_pause)
-UNPAUSE: Final = CommandHandler(_configure, _run_unpause)
+PAUSE: Final = CommandHandler(_configure, partial(_call_each, orch.Tasks.pause))
+UNPAUSE: Final = CommandHandler(_configure, partial(_call_each, orch.Tasks.unpause))
 KILL: Final = CommandHandler(_configure_kill, _run_kill)
 TOP: Final = CommandHandler(_configure_top, _run_top)

@@ -3,41 +3,26 @@
 from __future__ import annotations
 
 import argparse
-import asyncio
 import os
 from collections.abc import Awaitable, Callable
-from contextlib import ExitStack
 from functools import partial
 from typing import Final
 
-from orch._standalone.container import (
-    EXIT_NOT_RUN,
-    ContainerNotStarted,
-    StandaloneContainer,
-    create_container,
-    find_standalone,
-    watch_container,
-)
-from orch_cli.connection import control
+import orch
+from orch_cli.connection import connect
 from orch_cli.containers.keys import DetachKeys, parse_keys
 from orch_cli.containers.run_options import add_run_options, create_request
-from orch_cli.containers.session import AttachSession, forward_output
-from orch_cli.containers.stream import TaskStream, task_stream
+from orch_cli.containers.session import forward_streams
 from orch_cli.containers.terminal import forwarding_signals, terminal_size
 from orch_cli.errors import EXIT_OK, CliError, UsageError
 from orch_cli.handler import CommandHandler
-from orch_cli.queries import for_each, get, note
+from orch_cli.queries import for_each, note
 from orch_docker.documents import Document, InvalidDocumentError
 from orch_docker.standalone import random_name, read_standalone_spec
-from orch_proto.control_pb2 import ExecStart
-from orch_proto.node_pb2 import AttachCall, RelayCall, RelayInput
-from orch_proto.objects_pb2 import Node
-from orch_proto.types_pb2 import OBJECT_KIND_NODE
-from orch_rpc.errors import OrchError, Unavailable
 
+_EXIT_NOT_RUN: Final = orch.ContainerNotStarted.exit_code
 #: The client gives up on a container that has ignored this many signals.
 _MAX_SIGNALS: Final = 3
-_DETACHED: Final = -1
 
 
 def _configure_run(parser: argparse.ArgumentParser) -> None:
@@ -52,9 +37,9 @@ async def _run(arguments: argparse.Namespace) -> int:
     try:
         return await _create_and_start(arguments)
     except InvalidDocumentError as error:
-        raise CliError("cannot create the container", str(error), status=EXIT_NOT_RUN) from error
-    except (CliError, OrchError) as error:
-        status = error.exit_code if isinstance(error, ContainerNotStarted) else EXIT_NOT_RUN
+        raise CliError("cannot create the container", str(error), status=_EXIT_NOT_RUN) from error
+    except (CliError, orch.OrchError) as error:
+        status = error.exit_code if isinstance(error, orch.ContainerNotStarted) else _EXIT_NOT_RUN
         raise CliError(error.what, error.why, error.advice, status=status) from error
 
 
@@ -62,56 +47,47 @@ async def _create_and_start(arguments: argparse.Namespace) -> int:
     if arguments.tty and arguments.interactive and not arguments.detach and not os.isatty(0):
         raise UsageError("-t needs a terminal", "standard input is not a terminal", "omit -t")
     keys, body = DetachKeys(parse_keys(arguments.detach_keys)), Document(create_request(arguments))
-    async with control(arguments.host) as stub:
-        node = await get(stub, OBJECT_KIND_NODE, arguments.node) if arguments.node else Node()
-        assert isinstance(node, Node)
-        spec, warnings = read_standalone_spec(body, arguments.name or random_name(), node.id)
+    async with connect(arguments) as cluster:
+        node_id = (await cluster.nodes.get(arguments.node)).id if arguments.node else ""
+        spec, warnings = read_standalone_spec(body, arguments.name or random_name(), node_id)
         spec.task.container.pull_policy = arguments.pull
         for warning in warnings:
             note(f"warning: {warning}")
-        async with create_container(stub, spec) as container:
+        async with cluster.containers.create(spec) as container:
             for warning in container.warnings:
                 note(f"warning: {warning}")
             if arguments.detach:
                 await container.start()
-                print(container.service.id)
+                print(container.id)
                 return EXIT_OK
-            rows, columns = terminal_size()
-            call = RelayCall(attach=AttachCall(rows=rows, columns=columns, no_stdin=not arguments.interactive))
-            start = ExecStart(target=container.task.id, task_call=call)
             try:
-                async with task_stream(stub, start, f"attach to {container.name}") as stream:
-                    status = await _run_attached(container, stream, keys)
-            except Unavailable as error:
+                attaching = cluster.tasks.attach(container.task.id, stdin=arguments.interactive, size=terminal_size())
+                async with attaching as process:
+                    status = await _run_attached(container, process, keys)
+            except orch.Unavailable as error:
                 advice = f"the container may still be running; reconnect with `orch attach {container.name}`"
                 raise CliError(error.what, error.why, advice) from error
-            if status == _DETACHED:
+            if status is None:
                 note(f"detached from {container.name}; stop it with: orch stop {container.name}")
                 return EXIT_OK
             await container.wait_for_auto_removal()
             return status
 
 
-async def _run_attached(container: StandaloneContainer, stream: TaskStream, keys: DetachKeys) -> int:
-    streams = (await anext(stream.outputs())).attached
+async def _run_attached(container: orch.Container, process: orch.Process, keys: DetachKeys) -> int | None:
     await container.start()
     signals: list[int] = []
 
     def forward_signal(number: int) -> None:
         signals.append(number)
-        stream.send_now(RelayInput(detach=True) if len(signals) >= _MAX_SIGNALS else RelayInput(signal=number))
+        if len(signals) >= _MAX_SIGNALS:
+            process.detach()
+        else:
+            process.send_signal(number)
 
-    with ExitStack() as stack:
-        stack.enter_context(forwarding_signals(forward_signal))
-        session = AttachSession(stream, keys, stack, at_end=RelayInput(end_of_data=True))
-        session.start(streams)
-        try:
-            status = await forward_output(stream, detached_status=_DETACHED)
-        finally:
-            if session.input_task is not None:
-                session.input_task.cancel()
-                await asyncio.wait({session.input_task})
-    if status == _DETACHED and len(signals) >= _MAX_SIGNALS:
+    with forwarding_signals(forward_signal):
+        status = await forward_streams(process, keys)
+    if status is None and len(signals) >= _MAX_SIGNALS:
         raise CliError(f"{container.name} is still running", "it ignores signals", f"use orch rm -f {container.name}")
     return status
 
@@ -131,19 +107,12 @@ def _configure_rm(parser: argparse.ArgumentParser) -> None:
 
 
 async def _for_each_container(
-    operation: Callable[[StandaloneContainer, argparse.Namespace], Awaitable[None]], arguments: argparse.Namespace
+    operation: Callable[[orch.Container, argparse.Namespace], Awaitable[None]], arguments: argparse.Namespace
 ) -> int:
-    async with control(arguments.host) as stub:
+    async with connect(arguments) as cluster:
 
         async def apply(reference: str) -> None:
-            container_id = await find_standalone(stub, reference)
-            if not container_id:
-                raise CliError(
-                    f"cannot find container '{reference}'",
-                    "no container from orch run has this name or ID",
-                    "list them with orch ps -a; for a service, use orch service scale or orch service rm",
-                )
-            async with watch_container(stub, container_id) as container:
+            async with cluster.containers.open(reference) as container:
                 await operation(container, arguments)
             print(reference)
 

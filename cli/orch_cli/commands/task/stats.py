@@ -3,28 +3,20 @@
 from __future__ import annotations
 
 import argparse
-import asyncio
 import sys
 from collections.abc import Iterable, Mapping
-from functools import partial
-from typing import TYPE_CHECKING, Final
+from contextlib import aclosing
+from typing import Final
 
-from orch._connection.reconnect import retrying
-from orch_cli.connection import calling, connection_of, control
+from orch_cli.connection import connect
 from orch_cli.errors import EXIT_OK, UsageError
 from orch_cli.handler import CommandHandler
 from orch_cli.output.escaping import write_control
 from orch_cli.output.listing import Listing, add_list_options, natural_key, print_listing, short_id
 from orch_cli.output.tasks import task_name
 from orch_cli.output.units import format_memory, format_size
-from orch_cli.queries import CALL_TIMEOUT_S, fetch, nodes_by_id, note
-from orch_proto.control_pb2 import CallNodesRequest, Filter
-from orch_proto.node_pb2 import NodeCall, TaskStats, TaskStatsCall
+from orch_proto.node_pb2 import TaskStats
 from orch_proto.objects_pb2 import Node, Task
-from orch_proto.types_pb2 import OBJECT_KIND_TASK
-
-if TYPE_CHECKING:
-    from orch_proto.control_pb2_grpc import ControlAsyncStub
 
 _COLUMNS: Final = Listing(
     columns=(
@@ -40,8 +32,6 @@ _COLUMNS: Final = Listing(
     ),
     quiet="ID",
 )
-#: Slightly longer than the time for which nodes cache a sample.
-_INTERVAL_S = 1.1
 _CLEAR = "\x1b[H\x1b[J"
 
 
@@ -53,52 +43,17 @@ def _configure(parser: argparse.ArgumentParser) -> None:
 
 
 async def _run(arguments: argparse.Namespace) -> int:
-
-    async with control(arguments.host) as stub:
-        before: dict[str, TaskStats] = await _read(stub)
-        while True:
-            await asyncio.sleep(_INTERVAL_S)
-            now, rows = await retrying(
-                connection_of(stub), partial(_sample, stub, arguments, before), "read the resource usage of tasks"
-            )
+    async with connect(arguments) as cluster, aclosing(cluster.tasks.follow_stats(stack=arguments.stack)) as samples:
+        async for sample in samples:
+            tasks = select_tasks(sample.tasks, arguments.targets)
+            rows = stats_rows(tasks, sample.nodes, sample.previous, sample.current, no_trunc=arguments.no_trunc)
             if sys.stdout.isatty() and not arguments.no_stream and arguments.format == "table":
                 write_control(sys.stdout, _CLEAR)
             print_listing(_COLUMNS, rows, arguments)
             sys.stdout.flush()
             if arguments.no_stream:
-                return EXIT_OK
-            before = now
-
-
-async def _sample(
-    stub: ControlAsyncStub, arguments: argparse.Namespace, before: Mapping[str, TaskStats]
-) -> tuple[dict[str, TaskStats], list[dict[str, str]]]:
-    now = await _read(stub)
-    return now, await _rows(stub, arguments, before, now)
-
-
-async def _read(stub: ControlAsyncStub) -> dict[str, TaskStats]:
-    """Returns the statistics from all nodes by task ID, and warns about nodes that fail."""
-    with calling("read the resource usage of tasks"):
-        reply = await stub.CallNodes(
-            CallNodesRequest(call=NodeCall(task_stats=TaskStatsCall())), timeout=CALL_TIMEOUT_S
-        )
-    found = {}
-    for response in reply.answers:
-        if response.result.HasField("error"):
-            note(f"orch: cannot read statistics from node {response.node_hostname}: {response.result.error.message}")
-        found.update({stats.task_id: stats for stats in response.result.task_stats.stats})
-    return found
-
-
-async def _rows(
-    stub: ControlAsyncStub, arguments: argparse.Namespace, before: Mapping[str, TaskStats], now: Mapping[str, TaskStats]
-) -> list[dict[str, str]]:
-
-    filters = [Filter(key="stack", values=[arguments.stack])] if arguments.stack else []
-    tasks = [task for task in await fetch(stub, OBJECT_KIND_TASK, filters) if isinstance(task, Task)]
-    nodes = await nodes_by_id(stub)
-    return stats_rows(select_tasks(tasks, arguments.targets), nodes, before, now, no_trunc=arguments.no_trunc)
+                break
+    return EXIT_OK
 
 
 def select_tasks(tasks: Iterable[Task], targets: Iterable[str]) -> list[Task]:

@@ -7,11 +7,9 @@ import secrets
 from collections import Counter
 from dataclasses import dataclass
 
-from orch import Principal
-from orch_gateway.docker.engine.containers.calls import ContainerCall
+from orch import InvalidArgument, NotFound, Principal, Process, ResourceExhausted
 from orch_proto import defaults
 from orch_proto.node_pb2 import ExecCall
-from orch_rpc.errors import InvalidArgument, NotFound, ResourceExhausted
 
 
 @dataclass(slots=True)
@@ -24,8 +22,8 @@ class ExecInstance:
     stdout: bool = True
     stderr: bool = True
     is_started: bool = False
-    #: The stream to the command while it runs.
-    call: ContainerCall | None = None
+    #: The connection to the command while it runs.
+    process: Process | None = None
     #: Waits for the exit of a detached command.
     follower: asyncio.Task[None] | None = None
     exit_code: int | None = None
@@ -48,7 +46,7 @@ class ExecTable:
             why = f"its arguments and environment exceed {defaults.GATEWAY_EXEC_BYTES} bytes"
             raise InvalidArgument("cannot create the command", why, "pass the data on standard input")
         if len(self._instances) >= defaults.GATEWAY_EXECS:
-            idle = {key: each for key, each in self._instances.items() if each.call is None}
+            idle = {key: each for key, each in self._instances.items() if each.process is None}
             if not idle:
                 raise ResourceExhausted("cannot create the command", "too many are running", "wait for one to exit")
             counts = Counter(each.owner.name for each in idle.values())
@@ -66,6 +64,6 @@ class ExecTable:
 
     def limit_followers(self) -> None:
         """Stops following the oldest detached commands, because each occupies one of its node's calls."""
-        followers = [each.follower for each in self._instances.values() if each.follower and each.call]
+        followers = [each.follower for each in self._instances.values() if each.follower and each.process]
         for follower in followers[: -defaults.GATEWAY_DETACHED_EXECS]:
             follower.cancel()

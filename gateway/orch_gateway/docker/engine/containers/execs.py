@@ -9,18 +9,18 @@ from typing import Final
 
 from aiohttp import web
 
+from orch import FailedPrecondition, OrchError, Process
 from orch_docker.documents import Document
 from orch_gateway.backend import Backend
-from orch_gateway.docker.engine.containers.calls import MAX_TERMINAL_SIZE, ContainerCall, requested_size
 from orch_gateway.docker.engine.containers.exec_table import ExecInstance, ExecTable
 from orch_gateway.docker.engine.containers.lookup import running_container
+from orch_gateway.docker.engine.containers.processes import MAX_TERMINAL_SIZE, forward_streams, requested_size
 from orch_gateway.docker.errors import ApiError
 from orch_gateway.docker.routing import ApiRequest, ApiRoute
 from orch_gateway.docker.streams import HijackedConnection, hijack
 from orch_model.templates.placeholders import container_id
-from orch_proto.node_pb2 import ExecCall, RelayCall, RelayInput
+from orch_proto.node_pb2 import ExecCall
 from orch_rpc.callers import UserRole
-from orch_rpc.errors import FailedPrecondition, OrchError
 
 #: The status of a command that could not be run, as in a shell.
 _CANNOT_RUN: Final = 126
@@ -44,7 +44,6 @@ async def create_exec(request: ApiRequest) -> web.Response:
         working_dir=body.text("WorkingDir"),
         tty=body.flag("Tty"),
         interactive=body.flag("AttachStdin"),
-        outlives_caller=True,
     )
     _read_console_size(body, command)
     instance = ExecInstance(
@@ -77,43 +76,54 @@ async def start_exec(request: ApiRequest) -> web.StreamResponse:
         return web.Response()
 
     async def serve(connection: HijackedConnection) -> None:
-        async with _running(request.backend, instance) as call:
-            stdin = instance.command.interactive
-            result = await call.connect(connection, stdin=stdin, stdout=instance.stdout, stderr=instance.stderr)
-            instance.exit_code = result.exit_code
+        async with _running(request.backend, instance) as process:
+            await forward_streams(
+                process, connection, stdin=process.has_stdin, stdout=instance.stdout, stderr=instance.stderr
+            )
+            instance.exit_code = process.exit_code
 
     return await hijack(request, serve, tty=tty)
 
 
 @asynccontextmanager
-async def _running(backend: Backend, instance: ExecInstance) -> AsyncIterator[ContainerCall]:
+async def _running(backend: Backend, instance: ExecInstance) -> AsyncIterator[Process]:
+    command = instance.command
     try:
-        async with ContainerCall(backend, instance.command.task_id, RelayCall(exec=instance.command)) as call:
-            instance.call = call
-            yield call
+        instance.process = backend.client.tasks.spawn(
+            command.task_id,
+            command.command,
+            env=dict(entry.partition("=")[::2] for entry in command.env),
+            user=command.user,
+            working_dir=command.working_dir,
+            stdin=command.interactive,
+            tty=command.tty,
+            size=(command.rows, command.columns),
+            outlives_caller=True,
+            exec_id=command.exec_id,
+        )
+        async with instance.process as process:
+            yield process
     except OrchError:
         instance.exit_code = _CANNOT_RUN
         raise
     finally:
-        instance.call = None
+        instance.process = None
 
 
 async def _start_detached(backend: Backend, instance: ExecInstance) -> None:
     """Returns once the command has started, and records its exit status in the background."""
     instance.command.interactive = False
     async with AsyncExitStack() as starting:
-        call = await starting.enter_async_context(_running(backend, instance))
-        reason = b""
-        while (first := await call.receive()).HasField("exec_output"):
-            reason = first.exec_output.stderr
-        if first.result.exit_code in {_CANNOT_RUN, _NOT_FOUND} and reason:
+        process = await starting.enter_async_context(_running(backend, instance))
+        reason = await process.wait_until_started()
+        if process.exit_code in {_CANNOT_RUN, _NOT_FOUND} and reason:
             raise FailedPrecondition(reason.decode(errors="replace").strip())
         running = starting.pop_all()
 
     async def follow() -> None:
         with suppress(OrchError):
             async with running:
-                instance.exit_code = (first.result if first.HasField("result") else await call.result()).exit_code
+                instance.exit_code = await process.wait()
 
     instance.follower = asyncio.create_task(follow())
     _table.limit_followers()
@@ -122,9 +132,9 @@ async def _start_detached(backend: Backend, instance: ExecInstance) -> None:
 async def resize_exec(request: ApiRequest) -> web.Response:
     """Resizes a command's terminal. The request may overtake the one that starts the command."""
     instance, size = _table.get(request.backend.principal, request.reference), requested_size(request)
-    instance.command.rows, instance.command.columns = size.rows, size.columns
-    if instance.call is not None:
-        instance.call.send_now(RelayInput(resize=size))
+    instance.command.rows, instance.command.columns = size
+    if instance.process is not None:
+        instance.process.resize(*size)
     return web.Response()
 
 
@@ -143,7 +153,7 @@ async def inspect_exec(request: ApiRequest) -> web.Response:
     return web.json_response(
         {
             "ID": request.reference,
-            "Running": instance.call is not None,
+            "Running": instance.process is not None,
             "ExitCode": instance.exit_code,
             "ProcessConfig": process,
             "OpenStdin": command.interactive,

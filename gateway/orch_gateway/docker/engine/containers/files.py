@@ -11,16 +11,14 @@ from typing import Final
 
 from aiohttp import web
 
+from orch import Cancelled, InvalidArgument
 from orch_docker.documents import timestamp_ms
-from orch_gateway.docker.engine.containers.calls import ContainerCall, call_container
 from orch_gateway.docker.engine.containers.lookup import running_container
 from orch_gateway.docker.routing import ApiRequest, ApiRoute
 from orch_gateway.docker.streams import stream_bytes
 from orch_proto import defaults
-from orch_proto.node_pb2 import ChangesCall, CopyInCall, CopyOutCall, PathStatCall, RelayCall, RelayInput
 from orch_proto.objects_pb2 import Task
 from orch_rpc.callers import UserRole
-from orch_rpc.errors import InvalidArgument
 from orch_support.text import base_name
 
 _CHUNK_BYTES: Final = 128 * 1024
@@ -44,43 +42,31 @@ async def stat_path(request: ApiRequest) -> web.Response:
 async def get_archive(request: ApiRequest) -> web.StreamResponse:
     """Sends a file or directory as a tar archive."""
     task, path = await running_container(request), _path(request)
-
-    async def chunks() -> AsyncGenerator[bytes]:
-        copy = RelayCall(copy_out=CopyOutCall(path=path, contents_only=path.endswith("/.")))
-        async with ContainerCall(request.backend, task.id, copy) as call:
-            while not (output := await call.receive()).HasField("result"):
-                yield output.data
-
-    return await stream_bytes(request, chunks(), "application/x-tar", headers=await _stat_header(request, task))
+    chunks = request.backend.client.tasks.copy_from(task.id, path, contents_only=path.endswith("/."))
+    return await stream_bytes(request, chunks, "application/x-tar", headers=await _stat_header(request, task))
 
 
 async def put_archive(request: ApiRequest) -> web.Response:
     """Extracts a tar archive into a directory. As in Docker, the files keep the archive's owners."""
     task = await running_container(request)
-    copy = RelayCall(copy_in=CopyInCall(path=_path(request), keep_owners=True))
-    async with ContainerCall(request.backend, task.id, copy) as call:
-        await call.receive()
-        call.feed(_upload(request, call))
-        await call.result()
+    await request.backend.client.tasks.copy_to(task.id, _path(request), _body(request), keep_owners=True)
     return web.Response()
 
 
-async def _upload(request: ApiRequest, call: ContainerCall) -> None:
+async def _body(request: ApiRequest) -> AsyncGenerator[bytes]:
     timeout_s = defaults.GATEWAY_READ_TIMEOUT_MS / 1000
     try:
         while data := await asyncio.wait_for(request.http.content.read(_CHUNK_BYTES), timeout_s):
-            await call.send(RelayInput(data=data))
-    except (OSError, web.RequestPayloadError):
-        await call.send(RelayInput(cancel=True))
-    else:
-        await call.send(RelayInput(end_of_data=True))
+            yield data
+    except (OSError, web.RequestPayloadError) as error:
+        raise Cancelled("cannot copy to the container", "the archive did not arrive in full") from error
 
 
 async def list_changes(request: ApiRequest) -> web.Response:
     """Lists the paths that differ from the image."""
     task = await running_container(request)
-    result = await call_container(request.backend, task.id, RelayCall(changes=ChangesCall()))
-    return web.json_response([{"Path": change.path, "Kind": change.kind} for change in result.changes])
+    changes = await request.backend.client.tasks.changes(task.id)
+    return web.json_response([{"Path": change.path, "Kind": change.kind} for change in changes])
 
 
 def _path(request: ApiRequest) -> str:
@@ -92,7 +78,7 @@ def _path(request: ApiRequest) -> str:
 
 async def _stat_header(request: ApiRequest, task: Task) -> dict[str, str]:
     path = _path(request)
-    found = (await call_container(request.backend, task.id, RelayCall(path_stat=PathStatCall(path=path)))).path_stat
+    found = await request.backend.client.tasks.stat_path(task.id, path)
     flags = sum(bit for flag, bit in _GO_FLAGS.items() if found.mode & flag)
     document = {
         "name": base_name(path),

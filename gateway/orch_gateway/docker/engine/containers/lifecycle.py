@@ -3,29 +3,26 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncGenerator, Callable
+from collections.abc import AsyncGenerator, Awaitable, Callable
 from contextlib import suppress
 from functools import partial
 from typing import Final
 
 from aiohttp import web
 
+from orch import FailedPrecondition, InvalidArgument, NotFound
 from orch_docker.container_state import exit_code, has_ended, is_running
 from orch_gateway.backend import Backend
 from orch_gateway.docker.engine.containers import standalone
-from orch_gateway.docker.engine.containers.calls import call_container
 from orch_gateway.docker.engine.containers.lookup import find_container, has_container, running_container, wait_until
 from orch_gateway.docker.engine.containers.standalone import either
 from orch_gateway.docker.errors import ApiError
 from orch_gateway.docker.routing import ApiRequest, ApiRoute
 from orch_gateway.docker.streams import json_line, stream_bytes
 from orch_model.templates.placeholders import task_name
-from orch_proto.control_pb2 import RemoveRequest
-from orch_proto.node_pb2 import KillCall, PauseCall, RelayCall
 from orch_proto.objects_pb2 import Task
-from orch_proto.types_pb2 import OBJECT_KIND_TASK, RESTART_CONDITION_NONE, RESTART_CONDITION_ON_FAILURE
+from orch_proto.types_pb2 import RESTART_CONDITION_NONE, RESTART_CONDITION_ON_FAILURE
 from orch_rpc.callers import UserRole
-from orch_rpc.errors import FailedPrecondition, InvalidArgument, NotFound, rpc_errors
 
 #: How long to wait until a change on the node is visible to the client's next request.
 _REPORT_TIMEOUT_S: Final = 5.0
@@ -43,14 +40,17 @@ async def set_paused(request: ApiRequest, *, paused: bool) -> web.Response:
     task = await running_container(request)
     if task.status.paused == paused:
         raise ApiError(409, f"container {task_name(task)} is {'already' if paused else 'not'} paused")
-    await call_container(request.backend, task.id, RelayCall(pause=PauseCall(paused=paused)))
+    tasks = request.backend.client.tasks
+    await (tasks.pause if paused else tasks.unpause)(task.id)
     await _await_report(request.backend, task, lambda current: current.status.paused == paused)
     return web.Response(status=204)
 
 
 async def kill_container(request: ApiRequest) -> web.Response:
     """Sends a signal to the main process. After SIGKILL, waits for the exit."""
-    await _kill(request.backend, await running_container(request), KillCall(signal=request.text("signal")))
+    task = await running_container(request)
+    if await request.backend.client.tasks.kill(task.id, request.text("signal")) is not None:
+        await _await_report(request.backend, task, has_ended)
     return web.Response(status=204)
 
 
@@ -59,7 +59,7 @@ async def stop_container(request: ApiRequest) -> web.Response:
     task = await find_container(request.backend, request.reference)
     if not is_running(task):
         return web.Response(status=304)
-    await _stop(request.backend, task, _stop_call(request))
+    await _stop(request, task)
     return web.Response(status=204)
 
 
@@ -73,7 +73,7 @@ async def restart_container(request: ApiRequest) -> web.Response:
             f"cannot restart {task_name(task)}: a task runs only once, and stopping this one would not start "
             f"another; run docker service update --force {task.service_name}",
         )
-    await _stop(request.backend, task, _stop_call(request))
+    await _stop(request, task)
     return web.Response(status=204)
 
 
@@ -107,36 +107,33 @@ async def remove_container(request: ApiRequest) -> web.Response:
     if is_running(task):
         if not request.flag("force"):
             raise ApiError(409, f"cannot remove {task_name(task)}: it is running; stop it first or use --force")
-        await _stop(backend, task, KillCall())
+        await _end(backend, task, backend.client.tasks.kill(task.id))
     # The node deletes the files by itself. Only a manager can record that the entry is unwanted too.
     if backend.is_manager:
-        with suppress(NotFound), rpc_errors("remove the container"):
-            await backend.control.Remove(RemoveRequest(kind=OBJECT_KIND_TASK, reference=task.id, container_only=True))
+        with suppress(NotFound):
+            await backend.client.tasks.remove_container(task.id)
     elif not request.flag("force"):
         backend.require_manager()
     return web.Response(status=204)
 
 
-def _stop_call(request: ApiRequest) -> KillCall:
-    """Reads the parameters of a stop or restart request."""
-    call = KillCall(signal=request.text("signal"), stop=True)
+async def _stop(request: ApiRequest, task: Task) -> None:
+    """Stops a container with the parameters of a stop or restart request."""
+    backend, grace_ms = request.backend, None
     if request.text("t"):
         seconds = request.integer("t")
-        call.grace_ms = 1000 * (seconds if 0 <= seconds < _LONGEST_GRACE_S else _LONGEST_GRACE_S)
-    return call
+        grace_ms = 1000 * (seconds if 0 <= seconds < _LONGEST_GRACE_S else _LONGEST_GRACE_S)
+    await _end(backend, task, backend.client.tasks.stop(task.id, signal=request.text("signal"), grace_ms=grace_ms))
 
 
-async def _stop(backend: Backend, task: Task, call: KillCall) -> None:
-    """Ends a container. It is not an error if the container exits by itself first."""
+async def _end(backend: Backend, task: Task, ending: Awaitable[object]) -> None:
+    """Awaits a call that ends a container. It is not an error if the container exits by itself first."""
     try:
-        await _kill(backend, task, call)
+        await ending
     except (FailedPrecondition, NotFound):
         if not await _await_report(backend, task, has_ended):
             raise
-
-
-async def _kill(backend: Backend, task: Task, call: KillCall) -> None:
-    if (await call_container(backend, task.id, RelayCall(kill=call))).HasField("exit_code"):
+    else:
         await _await_report(backend, task, has_ended)
 
 

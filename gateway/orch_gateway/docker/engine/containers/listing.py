@@ -10,6 +10,7 @@ from typing import Final
 
 from aiohttp import web
 
+from orch import InvalidArgument, OrchError
 from orch_docker.container_state import exit_code, has_ended, is_running
 from orch_docker.containers import DescribedContainer
 from orch_docker.documents import Document, Json
@@ -21,9 +22,8 @@ from orch_gateway.docker.filters import Filters
 from orch_gateway.docker.routing import ApiRequest, ApiRoute
 from orch_model.templates.placeholders import NodeFacts, task_name
 from orch_proto.node_pb2 import ImageInspectCall, NodeCall
-from orch_proto.objects_pb2 import Network, Node, Task
+from orch_proto.objects_pb2 import Task
 from orch_rpc.callers import UserRole
-from orch_rpc.errors import InvalidArgument, OrchError
 from orch_support.text import is_decimal
 
 _FILTERS: Final = (
@@ -87,8 +87,8 @@ async def describe(backend: Backend, tasks: Sequence[Task]) -> list[DescribedCon
         return []
     node = NodeFacts(tasks[0].node_id, "")
     with suppress(OrchError):  # The node may have been removed.
-        node = NodeFacts.of(await backend.get(Node, node.id))
-    networks = {network.id: network.spec.annotations.name for network in await backend.all(Network)}
+        node = NodeFacts.of(await backend.client.nodes.get(node.id))
+    networks = {network.id: network.spec.annotations.name for network in await backend.client.networks.list()}
     references = [task.spec.container.image_digest or task.spec.container.image for task in tasks]
     images = {reference: await _image(backend, node.id, reference) for reference in set(references)}
     return [

@@ -2,27 +2,21 @@
 
 from __future__ import annotations
 
-import asyncio
-import time
 from collections.abc import AsyncGenerator
+from contextlib import aclosing
 from dataclasses import dataclass
 from typing import Final
 
 from aiohttp import web
 
+from orch import InvalidArgument, OrchError, Unavailable
 from orch_docker.documents import timestamp
 from orch_gateway.docker.engine.containers.lookup import find_container
 from orch_gateway.docker.routing import ApiRequest, ApiRoute
 from orch_gateway.docker.streams import FrameKind, frame, output_type, stream_bytes
-from orch_proto.control_pb2 import LogsRequest
-from orch_proto.node_pb2 import LogLine, LogsOptions
-from orch_proto.objects_pb2 import Service, Task
+from orch_proto.node_pb2 import LogLine
 from orch_rpc.callers import UserRole
-from orch_rpc.errors import InvalidArgument, OrchError, Unavailable
 from orch_support.text import is_decimal
-
-#: How long after ``until`` a line may still be on its way.
-_LATE_LINES_S: Final = 1.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -58,13 +52,13 @@ async def container_logs(request: ApiRequest) -> web.StreamResponse:
 
 async def task_logs(request: ApiRequest) -> web.StreamResponse:
     """Streams the log of a task on any node."""
-    task = await request.backend.get(Task, request.reference)
+    task = await request.backend.client.tasks.get(request.reference)
     return await _respond(request, task.id, task.service_id, tty=task.spec.container.tty)
 
 
 async def service_logs(request: ApiRequest) -> web.StreamResponse:
     """Streams the logs of a service's tasks. Following includes the tasks that start later."""
-    service = await request.backend.get(Service, request.reference)
+    service = await request.backend.client.services.get(request.reference)
     return await _respond(request, service.id, service.id, tty=service.spec.task.container.tty)
 
 
@@ -76,18 +70,22 @@ async def _respond(request: ApiRequest, target: str, service_id: str, *, tty: bo
 
 async def _chunks(request: ApiRequest, target: str, form: LogFormat) -> AsyncGenerator[bytes]:
     since_ns, until_ns = request.time_ns("since"), request.time_ns("until")
-    options = _options(request, since_ns, until_ns)
+    if not (request.flag("stdout") or request.flag("stderr")):
+        raise InvalidArgument("no stream is selected", "", "set stdout=1, stderr=1 or both")
     yield b""
-    call = request.backend.control.Logs(LogsRequest(targets=[target], options=options))
-    batches, problems = aiter(call), {}
-    try:
-        while True:
-            timeout_s = max(until_ns / 1e9 - time.time(), 0) + _LATE_LINES_S if until_ns and options.follow else None
-            try:
-                async with asyncio.timeout(timeout_s):
-                    lines = (await anext(batches)).lines
-            except (StopAsyncIteration, TimeoutError):
-                break
+    tail, problems = request.text("tail"), {}
+    batches = request.backend.client.tasks.log_batches(
+        target,
+        follow=request.flag("follow"),
+        tail=min(int(tail), 2**63 - 1) if is_decimal(tail) else None,
+        since_unix_ms=since_ns // 10**6,
+        until_unix_ms=until_ns // 10**6 + 1 if until_ns else 0,
+        stdout=request.flag("stdout"),
+        stderr=request.flag("stderr"),
+        reconnect=request.backend.is_manager,  # a daemon has no leader to wait for
+    )
+    async with aclosing(batches):
+        async for lines in batches:
             # The docker command rejects a line without a task. Like Swarm, report missing nodes at the end.
             problems.update({line.node_id: line.line.decode(errors="replace") for line in lines if not line.task_id})
             yield b"".join(
@@ -95,24 +93,8 @@ async def _chunks(request: ApiRequest, target: str, form: LogFormat) -> AsyncGen
                 for line in lines
                 if line.task_id and since_ns <= line.timestamp_unix_ns <= (until_ns or line.timestamp_unix_ns)
             )
-    finally:
-        await call.aclose()  # type: ignore[attr-defined]
     if problems:
         raise Unavailable("incomplete log stream", "; ".join(problems.values()))
-
-
-def _options(request: ApiRequest, since_ns: int, until_ns: int) -> LogsOptions:
-    if not (request.flag("stdout") or request.flag("stderr")):
-        raise InvalidArgument("no stream is selected", "", "set stdout=1, stderr=1 or both")
-    tail = request.text("tail")
-    return LogsOptions(
-        follow=request.flag("follow") and not 0 < until_ns < time.time_ns(),
-        since_unix_ms=since_ns // 10**6,
-        until_unix_ms=until_ns // 10**6 + 1 if until_ns else 0,
-        tail_lines=min(int(tail), 2**63 - 1) if is_decimal(tail) else -1,
-        stdout=request.flag("stdout"),
-        stderr=request.flag("stderr"),
-    )
 
 
 ROUTES: Final = (

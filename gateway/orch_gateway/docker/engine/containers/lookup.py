@@ -7,7 +7,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Final
 
-from orch._standalone.container import find_standalone
+from orch import InvalidArgument, NotFound, PermissionDenied
 from orch_docker.container_state import is_running
 from orch_gateway.backend import Backend
 from orch_gateway.docker.errors import ApiError
@@ -15,7 +15,6 @@ from orch_gateway.docker.routing import ApiRequest
 from orch_model.services.modes import is_standalone
 from orch_model.templates.placeholders import container_id, short_id, task_name
 from orch_proto.objects_pb2 import Task
-from orch_rpc.errors import InvalidArgument, NotFound, PermissionDenied
 
 _FIRST_POLL_S: Final = 0.02
 _LONGEST_POLL_S: Final = 0.5
@@ -29,7 +28,7 @@ def has_container(task: Task) -> bool:
 async def local_containers(backend: Backend) -> list[Task]:
     """Returns the containers of this node, newest first."""
     node_id = (await backend.node_info()).node_id
-    tasks = await backend.all(Task, node=node_id) if node_id else []
+    tasks = await backend.client.tasks.list(node=node_id) if node_id else []
     tasks.sort(key=lambda task: task.meta.created_at_unix_ms)
     latest_runs = {container_id(task): task for task in tasks if has_container(task)}
     return list(reversed(latest_runs.values()))
@@ -54,9 +53,9 @@ async def find_container(backend: Backend, reference: str) -> Task:
         return found[0]
     if backend.is_manager:
         with suppress(NotFound, InvalidArgument, PermissionDenied):
-            standalone_id = await find_standalone(backend.control, reference)
-            runs = await backend.all(Task, service=standalone_id) if standalone_id else []
-            task = runs[-1] if runs else await backend.get(Task, reference.rpartition(".")[2])
+            standalone_id = await backend.client.containers.find_id(reference)
+            runs = await backend.client.tasks.list(service=standalone_id) if standalone_id else []
+            task = runs[-1] if runs else await backend.client.tasks.get(reference.rpartition(".")[2])
             is_id = container_id(task).startswith(reference) and reference.startswith(short_id(container_id(task)))
             if has_container(task) and (is_id or reference == task_name(task)):
                 return task
@@ -80,7 +79,7 @@ async def wait_until(backend: Backend, task: Task, condition: Callable[[Task], b
         await asyncio.sleep(delay_s)
         delay_s = min(delay_s * 1.5, _LONGEST_POLL_S)
         try:
-            task = await backend.get(Task, task.id)
+            task = await backend.client.tasks.get(task.id)
         except NotFound:
             break
     return task

@@ -5,20 +5,12 @@ from __future__ import annotations
 import signal
 from collections.abc import AsyncGenerator, Awaitable, Callable
 from contextlib import suppress
-from typing import Final
+from typing import Any, Final, cast
 
 from aiohttp import web
 
-from orch._standalone.container import (
-    ContainerNotStarted,
-    StandaloneContainer,
-    create_container,
-    exit_code_of,
-    resolve_network,
-    watch_container,
-)
-from orch._standalone.networks import set_attachment
-from orch_docker.container_state import has_ended, is_running
+from orch import Container, ContainerNotStarted, InvalidArgument, NotFound
+from orch_docker.container_state import is_running
 from orch_docker.standalone import random_name, read_attachment, read_standalone_spec
 from orch_gateway.backend import Backend
 from orch_gateway.docker.engine.containers.lookup import find_container, local_containers
@@ -30,16 +22,15 @@ from orch_model.services.modes import is_standalone
 from orch_model.templates.placeholders import task_name
 from orch_proto.control_pb2 import CallNodesRequest
 from orch_proto.node_pb2 import ImageInspectCall, NodeCall
-from orch_proto.objects_pb2 import Network, Service, Task
+from orch_proto.objects_pb2 import Task
 from orch_rpc.callers import UserRole
-from orch_rpc.errors import InvalidArgument, NotFound
 
 #: The docker command derives its exit status from these words.
 _START_FAILURES: Final = {126: " (permission denied)", 127: " (executable file not found)"}
 _SIGNALS: Final = {text: int(number) for number in signal.Signals for text in (number.name[3:], str(number.value))}
 
 #: Returns None to leave the request to the handler for the tasks of services.
-_Operation = Callable[[ApiRequest, StandaloneContainer], Awaitable[web.StreamResponse | None]]
+_Operation = Callable[[ApiRequest, Container], Awaitable[web.StreamResponse | None]]
 
 
 def either(for_standalone: _Operation, for_task: Handler) -> Handler:
@@ -50,7 +41,7 @@ def either(for_standalone: _Operation, for_task: Handler) -> Handler:
         response = None
         if is_standalone(task):
             request.backend.require_manager()
-            async with watch_container(request.backend.control, task.service_id) as container:
+            async with request.backend.client.containers.open(task) as container:
                 response = await for_standalone(request, container)
         return await for_task(request) if response is None else response
 
@@ -68,10 +59,8 @@ async def create(request: ApiRequest) -> web.Response:
         warnings.append("the platform has no effect: the container uses the image for its node")
     await _require_image(backend, node_id, body.text("Image"))
     try:
-        async with create_container(backend.control, spec, prefix) as container:
-            return web.json_response(
-                {"Id": container.service.id, "Warnings": warnings + container.warnings}, status=201
-            )
+        async with backend.client.containers.create(spec, stack_prefix=prefix) as container:
+            return web.json_response({"Id": container.id, "Warnings": warnings + container.warnings}, status=201)
     except NotFound as error:  # After a 404, the client would pull the image.
         raise ApiError(400, str(error)) from error
 
@@ -91,12 +80,12 @@ async def _require_image(backend: Backend, node_id: str, image: str) -> None:
 async def next_run(backend: Backend, task: Task) -> Task:
     """Returns the task that the next start of a stopped container will run, so that a client can attach to it."""
     backend.require_manager()
-    async with watch_container(backend.control, task.service_id) as container:
+    async with backend.client.containers.open(task) as container:
         await container.prepare()
         return container.task
 
 
-async def _start(_request: ApiRequest, container: StandaloneContainer) -> web.Response:
+async def _start(_request: ApiRequest, container: Container) -> web.Response:
     if container.is_running:
         return web.Response(status=304)
     try:
@@ -114,7 +103,7 @@ async def _start_task(request: ApiRequest) -> web.Response:
     raise ApiError(409, f"cannot start {task_name(task)}: a task runs only once; {advice}")
 
 
-async def stop(request: ApiRequest, container: StandaloneContainer) -> web.Response:
+async def stop(request: ApiRequest, container: Container) -> web.Response:
     """Stops a container, which then stays stopped whatever its restart policy is."""
     if not container.is_running:
         return web.Response(status=304)
@@ -122,13 +111,13 @@ async def stop(request: ApiRequest, container: StandaloneContainer) -> web.Respo
     return web.Response(status=204)
 
 
-async def restart(request: ApiRequest, container: StandaloneContainer) -> web.Response:
+async def restart(request: ApiRequest, container: Container) -> web.Response:
     """Stops a container if it is running, and starts it."""
     await container.restart(*_stop_options(request))
     return web.Response(status=204)
 
 
-async def kill(request: ApiRequest, container: StandaloneContainer) -> web.Response | None:
+async def kill(request: ApiRequest, container: Container) -> web.Response | None:
     """Treats SIGKILL as a stop, because Docker does not restart a container that its user killed."""
     if not container.is_running or _signal_name(request) not in ("", "KILL", "9"):
         return None
@@ -136,7 +125,7 @@ async def kill(request: ApiRequest, container: StandaloneContainer) -> web.Respo
     return web.Response(status=204)
 
 
-async def remove(request: ApiRequest, container: StandaloneContainer) -> web.Response | None:
+async def remove(request: ApiRequest, container: Container) -> web.Response | None:
     """Removes a container with its logs."""
     if request.flag("link"):
         return None
@@ -153,37 +142,22 @@ async def prune(request: ApiRequest) -> web.Response:
     for task in await local_containers(backend) if backend.is_manager else ():
         if is_standalone(task) and is_selected(conditions, task.spec.container.labels, task.meta.created_at_unix_ms):
             with suppress(NotFound):
-                async with watch_container(backend.control, task.service_id) as container:
+                async with backend.client.containers.open(task) as container:
                     if not container.is_running:
                         await container.remove()
                         removed.append(task.service_id)
     return web.json_response({"ContainersDeleted": removed, "SpaceReclaimed": 0})
 
 
-async def wait(request: ApiRequest, container: StandaloneContainer) -> web.StreamResponse | None:
+async def wait(request: ApiRequest, container: Container) -> web.StreamResponse | None:
     """Sends the headers at once, and the exit code when the condition is met."""
-
-    def ended() -> list[Task]:
-        tasks = (task for task in container.tasks.values() if task.status.HasField("container") or task.status.error)
-        return sorted(filter(has_ended, tasks), key=lambda task: task.meta.created_at_unix_ms)
-
-    earlier_exits = {task.id for task in ended()}
-
-    def has_new_exit() -> bool:
-        return any(task.id not in earlier_exits for task in ended())
-
-    condition = {
-        "not-running": lambda: not container.is_running or has_new_exit(),
-        "next-exit": has_new_exit,
-        "removed": lambda: container.is_removed,
-    }.get(request.text("condition") or "not-running")
-    if condition is None:
+    condition = request.text("condition") or "not-running"
+    if condition not in {"not-running", "next-exit", "removed"}:
         return None
 
     async def status() -> AsyncGenerator[bytes]:
         yield b""
-        await container.wait(condition)
-        yield json_line({"StatusCode": exit_code_of(ended()[-1]) if ended() else 0})
+        yield json_line({"StatusCode": await container.wait(cast("Any", condition))})
 
     return await stream_bytes(request, status(), "application/json")
 
@@ -202,27 +176,29 @@ def _stop_options(request: ApiRequest) -> tuple[int | None, int]:
 async def change_networks(request: ApiRequest) -> web.Response:
     """Connects or disconnects a standalone container. The name of a service is accepted too, and updates it."""
     backend, body = request.backend, await request.document()
-    service = await _network_member(backend, body.text("Container"))
+    member = await _network_member(backend, body.text("Container"))
     attachment = read_attachment(request.reference, body.child("EndpointConfig"))
-    attachment.target = await resolve_network(backend.control, attachment.target, backend.principal.stack_prefix)
-    network = await backend.get(Network, attachment.target)
-    is_connect = request.http.path.endswith("/connect")
-    await set_attachment(backend.control, service, network, attachment if is_connect else None)
+    containers, prefix = backend.client.containers, backend.principal.stack_prefix
+    if request.http.path.endswith("/connect"):
+        await containers.connect(member, attachment, stack_prefix=prefix)
+    else:
+        await containers.disconnect(member, attachment.target, stack_prefix=prefix)
     return web.Response()
 
 
-async def _network_member(backend: Backend, reference: str) -> Service:
+async def _network_member(backend: Backend, reference: str) -> str:
+    """Returns the ID of a standalone container or a service."""
     try:
         task = await find_container(backend, reference)
     except NotFound as no_container:
         try:
-            return await backend.get(Service, reference)
+            return (await backend.client.services.get(reference)).id
         except NotFound:
             raise no_container from None
     if not is_standalone(task):
         advice = f"name the service {task.service_name} to update all its tasks"
         raise ApiError(403, f"cannot change the networks of {task_name(task)}: it is a task; {advice}")
-    return await backend.get(Service, task.service_id)
+    return task.service_id
 
 
 ROUTES: Final = (

@@ -9,19 +9,16 @@ from typing import Final
 
 from aiohttp import web
 
-from orch_docker.container_state import is_running
+from orch import InvalidArgument
 from orch_docker.documents import Json, timestamp_ms
 from orch_gateway.backend import Backend
-from orch_gateway.docker.engine.containers.calls import call_container
 from orch_gateway.docker.engine.containers.lookup import find_container, running_container
-from orch_gateway.docker.engine.node_calls import call_node
 from orch_gateway.docker.routing import ApiRequest, ApiRoute
 from orch_gateway.docker.streams import stream_json
 from orch_model.templates.placeholders import container_id, task_name
-from orch_proto.node_pb2 import ContainerProcess, NodeCall, ProcessesCall, RelayCall, TaskStats, TaskStatsCall
+from orch_proto.node_pb2 import ContainerProcess, TaskStats
 from orch_proto.objects_pb2 import Task
 from orch_rpc.callers import UserRole
-from orch_rpc.errors import InvalidArgument
 
 _SAMPLE_INTERVAL_S: Final = 1.0
 _PS_COLUMNS: Final = ("UID", "PID", "PPID", "C", "STIME", "TTY", "TIME", "CMD")
@@ -34,7 +31,7 @@ async def list_processes(request: ApiRequest) -> web.Response:
     task = await running_container(request)
     if request.text("ps_args") not in {"", "-ef"}:
         raise InvalidArgument("ps options are not supported", "orch does not run ps", "omit them, or use orch top")
-    processes = (await call_container(request.backend, task.id, RelayCall(processes=ProcessesCall()))).processes
+    processes = await request.backend.client.tasks.top(task.id)
     node_pids = {process.pid: process.node_pid for process in processes}
     rows = [_process_row(process, node_pids.get(process.parent_pid, 0)) for process in processes]
     return web.json_response({"Titles": _PS_COLUMNS, "Processes": rows})
@@ -80,12 +77,7 @@ async def _samples(backend: Backend, task: Task) -> AsyncGenerator[Json]:
 
 async def _sample(backend: Backend, task: Task) -> TaskStats:
     """Returns the counters, which are empty if the container is not running."""
-    call = NodeCall(task_stats=TaskStatsCall(task_ids=[task.id]))
-    found = (await call_node(backend, call, task.node_id)).task_stats.stats
-    if not found and is_running(task):
-        await asyncio.sleep(_SAMPLE_INTERVAL_S)  # The node's cached sample may be older than the container.
-        found = (await call_node(backend, call, task.node_id)).task_stats.stats
-    return found[0] if found else TaskStats()
+    return await backend.client.tasks.stats(task) or TaskStats()
 
 
 def stats_document(task: Task, current: TaskStats, previous: TaskStats) -> Json:

@@ -3,32 +3,43 @@
 from __future__ import annotations
 
 import asyncio
-from typing import TYPE_CHECKING
+from contextlib import suppress
 
-from orch._standalone.container import StandaloneContainer, edit_service, watch_container
+from orch._connection.connection import Connection
+from orch._containers.container import Container, watch_container
+from orch._networks import Networks
+from orch._services import Services
 from orch_docker.container_state import has_ended
 from orch_model.services.modes import is_standalone
 from orch_proto import defaults
 from orch_proto import types_pb2 as types
+from orch_proto.control_pb2 import CreateRequest, Spec
 from orch_proto.objects_pb2 import Network, Service
-from orch_proto.specs_pb2 import ServiceSpec
-from orch_rpc.errors import AlreadyExists, FailedPrecondition
+from orch_proto.specs_pb2 import NetworkSpec, ServiceSpec
+from orch_rpc.errors import AlreadyExists, FailedPrecondition, NotFound, rpc_errors
 
-if TYPE_CHECKING:
-    from orch_proto.control_pb2_grpc import ControlAsyncStub
+
+async def resolve_network(connection: Connection, reference: str, stack_prefix: str) -> str:
+    """Returns a reference unchanged, unless it selects the default network, which is then created if necessary.
+
+    Users who are limited to a stack prefix have a default network of their own.
+    """
+    if reference != defaults.STANDALONE_NETWORK:
+        return reference
+    name = f"{stack_prefix}_{reference}" if stack_prefix else reference
+    with suppress(NotFound):
+        await Networks(connection).get(name)
+        return name
+    spec = NetworkSpec(annotations=types.Annotations(name=name), driver="bridge", attachable=True)
+    with suppress(AlreadyExists), rpc_errors("create the default network"):
+        await connection.control.Create(CreateRequest(spec=Spec(network=spec)))
+    return name
 
 
 async def set_attachment(
-    stub: ControlAsyncStub, service: Service, network: Network, attachment: types.NetworkAttachmentConfig | None
+    connection: Connection, service: Service, network: Network, attachment: types.NetworkAttachmentConfig | None
 ) -> None:
-    """Adds an attachment to a network, or removes it if `attachment` is None.
-
-    A service begins a rolling update. A container keeps running, and the change is in effect on return.
-
-    Raises:
-        AlreadyExists: it is already connected.
-        FailedPrecondition: it is not connected, or its networks cannot be changed.
-    """
+    """Adds an attachment to a network, or removes it if `attachment` is None."""
     name, network_name = service.spec.annotations.name, network.spec.annotations.name
     what = f"cannot connect {name} to {network_name}" if attachment else f"cannot disconnect {name} from {network_name}"
 
@@ -48,9 +59,9 @@ async def set_attachment(
         spec.task.force_update += spec.standalone_state == types.TASK_STATE_READY
 
     if not is_standalone(service):
-        await edit_service(stub, service.id, edit)
+        await Services(connection).edit(service.id, edit)
         return
-    async with watch_container(stub, service.id) as container:
+    async with watch_container(connection, service.id) as container:
         await container.edit(edit)
         if container.service.spec.standalone_state == types.TASK_STATE_READY:
             await container.prepare()
@@ -58,7 +69,7 @@ async def set_attachment(
             await _wait_until_applied(container, what)
 
 
-async def _wait_until_applied(container: StandaloneContainer, what: str) -> None:
+async def _wait_until_applied(container: Container, what: str) -> None:
     def is_applied() -> bool:
         task = container.task
         is_allocated = task.spec.networks == container.service.spec.task.networks
@@ -66,7 +77,7 @@ async def _wait_until_applied(container: StandaloneContainer, what: str) -> None
 
     try:
         async with asyncio.timeout(defaults.RPC_TIMEOUT_MS / 1000):
-            await container.wait(is_applied)
+            await container.wait_until(is_applied)
     except TimeoutError:
         reason = "the change is saved, but no address is free or the node does not respond"
         raise FailedPrecondition(what, reason, "check orch network inspect and orch node ls") from None

@@ -1,1 +1,0 @@
-"""Client-side operations on standalone containers."""

@@ -1,0 +1,40 @@
+"""What attach and exec share: connecting a client to a process, and terminal sizes."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from typing import Final
+
+from orch import InvalidArgument, Process
+from orch_gateway.docker.routing import ApiRequest
+from orch_gateway.docker.streams import FrameKind, HijackedConnection
+
+MAX_TERMINAL_SIZE: Final = 65535
+
+
+async def forward_streams(
+    process: Process, connection: HijackedConnection, *, stdin: bool, stdout: bool, stderr: bool
+) -> None:
+    """Connects the selected streams of a process to a client until the process exits."""
+    if stdin:
+        process.feed(_forward_input(process, connection))
+    async for chunk in process.output():
+        if stdout and chunk.stdout:
+            await connection.write(FrameKind.STDOUT, chunk.stdout)
+        if stderr and chunk.stderr:
+            await connection.write(FrameKind.STDERR, chunk.stderr)
+
+
+async def _forward_input(process: Process, connection: HijackedConnection) -> None:
+    with suppress(OSError):  # `hijack` notices the broken connection
+        while data := await connection.read():
+            await process.write(data)
+        await process.close_input()
+
+
+def requested_size(request: ApiRequest) -> tuple[int, int]:
+    """Returns the rows and columns of a resize request. Raises `InvalidArgument` if they are out of range."""
+    rows, columns = request.integer("h"), request.integer("w")
+    if not (0 <= rows <= MAX_TERMINAL_SIZE and 0 <= columns <= MAX_TERMINAL_SIZE):
+        raise InvalidArgument("invalid terminal size", f"h and w must be from 0 to {MAX_TERMINAL_SIZE}")
+    return rows, columns
