@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import os
 import pty
@@ -14,6 +15,7 @@ from pathlib import Path
 
 import pytest
 
+import orch
 from cluster.playground_driver import ORCH, Playground, wait_for
 
 STACK = """
@@ -206,3 +208,31 @@ def test_attach_to_an_open_input(clean: Playground) -> None:
         lambda: "got one\ngot two\n" in clean.orch("logs", "--raw", "con_reader", ok=False).stdout, "both are read"
     )
     clean.orch("stack", "rm", "con")
+
+
+def test_following_logs_ends_at_until(web: Playground) -> None:
+    """As with `docker logs`, --until also ends a command that follows."""
+    assert "tick" in web.orch("logs", "-f", "--until", str(time.time() + 3), "box_web").stdout
+
+
+def test_python_client_runs_containers(clean: Playground) -> None:
+    """A script runs a container to its end, or keeps one and runs commands in it."""
+
+    async def scenario() -> None:
+        async with orch.connect(f"unix://{clean.node.manager_socket}") as cluster:
+            command = ["sh", "-c", "cat; echo $A >&2; exit 3"]
+            expected = orch.ExecResult(3, b"in", b"1\n")
+            assert await cluster.containers.run("test:1", command, env={"A": "1"}, input=b"in") == expected
+            with pytest.raises(orch.ContainerNotStarted) as caught:
+                await cluster.containers.run("test:1", ["nope"])
+            assert caught.value.exit_code == 127
+            async with cluster.containers.create(orch.container_spec("test:1", ["sleep", "300"], name="kept")) as kept:
+                await kept.start()
+            assert await cluster.tasks.exec("kept", command, env={"A": "1"}, input=b"in") == expected
+            assert await cluster.tasks.kill("kept") == 137
+            async with cluster.containers.open("kept") as kept:
+                assert await kept.wait() == 137
+                await kept.remove()
+            assert await cluster.containers.find_id("kept") is None
+
+    asyncio.run(scenario())
