@@ -4,15 +4,13 @@ from __future__ import annotations
 
 import time
 from pathlib import Path
-from typing import TYPE_CHECKING, Final, TypeVar, cast
+from typing import TYPE_CHECKING, Final, TypeVar
 
 from orch import Client, Daemon, LocalSockets, OrchError, OutcomeUnknown, Principal, Unavailable
 from orch_proto import defaults
-from orch_proto.control_pb2 import Filter, GetRequest, ListRequest
 from orch_proto.daemon_pb2 import NodeInfoResponse
 from orch_proto.objects_pb2 import Cluster, Config, Network, Node, Secret, Service, Stack, Task, Volume
 from orch_proto.types_pb2 import ObjectKind
-from orch_rpc.errors import rpc_errors
 from orch_rpc.rate_limit import RateLimit
 from orch_support import loggers
 
@@ -114,28 +112,3 @@ class Backend:
         if node_id := (await self.node_info()).node_id:
             return node_id
         raise Unavailable("this node is not in a cluster", "", 'use "docker swarm init" or "docker swarm join"')
-
-    async def get(self, cls: type[T], reference: str) -> T:
-        """Returns an object by name, ID or ID prefix.
-
-        Raises:
-            NotFound: The client can see no such object.
-        """
-        field = cls.__name__.lower()
-        with rpc_errors(f"find the {field} {reference}"):
-            response = await self.control.Get(GetRequest(kind=kind_of(cls), reference=reference))
-        return cast("T", getattr(response.object, field))
-
-    async def all(self, cls: type[T], **filters: str) -> list[T]:
-        """Returns the objects of a kind that match filters of the control API, such as ``node=ID``."""
-        field = cls.__name__.lower()
-        conditions = [Filter(key=key, values=[value]) for key, value in filters.items()]
-        request = ListRequest(kind=kind_of(cls), filters=conditions, paged=True)
-        items: list[T] = []
-        while True:
-            with rpc_errors(f"list the {field}s"):
-                response = await self.control.List(request)
-            items += (getattr(item, field) for item in response.objects)
-            if not response.next_page_token:
-                return items
-            request.page_token = response.next_page_token

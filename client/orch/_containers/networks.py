@@ -13,10 +13,9 @@ from orch_docker.container_state import has_ended
 from orch_model.services.modes import is_standalone
 from orch_proto import defaults
 from orch_proto import types_pb2 as types
-from orch_proto.control_pb2 import CreateRequest, Spec
 from orch_proto.objects_pb2 import Network, Service
 from orch_proto.specs_pb2 import NetworkSpec, ServiceSpec
-from orch_rpc.errors import AlreadyExists, FailedPrecondition, NotFound, rpc_errors
+from orch_rpc.errors import AlreadyExists, FailedPrecondition, NotFound
 
 
 async def resolve_network(connection: Connection, reference: str, stack_prefix: str) -> str:
@@ -31,8 +30,8 @@ async def resolve_network(connection: Connection, reference: str, stack_prefix: 
         await Networks(connection).get(name)
         return name
     spec = NetworkSpec(annotations=types.Annotations(name=name), driver="bridge", attachable=True)
-    with suppress(AlreadyExists), rpc_errors("create the default network"):
-        await connection.control.Create(CreateRequest(spec=Spec(network=spec)))
+    with suppress(AlreadyExists):
+        await Networks(connection).create(spec)
     return name
 
 

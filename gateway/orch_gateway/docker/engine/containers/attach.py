@@ -7,6 +7,7 @@ from typing import Final
 
 from aiohttp import web
 
+from orch import UserRole
 from orch_docker.container_state import has_ended
 from orch_gateway.docker.engine.containers import standalone
 from orch_gateway.docker.engine.containers.lookup import find_container, running_container
@@ -15,7 +16,6 @@ from orch_gateway.docker.routing import ApiRequest, ApiRoute
 from orch_gateway.docker.streams import FrameKind, HijackedConnection, hijack
 from orch_model.services.modes import is_standalone
 from orch_proto.objects_pb2 import Task
-from orch_rpc.callers import UserRole
 
 
 async def attach_container(request: ApiRequest) -> web.StreamResponse:

@@ -9,7 +9,7 @@ from typing import Final
 
 from aiohttp import web
 
-from orch import FailedPrecondition, OrchError, Process
+from orch import FailedPrecondition, OrchError, Process, UserRole
 from orch_docker.documents import Document
 from orch_gateway.backend import Backend
 from orch_gateway.docker.engine.containers.exec_table import ExecInstance, ExecTable
@@ -20,7 +20,6 @@ from orch_gateway.docker.routing import ApiRequest, ApiRoute
 from orch_gateway.docker.streams import HijackedConnection, hijack
 from orch_model.templates.placeholders import container_id
 from orch_proto.node_pb2 import ExecCall
-from orch_rpc.callers import UserRole
 
 #: The status of a command that could not be run, as in a shell.
 _CANNOT_RUN: Final = 126

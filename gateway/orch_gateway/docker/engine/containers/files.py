@@ -11,14 +11,13 @@ from typing import Final
 
 from aiohttp import web
 
-from orch import Cancelled, InvalidArgument
+from orch import Cancelled, InvalidArgument, UserRole
 from orch_docker.documents import timestamp_ms
 from orch_gateway.docker.engine.containers.lookup import running_container
 from orch_gateway.docker.routing import ApiRequest, ApiRoute
 from orch_gateway.docker.streams import stream_bytes
 from orch_proto import defaults
 from orch_proto.objects_pb2 import Task
-from orch_rpc.callers import UserRole
 from orch_support.text import base_name
 
 _CHUNK_BYTES: Final = 128 * 1024

@@ -10,7 +10,7 @@ from typing import Final
 
 from aiohttp import web
 
-from orch import FailedPrecondition, InvalidArgument, NotFound
+from orch import FailedPrecondition, InvalidArgument, NotFound, UserRole
 from orch_docker.container_state import exit_code, has_ended, is_running
 from orch_gateway.backend import Backend
 from orch_gateway.docker.engine.containers import standalone
@@ -22,7 +22,6 @@ from orch_gateway.docker.streams import json_line, stream_bytes
 from orch_model.templates.placeholders import task_name
 from orch_proto.objects_pb2 import Task
 from orch_proto.types_pb2 import RESTART_CONDITION_NONE, RESTART_CONDITION_ON_FAILURE
-from orch_rpc.callers import UserRole
 
 #: How long to wait until a change on the node is visible to the client's next request.
 _REPORT_TIMEOUT_S: Final = 5.0

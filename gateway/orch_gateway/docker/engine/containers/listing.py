@@ -10,20 +10,17 @@ from typing import Final
 
 from aiohttp import web
 
-from orch import InvalidArgument, OrchError
+from orch import InvalidArgument, OrchError, UserRole
 from orch_docker.container_state import exit_code, has_ended, is_running
 from orch_docker.containers import DescribedContainer
 from orch_docker.documents import Document, Json
 from orch_gateway.backend import Backend
 from orch_gateway.docker.engine.containers.lookup import find_container, local_containers
 from orch_gateway.docker.engine.containers.sizes import ContainerSizes
-from orch_gateway.docker.engine.node_calls import call_node
 from orch_gateway.docker.filters import Filters
 from orch_gateway.docker.routing import ApiRequest, ApiRoute
 from orch_model.templates.placeholders import NodeFacts, task_name
-from orch_proto.node_pb2 import ImageInspectCall, NodeCall
 from orch_proto.objects_pb2 import Task
-from orch_rpc.callers import UserRole
 from orch_support.text import is_decimal
 
 _FILTERS: Final = (
@@ -102,10 +99,10 @@ async def _image(backend: Backend, node_id: str, reference: str) -> tuple[str, D
     digest = reference.rpartition("@")[2]
     is_pinned = digest.startswith("sha256:")
     try:
-        result = await call_node(backend, NodeCall(image_inspect=ImageInspectCall(reference=reference)), node_id)
+        found = (await backend.client.images.inspect(reference, node=node_id))[0]
     except OrchError:
         return digest if is_pinned else "", Document(None)  # The image was removed, or the node is down.
-    image = result.image_inspect.image.id, Document(json.loads(result.image_inspect.config_json)).child("config")
+    image = found.image.id, Document(json.loads(found.config_json)).child("config")
     if is_pinned:
         if len(_images) >= _CACHED_IMAGES:
             del _images[next(iter(_images))]

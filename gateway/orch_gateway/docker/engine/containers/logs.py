@@ -9,13 +9,12 @@ from typing import Final
 
 from aiohttp import web
 
-from orch import InvalidArgument, OrchError, Unavailable
+from orch import InvalidArgument, OrchError, Unavailable, UserRole
 from orch_docker.documents import timestamp
 from orch_gateway.docker.engine.containers.lookup import find_container
 from orch_gateway.docker.routing import ApiRequest, ApiRoute
 from orch_gateway.docker.streams import FrameKind, frame, output_type, stream_bytes
 from orch_proto.node_pb2 import LogLine
-from orch_rpc.callers import UserRole
 from orch_support.text import is_decimal
 
 

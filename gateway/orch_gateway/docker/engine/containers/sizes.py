@@ -8,8 +8,7 @@ from typing import Self
 from orch_docker.containers import DescribedContainer
 from orch_docker.documents import Json
 from orch_gateway.backend import Backend
-from orch_gateway.docker.engine.node_calls import call_node
-from orch_proto.node_pb2 import DiskUsageCall, DiskUsageResult, ImageListCall, ImageSummary, NodeCall
+from orch_proto.node_pb2 import DiskUsageResult, ImageSummary
 
 
 class ContainerSizes:
@@ -22,9 +21,9 @@ class ContainerSizes:
     @classmethod
     async def measure(cls, backend: Backend, node_id: str = "") -> Self:
         """Asks a node, by default this one."""
-        measured = await call_node(backend, NodeCall(disk_usage=DiskUsageCall(only_containers=True)), node_id)
-        listed = await call_node(backend, NodeCall(image_list=ImageListCall()), node_id)
-        return cls(measured.disk_usage, listed.image_list.images)
+        images, node_id = backend.client.images, node_id or await backend.node_id()
+        measured = await images.disk_usage(node=node_id, only_containers=True)
+        return cls(measured[0].value, await images.list(node=node_id))
 
     def of(self, container: DescribedContainer) -> Json:
         """Returns the size fields of a container, in bytes."""

@@ -9,7 +9,7 @@ from typing import Any, Final, cast
 
 from aiohttp import web
 
-from orch import Container, ContainerNotStarted, InvalidArgument, NotFound
+from orch import Container, ContainerNotStarted, InvalidArgument, NotFound, OrchError, UserRole
 from orch_docker.container_state import is_running
 from orch_docker.standalone import random_name, read_attachment, read_standalone_spec
 from orch_gateway.backend import Backend
@@ -20,10 +20,7 @@ from orch_gateway.docker.streams import json_line, stream_bytes
 from orch_model.prune_filters import is_selected
 from orch_model.services.modes import is_standalone
 from orch_model.templates.placeholders import task_name
-from orch_proto.control_pb2 import CallNodesRequest
-from orch_proto.node_pb2 import ImageInspectCall, NodeCall
 from orch_proto.objects_pb2 import Task
-from orch_rpc.callers import UserRole
 
 #: The docker command derives its exit status from these words.
 _START_FAILURES: Final = {126: " (permission denied)", 127: " (executable file not found)"}
@@ -69,11 +66,12 @@ async def _require_image(backend: Backend, node_id: str, image: str) -> None:
     """Raises `NotFound` unless some node has the image. The client then pulls it with its own credentials."""
     if not image:
         raise InvalidArgument("cannot create the container", "no image was given")
-    call = NodeCall(image_inspect=ImageInspectCall(reference=image))
-    for node in (node_id, ""):
-        answers = (await backend.control.CallNodes(CallNodesRequest(node=node, call=call))).answers
-        if any(answer.result.HasField("image_inspect") for answer in answers):
-            return
+    with suppress(NotFound):
+        await backend.client.images.inspect(image, node=node_id)
+        return
+    with suppress(OrchError):  # another node may be failing
+        await backend.client.images.inspect(image)
+        return
     raise NotFound(f"No such image: {image}")
 
 

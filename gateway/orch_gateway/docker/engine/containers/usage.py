@@ -9,7 +9,7 @@ from typing import Final
 
 from aiohttp import web
 
-from orch import InvalidArgument
+from orch import InvalidArgument, UserRole
 from orch_docker.documents import Json, timestamp_ms
 from orch_gateway.backend import Backend
 from orch_gateway.docker.engine.containers.lookup import find_container, running_container
@@ -18,7 +18,6 @@ from orch_gateway.docker.streams import stream_json
 from orch_model.templates.placeholders import container_id, task_name
 from orch_proto.node_pb2 import ContainerProcess, TaskStats
 from orch_proto.objects_pb2 import Task
-from orch_rpc.callers import UserRole
 
 _SAMPLE_INTERVAL_S: Final = 1.0
 _PS_COLUMNS: Final = ("UID", "PID", "PPID", "C", "STIME", "TTY", "TIME", "CMD")
