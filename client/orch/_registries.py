@@ -65,30 +65,28 @@ class Registries:
             why, advice = "the cluster has no credentials for it", "`orch registry ls` lists the stored credentials"
             raise NotFound(f"cannot log out of {registry}", why, advice) from error
 
-    @staticmethod
-    async def credentials_for(
-        spec: StackSpec | ServiceSpec, login: RegistryLogin | None = None
-    ) -> builtins.list[SecretSpec]:
-        """Returns the secrets that let nodes pull the images of a stack, or the image of a service.
 
-        There is at most one for each registry. Those of a stack go into its ``secrets``.
+async def credentials_for(spec: StackSpec | ServiceSpec, login: RegistryLogin | None = None) -> list[SecretSpec]:
+    """Returns the secrets that let nodes pull the images of a stack, or the image of a service.
 
-        Args:
-            spec: the stack or service. A service's credentials belong to its stack if it has one.
-            login: the credentials. The default is what ``docker login`` has stored on this machine.
+    There is at most one for each registry. Those of a stack go into its ``secrets``.
 
-        Raises:
-            InvalidArgument: Docker's configuration file or a credential helper is unusable.
-        """
-        if isinstance(spec, StackSpec):
-            images = [each.image for service in spec.services for each in all_images(service.task.container)]
-            owner, labels = spec.name, {}
-        else:
-            images, stack = [spec.task.container.image], spec.annotations.labels.get(NAMESPACE_LABEL, "")
-            owner, labels = stack or spec.annotations.name, {NAMESPACE_LABEL: stack} if stack else {}
-        registries = sorted(set(map(registry_of, images)))
-        logins = [login] if login else [await asyncio.to_thread(_local_login, registry) for registry in registries]
-        return [_secret(each, owner, labels) for each in logins if each]
+    Args:
+        spec: the stack or service. A service's credentials belong to its stack if it has one.
+        login: the credentials. The default is what ``docker login`` has stored on this machine.
+
+    Raises:
+        InvalidArgument: Docker's configuration file or a credential helper is unusable.
+    """
+    if isinstance(spec, StackSpec):
+        images = [each.image for service in spec.services for each in all_images(service.task.container)]
+        owner, labels = spec.name, {}
+    else:
+        images, stack = [spec.task.container.image], spec.annotations.labels.get(NAMESPACE_LABEL, "")
+        owner, labels = stack or spec.annotations.name, {NAMESPACE_LABEL: stack} if stack else {}
+    registries = sorted(set(map(registry_of, images)))
+    logins = [login] if login else [await asyncio.to_thread(_local_login, registry) for registry in registries]
+    return [_secret(each, owner, labels) for each in logins if each]
 
 
 class _Logins(Objects[Secret]):

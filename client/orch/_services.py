@@ -13,7 +13,7 @@ from orch._convergence.evaluation import ServiceConvergence
 from orch._convergence.removal import RELEASE_TIMEOUT_S, wait_for_release
 from orch._convergence.wait import WAIT_TIMEOUT_S, Outcome, Progress, follow_progress, require_converged
 from orch._objects import Objects, WriteResult, as_filters, repeat_if_out_of_date
-from orch._registries import Registries
+from orch._registries import credentials_for
 from orch_proto.control_pb2 import CreateRequest, ScaleServicesRequest, ServiceScale, Spec, UpdateRequest
 from orch_proto.node_pb2 import RegistryLogin
 from orch_proto.objects_pb2 import Service
@@ -211,5 +211,5 @@ def _is_paused(progress: Progress) -> bool:
 
 
 async def _credentials(spec: ServiceSpec, auth: bool | RegistryLogin) -> SecretSpec | None:  # noqa: FBT001
-    found = await Registries.credentials_for(spec, None if auth is True else auth) if auth else []
+    found = await credentials_for(spec, None if auth is True else auth) if auth else []
     return next(iter(found), None)

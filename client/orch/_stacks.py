@@ -18,7 +18,7 @@ from orch._convergence.watch import StackState, follow
 from orch._images.handle import BuildStatus, Images
 from orch._images.transfer import TransferProgress
 from orch._objects import Objects, as_filters
-from orch._registries import Registries
+from orch._registries import credentials_for
 from orch._services import APPLY_TIMEOUT_S
 from orch._stack_files import load_stack
 from orch_compose.loader import LoadedStack
@@ -280,7 +280,7 @@ async def _request(stack: LoadedStack, *, prune: bool, resolve_image: str, regis
         request_id=os.urandom(16).hex(),
     )
     if registry_auth:
-        request.spec.secrets.extend(await Registries.credentials_for(stack.spec))
+        request.spec.secrets.extend(await credentials_for(stack.spec))
     # The manager checks this too, but a much larger request would not reach it.
     for problem in stack_size_problems(request.spec):
         raise InvalidArgument(f"cannot deploy stack {stack.spec.name}", problem, "fix the stack file and try again")
