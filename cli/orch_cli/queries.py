@@ -1,4 +1,4 @@
-"""Helpers shared by commands: fetching objects, parsing filters and acting on several objects."""
+"""Helpers shared by commands: parsing filters and times, and acting on several objects."""
 
 from __future__ import annotations
 
@@ -6,68 +6,20 @@ import re
 import sys
 from collections.abc import Awaitable, Callable, Collection, Sequence
 from datetime import UTC, datetime
-from typing import TYPE_CHECKING, Final
 
-from google.protobuf.message import Message
-
-from orch_cli.connection import calling
+from orch import OrchError
 from orch_cli.errors import EXIT_ERROR, EXIT_OK, UsageError, format_error
-from orch_proto import defaults
-from orch_proto.control_pb2 import Filter, GetRequest, ListRequest
-from orch_proto.objects_pb2 import Node, Object
-from orch_proto.types_pb2 import OBJECT_KIND_NODE, ObjectKind
-from orch_rpc.errors import OrchError
+from orch_proto.control_pb2 import Filter
+from orch_proto.types_pb2 import ObjectKind
 from orch_support.text import did_you_mean
 from orch_support.units import parse_duration_ms
 
-if TYPE_CHECKING:
-    from orch_proto.control_pb2_grpc import ControlAsyncStub
-
 _TIME = re.compile(r"\d{4}-\d\d-\d\d(?:T\d\d:\d\d(?::\d\d(?:\.\d+)?)?(?:Z|[+-]\d\d:?\d\d)?)?")
-#: Longer than the manager's own timeouts, so that its error arrives before the client gives up.
-CALL_TIMEOUT_S: Final = defaults.RPC_TIMEOUT_MS / 1000 + 5
 
 
 def kind_name(kind: ObjectKind.ValueType) -> str:
     """Returns ``service`` for OBJECT_KIND_SERVICE."""
     return ObjectKind.Name(kind).removeprefix("OBJECT_KIND_").lower()
-
-
-def unwrap(item: Object) -> Message:
-    """Returns the message inside an `Object` wrapper."""
-    which = item.WhichOneof("object")
-    assert which is not None, "the manager sent an empty object"
-    message: Message = getattr(item, which)
-    return message
-
-
-async def fetch(stub: ControlAsyncStub, kind: ObjectKind.ValueType, filters: Sequence[Filter] = ()) -> list[Message]:
-    """Returns all matching objects of a kind.
-
-    Tasks and configs are abridged (see `ListRequest`). Use `get` to fetch a complete object.
-    """
-    items: list[Message] = []
-    token = ""
-    while True:
-        request = ListRequest(kind=kind, filters=filters, paged=True, page_token=token, brief=True)
-        with calling(f"list the {kind_name(kind)}s"):
-            response = await stub.List(request, timeout=CALL_TIMEOUT_S)
-        items += map(unwrap, response.objects)
-        token = response.next_page_token
-        if not token:
-            return items
-
-
-async def get(stub: ControlAsyncStub, kind: ObjectKind.ValueType, reference: str) -> Message:
-    """Fetches an object by name, ID or ID prefix."""
-    with calling(f"find the {kind_name(kind)} {reference}"):
-        response = await stub.Get(GetRequest(kind=kind, reference=reference), timeout=CALL_TIMEOUT_S)
-    return unwrap(response.object)
-
-
-async def nodes_by_id(stub: ControlAsyncStub) -> dict[str, Node]:
-    """Returns all nodes by ID."""
-    return {node.id: node for node in await fetch(stub, OBJECT_KIND_NODE) if isinstance(node, Node)}
 
 
 def parse_filters(values: Sequence[str], known: Collection[str]) -> list[Filter]:

@@ -4,21 +4,15 @@ from __future__ import annotations
 
 import time
 from pathlib import Path
-from typing import TYPE_CHECKING, Final, TypeVar
+from typing import Final
 
 from orch import Client, Daemon, LocalSockets, OrchError, OutcomeUnknown, Principal, Unavailable
 from orch_proto import defaults
 from orch_proto.daemon_pb2 import NodeInfoResponse
-from orch_proto.objects_pb2 import Cluster, Config, Network, Node, Secret, Service, Stack, Task, Volume
-from orch_proto.types_pb2 import ObjectKind
 from orch_rpc.rate_limit import RateLimit
 from orch_support import loggers
 
-if TYPE_CHECKING:
-    from orch_proto.control_pb2_grpc import ControlAsyncStub
-
 log = loggers.get("gateway")
-T = TypeVar("T", bound=Cluster | Config | Network | Node | Secret | Service | Stack | Task | Volume)
 
 #: How long a request that the node can serve by itself waits for an election.
 _ELECTION_WAIT_S: Final = 3.0
@@ -35,11 +29,6 @@ class Upstreams:
         self.manager_socket = self.sockets.manager_socket
         #: Whether the latest request about this node found no leader.
         self.is_leaderless = False
-
-
-def kind_of(cls: type[T]) -> ObjectKind.ValueType:
-    """Returns the `ObjectKind` of a message class."""
-    return ObjectKind.Value(f"OBJECT_KIND_{cls.__name__.upper()}")
 
 
 class Backend:
@@ -86,11 +75,6 @@ class Backend:
     def local_daemon(self) -> Daemon:
         """This node's daemon."""
         return self._upstreams.sockets.daemon(self.principal)
-
-    @property
-    def control(self) -> ControlAsyncStub:
-        """To be removed: use `client`."""
-        return self.client._connection.control  # noqa: SLF001
 
     async def report_denial(self, subject: str, error: OrchError) -> None:
         """Records a request that the gateway denied: in the audit log, or failing that in the node's log."""

@@ -4,19 +4,16 @@ from __future__ import annotations
 
 import asyncio
 from pathlib import Path
-from typing import Any
 
 import pytest
 
-from orch_cli.queries import fetch
+import orch
 from orch_proto import defaults
 from orch_proto.control_pb2 import ApplyStackRequest, ListRequest, RemoveStackRequest
 from orch_proto.specs_pb2 import StackSpec
 from orch_proto.types_pb2 import (
     OBJECT_KIND_CONFIG,
     OBJECT_KIND_SERVICE,
-    OBJECT_KIND_STACK,
-    OBJECT_KIND_TASK,
     TASK_STATE_FAILED,
 )
 from orch_rpc.errors import InvalidArgument, rpc_errors
@@ -43,14 +40,14 @@ def test_a_report_on_many_large_tasks_is_committed(tmp_path: Path) -> None:
     """After a reboot a node reports all its tasks at once, and gets their replacements."""
 
     async def scenario(manager: ManagerProcess) -> None:
-        async with attached(manager) as agent, asyncio.timeout(50):
+        async with attached(manager) as agent, orch.connect(f"unix://{manager.socket}") as cluster, asyncio.timeout(50):
             await agent.control.ApplyStack(ApplyStackRequest(spec=with_environment(16, 120_000)))
             before = {task.id for task in await agent.until(16)}
             await agent.report(*((task_id, TASK_STATE_FAILED) for task_id in before))
             while before & {task.id for task in await agent.until(16)}:
                 agent.assignments_changed.clear()
                 await agent.assignments_changed.wait()
-            assert sum(task.ByteSize() for task in await fetch(agent.control, OBJECT_KIND_TASK)) < 120_000
+            assert sum(task.ByteSize() for task in await cluster.tasks.list(brief=True)) < 120_000
 
     with_manager(tmp_path, scenario)
 
@@ -75,7 +72,7 @@ def test_a_stack_that_grew_over_many_deploys_is_listed_and_removed(tmp_path: Pat
     """Its history is trimmed, each service is on exactly one page, and the removal reaches all of them."""
 
     async def scenario(manager: ManagerProcess) -> None:
-        async with attached(manager) as agent, asyncio.timeout(50):
+        async with attached(manager) as agent, orch.connect(f"unix://{manager.socket}") as cluster, asyncio.timeout(50):
             template = with_environment(0, 1_000_000).services[0]
             template.ClearField("endpoint")
             for version in range(3):
@@ -84,14 +81,14 @@ def test_a_stack_that_grew_over_many_deploys_is_listed_and_removed(tmp_path: Pat
                     template.annotations.name = f"shop_{version}-{number}"
                     spec.services.append(template)
                 await agent.control.ApplyStack(ApplyStackRequest(spec=spec))
-            stacks: Any = await fetch(agent.control, OBJECT_KIND_STACK)
+            stacks = await cluster.stacks.list(brief=True)
             assert [version.number for version in stacks[0].history] == [2]
             page = await agent.control.List(ListRequest(kind=OBJECT_KIND_SERVICE, paged=True))
             assert page.ByteSize() < defaults.MESSAGE_BYTES
-            services: Any = await fetch(agent.control, OBJECT_KIND_SERVICE)
+            services = await cluster.services.list(brief=True)
             assert len(services) == len({service.id for service in services}) == 19
             await agent.control.RemoveStack(RemoveStackRequest(name="shop"))
-            while await fetch(agent.control, OBJECT_KIND_STACK):  # noqa: ASYNC110 - polls another process
+            while await cluster.stacks.list(brief=True):  # noqa: ASYNC110 - polls another process
                 await asyncio.sleep(0.1)
 
     with_manager(tmp_path, scenario)
