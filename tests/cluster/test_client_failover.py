@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import re
+import socket
 import subprocess
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
@@ -10,6 +12,7 @@ from pathlib import Path
 import pytest
 
 from cluster.playground_driver import ORCH, Playground, wait_for
+from gateway.clients import ApiClient
 
 pytestmark = pytest.mark.long
 #: Counts on a worker, and becomes healthy when the test says so.
@@ -34,6 +37,19 @@ def background(output: Path, *args: str) -> Iterator[subprocess.Popen[bytes]]:
         finally:
             process.kill()
             print(output.name, *(line for line in output.read_text().splitlines() if not line.isdigit()), sep="\n")
+
+
+def framed_numbers(frames: bytes) -> list[int]:
+    return [int(digits) for digits in re.findall(rb"\x01\0{6}.(\d+)\n", frames, re.DOTALL)]
+
+
+def read_until(docker: socket.socket, frames: bytes, number: int) -> bytes:
+    """Extends a log stream of the Docker API until it has a number."""
+    while number not in framed_numbers(frames):
+        data = docker.recv(65536)
+        assert data, f"the stream ended with {frames[-200:]!r}"
+        frames += data
+    return frames
 
 
 @pytest.mark.parametrize("fault", ["kill", "freeze", "partition"])
@@ -71,6 +87,9 @@ def test_commands_survive_the_loss_of_the_leader(
         session = start("exec", local, "exec", "gate_web", "sh", "-c", "echo 0; sleep 1000")
         for name, text in (("local", "0/1"), ("logs", "0\n"), ("forwarded", "0\n"), ("exec", "0\n")):
             shows(name, text)
+        docker = stack.enter_context(ApiClient(healthy_cluster.node_layout(others[0]).docker_socket).connect())
+        docker.sendall(b"GET /services/gate_web/logs?follow=1&stdout=1 HTTP/1.0\r\n\r\n")
+        frames = read_until(docker, b"", 0)
 
         if fault == "partition":
             healthy_cluster.partition(healthy_cluster.node_layout(leader).hostname)
@@ -83,6 +102,8 @@ def test_commands_survive_the_loss_of_the_leader(
             shows(name, f"\n{numbers(name)[-1] + 10}\n")
             seen = numbers(name)
             assert seen == list(range(len(seen)))
+        seen = framed_numbers(read_until(docker, frames, numbers("logs")[-1]))
+        assert seen == list(range(len(seen)))
         healthy_cluster.orch("--host", "remote", "exec", "gate_web", "touch", "/open")
         assert deploy.wait(60) == 0
         shows("events", "gate_web.1 running")
