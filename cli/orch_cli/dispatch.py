@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import argparse
-import os
 from collections.abc import Mapping, Sequence
 from importlib import import_module
 from typing import TYPE_CHECKING, NamedTuple
@@ -38,8 +37,6 @@ def dispatch(line: Sequence[str]) -> Invocation | int:
     if options.version:
         print(f"orch {VERSION}")
         return EXIT_OK
-    if options.stale:
-        os.environ["ORCH_STALE"] = "1"
     if options.help:
         words.insert(0, "help")
     if not words or words[0] == "help":

@@ -46,6 +46,14 @@ def test_global_options_end_at_the_command(options: str) -> None:
     assert (arguments["host"], arguments["command"]) == ("one", ["grep", "-v", "--host", "--", "-H"])
 
 
+def test_stale_applies_to_one_command(monkeypatch: pytest.MonkeyPatch) -> None:
+    """--stale does not outlast its command, and ORCH_STALE is its default."""
+    monkeypatch.delenv("ORCH_STALE", raising=False)
+    assert [arguments_of(line)["stale"] for line in ("--stale node ls", "node ls")] == [True, False]
+    monkeypatch.setenv("ORCH_STALE", "1")
+    assert arguments_of("node ls")["stale"]
+
+
 def test_playground_exec_passes_its_command_unchanged() -> None:
     """Only the first pair of hyphens is removed."""
     arguments = arguments_of("playground exec --name other 1 -- env --name x -- ls")

@@ -17,8 +17,14 @@ from pathlib import Path
 
 import pytest
 
-from orch_proto.objects_pb2 import Node, Service, Stack
-from orch_proto.types_pb2 import OBJECT_KIND_NODE, OBJECT_KIND_SERVICE, OBJECT_KIND_STACK, TASK_STATE_RUNNING
+from orch_proto.objects_pb2 import Node, Service, Stack, Task
+from orch_proto.types_pb2 import (
+    OBJECT_KIND_NODE,
+    OBJECT_KIND_SERVICE,
+    OBJECT_KIND_STACK,
+    OBJECT_KIND_TASK,
+    TASK_STATE_RUNNING,
+)
 from unit.cli.fake_control import FakeControl, serving
 
 SCRIPTS = Path(sys.executable).parent
@@ -27,7 +33,11 @@ HOSTILE = ("$(touch hacked)", "shop_`touch hacked`", "shop_*", "shop_x;touch hac
 COMMANDS = {"bash": ["bash", "--norc", "--noprofile"], "zsh": ["zsh", "-f"]}
 #: Loads the completion, and makes Ctrl-T print the line being edited between < and >.
 SETUP = {
-    "bash": r"""source <(orch completion bash); bind -x '"\C-t": printf "\074%s\076\n" "$READLINE_LINE"' """,
+    "bash": (
+        # While a binding runs, the terminal must not edit the keys that the test sends next.
+        "stty -icanon; source <(orch completion bash); "
+        r"""bind -x '"\C-t": printf "\074%s\076\n" "$READLINE_LINE"' """
+    ),
     "zsh": (
         "autoload compinit; compinit -Du; source <(orch completion zsh); bindkey -e; unsetopt auto_list; "
         r"""show() { printf "\074%s\076\n" "$BUFFER" }; zle -N show; bindkey '^T' show"""
@@ -74,6 +84,7 @@ def populated() -> FakeControl:
         service.spec.annotations.name = name
         fake.put(OBJECT_KIND_SERVICE, service)
     fake.set_task(fake.services()[0], 1, TASK_STATE_RUNNING)
+    fake.put(OBJECT_KIND_TASK, Task(id="run1", service_name="solo", spec={"standalone": {}}))
     fake.put(OBJECT_KIND_STACK, Stack(id="stack1", annotations={"name": "shop"}))
     fake.put(OBJECT_KIND_NODE, Node(id="node2", description={"hostname": "worker-1"}))
     return fake
@@ -171,15 +182,17 @@ def test_files(shell: Shell) -> None:
 
 
 def test_names(shell: Shell) -> None:
-    """Names of services, tasks, stacks, nodes and contexts complete after any form of option."""
+    """Names of services, tasks, containers, stacks, nodes and contexts complete after any form of option."""
     check(
         shell,
         "orch service rm one two sh|op_web",
         "orch exec -it --user=1:1 sh|op_web",
         "orch kill sh|op_web.1",
+        "orch stop |solo",
         "orch stack ps --filter name=web sh|op",
         "orch logs --stack=sh|op",
         "orch node drain wo|rker-1",
+        "orch run --node wo|rker-1",
         "orch context use pro|duction",
         "orch -H pro|duction",
     )

@@ -17,7 +17,8 @@ from orch_model.services.modes import is_standalone
 from orch_model.templates.placeholders import slot_name
 from orch_support.errors import ExplainedError
 
-KINDS: Final = ("config", "container", "context", "network", "node", "secret", "service", "stack", "task")
+_CLUSTER_KINDS: Final = ("config", "container", "network", "node", "secret", "service", "stack", "task", "volume")
+KINDS: Final = (*_CLUSTER_KINDS, "context")
 _TIMEOUT_S: Final = 2
 #: Bash inserts a name without quotes, so only names that mean nothing to a shell are offered.
 _PLAIN_NAME: Final = re.compile(r"\w[\w.-]*", re.ASCII)
@@ -45,23 +46,23 @@ async def _list(kinds: list[str], words: list[str]) -> set[str]:
     options, _ = parse_global_options(words)
     # Stale reads need no leader, so names also complete while the user repairs a cluster.
     async with orch.connect(options.host, stale=True, on_notice=lambda _: None) as cluster:
-        return {name for kind in kinds for name in await _names(cluster, kind)}
+        return {name for kind in kinds if kind in _CLUSTER_KINDS for name in await _names(cluster, kind)}
 
 
 async def _names(cluster: orch.Client, kind: str) -> Iterable[str]:
     match kind:
-        case "service" | "container":
-            services = await cluster.services.list(brief=True)
-            return [each.spec.annotations.name for each in services if is_standalone(each) == (kind == "container")]
+        case "container":
+            return [task.service_name for task in await cluster.tasks.list(brief=True) if is_standalone(task)]
         case "task":
             return map(slot_name, await cluster.tasks.list(brief=True, desired_state="running"))
         case "stack":
             return [stack.annotations.name for stack in await cluster.stacks.list(brief=True)]
         case "node":
             return [node.spec.annotations.name or node.description.hostname for node in await cluster.nodes.list()]
-        case "network" | "secret" | "config":
+        case "volume":
+            return [volume.name for volume in await cluster.volumes.list()]
+        case _:
             return [each.spec.annotations.name for each in await getattr(cluster, f"{kind}s").list(brief=True)]
-    return ()
 
 
 NAMES: Final = CommandHandler(_configure, _run, options_first=True)

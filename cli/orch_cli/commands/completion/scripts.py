@@ -31,11 +31,11 @@ _EXCEPTIONS: Final = {
 
 def _kinds(group: str, command: str, action: argparse.Action) -> str:
     """Returns what an argument completes to: ``file``, ``directory`` or kinds of objects, separated by commas."""
-    metavar = str(action.metavar)
-    flag = action.option_strings[-1] if action.option_strings else ""
+    metavar = str(action.metavar or action.dest)
+    flag = next((name for name in action.option_strings if name.startswith("--")), "")
     if (exception := _EXCEPTIONS.get((f"{group} {command}", flag or metavar))) is not None:
         return exception
-    if group == "playground":  # its nodes are not those of the selected cluster
+    if action.nargs == 0 or group == "playground":  # a playground's nodes are not those of the selected cluster
         return ""
     words = [part.partition("=")[0].lower() for part in metavar.split("|")]
     if words[0] == "name" and flag:  # as in --secret-add NAME
