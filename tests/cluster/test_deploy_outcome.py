@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
-from cluster.playground_driver import Playground
+import signal
+import subprocess
+
+from cluster.playground_driver import ORCH, Playground
 
 CRASHING = """\
 services:
@@ -41,3 +44,17 @@ def test_a_plan_accepts_an_image_that_the_deploy_would_build(clean: Playground) 
     text = "services:\n  web: {image: 127.0.0.1:1/unbuilt:1, build: {dockerfile_inline: FROM test:1}}\n"
     result = clean.orch("plan", "--name", "unbuilt", clean.file(text), ok=False)
     assert (result.status, "unbuilt_web: 1 placed" in result.stdout) == (1, True), result
+
+
+def test_ctrl_c_stops_waiting_but_not_the_deploy(clean: Playground) -> None:
+    """The command exits with status 0 and says how to follow the deploy."""
+    file = clean.file("services: {web: {image: 'test:1', stop_signal: KILL}}")
+    host = f"unix://{clean.node.manager_socket}"
+    command = [ORCH, "--host", host, "deploy", "--name=left", "--monitor=1m", file]
+    with subprocess.Popen(command, stdout=subprocess.DEVNULL, stderr=subprocess.PIPE, text=True) as process:
+        assert process.stderr is not None
+        assert "running" in process.stderr.readline()
+        process.send_signal(signal.SIGINT)
+        assert process.stderr.read().endswith("the deploy continues: follow it with `orch stack ps left`\n")
+    assert process.returncode == 0
+    clean.wait_running("left_web", 1)
