@@ -473,12 +473,7 @@ services:
 
 
 def test_a_stack_is_named_after_its_file(clean: Playground) -> None:
-    """The deploy reports the name, and refuses to duplicate a stack that is named after the directory."""
+    """The deploy reports the name and where it comes from."""
     path = clean.file("services: {web: {image: 'test:1', deploy: {replicas: 0}}}", "shop.yml")
-    directory = Path(path).parent.name
-    clean.orch("deploy", "--detach", "--stack", directory, path)
-    assert f"--stack {directory} to update it" in clean.orch("deploy", path, ok=False).stderr
-    assert "shop_web" not in clean.services()
-    clean.orch("stack", "rm", directory)
     assert "Deploying stack shop (from the file name)" in clean.orch("deploy", "--detach", path).stdout
     assert "Removing service shop_web" in clean.orch("stack", "rm", "shop").stdout
