@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import argparse
 import os
-from typing import NoReturn
+from typing import Any, NoReturn
 
 from orch_cli.errors import EXIT_ERROR, EXIT_UNKNOWN_FLAG, UsageError
 from orch_support.text import parse_boolean
@@ -12,6 +12,10 @@ from orch_support.text import parse_boolean
 
 class Parser(argparse.ArgumentParser):
     """An argument parser that raises `UsageError` with Docker's exit statuses."""
+
+    def __init__(self, **options: Any) -> None:
+        super().__init__(**options)
+        self.color = False  # Python 3.14 colours help, and `EscapingStream` would show the sequences as text
 
     def parse_words(self, words: list[str], *, options_first: bool) -> argparse.Namespace:
         """Parses arguments. As in Docker, switches take ``=true`` or ``=false``, and values may start with a dash."""

@@ -25,6 +25,14 @@ def test_alternative_names(words: str, expected: str, capsys: pytest.CaptureFixt
     assert f"orch {expected}" in capsys.readouterr().out
 
 
+def test_help_has_no_colours(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:
+    """Help is plain text on every version of Python."""
+    monkeypatch.setenv("PYTHON_COLORS", "1")
+    with pytest.raises(SystemExit):
+        main(["service", "rm", "--help"])
+    assert capsys.readouterr().out.startswith("usage: orch service rm")
+
+
 def test_top_level_names_are_unique() -> None:
     """No shortcut or alias hides a group or another shortcut."""
     names = list(GROUPS)

@@ -13,6 +13,7 @@ import sys
 from collections.abc import Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
 from dataclasses import dataclass
+from itertools import takewhile
 from pathlib import Path
 
 import pytest
@@ -73,7 +74,8 @@ class Shell:
         assert not result.stderr
         start, _, word = line.rpartition(" ")
         offers = [offer.partition("\t")[0] for offer in result.stdout.decode().splitlines()]
-        shared = os.path.commonprefix([each for each in offers if each.startswith(word)])  # noqa: RUF071 - not paths
+        columns = zip(*(each for each in offers if each.startswith(word)), strict=False)
+        shared = "".join(column[0] for column in takewhile(lambda column: len(set(column)) == 1, columns))
         return f"{start} {shared or word}".rstrip(" /")
 
 
