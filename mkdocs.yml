@@ -3,7 +3,23 @@ site_name: orch
 site_dir: build/site
 exclude_docs: /site/
 hooks: [docs/site/hooks.py]
-plugins: [search, offline]
+plugins:
+  - search
+  - offline
+  - mkdocstrings:
+      handlers:
+        python:
+          paths: [client, common]
+          options:
+            filters: ["!^_"]
+            inherited_members: true
+            members_order: source
+            show_root_toc_entry: false
+            show_signature_annotations: true
+            show_source: false
+            signature_crossrefs: true
+            separate_signature: true
+            show_if_no_docstring: true
 
 theme:
   name: material
@@ -35,6 +51,6 @@ validation:
 nav:
   - Home: [README.md, Quick start: repository/README.md]
   - Guides: [guides/first-stack.md, guides/playground.md, guides/install.md, guides/*.md]
-  - Reference: [cli.md, compose.md, "*.md"]
+  - Reference: [cli.md, compose.md, python-reference.md, "*.md"]
   - Decisions: [decisions/README.md, decisions/*.md]
   - Project: [repository/*.md, development.md, dependencies.md]
