@@ -13,14 +13,13 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Final
 
-from orch import Principal
+from orch import OrchError, Principal
 from orch_gateway.authentication import TlsContexts, certificate_principal, unix_principal
 from orch_gateway.tls_stream import TlsStream
 from orch_model.gateway_listeners import GatewayListener
 from orch_proto import defaults
 from orch_rpc.addresses import Address
 from orch_rpc.callers import share_of
-from orch_rpc.errors import OrchError
 from orch_rpc.rate_limit import RateLimit
 from orch_support import loggers
 

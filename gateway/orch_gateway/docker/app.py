@@ -20,7 +20,6 @@ from orch_gateway.docker.routing import ApiRequest, ApiRoute
 from orch_gateway.docker.streams import allow_tcp_upgrades
 from orch_gateway.docker.swarm import cluster, networks, nodes, secrets_configs, services, tasks
 from orch_gateway.docker.versions import API_HEADERS, API_VERSION, negotiate
-from orch_rpc.errors import rpc_errors
 from orch_support import loggers
 
 #: The endpoints for the objects of this node, most of which need no quorum.
@@ -67,10 +66,9 @@ async def _serve(route: ApiRoute, authenticate: Authenticate, http: web.Request)
     try:
         request = ApiRequest(http, backend, negotiate(http.match_info.get("version", API_VERSION)))
         _authorize(route, request)
-        with rpc_errors("serve the request"):
-            if not route.managers_only and route in _NODE_ROUTES:
-                await backend.bypass_leaderless_manager()
-            return await route.handler(request)
+        if not route.managers_only and route in _NODE_ROUTES:
+            await backend.bypass_leaderless_manager()
+        return await route.handler(request)
     except (web.HTTPException, ConnectionError):
         raise
     except Exception as error:

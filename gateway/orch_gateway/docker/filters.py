@@ -11,9 +11,9 @@ from datetime import datetime
 from functools import cached_property
 from typing import Final
 
+from orch import InvalidArgument
 from orch_model.prune_filters import has_label
 from orch_proto.node_pb2 import PruneFilter
-from orch_rpc.errors import InvalidArgument
 from orch_support.units import parse_duration_ms
 
 _MAX_PATTERN_LENGTH: Final = 256

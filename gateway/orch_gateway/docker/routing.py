@@ -10,12 +10,11 @@ from typing import Final
 
 from aiohttp import web
 
+from orch import InvalidArgument, UserRole
 from orch_docker.documents import Document
 from orch_gateway.backend import Backend
 from orch_gateway.docker.bodies import read_body
 from orch_gateway.docker.filters import Filters
-from orch_rpc.callers import UserRole
-from orch_rpc.errors import InvalidArgument
 
 _UNIX_TIME: Final = re.compile(r"(-?)([0-9]{1,12})(?:\.([0-9]{1,20}))?")
 

@@ -16,11 +16,11 @@ from typing import Any, Final
 
 from aiohttp import http_parser, web, web_protocol
 
+from orch import Cancelled, OrchError
 from orch_docker.documents import Json
 from orch_gateway.docker.bodies import read_body
 from orch_gateway.docker.routing import ApiRequest
 from orch_gateway.docker.versions import API_VERSION
-from orch_rpc.errors import Cancelled, OrchError, rpc_errors
 
 _DISCONNECT_POLL_S: Final = 1.0
 _READ_BYTES: Final = 64 * 1024
@@ -71,11 +71,10 @@ async def stream_bytes(
 
     async def send() -> None:
         try:
-            with rpc_errors("continue the stream"):
-                async with aclosing(chunks):
-                    async for chunk in chunks:
-                        await response.prepare(request.http)
-                        await response.write(chunk)
+            async with aclosing(chunks):
+                async for chunk in chunks:
+                    await response.prepare(request.http)
+                    await response.write(chunk)
         except OrchError as error:
             if not response.prepared:
                 raise
@@ -167,8 +166,7 @@ async def hijack(
 
     async def run() -> None:
         try:
-            with rpc_errors("continue the stream"):
-                await serve(connection)
+            await serve(connection)
         except OrchError as error:
             await connection.write(FrameKind.STDERR, f"{error}\r\n".encode())
 

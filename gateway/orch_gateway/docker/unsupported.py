@@ -6,9 +6,8 @@ from typing import Final
 
 from aiohttp import web
 
+from orch import NotFound, Unimplemented, UserRole
 from orch_gateway.docker.routing import ApiRequest, ApiRoute
-from orch_rpc.callers import UserRole
-from orch_rpc.errors import NotFound, Unimplemented
 
 _NO_BUILDS: Final = "orch does not build through the Docker API; use orch build, or build elsewhere and docker load"
 _NO_UPDATES: Final = "orch does not update containers; use docker service update, or create the container again"

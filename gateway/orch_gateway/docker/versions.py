@@ -5,7 +5,7 @@ from __future__ import annotations
 from functools import cache
 from typing import Final
 
-from orch_rpc.errors import InvalidArgument
+from orch import InvalidArgument
 
 API_VERSION: Final = "1.45"
 MIN_API_VERSION: Final = "1.24"

@@ -8,7 +8,7 @@ from typing import Final
 
 from aiohttp import web
 
-from orch import InvalidArgument
+from orch import InvalidArgument, UserRole
 from orch_docker.documents import Json, timestamp
 from orch_docker.images import image_summary_document
 from orch_docker.volumes import volume_document
@@ -19,7 +19,6 @@ from orch_gateway.docker.engine.images import node_images
 from orch_gateway.docker.engine.volumes import node_volumes
 from orch_gateway.docker.routing import ApiRequest, ApiRoute
 from orch_proto.node_pb2 import DiskUsage
-from orch_rpc.callers import UserRole
 
 _FIELDS: Final = {"image": "Images", "container": "Containers", "volume": "Volumes", "build-cache": "BuildCache"}
 

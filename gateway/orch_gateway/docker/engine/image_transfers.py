@@ -11,7 +11,7 @@ from typing import Any, Final
 
 from aiohttp import web
 
-from orch import InvalidArgument, NotFound, TransferProgress, Unauthenticated, Unimplemented
+from orch import InvalidArgument, NotFound, TransferProgress, Unauthenticated, Unimplemented, UserRole
 from orch_docker.documents import Json, omit_empty
 from orch_docker.images import tags_of
 from orch_gateway.docker.engine.images import find_image, node_images, with_tag
@@ -22,7 +22,6 @@ from orch_model.access.image_scope import repository_of
 from orch_model.images.registries import DEFAULT_REGISTRY, registry_of
 from orch_proto import defaults
 from orch_proto import node_pb2 as calls
-from orch_rpc.callers import UserRole
 
 _PHASES: Final = {
     calls.ImageTransfer.PHASE_PULLING: "Downloading",

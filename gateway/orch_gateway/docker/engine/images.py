@@ -11,7 +11,7 @@ from typing import Final
 
 from aiohttp import web
 
-from orch import FailedPrecondition, InvalidArgument, NotFound
+from orch import FailedPrecondition, InvalidArgument, NotFound, UserRole
 from orch_docker.documents import Json
 from orch_docker.images import history_documents, image_document, image_summary_document, tags_of
 from orch_gateway.backend import Backend
@@ -20,7 +20,6 @@ from orch_gateway.docker.routing import ApiRequest, ApiRoute
 from orch_model.access.image_scope import repository_of
 from orch_model.prune_filters import is_selected
 from orch_proto import node_pb2 as calls
-from orch_rpc.callers import UserRole
 
 #: For all patterns of a request together. Translating a pattern takes quadratic time.
 _MAX_PATTERN_CHARACTERS: Final = 512

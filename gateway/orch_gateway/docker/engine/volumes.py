@@ -6,13 +6,12 @@ from typing import Final
 
 from aiohttp import web
 
-from orch import FailedPrecondition, NotFound, Unavailable
+from orch import FailedPrecondition, NotFound, Unavailable, UserRole
 from orch_docker.volumes import volume_document
 from orch_gateway.backend import Backend
 from orch_gateway.docker.errors import ApiError
 from orch_gateway.docker.routing import ApiRequest, ApiRoute
 from orch_proto.node_pb2 import LocalVolume
-from orch_rpc.callers import UserRole
 
 
 async def node_volumes(backend: Backend) -> list[LocalVolume]:

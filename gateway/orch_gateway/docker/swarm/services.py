@@ -8,7 +8,7 @@ from typing import Final
 
 from aiohttp import web
 
-from orch import InvalidArgument, NotFound, OutOfDate, repeat_if_out_of_date
+from orch import InvalidArgument, NotFound, OutOfDate, UserRole, repeat_if_out_of_date
 from orch_docker.service_from_docker import read_service_spec
 from orch_docker.service_to_docker import service_document, service_status_document
 from orch_gateway.docker.filters import Filters
@@ -19,7 +19,6 @@ from orch_gateway.mirror import MirroredState
 from orch_proto.node_pb2 import RegistryLogin
 from orch_proto.objects_pb2 import Service
 from orch_proto.specs_pb2 import ServiceSpec
-from orch_rpc.callers import UserRole
 
 
 def find_service(state: MirroredState, reference: str) -> Service:

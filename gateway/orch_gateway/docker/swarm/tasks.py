@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from orch import InvalidArgument
+from orch import InvalidArgument, UserRole
 from orch_docker.service_to_docker import desired_state_name, task_document
 from orch_gateway.docker.filters import Filters
 from orch_gateway.docker.polling import find, polled
@@ -14,7 +14,6 @@ from orch_gateway.mirror import MirroredState
 from orch_model.templates.placeholders import task_name
 from orch_proto.objects_pb2 import Service, Task
 from orch_proto.types_pb2 import TaskState
-from orch_rpc.callers import UserRole
 
 
 def list_tasks(request: ApiRequest, state: MirroredState) -> str:
