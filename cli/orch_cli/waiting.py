@@ -8,7 +8,7 @@ import signal
 import sys
 import time
 from collections.abc import AsyncGenerator, Sequence
-from contextlib import aclosing, suppress
+from contextlib import aclosing
 from typing import Final
 
 import orch
@@ -24,6 +24,7 @@ from orch_cli.errors import (
 )
 from orch_cli.output.convergence import DeployProgress, make_progress
 from orch_cli.queries import note
+from orch_cli.signals import handling_signals
 from orch_proto import defaults
 from orch_proto.objects_pb2 import Service
 from orch_support.units import parse_duration_ms
@@ -93,15 +94,12 @@ class Waiter:
                     display.update(progress.services, self.elapsed_s, progress.transfers)
                 return progress
 
-        loop, showing = asyncio.get_running_loop(), asyncio.create_task(show())
-        with suppress(NotImplementedError, RuntimeError):
-            loop.add_signal_handler(signal.SIGINT, showing.cancel)
+        showing = asyncio.create_task(show())
         try:
-            await asyncio.wait([showing])
+            with handling_signals(lambda _: showing.cancel(), signal.SIGINT):
+                await asyncio.wait([showing])
             return None if showing.cancelled() else showing.result()
         finally:
-            with suppress(NotImplementedError, RuntimeError):
-                loop.remove_signal_handler(signal.SIGINT)
             showing.cancel()
             await asyncio.gather(showing, return_exceptions=True)
             display.close()

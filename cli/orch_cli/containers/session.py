@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import os
+import signal
 from contextlib import ExitStack, aclosing
 
 from orch import Process
 from orch_cli.containers.keys import DetachKeys
-from orch_cli.containers.terminal import on_resize, raw_terminal, standard_input, terminal_size, write_output
+from orch_cli.containers.terminal import raw_terminal, standard_input, terminal_size, write_output
+from orch_cli.signals import handling_signals
 
 
 async def forward_streams(process: Process, keys: DetachKeys, *, detach_at_end: bool = False) -> int | None:
@@ -23,7 +25,7 @@ async def forward_streams(process: Process, keys: DetachKeys, *, detach_at_end: 
     """
     with ExitStack() as stack:
         if process.has_terminal and os.isatty(0):
-            stack.enter_context(on_resize(lambda: process.resize(*terminal_size())))
+            stack.enter_context(handling_signals(lambda _: process.resize(*terminal_size()), signal.SIGWINCH))
             if process.has_stdin:
                 stack.enter_context(raw_terminal(0))
         if process.has_stdin:

@@ -9,7 +9,9 @@ import sys
 import termios
 import tty
 from collections.abc import AsyncGenerator, Callable, Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager
+
+from orch_cli.signals import handling_signals
 
 READ_BYTES = 65536
 _FORWARDED_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGQUIT, signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2)
@@ -37,28 +39,9 @@ def terminal_size() -> tuple[int, int]:
     return 0, 0
 
 
-@contextmanager
-def on_resize(call: Callable[[], None]) -> Iterator[None]:
-    """Invokes ``call`` whenever the terminal is resized."""
-    loop = asyncio.get_running_loop()
-    loop.add_signal_handler(signal.SIGWINCH, call)
-    try:
-        yield
-    finally:
-        loop.remove_signal_handler(signal.SIGWINCH)
-
-
-@contextmanager
-def forwarding_signals(call: Callable[[int], None]) -> Iterator[None]:
+def forwarding_signals(call: Callable[[int], None]) -> AbstractContextManager[None]:
     """Passes termination and user signals to ``call`` instead of exiting."""
-    loop = asyncio.get_running_loop()
-    for number in _FORWARDED_SIGNALS:
-        loop.add_signal_handler(number, call, int(number))
-    try:
-        yield
-    finally:
-        for number in _FORWARDED_SIGNALS:
-            loop.remove_signal_handler(number)
+    return handling_signals(call, *_FORWARDED_SIGNALS)
 
 
 async def standard_input() -> AsyncGenerator[bytes]:
