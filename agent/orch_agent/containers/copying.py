@@ -81,12 +81,12 @@ class Copy:
         return self
 
     async def __aexit__(self, *_: object) -> None:
-        process = self._process
-        if process is not None and process.returncode is None:
-            with suppress(ProcessLookupError):
-                process.kill()
+        if (process := self._process) is not None:
+            if process.returncode is None:
+                with suppress(ProcessLookupError):
+                    process.kill()
             async with asyncio.timeout(EXIT_TIMEOUT_S):
-                await process.wait()
+                await process.communicate()  # unread output would keep its pipes open, and `wait` from returning
 
     async def send_archive(self, client: ClientStream) -> None:
         """Streams the archive to the client.

@@ -1,0 +1,27 @@
+"""The helper process of a copy."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+from typing import Any
+
+import pytest
+
+from orch_agent.containers import copying
+
+
+def test_abandoned_copy_ends_despite_unread_output(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A client that disconnects during a large copy leaves no process and no open pipe."""
+    monkeypatch.setattr(copying, "python_module", lambda *_: ["yes"])
+
+    async def scenario() -> None:
+        async with asyncio.timeout(60), copying.Copy(os.open("/", os.O_PATH), {}) as copy:
+            process: Any = copy._process
+            output = process._transport.get_pipe_transport(1)
+            while not process.stdout._paused:  # noqa: ASYNC110 - the buffer signals nothing when it is full
+                await asyncio.sleep(0.01)
+        assert process.returncode is not None
+        assert output.is_closing()
+
+    asyncio.run(scenario())
