@@ -6,9 +6,9 @@ The length of an address, 4 or 16 bytes, determines its family.
 from __future__ import annotations
 
 import socket
-from _blake2 import blake2b
 from dataclasses import dataclass
 from functools import lru_cache
+from hashlib import blake2b
 
 from orch_network.errors import InvalidRequest
 
@@ -123,5 +123,5 @@ def mac_of(address: bytes) -> bytes:
 
 
 def short_digest(data: bytes, size_bytes: int) -> str:
-    """Returns a hexadecimal BLAKE2b digest for link names and rule tags. ``hashlib`` would load all of OpenSSL."""
+    """Returns a hexadecimal BLAKE2b digest for link names and rule tags."""
     return blake2b(data, digest_size=size_bytes).hexdigest()

@@ -1,1 +1,5 @@
-"""The container runtime, which turns a plan into an isolated process."""
+"""The container runtime, which turns a plan into an isolated process.
+
+Modules that the supervisor loads set ``TYPE_CHECKING = False`` instead of importing `typing`. That import takes 8 ms
+and adds 0.8 MiB to the 4.4 MiB of private memory that the supervisor forks for every container.
+"""

@@ -2,24 +2,16 @@
 
 from __future__ import annotations
 
-import re
 import sys
 from collections.abc import Awaitable, Callable, Collection, Sequence
-from datetime import UTC, datetime
+from datetime import UTC
 
 from orch import OrchError
 from orch_cli.errors import EXIT_ERROR, EXIT_OK, UsageError, format_error
 from orch_proto.control_pb2 import Filter
-from orch_proto.types_pb2 import ObjectKind
+from orch_support.clock import now_unix_ms
 from orch_support.text import did_you_mean
-from orch_support.units import parse_duration_ms
-
-_TIME = re.compile(r"\d{4}-\d\d-\d\d(?:T\d\d:\d\d(?::\d\d(?:\.\d+)?)?(?:Z|[+-]\d\d:?\d\d)?)?")
-
-
-def kind_name(kind: ObjectKind.ValueType) -> str:
-    """Returns ``service`` for OBJECT_KIND_SERVICE."""
-    return ObjectKind.Name(kind).removeprefix("OBJECT_KIND_").lower()
+from orch_support.units import parse_time_ms
 
 
 def parse_filters(values: Sequence[str], known: Collection[str]) -> list[Filter]:
@@ -55,24 +47,10 @@ def parse_pairs(values: Sequence[str], what: str) -> dict[str, str]:
     return result
 
 
-def parse_time_ms(text: str, now_ms: int) -> int:
-    """Parses RFC 3339, Unix seconds or a duration before now into Unix milliseconds. An empty string gives 0.
-
-    Raises:
-        UsageError: the text is in none of these formats.
-    """
-    if not text:
-        return 0
-    if re.fullmatch(r"\d+(\.\d+)?", text):
-        return int(float(text) * 1000)
-    if _TIME.fullmatch(text):
-        try:
-            parsed = datetime.fromisoformat(text)
-        except ValueError as error:
-            raise UsageError(f"invalid time {text!r}", str(error), "use 2026-01-31T12:00:00Z, or 10m") from error
-        return int((parsed if parsed.tzinfo else parsed.replace(tzinfo=UTC)).timestamp() * 1000)
+def parse_time(text: str) -> int:
+    """Parses a time into Unix milliseconds, or 0 if it is empty. Raises `UsageError` if it is invalid."""
     try:
-        return now_ms - parse_duration_ms(text)
+        return parse_time_ms(text, now_unix_ms(), UTC) if text else 0
     except ValueError as error:
         raise UsageError(f"invalid time {text!r}", str(error), "use 2026-01-31T12:00:00Z, or 10m") from error
 

@@ -27,6 +27,7 @@ from orch_cli.queries import note
 from orch_cli.signals import handling_signals
 from orch_proto import defaults
 from orch_proto.objects_pb2 import Service
+from orch_support.clock import now_unix_ms
 from orch_support.units import parse_duration_ms
 
 EXIT_STATUS: Final[dict[orch.Outcome | None, int]] = {
@@ -57,7 +58,7 @@ class Waiter:
 
     def __init__(self, arguments: argparse.Namespace) -> None:
         self._arguments = arguments
-        self._started_s, self._started_unix_ms = time.monotonic(), time.time_ns() // 1_000_000
+        self._started_s, self._started_unix_ms = time.monotonic(), now_unix_ms()
         self._display: DeployProgress | None = None
         text = arguments.timeout
         try:

@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Final
 
 from orch import FailedPrecondition, Internal, InvalidArgument
+from orch_model.services import container_settings
 from orch_playground import cleanup, daemon, delays, disk, faults, network, record
 from orch_playground.layout import NodeLayout
 from orch_playground.processes import (
@@ -47,10 +48,8 @@ def signal_number(name: str) -> signal.Signals:
         InvalidArgument: There is no such signal.
     """
     try:
-        return (
-            signal.Signals(int(name)) if name.isdecimal() else signal.Signals[f"SIG{name.upper().removeprefix('SIG')}"]
-        )
-    except (KeyError, ValueError) as error:
+        return signal.Signals(container_settings.signal_number(name))
+    except ValueError as error:
         raise InvalidArgument(
             f"cannot send {name}",
             "there is no such signal",

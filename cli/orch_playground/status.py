@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from typing import Final
 
+from orch_model.enums import enum_word
 from orch_model.nodes import node_status
 from orch_playground import cluster, daemon, delays, faults, partition, record
 from orch_playground.layout import NodeLayout
@@ -47,7 +48,7 @@ def _row(
     prefix = (node.hostname, str(node.address), _daemon(node))
     if info is None:
         return (*prefix, _NOTHING, _NOTHING, _NOTHING, network_state)
-    membership = daemon_pb2.MembershipState.Name(info.state).removeprefix("MEMBERSHIP_STATE_").lower()
+    membership = enum_word(daemon_pb2.MembershipState, info.state)
     return (*prefix, membership, _manager(info, members), _state(info, members), network_state)
 
 

@@ -10,7 +10,7 @@ from orch._cluster import ClusterHandle
 from orch._connection.contexts import DEFAULT_CONTEXT, Context, ContextStore
 from orch._connection.notices import Notice, NoticeHandler
 from orch._connection.targets import default_host
-from orch._containers.container import Container, ContainerNotStarted
+from orch._containers.container import Container, ContainerNotStartedError
 from orch._containers.handle import Containers, container_spec
 from orch._convergence.evaluation import ServiceConvergence, ServiceProgress
 from orch._convergence.pulls import TaskTransfer
@@ -23,7 +23,6 @@ from orch._images.transfer import TransferProgress
 from orch._local_sockets import LocalSockets, Principal
 from orch._networks import Networks
 from orch._node_calls import NodeResult
-from orch._node_stream import NodeStream
 from orch._nodes import Nodes
 from orch._objects import Objects, WriteResult, repeat_if_out_of_date
 from orch._registries import Registries
@@ -70,7 +69,7 @@ __all__ = [
     "ClusterHandle",
     "Configs",
     "Container",
-    "ContainerNotStarted",
+    "ContainerNotStartedError",
     "Containers",
     "Context",
     "ContextStore",
@@ -89,7 +88,6 @@ __all__ = [
     "NameSource",
     "Networks",
     "NodeResult",
-    "NodeStream",
     "Nodes",
     "NotConvergedError",
     "NotFound",

@@ -130,7 +130,7 @@ class ClusterHandle:
             return await self._connection.ca.RootStatus(ca.RootStatusRequest())
 
     async def rotate_root_ca(
-        self, *, wait: bool = True, on_progress: Callable[[ca.RootStatusResponse], None] = lambda _: None
+        self, *, wait: bool = True, on_progress: Callable[[ca.RootStatusResponse], object] = lambda _: None
     ) -> ca.RootStatusResponse:
         """Replaces the root CA without downtime. The join tokens change, and users need new certificates.
 

@@ -51,11 +51,11 @@ class Networks(Objects[Network]):
         _refuse_predefined("remove", reference)
         await self._remove(reference)
 
-    async def unused(self, conditions: PruneFilter | None = None) -> builtins.list[Network]:
-        """Returns the networks that no service needs, optionally selected by labels and age."""
+    async def unused(self, *, only: PruneFilter | None = None) -> builtins.list[Network]:
+        """Returns the networks that no service needs. `only` selects among them by labels and age."""
         networks, services = await self.list(), await Services(self._connection).list()
         used = {item.target for each in services if not each.pending_delete for item in each.spec.task.networks}
-        conditions = conditions or PruneFilter()
+        conditions = only or PruneFilter()
         return [
             network
             for network in networks
@@ -65,11 +65,11 @@ class Networks(Objects[Network]):
         ]
 
     async def prune(
-        self, conditions: PruneFilter | None = None, *, on_removed: Callable[[str], None] = lambda _: None
+        self, *, only: PruneFilter | None = None, on_removed: Callable[[str], object] = lambda _: None
     ) -> builtins.list[str]:
         """Removes the `unused` networks that have no tasks, and returns their names. `on_removed` gets each at once."""
         removed = []
-        for network in await self.unused(conditions):
+        for network in await self.unused(only=only):
             with suppress(FailedPrecondition, NotFound):
                 await self._remove(network.id)
                 removed.append(network.spec.annotations.name)

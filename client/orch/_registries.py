@@ -7,7 +7,7 @@ import builtins
 
 from orch._connection.connection import Connection
 from orch._images.transfer import transfer
-from orch._objects import Objects
+from orch._secrets_configs import Secrets
 from orch_model.images.image_mounts import all_images
 from orch_model.images.registries import login_name, registry_of
 from orch_model.labels import NAMESPACE_LABEL
@@ -89,18 +89,13 @@ async def credentials_for(spec: StackSpec | ServiceSpec, login: RegistryLogin | 
     return [_secret(each, owner, labels) for each in logins if each]
 
 
-class _Logins(Objects[Secret]):
-    _type = Secret
-
+class _Logins(Secrets):
     async def put(self, secret: SecretSpec) -> None:
         name = secret.annotations.name
         if present := [each.id for each in await self.list(name=name) if each.spec.annotations.name == name]:
             await self._update(UpdateRequest(id=present[0], spec=Spec(secret=secret)), name)
         else:
             await self._create(CreateRequest(spec=Spec(secret=secret)), name)
-
-    async def remove(self, name: str) -> None:
-        await self._remove(name)
 
 
 def _secret(login: RegistryLogin, owner: str = "", labels: dict[str, str] | None = None) -> SecretSpec:

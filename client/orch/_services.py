@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import builtins
-import time
 from collections.abc import AsyncGenerator, Callable, Mapping
 from contextlib import aclosing
 from dataclasses import replace
@@ -19,6 +18,7 @@ from orch_proto.node_pb2 import RegistryLogin
 from orch_proto.objects_pb2 import Service
 from orch_proto.specs_pb2 import SecretSpec, ServiceSpec
 from orch_rpc.errors import InvalidArgument, NotFound, rpc_errors
+from orch_support.clock import now_unix_ms
 
 #: The timeout of a write, including the time that the manager needs to resolve images.
 APPLY_TIMEOUT_S: Final = 30.0
@@ -170,7 +170,7 @@ class Services(Objects[Service]):
             NotFound: a service does not exist.
             Unavailable: contact with the managers was lost and not restored in time.
         """
-        since_unix_ms = since_unix_ms or time.time_ns() // 1_000_000
+        since_unix_ms = since_unix_ms or now_unix_ms()
         found = [await self.get(each) if isinstance(each, str) else each for each in services]
         if removed := [_name(each) for each in found if each.pending_delete]:
             raise NotFound(f"cannot wait for {', '.join(removed)}", "it is being removed")

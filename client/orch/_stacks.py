@@ -35,6 +35,7 @@ from orch_proto.control_pb2 import (
 )
 from orch_proto.objects_pb2 import Stack
 from orch_rpc.errors import InvalidArgument, NotFound, OrchError, OutcomeUnknown, Unavailable, rpc_errors
+from orch_support.clock import now_unix_ms
 
 _SOURCE_BYTES: Final = 256 * 1024  # larger stack files are not stored in the history
 _PRUNE_TIMEOUT_S: Final = defaults.DEPLOY_PRUNE_WAIT_MS / 1000
@@ -115,7 +116,7 @@ class Stacks(Objects[Stack]):
             InvalidArgument: the file cannot be read, or the manager rejects the stack.
             FailedPrecondition: something that the stack needs is missing or in use, or a policy or quota forbids it.
         """
-        started_at_unix_ms, deadline_s = time.time_ns() // 1_000_000, time.monotonic() + timeout_s
+        started_at_unix_ms, deadline_s = now_unix_ms(), time.monotonic() + timeout_s
         loaded = await self._loaded(stack)
         request = await _request(loaded, prune=prune, resolve_image=resolve_image, registry_auth=registry_auth)
         await Images(self._connection).build_and_deliver(loaded.builds, always=build, on_progress=on_build)

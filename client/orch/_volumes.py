@@ -8,16 +8,17 @@ from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from typing import Final
 
+from orch._cluster import ClusterHandle
 from orch._connection.connection import Connection
 from orch._node_calls import NodeResult, ask_nodes, call_nodes
 from orch._nodes import Nodes
 from orch._objects import Objects
 from orch_model.volumes.drivers import ANONYMOUS_LABEL, LOCAL, is_local_driver
 from orch_proto import node_pb2 as calls
-from orch_proto.control_pb2 import ClusterInfoRequest, NodeResponse
+from orch_proto.control_pb2 import NodeResponse
 from orch_proto.node_pb2 import LocalVolume, NodeCall
 from orch_proto.objects_pb2 import Volume
-from orch_rpc.errors import FailedPrecondition, InvalidArgument, NotFound, OrchError, from_call_error, rpc_errors
+from orch_rpc.errors import FailedPrecondition, InvalidArgument, NotFound, OrchError, from_call_error
 
 #: The maximum number of tasks listed when a volume is in use.
 _USERS_SHOWN: Final = 3
@@ -74,11 +75,9 @@ class Volumes:
             raise InvalidArgument(f"invalid driver {driver!r}", "orch has no volume plugins", "use the local driver")
         if not name:
             name, labels = os.urandom(32).hex(), {**(labels or {}), ANONYMOUS_LABEL: ""}
-        action = f"create the volume {name}"
-        with rpc_errors(action):
-            node = node or (await self._connection.control.ClusterInfo(ClusterInfoRequest())).node_id
+        node = node or (await ClusterHandle(self._connection).info()).node_id
         call = NodeCall(volume_create=calls.VolumeCreateCall(name=name, labels=labels, options=options))
-        return (await call_nodes(self._connection, call, action, node))[0].result.volume_create
+        return (await call_nodes(self._connection, call, f"create the volume {name}", node))[0].result.volume_create
 
     async def prune(
         self, *, named: bool = False, only: calls.PruneFilter | None = None, node: str = ""

@@ -125,8 +125,6 @@ def build_stack(
     Raises:
         ComposeError: The stack is invalid. The error lists every problem found.
     """
-    # Imported lazily: protobuf dominates start-up time, and is not needed to report syntax errors.
-
     report = Report(warnings=list(model.warnings))
     root = MappingView(model.root, "", report)
     project = projects.Project(model.name, model.directory, model.variables, read_file, report, check_only=check_only)

@@ -1,4 +1,4 @@
-"""Parses durations, sizes and CPU counts in the notation of Compose and Docker.
+"""Parses durations, times, sizes and CPU counts in the notation of Compose and Docker.
 
 The parsers raise ``ValueError`` with a user-facing message.
 """
@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import math
 import re
+from datetime import datetime, tzinfo
 from decimal import Decimal, InvalidOperation
 from typing import Final
 
@@ -23,6 +24,8 @@ _NANOSECONDS: Final = {
     "d": 86_400_000_000_000,
     "w": 604_800_000_000_000,
 }
+_UNIX_SECONDS = re.compile(r"\d{1,11}(?:\.\d+)?", re.ASCII)
+_DATE = re.compile(r"\d{4}-", re.ASCII)
 _SIZE = re.compile(r"(\d+(?:\.\d+)?|\.\d+) ?([kmgtpKMGTP]?)(?:[iI]?[bB])?", re.ASCII)
 _POWERS: Final = {"": 0, "k": 1, "m": 2, "g": 3, "t": 4, "p": 5}
 MAX_INT64: Final = 2**63 - 1
@@ -82,3 +85,16 @@ def parse_nano_cpus(text: str) -> int:
     if nano > MAX_INT64:
         raise ValueError("the CPU count is too large")
     return nano
+
+
+def parse_time_ms(text: str, now_ms: int, zone: tzinfo | None = None) -> int:
+    """Converts Unix seconds, a duration before now or an RFC 3339 time to Unix milliseconds.
+
+    A time without an offset is in `zone`, which is the local one by default.
+    """
+    if _UNIX_SECONDS.fullmatch(text):
+        return int(float(text) * 1000)
+    if not _DATE.match(text):
+        return now_ms - parse_duration_ms(text)
+    parsed = datetime.fromisoformat(text)
+    return int(parsed.replace(tzinfo=parsed.tzinfo or zone).timestamp() * 1000)

@@ -26,7 +26,6 @@ class Upstreams:
             defaults.AUDIT_DENIALS * 1000 / defaults.AUDIT_WINDOW_MS, defaults.AUDIT_DENIALS
         )
         self.sockets = LocalSockets(run_dir)
-        self.manager_socket = self.sockets.manager_socket
         #: Whether the latest request about this node found no leader.
         self.is_leaderless = False
 
@@ -57,7 +56,7 @@ class Backend:
         return self._upstreams.sockets.has_manager and not self._bypasses_manager
 
     def require_manager(self, advice: str = "Run this command on a manager") -> None:
-        """Raises `Unavailable` on other nodes than managers, with the sentence that Docker's clients look for."""
+        """Raises `Unavailable` unless this node is a manager, with the sentence that Docker's clients look for."""
         if self._bypasses_manager:
             raise Unavailable("the cluster has no leader", "", "bring more than half of the managers online")
         if not self.is_manager:

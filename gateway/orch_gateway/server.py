@@ -34,7 +34,7 @@ class GatewayServer:
 
     def __init__(self, run_dir: Path, tls_names: Sequence[str]) -> None:
         self._upstreams = Upstreams(run_dir)
-        self._tls = TlsContexts(self._upstreams.manager_socket, tls_names)
+        self._tls = TlsContexts(self._upstreams.sockets.manager_socket, tls_names)
         self._stopping = asyncio.Event()
         self._connections: ConnectionTable
 

@@ -223,7 +223,7 @@ def test_python_client_runs_containers(clean: Playground) -> None:
             command = ["sh", "-c", "cat; echo $A >&2; exit 3"]
             expected = orch.ExecResult(3, b"in", b"1\n")
             assert await cluster.containers.run("test:1", command, env={"A": "1"}, input=b"in") == expected
-            with pytest.raises(orch.ContainerNotStarted) as caught:
+            with pytest.raises(orch.ContainerNotStartedError) as caught:
                 await cluster.containers.run("test:1", ["nope"])
             assert caught.value.exit_code == 127
             async with cluster.containers.create(orch.container_spec("test:1", ["sleep", "300"], name="kept")) as kept:

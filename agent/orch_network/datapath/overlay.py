@@ -9,8 +9,8 @@ network. The alias is the next hop to its tasks and the source address of the co
 
 from __future__ import annotations
 
-from _blake2 import blake2b
 from collections.abc import Collection, Container, Sequence
+from hashlib import blake2b
 
 from orch_network import limits
 from orch_network.addresses import IPV6, Family, family_of, format_address, mac_of, parse_address

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import argparse
 import json
-import time
 from typing import Final
 
 from orch_cli.connection import connect
@@ -13,8 +12,10 @@ from orch_cli.handler import CommandHandler
 from orch_cli.output.inspection import chosen_template
 from orch_cli.output.objects import to_json
 from orch_cli.output.units import format_time
-from orch_cli.queries import kind_name, parse_filters, parse_time_ms
+from orch_cli.queries import parse_filters, parse_time
+from orch_model.enums import enum_word
 from orch_proto.control_pb2 import AuditRecord
+from orch_proto.types_pb2 import ObjectKind
 
 _AUDIT_FILTERS: Final = ("caller", "address", "method", "object", "decision", "outcome")
 
@@ -32,7 +33,7 @@ def _configure(parser: argparse.ArgumentParser) -> None:
 
 
 async def _run(arguments: argparse.Namespace) -> int:
-    since = parse_time_ms(arguments.since, time.time_ns() // 1_000_000)
+    since = parse_time(arguments.since)
     if arguments.audit:
         return await _show_audit_log(arguments, since)
     if arguments.no_follow:
@@ -41,9 +42,10 @@ async def _run(arguments: argparse.Namespace) -> int:
     filters = parse_filters(arguments.filter, ("id", "name", "label", "stack", "service", "node"))
     async with connect(arguments) as cluster:
         async for event in cluster.cluster.events(*filters, since_unix_ms=since):
+            kind = enum_word(ObjectKind, event.kind)
             if template:
                 fields = {
-                    "Type": kind_name(event.kind),
+                    "Type": kind,
                     "Action": event.action,
                     "Actor": {"ID": event.object_id, "Attributes": {**event.attributes, "name": event.object_name}},
                     "Reason": event.reason,
@@ -56,7 +58,7 @@ async def _run(arguments: argparse.Namespace) -> int:
             else:
                 reason = f": {event.reason}" if event.reason else ""
                 stamp = format_time(event.timestamp_unix_ms)
-                print(f"{stamp} {kind_name(event.kind)} {event.object_name} {event.action}{reason}", flush=True)
+                print(f"{stamp} {kind} {event.object_name} {event.action}{reason}", flush=True)
     return EXIT_OK
 
 

@@ -6,7 +6,6 @@ import argparse
 import codecs
 import os
 import sys
-import time
 from contextlib import aclosing
 from typing import BinaryIO, Final
 
@@ -14,8 +13,10 @@ from orch_cli.connection import connect
 from orch_cli.errors import EXIT_OK, UsageError
 from orch_cli.handler import CommandHandler
 from orch_cli.output.escaping import escape, escape_except_colours, escape_line
-from orch_cli.queries import parse_time_ms
+from orch_cli.queries import parse_time
+from orch_docker.documents import timestamp
 from orch_proto.node_pb2 import LogLine
+from orch_support.text import is_decimal
 
 _COLOURS = (36, 33, 32, 35, 34, 96, 93, 92, 95, 94)
 
@@ -45,7 +46,7 @@ def parse_tail(text: str) -> int:
     """
     if text == "all":
         return -1
-    if text.isascii() and text.isdigit():
+    if is_decimal(text):
         return int(text)
     raise UsageError(f"invalid --tail {text!r}", "expected a number of lines or all", "use --tail 20")
 
@@ -56,9 +57,8 @@ async def _run(arguments: argparse.Namespace) -> int:
         raise UsageError(
             "cannot show logs", "specify either services and tasks, or --stack", "for example: `orch logs NAME`"
         )
-    now_ms = time.time_ns() // 1_000_000
     tail = parse_tail(arguments.tail)
-    since, until = parse_time_ms(arguments.since, now_ms), parse_time_ms(arguments.until, now_ms)
+    since, until = parse_time(arguments.since), parse_time(arguments.until)
     out, err = (LineWriter(stream.buffer, arguments, colour=stream.isatty()) for stream in (sys.stdout, sys.stderr))
     # On a terminal, or with 2>&1, a line of one stream can interrupt a line of the other.
     if _is_same_file(sys.stdout.buffer, sys.stderr.buffer):
@@ -128,7 +128,7 @@ class LineWriter:
     def _heading(self, line: LogLine) -> str:
         if line.stream == "orch":
             return "orch: "
-        stamp = f"{format_time_ns(line.timestamp_unix_ns)} " if self._arguments.timestamps else ""
+        stamp = f"{timestamp(line.timestamp_unix_ns)} " if self._arguments.timestamps else ""
         return stamp if self._arguments.raw else f"{stamp}{_prefix(line, self._arguments, colour=self._colour)} | "
 
 
@@ -138,11 +138,6 @@ def _prefix(line: LogLine, arguments: argparse.Namespace, *, colour: bool) -> st
     text = escape_line(f"{name}{task}@{line.node_hostname or line.node_id}")
     # Derived from the name, so that a task keeps its colour.
     return f"\x1b[{_COLOURS[sum(name.encode()) % len(_COLOURS)]}m{text}\x1b[0m" if colour else text
-
-
-def format_time_ns(unix_ns: int) -> str:
-    """Formats a time as RFC 3339 in UTC, with nanoseconds."""
-    return f"{time.strftime('%Y-%m-%dT%H:%M:%S', time.gmtime(unix_ns // 1_000_000_000))}.{unix_ns % 1_000_000_000:09d}Z"
 
 
 LOGS: Final = CommandHandler(_configure, _run)

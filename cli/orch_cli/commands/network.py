@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import argparse
 import ipaddress
-import time
 from ipaddress import IPv4Network, IPv6Network
 from typing import Final
 
@@ -15,7 +14,7 @@ from orch_cli.inspector import run_inspect
 from orch_cli.output.inspection import add_inspect_options
 from orch_cli.output.listing import Listing, add_list_options, natural_key, print_listing, short_id
 from orch_cli.output.units import format_time
-from orch_cli.queries import for_each, note, parse_filters, parse_pairs, parse_time_ms
+from orch_cli.queries import for_each, note, parse_filters, parse_pairs, parse_time
 from orch_model.network.features import ENCRYPTED_OPTION, MTU_OPTION
 from orch_proto import defaults
 from orch_proto.node_pb2 import PruneFilter
@@ -203,12 +202,12 @@ def _configure_prune(parser: argparse.ArgumentParser) -> None:
 
 async def _run_prune(arguments: argparse.Namespace) -> int:
     filters = {each.key: list(each.values) for each in parse_filters(arguments.filter, ("label", "label!", "until"))}
-    limits_ms = [parse_time_ms(text, int(time.time() * 1000)) for text in filters.get("until", ())]
+    limits_ms = map(parse_time, filters.get("until", ()))
     conditions = PruneFilter(
         labels=filters.get("label"), excluded_labels=filters.get("label!"), until_unix_ms=min(limits_ms, default=None)
     )
     async with connect(arguments) as cluster:
-        removed = await cluster.networks.prune(conditions, on_removed=print)
+        removed = await cluster.networks.prune(only=conditions, on_removed=print)
     if not removed:
         note("No unused networks to remove")
     return EXIT_OK

@@ -18,6 +18,7 @@ from orch_cli.output.tasks import TASK_FILTERS, TASKS, task_rows
 from orch_cli.output.units import format_memory
 from orch_cli.policy_flags import add_policy_flags, apply_policy_flags, has_policy_flags
 from orch_cli.queries import for_each, note, parse_filters, parse_pairs
+from orch_model.enums import enum_word
 from orch_model.generic_resources import values_by_kind
 from orch_model.nodes import node_problems, node_status
 from orch_proto.daemon_pb2 import MembershipState
@@ -68,9 +69,9 @@ def node_row(node: Node, own_id: str) -> dict[str, str]:
     """Returns the table row of a node. An asterisk marks the manager that served the request."""
     manager = ""
     if node.role == NODE_ROLE_MANAGER or node.HasField("manager"):
-        reach = Reachability.Name(node.manager.reachability).removeprefix("REACHABILITY_").capitalize()
+        reach = enum_word(Reachability, node.manager.reachability).capitalize()
         manager = "Leader" if node.manager.leader else reach
-    availability = NodeAvailability.Name(node.spec.availability).removeprefix("NODE_AVAILABILITY_").capitalize()
+    availability = enum_word(NodeAvailability, node.spec.availability).capitalize()
     return {
         "ID": f"{node.id} *" if node.id == own_id else node.id,
         "PlainID": node.id,
@@ -217,10 +218,10 @@ async def _run_info(arguments: argparse.Namespace) -> int:
         print(json.dumps(to_json(info), indent=4, ensure_ascii=False))
         return EXIT_OK
     lines = [
-        ("State", MembershipState.Name(info.state).removeprefix("MEMBERSHIP_STATE_").lower()),
+        ("State", enum_word(MembershipState, info.state)),
         ("Node", info.node_id),
         ("Cluster", info.cluster_id),
-        ("Role", NodeRole.Name(info.role).removeprefix("NODE_ROLE_").lower()),
+        ("Role", enum_word(NodeRole, info.role)),
         ("Host", info.hostname),
         ("Version", info.version),
         ("Manager", "running" if info.manager_running else "not running"),

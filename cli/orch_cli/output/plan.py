@@ -6,6 +6,7 @@ from collections.abc import Iterable
 from typing import Final
 
 from orch_cli.output.listing import truncate
+from orch_model.enums import enum_word
 from orch_proto.control_pb2 import (
     CHANGE_KIND_CREATE,
     CHANGE_KIND_NONE,
@@ -43,17 +44,13 @@ def change_lines(changes: Iterable[ObjectChange]) -> list[str]:
             note = " (replacing its tasks)" if change.change == CHANGE_KIND_REPLACE else ""
             if any(field.path == "update" for field in change.fields):
                 note = " (resuming its paused update)"
-            lines.append(f"{_VERBS[change.change]} {_kind(change)} {change.name}{note}")
+            lines.append(f"{_VERBS[change.change]} {enum_word(ObjectKind, change.kind)} {change.name}{note}")
     return lines
 
 
 def _order(change: ObjectChange) -> tuple[int, str]:
-    kind = _kind(change)
+    kind = enum_word(ObjectKind, change.kind)
     return _ORDER.index(kind) if kind in _ORDER else len(_ORDER), change.name
-
-
-def _kind(change: ObjectChange) -> str:
-    return ObjectKind.Name(change.kind).removeprefix("OBJECT_KIND_").lower()
 
 
 def format_plan(name: str, response: PlanStackResponse) -> list[str]:
@@ -62,7 +59,7 @@ def format_plan(name: str, response: PlanStackResponse) -> list[str]:
     changes = [change for change in response.changes if change.change != CHANGE_KIND_NONE]
     for change in changes:
         mark, word = _MARKS.get(change.change, ("?", "change"))
-        lines.append(f"{mark} {_kind(change)} {change.name}: {word}")
+        lines.append(f"{mark} {enum_word(ObjectKind, change.kind)} {change.name}: {word}")
         for field in change.fields:
             old, new = truncate(field.old_value, _VALUE_LENGTH), truncate(field.new_value, _VALUE_LENGTH)
             suffix = "  (restarts tasks)" if field.restarts_tasks else ""

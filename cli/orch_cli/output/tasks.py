@@ -2,16 +2,17 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import Iterable, Mapping
 from typing import Final
 
 from orch_cli.output.listing import Listing, natural_key, short_id, truncate
 from orch_cli.output.units import format_ago
+from orch_model.enums import enum_word
 from orch_model.services.modes import Slot, slot_of
 from orch_model.templates.placeholders import slot_name
 from orch_proto.objects_pb2 import Node, NodeState, Task
 from orch_proto.types_pb2 import PUBLISH_MODE_HOST, PortConfig, PortProtocol, TaskState
+from orch_support.clock import now_unix_ms
 from orch_support.text import format_duration
 
 TASKS: Final = Listing(
@@ -34,7 +35,7 @@ TASK_FILTERS: Final = ("id", "name", "node", "desired-state", "service", "label"
 def state_name(state: TaskState.ValueType) -> str:
     """Returns a state's name, such as ``running``, or its number if the state is unknown."""
     try:
-        return TaskState.Name(state).removeprefix("TASK_STATE_").lower()
+        return enum_word(TaskState, state)
     except ValueError:
         return str(state)
 
@@ -92,7 +93,7 @@ def _restart_reason(task: Task, failures: Mapping[tuple[str, Slot], Task]) -> st
 
 def protocol_name(protocol: PortProtocol.ValueType) -> str:
     """Returns ``tcp`` for PORT_PROTOCOL_TCP."""
-    return PortProtocol.Name(protocol).removeprefix("PORT_PROTOCOL_").lower().replace("unspecified", "tcp")
+    return enum_word(PortProtocol, protocol).replace("unspecified", "tcp")
 
 
 def task_rows(
@@ -109,7 +110,7 @@ def task_rows(
     Failures among the hidden ``earlier`` tasks are shown in the rows of their replacements.
     """
     failures = _last_failures(earlier)
-    now_ms = now_ms if now_ms is not None else time.time_ns() // 1_000_000
+    now_ms = now_ms if now_ms is not None else now_unix_ms()
     ordered = sorted(
         tasks,
         key=lambda task: (

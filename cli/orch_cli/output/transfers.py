@@ -14,6 +14,7 @@ from orch_cli.errors import format_error
 from orch_cli.output.escaping import redraw
 from orch_cli.output.listing import truncate
 from orch_cli.output.units import format_elapsed
+from orch_model.enums import enum_word
 from orch_proto.node_pb2 import ImageTransfer
 
 #: Seconds between lines with new byte counts when the output is not a terminal.
@@ -25,7 +26,7 @@ def phase_name(transfer: ImageTransfer) -> str:
     """Returns a verb such as ``pulling``, even for an unknown phase from a newer node."""
     if not transfer.phase or transfer.phase not in ImageTransfer.Phase.values():
         return "transferring"
-    return ImageTransfer.Phase.Name(transfer.phase).removeprefix("PHASE_").lower()
+    return enum_word(ImageTransfer.Phase, transfer.phase)
 
 
 def describe_transfer(transfer: ImageTransfer) -> str:

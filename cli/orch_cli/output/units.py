@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import time
 
+from orch_support.clock import now_unix_ms
 from orch_support.text import format_duration
 
 
@@ -11,7 +12,7 @@ def format_ago(unix_ms: int, now_ms: int | None = None) -> str:
     """Formats a time relative to ``now_ms``, such as ``3 minutes ago``. Returns an empty string for 0."""
     if not unix_ms:
         return ""
-    now_ms = now_ms if now_ms is not None else time.time_ns() // 1_000_000
+    now_ms = now_ms if now_ms is not None else now_unix_ms()
     return f"{format_duration((now_ms - unix_ms) / 1000)} ago"
 
 

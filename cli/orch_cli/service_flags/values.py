@@ -11,6 +11,7 @@ from typing import Any, Final
 from orch_compose.syntax.dotenv import EnvFileError, parse_raw_env_file
 from orch_compose.syntax.encoding import decode
 from orch_compose.syntax.short_forms import parse_extra_host, parse_ports
+from orch_model.services.container_settings import capability_name
 from orch_support.text import parse_boolean
 from orch_support.units import parse_duration_ms, parse_size_bytes
 
@@ -68,7 +69,7 @@ def env_file(path: str) -> list[str]:
 
 def capability(text: str) -> str:
     """Returns the canonical name of a capability."""
-    name = text.upper().removeprefix("CAP_")
+    name = capability_name(text)
     return name if name == "ALL" else f"CAP_{name}"
 
 

@@ -21,6 +21,7 @@ from pathlib import Path
 from typing import Final, Self
 
 from orch_rpc.errors import AlreadyExists, FailedPrecondition, InvalidArgument, NotFound, OrchError, Unauthenticated
+from orch_support.clock import now_unix_ms
 from orch_support.state_files import write_file
 
 _NAME: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.-]{0,62}", re.ASCII)
@@ -57,7 +58,7 @@ class Context:
 
     def check_valid(self) -> None:
         """Raises `Unauthenticated` if the certificate has expired."""
-        if 0 < self.expires_at_unix_ms <= time.time() * 1000:
+        if 0 < self.expires_at_unix_ms <= now_unix_ms():
             day = time.strftime("%Y-%m-%d %H:%M UTC", time.gmtime(self.expires_at_unix_ms / 1000))
             what, why = f"cannot connect with the context {self.name}", f"the certificate expired on {day}"
             raise Unauthenticated(what, why, "ask an admin for a new one: orch cluster user add")
@@ -88,22 +89,18 @@ class Context:
         Raises:
             InvalidArgument: the text is not a valid context.
         """
-        what = f"cannot read the context in {source}"
+        what, advice = f"cannot read the context in {source}", "export it again: orch context export"
         try:
             values = json.loads(text)
         except ValueError as error:
-            raise InvalidArgument(
-                what, f"it is not valid JSON ({error})", "export it again: orch context export"
-            ) from error
+            raise InvalidArgument(what, f"it is not valid JSON ({error})", advice) from error
         if not isinstance(values, Mapping) or values.get("orch_context") != _FORMAT:
-            raise InvalidArgument(
-                what, "it is not in a supported context format", "export it again: orch context export"
-            )
+            raise InvalidArgument(what, "it is not in a supported context format", advice)
         endpoints, expiry_ms = values.get("endpoints"), values.get("expires_at_unix_ms", 0)
         texts = {key: values.get(key, "") for key in ("name", "description", "certificate", "key", "roots")}
         has_texts = all(isinstance(each, str) for each in texts.values())
         if not (has_texts and isinstance(endpoints, list) and isinstance(expiry_ms, int)):
-            raise InvalidArgument(what, "a field is missing or invalid", "export it again: orch context export")
+            raise InvalidArgument(what, "a field is missing or invalid", advice)
         if not 0 < len(endpoints) <= _MAX_ENDPOINTS or not all(isinstance(each, str) for each in endpoints):
             raise InvalidArgument(what, f"it must list between 1 and {_MAX_ENDPOINTS} addresses", "export it again")
         texts["name"] = name or texts["name"]

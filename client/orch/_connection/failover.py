@@ -145,7 +145,7 @@ class FailoverChannel:
 
     Args:
         channels: by socket or address, in order of preference.
-        stale: a manager without a quorum is acceptable (``--stale``).
+        stale: a manager without a quorum is acceptable.
         on_notice: is told when a manager stops answering during a call that cannot move.
     """
 

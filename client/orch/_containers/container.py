@@ -6,30 +6,30 @@ See docs/decisions/0041-standalone-containers.md.
 from __future__ import annotations
 
 import asyncio
-import signal
 from collections.abc import AsyncGenerator, AsyncIterator, Callable
-from contextlib import aclosing, asynccontextmanager, suppress
-from typing import Any, Final, Literal
+from contextlib import asynccontextmanager, suppress
+from typing import Final, Literal
 
-from orch._connection.connection import Connection
+from orch._connection.connection import Connection, closing_call
 from orch._objects import as_filters
 from orch._services import Services
 from orch_docker.container_state import has_ended
+from orch_model.services.container_settings import signal_number
 from orch_model.services.modes import is_current_run
 from orch_proto import control_pb2 as control
 from orch_proto import defaults
 from orch_proto import types_pb2 as types
 from orch_proto.objects_pb2 import Service, Task
 from orch_proto.specs_pb2 import ServiceSpec
-from orch_rpc.errors import FailedPrecondition, NotFound, Unavailable, rpc_errors
+from orch_rpc.errors import FailedPrecondition, InvalidArgument, NotFound, Unavailable, rpc_errors
 
 #: Docker's exit code for failures that are not caused by the command itself.
 _EXIT_NOT_RUN: Final = 125
-_FOREVER_S: Final = 2**31
+_FOREVER_MS: Final = 2**31 * 1000
 _KEPT_RUNS: Final = 16
 
 
-class ContainerNotStarted(FailedPrecondition):
+class ContainerNotStartedError(FailedPrecondition):
     """Raised when a container's command could not be started."""
 
     #: As for ``docker run``: 126 if the program cannot run, 127 if it is missing, and otherwise 125.
@@ -141,7 +141,7 @@ class Container:
         """Makes the next run ready to start, so that clients can attach to it. A running container is left alone.
 
         Raises:
-            ContainerNotStarted: no node can run it, or its node rejected it.
+            ContainerNotStartedError: no node can run it, or its node rejected it.
         """
         if self.is_running:
             return
@@ -153,26 +153,29 @@ class Container:
         """Starts the container and waits until its command is running.
 
         Raises:
-            ContainerNotStarted: the command could not be started.
+            ContainerNotStartedError: the command could not be started.
         """
         await self.prepare()
         task_id = self.task.id
         await self._set_state(types.TASK_STATE_RUNNING)
         await self._wait_until_started(task_id)
 
-    async def restart(self, timeout_s: int | None = None, stop_signal: int = 0) -> None:
+    async def restart(self, *, signal: str | int = "", grace_ms: int | None = None) -> None:
         """Stops and starts it, with the arguments of `stop`. Unlike `stop`, this does not trigger ``--rm``."""
-        await self._set_state(types.TASK_STATE_READY, timeout_s, stop_signal, new_run=True)
+        await self._set_state(types.TASK_STATE_READY, signal, grace_ms, new_run=True)
         await self.start()
 
-    async def stop(self, timeout_s: int | None = None, stop_signal: int = 0) -> None:
+    async def stop(self, *, signal: str | int = "", grace_ms: int | None = None) -> None:
         """Stops the container and waits for its exit. The restart policy does not apply.
 
         Args:
-            timeout_s: replaces the container's grace period. A negative value means no limit.
-            stop_signal: replaces the container's stop signal.
+            signal: a name or number that replaces the container's stop signal.
+            grace_ms: replaces the container's time between that signal and SIGKILL. A negative value means no limit.
+
+        Raises:
+            InvalidArgument: there is no such signal.
         """
-        await self._set_state(types.TASK_STATE_SHUTDOWN, timeout_s, stop_signal)
+        await self._set_state(types.TASK_STATE_SHUTDOWN, signal, grace_ms)
         await self.wait_until(lambda: not self.task.id or has_ended(self.task))
         await self.wait_for_auto_removal()
 
@@ -205,18 +208,22 @@ class Container:
     async def _set_state(
         self,
         state: types.TaskState.ValueType,
-        timeout_s: int | None = None,
-        stop_signal: int = 0,
+        signal: str | int = "",
+        grace_ms: int | None = None,
         *,
         new_run: bool = False,
     ) -> None:
+        stop_signal = signal_number(str(signal))
+        if signal and not stop_signal:
+            raise InvalidArgument(f"invalid signal {signal!r}", "", "use a name such as SIGTERM")
+
         def edit(spec: ServiceSpec) -> None:
             spec.standalone_state = state
             spec.task.force_update += new_run
             spec.task.standalone.stop_signal = stop_signal
             spec.task.standalone.ClearField("stop_grace_ms")
-            if timeout_s is not None:
-                spec.task.standalone.stop_grace_ms = (timeout_s if 0 <= timeout_s < _FOREVER_S else _FOREVER_S) * 1000
+            if grace_ms is not None:
+                spec.task.standalone.stop_grace_ms = grace_ms if 0 <= grace_ms < _FOREVER_MS else _FOREVER_MS
 
         await self.edit(edit)
 
@@ -245,11 +252,11 @@ class Container:
 
     async def _kill(self) -> None:
         with suppress(NotFound, FailedPrecondition):  # --rm may have removed it
-            await self._set_state(types.TASK_STATE_SHUTDOWN, 0, signal.SIGKILL)
+            await self._set_state(types.TASK_STATE_SHUTDOWN, "KILL", 0)
 
-    def _failure(self, task: Task) -> ContainerNotStarted:
+    def _failure(self, task: Task) -> ContainerNotStartedError:
         reason = task.status.error.rpartition(" did not start: ")[2] or task.status.message or "it was removed"
-        error = ContainerNotStarted(f"cannot start container {self.name}", reason)
+        error = ContainerNotStartedError(f"cannot start container {self.name}", reason)
         error.exit_code = _exit_code_of(task)
         return error
 
@@ -262,8 +269,8 @@ async def watch_container(connection: Connection, container_id: str) -> AsyncIte
         NotFound: it does not exist.
     """
     kinds = [types.OBJECT_KIND_SERVICE, types.OBJECT_KIND_TASK]
-    call: Any = connection.control.Watch(control.WatchRequest(kinds=kinds, filters=as_filters(service=container_id)))
-    async with aclosing(call) as events:
+    call = connection.control.Watch(control.WatchRequest(kinds=kinds, filters=as_filters(service=container_id)))
+    async with closing_call(call) as events:
         container = Container(connection, container_id, events)
         try:
             await container.wait_until(lambda: container._is_loaded)  # noqa: SLF001

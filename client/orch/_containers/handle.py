@@ -7,7 +7,7 @@ from collections.abc import AsyncIterator, Mapping, Sequence
 from contextlib import asynccontextmanager, suppress
 
 from orch._connection.connection import Connection
-from orch._containers.container import Container, ContainerNotStarted, watch_container
+from orch._containers.container import Container, ContainerNotStartedError, watch_container
 from orch._containers.networks import resolve_network, set_attachment
 from orch._networks import Networks
 from orch._services import Services
@@ -66,7 +66,7 @@ class Containers:
         `input` is its standard input, and the other arguments are as in `container_spec`.
 
         Raises:
-            ContainerNotStarted: no node can run it, or its command could not be started.
+            ContainerNotStartedError: no node can run it, or its command could not be started.
             ResourceExhausted: the output exceeds 16 MiB.
         """
         spec = container_spec(image, command, env=env)
@@ -88,7 +88,7 @@ class Containers:
 
         Raises:
             AlreadyExists: the name is taken.
-            ContainerNotStarted: it cannot run. It has already been removed.
+            ContainerNotStartedError: it cannot run. It has already been removed.
         """
         request = CreateRequest(spec=Spec(service=spec))
         for attachment in request.spec.service.task.networks:
@@ -103,7 +103,7 @@ class Containers:
             container.warnings += created.warnings
             try:
                 await container.prepare()
-            except ContainerNotStarted:
+            except ContainerNotStartedError:
                 await container.remove()
                 raise
             yield container

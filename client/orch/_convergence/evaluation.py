@@ -92,7 +92,7 @@ _BY_UPDATE: Final = {
 
 
 _MAY_COMPLETE: Final = (RestartCondition.RESTART_CONDITION_NONE, RestartCondition.RESTART_CONDITION_ON_FAILURE)
-_STALLED: Final = {
+STALLED: Final = {
     ServiceConvergence.FAILED,
     ServiceConvergence.BLOCKED,
     ServiceConvergence.PAUSED,
@@ -342,7 +342,7 @@ def apply_dependencies(services: Iterable[Service], own: Mapping[str, ServicePro
         name
         for name in waiting
         if any(
-            each.service in found and found[each.service].verdict in _STALLED for each in by_name[name].spec.depends_on
+            each.service in found and found[each.service].verdict in STALLED for each in by_name[name].spec.depends_on
         )
     }:
         for name in blocked:

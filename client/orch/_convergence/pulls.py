@@ -10,12 +10,13 @@ from typing import Final
 from orch._connection.connection import Connection
 from orch._convergence.evaluation import ServiceConvergence, ServiceProgress
 from orch._convergence.watch import StackState
+from orch._node_calls import ask_nodes
 from orch_model.images.image_mounts import all_images
-from orch_proto.control_pb2 import CallNodesRequest, NodeResponse
+from orch_proto.control_pb2 import NodeResponse
 from orch_proto.node_pb2 import ImageTransfer, ImageTransfersCall, NodeCall
 from orch_proto.objects_pb2 import Task
 from orch_proto.types_pb2 import TASK_STATE_PREPARING, TASK_STATE_RUNNING
-from orch_rpc.errors import OrchError, rpc_errors
+from orch_rpc.errors import OrchError
 
 _POLL_S: Final = 0.5
 _TIMEOUT_S: Final = 2.0
@@ -72,9 +73,8 @@ class PullTracker:
                     yield task
 
     async def _call(self, node_id: str) -> list[NodeResponse]:
-        request = CallNodesRequest(node=node_id, call=NodeCall(image_transfers=ImageTransfersCall()))
+        call, action = NodeCall(image_transfers=ImageTransfersCall()), "read the progress of image downloads"
         try:
-            with rpc_errors("read the progress of image downloads"):
-                return list((await self._connection.control.CallNodes(request, timeout=_TIMEOUT_S)).answers)
+            return await ask_nodes(self._connection, call, action, node_id, timeout_s=_TIMEOUT_S)
         except OrchError:
             return []  # the task's state is shown instead, and the watch reports a lost manager

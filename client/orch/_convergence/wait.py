@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import copy
 import enum
 import time
 from collections.abc import AsyncGenerator, Mapping, Sequence
@@ -11,7 +12,7 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from orch._connection.connection import Connection
-from orch._convergence.evaluation import ServiceConvergence, ServiceProgress
+from orch._convergence.evaluation import STALLED, ServiceConvergence, ServiceProgress
 from orch._convergence.monitor import TaskMonitor
 from orch._convergence.pulls import PullTracker, TaskTransfer
 from orch._convergence.watch import StackState, follow, read_current
@@ -24,6 +25,8 @@ WAIT_TIMEOUT_S: Final = defaults.DEPLOY_TIMEOUT_MS / 1000
 TICK_S: Final = 0.1  # monitor periods end without an event from the manager
 SETTLE_S: Final = 3.0  # gives a node time to return, or a stopping task time to free its resources
 _REPORTED_SERVICES: Final = 10
+#: The states in which waiting longer changes nothing.
+_FINAL: Final = {ServiceConvergence.CONVERGED, *STALLED}
 
 
 class Outcome(enum.Enum):
@@ -64,7 +67,7 @@ class Progress:
 
 
 class NotConvergedError(OrchError):
-    """Raised when a wait ends with another outcome than `Outcome.CONVERGED`."""
+    """Raised when a wait ends with an outcome other than `Outcome.CONVERGED`."""
 
     def __init__(self, what: str, advice: str, progress: Progress) -> None:
         super().__init__(what, progress.reasons, advice)
@@ -77,13 +80,7 @@ def outcome_of(services: Sequence[ServiceProgress]) -> Outcome | None:
     verdicts = {service.verdict for service in services}
     if verdicts <= {ServiceConvergence.CONVERGED}:
         return Outcome.CONVERGED
-    verdicts.discard(ServiceConvergence.BLOCKED)  # the dependency determines the outcome
-    if not verdicts <= {
-        ServiceConvergence.CONVERGED,
-        ServiceConvergence.FAILED,
-        ServiceConvergence.PAUSED,
-        ServiceConvergence.ROLLED_BACK,
-    }:
+    if ServiceConvergence.UNPLACED in verdicts or not verdicts <= _FINAL:
         return None
     return Outcome.FAILED if ServiceConvergence.FAILED in verdicts else Outcome.ROLLED_BACK
 
@@ -91,14 +88,7 @@ def outcome_of(services: Sequence[ServiceProgress]) -> Outcome | None:
 def is_stuck(services: Sequence[ServiceProgress]) -> bool:
     """Returns whether some tasks cannot be placed and no other service is making progress."""
     verdicts = {service.verdict for service in services}
-    return ServiceConvergence.UNPLACED in verdicts and verdicts <= {
-        ServiceConvergence.CONVERGED,
-        ServiceConvergence.FAILED,
-        ServiceConvergence.BLOCKED,
-        ServiceConvergence.UNPLACED,
-        ServiceConvergence.PAUSED,
-        ServiceConvergence.ROLLED_BACK,
-    }
+    return ServiceConvergence.UNPLACED in verdicts and verdicts <= _FINAL
 
 
 async def follow_progress(
@@ -172,11 +162,8 @@ def _services(
         status = service.update_status
         is_over = status.state == UPDATE_STATE_ROLLBACK_COMPLETED
         if is_over and 0 < status.completed_at_unix_ms < since_unix_ms:
-            present = type(service)()
-            present.CopyFrom(service)
-            present.update_status.state = UPDATE_STATE_COMPLETED
-            services.append(present)
-        else:
-            services.append(service)
+            service = copy.deepcopy(service)  # noqa: PLW2901
+            service.update_status.state = UPDATE_STATE_COMPLETED
+        services.append(service)
     tasks = {identifier: list(own.values()) for identifier, own in state.tasks.items()}
     return monitor.evaluate(services, tasks, now_s=time.monotonic(), now_unix_s=time.time())

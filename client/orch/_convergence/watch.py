@@ -6,10 +6,10 @@ import asyncio
 import math
 import time
 from collections.abc import AsyncGenerator, Sequence
-from contextlib import aclosing, suppress
-from typing import Any, Final
+from contextlib import suppress
+from typing import Final
 
-from orch._connection.connection import CALL_TIMEOUT_S, Connection
+from orch._connection.connection import CALL_TIMEOUT_S, Connection, closing_call
 from orch._connection.notices import Notice
 from orch._connection.reconnect import Outage
 from orch_proto.control_pb2 import (
@@ -129,8 +129,7 @@ async def read_current(connection: Connection, name: str, filters: Sequence[Filt
     """
     state = StackState(name)
     with suppress(Unavailable, OutcomeUnknown, ResourceExhausted), rpc_errors(f"read the stack {name}"):
-        events: Any = connection.control.Watch(_request(filters), timeout=CALL_TIMEOUT_S)
-        async with aclosing(events):
+        async with closing_call(connection.control.Watch(_request(filters), timeout=CALL_TIMEOUT_S)) as events:
             async for event in events:
                 state.apply(event)
                 if state.complete:

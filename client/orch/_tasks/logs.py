@@ -13,6 +13,7 @@ from orch._connection.reconnect import resuming
 from orch_proto.control_pb2 import LogsRequest
 from orch_proto.node_pb2 import LogLine
 from orch_rpc.errors import rpc_errors
+from orch_support.clock import now_unix_ms
 
 #: Resumed logs start this long before the newest line seen, because the clocks of nodes differ.
 _LOG_OVERLAP_MS: Final = 60_000
@@ -25,13 +26,13 @@ class LogCursor:
 
     Args:
         request: the original request.
-        now_unix_ms: when it was made.
+        started_ms: when it was made.
     """
 
-    def __init__(self, request: LogsRequest, now_unix_ms: int) -> None:
+    def __init__(self, request: LogsRequest, started_ms: int) -> None:
         self._request = request
         # Lines that --tail left out must not appear later.
-        self._floor_ms = max(request.options.since_unix_ms, now_unix_ms if request.options.tail_lines >= 0 else 0)
+        self._floor_ms = max(request.options.since_unix_ms, started_ms if request.options.tail_lines >= 0 else 0)
         self._is_first = True
         # By task and stream: the last timestamp, and the number of lines that have it.
         self._shown: dict[tuple[str, str], tuple[int, int]] = {}
@@ -67,7 +68,7 @@ class LogCursor:
 
 async def read_logs(connection: Connection, request: LogsRequest, *, reconnect: bool) -> AsyncGenerator[list[LogLine]]:
     """Yields batches of lines. With `reconnect`, followed logs resume where they left off after an outage."""
-    action, options, now_ms = "read the logs", request.options, time.time_ns() // 1_000_000
+    action, options, now_ms = "read the logs", request.options, now_unix_ms()
     options.follow = options.follow and not 0 < options.until_unix_ms < now_ms
     cursor, resumes = LogCursor(request, now_ms), reconnect and options.follow
 

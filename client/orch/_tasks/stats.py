@@ -53,7 +53,7 @@ async def follow_stats(connection: Connection, tasks: Objects[Task], stack: str)
     async def sample() -> StatsSample:
         current = await _read_all(connection)
         listed = await (tasks.list(brief=True, stack=stack) if stack else tasks.list(brief=True))
-        return StatsSample(listed, {node.id: node for node in await Nodes(connection).list()}, previous, current)
+        return StatsSample(listed, await Nodes(connection).by_id(), previous, current)
 
     previous = await _read_all(connection)
     while True:

@@ -19,6 +19,7 @@ from orch_gateway.docker.filters import Filters
 from orch_gateway.docker.routing import ApiRequest, ApiRoute
 from orch_gateway.docker.streams import stream_json
 from orch_model.access.image_scope import repository_of
+from orch_model.enums import enum_word
 from orch_model.templates.placeholders import container_id, task_name
 from orch_proto.control_pb2 import ObjectEvent
 from orch_proto.types_pb2 import OBJECT_KIND_TASK, ObjectKind
@@ -120,7 +121,7 @@ async def _wait_until_reported(backend: Backend, event: ObjectEvent) -> None:
 def _document(event: ObjectEvent) -> Json:
     attributes = {**event.attributes, "name": event.name}
     document = {
-        "Type": ObjectKind.Name(event.kind).removeprefix("OBJECT_KIND_").lower(),
+        "Type": enum_word(ObjectKind, event.kind),
         "Action": event.action,
         "Actor": {"ID": event.id, "Attributes": attributes},
         "scope": "swarm",

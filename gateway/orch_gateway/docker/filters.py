@@ -2,35 +2,27 @@
 
 from __future__ import annotations
 
-import contextlib
 import json
 import re
-import time
 from collections.abc import Callable, Collection, Mapping
-from datetime import datetime
 from functools import cached_property
 from typing import Final
 
 from orch import InvalidArgument
 from orch_model.prune_filters import has_label
 from orch_proto.node_pb2 import PruneFilter
-from orch_support.units import parse_duration_ms
+from orch_support.clock import now_unix_ms
+from orch_support.units import parse_time_ms
 
 _MAX_PATTERN_LENGTH: Final = 256
 #: For all name filters of a request together.
 _MAX_PATTERN_COST: Final = 512
 _REPETITION_COST: Final = 32
-_NUMBER: Final = r"[0-9]{1,11}(?:\.[0-9]{1,9})?"
 
 
 def _unix_ms(text: str) -> int:
-    """Parses Unix seconds, an RFC 3339 time, or a duration before now."""
-    if re.fullmatch(_NUMBER, text):
-        return int(float(text) * 1000)
-    with contextlib.suppress(ValueError):
-        return int(time.time() * 1000) - parse_duration_ms(text)
     try:
-        return int(datetime.fromisoformat(text).timestamp() * 1000)
+        return parse_time_ms(text, now_unix_ms())
     except (ValueError, OverflowError):
         raise InvalidArgument(f"invalid time {text!r}", "", "use a timestamp, or a duration such as 24h") from None
 

@@ -87,7 +87,7 @@ def test_reads_move_to_another_manager_and_writes_are_not_repeated(
 
 def test_resumed_logs_neither_repeat_nor_skip_lines() -> None:
     """Resuming handles lines with equal timestamps, and does not bring back lines that --tail excluded."""
-    cursor = LogCursor(LogsRequest(options=LogsOptions(follow=True, tail_lines=0)), now_unix_ms=1)
+    cursor = LogCursor(LogsRequest(options=LogsOptions(follow=True, tail_lines=0)), started_ms=1)
     lines = [LogLine(task_id="t", timestamp_unix_ns=ms * 10**6) for ms in (1, 2, 2, 2, 3)]
     assert cursor.next_request().options.tail_lines == 0
     assert all(cursor.advance(line) for line in lines[:3])

@@ -15,7 +15,7 @@ from typing import Any, Final
 from orch_agent.errors import TaskFailure
 from orch_agent.task.setup import process
 from orch_images.model import ImageConfig
-from orch_model.services.container_settings import log_limits, signal_number
+from orch_model.services.container_settings import capability_name, log_limits, signal_number
 from orch_model.templates.placeholders import NodeFacts, task_hostname
 from orch_proto import defaults
 from orch_proto import objects_pb2 as objects
@@ -103,10 +103,10 @@ def _chosen_capabilities(added: tuple[str, ...], dropped: tuple[str, ...]) -> tu
 
 
 def _capability(name: str) -> str:
-    upper = name.upper()
+    upper = capability_name(name)
     if upper == "ALL":
         return upper
-    full = upper if upper.startswith("CAP_") else f"CAP_{upper}"
+    full = f"CAP_{upper}"
     if full not in NUMBERS:
         raise TaskFailure(
             f"capability {name} does not exist; see capabilities(7) for the names", types.FAILURE_REASON_START

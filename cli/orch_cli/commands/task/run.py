@@ -20,7 +20,7 @@ from orch_cli.queries import for_each, note
 from orch_docker.documents import Document, InvalidDocumentError
 from orch_docker.standalone import random_name, read_standalone_spec
 
-_EXIT_NOT_RUN: Final = orch.ContainerNotStarted.exit_code
+_EXIT_NOT_RUN: Final = orch.ContainerNotStartedError.exit_code
 #: The client gives up on a container that has ignored this many signals.
 _MAX_SIGNALS: Final = 3
 
@@ -39,7 +39,7 @@ async def _run(arguments: argparse.Namespace) -> int:
     except InvalidDocumentError as error:
         raise CliError("cannot create the container", str(error), status=_EXIT_NOT_RUN) from error
     except (CliError, orch.OrchError) as error:
-        status = error.exit_code if isinstance(error, orch.ContainerNotStarted) else _EXIT_NOT_RUN
+        status = error.exit_code if isinstance(error, orch.ContainerNotStartedError) else _EXIT_NOT_RUN
         raise CliError(error.what, error.why, error.advice, status=status) from error
 
 
@@ -122,7 +122,8 @@ async def _for_each_container(
 RUN: Final = CommandHandler(_configure_run, _run, options_first=True)
 START: Final = CommandHandler(_configure_containers, partial(_for_each_container, lambda item, _: item.start()))
 STOP: Final = CommandHandler(
-    _configure_stop, partial(_for_each_container, lambda item, given: item.stop(given.timeout))
+    _configure_stop,
+    partial(_for_each_container, lambda item, given: item.stop(grace_ms=given.timeout and given.timeout * 1000)),
 )
 RM: Final = CommandHandler(
     _configure_rm, partial(_for_each_container, lambda item, given: item.remove(force=given.force))

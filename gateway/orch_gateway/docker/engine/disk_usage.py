@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from collections import Counter
 from typing import Final
 
@@ -19,6 +18,7 @@ from orch_gateway.docker.engine.images import node_images
 from orch_gateway.docker.engine.volumes import node_volumes
 from orch_gateway.docker.routing import ApiRequest, ApiRoute
 from orch_proto.node_pb2 import DiskUsage
+from orch_support.clock import now_unix_ms
 
 _FIELDS: Final = {"image": "Images", "container": "Containers", "volume": "Volumes", "build-cache": "BuildCache"}
 
@@ -53,7 +53,7 @@ async def system_df(request: ApiRequest) -> web.Response:
 
 async def _containers(request: ApiRequest, sizes: ContainerSizes) -> list[Json]:
     containers = await describe(request.backend, await local_containers(request.backend))
-    return [each.summary(time.time_ns() // 10**6) | sizes.of(each) for each in containers]
+    return [each.summary(now_unix_ms()) | sizes.of(each) for each in containers]
 
 
 def _build_cache(usage: DiskUsage) -> list[Json]:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import time
 from collections.abc import Sequence
 from contextlib import suppress
 from typing import Final
@@ -21,6 +20,7 @@ from orch_gateway.docker.filters import Filters
 from orch_gateway.docker.routing import ApiRequest, ApiRoute
 from orch_model.templates.placeholders import NodeFacts, task_name
 from orch_proto.objects_pb2 import Task
+from orch_support.clock import now_unix_ms
 from orch_support.text import is_decimal
 
 _FILTERS: Final = (
@@ -58,7 +58,7 @@ async def list_containers(request: ApiRequest) -> web.Response:
         for reference in filters.values(key)[-1:]:
             bound_ms = (await find_container(request.backend, reference)).meta.created_at_unix_ms
             tasks = [task for task in tasks if sign * (task.meta.created_at_unix_ms - bound_ms) > 0]
-    now_ms = time.time_ns() // 10**6
+    now_ms = now_unix_ms()
     described = ((each, each.summary(now_ms)) for each in await describe(request.backend, tasks))
     sizes = await ContainerSizes.measure(request.backend) if tasks and request.flag("size") else None
     found = [

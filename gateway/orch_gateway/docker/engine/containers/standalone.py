@@ -9,7 +9,7 @@ from typing import Any, Final, cast
 
 from aiohttp import web
 
-from orch import Container, ContainerNotStarted, InvalidArgument, NotFound, OrchError, UserRole
+from orch import Container, ContainerNotStartedError, InvalidArgument, NotFound, OrchError, UserRole
 from orch_docker.container_state import is_running
 from orch_docker.standalone import random_name, read_attachment, read_standalone_spec
 from orch_gateway.backend import Backend
@@ -18,13 +18,13 @@ from orch_gateway.docker.errors import ApiError
 from orch_gateway.docker.routing import ApiRequest, ApiRoute, Handler
 from orch_gateway.docker.streams import json_line, stream_bytes
 from orch_model.prune_filters import is_selected
+from orch_model.services.container_settings import signal_number
 from orch_model.services.modes import is_standalone
 from orch_model.templates.placeholders import task_name
 from orch_proto.objects_pb2 import Task
 
 #: The docker command derives its exit status from these words.
 _START_FAILURES: Final = {126: " (permission denied)", 127: " (executable file not found)"}
-_SIGNALS: Final = {text: int(number) for number in signal.Signals for text in (number.name[3:], str(number.value))}
 
 #: Returns None to leave the request to the handler for the tasks of services.
 _Operation = Callable[[ApiRequest, Container], Awaitable[web.StreamResponse | None]]
@@ -88,7 +88,7 @@ async def _start(_request: ApiRequest, container: Container) -> web.Response:
         return web.Response(status=304)
     try:
         await container.start()
-    except ContainerNotStarted as error:
+    except ContainerNotStartedError as error:
         raise ApiError(400, f"{error}{_START_FAILURES.get(error.exit_code, '')}") from error
     return web.Response(status=204)
 
@@ -105,21 +105,21 @@ async def stop(request: ApiRequest, container: Container) -> web.Response:
     """Stops a container, which then stays stopped whatever its restart policy is."""
     if not container.is_running:
         return web.Response(status=304)
-    await container.stop(*_stop_options(request))
+    await container.stop(**_stop_options(request))
     return web.Response(status=204)
 
 
 async def restart(request: ApiRequest, container: Container) -> web.Response:
     """Stops a container if it is running, and starts it."""
-    await container.restart(*_stop_options(request))
+    await container.restart(**_stop_options(request))
     return web.Response(status=204)
 
 
 async def kill(request: ApiRequest, container: Container) -> web.Response | None:
     """Treats SIGKILL as a stop, because Docker does not restart a container that its user killed."""
-    if not container.is_running or _signal_name(request) not in ("", "KILL", "9"):
+    if not container.is_running or signal_number(request.text("signal") or "KILL") != signal.SIGKILL:
         return None
-    await container.stop(0, signal.SIGKILL)
+    await container.stop(signal=signal.SIGKILL, grace_ms=0)
     return web.Response(status=204)
 
 
@@ -160,15 +160,8 @@ async def wait(request: ApiRequest, container: Container) -> web.StreamResponse 
     return await stream_bytes(request, status(), "application/json")
 
 
-def _signal_name(request: ApiRequest) -> str:
-    return request.text("signal").upper().removeprefix("SIG")
-
-
-def _stop_options(request: ApiRequest) -> tuple[int | None, int]:
-    name = _signal_name(request)
-    if name and name not in _SIGNALS:
-        raise InvalidArgument(f"invalid signal {name!r}", "", "use a name such as SIGTERM")
-    return request.integer("t") if request.text("t") else None, _SIGNALS.get(name, 0)
+def _stop_options(request: ApiRequest) -> dict[str, Any]:
+    return {"signal": request.text("signal"), "grace_ms": request.integer("t") * 1000 if request.text("t") else None}
 
 
 async def change_networks(request: ApiRequest) -> web.Response:
