@@ -48,4 +48,15 @@ def format_error(what: str, why: str = "", advice: str = "") -> str:
 
 def print_error(error: ExplainedError) -> None:
     """Prints an error to standard error."""
-    print(format_error(error.what, error.why, error.advice), file=sys.stderr)
+    note(format_error(error.what, error.why, error.advice))
+
+
+def note(text: str) -> None:
+    """Prints a message to standard error."""
+    print(text, file=sys.stderr)
+
+
+def warn(*warnings: object) -> None:
+    """Prints each warning to standard error."""
+    for warning in warnings:
+        note(f"warning: {warning}")

@@ -8,7 +8,7 @@ import traceback
 from collections.abc import Sequence
 
 from orch_cli.dispatch import dispatch
-from orch_cli.errors import EXIT_ERROR, CliError, format_error, print_error
+from orch_cli.errors import EXIT_ERROR, CliError, format_error, note, print_error
 from orch_cli.output.escaping import EscapingStream
 from orch_support.errors import ExplainedError
 
@@ -34,27 +34,18 @@ def main(argv: Sequence[str] | None = None) -> int:
         sys.stdout, sys.stderr = streams
 
 
-def _debug() -> None:
-    """Prints the traceback if ORCH_DEBUG is set."""
+def report(error: Exception) -> int:
+    """Prints an error, with its traceback if ORCH_DEBUG is set, and returns its exit status."""
     if os.environ.get("ORCH_DEBUG", "") not in ("", "0"):
         traceback.print_exc()
-
-
-def report(error: Exception) -> int:
-    """Prints an error and returns its exit status."""
-    _debug()
     if isinstance(error, ExplainedError):
         print_error(error)
-        return error.status if isinstance(error, CliError) else EXIT_ERROR
-    if isinstance(error, OSError):
-        print(format_error("operating system error", str(error)), file=sys.stderr)
-        return EXIT_ERROR
-    what = f"{type(error).__name__}: {error}"
-    print(
-        format_error("unexpected error", what, "this is a bug; please report it with the output from ORCH_DEBUG=1"),
-        file=sys.stderr,
-    )
-    return EXIT_ERROR
+    elif isinstance(error, OSError):
+        note(format_error("operating system error", str(error)))
+    else:
+        advice = "this is a bug; please report it with the output from ORCH_DEBUG=1"
+        note(format_error("unexpected error", f"{type(error).__name__}: {error}", advice))
+    return error.status if isinstance(error, CliError) else EXIT_ERROR
 
 
 if __name__ == "__main__":

@@ -11,13 +11,12 @@ from pathlib import Path
 from typing import Final
 
 from orch import DEFAULT_CONTEXT, Context, ContextStore, OrchError, default_host
-from orch_cli.errors import EXIT_ERROR, EXIT_OK, CliError, UsageError, print_error
+from orch_cli.errors import EXIT_ERROR, EXIT_OK, CliError, UsageError, note, print_error
 from orch_cli.handler import CommandHandler
 from orch_cli.output.contexts import write_context
 from orch_cli.output.inspection import add_inspect_options, print_inspected
 from orch_cli.output.listing import Listing, add_list_options, natural_key, print_listing
 from orch_cli.output.units import format_time
-from orch_cli.queries import note
 from orch_proto import defaults
 from orch_rpc.addresses import Address, parse_address
 from orch_rpc.identity import Identity
@@ -61,10 +60,6 @@ def _row(store: ContextStore, name: str, current: str) -> dict[str, str]:
 
 def _identity(context: Context) -> Identity:
     return Identity(context.certificate.encode(), context.key.encode(), context.roots.encode())
-
-
-def _configure_ls(parser: argparse.ArgumentParser) -> None:
-    add_list_options(parser)
 
 
 def _run_ls(arguments: argparse.Namespace) -> int:
@@ -239,7 +234,7 @@ def _run_docker_env(arguments: argparse.Namespace) -> int:
 
 
 CREATE: Final = CommandHandler(_configure_create, _run_create)
-LS: Final = CommandHandler(_configure_ls, _run_ls)
+LS: Final = CommandHandler(add_list_options, _run_ls)
 USE: Final = CommandHandler(_configure_name, _run_use)
 RM: Final = CommandHandler(_configure_names, _run_rm)
 INSPECT: Final = CommandHandler(_configure_inspect, _run_inspect)

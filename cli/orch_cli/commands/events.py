@@ -9,10 +9,10 @@ from typing import Final
 from orch_cli.connection import connect
 from orch_cli.errors import EXIT_ERROR, EXIT_OK, UsageError
 from orch_cli.handler import CommandHandler
+from orch_cli.options.values import parse_filters, parse_time
 from orch_cli.output.inspection import chosen_template
 from orch_cli.output.objects import to_json
 from orch_cli.output.units import format_time
-from orch_cli.queries import parse_filters, parse_time
 from orch_model.enums import enum_word
 from orch_proto.control_pb2 import AuditRecord
 from orch_proto.types_pb2 import ObjectKind

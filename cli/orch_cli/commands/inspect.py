@@ -1,19 +1,183 @@
-"""``orch inspect``."""
+"""``orch inspect``, and the ``inspect`` of each kind of object."""
 
 from __future__ import annotations
 
 import argparse
-from typing import Final
+import json
+from collections.abc import Sequence
+from contextlib import suppress
+from typing import Any, Final, NamedTuple
 
+from google.protobuf.message import Message
+
+from orch import Client, InvalidArgument, NotFound, Objects, OrchError, PermissionDenied
+from orch_cli.connection import connect, for_each
 from orch_cli.handler import CommandHandler
-from orch_cli.inspector import KINDS, run_inspect
-from orch_cli.output.inspection import add_inspect_options
+from orch_cli.output.inspection import add_inspect_options, print_inspected
+from orch_cli.output.networks import members
+from orch_cli.output.objects import to_json
+from orch_docker.containers import DescribedContainer
+from orch_docker.documents import Document
+from orch_docker.images import image_document
+from orch_docker.networks import network_document
+from orch_docker.nodes import node_document
+from orch_docker.secrets_configs import data_document
+from orch_docker.service_to_docker import service_document, task_document
+from orch_docker.volumes import volume_document
+from orch_model.templates.placeholders import NodeFacts, container_id, slot_name, task_name
+from orch_proto.objects_pb2 import Config, Node, Secret, Service, Task
+
+#: In the order of the search. Images and volumes come last because every node must be asked for them.
+KINDS: Final = ("container", "service", "node", "network", "secret", "config", "stack", "image", "volume")
 
 
-def _configure(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument("references", metavar="NAME", nargs="+", help="name, ID or ID prefix")
+async def _run(arguments: argparse.Namespace) -> int:
+    """Prints the objects that exist and reports those that do not. The command's group gives their kind."""
+    kind = getattr(arguments, "type", arguments.command_group)
+    found: list[InspectedObject] = []
+    async with connect(arguments) as cluster:
+        inspector = ObjectInspector(cluster, getattr(arguments, "node", ""), docker_form=bool(arguments.format))
+
+        async def handle(reference: str) -> None:
+            found.extend(await (inspector.describe(kind, reference) if kind else inspector.search(KINDS, reference)))
+
+        status = await for_each(arguments.references, handle)
+    print_inspected(arguments, [item.value for item in found], [item.document for item in found])
+    return status
+
+
+class InspectedObject(NamedTuple):
+    """An object in orch's form (`value`) and in Docker's (`document`)."""
+
+    value: dict[str, Any]
+    document: dict[str, Any]
+    #: False if it was found by an ID prefix or a short name.
+    is_exact: bool = True
+
+
+class ObjectInspector:
+    """Looks up objects: images and volumes on `node` if given. Without `docker_form`, documents may be empty."""
+
+    def __init__(self, cluster: Client, node: str, *, docker_form: bool) -> None:
+        self._cluster, self._node, self._docker_form = cluster, node, docker_form
+        self._lists: dict[str, dict[str, Any]] = {}
+
+    async def search(self, kinds: Sequence[str], reference: str) -> list[InspectedObject]:
+        """Returns the first exact match among the kinds, or else the first other match. Raises `OrchError` if none."""
+        inexact: list[InspectedObject] = []
+        failure: OrchError | None = None
+        for kind in kinds:
+            try:
+                found = await self.describe(kind, reference)
+            except (NotFound, PermissionDenied):
+                continue
+            except InvalidArgument as error:
+                if kind != "image":  # Not every name is a valid image reference.
+                    failure = failure or error
+                continue
+            if found[0].is_exact:
+                return found
+            inexact = inexact or found
+        if inexact:
+            return inexact
+        advice = "list them with orch ps -a, orch service ls or orch images"
+        raise failure or NotFound(f"cannot find '{reference}'", "no object has this name or ID", advice)
+
+    async def describe(self, kind: str, reference: str) -> list[InspectedObject]:
+        """Returns an object, or each variant of an image or volume. Raises `OrchError` if there is none."""
+        if kind == "image":
+            return await self._images(reference, self._node)
+        if kind == "volume":
+            return await self._volumes(reference)
+        if kind == "network":
+            return [await self._network(reference)]
+        item = await self._handle(kind).get(reference)
+        value, document = to_json(item), {}
+        if self._docker_form:
+            document = await self._document(item)
+            if kind == "container":  # Templates see the task's fields too.
+                value, document = value | document, await self._container(item)
+        return [InspectedObject(value, document, reference in _full_names(item))]
+
+    def _handle(self, kind: str) -> Objects[Any]:
+        handle: Objects[Any] = getattr(self._cluster, "tasks" if kind == "container" else f"{kind}s")
+        return handle
+
+    async def _all(self, kind: str) -> dict[str, Any]:
+        if kind not in self._lists:
+            self._lists[kind] = {item.id: item for item in await self._handle(kind).list(brief=True)}
+        return self._lists[kind]
+
+    async def _document(self, item: Message) -> dict[str, Any]:
+        if isinstance(item, Node):
+            return node_document(item)
+        if isinstance(item, Service):
+            return service_document(item, await self._all("network"), insert_defaults=True)
+        if isinstance(item, Task):
+            return task_document(item, await self._all("network"))
+        return data_document(item) if isinstance(item, Secret | Config) else to_json(item)
+
+    async def _container(self, task: Task) -> dict[str, Any]:
+        node = (await self._all("node")).get(task.node_id)
+        facts = NodeFacts.of(node) if node else NodeFacts(task.node_id, "")
+        names = {key: each.spec.annotations.name for key, each in (await self._all("network")).items()}
+        spec, image = task.spec.container, Document(None)
+        with suppress(OrchError):  # The image was removed, or the node is down.
+            image = Document((await self._images(spec.image_digest or spec.image, task.node_id))[0].value)
+        return DescribedContainer(task, facts, names, image.text("id"), image.child("config").child("config")).details()
+
+    async def _network(self, reference: str) -> InspectedObject:
+        network = await self._cluster.networks.get(reference)
+        services, tasks = await self._all("service"), await self._all("task")
+        nodes = {key: node.description.hostname for key, node in (await self._all("node")).items()}
+        value = to_json(network) | {"services": members(network.id, [*services.values()], [*tasks.values()], nodes)}
+        return InspectedObject(value, network_document(network), reference in _full_names(network))
+
+    async def _images(self, reference: str, node: str) -> list[InspectedObject]:
+        found: dict[str, InspectedObject] = {}
+        for result in await self._cluster.images.inspect(reference, node=node):
+            if result.image.id not in found:
+                value = {**to_json(result.image), "nodes": [], "config": json.loads(result.config_json or b"{}")}
+                document = image_document(result, (1, 45)) if self._docker_form else {}
+                found[result.image.id] = InspectedObject(value, document)
+            found[result.image.id].value["nodes"].append(result.image.node_hostname)
+        return list(found.values())
+
+    async def _volumes(self, name: str) -> list[InspectedObject]:
+        found = await self._cluster.volumes.inspect(name, node=self._node)
+        documents = ({**volume_document(each), "Node": each.node_hostname, "UsedBy": [*each.used_by]} for each in found)
+        return [InspectedObject(document, document) for document in documents]
+
+
+def _full_names(item: Any) -> tuple[str, ...]:
+    if isinstance(item, Task):
+        return item.id, container_id(item), slot_name(item), task_name(item)
+    if isinstance(item, Node):
+        return item.id, item.spec.annotations.name, item.description.hostname
+    return item.id, getattr(item, "spec", item).annotations.name
+
+
+def _handler(metavar: str, text: str = "name, ID or ID prefix", *, on_nodes: bool = False) -> CommandHandler:
+    def configure(parser: argparse.ArgumentParser) -> None:
+        parser.add_argument("references", metavar=metavar, nargs="+", help=text)
+        if on_nodes:
+            parser.add_argument("--node", default="", metavar="NODE", help="only this node (default: all nodes)")
+        add_inspect_options(parser)
+
+    return CommandHandler(configure, _run)
+
+
+def _configure_any(parser: argparse.ArgumentParser) -> None:
+    BY_NAME.configure(parser)
     parser.add_argument("--type", choices=(*KINDS, "task"), help="only this kind of object")
-    add_inspect_options(parser)
 
 
-INSPECT: Final = CommandHandler(_configure, run_inspect)
+ANY: Final = CommandHandler(_configure_any, _run)
+BY_NAME: Final = _handler("NAME")
+IMAGE: Final = _handler("IMAGE", on_nodes=True)
+NETWORK: Final = _handler("NETWORK")
+NODE: Final = _handler("NODE", "name, ID, ID prefix or self")
+SERVICE: Final = _handler("SERVICE")
+STACK: Final = _handler("STACK")
+TASK: Final = _handler("TASK")
+VOLUME: Final = _handler("NAME", "name of the volume", on_nodes=True)

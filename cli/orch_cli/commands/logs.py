@@ -12,8 +12,8 @@ from typing import BinaryIO, Final
 from orch_cli.connection import connect
 from orch_cli.errors import EXIT_OK, UsageError
 from orch_cli.handler import CommandHandler
+from orch_cli.options.values import parse_time
 from orch_cli.output.escaping import escape, escape_except_colours, escape_line
-from orch_cli.queries import parse_time
 from orch_docker.documents import timestamp
 from orch_proto.node_pb2 import LogLine
 from orch_support.text import is_decimal

@@ -4,17 +4,16 @@ from __future__ import annotations
 
 import argparse
 import ipaddress
+from functools import partial
 from ipaddress import IPv4Network, IPv6Network
 from typing import Final
 
-from orch_cli.connection import connect
-from orch_cli.errors import EXIT_OK, UsageError
+from orch_cli.connection import apply_to_references, connect
+from orch_cli.errors import EXIT_OK, UsageError, note
 from orch_cli.handler import CommandHandler
-from orch_cli.inspector import run_inspect
-from orch_cli.output.inspection import add_inspect_options
+from orch_cli.options.values import parse_filters, parse_pairs, parse_time
 from orch_cli.output.listing import Listing, add_list_options, natural_key, print_listing, short_id
 from orch_cli.output.units import format_time
-from orch_cli.queries import for_each, note, parse_filters, parse_pairs, parse_time
 from orch_model.network.features import ENCRYPTED_OPTION, MTU_OPTION
 from orch_proto import defaults
 from orch_proto.node_pb2 import PruneFilter
@@ -36,10 +35,6 @@ NETWORKS: Final = Listing(
     ),
 )
 NETWORK_FILTERS: Final = ("id", "name", "label", "driver", "stack")
-
-
-def _configure_ls(parser: argparse.ArgumentParser) -> None:
-    add_list_options(parser, no_trunc=True, filters=True)
 
 
 async def _run_ls(arguments: argparse.Namespace) -> int:
@@ -184,13 +179,7 @@ def _configure_rm(parser: argparse.ArgumentParser) -> None:
 
 
 async def _run_rm(arguments: argparse.Namespace) -> int:
-    async with connect(arguments) as cluster:
-
-        async def handle(reference: str) -> None:
-            await cluster.networks.remove(reference)
-            print(reference)
-
-        return await for_each(arguments.references, handle)
+    return await apply_to_references(lambda cluster, reference: cluster.networks.remove(reference), arguments)
 
 
 def _configure_prune(parser: argparse.ArgumentParser) -> None:
@@ -213,13 +202,7 @@ async def _run_prune(arguments: argparse.Namespace) -> int:
     return EXIT_OK
 
 
-def _configure_inspect(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument("references", metavar="NETWORK", nargs="+", help="name, ID or ID prefix")
-    add_inspect_options(parser)
-
-
-LS: Final = CommandHandler(_configure_ls, _run_ls)
+LS: Final = CommandHandler(partial(add_list_options, no_trunc=True, filters=True), _run_ls)
 CREATE: Final = CommandHandler(_configure_create, _run_create)
-INSPECT: Final = CommandHandler(_configure_inspect, run_inspect)
 PRUNE: Final = CommandHandler(_configure_prune, _run_prune)
 RM: Final = CommandHandler(_configure_rm, _run_rm)

@@ -1,23 +1,28 @@
-"""``orch node``: lists, inspects and updates nodes."""
+"""``orch node``: lists, updates and removes nodes."""
 
 from __future__ import annotations
 
 import argparse
 import json
+from functools import partial
 from typing import Final
 
 import orch
-from orch_cli.connection import connect
-from orch_cli.errors import EXIT_OK, UsageError
+from orch_cli.connection import apply_to_references, connect, for_each
+from orch_cli.errors import EXIT_OK, UsageError, warn
 from orch_cli.handler import CommandHandler
-from orch_cli.inspector import run_inspect
-from orch_cli.output.inspection import add_inspect_options
+from orch_cli.options.nodes import (
+    AVAILABILITIES,
+    add_policy_flags,
+    apply_policy_flags,
+    has_policy_flags,
+    parse_availability,
+)
+from orch_cli.options.values import parse_filters, parse_pairs
 from orch_cli.output.listing import Listing, add_list_options, natural_key, print_listing
 from orch_cli.output.objects import to_json
-from orch_cli.output.tasks import TASK_FILTERS, TASKS, task_rows
+from orch_cli.output.tasks import TASK_FILTERS, add_task_list_options, print_tasks
 from orch_cli.output.units import format_memory
-from orch_cli.policy_flags import add_policy_flags, apply_policy_flags, has_policy_flags
-from orch_cli.queries import for_each, note, parse_filters, parse_pairs
 from orch_model.enums import enum_word
 from orch_model.generic_resources import values_by_kind
 from orch_model.nodes import node_problems, node_status
@@ -47,10 +52,6 @@ NODES: Final = Listing(
     ),
 )
 NODE_FILTERS: Final = ("id", "name", "label", "membership", "role")
-
-
-def _configure_ls(parser: argparse.ArgumentParser) -> None:
-    add_list_options(parser, filters=True)
 
 
 async def _run_ls(arguments: argparse.Namespace) -> int:
@@ -94,8 +95,7 @@ def node_row(node: Node, own_id: str) -> dict[str, str]:
 
 def _configure_ps(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("references", metavar="NODE", nargs="*", help="default: this node")
-    parser.add_argument("--no-resolve", action="store_true", help="show node IDs instead of names")
-    add_list_options(parser, no_trunc=True, filters=True)
+    add_task_list_options(parser)
 
 
 async def _run_ps(arguments: argparse.Namespace) -> int:
@@ -108,27 +108,17 @@ async def _run_ps(arguments: argparse.Namespace) -> int:
 
         status = await for_each(arguments.references or ["self"], handle)
         tasks, nodes = await cluster.tasks.list(*filters, brief=True), await cluster.nodes.by_id()
-    own = [task for task in tasks if task.node_id in identifiers]
-    print_listing(
-        TASKS, task_rows(own, nodes, no_trunc=arguments.no_trunc, resolve=not arguments.no_resolve), arguments
-    )
+    print_tasks([task for task in tasks if task.node_id in identifiers], nodes, arguments)
     return status
 
 
-def _configure_inspect(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument("references", metavar="NODE", nargs="+", help="name, ID, ID prefix or self")
-    add_inspect_options(parser)
-
-
 # ---- changes -----------------------------------------------------------------------------------------
-
-_AVAILABILITY: Final = ("active", "pause", "drain")
 
 
 def _configure_update(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("reference", metavar="NODE")
     parser.add_argument(
-        "--availability", choices=_AVAILABILITY, help="active, pause (no new tasks) or drain (move tasks away)"
+        "--availability", choices=AVAILABILITIES, help="active, pause (no new tasks) or drain (move tasks away)"
     )
     parser.add_argument("--label-add", action="append", default=[], metavar="NAME=VALUE", help="set a label")
     parser.add_argument("--label-rm", action="append", default=[], metavar="NAME", help="remove a label")
@@ -152,7 +142,7 @@ async def _run_update(arguments: argparse.Namespace) -> int:
 
     def edit(spec: NodeSpec) -> None:
         if arguments.availability:
-            spec.availability = NodeAvailability.Value(f"NODE_AVAILABILITY_{arguments.availability.upper()}")
+            spec.availability = parse_availability(arguments.availability)
         spec.annotations.name = arguments.hostname or spec.annotations.name
         apply_policy_flags(arguments, spec.policy)
         spec.annotations.labels.update(labels)
@@ -167,14 +157,9 @@ async def _run_update(arguments: argparse.Namespace) -> int:
 
     async with connect(arguments) as cluster:
         result = await cluster.nodes.edit(arguments.reference, edit, force=arguments.force)
-    _report(arguments.hostname or arguments.reference, result)
+    warn(*result.warnings)
+    print(arguments.hostname or arguments.reference)
     return EXIT_OK
-
-
-def _report(name: str, result: orch.WriteResult[Node]) -> None:
-    for warning in result.warnings:
-        note(f"warning: {warning}")
-    print(name)
 
 
 def _configure_references(parser: argparse.ArgumentParser) -> None:
@@ -187,21 +172,52 @@ def _configure_drain(parser: argparse.ArgumentParser) -> None:
 
 
 async def _run_drain(arguments: argparse.Namespace) -> int:
-    async with connect(arguments) as cluster:
+    async def drain(cluster: orch.Client, reference: str) -> None:
+        warn(*(await cluster.nodes.drain(reference, force=arguments.force)).warnings)
 
-        async def handle(reference: str) -> None:
-            _report(reference, await cluster.nodes.drain(reference, force=arguments.force))
-
-        return await for_each(arguments.references, handle)
+    return await apply_to_references(drain, arguments)
 
 
 async def _run_activate(arguments: argparse.Namespace) -> int:
+    async def activate(cluster: orch.Client, reference: str) -> None:
+        warn(*(await cluster.nodes.activate(reference)).warnings)
+
+    return await apply_to_references(activate, arguments)
+
+
+async def _set_roles(arguments: argparse.Namespace, *, role: str) -> int:
+    last_warnings: list[str] = []
+    async with connect(arguments) as cluster:
+        change = cluster.nodes.promote if role == "manager" else cluster.nodes.demote
+
+        async def handle(reference: str) -> None:
+            if result := await change(reference):
+                last_warnings[:] = result.warnings or last_warnings
+            print(f"Node {reference} will become a {role}." if result else f"Node {reference} is already a {role}.")
+
+        status = await for_each(arguments.references, handle)
+    warn(*last_warnings)
+    return status
+
+
+def _configure_rm(parser: argparse.ArgumentParser) -> None:
+    _configure_references(parser)
+    parser.add_argument(
+        "-f", "--force", action="store_true", help="remove a node that is not down, or a manager that cannot be demoted"
+    )
+
+
+async def _run_rm(arguments: argparse.Namespace) -> int:
+    last_warnings: list[str] = []
     async with connect(arguments) as cluster:
 
         async def handle(reference: str) -> None:
-            _report(reference, await cluster.nodes.activate(reference))
+            last_warnings[:] = await cluster.nodes.remove(reference, force=arguments.force) or last_warnings
+            print(reference)
 
-        return await for_each(arguments.references, handle)
+        status = await for_each(arguments.references, handle)
+    warn(*last_warnings)
+    return status
 
 
 # ---- info --------------------------------------------------------------------------------------------
@@ -232,10 +248,12 @@ async def _run_info(arguments: argparse.Namespace) -> int:
     return EXIT_OK
 
 
-LS: Final = CommandHandler(_configure_ls, _run_ls)
+LS: Final = CommandHandler(partial(add_list_options, filters=True), _run_ls)
 PS: Final = CommandHandler(_configure_ps, _run_ps)
-INSPECT: Final = CommandHandler(_configure_inspect, run_inspect)
 UPDATE: Final = CommandHandler(_configure_update, _run_update)
 DRAIN: Final = CommandHandler(_configure_drain, _run_drain)
 ACTIVATE: Final = CommandHandler(_configure_references, _run_activate)
+PROMOTE: Final = CommandHandler(_configure_references, partial(_set_roles, role="manager"))
+DEMOTE: Final = CommandHandler(_configure_references, partial(_set_roles, role="worker"))
+RM: Final = CommandHandler(_configure_rm, _run_rm)
 INFO: Final = CommandHandler(_configure_info, _run_info)

@@ -7,12 +7,13 @@ import asyncio
 import os
 from collections.abc import Callable
 from dataclasses import replace
-from ipaddress import AddressValueError, IPv4Network, NetmaskValueError
+from ipaddress import IPv4Network
 from typing import Final
 
 from orch import FailedPrecondition, InvalidArgument, PermissionDenied
 from orch_cli.errors import UsageError
 from orch_cli.handler import CommandHandler
+from orch_cli.output.listing import table_lines
 from orch_playground import cluster, delays, faults, lifecycle, partition, power, record, status, tools
 from orch_playground.layout import DEFAULT_NAME, DEFAULT_SUBNET, Layout, NodeLayout
 from orch_playground.record import PlaygroundRecord
@@ -129,7 +130,7 @@ def _up(options: argparse.Namespace) -> int:
 def _layout(options: argparse.Namespace) -> Layout:
     try:
         subnet = IPv4Network(options.subnet)
-    except (AddressValueError, NetmaskValueError, ValueError) as error:
+    except ValueError as error:
         raise InvalidArgument(
             f"cannot use {options.subnet} for a playground", str(error), "use CIDR notation, such as 172.31.250.0/24"
         ) from error
@@ -176,9 +177,7 @@ def _down(options: argparse.Namespace) -> int:
 
 def _status(options: argparse.Namespace) -> int:
     rows = asyncio.run(status.rows(record.load(options.name)))
-    widths = [max(len(row[column]) for row in [status.COLUMNS, *rows]) for column in range(len(status.COLUMNS))]
-    for row in [status.COLUMNS, *rows]:
-        print("   ".join(cell.ljust(width) for cell, width in zip(row, widths, strict=True)).rstrip())
+    print("\n".join(table_lines(status.COLUMNS, rows)))
     return 0
 
 

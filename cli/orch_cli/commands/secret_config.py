@@ -4,17 +4,16 @@ from __future__ import annotations
 
 import argparse
 import sys
+from functools import partial
 from typing import Any, Final
 
 import orch
-from orch_cli.connection import connect
+from orch_cli.connection import apply_to_references, connect
 from orch_cli.errors import EXIT_OK, CliError, UsageError
 from orch_cli.handler import CommandHandler
-from orch_cli.inspector import run_inspect
-from orch_cli.output.inspection import add_inspect_options
+from orch_cli.options.values import parse_filters, parse_pairs
 from orch_cli.output.listing import Listing, add_list_options, natural_key, print_listing
 from orch_cli.output.units import format_ago
-from orch_cli.queries import for_each, parse_filters, parse_pairs
 from orch_model.templates import files
 from orch_proto import defaults
 from orch_proto.objects_pb2 import Config
@@ -33,10 +32,6 @@ CONFIGS: Final = Listing(
 
 def _objects(cluster: orch.Client, arguments: argparse.Namespace) -> orch.DataObjects[Any]:
     return cluster.secrets if arguments.command_group == "secret" else cluster.configs
-
-
-def _configure_ls(parser: argparse.ArgumentParser) -> None:
-    add_list_options(parser, filters=True)
 
 
 async def _run_ls(arguments: argparse.Namespace) -> int:
@@ -113,22 +108,10 @@ def _configure_references(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("references", metavar="NAME", nargs="+", help="name, ID or ID prefix")
 
 
-def _configure_inspect(parser: argparse.ArgumentParser) -> None:
-    _configure_references(parser)
-    add_inspect_options(parser)
-
-
 async def _run_rm(arguments: argparse.Namespace) -> int:
-    async with connect(arguments) as cluster:
-
-        async def handle(reference: str) -> None:
-            await _objects(cluster, arguments).remove(reference)
-            print(reference)
-
-        return await for_each(arguments.references, handle)
+    return await apply_to_references(lambda cluster, name: _objects(cluster, arguments).remove(name), arguments)
 
 
-LS: Final = CommandHandler(_configure_ls, _run_ls)
+LS: Final = CommandHandler(partial(add_list_options, filters=True), _run_ls)
 CREATE: Final = CommandHandler(_configure_create, _run_create)
-INSPECT: Final = CommandHandler(_configure_inspect, run_inspect)
 RM: Final = CommandHandler(_configure_references, _run_rm)

@@ -1,27 +1,23 @@
-"""``orch service``: services, their tasks and their output."""
+"""``orch service``: lists, scales, restarts and removes services."""
 
 from __future__ import annotations
 
 import argparse
+from functools import partial
 from typing import Final
 
-from orch_cli.connection import connect
+from orch_cli.connection import apply_to_references, connect, for_each
 from orch_cli.errors import EXIT_OK, UsageError
 from orch_cli.handler import CommandHandler
-from orch_cli.inspector import run_inspect
-from orch_cli.output.inspection import add_inspect_options
+from orch_cli.options.values import parse_filters
 from orch_cli.output.listing import add_list_options, print_listing
 from orch_cli.output.services import SERVICE_FILTERS, SERVICES, service_rows
-from orch_cli.output.tasks import TASK_FILTERS, TASKS, task_rows
-from orch_cli.queries import for_each, parse_filters
-from orch_cli.waiting import Waiter, add_wait_options
+from orch_cli.output.tasks import TASK_FILTERS, add_task_list_options, print_tasks
+from orch_cli.output.waiting import Waiter, add_wait_options
 from orch_model.services.modes import desired_tasks
 from orch_proto import defaults
 from orch_proto.objects_pb2 import Service, Task
-
-
-def _configure_ls(parser: argparse.ArgumentParser) -> None:
-    add_list_options(parser, filters=True)
+from orch_support.text import is_decimal
 
 
 async def _run_ls(arguments: argparse.Namespace) -> int:
@@ -35,8 +31,7 @@ async def _run_ls(arguments: argparse.Namespace) -> int:
 
 def _configure_ps(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("references", metavar="SERVICE", nargs="+")
-    parser.add_argument("--no-resolve", action="store_true", help="show node IDs instead of names")
-    add_list_options(parser, no_trunc=True, filters=True)
+    add_task_list_options(parser)
 
 
 async def _run_ps(arguments: argparse.Namespace) -> int:
@@ -55,8 +50,7 @@ async def _run_ps(arguments: argparse.Namespace) -> int:
             listed = await cluster.tasks.list(*filters, brief=True, service=values)
             tasks = [task for task in listed if task.service_id in identifiers]
         nodes = await cluster.nodes.by_id()
-    rows = task_rows(tasks, nodes, no_trunc=arguments.no_trunc, resolve=not arguments.no_resolve)
-    print_listing(TASKS, rows, arguments)
+    print_tasks(tasks, nodes, arguments)
     return status
 
 
@@ -77,7 +71,7 @@ def parse_scales(texts: list[str]) -> dict[str, int]:
     result = {}
     for text in texts:
         name, equals, count = text.rpartition("=")
-        if not equals or not name or not (count.isascii() and count.isdigit()):
+        if not equals or not name or not is_decimal(count):
             raise UsageError(f"invalid argument {text!r}", "expected SERVICE=REPLICAS", "for example shop_web=5")
         if int(count) > defaults.MAX_REPLICAS:
             raise UsageError(f"cannot scale {name} to {count}", f"at most {defaults.MAX_REPLICAS} tasks per service")
@@ -103,14 +97,6 @@ def _configure_change(parser: argparse.ArgumentParser) -> None:
     add_wait_options(parser)
 
 
-async def _run_rollback(arguments: argparse.Namespace) -> int:
-    return await _change(arguments, rollback=True)
-
-
-async def _run_restart(arguments: argparse.Namespace) -> int:
-    return await _change(arguments, rollback=False)
-
-
 async def _change(arguments: argparse.Namespace, *, rollback: bool) -> int:
     """Rolls services back or restarts their tasks, as a rolling update."""
     waiter, services = Waiter(arguments), []
@@ -123,32 +109,20 @@ async def _change(arguments: argparse.Namespace, *, rollback: bool) -> int:
         return await waiter.wait_for_services(cluster, services, rolling_back=rollback)
 
 
-# ---- inspect, rm -------------------------------------------------------------------------------------
+# ---- rm ----------------------------------------------------------------------------------------------
 
 
 def _configure_references(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("references", metavar="SERVICE", nargs="+", help="name, ID or ID prefix")
 
 
-def _configure_inspect(parser: argparse.ArgumentParser) -> None:
-    _configure_references(parser)
-    add_inspect_options(parser)
-
-
 async def _run_rm(arguments: argparse.Namespace) -> int:
-    async with connect(arguments) as cluster:
-
-        async def handle(reference: str) -> None:
-            await cluster.services.remove(reference)
-            print(reference)
-
-        return await for_each(arguments.references, handle)
+    return await apply_to_references(lambda cluster, reference: cluster.services.remove(reference), arguments)
 
 
-LS: Final = CommandHandler(_configure_ls, _run_ls)
+LS: Final = CommandHandler(partial(add_list_options, filters=True), _run_ls)
 PS: Final = CommandHandler(_configure_ps, _run_ps)
-INSPECT: Final = CommandHandler(_configure_inspect, run_inspect)
 SCALE: Final = CommandHandler(_configure_scale, _run_scale)
-ROLLBACK: Final = CommandHandler(_configure_change, _run_rollback)
-RESTART: Final = CommandHandler(_configure_change, _run_restart)
+ROLLBACK: Final = CommandHandler(_configure_change, partial(_change, rollback=True))
+RESTART: Final = CommandHandler(_configure_change, partial(_change, rollback=False))
 RM: Final = CommandHandler(_configure_references, _run_rm)

@@ -4,15 +4,15 @@ from __future__ import annotations
 
 import argparse
 import os
+from collections.abc import Sequence
 from typing import Final
 
 import orch
 from orch_cli.connection import connect
-from orch_cli.errors import UsageError
+from orch_cli.errors import UsageError, warn
 from orch_cli.handler import CommandHandler
-from orch_cli.queries import note
+from orch_cli.output.waiting import Waiter, add_wait_options
 from orch_cli.service_flags.editing import add_spec_flags, build_spec, given_flags
-from orch_cli.waiting import Waiter, add_wait_options
 from orch_proto.objects_pb2 import Service
 from orch_proto.specs_pb2 import ServiceSpec
 
@@ -59,7 +59,7 @@ async def _run_update(arguments: argparse.Namespace) -> int:
             updated = await cluster.services.rollback(arguments.reference, registry_auth=arguments.with_registry_auth)
         else:
             updated = await _apply_flags(cluster, arguments, waiter.left_s)
-        _print_result(updated.value.spec.annotations.name, list(updated.warnings), arguments)
+        _print_result(updated.value.spec.annotations.name, updated.warnings, arguments)
         return await waiter.wait_for_services(cluster, [updated.value], rolling_back=arguments.rollback)
 
 
@@ -79,11 +79,10 @@ async def _apply_flags(
     return orch.WriteResult(updated.value, (*updated.warnings, *warnings))
 
 
-def _print_result(result: str, warnings: list[str], arguments: argparse.Namespace) -> None:
+def _print_result(result: str, warnings: Sequence[str], arguments: argparse.Namespace) -> None:
     if arguments.no_resolve_image:
-        note("warning: --no-resolve-image has no effect: the manager pins the image")
-    for warning in warnings:
-        note(f"warning: {warning}")
+        warn("--no-resolve-image has no effect: the manager pins the image")
+    warn(*warnings)
     print(result, flush=True)
 
 

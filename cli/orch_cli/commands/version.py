@@ -4,12 +4,10 @@ from __future__ import annotations
 
 import argparse
 import json
-import sys
-from collections.abc import Coroutine
-from typing import Any, Final
+from typing import Final
 
 import orch
-from orch_cli.errors import EXIT_OK
+from orch_cli.errors import EXIT_OK, note
 from orch_cli.handler import CommandHandler
 from orch_cli.output.inspection import chosen_template
 from orch_proto.version import VERSION
@@ -22,23 +20,15 @@ def _configure_version(parser: argparse.ArgumentParser) -> None:
     )
 
 
-def _run_version(arguments: argparse.Namespace) -> int | Coroutine[Any, Any, int]:
-    """Prints the client version, and the daemon version if the daemon is running."""
-    return _print_versions(arguments, "") if arguments.client else _query_version(arguments)
-
-
-async def _query_version(arguments: argparse.Namespace) -> int:
-    """Queries the daemon and prints both versions. A missing daemon is not an error."""
+async def _run_version(arguments: argparse.Namespace) -> int:
+    """Prints the versions of the client and the daemon. A missing daemon is not an error."""
     server = ""
-    try:
-        async with orch.connect_daemon(arguments.host) as daemon:
-            server = (await daemon.info(timeout_s=5)).version
-    except orch.OrchError as error:
-        print(f"cannot get the daemon version: {error.why or error.what}", file=sys.stderr)
-    return _print_versions(arguments, server)
-
-
-def _print_versions(arguments: argparse.Namespace, server: str) -> int:
+    if not arguments.client:
+        try:
+            async with orch.connect_daemon(arguments.host) as daemon:
+                server = (await daemon.info(timeout_s=5)).version
+        except orch.OrchError as error:
+            note(f"cannot get the daemon version: {error.why or error.what}")
     if template := chosen_template(arguments.format):
         print(template.render({"Client": {"Version": VERSION}, **({"Server": {"Version": server}} if server else {})}))
     elif arguments.format == "json":

@@ -3,17 +3,14 @@
 from __future__ import annotations
 
 import argparse
-import sys
 from typing import Final
 
-from orch_cli.connection import connect
-from orch_cli.errors import EXIT_ERROR, EXIT_OK, UsageError, format_error
+from orch_cli.connection import connect, for_each
+from orch_cli.errors import EXIT_ERROR, EXIT_OK, UsageError, format_error, note, warn
 from orch_cli.handler import CommandHandler
-from orch_cli.inspector import run_inspect
-from orch_cli.output.inspection import add_inspect_options
+from orch_cli.options.values import parse_pairs
 from orch_cli.output.listing import Listing, add_list_options, natural_key, print_listing
 from orch_cli.output.units import format_size, format_time
-from orch_cli.queries import for_each, parse_pairs
 from orch_proto.node_pb2 import PruneFilter
 
 VOLUMES: Final = Listing(
@@ -45,11 +42,11 @@ async def _run_ls(arguments: argparse.Namespace) -> int:
     print_listing(VOLUMES, sorted(rows, key=lambda row: (natural_key(row["Name"]), row["Node"])), arguments)
     for volume in volumes:
         if volume.damage:
-            print(f"warning: volume {volume.name} on {volume.node_hostname}: {volume.damage}", file=sys.stderr)
+            warn(f"volume {volume.name} on {volume.node_hostname}: {volume.damage}")
     return EXIT_OK
 
 
-# ---- create, inspect, prune --------------------------------------------------------------------------
+# ---- create, prune -----------------------------------------------------------------------------------
 
 
 def _configure_create(parser: argparse.ArgumentParser) -> None:
@@ -70,12 +67,6 @@ async def _run_create(arguments: argparse.Namespace) -> int:
         )
     print(volume.name)
     return EXIT_OK
-
-
-def _configure_inspect(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument("references", metavar="NAME", nargs="+")
-    parser.add_argument("--node", default="", metavar="NODE", help="only this node (default: all nodes)")
-    add_inspect_options(parser)
 
 
 def _configure_prune(parser: argparse.ArgumentParser) -> None:
@@ -125,12 +116,11 @@ async def _run_rm(arguments: argparse.Namespace) -> int:
     for node in sorted(silent):
         why = "its copies of these volumes were not removed"
         advice = f"repeat the command when the node is back, with --node {node}"
-        print(format_error(f"node {node} is unreachable", why, advice), file=sys.stderr)
+        note(format_error(f"node {node} is unreachable", why, advice))
     return EXIT_ERROR if silent else status
 
 
 CREATE: Final = CommandHandler(_configure_create, _run_create)
-INSPECT: Final = CommandHandler(_configure_inspect, run_inspect)
 PRUNE: Final = CommandHandler(_configure_prune, _run_prune)
 LS: Final = CommandHandler(_configure_ls, _run_ls)
 RM: Final = CommandHandler(_configure_rm, _run_rm)

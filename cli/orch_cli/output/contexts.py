@@ -7,8 +7,7 @@ import sys
 from pathlib import Path
 
 from orch import Context
-from orch_cli.errors import UsageError
-from orch_cli.queries import note
+from orch_cli.errors import UsageError, note
 from orch_support.state_files import write_file
 
 

@@ -4,10 +4,9 @@ from __future__ import annotations
 
 import json
 import shutil
-import sys
 import time
 from collections.abc import Mapping, Sequence
-from typing import Final, Protocol, TextIO
+from typing import Final, TextIO
 
 from orch import ServiceConvergence, ServiceProgress, TaskTransfer
 from orch_cli.output.escaping import escape_line, redraw
@@ -17,6 +16,10 @@ from orch_cli.output.units import format_elapsed
 
 STYLES: Final = ("auto", "tty", "plain", "json", "quiet")
 _BAR: Final = 12
+_MARKS: Final = {
+    ServiceConvergence.CONVERGED: "✔",
+    **dict.fromkeys((ServiceConvergence.FAILED, ServiceConvergence.PAUSED, ServiceConvergence.ROLLED_BACK), "✘"),
+}
 #: Plain output repeats the line of a waiting service after this many seconds without a change.
 _REPEAT_S: Final = 10.0
 #: The image download that each service waits for, by service name.
@@ -24,8 +27,12 @@ Transfers = Mapping[str, TaskTransfer]
 _NO_TRANSFERS: Final[Transfers] = {}
 
 
-class DeployProgress(Protocol):
-    """A display for the progress of services."""
+class DeployProgress:
+    """A display for the progress of services. This base class is the quiet one."""
+
+    def __init__(self, stack: str, stream: TextIO) -> None:
+        self._stack = stack
+        self._stream = stream
 
     def update(
         self, services: Sequence[ServiceProgress], elapsed_s: float, transfers: Transfers = _NO_TRANSFERS
@@ -34,36 +41,18 @@ class DeployProgress(Protocol):
 
     def notify(self, text: str) -> None:
         """Reports that the connection was lost or restored. Any progress shown so far is out of date."""
+        print(f"orch: {text}", file=self._stream)
 
-    def close(self) -> None:
-        """Finishes the display."""
+    def _short_name(self, service: ServiceProgress) -> str:
+        return service.name.removeprefix(f"{self._stack}_")
 
 
 def make_progress(style: str, stack: str, stream: TextIO) -> DeployProgress:
     """Returns the display for a ``--progress`` style. ``auto`` is ``tty`` on a terminal and ``plain`` otherwise."""
     if style == "auto":
         style = "tty" if stream.isatty() else "plain"
-    if style == "tty":
-        return TerminalProgress(stack, stream)
-    if style == "json":
-        return JsonProgress(stack, stream)
-    return QuietProgress() if style == "quiet" else PlainProgress(stack, stream)
-
-
-class QuietProgress:
-    """Shows nothing."""
-
-    def update(
-        self, services: Sequence[ServiceProgress], elapsed_s: float, transfers: Transfers = _NO_TRANSFERS
-    ) -> None:
-        """Does nothing."""
-
-    def notify(self, text: str) -> None:
-        """Prints the message. Like warnings, it is shown even in quiet mode."""
-        print(f"orch: {text}", file=sys.stderr)
-
-    def close(self) -> None:
-        """Does nothing."""
+    displays = {"tty": TerminalProgress, "json": JsonProgress, "quiet": DeployProgress}
+    return displays.get(style, PlainProgress)(stack, stream)
 
 
 def _describe(service: ServiceProgress, transfers: Transfers) -> str:
@@ -77,12 +66,11 @@ def _describe(service: ServiceProgress, transfers: Transfers) -> str:
     return service.reason or ("updating" if service.running == service.desired else service.verdict.value)
 
 
-class PlainProgress:
+class PlainProgress(DeployProgress):
     """A display that prints one timestamped line per change, suitable for CI logs."""
 
     def __init__(self, stack: str, stream: TextIO) -> None:
-        self._prefix = f"{stack}_"
-        self._stream = stream
+        super().__init__(stack, stream)
         self._shown: dict[str, tuple[int, int, int, str]] = {}
         self._shown_at_s: dict[str, float] = {}
 
@@ -101,7 +89,7 @@ class PlainProgress:
                 self._shown_at_s[service.name] = elapsed_s
                 self._shown[service.name] = state
                 stamp = time.strftime("%H:%M:%S")
-                name = service.name.removeprefix(self._prefix)
+                name = self._short_name(service)
                 goal = "running" if service.completed is None else "completed"
                 line = f"{stamp} {name} {service.achieved}/{service.desired} {goal}"
                 times = "once" if service.restarts == 1 else f"{service.restarts} times"
@@ -114,16 +102,12 @@ class PlainProgress:
         print(f"{time.strftime('%H:%M:%S')} {text}", file=self._stream, flush=True)
         self._shown.clear()
 
-    def close(self) -> None:
-        """Does nothing."""
 
-
-class JsonProgress:
+class JsonProgress(DeployProgress):
     """A display that prints one JSON object per change."""
 
     def __init__(self, stack: str, stream: TextIO) -> None:
-        self._stack = stack
-        self._stream = stream
+        super().__init__(stack, stream)
         self._shown: dict[str, tuple[ServiceProgress, TaskTransfer | None]] = {}
 
     def update(
@@ -163,16 +147,12 @@ class JsonProgress:
         print(json.dumps({"stack": self._stack, "notice": text}), file=self._stream, flush=True)
         self._shown.clear()
 
-    def close(self) -> None:
-        """Does nothing."""
 
-
-class TerminalProgress:
+class TerminalProgress(DeployProgress):
     """A display that redraws one line per service in place."""
 
     def __init__(self, stack: str, stream: TextIO) -> None:
-        self._prefix = f"{stack}_"
-        self._stream = stream
+        super().__init__(stack, stream)
         self._lines = 0
 
     def update(
@@ -186,7 +166,7 @@ class TerminalProgress:
             else services
         )
         shown = shown[: max(size.lines - 2, 1)]
-        width = max((len(service.name.removeprefix(self._prefix)) for service in shown), default=0)
+        width = max((len(self._short_name(service)) for service in shown), default=0)
         lines = [self._line(service, width, transfers) for service in shown]
         if len(shown) < len(services):
             lines.append(f"… and {len(services) - len(shown)} more services")
@@ -199,16 +179,10 @@ class TerminalProgress:
 
     def _line(self, service: ServiceProgress, width: int, transfers: Transfers) -> str:
         filled = _BAR if not service.desired else min(_BAR, service.achieved * _BAR // service.desired)
-        mark = (
-            "✔"
-            if service.verdict is ServiceConvergence.CONVERGED
-            else "✘"
-            if service.verdict in (ServiceConvergence.FAILED, ServiceConvergence.PAUSED, ServiceConvergence.ROLLED_BACK)
-            else "·"
-        )
+        mark = _MARKS.get(service.verdict, "·")
         # Download progress takes the place of the bar.
         bar = "" if service.name in transfers else "█" * filled + "░" * (_BAR - filled) + "  "
-        name = service.name.removeprefix(self._prefix)
+        name = self._short_name(service)
         return f"{mark} {name:<{width}}  {bar}{service.achieved}/{service.desired}  {_describe(service, transfers)}"
 
     def notify(self, text: str) -> None:
@@ -216,8 +190,4 @@ class TerminalProgress:
         if self._lines:
             redraw(self._stream, self._lines, ())
         print(text, file=self._stream, flush=True)
-        self._lines = 0
-
-    def close(self) -> None:
-        """Leaves the last frame on the screen."""
         self._lines = 0

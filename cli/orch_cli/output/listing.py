@@ -5,7 +5,6 @@ from __future__ import annotations
 import argparse
 import json
 import re
-import sys
 from collections.abc import Mapping, Sequence
 from typing import NamedTuple, TextIO
 
@@ -56,30 +55,22 @@ def print_listing(
     Raises:
         UsageError: the format is invalid.
     """
-    stream = stream or sys.stdout
+    style, headers = arguments.format, listing.headers()
     if getattr(arguments, "quiet", False):
-        for row in rows:
-            print(escape_line(row[listing.quiet]), file=stream)
-        return
-    style = arguments.format
-    headers = listing.headers()
-    if style == "table":
-        _print_table(
-            [header for _, header in listing.columns],
-            [[row[field] for field, _ in listing.columns] for row in rows],
-            stream,
-        )
+        lines = [escape_line(row[listing.quiet]) for row in rows]
+    elif style == "table":
+        columns = dict(listing.columns)
+        lines = table_lines([*columns.values()], [[row[field] for field in columns] for row in rows])
     elif style == "json":
-        for row in rows:
-            print(
-                json.dumps({field: row[field] for field in sorted(headers) if field in row}, ensure_ascii=False),
-                file=stream,
-            )
+        fields = sorted(headers)
+        lines = [json.dumps({key: row[key] for key in fields if key in row}, ensure_ascii=False) for row in rows]
     else:
-        _print_templated(style, headers, rows, stream)
+        lines = _templated_lines(style, headers, rows)
+    for line in lines:
+        print(line, file=stream)
 
 
-def _print_templated(style: str, headers: Mapping[str, str], rows: Sequence[Mapping[str, str]], stream: TextIO) -> None:
+def _templated_lines(style: str, headers: Mapping[str, str], rows: Sequence[Mapping[str, str]]) -> list[str]:
 
     is_table = style.startswith(("table ", "table{"))
     text = style.removeprefix("table").strip() if is_table else style
@@ -90,13 +81,7 @@ def _print_templated(style: str, headers: Mapping[str, str], rows: Sequence[Mapp
         width = max(map(len, cells))
         header, *body = (row + [""] * (width - len(row)) for row in cells)
         lines = table_lines(header, body)
-    for line in lines:
-        print(line, file=stream)
-
-
-def _print_table(headers: Sequence[str], rows: Sequence[Sequence[str]], stream: TextIO) -> None:
-    for line in table_lines(headers, rows):
-        print(line, file=stream)
+    return lines
 
 
 def table_lines(headers: Sequence[str], rows: Sequence[Sequence[str]]) -> list[str]:

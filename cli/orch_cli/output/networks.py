@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 
 from orch_cli.output.listing import natural_key
-from orch_cli.output.tasks import task_name
+from orch_model.templates.placeholders import slot_name
 from orch_proto.objects_pb2 import Service, Task
 from orch_proto.types_pb2 import TaskState
 
@@ -22,10 +22,10 @@ def members(
         nodes: host names by node ID.
     """
     holders: dict[str, list[dict[str, object]]] = {}
-    for task in sorted(tasks, key=lambda task: natural_key(task_name(task))):
+    for task in sorted(tasks, key=lambda task: natural_key(slot_name(task))):
         for attachment in task.networks:
             if attachment.network_id == network_id and task.status.state < TaskState.TASK_STATE_COMPLETE:
-                name, node = task_name(task), nodes.get(task.node_id, task.node_id)
+                name, node = slot_name(task), nodes.get(task.node_id, task.node_id)
                 member: dict[str, object] = {
                     "name": name,
                     "id": task.id,

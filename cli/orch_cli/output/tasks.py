@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+import argparse
 from collections.abc import Iterable, Mapping
 from typing import Final
 
-from orch_cli.output.listing import Listing, natural_key, short_id, truncate
+from orch_cli.output.listing import Listing, add_list_options, natural_key, print_listing, short_id, truncate
 from orch_cli.output.units import format_ago
 from orch_model.enums import enum_word
 from orch_model.services.modes import Slot, slot_of
@@ -38,11 +39,6 @@ def state_name(state: TaskState.ValueType) -> str:
         return enum_word(TaskState, state)
     except ValueError:
         return str(state)
-
-
-def task_name(task: Task) -> str:
-    """Returns a name such as ``shop_web.1``. Tasks of global services have a node ID in place of the slot."""
-    return slot_name(task)
 
 
 def is_disconnected(task: Task, node: Node | None) -> bool:
@@ -123,7 +119,7 @@ def task_rows(
     rows = []
     previous = ""
     for task in ordered:
-        name = task_name(task)
+        name = slot_name(task)
         node = nodes.get(task.node_id)
         node_name = node.description.hostname if node is not None and resolve else ""
         error = task_reason(task, node, now_ms) or _restart_reason(task, failures)
@@ -175,3 +171,17 @@ def join_ports(ports: Iterable[PortConfig]) -> str:
         f"{host}:{first if first == last else f'{first}-{last}'}->{low if low == high else f'{low}-{high}'}/{protocol}"
         for host, protocol, first, last, low, high in groups
     )
+
+
+def add_task_list_options(parser: argparse.ArgumentParser) -> None:
+    """Adds the options of a list of tasks."""
+    parser.add_argument("--no-resolve", action="store_true", help="show node IDs instead of names")
+    add_list_options(parser, no_trunc=True, filters=True)
+
+
+def print_tasks(
+    tasks: Iterable[Task], nodes: Mapping[str, Node], arguments: argparse.Namespace, earlier: Iterable[Task] = ()
+) -> None:
+    """Prints the `task_rows`."""
+    rows = task_rows(tasks, nodes, no_trunc=arguments.no_trunc, resolve=not arguments.no_resolve, earlier=earlier)
+    print_listing(TASKS, rows, arguments)

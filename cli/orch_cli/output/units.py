@@ -24,11 +24,11 @@ def format_time(unix_ms: int) -> str:
 def format_size(size_bytes: int) -> str:
     """Formats a size in decimal units with three significant digits, such as ``1.23MB``."""
     value = float(size_bytes)
-    for unit in ("B", "kB", "MB", "GB", "TB"):
-        if value < 1000 or unit == "TB":
-            return f"{value:.3g}{unit}" if value < 1000 else f"{value:.0f}{unit}"
+    for unit in ("B", "kB", "MB", "GB"):
+        if value < 1000:
+            return f"{value:.3g}{unit}"
         value /= 1000
-    raise AssertionError("unreachable")
+    return f"{value:.3g}TB" if value < 1000 else f"{value:.0f}TB"
 
 
 def format_memory(size_bytes: int) -> str:

@@ -9,7 +9,7 @@ import pytest
 from orch._convergence.evaluation import ServiceConvergence, ServiceProgress
 from orch._convergence.monitor import TaskMonitor
 from orch._convergence.wait import is_stuck, outcome_of
-from orch_cli.waiting import EXIT_STATUS
+from orch_cli.output.waiting import EXIT_STATUS
 from orch_proto import types_pb2 as types
 from orch_proto.objects_pb2 import Service, Task
 

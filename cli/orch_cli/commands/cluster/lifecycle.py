@@ -1,35 +1,30 @@
-"""``orch cluster init|info|leave``."""
+"""``orch cluster init|join|info|leave``."""
 
 from __future__ import annotations
 
 import argparse
 import json
 import os
+import sys
 from collections.abc import Mapping
 from typing import Any, Final
 
 import orch
 from orch_cli.connection import connect
-from orch_cli.errors import EXIT_OK
+from orch_cli.errors import EXIT_OK, note, warn
 from orch_cli.handler import CommandHandler
+from orch_cli.options.nodes import add_addresses, add_availability, addresses, parse_availability
 from orch_cli.output.inspection import chosen_template
 from orch_cli.output.objects import to_json
-from orch_cli.queries import note
 from orch_docker.info import info_document, manager_fields
 from orch_proto.control_pb2 import ClusterInfoResponse, RaftMemberStatus
-from orch_proto.specs_pb2 import ClusterSpec, NetworkDefaults, NodeAvailability, OrchestrationConfig
+from orch_proto.specs_pb2 import NODE_ROLE_MANAGER, ClusterSpec, NetworkDefaults
 
 _DAEMON_START_S: Final = 8.0
 
 
 def _configure_init(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument(
-        "--advertise-addr", default="", metavar="ADDRESS", help="address at which other nodes reach this node"
-    )
-    parser.add_argument("--listen-addr", default="", metavar="ADDRESS", help="address on which the manager listens")
-    parser.add_argument(
-        "--data-path-addr", default="", metavar="ADDRESS", help="address or interface for traffic between tasks"
-    )
+    add_addresses(parser)
     parser.add_argument(
         "--data-path-port",
         type=int,
@@ -37,9 +32,7 @@ def _configure_init(parser: argparse.ArgumentParser) -> None:
         metavar="PORT",
         help="UDP port for traffic between tasks (default: 4789)",
     )
-    parser.add_argument(
-        "--availability", choices=("active", "pause", "drain"), default="active", help="whether the node accepts tasks"
-    )
+    add_availability(parser)
     parser.add_argument(
         "--default-addr-pool",
         action="append",
@@ -54,9 +47,7 @@ def _configure_init(parser: argparse.ArgumentParser) -> None:
         metavar="BITS",
         help="prefix length of the allocated subnets",
     )
-    parser.add_argument(
-        "--task-history-limit", type=int, default=None, metavar="COUNT", help="number of old tasks to keep per slot"
-    )
+    parser.add_argument("--task-history-limit", type=int, metavar="COUNT", help="number of old tasks to keep per slot")
 
 
 async def _run_init(arguments: argparse.Namespace) -> int:
@@ -66,23 +57,34 @@ async def _run_init(arguments: argparse.Namespace) -> int:
         subnet_prefix_length=arguments.default_addr_pool_mask_length,
         data_path_port=arguments.data_path_port,
     )
-    spec = ClusterSpec(
-        network=network if network.ByteSize() else None,
-        orchestration=OrchestrationConfig(task_history_limit=arguments.task_history_limit)
-        if arguments.task_history_limit is not None
-        else None,
-    )
+    spec = ClusterSpec(network=network if network.ByteSize() else None)
+    if arguments.task_history_limit is not None:
+        spec.orchestration.task_history_limit = arguments.task_history_limit
     async with orch.connect_daemon(arguments.host, wait_s=_DAEMON_START_S) as daemon:
         response = await daemon.init(
-            spec,
-            advertise_address=arguments.advertise_addr,
-            listen_address=arguments.listen_addr,
-            data_path_address=arguments.data_path_addr,
-            availability=NodeAvailability.Value(f"NODE_AVAILABILITY_{arguments.availability.upper()}"),
+            spec, availability=parse_availability(arguments.availability), **addresses(arguments)
         )
     print(f"Cluster {response.cluster_id} created; this node ({response.node_id}) is its manager.")
     if response.worker_join_command:
         print(f"\nTo add a worker, run this command on it:\n\n    {response.worker_join_command}\n")
+    return EXIT_OK
+
+
+def _configure_join(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument("manager", metavar="HOST[:PORT]", help="address of any manager")
+    parser.add_argument("--token", required=True, help="join token, which determines the role; - reads it from stdin")
+    add_availability(parser)
+    add_addresses(parser)
+
+
+async def _run_join(arguments: argparse.Namespace) -> int:
+    token = sys.stdin.readline().strip() if arguments.token == "-" else arguments.token  # noqa: S105 -- not a secret
+    async with orch.connect_daemon(arguments.host) as daemon:
+        response = await daemon.join(
+            arguments.manager, token, availability=parse_availability(arguments.availability), **addresses(arguments)
+        )
+    role = "manager" if response.role == NODE_ROLE_MANAGER else "worker"
+    print(f"This node ({response.node_id}) joined the cluster as a {role}.")
     return EXIT_OK
 
 
@@ -134,8 +136,7 @@ async def _run_info(arguments: argparse.Namespace) -> int:
         print()
         for member in sorted(info.members, key=lambda each: (each.hostname, each.node_id)):
             print(f"  {member.hostname or member.node_id:<20} {member.address:<22} {_member_status(member)}")
-    for text in info.warnings:
-        note(f"warning: {text}")
+    warn(*info.warnings)
     return EXIT_OK
 
 
@@ -200,5 +201,6 @@ def _counts(counts: Mapping[str, int]) -> str:
 
 
 INIT: Final = CommandHandler(_configure_init, _run_init)
+JOIN: Final = CommandHandler(_configure_join, _run_join)
 INFO: Final = CommandHandler(_configure_info, _run_info)
 LEAVE: Final = CommandHandler(_configure_leave, _run_leave)

@@ -1,4 +1,4 @@
-"""``orch cluster join|unlock|recover|backup|restore``."""
+"""``orch cluster unlock|recover|backup|restore``."""
 
 from __future__ import annotations
 
@@ -13,48 +13,10 @@ import orch
 from orch_cli.connection import connect
 from orch_cli.errors import EXIT_OK, CliError, UsageError
 from orch_cli.handler import CommandHandler
-from orch_proto.specs_pb2 import NODE_ROLE_MANAGER, NodeAvailability
+from orch_cli.options.nodes import add_addresses, addresses
 from orch_support.state_files import replacing
 
 _UNLOCK_VARIABLE: Final = "ORCH_UNLOCK_KEY"
-
-
-def _add_addresses(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument(
-        "--advertise-addr", default="", metavar="HOST[:PORT]", help="address at which other nodes reach this node"
-    )
-    parser.add_argument("--listen-addr", default="", metavar="HOST[:PORT]", help="address on which the manager listens")
-    parser.add_argument(
-        "--data-path-addr", default="", metavar="ADDRESS", help="address or interface for traffic between tasks"
-    )
-
-
-# ---- join ----------------------------------------------------------------------------------------
-
-
-def _configure_join(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument("manager", metavar="HOST[:PORT]", help="address of any manager")
-    parser.add_argument("--token", required=True, help="join token, which determines the role; - reads it from stdin")
-    parser.add_argument(
-        "--availability", choices=("active", "pause", "drain"), default="active", help="whether the node accepts tasks"
-    )
-    _add_addresses(parser)
-
-
-async def _run_join(arguments: argparse.Namespace) -> int:
-    token = sys.stdin.readline().strip() if arguments.token == "-" else arguments.token  # noqa: S105 -- not a secret
-    async with orch.connect_daemon(arguments.host) as daemon:
-        response = await daemon.join(
-            arguments.manager,
-            token,
-            advertise_address=arguments.advertise_addr,
-            listen_address=arguments.listen_addr,
-            data_path_address=arguments.data_path_addr,
-            availability=NodeAvailability.Value(f"NODE_AVAILABILITY_{arguments.availability.upper()}"),
-        )
-    role = "manager" if response.role == NODE_ROLE_MANAGER else "worker"
-    print(f"This node ({response.node_id}) joined the cluster as a {role}.")
-    return EXIT_OK
 
 
 # ---- unlock and recover ----------------------------------------------------------------------------
@@ -124,7 +86,7 @@ async def _run_backup(arguments: argparse.Namespace) -> int:
 
 def _configure_restore(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("file", type=Path, metavar="FILE", help="backup file")
-    _add_addresses(parser)
+    add_addresses(parser)
 
 
 async def _run_restore(arguments: argparse.Namespace) -> int:
@@ -134,12 +96,7 @@ async def _run_restore(arguments: argparse.Namespace) -> int:
         )
     with arguments.file.open("rb") as stream:
         async with orch.connect_daemon(arguments.host) as daemon:
-            response = await daemon.restore(
-                stream,
-                advertise_address=arguments.advertise_addr,
-                listen_address=arguments.listen_addr,
-                data_path_address=arguments.data_path_addr,
-            )
+            response = await daemon.restore(stream, **addresses(arguments))
     print(f"Cluster {response.cluster_id} is restored; this node ({response.node_id}) is its only manager.")
     print("Nodes that know this address reconnect automatically. Former managers are workers until promoted.")
     print("Remove the nodes that are gone, to free their names: orch node rm --force ID")
@@ -147,7 +104,6 @@ async def _run_restore(arguments: argparse.Namespace) -> int:
     return EXIT_OK
 
 
-JOIN: Final = CommandHandler(_configure_join, _run_join)
 UNLOCK: Final = CommandHandler(_configure_unlock, _run_unlock)
 RECOVER: Final = CommandHandler(_configure_recover, _run_recover)
 BACKUP: Final = CommandHandler(_configure_backup, _run_backup)

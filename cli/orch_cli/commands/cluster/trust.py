@@ -8,11 +8,10 @@ from typing import Final
 
 from orch import Context, UserRole
 from orch_cli.connection import connect
-from orch_cli.errors import EXIT_OK, CliError, UsageError
+from orch_cli.errors import EXIT_OK, CliError, UsageError, note
 from orch_cli.handler import CommandHandler
 from orch_cli.output.contexts import write_context
 from orch_cli.output.units import format_time
-from orch_cli.queries import note
 from orch_proto.ca_pb2 import (
     ROOT_PHASE_DROPPING,
     ROOT_PHASE_RENEWING,

@@ -8,7 +8,7 @@ from typing import Final
 from orch_cli.connection import connect
 from orch_cli.errors import EXIT_OK, UsageError
 from orch_cli.handler import CommandHandler
-from orch_cli.policy_flags import add_policy_flags, apply_policy_flags, has_policy_flags
+from orch_cli.options.nodes import add_policy_flags, apply_policy_flags, has_policy_flags
 from orch_proto.specs_pb2 import ClusterSpec
 from orch_support.units import parse_duration_ms
 
@@ -25,28 +25,24 @@ def _configure_update(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--cert-expiry",
         type=_duration_ms,
-        default=None,
         metavar="DURATION",
         help="validity period of node certificates (default: 90d)",
     )
     parser.add_argument(
         "--dispatcher-heartbeat",
         type=_duration_ms,
-        default=None,
         metavar="DURATION",
         help="node heartbeat interval (default: 5s); a node is down after three missed heartbeats",
     )
     parser.add_argument(
         "--task-history-limit",
         type=int,
-        default=None,
         metavar="COUNT",
         help="number of old tasks to keep per slot (default: 5)",
     )
     parser.add_argument(
         "--data-path-port",
         type=int,
-        default=None,
         metavar="PORT",
         help="UDP port for traffic between tasks (default: 4789)",
     )

@@ -1,1 +1,7 @@
 """``orch completion``: shell completion scripts, and the names that they offer."""
+
+from typing import Final
+
+CLUSTER_KINDS: Final = ("config", "container", "network", "node", "secret", "service", "stack", "task", "volume")
+#: The kinds of objects whose names complete.
+KINDS: Final = (*CLUSTER_KINDS, "context")

@@ -10,6 +10,7 @@ from contextlib import suppress
 from typing import Final
 
 import orch
+from orch_cli.commands.completion import CLUSTER_KINDS, KINDS
 from orch_cli.errors import EXIT_ERROR, EXIT_OK
 from orch_cli.handler import CommandHandler
 from orch_cli.parser import parse_global_options
@@ -17,8 +18,6 @@ from orch_model.services.modes import is_standalone
 from orch_model.templates.placeholders import slot_name
 from orch_support.errors import ExplainedError
 
-_CLUSTER_KINDS: Final = ("config", "container", "network", "node", "secret", "service", "stack", "task", "volume")
-KINDS: Final = (*_CLUSTER_KINDS, "context")
 _TIMEOUT_S: Final = 2
 #: Bash inserts a name without quotes, so only names that mean nothing to a shell are offered.
 _PLAIN_NAME: Final = re.compile(r"\w[\w.-]*", re.ASCII)
@@ -46,7 +45,7 @@ async def _list(kinds: list[str], words: list[str]) -> set[str]:
     options, _ = parse_global_options(words)
     # Stale reads need no leader, so names also complete while the user repairs a cluster.
     async with orch.connect(options.host, stale=True, on_notice=lambda _: None) as cluster:
-        return {name for kind in kinds if kind in _CLUSTER_KINDS for name in await _names(cluster, kind)}
+        return {name for kind in kinds if kind in CLUSTER_KINDS for name in await _names(cluster, kind)}
 
 
 async def _names(cluster: orch.Client, kind: str) -> Iterable[str]:

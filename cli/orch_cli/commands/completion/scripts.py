@@ -13,7 +13,7 @@ from typing import Any, Final
 
 import shtab
 
-from orch_cli.commands.completion.names import KINDS
+from orch_cli.commands.completion import KINDS
 from orch_cli.dispatch import describe_commands
 from orch_cli.errors import EXIT_OK
 from orch_cli.handler import CommandHandler

@@ -13,8 +13,8 @@ import orch
 from orch_cli.connection import connect
 from orch_cli.errors import EXIT_OK, CliError, UsageError
 from orch_cli.handler import CommandHandler
+from orch_cli.options.values import parse_pairs
 from orch_cli.output.builds import build_display
-from orch_cli.queries import parse_pairs
 from orch_compose.syntax.short_forms import parse_extra_host
 from orch_model.builds.session import DOCKERFILE_BYTES_MAX
 from orch_model.builds.spec import IMAGE, decode_dockerfile, is_remote

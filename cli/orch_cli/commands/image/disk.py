@@ -6,14 +6,13 @@ import argparse
 from functools import partial
 from typing import Final
 
-from orch_cli.connection import connect
+from orch_cli.connection import connect, for_each
 from orch_cli.errors import EXIT_OK
 from orch_cli.handler import CommandHandler
 from orch_cli.output.images import image_rows
 from orch_cli.output.listing import Listing, add_list_options, natural_key, print_listing
 from orch_cli.output.transfers import transfer_display
 from orch_cli.output.units import format_size
-from orch_cli.queries import for_each
 from orch_proto.node_pb2 import ImagePruneResult
 from orch_proto.objects_pb2 import NodeState
 

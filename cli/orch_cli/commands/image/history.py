@@ -10,7 +10,7 @@ from typing import Any, Final
 from orch_cli.connection import connect
 from orch_cli.errors import EXIT_OK
 from orch_cli.handler import CommandHandler
-from orch_cli.output.listing import Listing, add_list_options, print_listing
+from orch_cli.output.listing import Listing, add_list_options, print_listing, truncate
 from orch_cli.output.units import format_ago, format_size, format_time
 from orch_docker.images import history_documents
 
@@ -42,13 +42,11 @@ def history_rows(config: Mapping[str, Any], layer_bytes: Iterable[int], *, no_tr
     for step in history_documents(config, layer_bytes):
         created_ms = step["Created"] * 1000
         created_by = " ".join(step["CreatedBy"].split())
-        if not no_trunc and len(created_by) > _CREATED_BY_CHARACTERS:
-            created_by = f"{created_by[: _CREATED_BY_CHARACTERS - 1]}…"
         rows.append(
             {
-                "CreatedSince": format_ago(created_ms) if created_ms else "",
-                "CreatedAt": format_time(created_ms) if created_ms else "",
-                "CreatedBy": created_by,
+                "CreatedSince": format_ago(created_ms),
+                "CreatedAt": format_time(created_ms),
+                "CreatedBy": created_by if no_trunc else truncate(created_by, _CREATED_BY_CHARACTERS),
                 "Size": format_size(step["Size"]),
                 "Comment": step["Comment"],
             }

@@ -1,18 +1,15 @@
-"""``orch image ls|inspect|rm|tag``: manages the images stored on nodes."""
+"""``orch image ls|rm|tag``: manages the images stored on nodes."""
 
 from __future__ import annotations
 
 import argparse
 from typing import Final
 
-from orch_cli.connection import connect
+from orch_cli.connection import connect, for_each
 from orch_cli.errors import EXIT_OK, UsageError
 from orch_cli.handler import CommandHandler
-from orch_cli.inspector import run_inspect
 from orch_cli.output.images import image_rows, split_tag
-from orch_cli.output.inspection import add_inspect_options
 from orch_cli.output.listing import Listing, add_list_options, natural_key, print_listing
-from orch_cli.queries import for_each
 from orch_compose.syntax.short_forms import image_reference_problem
 
 IMAGES: Final = Listing(
@@ -34,7 +31,7 @@ IMAGES: Final = Listing(
 )
 
 
-# ---- ls, inspect -------------------------------------------------------------------------------------
+# ---- ls ----------------------------------------------------------------------------------------------
 
 
 def _configure_ls(parser: argparse.ArgumentParser) -> None:
@@ -53,12 +50,6 @@ async def _run_ls(arguments: argparse.Namespace) -> int:
     rows.sort(key=lambda row: (natural_key(row["Repository"]), natural_key(row["Tag"]), row["Node"]))
     print_listing(IMAGES, rows, arguments)
     return EXIT_OK
-
-
-def _configure_inspect(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument("references", metavar="IMAGE", nargs="+")
-    parser.add_argument("--node", default="", metavar="NODE", help="only this node (default: all nodes)")
-    add_inspect_options(parser)
 
 
 # ---- rm, tag -----------------------------------------------------------------------------------------
@@ -98,6 +89,5 @@ async def _run_tag(arguments: argparse.Namespace) -> int:
 
 
 LS: Final = CommandHandler(_configure_ls, _run_ls)
-INSPECT: Final = CommandHandler(_configure_inspect, run_inspect)
 TAG: Final = CommandHandler(_configure_tag, _run_tag)
 RM: Final = CommandHandler(_configure_rm, _run_rm)

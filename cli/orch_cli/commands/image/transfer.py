@@ -6,18 +6,18 @@ import argparse
 import asyncio
 import contextlib
 import sys
-import tempfile
 from collections.abc import AsyncIterator, Callable, Iterator
 from pathlib import Path
 from typing import BinaryIO, Final
 
 import orch
 from orch_cli.connection import connect
-from orch_cli.containers.terminal import standard_input
-from orch_cli.errors import EXIT_ERROR, EXIT_OK, CliError, UsageError
+from orch_cli.errors import EXIT_ERROR, EXIT_OK, CliError, UsageError, note
 from orch_cli.handler import CommandHandler
 from orch_cli.output.transfers import transfer_display
+from orch_cli.terminal import standard_input
 from orch_compose.syntax.short_forms import image_reference_problem
+from orch_support.state_files import replacing
 
 # ---- pull, push --------------------------------------------------------------------------------------------
 
@@ -56,7 +56,7 @@ async def _run_push_to_cluster(arguments: argparse.Namespace) -> int:
     async with _transferring(arguments) as (images, show):
         delivered = await images.deliver(arguments.reference, node=arguments.node, on_progress=show)
     if not delivered.received and not delivered.failed and not arguments.quiet:
-        print(f"all {len(delivered.up_to_date)} ready nodes already have the image", file=sys.stderr)
+        note(f"all {len(delivered.up_to_date)} ready nodes already have the image")
     print(arguments.reference)
     return EXIT_ERROR if delivered.failed else EXIT_OK
 
@@ -100,13 +100,8 @@ def _atomic_output(path: str) -> Iterator[BinaryIO]:
         sys.stdout.buffer.flush()
         return
     try:
-        with tempfile.NamedTemporaryFile(dir=Path(path).absolute().parent, prefix=".orch-save-", delete=False) as file:
-            try:
-                yield file  # type: ignore[misc]  # a wrapper of a BinaryIO
-            except BaseException:
-                Path(file.name).unlink(missing_ok=True)
-                raise
-        Path(file.name).replace(path)
+        with replacing(Path(path).absolute(), durable=False) as file:
+            yield file
     except OSError as error:
         raise CliError(f"cannot write {path}", error.strerror or str(error), "check the path") from error
 

@@ -9,10 +9,10 @@ import sys
 from typing import Any, Final
 
 import orch
-from orch_cli.commands.stack.files import add_file_options, read_files
 from orch_cli.connection import connect
-from orch_cli.errors import EXIT_OK, EXIT_PLAN_ERROR, CliError, UsageError, format_error
+from orch_cli.errors import EXIT_OK, EXIT_PLAN_ERROR, CliError, UsageError, format_error, note, warn
 from orch_cli.handler import CommandHandler
+from orch_cli.options.stack_files import add_file_options, read_files
 from orch_cli.output.builds import StackBuildDisplay
 from orch_cli.output.convergence import STYLES
 from orch_cli.output.listing import table_lines
@@ -20,8 +20,7 @@ from orch_cli.output.objects import to_json
 from orch_cli.output.plan import change_lines, format_plan
 from orch_cli.output.publishing import publishing_lines
 from orch_cli.output.units import format_elapsed
-from orch_cli.queries import note
-from orch_cli.waiting import EXIT_STATUS, Waiter, add_wait_options, print_details
+from orch_cli.output.waiting import EXIT_STATUS, Waiter, add_wait_options, print_details
 from orch_model.services.modes import JOB_MODES
 from orch_proto import defaults
 from orch_proto.control_pb2 import CHANGE_KIND_NONE
@@ -65,8 +64,7 @@ def _configure_plan(parser: argparse.ArgumentParser) -> None:
 
 def _load(arguments: argparse.Namespace) -> orch.LoadedStack:
     stack = read_files(arguments, orch.load_stack)
-    for warning in stack.warnings:
-        print(f"warning: {warning}", file=sys.stderr)
+    warn(*stack.warnings)
     if arguments.monitor:
         _set_default_monitor(stack, arguments.monitor)
     return stack
@@ -111,8 +109,7 @@ async def run_deploy(arguments: argparse.Namespace) -> int:
         deployment = await cluster.stacks.deploy(
             stack, timeout_s=waiter.left_s, on_build=on_build, **_options(arguments)
         )
-        for warning in deployment.warnings:
-            note(f"warning: {warning}")
+        warn(*deployment.warnings)
         print("\n".join(change_lines(deployment.changes)) or f"Nothing to change in stack {name}", flush=True)
         if arguments.detach:
             return EXIT_OK
@@ -128,7 +125,7 @@ async def run_deploy(arguments: argparse.Namespace) -> int:
         if progress.outcome is not orch.Outcome.CONVERGED:
             _explain(progress, name, waiter.timeout_s)
         elif arguments.prune and (left := await cluster.stacks.wait_pruned(deployment, timeout_s=waiter.left_s)):
-            note(f"warning: still in use, and will be removed later: {', '.join(left)}")
+            warn(f"still in use, and will be removed later: {', '.join(left)}")
         return EXIT_STATUS[progress.outcome]
 
 
@@ -165,7 +162,7 @@ def _explain(progress: orch.Progress, stack: str, timeout_s: float) -> None:
     elif progress.outcome is orch.Outcome.UNPLACEABLE:
         what = f"the stack {stack} cannot be placed"
         advice = "free or add capacity (`orch node ls`), or change the file; pending tasks start as soon as they fit"
-    print(format_error(what, progress.reasons, advice), file=sys.stderr)
+    note(format_error(what, progress.reasons, advice))
 
 
 # ---- plan --------------------------------------------------------------------------------------------
@@ -179,8 +176,7 @@ async def run_plan(arguments: argparse.Namespace) -> int:
             response = await cluster.stacks.plan(stack, **_options(arguments))
     except (CliError, orch.OrchError) as error:
         raise CliError(error.what, error.why, error.advice, status=EXIT_PLAN_ERROR) from error
-    for warning in response.warnings:
-        print(f"warning: {warning}", file=sys.stderr)
+    warn(*response.warnings)
     if arguments.format == "json":
         print(json.dumps(to_json(response), indent=4, ensure_ascii=False))
     else:

@@ -1,27 +1,24 @@
-"""``orch stack``: lists, inspects and removes stacks."""
+"""``orch stack``: lists and removes stacks."""
 
 from __future__ import annotations
 
 import argparse
 import json
-import sys
 from typing import Any, Final
 
 import yaml
 
 import orch
-from orch_cli.commands.stack.files import add_file_options, read_files
 from orch_cli.connection import connect
-from orch_cli.errors import EXIT_ERROR, EXIT_OK, EXIT_TIMEOUT, CliError, print_error
+from orch_cli.errors import EXIT_ERROR, EXIT_OK, EXIT_TIMEOUT, CliError, note, print_error, warn
 from orch_cli.handler import CommandHandler
-from orch_cli.inspector import run_inspect
-from orch_cli.output.inspection import add_inspect_options
+from orch_cli.options.stack_files import add_file_options, read_files
+from orch_cli.options.values import parse_filters
 from orch_cli.output.listing import Listing, add_list_options, natural_key, print_listing
 from orch_cli.output.plan import change_lines
 from orch_cli.output.services import SERVICE_FILTERS, SERVICES, service_rows
-from orch_cli.output.tasks import TASK_FILTERS, TASKS, task_rows
+from orch_cli.output.tasks import TASK_FILTERS, add_task_list_options, print_tasks
 from orch_cli.output.units import format_ago
-from orch_cli.queries import note, parse_filters
 from orch_proto.objects_pb2 import Stack
 
 STACKS: Final = Listing(
@@ -42,10 +39,6 @@ _HISTORY_COLUMNS: Final = Listing(
 
 
 # ---- ls ----------------------------------------------------------------------------------------------
-
-
-def _configure_ls(parser: argparse.ArgumentParser) -> None:
-    add_list_options(parser)
 
 
 async def _run_ls(arguments: argparse.Namespace) -> int:
@@ -80,8 +73,7 @@ async def _find(cluster: orch.Client, name: str) -> Stack | None:
 
 def _configure_ps(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("stack", metavar="STACK")
-    parser.add_argument("--no-resolve", action="store_true", help="show node IDs instead of names")
-    add_list_options(parser, no_trunc=True, filters=True)
+    add_task_list_options(parser)
 
 
 async def _run_ps(arguments: argparse.Namespace) -> int:
@@ -94,10 +86,7 @@ async def _run_ps(arguments: argparse.Namespace) -> int:
             )
         tasks = await cluster.tasks.list(*filters, brief=True, stack=[stack.id, stack.annotations.name])
         nodes = await cluster.nodes.by_id()
-    own = [task for task in tasks if task.stack_id in ("", stack.id)]
-    print_listing(
-        TASKS, task_rows(own, nodes, no_trunc=arguments.no_trunc, resolve=not arguments.no_resolve), arguments
-    )
+    print_tasks([task for task in tasks if task.stack_id in ("", stack.id)], nodes, arguments)
     return EXIT_OK
 
 
@@ -163,8 +152,7 @@ def _configure_config(parser: argparse.ArgumentParser) -> None:
 def _run_config(arguments: argparse.Namespace) -> int:
     """Validates the stack files and prints the merged, interpolated result."""
     document, warnings = read_files(arguments, orch.check_stack)
-    for warning in warnings:
-        print(f"warning: {warning}", file=sys.stderr)
+    warn(*warnings)
     if arguments.quiet:
         return EXIT_OK
     escaped = _escape(document)
@@ -187,12 +175,7 @@ def _escape(value: Any) -> Any:
     return value
 
 
-# ---- inspect, history --------------------------------------------------------------------------------
-
-
-def _configure_inspect(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument("references", metavar="STACK", nargs="+")
-    add_inspect_options(parser)
+# ---- history -----------------------------------------------------------------------------------------
 
 
 def _configure_history(parser: argparse.ArgumentParser) -> None:
@@ -220,10 +203,9 @@ async def _run_history(arguments: argparse.Namespace) -> int:
     return EXIT_OK
 
 
-LS: Final = CommandHandler(_configure_ls, _run_ls)
+LS: Final = CommandHandler(add_list_options, _run_ls)
 PS: Final = CommandHandler(_configure_ps, _run_ps)
 LIST_SERVICES: Final = CommandHandler(_configure_services, _run_services)
 RM: Final = CommandHandler(_configure_rm, _run_rm)
 CONFIG: Final = CommandHandler(_configure_config, _run_config)
-INSPECT: Final = CommandHandler(_configure_inspect, run_inspect)
 HISTORY: Final = CommandHandler(_configure_history, _run_history)

@@ -9,9 +9,9 @@ from typing import Final
 from orch_cli.connection import connect
 from orch_cli.containers.keys import DetachKeys, parse_keys
 from orch_cli.containers.session import forward_streams
-from orch_cli.containers.terminal import forwarding_signals, terminal_size
 from orch_cli.errors import EXIT_OK
 from orch_cli.handler import CommandHandler
+from orch_cli.terminal import forwarding_signals, terminal_size
 
 
 def _configure(parser: argparse.ArgumentParser) -> None:

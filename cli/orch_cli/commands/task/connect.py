@@ -6,9 +6,8 @@ import argparse
 from typing import Final
 
 from orch_cli.connection import connect
-from orch_cli.errors import EXIT_OK
+from orch_cli.errors import EXIT_OK, note
 from orch_cli.handler import CommandHandler
-from orch_cli.queries import note
 from orch_model.services.modes import is_standalone
 from orch_proto.objects_pb2 import Service
 from orch_proto.types_pb2 import NetworkAttachmentConfig

@@ -13,10 +13,9 @@ from typing import Final, NamedTuple
 import orch
 from orch_cli.connection import connect
 from orch_cli.containers.archive import Unpacker, UnsafeArchiveError, is_local_directory, pack, source_name
-from orch_cli.errors import EXIT_OK, UsageError
+from orch_cli.errors import EXIT_OK, UsageError, note
 from orch_cli.handler import CommandHandler
 from orch_cli.output.units import format_size
-from orch_cli.queries import note
 from orch_proto import defaults
 from orch_support.text import base_name
 
@@ -67,7 +66,7 @@ async def _run(arguments: argparse.Namespace) -> int:
         else:
             copied = await _copy_in(cluster, source.path, destination, arguments)
     if not arguments.quiet and "-" not in (source.path, destination.path):
-        print(f"Copied {format_size(copied)} to {arguments.destination}", file=sys.stderr)
+        note(f"Copied {format_size(copied)} to {arguments.destination}")
     return EXIT_OK
 
 

@@ -6,7 +6,6 @@ import argparse
 import asyncio
 import os
 import signal
-import sys
 from contextlib import nullcontext
 from typing import Final
 
@@ -14,9 +13,9 @@ import orch
 from orch_cli.connection import connect
 from orch_cli.containers.keys import DetachKeys, parse_keys
 from orch_cli.containers.session import forward_streams
-from orch_cli.containers.terminal import forwarding_signals, terminal_size, write_output
-from orch_cli.errors import EXIT_OK, UsageError
+from orch_cli.errors import EXIT_OK, UsageError, note
 from orch_cli.handler import CommandHandler
+from orch_cli.terminal import forwarding_signals, terminal_size, write_output
 
 #: The client gives up on a command that has ignored this many Ctrl-C presses.
 _MAX_INTERRUPTS = 3
@@ -100,7 +99,7 @@ class _SignalForwarder:
     def forward(self, number: int) -> None:
         self._interrupts += number == signal.SIGINT
         if self._interrupts >= _MAX_INTERRUPTS and self._task is not None:
-            print("orch: interrupted; stopping the command in the task", file=sys.stderr)
+            note("orch: interrupted; stopping the command in the task")
             self._task.cancel()
         self._process.send_signal(number)
 

@@ -3,16 +3,13 @@
 from __future__ import annotations
 
 import argparse
-from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Final
 
-import orch
-from orch_cli.connection import connect
+from orch_cli.connection import apply_to_references, connect
 from orch_cli.handler import CommandHandler
 from orch_cli.output.listing import Listing, add_list_options, print_listing, truncate
 from orch_cli.output.units import format_ago, format_memory
-from orch_cli.queries import for_each
 from orch_proto.node_pb2 import ContainerProcess
 
 PROCESSES: Final = Listing(
@@ -34,18 +31,8 @@ _COMMAND_LENGTH = 80
 
 def _configure(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
-        "targets", metavar="TASK", nargs="+", help="task name (web.2), task ID, or a service with one task"
+        "references", metavar="TASK", nargs="+", help="task name (web.2), task ID, or a service with one task"
     )
-
-
-async def _call_each(call: Callable[[orch.Tasks, str], Awaitable[object]], arguments: argparse.Namespace) -> int:
-    async with connect(arguments) as cluster:
-
-        async def work(target: str) -> None:
-            await call(cluster.tasks, target)
-            print(target)
-
-        return await for_each(arguments.targets, work)
 
 
 def _configure_kill(parser: argparse.ArgumentParser) -> None:
@@ -54,7 +41,7 @@ def _configure_kill(parser: argparse.ArgumentParser) -> None:
 
 
 async def _run_kill(arguments: argparse.Namespace) -> int:
-    return await _call_each(partial(orch.Tasks.kill, signal=arguments.signal), arguments)
+    return await apply_to_references(lambda cluster, task: cluster.tasks.kill(task, arguments.signal), arguments)
 
 
 def _configure_top(parser: argparse.ArgumentParser) -> None:
@@ -88,7 +75,9 @@ def process_row(process: ContainerProcess, *, no_trunc: bool = False) -> dict[st
     }
 
 
-PAUSE: Final = CommandHandler(_configure, partial(_call_each, orch.Tasks.pause))
-UNPAUSE: Final = CommandHandler(_configure, partial(_call_each, orch.Tasks.unpause))
+PAUSE: Final = CommandHandler(_configure, partial(apply_to_references, lambda cluster, task: cluster.tasks.pause(task)))
+UNPAUSE: Final = CommandHandler(
+    _configure, partial(apply_to_references, lambda cluster, task: cluster.tasks.unpause(task))
+)
 KILL: Final = CommandHandler(_configure_kill, _run_kill)
 TOP: Final = CommandHandler(_configure_top, _run_top)

@@ -9,14 +9,13 @@ from functools import partial
 from typing import Final
 
 import orch
-from orch_cli.connection import connect
+from orch_cli.connection import apply_to_references, connect
 from orch_cli.containers.keys import DetachKeys, parse_keys
 from orch_cli.containers.run_options import add_run_options, create_request
 from orch_cli.containers.session import forward_streams
-from orch_cli.containers.terminal import forwarding_signals, terminal_size
-from orch_cli.errors import EXIT_OK, CliError, UsageError
+from orch_cli.errors import EXIT_OK, CliError, UsageError, note, warn
 from orch_cli.handler import CommandHandler
-from orch_cli.queries import for_each, note
+from orch_cli.terminal import forwarding_signals, terminal_size
 from orch_docker.documents import Document, InvalidDocumentError
 from orch_docker.standalone import random_name, read_standalone_spec
 
@@ -51,11 +50,9 @@ async def _create_and_start(arguments: argparse.Namespace) -> int:
         node_id = (await cluster.nodes.get(arguments.node)).id if arguments.node else ""
         spec, warnings = read_standalone_spec(body, arguments.name or random_name(), node_id)
         spec.task.container.pull_policy = arguments.pull
-        for warning in warnings:
-            note(f"warning: {warning}")
+        warn(*warnings)
         async with cluster.containers.create(spec) as container:
-            for warning in container.warnings:
-                note(f"warning: {warning}")
+            warn(*container.warnings)
             if arguments.detach:
                 await container.start()
                 print(container.id)
@@ -93,7 +90,7 @@ async def _run_attached(container: orch.Container, process: orch.Process, keys: 
 
 
 def _configure_containers(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument("containers", metavar="CONTAINER", nargs="+", help="name or ID of a container from orch run")
+    parser.add_argument("references", metavar="CONTAINER", nargs="+", help="name or ID of a container from orch run")
 
 
 def _configure_stop(parser: argparse.ArgumentParser) -> None:
@@ -109,14 +106,11 @@ def _configure_rm(parser: argparse.ArgumentParser) -> None:
 async def _for_each_container(
     operation: Callable[[orch.Container, argparse.Namespace], Awaitable[None]], arguments: argparse.Namespace
 ) -> int:
-    async with connect(arguments) as cluster:
+    async def apply(cluster: orch.Client, reference: str) -> None:
+        async with cluster.containers.open(reference) as container:
+            await operation(container, arguments)
 
-        async def apply(reference: str) -> None:
-            async with cluster.containers.open(reference) as container:
-                await operation(container, arguments)
-            print(reference)
-
-        return await for_each(arguments.containers, apply)
+    return await apply_to_references(apply, arguments)
 
 
 RUN: Final = CommandHandler(_configure_run, _run, options_first=True)

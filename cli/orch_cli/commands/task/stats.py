@@ -13,8 +13,8 @@ from orch_cli.errors import EXIT_OK, UsageError
 from orch_cli.handler import CommandHandler
 from orch_cli.output.escaping import write_control
 from orch_cli.output.listing import Listing, add_list_options, natural_key, print_listing, short_id
-from orch_cli.output.tasks import task_name
 from orch_cli.output.units import format_memory, format_size
+from orch_model.templates.placeholders import slot_name
 from orch_proto.node_pb2 import TaskStats
 from orch_proto.objects_pb2 import Node, Task
 
@@ -62,7 +62,7 @@ def select_tasks(tasks: Iterable[Task], targets: Iterable[str]) -> list[Task]:
     Raises:
         UsageError: a target matches no task.
     """
-    all_tasks = sorted(tasks, key=lambda task: natural_key(task_name(task)))
+    all_tasks = sorted(tasks, key=lambda task: natural_key(slot_name(task)))
     references = list(targets)
     if not references:
         return all_tasks
@@ -71,7 +71,7 @@ def select_tasks(tasks: Iterable[Task], targets: Iterable[str]) -> list[Task]:
         matching = [
             task
             for task in all_tasks
-            if target in (task.service_name, task_name(task), task.service_id) or task.id.startswith(target)
+            if target in (task.service_name, slot_name(task), task.service_id) or task.id.startswith(target)
         ]
         if not matching:
             raise UsageError(f"there is no service or task {target!r}", "", "`orch ps` lists the tasks")
@@ -101,7 +101,7 @@ def stats_rows(
         rows.append(
             {
                 "ID": short_id(task.id, full=no_trunc),
-                "Name": task_name(task),
+                "Name": slot_name(task),
                 "Node": node.description.hostname if node is not None else short_id(task.node_id),
                 "CPUPerc": cpu_percent(earlier, stats),
                 "MemUsage": usage,

@@ -1,4 +1,4 @@
-"""Controls the local terminal during a remote session: raw mode, size, signals and standard input."""
+"""Controls the local terminal: raw mode, size, signals and standard input."""
 
 from __future__ import annotations
 
@@ -10,8 +10,6 @@ import termios
 import tty
 from collections.abc import AsyncGenerator, Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager
-
-from orch_cli.signals import handling_signals
 
 READ_BYTES = 65536
 _FORWARDED_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGQUIT, signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2)
@@ -39,6 +37,21 @@ def terminal_size() -> tuple[int, int]:
     return 0, 0
 
 
+@contextmanager
+def handling_signals(call: Callable[[int], object], *numbers: int) -> Iterator[None]:
+    """Passes the number of each of these signals to `call` on the event loop. Restores the earlier handlers on exit."""
+    loop = asyncio.get_running_loop()
+    earlier = {number: signal.getsignal(number) for number in numbers}
+    for number in numbers:
+        loop.add_signal_handler(number, call, int(number))
+    try:
+        yield
+    finally:
+        for number, handler in earlier.items():
+            loop.remove_signal_handler(number)
+            signal.signal(number, handler)
+
+
 def forwarding_signals(call: Callable[[int], None]) -> AbstractContextManager[None]:
     """Passes termination and user signals to ``call`` instead of exiting."""
     return handling_signals(call, *_FORWARDED_SIGNALS)
@@ -56,7 +69,7 @@ async def standard_input() -> AsyncGenerator[bytes]:
 
     try:
         loop.add_reader(0, on_ready)
-    except (PermissionError, OSError):
+    except OSError:
         # epoll does not support regular files, which are always ready.
         while data := await asyncio.to_thread(os.read, 0, READ_BYTES):
             yield data

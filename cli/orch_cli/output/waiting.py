@@ -21,10 +21,11 @@ from orch_cli.errors import (
     EXIT_UNPLACEABLE,
     UsageError,
     format_error,
+    note,
+    warn,
 )
 from orch_cli.output.convergence import DeployProgress, make_progress
-from orch_cli.queries import note
-from orch_cli.signals import handling_signals
+from orch_cli.terminal import handling_signals
 from orch_proto import defaults
 from orch_proto.objects_pb2 import Service
 from orch_support.clock import now_unix_ms
@@ -103,7 +104,6 @@ class Waiter:
         finally:
             showing.cancel()
             await asyncio.gather(showing, return_exceptions=True)
-            display.close()
             self._display = None
 
     async def wait_for_services(
@@ -137,7 +137,7 @@ class Waiter:
 async def print_details(cluster: orch.Client, progress: orch.Progress) -> None:
     """Points out one-shot tasks that are still running, and prints the last output of failed tasks."""
     if names := ", ".join(service.name for service in progress.services if service.unfinished):
-        note(f"warning: still running, so the exit status is not known: {names}")
+        warn(f"still running, so the exit status is not known: {names}")
         note(
             "         to wait for a one-shot task, use `deploy.mode: replicated-job`; for a server, add a health check"
         )

@@ -9,7 +9,7 @@ from collections.abc import Callable
 from typing import BinaryIO, Final, TypeVar
 
 import orch
-from orch_cli.errors import CliError, UsageError
+from orch_cli.errors import CliError, UsageError, note
 
 T = TypeVar("T")
 DEFAULT_FILES: Final = (
@@ -90,7 +90,7 @@ def read_files(arguments: argparse.Namespace, load: Callable[..., T]) -> T:
         )
     except orch.StackFileError as error:
         for problem in error.problems:
-            print(problem, file=sys.stderr)
+            note(str(problem))
         raise CliError(error.what, "see above", error.advice) from error
 
 

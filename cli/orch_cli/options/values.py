@@ -1,13 +1,11 @@
-"""Helpers shared by commands: parsing filters and times, and acting on several objects."""
+"""Parses the values of options: filters, pairs and times."""
 
 from __future__ import annotations
 
-import sys
-from collections.abc import Awaitable, Callable, Collection, Sequence
+from collections.abc import Collection, Sequence
 from datetime import UTC
 
-from orch import OrchError
-from orch_cli.errors import EXIT_ERROR, EXIT_OK, UsageError, format_error
+from orch_cli.errors import UsageError
 from orch_proto.control_pb2 import Filter
 from orch_support.clock import now_unix_ms
 from orch_support.text import did_you_mean
@@ -53,20 +51,3 @@ def parse_time(text: str) -> int:
         return parse_time_ms(text, now_unix_ms(), UTC) if text else 0
     except ValueError as error:
         raise UsageError(f"invalid time {text!r}", str(error), "use 2026-01-31T12:00:00Z, or 10m") from error
-
-
-async def for_each(references: Sequence[str], work: Callable[[str], Awaitable[None]]) -> int:
-    """Runs ``work`` for every reference, printing errors as they occur. Returns `EXIT_ERROR` if any failed."""
-    status = EXIT_OK
-    for reference in references:
-        try:
-            await work(reference)
-        except OrchError as error:
-            print(format_error(error.what, error.why, error.advice), file=sys.stderr)
-            status = EXIT_ERROR
-    return status
-
-
-def note(text: str) -> None:
-    """Prints a message to standard error."""
-    print(text, file=sys.stderr)

@@ -1,12 +1,43 @@
-"""The flags of ``orch cluster update`` and ``orch node update`` that change the node policy."""
+"""The options for a node's addresses, availability and policy."""
 
 from __future__ import annotations
 
 import argparse
+from typing import Final
 
 from orch_cli.errors import UsageError
 from orch_model.access.privileges import normalize
-from orch_proto.specs_pb2 import PolicyRules
+from orch_proto.specs_pb2 import NodeAvailability, PolicyRules
+
+AVAILABILITIES: Final = ("active", "pause", "drain")
+
+
+def add_addresses(parser: argparse.ArgumentParser) -> None:
+    """Adds the options that `addresses` reads."""
+    parser.add_argument(
+        "--advertise-addr", default="", metavar="HOST[:PORT]", help="address at which other nodes reach this node"
+    )
+    parser.add_argument("--listen-addr", default="", metavar="HOST[:PORT]", help="address on which the manager listens")
+    parser.add_argument(
+        "--data-path-addr", default="", metavar="ADDRESS", help="address or interface for traffic between tasks"
+    )
+
+
+def addresses(arguments: argparse.Namespace) -> dict[str, str]:
+    """Returns the addresses as keywords for `orch.Daemon.init`."""
+    return {f"{name}_address": getattr(arguments, f"{name}_addr") for name in ("advertise", "listen", "data_path")}
+
+
+def add_availability(parser: argparse.ArgumentParser) -> None:
+    """Adds ``--availability`` for a node that enters a cluster."""
+    parser.add_argument(
+        "--availability", choices=AVAILABILITIES, default="active", help="whether the node accepts tasks"
+    )
+
+
+def parse_availability(word: str) -> NodeAvailability.ValueType:
+    """Converts one of the `AVAILABILITIES`."""
+    return NodeAvailability.Value(f"NODE_AVAILABILITY_{word.upper()}")
 
 
 def add_policy_flags(parser: argparse.ArgumentParser) -> None:
