@@ -11,10 +11,16 @@ plugins:
         python:
           paths: [client, common]
           options:
-            filters: ["!^_"]
+            docstring_section_style: list
+            extensions: [griffe_sphinx] # reads the `#:` comments of fields
+            filters: ["!^_", "!^(code|to_details|is_audited)$"]
+            heading_level: 3
             inherited_members: true
             members_order: source
-            show_root_toc_entry: false
+            preload_modules: [orch_compose, orch_model, orch_rpc, orch_support]
+            show_attribute_values: false
+            show_root_heading: true
+            show_root_full_path: false
             show_signature_annotations: true
             show_source: false
             signature_crossrefs: true

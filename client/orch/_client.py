@@ -41,7 +41,7 @@ _MANAGER_ADVICE: Final = (
 class Client:
     """A cluster, as one user may see and change it. Get one from `connect`.
 
-    Each attribute is the handle for one kind of object. Several tasks of one event loop may use a client at once.
+    Each attribute is the handle for one kind of object. Several asyncio tasks may use a client at once.
     """
 
     def __init__(self, connection: Connection) -> None:

@@ -36,7 +36,7 @@ class ClusterHandle:
     # ---- settings --------------------------------------------------------------------------------
 
     async def info(self, *, timeout_s: float = CALL_TIMEOUT_S) -> control.ClusterInfoResponse:
-        """Returns the cluster, its managers, the usage of its quotas, and the numbers of its objects."""
+        """Returns the cluster, its managers, its quota usage and its object counts. `timeout_s` is in seconds."""
         with rpc_errors("read the cluster state"):
             return await self._connection.control.ClusterInfo(control.ClusterInfoRequest(), timeout=timeout_s)
 

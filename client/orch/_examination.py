@@ -26,7 +26,7 @@ from orch_rpc.errors import Unavailable
 
 @dataclass(slots=True)
 class Examination:
-    """The test results from all nodes."""
+    """The results of `Nodes.examine_network`."""
 
     #: The nodes that were asked to take part.
     nodes: Sequence[ExaminedNode]
@@ -40,6 +40,7 @@ class Examination:
     unhealthy: dict[str, str] = field(default_factory=dict)
     #: Clocks of nodes in Unix milliseconds, by node ID, read within ``clocks_took_ms``.
     clocks: dict[str, int] = field(default_factory=dict)
+    #: How long it took to read the clocks. Smaller differences between them mean nothing.
     clocks_took_ms: int = 0
     #: The UDP port for overlay traffic.
     data_path_port: int = defaults.DATA_PATH_PORT

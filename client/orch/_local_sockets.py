@@ -21,6 +21,7 @@ class Principal:
 
     #: The name in the audit log.
     name: str
+    #: What the user may do.
     role: UserRole
     #: Limits the user to the stacks with this prefix, unless it is empty.
     stack_prefix: str = ""
@@ -38,6 +39,7 @@ class LocalSockets:
     """
 
     def __init__(self, run_dir: Path) -> None:
+        #: The path of the manager's socket.
         self.manager_socket = run_dir / MANAGER_SOCKET
         self._manager = unix_channel(self.manager_socket)
         self._daemon = unix_channel(run_dir / DAEMON_SOCKET)

@@ -34,7 +34,7 @@ class WriteResult(Generic[T]):
 
     #: The object as it is stored now.
     value: T
-    #: The manager's doubts about the change, as sentences for the user.
+    #: The manager's warnings about the change, as sentences for the user.
     warnings: tuple[str, ...] = ()
 
 

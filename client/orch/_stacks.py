@@ -58,7 +58,7 @@ class Deployment:
     started_at_unix_ms: int
     #: What happened to each object.
     changes: Sequence[ObjectChange] = ()
-    #: The manager's doubts about the stack, as sentences for the user.
+    #: The manager's warnings about the stack, as sentences for the user.
     warnings: tuple[str, ...] = ()
 
 
@@ -191,7 +191,7 @@ class Stacks(Objects[Stack]):
         return await require_converged(updates, f"the stack {name}", f"orch stack ps {name} --no-trunc")
 
     async def wait_pruned(self, deployment: Deployment, *, timeout_s: float = _PRUNE_TIMEOUT_S) -> Sequence[str]:
-        """Waits until the objects that a deploy has pruned are gone, for at most `timeout_s` and 30 seconds.
+        """Waits until the objects that a deploy has pruned are gone, for `timeout_s` seconds (at most 30).
 
         Returns:
             The names of the objects that are still in use. They are removed later.
@@ -204,11 +204,11 @@ class Stacks(Objects[Stack]):
 
         Args:
             name: the stack's name.
-            wait: return only after `wait_removed`.
+            wait: return only when the stack and its tasks are gone, as `wait_removed` does.
 
         Raises:
             NotFound: there is no such stack.
-            RemovalTimeoutError: see `wait_removed`.
+            RemovalTimeoutError: they still exist after 120 seconds.
         """
         stack = Stack()
         with suppress(NotFound):  # the removal tells a missing stack from a forbidden one

@@ -161,7 +161,7 @@ class _Records(Objects[Volume]):
 
 
 def _volumes(responses: Sequence[NodeResponse]) -> list[LocalVolume]:
-    """Returns the listed volumes. The manager's word about their nodes replaces the nodes' own."""
+    """Returns the listed volumes. The manager names their nodes, because a node could claim to be another."""
     for response in responses:
         for volume in response.result.volume_list.volumes:
             volume.node_id, volume.node_hostname = response.node_id, response.node_hostname

@@ -53,12 +53,16 @@ class Model(NamedTuple):
 class LoadedStack(NamedTuple):
     """A stack that is ready to deploy, with the images to build first."""
 
+    #: What the cluster stores and runs.
     spec: StackSpec
+    #: The images of the services that have a ``build`` key.
     builds: tuple[Build, ...]
+    #: The problems that do not prevent a deploy.
     warnings: tuple[Problem, ...]
+    #: The text that the stack's history keeps.
     source: str
+    #: Where the name in `spec` comes from.
     name_source: NameSource
-    directory: str
 
 
 class LoadOptions(NamedTuple):
@@ -155,7 +159,7 @@ def build_stack(
     spec.external_configs.extend(sorted(item.name for item in project.configs.values() if item.external))
     _check_names(spec, report)
     report.raise_if_problems()
-    return LoadedStack(spec, tuple(builds), tuple(report.warnings), source, model.name_source, model.directory)
+    return LoadedStack(spec, tuple(builds), tuple(report.warnings), source, model.name_source)
 
 
 def _check_names(spec: StackSpec, report: Report) -> None:

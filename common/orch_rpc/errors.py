@@ -31,7 +31,7 @@ from orch_support.errors import ExplainedError
 
 
 class OrchError(ExplainedError):
-    """The base class of the errors that cross process boundaries. It has the attributes `what`, `why` and `advice`."""
+    """The base class of orch's errors. Its attributes say `what` failed and `why`, and give `advice`."""
 
     code: ClassVar[StatusCode] = StatusCode.INTERNAL
 
@@ -113,7 +113,7 @@ class Unimplemented(OrchError):
 
 
 class Cancelled(OrchError):
-    """Raised when the peer cancelled the call."""
+    """Raised when either side has cancelled the call."""
 
     code = StatusCode.CANCELLED
 

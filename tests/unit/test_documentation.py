@@ -10,6 +10,8 @@ from pathlib import Path
 
 import pytest
 
+import orch
+
 ROOT = Path(__file__).resolve().parents[2]
 SOURCE_ROOTS = (
     *("agent", "cli", "client", "common", "gateway", "manager", "proto"),
@@ -82,3 +84,9 @@ def test_every_test_directory_is_documented() -> None:
     page = (ROOT / "docs" / "development.md").read_text("utf-8")
     directories = {f"tests/{path.parent.name}/" for path in ROOT.glob("tests/*/*.py")}
     assert {directory for directory in directories if directory not in page} == set()
+
+
+def test_the_client_reference_lists_every_public_name() -> None:
+    """The reference of the Python client has one entry for each name in ``orch.__all__``."""
+    page = (ROOT / "docs" / "python-reference.md").read_text()
+    assert sorted(re.findall(r"^::: orch\.(\w+)$", page, re.MULTILINE)) == sorted(orch.__all__)

@@ -40,6 +40,7 @@ class Context:
         InvalidArgument: the name is invalid or reserved.
     """
 
+    #: Up to 63 letters, digits, ``_``, ``.`` and ``-``.
     name: str
     #: ``host:port`` of managers, tried in order.
     endpoints: tuple[str, ...]
@@ -49,8 +50,9 @@ class Context:
     key: str = field(repr=False)
     #: The trusted root certificates (PEM).
     roots: str
+    #: Free text for ``orch context ls``.
     description: str = ""
-    #: When the certificate expires, or 0 if that is unknown. It is kept here because parsing certificates is slow.
+    #: When the certificate expires, in milliseconds since the Unix epoch, or 0 if that is unknown.
     expires_at_unix_ms: int = 0
 
     def __post_init__(self) -> None:
@@ -127,7 +129,7 @@ def _check_name(name: str) -> str:
 
 
 class ContextStore:
-    """The current user's saved contexts."""
+    """The current user's saved contexts, by default in ``$ORCH_CONFIG`` or ``~/.config/orch``."""
 
     def __init__(self, directory: Path | None = None) -> None:
         base = os.environ.get("XDG_CONFIG_HOME") or os.path.expanduser("~/.config")

@@ -21,7 +21,8 @@ class Notice(NamedTuple):
     advice: str = ""
 
 
-NoticeHandler = Callable[[Notice], None]
+#: The type of the ``on_notice`` argument of `connect`.
+NoticeHandler = Callable[[Notice], object]
 
 
 def log_notice(notice: Notice) -> None:

@@ -1,4 +1,4 @@
-"""The life cycle of a standalone container in terms of the control API.
+"""Starts, stops and removes a standalone container.
 
 See docs/decisions/0041-standalone-containers.md.
 """
@@ -44,7 +44,7 @@ def _exit_code_of(task: Task) -> int:
 class Container:
     """A standalone container and its operations. Get one from `Containers.create` or `Containers.open`.
 
-    The attributes follow the cluster while a method waits. Only one task may use it at a time.
+    The attributes follow the cluster while a method waits. Only one asyncio task may use it at a time.
     """
 
     def __init__(self, connection: Connection, container_id: str, events: AsyncGenerator[control.WatchEvent]) -> None:

@@ -29,7 +29,7 @@ def container_spec(
     """Returns a spec for `Containers.create` with the defaults of ``docker run``. Edit it for other settings.
 
     Args:
-        image: is pulled if no node has it.
+        image: the image, which is pulled if no node has it.
         command: replaces the image's command, but not its entrypoint.
         name: the container's name and DNS name. The default is random.
         env: environment variables.
@@ -143,7 +143,7 @@ class Containers:
         Args:
             target: the name or ID of a container or service.
             network: a name or ID, or an attachment that also has aliases or addresses.
-            stack_prefix: see the class.
+            stack_prefix: the user's stack prefix, if they are limited to one.
 
         Returns:
             The container or service as it was before.

@@ -67,7 +67,7 @@ class ServiceProgress:
     endpoint: Endpoint = field(default_factory=Endpoint, compare=False)
     #: The number of completed tasks in a job's current run; None for other services.
     completed: int | None = None
-    #: Whether a possible one-shot task outlived the monitor period.
+    #: Whether a task that may run only once was still running when the monitor period ended.
     unfinished: bool = False
 
     @property

@@ -338,7 +338,7 @@ class Images:
 
 
 def _located(image: calls.ImageSummary, response: NodeResponse) -> calls.ImageSummary:
-    """Replaces the node's own word about its identity with the manager's."""
+    """Sets the image's node from the manager's response, because a node could claim to be another."""
     image.node_id, image.node_hostname = response.node_id, response.node_hostname
     return image
 

@@ -14,10 +14,15 @@ MAX_PROBLEMS: Final = 100  # more would only be noise
 class Problem(NamedTuple):
     """An error or warning with its location, cause and suggested fix."""
 
+    #: The ``file`` and ``line``, if they are known.
     mark: Mark | None
+    #: The key, such as ``services.web.ports``.
     path: str
+    #: What is wrong.
     what: str
+    #: The reason, or an empty string.
     why: str = ""
+    #: What the user can do, or an empty string.
     hint: str = ""
 
     def __str__(self) -> str:

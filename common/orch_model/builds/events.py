@@ -6,7 +6,7 @@ from dataclasses import dataclass
 
 
 class BuildEventKind(enum.Enum):
-    """The type of a build event."""
+    """The type of a build event. `WARNING` and `NOTE` concern the whole build, and the others one step."""
 
     STARTED = "begun"
     CACHED = "cached"
