@@ -39,15 +39,17 @@ def dispatch(line: Sequence[str]) -> Invocation | int:
         return EXIT_OK
     if options.help:
         words.insert(0, "help")
-    if not words or words[0] == "help":
-        print_help(words[1] if len(words) > 1 and words[1] in GROUPS else None)
-        return EXIT_OK if words else EXIT_ERROR
     shortcuts = {
         shortcut: (group_name, name)
         for group_name, group in GROUPS.items()
         for name, command in group.commands.items()
         for shortcut in command.shortcuts
     }
+    if len(words) > 1 and words[0] == "help" and words[1] in shortcuts:
+        words = [words[1], "--help"]
+    if not words or words[0] == "help":
+        print_help(words[1] if len(words) > 1 and words[1] in GROUPS else None)
+        return EXIT_OK if words else EXIT_ERROR
     first, *rest = [*shortcuts[words[0]], *words[1:]] if words[0] in shortcuts else words
     group_name = _canonical_name(first, GROUPS)
     if group_name is None:

@@ -85,3 +85,10 @@ def test_help_and_errors(line: str, status: int, text: str, capsys: pytest.Captu
     """Global options and the playground's commands report like every other command."""
     assert main(line.split()) == status
     assert text in "".join(capsys.readouterr())
+
+
+def test_help_describes_a_shortcut_without_running_it(capsys: pytest.CaptureFixture[str]) -> None:
+    """``orch help run`` shows the same as ``orch run --help``, whatever follows."""
+    with pytest.raises(SystemExit, match="0"):
+        main(["help", "run", "busybox"])
+    assert "usage: orch task run" in capsys.readouterr().out
