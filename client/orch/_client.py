@@ -41,7 +41,8 @@ _MANAGER_ADVICE: Final = (
 class Client:
     """A cluster, as one user may see and change it. Get one from `connect`.
 
-    Each attribute is the handle for one kind of object. Several asyncio tasks may use a client at once.
+    It has a handle for each kind of object: `stacks`, `services`, `tasks`, `containers`, `nodes`, `networks`,
+    `volumes`, `images`, `registries`, `secrets`, `configs` and `cluster`. Several asyncio tasks may share a client.
     """
 
     def __init__(self, connection: Connection) -> None:
@@ -67,7 +68,8 @@ async def connect(
     """Connects to a cluster for the duration of an ``async with`` block.
 
     If a context names several managers, the client uses one that has a quorum, and moves to another when it fails.
-    Reads are repeated there. An interrupted write raises `OutcomeUnknown`.
+    Reads are repeated there. An interrupted write raises `OutcomeUnknown`. Calls that outlast the block raise
+    `Cancelled`.
 
     Args:
         host: ``unix:///PATH`` of a manager's socket, ``tcp://HOST:PORT``, the name of a saved context, or a `Context`.

@@ -54,7 +54,7 @@ class Nodes(Objects[Node]):
         return await repeat_if_out_of_date(attempt)
 
     async def drain(self, reference: str, *, force: bool = False) -> WriteResult[Node]:
-        """Starts moving all tasks off a node, and keeps new ones away.
+        """Starts moving all tasks off a node, and keeps new ones away. `Tasks.list` shows those that remain.
 
         Raises:
             FailedPrecondition: data in local volumes would be left behind, and `force` is not set.

@@ -21,7 +21,7 @@ from orch_proto.control_pb2 import (
 )
 from orch_proto.objects_pb2 import Cluster, Config, Network, Node, Secret, Service, Stack, Task, Volume
 from orch_proto.types_pb2 import ObjectKind
-from orch_rpc.errors import OutOfDate, rpc_errors
+from orch_rpc.errors import InvalidArgument, OutOfDate, rpc_errors
 
 T = TypeVar("T", bound=Cluster | Config | Network | Node | Secret | Service | Stack | Task | Volume)
 R = TypeVar("R")
@@ -130,6 +130,13 @@ class Objects(Generic[T]):
     def _unwrap(self, wrapper: Any) -> T:
         item: T = getattr(wrapper, self._noun)
         return item
+
+
+def require_lists(**arguments: object) -> None:
+    """Raises `InvalidArgument` for a string in place of a list of strings, which type checkers accept."""
+    for name, value in arguments.items():
+        if isinstance(value, str):
+            raise InvalidArgument(f"invalid {name}", "expected a list, not a string")
 
 
 def as_filters(**where: str | Iterable[str]) -> list[Filter]:

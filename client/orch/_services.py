@@ -161,7 +161,7 @@ class Services(Objects[Service]):
         """Yields the progress of services until they have converged or clearly will not, like `Stacks.wait`.
 
         Args:
-            *services: names, IDs, or services as a write returned them.
+            *services: names, IDs, or services, such as the `WriteResult.value` of a write.
             timeout_s: the time limit in seconds.
             since_unix_ms: when the change began; now by default. A rollback that finished earlier is not a failure.
             rolling_back: a completed rollback counts as converged.

@@ -7,6 +7,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from typing import Any, BinaryIO
 
+from orch._objects import require_lists
 from orch_compose import loader
 from orch_compose.loader import LoadedStack, LoadOptions, SourceFile
 from orch_compose.syntax.encoding import decode
@@ -89,6 +90,7 @@ def _read_all(
     env_files: Iterable[str | os.PathLike[str] | BinaryIO],
     environment: Mapping[str, str] | None,
 ) -> tuple[list[SourceFile], LoadOptions]:
+    require_lists(profiles=profiles, env_files=env_files)
     first = next((file for file in files if isinstance(file, str | os.PathLike)), "")
     return [_read(file) for file in files], LoadOptions(
         directory=os.path.dirname(os.path.abspath(first)) if first else os.getcwd(),

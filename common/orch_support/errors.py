@@ -16,3 +16,7 @@ class ExplainedError(Exception):
         self.advice = advice
         sentence = f"{what}: {why}" if why else what
         super().__init__(f"{sentence}; {advice}" if advice else sentence)
+
+    def __reduce__(self) -> tuple[object, ...]:
+        # By default, pickle would pass the message to the constructor, whose parameters differ between subclasses.
+        return type(self).__new__, (type(self), *self.args), vars(self)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 from base64 import b64encode
 
+from orch._objects import require_lists
 from orch_model.builds.session import DOCKERFILE_BYTES_MAX
 from orch_model.builds.spec import IMAGE, Build, decode_dockerfile
 from orch_rpc.errors import InvalidArgument
@@ -14,8 +15,9 @@ def encode_request(spec: Build, *, progress: bool) -> dict[str, object]:
     """Returns the JSON request for the node, without the context listings.
 
     Raises:
-        InvalidArgument: the Dockerfile cannot be read.
+        InvalidArgument: the Dockerfile cannot be read, or an option is a string instead of a list.
     """
+    require_lists(tags=spec.tags, no_cache_stages=spec.no_cache_stages, cache_from=spec.cache_from, allow=spec.allow)
     request: dict[str, object] = {
         "names": [name for name in (spec.image, *spec.tags) if name],
         "file": "" if spec.inline else _relative_path(spec.dockerfile_path, spec.context),

@@ -21,7 +21,7 @@ from orch_proto import defaults
 from orch_proto.control_pb2 import CallNodesRequest, EventsRequest, Filter, ListRequest, LogsRequest, WatchRequest
 from orch_proto.control_pb2_grpc import ControlStub
 from orch_proto.types_pb2 import OBJECT_KIND_STACK
-from orch_rpc.errors import OutcomeUnknown, Unavailable
+from orch_rpc.errors import Cancelled, OutcomeUnknown, Unavailable
 from orch_rpc.tls_failures import explain_connection, never_connected
 
 PROBE_INTERVAL_S: Final = defaults.CLIENT_PROBE_INTERVAL_MS / 1000
@@ -72,12 +72,18 @@ async def _probe(channel: grpc.aio.Channel, *, stale: bool) -> bool:
     return True
 
 
+def _check_open(channel: grpc.aio.Channel) -> None:
+    if channel.get_state() is grpc.ChannelConnectivity.SHUTDOWN:
+        raise Cancelled("the client is closed", "its `async with` block has ended") from None
+
+
 class _Watchdog:
     """Cancels a call whose manager no longer answers probes."""
 
     def __init__(
         self, manager: str, channel: grpc.aio.Channel, on_notice: NoticeHandler, *, stale: bool, can_resume: bool
     ) -> None:
+        _check_open(channel)
         self._on_notice = on_notice
         self._manager = manager
         self._channel = channel
@@ -98,8 +104,10 @@ class _Watchdog:
         try:
             yield
         except asyncio.CancelledError:
-            task = asyncio.current_task()
-            if not watching.done() or (task is not None and task.cancelling()):
+            if (task := asyncio.current_task()) and task.cancelling():
+                raise
+            _check_open(self._channel)
+            if not watching.done():
                 raise
             raise ContactLost(self._manager, f"it {self._symptom}") from None
         except grpc.aio.AioRpcError as error:

@@ -10,6 +10,7 @@ from orch._connection.connection import Connection
 from orch._containers.container import Container, ContainerNotStartedError, watch_container
 from orch._containers.networks import resolve_network, set_attachment
 from orch._networks import Networks
+from orch._objects import require_lists
 from orch._services import Services
 from orch._tasks.handle import Tasks
 from orch._tasks.process import ExecResult
@@ -20,7 +21,7 @@ from orch_proto.control_pb2 import CreateRequest, Spec
 from orch_proto.objects_pb2 import Service, Task
 from orch_proto.specs_pb2 import ServiceSpec
 from orch_proto.types_pb2 import NetworkAttachmentConfig
-from orch_rpc.errors import AlreadyExists, InvalidArgument, NotFound, rpc_errors
+from orch_rpc.errors import AlreadyExists, NotFound, rpc_errors
 
 
 def container_spec(
@@ -37,8 +38,7 @@ def container_spec(
     Raises:
         InvalidArgument: `command` is a string.
     """
-    if isinstance(command, str):
-        raise InvalidArgument("invalid command", "it is a string", 'pass a list, such as ["ls", "-l"]')
+    require_lists(command=command)
     variables = [f"{key}={value}" for key, value in (env or {}).items()]
     body = Document({"Image": image, "Cmd": list(command), "Env": variables})
     return read_standalone_spec(body, name or random_name(), "")[0]

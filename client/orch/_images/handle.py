@@ -278,7 +278,7 @@ class Images:
         Args:
             build: what to build, such as ``Build("./web", image="web:1")``.
             node: the node. The default is the manager's.
-            on_event: receives the progress and the output of the steps.
+            on_event: receives the progress and the output of the steps. An error does not include that output.
 
         Raises:
             InvalidArgument: a local input, such as the context or the Dockerfile, is unusable.

@@ -6,7 +6,7 @@ from collections.abc import AsyncGenerator, AsyncIterable, Mapping, Sequence
 from contextlib import aclosing
 
 from orch._node_stream import NodeStream, task_stream
-from orch._objects import Objects
+from orch._objects import Objects, require_lists
 from orch._tasks.logs import read_logs
 from orch._tasks.process import MAX_OUTPUT_BYTES, ExecResult, Process
 from orch._tasks.stats import StatsSample, follow_stats, read_stats
@@ -14,7 +14,6 @@ from orch_proto import node_pb2 as calls
 from orch_proto.control_pb2 import ExecStart, LogsRequest
 from orch_proto.node_pb2 import ContainerProcess, FileChange, LogLine, PathStat, RelayCall, RelayResult, TaskStats
 from orch_proto.objects_pb2 import Task
-from orch_rpc.errors import InvalidArgument
 
 
 class Tasks(Objects[Task]):
@@ -142,8 +141,7 @@ class Tasks(Objects[Task]):
             InvalidArgument: `command` is a string.
         """
         action = f"run a command in {target}"
-        if isinstance(command, str):
-            raise InvalidArgument(f"cannot {action}", "the command is a string", 'pass a list, such as ["ls", "-l"]')
+        require_lists(command=command)
         call = calls.ExecCall(
             command=command,
             env=[f"{name}={value}" for name, value in (env or {}).items()],

@@ -84,3 +84,19 @@ def test_configs_and_networks_are_created_backed_up_and_removed(tmp_path: Path) 
             await client.networks.get("host")
 
     with_client(tmp_path, scenario)
+
+
+def test_the_calls_of_a_closed_client_fail_with_an_orch_error(tmp_path: Path) -> None:
+    """A task that is still reading gets an error instead of a cancellation, and nothing reports a lost manager."""
+    notices: list[orch.Notice] = []
+
+    async def scenario(manager: RealManager) -> None:
+        async with orch.connect(f"unix://{manager.socket}", on_notice=notices.append) as client:
+            reading = asyncio.ensure_future(anext(client.cluster.events(service="none")))
+            await client.nodes.list()  # lets the stream start
+        for call in (reading, client.nodes.list(), anext(client.cluster.events()), client.tasks.exec("web", ["ls"])):
+            with pytest.raises(orch.Cancelled, match="the client is closed"):
+                await call
+
+    with_manager(tmp_path, scenario)
+    assert not notices

@@ -160,3 +160,13 @@ def test_load_takes_a_file_or_chunks(tmp_path: Path) -> None:
 
     run(tmp_path, node, scenario)
     assert (node.uploaded, reports) == (data * 2, [orch.TransferProgress("unpacking")])
+
+
+def test_a_string_is_not_a_list_of_tags(tmp_path: Path) -> None:
+    """Each of its letters would become a name of the image."""
+
+    async def scenario(images: orch.Images) -> None:
+        with pytest.raises(orch.InvalidArgument, match="tags: expected a list"):
+            await images.build(orch.Build(".", tags="web"))
+
+    run(tmp_path, FakeControl(), scenario)

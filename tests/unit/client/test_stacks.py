@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import io
+import pickle
 from collections.abc import Awaitable, Callable
 from pathlib import Path
 
@@ -92,3 +93,22 @@ def test_a_bad_file_is_an_orch_error_with_its_problems(tmp_path: Path) -> None:
         orch.load_stack(tmp_path / "stack.yml")
     assert isinstance(caught.value, orch.StackFileError)
     assert [problem.path for problem in caught.value.problems] == ["services.web.foo"]
+
+
+def test_a_string_is_not_a_list_of_profiles() -> None:
+    """Its letters would select no profile, and a deploy that prunes would remove the profile's services."""
+    with pytest.raises(orch.InvalidArgument, match="profiles: expected a list"):
+        orch.load_stack(io.BytesIO(STACK.encode()), profiles="debug")
+    with pytest.raises(orch.InvalidArgument, match="env_files: expected a list"):
+        orch.load_stack(io.BytesIO(STACK.encode()), env_files=".env")
+
+
+def test_errors_can_be_sent_to_another_process() -> None:
+    """A process pool pickles the errors of its workers, which keeps their message and attributes."""
+    for error in (
+        orch.NotFound("what", "why", "advice"),
+        orch.StackFileError([orch.Problem(None, "services", "is empty")]),
+        orch.NotConvergedError("what", "advice", orch.Progress([], outcome=orch.Outcome.FAILED)),
+    ):
+        copy = pickle.loads(pickle.dumps(error))
+        assert (type(copy), str(copy), vars(copy)) == (type(error), str(error), vars(error))
