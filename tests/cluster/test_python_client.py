@@ -1,4 +1,4 @@
-"""The example in docs/python-client.md works as written."""
+"""The examples in docs/python-client.md work as written."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ import os
 import re
 import subprocess
 import sys
+import textwrap
 from pathlib import Path
 
 from cluster.playground_driver import Playground
@@ -13,22 +14,40 @@ from cluster.playground_driver import Playground
 PAGE = Path(__file__).parents[2] / "docs" / "python-client.md"
 
 
-def first_block(language: str) -> str:
-    block: str = re.findall(rf"^```{language}\n(.*?)^```", PAGE.read_text(), re.MULTILINE | re.DOTALL)[0]
-    return block
+def blocks(language: str) -> list[str]:
+    return re.findall(rf"^```{language}\n(.*?)^```", PAGE.read_text(), re.MULTILINE | re.DOTALL)
+
+
+def run(program: str, playground: Playground, directory: Path) -> subprocess.CompletedProcess[str]:
+    (directory / "shop.yml").write_text(blocks("yaml")[0].replace("image: busybox", "image: test:1"))
+    return subprocess.run(
+        [sys.executable, "-W", "error", "-c", program],
+        cwd=directory,
+        env=os.environ | {"ORCH_HOST": f"unix://{playground.node.manager_socket}"},
+        capture_output=True,
+        text=True,
+        timeout=120,
+        check=False,
+    )
 
 
 def test_the_example_prints_what_the_page_says(clean: Playground, tmp_path: Path) -> None:
     """It deploys, waits, reads logs, runs a command, scales and removes, without a warning or a leaked task."""
-    (tmp_path / "shop.yml").write_text(first_block("yaml").replace("image: busybox", "image: test:1"))
-    result = subprocess.run(
-        [sys.executable, "-W", "error", "-c", first_block("python")],
-        cwd=tmp_path,
-        env=os.environ | {"ORCH_HOST": f"unix://{clean.node.manager_socket}"},
-        capture_output=True,
-        text=True,
-        timeout=90,
-        check=False,
-    )
-    assert (result.returncode, result.stdout, result.stderr) == (0, first_block("text"), "")
+    result = run(blocks("python")[0], clean, tmp_path)
+    assert (result.returncode, result.stdout, result.stderr) == (0, blocks("text")[0], "")
     assert "shop" not in clean.orch("stack", "ls").stdout
+
+
+def test_the_common_tasks_work_inside_the_example(clean: Playground, tmp_path: Path) -> None:
+    """The fragments build, follow logs, copy a file and roll back a failed update."""
+    (tmp_path / "web").mkdir()
+    (tmp_path / "web" / "Dockerfile").write_text("FROM test:1\nENV VERSION=2\n")
+    example, *fragments = blocks("python")
+    fragments.append(
+        'await cluster.secrets.remove("shop_password")\nawait cluster.images.remove("shop/web:2", force=True)\n'
+    )
+    scale = "        await cluster.services.scale"
+    result = run(example.replace(scale, textwrap.indent("".join(fragments), " " * 8) + scale), clean, tmp_path)
+    assert (result.returncode, result.stderr) == (0, "")
+    for expected in ("shop_web b'started", "stop_grace_period", "shop_web: update paused"):
+        assert expected in result.stdout
