@@ -166,7 +166,7 @@ class RelayBroker:
             await asyncio.wait((pumps[0], pumps[2]), return_when=asyncio.FIRST_COMPLETED)
             if relay.done.is_set() and not pumps[0].done():
                 await context.write(RelayDown(input=RelayInput(cancel=True)))
-        except grpc.aio.UsageError:
+        except (grpc.aio.UsageError, grpc.aio.InternalError):  # the latter if an input frame is still being written
             _log.debug("relay.stream_closed", node=relay.node_id)
         finally:
             for pump in pumps:
