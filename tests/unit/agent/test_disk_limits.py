@@ -29,15 +29,14 @@ class RunningTask:
         self._killed.put_nowait(self.task.id)
 
 
-def test_upgrade_does_not_kill_large_tasks(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A layer from a version without the limit is exempt, also after its task restarts. A new layer is not."""
-    monkeypatch.setattr(defaults, "STORAGE_SIZE_BYTES", 4096)
+def test_only_tasks_above_the_limit_are_killed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A task whose writable layer exceeds the default limit is killed, and a task below the limit is not."""
+    monkeypatch.setattr(defaults, "STORAGE_SIZE_BYTES", 32768)
     monkeypatch.setattr(disk_limits, "CHECK_INTERVAL_S", 0.01)
-    (tmp_path / "tasks/old/upper").mkdir(parents=True)
 
     async def first_killed(snapshots: Snapshots) -> str:
         killed: asyncio.Queue[str] = asyncio.Queue()
-        controllers: Any = {name: RunningTask(name, killed) for name in ("old", "new")}
+        controllers: Any = {name: RunningTask(name, killed) for name in ("small", "large")}
         monitor = asyncio.create_task(disk_limits.enforce_disk_limits(controllers, snapshots))
         try:
             return await asyncio.wait_for(killed.get(), 30)
@@ -45,6 +44,6 @@ def test_upgrade_does_not_kill_large_tasks(tmp_path: Path, monkeypatch: pytest.M
             monitor.cancel()
 
     with contextlib.closing(Snapshots(tmp_path)) as snapshots:
-        for name in ("old", "new"):
-            Path(snapshots.prepare(name)[0], "file").write_bytes(os.urandom(65536))
-        assert asyncio.run(first_killed(snapshots)) == "new"
+        for name, size_bytes in (("small", 1), ("large", 65536)):
+            Path(snapshots.prepare(name)[0], "file").write_bytes(os.urandom(size_bytes))
+        assert asyncio.run(first_killed(snapshots)) == "large"

@@ -20,8 +20,9 @@ from orch_proto.dispatcher_pb2 import AgentMessage, FetchImageRequest, ManagerMe
 from orch_proto.dispatcher_pb2_grpc import DispatcherStub, RelayStub
 from orch_proto.objects_pb2 import NodeState
 from orch_proto.types_pb2 import ObjectKind
-from orch_rpc import certificates, tls
+from orch_rpc import certificates
 from orch_rpc.certificates import CertificateRole
+from orch_rpc.channels import tls_channel
 from orch_rpc.errors import (
     FailedPrecondition,
     Internal,
@@ -173,7 +174,7 @@ def test_joining_an_unreachable_address_fails_with_advice() -> None:
 
 def unchecked_channel(manager: RealManager, *credentials: bytes | None) -> grpc.aio.Channel:
     """Returns a channel that skips the client-side check of its own certificate."""
-    return tls._channel(manager.address, grpc.ssl_channel_credentials(*credentials))
+    return tls_channel(manager.address, grpc.ssl_channel_credentials(*credentials))
 
 
 async def connection_error(channel: grpc.aio.Channel) -> Unavailable:
