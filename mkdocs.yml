@@ -15,7 +15,7 @@ plugins:
             extensions: [griffe_sphinx] # reads the `#:` comments of fields
             filters: ["!^_", "!^(code|to_details|is_audited)$"]
             heading_level: 3
-            inherited_members: true
+            inherited_members: [get, list, refresh, create, update, remove]
             members_order: source
             preload_modules: [orch_compose, orch_model, orch_rpc, orch_support]
             show_attribute_values: false

@@ -1,4 +1,4 @@
-"""A blocking client of the supervisor, for the command line, tests and tools."""
+"""A blocking client of the supervisor, for ``orch-runtime``, tests and tools."""
 
 from __future__ import annotations
 

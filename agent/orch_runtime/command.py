@@ -9,6 +9,7 @@ from __future__ import annotations
 import argparse
 import json
 import os
+import signal
 import sys
 import time
 from collections.abc import Callable, Sequence
@@ -23,7 +24,6 @@ from orch_runtime.daemon import DEFAULT_POOL_SIZE, SOCKET_NAME, keeper_argv
 from orch_runtime.errors import InvalidConfig, RuntimeFailure, StartFailed
 from orch_runtime.plan import BindRootfs, Plan
 from orch_runtime.protocol import STATUS_EXITED, ContainerState
-from orch_runtime.signals import signal_number
 
 DEFAULT_ROOT = "/run/orch/runtime"
 DEFAULT_CGROUP_PARENT = "/orch/runtime"
@@ -98,8 +98,12 @@ def _state(client: RuntimeClient, arguments: argparse.Namespace) -> int:
     return 0
 
 
+def _signal(text: str) -> int:
+    return int(signal.Signals.__members__.get("SIG" + text.upper().removeprefix("SIG"), text))
+
+
 def _kill(client: RuntimeClient, arguments: argparse.Namespace) -> int:
-    client.kill(arguments.id, signal_number(arguments.signal), all_processes=arguments.all)
+    client.kill(arguments.id, arguments.signal, all_processes=arguments.all)
     return 0
 
 
@@ -192,7 +196,7 @@ def _parser() -> argparse.ArgumentParser:
     add("start", _start, "start a created container")
     add("state", _state, "print the OCI state of a container")
     kill = add("kill", _kill, "send a signal")
-    kill.add_argument("signal", nargs="?", default="TERM")
+    kill.add_argument("signal", nargs="?", default="TERM", type=_signal)
     kill.add_argument("--all", "-a", action="store_true", help="signal all processes in the container")
     add("delete", _delete, "delete an exited container").add_argument("--force", "-f", action="store_true")
     execute = add("exec", _exec, "run a command in a container")

@@ -9,6 +9,8 @@ CliError          a failure with a message and an exit status
 from __future__ import annotations
 
 import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
 
 from orch_support.errors import ExplainedError
 
@@ -60,3 +62,12 @@ def warn(*warnings: object) -> None:
     """Prints each warning to standard error."""
     for warning in warnings:
         note(f"warning: {warning}")
+
+
+@contextmanager
+def path_errors(action: str) -> Iterator[None]:
+    """Converts an `OSError` to a `CliError` that says "cannot ACTION"."""
+    try:
+        yield
+    except OSError as error:
+        raise CliError(f"cannot {action}", error.strerror or str(error), "check the path") from error

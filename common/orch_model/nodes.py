@@ -11,7 +11,7 @@ from orch_proto.objects_pb2 import Node, NodeState
 from orch_proto.specs_pb2 import NODE_AVAILABILITY_ACTIVE, NODE_ROLE_MANAGER, NodeAvailability
 
 _UNHEALTHY: Final = "unhealthy"
-_STATE_NAMES: Final = {value: name.removeprefix("NODE_STATE_").lower() for name, value in NodeState.items()}
+_STATE_NAMES: Final = {state: enum_word(NodeState, state) for state in NodeState.values()}
 NODE_STATUSES: Final = (*_STATE_NAMES.values(), _UNHEALTHY)
 
 

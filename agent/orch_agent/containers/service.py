@@ -19,10 +19,9 @@ from orch_agent.errors import LinkRefused, RelayFailed
 from orch_agent.runtime import EventSink
 from orch_agent.task.controller import TaskController
 from orch_agent.task.stopping import KILL_WAIT_S
+from orch_model.services.container_settings import signal_number
 from orch_proto import node_pb2 as calls
 from orch_runtime import names
-from orch_runtime.errors import InvalidConfig
-from orch_runtime.signals import signal_number
 from orch_support.fair_share import FairSlots
 
 #: The kinds of RelayCall that are served here.
@@ -145,10 +144,9 @@ async def _kill(
     prepared = controller.prepared
     if prepared is None or not controller.status.container.pid:
         raise RelayFailed("FAILED_PRECONDITION", _NOT_RUNNING)
-    try:
-        number = signal_number(call.signal or str(int(prepared.stop_signal if call.stop else signal.SIGKILL)))
-    except InvalidConfig as error:
-        raise RelayFailed("INVALID_ARGUMENT", f"invalid {error}") from error
+    number = signal_number(call.signal or str(int(prepared.stop_signal if call.stop else signal.SIGKILL)))
+    if not number:
+        raise RelayFailed("INVALID_ARGUMENT", f"invalid signal {call.signal!r}: use a number or a name such as TERM")
     if call.stop:
         grace_s = call.grace_ms / 1000 if call.HasField("grace_ms") else prepared.stop_grace_s
         await controller.terminate(replace(prepared, stop_signal=number, stop_grace_s=grace_s))

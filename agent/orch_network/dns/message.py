@@ -16,7 +16,6 @@ MIN_UDP_BYTES = 512
 #: The advertised EDNS payload size, which avoids fragmentation on any path.
 EDNS_UDP_BYTES = 1232
 _MAX_UDP_BYTES = 65_507
-_MAX_MESSAGE_BYTES = 65_535
 _FLAG_QR, _FLAG_AA, _FLAG_TC, _FLAG_RD, _FLAG_RA = 0x8000, 0x0400, 0x0200, 0x0100, 0x0080
 _HEADER = struct.Struct(">HHHHHH")
 _RECORD = struct.Struct(">HHIH")

@@ -13,6 +13,7 @@ from google.protobuf.message import Message
 from orch import Client, InvalidArgument, NotFound, Objects, OrchError, PermissionDenied
 from orch_cli.connection import connect, for_each
 from orch_cli.handler import CommandHandler
+from orch_cli.options.nodes import add_node_filter
 from orch_cli.output.inspection import add_inspect_options, print_inspected
 from orch_cli.output.networks import members
 from orch_cli.output.objects import to_json
@@ -161,7 +162,7 @@ def _handler(metavar: str, text: str = "name, ID or ID prefix", *, on_nodes: boo
     def configure(parser: argparse.ArgumentParser) -> None:
         parser.add_argument("references", metavar=metavar, nargs="+", help=text)
         if on_nodes:
-            parser.add_argument("--node", default="", metavar="NODE", help="only this node (default: all nodes)")
+            add_node_filter(parser)
         add_inspect_options(parser)
 
     return CommandHandler(configure, _run)

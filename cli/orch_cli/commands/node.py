@@ -25,10 +25,10 @@ from orch_cli.output.tasks import TASK_FILTERS, add_task_list_options, print_tas
 from orch_cli.output.units import format_memory
 from orch_model.enums import enum_word
 from orch_model.generic_resources import values_by_kind
-from orch_model.nodes import node_problems, node_status
+from orch_model.nodes import node_availability, node_problems, node_status
 from orch_proto.daemon_pb2 import MembershipState
 from orch_proto.objects_pb2 import Node, Reachability
-from orch_proto.specs_pb2 import NODE_ROLE_MANAGER, NodeAvailability, NodeRole, NodeSpec
+from orch_proto.specs_pb2 import NODE_ROLE_MANAGER, NodeRole, NodeSpec
 
 NODES: Final = Listing(
     columns=(
@@ -72,7 +72,6 @@ def node_row(node: Node, own_id: str) -> dict[str, str]:
     if node.role == NODE_ROLE_MANAGER or node.HasField("manager"):
         reach = enum_word(Reachability, node.manager.reachability).capitalize()
         manager = "Leader" if node.manager.leader else reach
-    availability = enum_word(NodeAvailability, node.spec.availability).capitalize()
     return {
         "ID": f"{node.id} *" if node.id == own_id else node.id,
         "PlainID": node.id,
@@ -80,7 +79,7 @@ def node_row(node: Node, own_id: str) -> dict[str, str]:
         "Hostname": node.description.hostname,
         "Status": node_status(node).capitalize(),
         "Problems": node_problems(node),
-        "Availability": "Active" if availability == "Unspecified" else availability,
+        "Availability": node_availability(node).capitalize(),
         "ManagerStatus": manager,
         "EngineVersion": node.description.engine.version,
         "TLSStatus": "Ready" if node.certificate.certificate_pem else "",

@@ -9,7 +9,7 @@ from typing import Any, Final
 
 import orch
 from orch_cli.connection import apply_to_references, connect
-from orch_cli.errors import EXIT_OK, CliError, UsageError
+from orch_cli.errors import EXIT_OK, CliError, UsageError, path_errors
 from orch_cli.handler import CommandHandler
 from orch_cli.options.values import parse_filters, parse_pairs
 from orch_cli.output.listing import Listing, add_list_options, natural_key, print_listing
@@ -94,11 +94,8 @@ def read_data(path: str, limit: int) -> bytes:
             )
         data = sys.stdin.buffer.read(limit + 1)
     else:
-        try:
-            with open(path, "rb") as stream:
-                data = stream.read(limit + 1)
-        except OSError as error:
-            raise CliError(f"cannot read {path}", error.strerror or str(error), "check the path") from error
+        with path_errors(f"read {path}"), open(path, "rb") as stream:
+            data = stream.read(limit + 1)
     if len(data) > limit:
         raise CliError(f"{path} is too large", f"the limit is {limit} bytes", "use a volume instead")
     return data

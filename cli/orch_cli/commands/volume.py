@@ -8,6 +8,7 @@ from typing import Final
 from orch_cli.connection import connect, for_each
 from orch_cli.errors import EXIT_ERROR, EXIT_OK, UsageError, format_error, note, warn
 from orch_cli.handler import CommandHandler
+from orch_cli.options.nodes import add_node_filter, add_target_node
 from orch_cli.options.values import parse_pairs
 from orch_cli.output.listing import Listing, add_list_options, natural_key, print_listing
 from orch_cli.output.units import format_size, format_time
@@ -21,7 +22,7 @@ VOLUMES: Final = Listing(
 
 
 def _configure_ls(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument("--node", default="", metavar="NODE", help="only this node (default: all nodes)")
+    add_node_filter(parser)
     add_list_options(parser)
 
 
@@ -56,7 +57,7 @@ def _configure_create(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "-o", "--opt", action="append", default=[], metavar="NAME=VALUE", help="driver option: type, device or o"
     )
-    parser.add_argument("--node", default="", metavar="NODE", help="target node (default: the manager's node)")
+    add_target_node(parser)
 
 
 async def _run_create(arguments: argparse.Namespace) -> int:
@@ -73,7 +74,7 @@ def _configure_prune(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("-a", "--all", action="store_true", help="also remove named volumes that no service mounts")
     parser.add_argument("--filter", action="append", default=[], help="label=NAME[=VALUE] or label!=NAME[=VALUE]")
     parser.add_argument("-f", "--force", action="store_true", help="confirm that --all may delete data")
-    parser.add_argument("--node", default="", metavar="NODE", help="only this node (default: all nodes)")
+    add_node_filter(parser)
 
 
 async def _run_prune(arguments: argparse.Namespace) -> int:
@@ -101,7 +102,7 @@ async def _run_prune(arguments: argparse.Namespace) -> int:
 def _configure_rm(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("names", metavar="NAME", nargs="+")
     parser.add_argument("-f", "--force", action="store_true", help="ignore volumes that do not exist")
-    parser.add_argument("--node", default="", metavar="NODE", help="only this node (default: all nodes)")
+    add_node_filter(parser)
 
 
 async def _run_rm(arguments: argparse.Namespace) -> int:

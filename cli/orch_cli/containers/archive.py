@@ -11,7 +11,7 @@ from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import BinaryIO
 
-from orch_cli.errors import CliError
+from orch_cli.errors import CliError, path_errors
 
 #: tarfile copies its whole stream buffer on every read and write, so a larger one is slower.
 COPY_BYTES = 128 * 1024
@@ -40,10 +40,8 @@ def is_local_directory(path: str, *, follow_link: bool) -> bool:
     Raises:
         CliError: the path is missing or inaccessible.
     """
-    try:
+    with path_errors(f"copy {path}"):
         return stat.S_ISDIR(os.stat(path, follow_symlinks=follow_link).st_mode)
-    except OSError as error:
-        raise CliError(f"cannot copy {path}", error.strerror or str(error), "check the path") from error
 
 
 def pack(path: str, name: str, target: BinaryIO, *, follow_link: bool) -> list[str]:

@@ -2,7 +2,14 @@
 
 from __future__ import annotations
 
+import argparse
+
 from orch_cli.errors import UsageError
+
+
+def add_detach_keys(parser: argparse.ArgumentParser) -> None:
+    """Adds ``--detach-keys``, whose value `parse_keys` reads."""
+    parser.add_argument("--detach-keys", default="ctrl-p,ctrl-q", metavar="KEYS", help="key sequence for detaching")
 
 
 def parse_keys(text: str) -> bytes:

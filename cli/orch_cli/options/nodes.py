@@ -1,4 +1,4 @@
-"""The options for a node's addresses, availability and policy."""
+"""The options that select a node, or set its addresses, availability and policy."""
 
 from __future__ import annotations
 
@@ -26,6 +26,16 @@ def add_addresses(parser: argparse.ArgumentParser) -> None:
 def addresses(arguments: argparse.Namespace) -> dict[str, str]:
     """Returns the addresses as keywords for `orch.Daemon.init`."""
     return {f"{name}_address": getattr(arguments, f"{name}_addr") for name in ("advertise", "listen", "data_path")}
+
+
+def add_node_filter(parser: argparse.ArgumentParser) -> None:
+    """Adds ``--node`` to a command that otherwise asks all nodes."""
+    parser.add_argument("--node", default="", metavar="NODE", help="only this node (default: all nodes)")
+
+
+def add_target_node(parser: argparse.ArgumentParser) -> None:
+    """Adds ``--node`` to a command that acts on one node."""
+    parser.add_argument("--node", default="", metavar="NODE", help="target node (default: the manager's node)")
 
 
 def add_availability(parser: argparse.ArgumentParser) -> None:

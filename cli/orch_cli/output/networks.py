@@ -21,17 +21,12 @@ def members(
         tasks: all tasks in the cluster. Finished tasks are skipped.
         nodes: host names by node ID.
     """
-    holders: dict[str, list[dict[str, object]]] = {}
+    holders: dict[str, list[object]] = {}
     for task in sorted(tasks, key=lambda task: natural_key(slot_name(task))):
         for attachment in task.networks:
             if attachment.network_id == network_id and task.status.state < TaskState.TASK_STATE_COMPLETE:
                 name, node = slot_name(task), nodes.get(task.node_id, task.node_id)
-                member: dict[str, object] = {
-                    "name": name,
-                    "id": task.id,
-                    "node": node,
-                    "addresses": list(attachment.addresses),
-                }
+                member = {"name": name, "id": task.id, "node": node, "addresses": list(attachment.addresses)}
                 holders.setdefault(task.service_id, []).append(member)
     found: list[dict[str, object]] = []
     for service in sorted(services, key=lambda service: natural_key(service.spec.annotations.name)):

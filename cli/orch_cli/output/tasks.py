@@ -89,7 +89,7 @@ def _restart_reason(task: Task, failures: Mapping[tuple[str, Slot], Task]) -> st
 
 def protocol_name(protocol: PortProtocol.ValueType) -> str:
     """Returns ``tcp`` for PORT_PROTOCOL_TCP."""
-    return enum_word(PortProtocol, protocol).replace("unspecified", "tcp")
+    return enum_word(PortProtocol, protocol) if protocol else "tcp"
 
 
 def task_rows(

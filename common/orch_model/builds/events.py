@@ -8,7 +8,7 @@ from dataclasses import dataclass
 class BuildEventKind(enum.Enum):
     """The type of a build event. `WARNING` and `NOTE` concern the whole build, and the others one step."""
 
-    STARTED = "begun"
+    STARTED = "started"
     CACHED = "cached"
     OUTPUT = "output"
     DONE = "done"

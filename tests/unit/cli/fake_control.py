@@ -211,7 +211,7 @@ class FakeControl(ControlServicer):
             build_request = session.expect(build_session.REQUEST)
             self.built.append(build_request)
             self.images |= set(build_request["names"])
-            session.send_json(build_session.EVENT, ["begun", 1, "[1/1] FROM scratch", 0])
+            session.send_json(build_session.EVENT, ["started", 1, "[1/1] FROM scratch", 0])
             session.send_json(build_session.RESULT, {"id": "sha256:1"})
             node.close()
 

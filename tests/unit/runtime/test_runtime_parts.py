@@ -10,10 +10,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from orch_model.services.container_settings import signal_number
 from orch_runtime import errors
 from orch_runtime.cgroups.v2 import CgroupV2, shares_to_weight
 from orch_runtime.keeper import parse_arguments
-from orch_runtime.signals import signal_number
 from orch_runtime.supervisor.exits import ExitJournal
 from orch_runtime.supervisor.log_writer import LINE_BYTES, LogFile, split_lines
 from orch_runtime.supervisor.usage import network_usage

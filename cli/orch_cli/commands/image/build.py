@@ -3,16 +3,19 @@
 from __future__ import annotations
 
 import argparse
+import asyncio
 import os
 import sys
 from collections.abc import Coroutine
 from functools import partial
+from pathlib import Path
 from typing import Any, Final
 
 import orch
 from orch_cli.connection import connect
-from orch_cli.errors import EXIT_OK, CliError, UsageError
+from orch_cli.errors import EXIT_OK, CliError, UsageError, path_errors
 from orch_cli.handler import CommandHandler
+from orch_cli.options.nodes import add_target_node
 from orch_cli.options.values import parse_pairs
 from orch_cli.output.builds import build_display
 from orch_compose.syntax.short_forms import parse_extra_host
@@ -56,7 +59,7 @@ def configure(parser: argparse.ArgumentParser) -> None:
     add("--progress", default="", metavar="HOW", choices=_STYLES, help=f"progress style: {', '.join(_STYLES)}")
     add("--iidfile", default="", metavar="FILE", help="write the image ID to this file")
     add("-q", "--quiet", action="store_true", help="print only the image ID")
-    add("--node", default="", metavar="NODE", help="target node (default: the manager's node)")
+    add_target_node(parser)
 
 
 def _run(arguments: argparse.Namespace) -> Coroutine[Any, Any, int]:
@@ -70,18 +73,10 @@ async def _build(arguments: argparse.Namespace, build: orch.Build) -> int:
         if identifier is None:
             async with connect(arguments) as cluster:
                 identifier = await cluster.images.build(build, node=arguments.node, on_event=show)
-    return _finish(arguments, identifier)
-
-
-def _finish(arguments: argparse.Namespace, identifier: str) -> int:
     print(identifier)
     if arguments.iidfile:
-        try:
-            with open(arguments.iidfile, "w", encoding="ascii") as stream:
-                stream.write(identifier)
-        except OSError as error:
-            why = error.strerror or str(error)
-            raise CliError(f"cannot write {arguments.iidfile}", why, "check the path") from error
+        with path_errors(f"write {arguments.iidfile}"):
+            await asyncio.to_thread(Path(arguments.iidfile).write_text, identifier)
     return EXIT_OK
 
 
@@ -230,11 +225,8 @@ def _secrets(values: list[str]) -> dict[str, bytes]:
 
 
 def _read_secret(path: str) -> bytes:
-    try:
-        with open(path, "rb") as file:
-            data = file.read(_SECRET_BYTES + 1)
-    except OSError as error:
-        raise CliError(f"cannot read {path}", error.strerror or str(error), "check the path") from error
+    with path_errors(f"read {path}"), open(path, "rb") as file:
+        data = file.read(_SECRET_BYTES + 1)
     if len(data) > _SECRET_BYTES:
         raise CliError(f"cannot use {path}", f"it is larger than {_SECRET_BYTES} bytes", "use a smaller file")
     return data

@@ -9,6 +9,7 @@ from typing import Final
 from orch_cli.connection import connect, for_each
 from orch_cli.errors import EXIT_OK
 from orch_cli.handler import CommandHandler
+from orch_cli.options.nodes import add_node_filter
 from orch_cli.output.images import image_rows
 from orch_cli.output.listing import Listing, add_list_options, natural_key, print_listing
 from orch_cli.output.transfers import transfer_display
@@ -44,7 +45,7 @@ IMAGE_USAGES: Final = Listing(
 
 
 def _configure_df(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument("--node", default="", metavar="NODE", help="only this node (default: all nodes)")
+    add_node_filter(parser)
     parser.add_argument("-v", "--verbose", action="store_true", help="show the shared and unique size of each image")
     add_list_options(parser)
 
@@ -79,7 +80,7 @@ async def _run_df(arguments: argparse.Namespace) -> int:
 def _configure_prune(parser: argparse.ArgumentParser, all_help: str) -> None:
     parser.add_argument("-a", "--all", action="store_true", help=all_help)
     parser.add_argument("-f", "--force", action="store_true", help="ignored: orch never asks for confirmation")
-    parser.add_argument("--node", default="", metavar="NODE", help="only this node (default: all nodes)")
+    add_node_filter(parser)
 
 
 async def _run_prune(arguments: argparse.Namespace, *, images: bool = False, cache: bool = False) -> int:

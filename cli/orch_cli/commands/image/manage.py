@@ -8,6 +8,7 @@ from typing import Final
 from orch_cli.connection import connect, for_each
 from orch_cli.errors import EXIT_OK, UsageError
 from orch_cli.handler import CommandHandler
+from orch_cli.options.nodes import add_node_filter
 from orch_cli.output.images import image_rows, split_tag
 from orch_cli.output.listing import Listing, add_list_options, natural_key, print_listing
 from orch_compose.syntax.short_forms import image_reference_problem
@@ -36,7 +37,7 @@ IMAGES: Final = Listing(
 
 def _configure_ls(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("repository", metavar="REPOSITORY[:TAG]", nargs="?", default="")
-    parser.add_argument("--node", default="", metavar="NODE", help="only this node (default: all nodes)")
+    add_node_filter(parser)
     add_list_options(parser, no_trunc=True)
 
 
@@ -58,7 +59,7 @@ async def _run_ls(arguments: argparse.Namespace) -> int:
 def _configure_rm(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("references", metavar="IMAGE", nargs="+")
     parser.add_argument("-f", "--force", action="store_true", help="remove the image even if stopped tasks use it")
-    parser.add_argument("--node", default="", metavar="NODE", help="only this node (default: all nodes)")
+    add_node_filter(parser)
 
 
 async def _run_rm(arguments: argparse.Namespace) -> int:
@@ -77,7 +78,7 @@ async def _run_rm(arguments: argparse.Namespace) -> int:
 def _configure_tag(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("source", metavar="IMAGE")
     parser.add_argument("target", metavar="NAME[:TAG]")
-    parser.add_argument("--node", default="", metavar="NODE", help="only this node (default: all nodes)")
+    add_node_filter(parser)
 
 
 async def _run_tag(arguments: argparse.Namespace) -> int:

@@ -12,8 +12,9 @@ from typing import BinaryIO, Final
 
 import orch
 from orch_cli.connection import connect
-from orch_cli.errors import EXIT_ERROR, EXIT_OK, CliError, UsageError, note
+from orch_cli.errors import EXIT_ERROR, EXIT_OK, UsageError, note, path_errors
 from orch_cli.handler import CommandHandler
+from orch_cli.options.nodes import add_target_node
 from orch_cli.output.transfers import transfer_display
 from orch_cli.terminal import standard_input
 from orch_compose.syntax.short_forms import image_reference_problem
@@ -25,7 +26,7 @@ from orch_support.state_files import replacing
 def _configure_pull(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("reference", metavar="NAME[:TAG|@DIGEST]")
     parser.add_argument("-q", "--quiet", action="store_true", help="print only the image name")
-    parser.add_argument("--node", default="", metavar="NODE", help="target node (default: the manager's node)")
+    add_target_node(parser)
     parser.add_argument(
         "--platform",
         default="",
@@ -99,11 +100,8 @@ def _atomic_output(path: str) -> Iterator[BinaryIO]:
         yield sys.stdout.buffer
         sys.stdout.buffer.flush()
         return
-    try:
-        with replacing(Path(path).absolute(), durable=False) as file:
-            yield file
-    except OSError as error:
-        raise CliError(f"cannot write {path}", error.strerror or str(error), "check the path") from error
+    with path_errors(f"write {path}"), replacing(Path(path).absolute(), durable=False) as file:
+        yield file
 
 
 # ---- load, import -----------------------------------------------------------------------------
@@ -114,10 +112,8 @@ def _open(path: str) -> contextlib.AbstractContextManager[BinaryIO | AsyncIterat
         if sys.stdin.isatty():
             raise UsageError("standard input is a terminal", "expected an archive", "specify a file, or use a pipe")
         return contextlib.nullcontext(standard_input())
-    try:
+    with path_errors(f"read {path}"):
         return open(path, "rb")
-    except OSError as error:
-        raise CliError(f"cannot read {path}", error.strerror or str(error), "check the path") from error
 
 
 def _configure_load(parser: argparse.ArgumentParser) -> None:
@@ -126,7 +122,7 @@ def _configure_load(parser: argparse.ArgumentParser) -> None:
     )
     parser.add_argument("-i", "--input", default="", metavar="FILE", help="archive to read (default: stdin)")
     parser.add_argument("-q", "--quiet", action="store_true", help="do not show progress")
-    parser.add_argument("--node", default="", metavar="NODE", help="target node (default: the manager's node)")
+    add_target_node(parser)
 
 
 async def _run_load(arguments: argparse.Namespace) -> int:
@@ -157,7 +153,7 @@ def _configure_import(parser: argparse.ArgumentParser) -> None:
         help="platform of the image (default: the node's platform)",
     )
     parser.add_argument("-q", "--quiet", action="store_true", help="do not show progress")
-    parser.add_argument("--node", default="", metavar="NODE", help="target node (default: the manager's node)")
+    add_target_node(parser)
 
 
 async def _run_import(arguments: argparse.Namespace) -> int:

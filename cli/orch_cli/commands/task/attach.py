@@ -7,7 +7,7 @@ from contextlib import nullcontext
 from typing import Final
 
 from orch_cli.connection import connect
-from orch_cli.containers.keys import DetachKeys, parse_keys
+from orch_cli.containers.keys import DetachKeys, add_detach_keys, parse_keys
 from orch_cli.containers.session import forward_streams
 from orch_cli.errors import EXIT_OK
 from orch_cli.handler import CommandHandler
@@ -19,7 +19,7 @@ def _configure(parser: argparse.ArgumentParser) -> None:
         "target", metavar="SERVICE|TASK", help="task name (web.2), task ID, or a service for its first task"
     )
     parser.add_argument("--no-stdin", action="store_true", help="do not attach standard input")
-    parser.add_argument("--detach-keys", default="ctrl-p,ctrl-q", metavar="KEYS", help="key sequence for detaching")
+    add_detach_keys(parser)
     parser.add_argument(
         "--sig-proxy",
         action="store_true",

@@ -11,7 +11,7 @@ from typing import Final
 
 import orch
 from orch_cli.connection import connect
-from orch_cli.containers.keys import DetachKeys, parse_keys
+from orch_cli.containers.keys import DetachKeys, add_detach_keys, parse_keys
 from orch_cli.containers.session import forward_streams
 from orch_cli.errors import EXIT_OK, UsageError, note
 from orch_cli.handler import CommandHandler
@@ -30,7 +30,7 @@ def _configure_exec(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "-e", "--env", action="append", default=[], metavar="NAME=VALUE", help="set an environment variable"
     )
-    parser.add_argument("--detach-keys", default="ctrl-p,ctrl-q", metavar="KEYS", help="key sequence for detaching")
+    add_detach_keys(parser)
     parser.add_argument(
         "target", metavar="SERVICE|TASK", help="task name (web.2), task ID, or a service for its first task"
     )

@@ -10,7 +10,7 @@ from typing import Final
 
 import orch
 from orch_cli.connection import apply_to_references, connect
-from orch_cli.containers.keys import DetachKeys, parse_keys
+from orch_cli.containers.keys import DetachKeys, add_detach_keys, parse_keys
 from orch_cli.containers.run_options import add_run_options, create_request
 from orch_cli.containers.session import forward_streams
 from orch_cli.errors import EXIT_OK, CliError, UsageError, note, warn
@@ -28,7 +28,7 @@ def _configure_run(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--name", default="", help="the container's name, which is also its DNS name")
     parser.add_argument("--node", default="", help="run on this node (default: the scheduler chooses)")
     parser.add_argument("--pull", choices=("missing", "always", "never"), default="", help="when to pull the image")
-    parser.add_argument("--detach-keys", default="ctrl-p,ctrl-q", metavar="KEYS", help="key sequence for detaching")
+    add_detach_keys(parser)
     add_run_options(parser)
 
 
