@@ -8,10 +8,11 @@ from __future__ import annotations
 import math
 import re
 from datetime import datetime, tzinfo
-from decimal import Decimal, InvalidOperation
+from decimal import Decimal
 from typing import Final
 
-_DURATION_PART = re.compile(r"(\d+(?:\.\d*)?|\.\d+)(ns|us|µs|μs|ms|s|m|h|d|w)", re.ASCII)
+# The digits are limited because converting a long number takes quadratic time.
+_DURATION_PART = re.compile(r"(\d{1,40}(?:\.\d*)?|\.\d+)(ns|us|µs|μs|ms|s|m|h|d|w)", re.ASCII)
 _NANOSECONDS: Final = {
     "ns": 1,
     "us": 1_000,
@@ -26,7 +27,7 @@ _NANOSECONDS: Final = {
 }
 _UNIX_SECONDS = re.compile(r"\d{1,11}(?:\.\d+)?", re.ASCII)
 _DATE = re.compile(r"\d{4}-", re.ASCII)
-_SIZE = re.compile(r"(\d+(?:\.\d+)?|\.\d+) ?([kmgtpKMGTP]?)(?:[iI]?[bB])?", re.ASCII)
+_SIZE = re.compile(r"(\d{1,40}(?:\.\d+)?|\.\d+) ?([kmgtpKMGTP]?)(?:[iI]?[bB])?", re.ASCII)
 _POWERS: Final = {"": 0, "k": 1, "m": 2, "g": 3, "t": 4, "p": 5}
 MAX_INT64: Final = 2**63 - 1
 
@@ -77,14 +78,13 @@ def parse_nano_cpus(text: str) -> int:
             value = Decimal(upper) / Decimal(lower)
         else:
             value = Decimal(text)
-    except (InvalidOperation, ZeroDivisionError) as error:
+    except ArithmeticError as error:
         raise ValueError("the CPU count must be a number such as 0.5 or 2") from error
     if not value.is_finite() or value < 0:
         raise ValueError("CPUs cannot be negative or infinite")
-    nano = int(value * 1_000_000_000)
-    if nano > MAX_INT64:
+    if value > MAX_INT64 // 1_000_000_000:
         raise ValueError("the CPU count is too large")
-    return nano
+    return int(value * 1_000_000_000)
 
 
 def parse_time_ms(text: str, now_ms: int, zone: tzinfo | None = None) -> int:

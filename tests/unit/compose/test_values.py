@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from contextlib import suppress
 
 import pytest
@@ -76,6 +77,19 @@ def test_invalid_sizes(text: str) -> None:
     """Unknown units are rejected."""
     with pytest.raises(ValueError, match=r"."):
         parse_size_bytes(text)
+
+
+@pytest.mark.parametrize(("parse", "unit"), [(parse_size_bytes, "k"), (parse_duration_ms, "s"), (parse_nano_cpus, "")])
+def test_huge_numbers(parse: Callable[[str], int], unit: str) -> None:
+    """A number with a million digits is an ordinary error."""
+    with pytest.raises(ValueError, match=r"."):
+        parse("9" * 1_000_001 + unit)
+
+
+def test_long_sizes_are_not_converted() -> None:
+    """Converting a long number takes quadratic time, and the leader parses sizes. So it fails the syntax check."""
+    with pytest.raises(ValueError, match="a size is a number"):
+        parse_size_bytes("9" * 1000)
 
 
 @pytest.mark.parametrize(("text", "nano"), [("0.5", 5 * 10**8), ("1e-3", 10**6), ("1/2", 5 * 10**8), ("2", 2 * 10**9)])
