@@ -17,7 +17,7 @@ _TIMEOUT_S: Final = 20
 #: An ordinary user's PATH lacks the sbin directories.
 _PATH: Final = os.pathsep.join([os.environ.get("PATH", os.defpath), "/usr/sbin", "/sbin"])
 #: Runs a module without importing from the current directory or PYTHONPATH.
-PYTHON_MODULE: Final = (sys.executable, "-EP", "-m")
+PYTHON_MODULE: Final = (sys.executable, "-EPs" if sys.flags.no_user_site else "-EP", "-m")
 _PACKAGES: Final = {
     "ip": "iproute2",
     "mkfs.ext4": "e2fsprogs",

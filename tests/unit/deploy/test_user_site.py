@@ -31,6 +31,20 @@ def test_child_processes_ignore_the_current_directory(installation: UserInstalla
     assert "--run-dir" in installation.run(installation.python, "-P", "-c", START_CHILD, module, "--help")
 
 
+@pytest.mark.parametrize(
+    "command",
+    [
+        "from orch_kernel.interpreter import python_module; command = python_module('site')",
+        "from orch_playground.tools import PYTHON_MODULE; command = [*PYTHON_MODULE, 'site']",
+    ],
+)
+def test_children_do_not_enable_the_user_site(installation: UserInstallation, command: str) -> None:
+    """If a program was told to ignore the user site, its children ignore it too."""
+    packages = str(next(installation.base.glob("lib/*/site-packages")))
+    script = f"import os, site; site.addsitedir({packages!r}); {command}; os.execv(command[0], command)"
+    assert "ENABLE_USER_SITE: False" in installation.run(installation.python, "-Ps", "-c", script)
+
+
 def test_python_is_started_in_known_places() -> None:
     """All children start through `python_module`, except in the playground, which may not import it."""
     sources = REPOSITORY.glob("*/orch*/**/*.py")
