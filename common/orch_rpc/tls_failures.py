@@ -43,6 +43,10 @@ _REASONS: Final[tuple[tuple[str, tuple[str, str]], ...]] = (
         "WRONG_VERSION_NUMBER",
         ("the server does not speak TLS", "check that the address and port are those of a manager"),
     ),
+    (
+        "Failed to create security handshaker",
+        ("the key and the certificates are damaged or do not match", "remove the context and import it again"),
+    ),
     ("Handshake read failed", _REFUSED),
     ("Socket closed", _REFUSED),
     ("recvmsg:Connection reset", _REFUSED),

@@ -94,7 +94,7 @@ class Context:
         what, advice = f"cannot read the context in {source}", "export it again: orch context export"
         try:
             values = json.loads(text)
-        except ValueError as error:
+        except (ValueError, RecursionError) as error:
             raise InvalidArgument(what, f"it is not valid JSON ({error})", advice) from error
         if not isinstance(values, Mapping) or values.get("orch_context") != _FORMAT:
             raise InvalidArgument(what, "it is not in a supported context format", advice)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 from collections.abc import Iterator
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -180,6 +181,24 @@ def test_damaged_and_missing_contexts_are_reported(config_directory: Path) -> No
         assert (removed.status, removed.out) == (1, "broken\n")
 
     asyncio.run(scenario())
+
+
+def test_deeply_nested_context_is_damaged(config_directory: Path) -> None:
+    """A file that exhausts the JSON parser counts as damaged, and does not hide the other contexts."""
+    (config_directory / "contexts").mkdir(parents=True)
+    (config_directory / "contexts" / "deep.json").write_text("[" * 100_000)
+    assert ContextStore().load_intact() == []
+
+
+def test_context_with_the_wrong_key_is_explained(tmp_path: Path) -> None:
+    """The error blames the credentials, and not the network."""
+
+    async def scenario(manager: RealManager) -> None:
+        context = context_of("prod", manager.cluster.worker(), str(manager.address))
+        ContextStore().save(replace(context, key=TestCluster().worker().key_pem.decode()))
+        assert "do not match" in (await orch("--host", "prod", "node", "ls")).err
+
+    with_manager(tmp_path, scenario)
 
 
 def test_context_names_cannot_escape_the_directory(config_directory: Path) -> None:
