@@ -3,10 +3,14 @@
 from __future__ import annotations
 
 import asyncio
+import io
 import socket
 import sys
+import threading
 from collections.abc import Callable, Iterable
+from concurrent.futures import Future
 from typing import Final
+from wsgiref.simple_server import WSGIRequestHandler
 
 from prometheus_client import CollectorRegistry, Metric, start_http_server
 from prometheus_client.registry import Collector
@@ -17,7 +21,24 @@ from orch_support import loggers
 _log = loggers.get("metrics")
 #: How long a scrape waits for the event loop.
 SCRAPE_WAIT_S: Final = 5.0
-_REQUEST_TIMEOUT_S: Final = 10.0
+_REQUEST_BYTES: Final = 16 * 1024
+
+
+class _RequestHandler(WSGIRequestHandler):
+    """Ignores the rest of a long request. The standard handler would hold and parse 6 MiB of headers."""
+
+    timeout = 10.0
+
+    def handle(self) -> None:
+        head = b""
+        while (line := self.rfile.readline(_REQUEST_BYTES - len(head))).strip():
+            head += line
+        self.rfile.close()
+        self.rfile = io.BytesIO(head)
+        super().handle()
+
+    def log_message(self, *_: object, **__: object) -> None:
+        pass
 
 
 class LoopCollector(Collector):
@@ -26,10 +47,15 @@ class LoopCollector(Collector):
     def __init__(self, collector: Collector) -> None:
         self._collector = collector
         self._loop = asyncio.get_running_loop()
+        self._lock = threading.Lock()
+        self._latest: Future[list[Metric]] | None = None
 
     def collect(self) -> Iterable[Metric]:
         """Returns the metrics. Must be called from another thread."""
-        return asyncio.run_coroutine_threadsafe(self._collect(), self._loop).result(SCRAPE_WAIT_S)
+        with self._lock:  # Waiting scrapes share one collection, so that a flood cannot stall the loop.
+            if self._latest is None or self._latest.done():
+                self._latest = asyncio.run_coroutine_threadsafe(self._collect(), self._loop)
+        return self._latest.result(SCRAPE_WAIT_S)
 
     async def _collect(self) -> list[Metric]:
         return list(self._collector.collect())
@@ -51,14 +77,14 @@ def serve_metrics(collector: Collector, address: str) -> Callable[[], None]:
     server.socket.listen()  # The default backlog of 5 is too easy to fill.
     limiter = ConnectionLimiter(server.server_port)
 
-    def on_accept(request: socket.socket, _address: object) -> bool:
-        request.settimeout(_REQUEST_TIMEOUT_S)
+    def on_accept(_request: socket.socket, _address: object) -> bool:
         limiter.accepted()
         return True
 
     def on_error(_request: socket.socket, _address: object) -> None:
         _log.debug("metrics.scrape_failed", reason=sys.exception())
 
+    server.RequestHandlerClass = _RequestHandler
     server.verify_request = on_accept  # type: ignore[method-assign, assignment]
     server.handle_error = on_error  # type: ignore[method-assign, assignment]
 

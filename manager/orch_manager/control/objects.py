@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import hashlib
 from collections.abc import Callable
+from itertools import islice
 from typing import Any, Final
 
 from orch_manager.authorization.scope import rechecked
@@ -458,8 +459,8 @@ def _check_allocation(what: str, check: Callable[[], None]) -> None:
 
 
 def _check(label: str, spec: Any, what: str) -> None:
-    problems = list(_CHECKS[label](spec)) if label in _CHECKS else []
-    problems += spec_size_problems(spec)
+    found = _CHECKS[label](spec) if label in _CHECKS else ()
+    problems = [*spec_size_problems(spec)] or [*islice(found, validation.MAX_PROBLEMS)]
     if label in ("secret", "config") and not spec.data:
         # A request that only updates labels carries no content.
         problems = [problem for problem in problems if problem != validation.NO_CONTENT]

@@ -1,4 +1,4 @@
-"""Validates specs without consulting the cluster state, and reports every problem found.
+"""Validates specs without consulting the cluster state, and yields the problems found.
 
 Limits come from `defaults`. The rules follow Swarm where it has any (SwarmKit: manager/controlapi/service.go,
 secret.go, network.go).
@@ -64,6 +64,8 @@ from orch_rpc.callers import STACK_PREFIX
 _Value = TypeVar("_Value")
 #: Problems as sentences without a full stop.
 Problems = Iterator[str]
+#: Callers stop after this many problems. A hostile spec can have millions, and finding them would stall the leader.
+MAX_PROBLEMS: Final = 50
 NO_CONTENT: Final = "it has no content"
 
 _SERVICE_NAME: Final = re.compile(r"[a-zA-Z0-9]([-_a-zA-Z0-9]*[a-zA-Z0-9])?")
@@ -90,9 +92,8 @@ def stack(spec: StackSpec) -> Problems:
         names = [item.annotations.name for item in items]
         yield from (f"{label} {name} is defined twice" for name in _duplicates(names))
         for item in items:
-            yield from (
-                f"{label} {item.annotations.name}: {problem}" for problem in (*spec_size_problems(item), *check(item))
-            )
+            problems = [*spec_size_problems(item)] or check(item)
+            yield from (f"{label} {item.annotations.name}: {problem}" for problem in problems)
     for item in spec.services:
         for descriptor in (preference.spread_descriptor for preference in item.task.placement.preferences):
             if not descriptor.startswith(NODE_ATTRIBUTES):

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import socket
 from collections.abc import Callable
-from contextlib import AsyncExitStack, ExitStack
+from contextlib import AsyncExitStack, ExitStack, suppress
 from pathlib import Path
 
 import pytest
@@ -18,7 +18,9 @@ from orch_proto import defaults
 from orch_proto.dispatcher_pb2 import AgentMessage
 from orch_proto.dispatcher_pb2_grpc import DispatcherStub
 from orch_proto.objects_pb2 import Node
+from orch_proto.specs_pb2 import ServiceSpec, StackSpec
 from orch_proto.types_pb2 import OBJECT_KIND_NODE
+from orch_rpc import metrics_server
 from orch_rpc.connection_limits import Connection, excess, parse_peer
 from orch_rpc.errors import InvalidArgument, PermissionDenied, rpc_errors
 from orch_rpc.identity import Identity
@@ -145,6 +147,56 @@ def test_metrics_ports_limit_connections() -> None:
             stop()
 
     asyncio.run(scenario())
+
+
+def test_metrics_ports_limit_the_size_of_requests() -> None:
+    """The server stops reading headers at its limit, instead of collecting megabytes for each connection."""
+
+    async def scenario() -> None:
+        port = free_ports(1)
+        stop = serve_metrics(CollectorRegistry(), f"127.0.0.1:{port}")
+        reader, writer = await asyncio.open_connection("127.0.0.1", port)
+        try:
+            writer.write(b"GET /metrics HTTP/1.1\r\n" + (b"Padding: " + b"x" * 1000 + b"\r\n") * 50)
+            with suppress(ConnectionResetError):
+                assert await reader.read(), "the server waited for more headers until the connection timed out"
+        finally:
+            writer.close()
+            stop()
+
+    asyncio.run(scenario())
+
+
+def test_waiting_scrapes_share_one_collection(monkeypatch: pytest.MonkeyPatch) -> None:
+    """While the event loop is busy, a flood of scrapes queues no further work for it."""
+    monkeypatch.setattr(metrics_server, "SCRAPE_WAIT_S", 0)
+
+    async def scenario() -> None:
+        collector = metrics_server.LoopCollector(CollectorRegistry())
+        for _ in range(10):
+            with pytest.raises(TimeoutError):
+                collector.collect()
+        await asyncio.sleep(0)
+        assert len(asyncio.all_tasks() - {asyncio.current_task()}) == 1
+
+    asyncio.run(scenario())
+
+
+def test_admission_stops_after_many_problems(tmp_path: Path) -> None:
+    """A spec with countless problems gets a readable answer, and an oversized one is not examined at all."""
+
+    async def scenario(manager: RealManager) -> None:
+        for count, problem in ((10_000, "is not an IP address"), (400_000, "the limit is 1 MiB")):
+            spec = ServiceSpec(annotations={"name": "shop_web"})
+            spec.task.container.image = "web:1"
+            spec.task.container.dns.nameservers.extend(["x"] * count)
+            async with manager.as_local() as (_, api):
+                with pytest.raises(InvalidArgument, match=problem), rpc_errors("call"):
+                    await api.Create(control.CreateRequest(spec=control.Spec(service=spec)))
+                with pytest.raises(InvalidArgument, match=problem), rpc_errors("call"):
+                    await api.PlanStack(control.ApplyStackRequest(spec=StackSpec(name="shop", services=[spec])))
+
+    with_manager(tmp_path, scenario)
 
 
 def test_cluster_traffic_has_reserved_room() -> None:

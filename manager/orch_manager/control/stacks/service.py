@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Sequence
+from itertools import islice
 
 from orch_manager.authorization.scope import rechecked
 from orch_manager.clock import Clock, IdSource
@@ -158,8 +159,7 @@ class StackApi:
         self, request: ApplyStackRequest, what: str, *, unbuilt: Sequence[str] = (), read_only: bool = False
     ) -> ResolvedImages:
         """Validates the stack, checks it against the current state, and queries the nodes for images and ports."""
-        problems = list(validation.stack(request.spec))
-        if problems:
+        if problems := [*islice(validation.stack(request.spec), validation.MAX_PROBLEMS)]:
             raise InvalidArgument(what, "; ".join(problems), "fix the stack file and try again")
         if request.resolve_image not in ("", "always", "changed", "never"):
             raise InvalidArgument(what, f"resolve_image is '{request.resolve_image}'", "use always, changed or never")
