@@ -145,6 +145,16 @@ def test_images_are_built_when_no_node_has_them(tmp_path: Path) -> None:
     assert spec_of(fake).services[0].task.container.image == "shop_a:latest"
 
 
+def test_build_writes_the_image_id(tmp_path: Path) -> None:
+    """``--iidfile`` receives the image ID, and a file that cannot be written is an error."""
+    (tmp_path / "Dockerfile").write_text("FROM scratch\n")
+    assert run(tmp_path, FakeControl(), "build", "--iidfile", str(tmp_path / "id"), str(tmp_path)).status == 0
+    assert (tmp_path / "id").read_text() == "sha256:1"
+    failed = run(tmp_path, FakeControl(), "build", "--iidfile", str(tmp_path / "no" / "id"), str(tmp_path))
+    assert failed.status == 1
+    assert "cannot write" in failed.err
+
+
 def test_lists_and_removal(tmp_path: Path) -> None:
     """Deployed objects are listed with Docker's columns and disappear after rm."""
     fake = FakeControl(on_apply=all_run)
