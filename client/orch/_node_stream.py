@@ -52,9 +52,12 @@ class NodeStream:
         yield output
 
     async def _requests(self, request: ExecRequest | SendToNodeRequest) -> AsyncIterator[Any]:
-        while not self._has_ended:
-            yield request
-            request = type(request)(input=await self._inputs.get())
+        try:
+            while not self._has_ended:
+                yield request
+                request = type(request)(input=await self._inputs.get())
+        finally:  # gRPC drops the iterator when a write fails, which is the only sign of the end while nobody reads
+            self._end_input()
 
     def _end_input(self) -> None:
         if self._has_ended:
@@ -134,6 +137,7 @@ class NodeStream:
             output = await self._read()
         except BaseException:
             self._end_input()
+            self._interrupt(Cancelled(f"cannot {self._action}", "an earlier read failed or was cancelled"))
             raise
         self._accepted.set()
         if output.HasField("result"):

@@ -90,6 +90,7 @@ class _CallDefaults:
 
     async def _stream(self, *arguments: Any, **options: Any) -> AsyncGenerator[Any]:
         call = self._call(*arguments, **options)
+        del arguments  # so that asyncio closes a generator of requests as soon as gRPC drops it
         try:
             async for response in call:
                 yield response

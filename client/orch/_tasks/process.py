@@ -32,6 +32,7 @@ class Process:
 
     Entering it with ``async with`` waits for the node's first answer, and leaving the block disconnects. Entering and
     reading raise `OrchError` if the call fails. As with pipes, a process blocks if nobody reads its output.
+    Cancelling a read, as a timeout does, also disconnects.
     """
 
     def __init__(self, stream: NodeStream, *, has_terminal: bool = False, has_stdin: bool = False) -> None:

@@ -17,7 +17,7 @@ from unit.cli.fake_control import FakeControl, serving
 
 
 class Node(FakeControl):
-    """Behaves as the target's name says: ``cat`` echoes its input, ``deaf`` never reads, and others fail."""
+    """Acts as its target is named: ``cat`` echoes its input, ``deaf`` never reads, ``true`` exits, others fail."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -30,6 +30,9 @@ class Node(FakeControl):
                 raise orch.PermissionDenied("cannot do it", "it is denied")
             if target == "missing":
                 yield RelayOutput(error={"code": "NOT_FOUND", "message": "no such path"})
+            if target == "true":
+                yield RelayOutput(ready=True)
+                yield RelayOutput(result={"exit_code": 0})
             if target not in ("cat", "deaf"):
                 return
             yield RelayOutput(ready=True)
@@ -142,6 +145,31 @@ def test_leaving_the_block_releases_readers_and_writers(tmp_path: Path) -> None:
             users = asyncio.gather(process.wait(), process.write(bytes(10**8)), return_exceptions=True)
             await asyncio.sleep(0)
         assert [type(error) for error in await users] == [orch.Cancelled, orch.Cancelled]
+
+    check(tmp_path, scenario)
+
+
+def test_writing_to_a_process_that_has_exited_fails(tmp_path: Path) -> None:
+    """A writer gets an error even if nobody is reading, and the exit code is not lost."""
+
+    async def scenario(tasks: orch.Tasks) -> None:
+        async with tasks.spawn("true", ["true"], stdin=True) as process:
+            with pytest.raises(orch.Cancelled):
+                await process.write(bytes(10**8))
+            assert await process.wait() == 0
+
+    check(tmp_path, scenario)
+
+
+def test_reading_after_a_cancelled_read_does_not_blame_the_node(tmp_path: Path) -> None:
+    """Cancelling a read ends the call, and later reads say so."""
+
+    async def scenario(tasks: orch.Tasks) -> None:
+        async with tasks.spawn("deaf", ["cat"]) as process:
+            with pytest.raises(TimeoutError):
+                await asyncio.wait_for(process.wait(), 0.1)
+            with pytest.raises(orch.Cancelled, match="earlier read"):
+                await process.wait()
 
     check(tmp_path, scenario)
 
