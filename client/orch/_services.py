@@ -13,6 +13,7 @@ from orch._convergence.removal import RELEASE_TIMEOUT_S, wait_for_release
 from orch._convergence.wait import WAIT_TIMEOUT_S, Outcome, Progress, follow_progress, require_converged
 from orch._objects import Objects, WriteResult, as_filters, repeat_if_out_of_date
 from orch._registries import credentials_for
+from orch_proto import defaults
 from orch_proto.control_pb2 import CreateRequest, ScaleServicesRequest, ServiceScale, Spec, UpdateRequest
 from orch_proto.node_pb2 import RegistryLogin
 from orch_proto.objects_pb2 import Service
@@ -40,7 +41,7 @@ class Services(Objects[Service]):
         A removed service keeps its name and ports until its tasks have stopped. If `spec` needs them, this waits.
 
         Args:
-            spec: needs at least a name and an image.
+            spec: needs at least a name and an image. Without a mode, it has one replica.
             registry_auth: the credentials that nodes pull the image with. True sends those of ``docker login``.
             timeout_s: how long to wait for removed services, in seconds; at most 120.
 
@@ -49,7 +50,7 @@ class Services(Objects[Service]):
             AlreadyExists: the name is taken.
             FailedPrecondition: a port is taken, or a policy or quota forbids the service.
         """
-        request = CreateRequest(spec=Spec(service=spec), credentials=await _credentials(spec, registry_auth))
+        request = CreateRequest(spec=_with_defaults(spec), credentials=await _credentials(spec, registry_auth))
         await wait_for_release(self._connection, [spec], timeout_s)
         return await self._create(request, spec.annotations.name, APPLY_TIMEOUT_S)
 
@@ -72,12 +73,10 @@ class Services(Objects[Service]):
         request = UpdateRequest(
             id=service.id,
             version_index=service.meta.version_index,
-            spec=Spec(service=spec),
+            spec=_with_defaults(spec),
             credentials=await _credentials(spec, registry_auth),
         )
-        old_ports = () if spec is service.spec else service.spec.endpoint.ports
-        if any(port not in old_ports for port in spec.endpoint.ports):
-            await wait_for_release(self._connection, [ServiceSpec(endpoint=spec.endpoint)], timeout_s)
+        await self._wait_for_ports(service, spec, timeout_s)
         return await self._update(request, service.spec.annotations.name, APPLY_TIMEOUT_S)
 
     async def edit(
@@ -141,6 +140,7 @@ class Services(Objects[Service]):
             force=force,
             credentials=await _credentials(stored.previous_spec, registry_auth),
         )
+        await self._wait_for_ports(stored, stored.previous_spec, RELEASE_TIMEOUT_S)
         return await self._update(request, stored.spec.annotations.name, APPLY_TIMEOUT_S)
 
     async def restart(self, reference: str) -> WriteResult[Service]:
@@ -200,6 +200,23 @@ class Services(Objects[Service]):
         names = [each if isinstance(each, str) else _name(each) for each in services]
         updates = self.wait(*services, timeout_s=timeout_s, since_unix_ms=since_unix_ms, rolling_back=rolling_back)
         return await require_converged(updates, ", ".join(names), f"orch service ps {' '.join(names)} --no-trunc")
+
+    async def _wait_for_ports(self, service: Service, spec: ServiceSpec, timeout_s: float) -> None:
+        old_ports = () if spec is service.spec else service.spec.endpoint.ports
+        if any(port not in old_ports for port in spec.endpoint.ports):
+            await wait_for_release(self._connection, [ServiceSpec(endpoint=spec.endpoint)], timeout_s)
+
+
+def _with_defaults(spec: ServiceSpec) -> Spec:
+    """Returns a copy for the manager, which reads a missing mode as no replicas and ignores an unflagged command."""
+    copy = Spec(service=spec)
+    if not spec.mode.WhichOneof("mode"):
+        copy.service.mode.replicated.replicas = defaults.REPLICAS
+    if spec.task.container.args:
+        copy.service.task.container.args_set = True
+    if spec.task.container.entrypoint:
+        copy.service.task.container.entrypoint_set = True
+    return copy
 
 
 def _name(service: Service) -> str:

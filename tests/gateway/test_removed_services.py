@@ -29,16 +29,20 @@ def run(request: pytest.FixtureRequest, clean: Playground, docker: DockerCli, tm
     wait_for(lambda: "reuse_new" not in clean.services(), "the removal of the service")
 
 
-@pytest.mark.parametrize("verb", ["create", "update", "deploy"])
+@pytest.mark.parametrize("verb", ["create", "update", "rollback", "deploy"])
 def test_the_port_of_a_removed_service_can_be_taken(clean: Playground, run: Command, verb: str) -> None:
     """The command waits until the old task, which ignores its stop signal, has been killed."""
     create = ("service", "create", "--detach", "--name=reuse_new", "--replicas=0")
     if verb == "update":
         run(*create, "test:1")
+    if verb == "rollback":
+        run(*create, "--publish", PORT, "test:1")
+        run("service", "update", "--detach", "--publish-rm", "80", "reuse_new")
     file = clean.file(f"services: {{new: {{image: 'test:1', ports: ['{PORT}'], deploy: {{replicas: 0}}}}}}")
     take_port = {
         "create": (*create, "--publish", PORT, "test:1"),
         "update": ("service", "update", "--detach", "--publish-add", PORT, "reuse_new"),
+        "rollback": ("service", "rollback", "--detach", "reuse_new"),
         "deploy": ("stack", "deploy", "--detach", "-c", file, "reuse"),
     }
     run("service", "create", "--detach", "--name=reuse_old", "--stop-grace-period=3s", "--publish", PORT, "test:1")
