@@ -24,9 +24,10 @@ class Nodes(Objects[Node]):
             NotFound: there is no such node.
             InvalidArgument: several nodes match.
         """
-        if reference == "self":
-            reference = (await ClusterHandle(self._connection).info()).node_id
-        return await super().get(reference)
+        return await super().get(await self._resolve_self(reference))
+
+    async def _resolve_self(self, reference: str) -> str:
+        return (await ClusterHandle(self._connection).info()).node_id if reference == "self" else reference
 
     async def by_id(self) -> dict[str, Node]:
         """Returns all nodes by their IDs."""
@@ -95,7 +96,7 @@ class Nodes(Objects[Node]):
         Raises:
             FailedPrecondition: the node is not down or is a manager, and `force` is not set.
         """
-        return tuple((await self._remove(reference, force=force)).warnings)
+        return tuple((await self._remove(await self._resolve_self(reference), force=force)).warnings)
 
     async def examine_network(self) -> Examination:
         """Runs local checks on all reachable nodes, and probes the paths between them. This takes a few seconds.

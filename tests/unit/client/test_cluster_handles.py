@@ -47,6 +47,17 @@ def test_concurrent_edits_are_all_kept(tmp_path: Path) -> None:
     with_client(tmp_path, scenario)
 
 
+def test_removing_self_means_the_manager_that_answers(tmp_path: Path) -> None:
+    """The name is understood as in the other methods, so the error gives the real obstacle."""
+
+    async def scenario(client: orch.Client) -> None:
+        for force in (False, True):
+            with pytest.raises(orch.FailedPrecondition, match="manager"):
+                await client.nodes.remove("self", force=force)
+
+    with_client(tmp_path, scenario)
+
+
 def test_a_quota_keeps_the_limits_that_are_not_given(tmp_path: Path) -> None:
     """Setting one limit leaves the other, and a limit that is out of range changes nothing."""
 
