@@ -120,6 +120,7 @@ def shell(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFacto
     directory = home / "project"
     (directory / "app").mkdir(parents=True)
     (directory / "compose.yml").touch()
+    (directory / "web:1.tar").touch()
     (home / "contexts").mkdir()
     (home / "contexts" / "production.json").touch()
     environment = {
@@ -181,6 +182,13 @@ def test_commands_and_flags(shell: Shell) -> None:
 def test_files(shell: Shell) -> None:
     """Files complete where a command takes one, and nowhere else."""
     check(shell, "orch deploy com|pose.yml", "orch plan -c com|pose.yml", "orch build a|pp", "orch service rm com|")
+
+
+def test_files_after_a_colon_or_a_redirection(shell: Shell) -> None:
+    """Bash starts a new word after a colon, and leaves redirections to the completion function."""
+    check(shell, "orch service ls > com|pose.yml")
+    if shell.name != "fish":  # its own file completion starts anew after a colon
+        check(shell, "orch image load -i web:|1.tar", "orch image load --input=web:1|.tar")
 
 
 def test_names(shell: Shell) -> None:

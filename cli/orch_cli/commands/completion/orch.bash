@@ -9,6 +9,7 @@ _orch_offer() {
 
 # Rewrites the words for the generated function, which would take "--tail=5" or "-it" for positional arguments.
 _orch() {
+  [[ $3 != *[\<\>] ]] || { compopt -o default; return; } # a redirection
   local rest=${COMP_LINE:0:COMP_POINT} word words=() _orch_line=()
   # Bash also splits words at ":" and "=". Join them again.
   for word in "${COMP_WORDS[@]:0:COMP_CWORD+1}"; do
@@ -33,6 +34,7 @@ _orch() {
   COMP_CWORD=${#COMP_WORDS[@]}
   COMP_WORDS+=("$current")
   _shtab_orch
+  COMPREPLY=("${COMPREPLY[@]#"${current%"$2"}"}") # Bash replaces only $2, the part after the last colon.
 }
 
 complete -o bashdefault -F _orch orch
