@@ -10,7 +10,7 @@ from typing import Final
 from orch_compose.project import Definition, Project
 from orch_compose.syntax.nodes import MapNode, Node, ScalarNode
 from orch_compose.syntax.view import MappingView, variable_hint
-from orch_model.services.container_settings import SECRETS_DIRECTORY
+from orch_model.services.container_settings import SECRETS_DIRECTORY, tmpfs_option
 from orch_model.volumes.short_syntax import PROPAGATIONS, parse_volume
 from orch_proto.types_pb2 import (
     MOUNT_TYPE_BIND,
@@ -233,7 +233,9 @@ def _tmpfs(node: ScalarNode, path: str, project: Project) -> Mount | None:
     for word in filter(None, words.split(",")):
         name, equals, value = word.partition("=")
         try:
-            if name == "size" and equals:
+            if name == "size" and value.endswith("%"):
+                options.options.append(tmpfs_option(word))
+            elif name == "size" and equals:
                 options.size_bytes = parse_size_bytes(value)
             elif name == "mode" and equals:
                 options.mode = int(value, 8)

@@ -77,9 +77,9 @@ def log_limits(driver: LogDriver) -> tuple[int, int] | None:
         if not size_bytes:
             raise ValueError(f"log option max-size {size!r} is not valid: it must be positive")
     if (count := driver.options.get("max-file", "")) not in UNSET_LOG_OPTION:
-        if not is_decimal(count):
+        if not is_decimal(count) or not int(count):
             raise ValueError(f"log option max-file {count!r} is not valid: use a number such as 3")
-        files = min(max(int(count), 1), defaults.LOG_FILES_LIMIT)
+        files = min(int(count), defaults.LOG_FILES_LIMIT)
     return min(size_bytes, defaults.LOG_TOTAL_BYTES // files), files
 
 

@@ -253,6 +253,12 @@ volumes: {data: }
     )
 
 
+def test_tmpfs_size_in_percent() -> None:
+    """A stack file takes a share of the node's memory, as ``orch run --tmpfs`` does."""
+    (service,) = load("services: {web: {image: x, tmpfs: '/run:size=50%'}}").spec.services
+    assert list(service.task.container.mounts[0].tmpfs.options) == ["size=50%"]
+
+
 def test_secrets_and_configs() -> None:
     """Secrets come from files, variables or the cluster; configs also from text; modes are octal."""
     text = """

@@ -98,6 +98,13 @@ def test_cpus(text: str, nano: int) -> None:
     assert parse_nano_cpus(text) == nano
 
 
+@pytest.mark.parametrize("text", ["1e30", "1e999999", "1e999999/1e-999999", "1/0", "nan", "-1"])
+def test_invalid_cpus(text: str) -> None:
+    """A number that overflows is rejected like any other mistake."""
+    with pytest.raises(ValueError, match="CPU"):
+        parse_nano_cpus(text)
+
+
 @pytest.mark.parametrize(
     ("text", "words"),
     [

@@ -60,6 +60,7 @@ def _global_start_first(web: Any) -> None:
         (lambda web: web.task.log_driver.options.update({"max-size": "10x"}), "max-size '10x' is not valid"),
         (lambda web: web.task.log_driver.options.update({"max-size": "0"}), "max-size '0' is not valid"),
         (lambda web: web.task.log_driver.options.update({"max-file": "few"}), "max-file 'few' is not valid"),
+        (lambda web: web.task.log_driver.options.update({"max-file": "0"}), "max-file '0' is not valid"),
         (lambda web: setattr(web.task.log_driver, "name", "gelf"), "log driver gelf is unknown"),
         (lambda web: setattr(web.task.container, "stop_signal", "SIGFOO"), "stop signal 'SIGFOO' is unknown"),
         (lambda web: setattr(web.task.container, "stop_signal", "RTMIN+99"), "stop signal 'RTMIN+99' is unknown"),
