@@ -159,10 +159,10 @@ def _healthcheck(config: ImageConfig, instruction: Instruction, _word: _Word, fa
         for flag, text in instruction.flags.items()
         if flag != "retries"
     }
-    retries = instruction.flags.get("retries")
-    if retries is not None and not (is_decimal(retries) and 0 < int(retries) < 1000):
-        raise fail(f"HEALTHCHECK --retries={retries} is not a number from 1 to 999")
-    return replace(config, healthcheck=HealthCheck(test=test, retries=int(retries) if retries else None, **times))
+    retries = instruction.flags.get("retries", "0")
+    if not (is_decimal(retries) and int(retries) < 1000):
+        raise fail(f"HEALTHCHECK --retries={retries} is not a number from 0 to 999")
+    return replace(config, healthcheck=HealthCheck(test=test, retries=int(retries) or None, **times))
 
 
 def _health_time_s(text: str, flag: str, fail: Fail) -> float:

@@ -114,6 +114,13 @@ ENTRYPOINT ["/entry"]
     assert project.node(info, "/srv/deep").is_directory
 
 
+def test_zero_in_a_health_check_means_the_default(project: Project) -> None:
+    """As in a stack file, the number of retries may be zero."""
+    check = project.build("FROM scratch\nHEALTHCHECK --start-period=0s --retries=0 CMD true\n").config.healthcheck
+    assert check is not None
+    assert check.retries is None
+
+
 def test_entrypoint_resets_inherited_cmd(project: Project) -> None:
     """ENTRYPOINT resets the base image's CMD, but not one set in the same stage."""
     project.build('FROM scratch\nCMD ["base"]\n', tag="base")
