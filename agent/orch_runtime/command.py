@@ -1,7 +1,7 @@
 """The `orch-runtime` commands that start a keeper or talk to a running one.
 
-The exit code is 0 on success, 1 on failure and 2 for a usage error. `exec` and a foreground `run` return the program's
-exit code.
+They are for debugging. The exit code is 0 on success, 1 on failure and 2 for a usage error. `exec` returns the
+program's exit code.
 """
 
 from __future__ import annotations
@@ -11,91 +11,18 @@ import json
 import os
 import signal
 import sys
-import time
 from collections.abc import Callable, Sequence
 from dataclasses import asdict
 from pathlib import Path
-from typing import Any
 
 from orch_kernel import KernelError
 from orch_runtime.client import RuntimeClient
-from orch_runtime.config import compile_config
 from orch_runtime.daemon import DEFAULT_POOL_SIZE, SOCKET_NAME, keeper_argv
-from orch_runtime.errors import InvalidConfig, RuntimeFailure, StartFailed
-from orch_runtime.plan import BindRootfs, Plan
-from orch_runtime.protocol import STATUS_EXITED, ContainerState
+from orch_runtime.errors import RuntimeFailure, StartFailed
+from orch_runtime.protocol import STATUS_EXITED
 
 DEFAULT_ROOT = "/run/orch/runtime"
 DEFAULT_CGROUP_PARENT = "/orch/runtime"
-_POLL_S = 0.01
-
-
-def _bundle_plan(arguments: argparse.Namespace) -> Plan:
-    bundle = Path(arguments.bundle).resolve()
-    path = bundle / "config.json"
-    try:
-        config = json.loads(path.read_text(encoding="utf-8"))
-    except OSError as error:
-        raise InvalidConfig(
-            str(path), f"{error.strerror}; --bundle must name a directory with config.json and a rootfs"
-        ) from error
-    except ValueError as error:
-        raise InvalidConfig(str(path), f"is not valid JSON: {error}") from error
-    root = config.get("root", {}).get("path", "rootfs") if isinstance(config, dict) else "rootfs"
-    return compile_config(
-        config,
-        rootfs=BindRootfs(str(bundle / root)),
-        container_id=arguments.id,
-        bundle=str(bundle),
-        init=arguments.init,
-    )
-
-
-def _oci_state(state: ContainerState) -> dict[str, Any]:
-    """Returns the state object of the OCI runtime specification (runtime.md, "State")."""
-    status = "stopped" if state.status == STATUS_EXITED else state.status
-    return {
-        "ociVersion": "1.2.0",
-        "id": state.id,
-        "status": status,
-        "pid": 0 if status == "stopped" else state.pid,
-        "bundle": state.bundle,
-        "annotations": state.annotations,
-    }
-
-
-def _write_pid_file(arguments: argparse.Namespace, state: ContainerState) -> None:
-    if arguments.pid_file:
-        Path(arguments.pid_file).write_text(str(state.pid), encoding="ascii")
-
-
-def _create(client: RuntimeClient, arguments: argparse.Namespace) -> int:
-    _write_pid_file(arguments, client.create(_bundle_plan(arguments), [0, 1, 2]))
-    return 0
-
-
-def _run(client: RuntimeClient, arguments: argparse.Namespace) -> int:
-    state = client.run(_bundle_plan(arguments), [0, 1, 2])
-    _write_pid_file(arguments, state)
-    for warning in state.warnings:
-        sys.stderr.write(f"orch-runtime: warning: {warning}\n")
-    if arguments.detach:
-        return 0
-    while state.status != STATUS_EXITED:
-        time.sleep(_POLL_S)
-        state = client.state(arguments.id)
-    client.delete(arguments.id)
-    return state.exit_code
-
-
-def _start(client: RuntimeClient, arguments: argparse.Namespace) -> int:
-    client.start(arguments.id)
-    return 0
-
-
-def _state(client: RuntimeClient, arguments: argparse.Namespace) -> int:
-    print(json.dumps(_oci_state(client.state(arguments.id)), indent=2))
-    return 0
 
 
 def _signal(text: str) -> int:
@@ -133,10 +60,10 @@ def _list(client: RuntimeClient, arguments: argparse.Namespace) -> int:
     if arguments.format == "json":
         print(json.dumps([asdict(state) for state in states]))
         return 0
-    print(f"{'ID':<28} {'PID':>8} {'STATUS':<9} {'EXIT':>4}  BUNDLE")
+    print(f"{'ID':<28} {'PID':>8} {'STATUS':<9} {'EXIT':>4}")
     for state in states:
         code = str(state.exit_code) if state.status == STATUS_EXITED else ""
-        print(f"{state.id:<28} {state.pid:>8} {state.status:<9} {code:>4}  {state.bundle}")
+        print(f"{state.id:<28} {state.pid:>8} {state.status:<9} {code:>4}")
     return 0
 
 
@@ -183,18 +110,6 @@ def _parser() -> argparse.ArgumentParser:
     keeper = add("keeper", None, "run the keeper and its supervisor in the foreground", container=False)
     keeper.add_argument("--cgroup-parent", default=DEFAULT_CGROUP_PARENT)
     keeper.add_argument("--pool", type=int, default=DEFAULT_POOL_SIZE, help="number of pre-forked children")
-    for name, call, text in (
-        ("create", _create, "create a container without starting its program"),
-        ("run", _run, "create and start a container, and wait for it to exit unless detached"),
-    ):
-        sub = add(name, call, text)
-        sub.add_argument("--bundle", "-b", default=".", help="directory that contains config.json (default: .)")
-        sub.add_argument("--pid-file")
-        sub.add_argument("--init", action="store_true", help="run an init process as PID 1 that reaps zombies")
-        if name == "run":
-            sub.add_argument("--detach", "-d", action="store_true")
-    add("start", _start, "start a created container")
-    add("state", _state, "print the OCI state of a container")
     kill = add("kill", _kill, "send a signal")
     kill.add_argument("signal", nargs="?", default="TERM", type=_signal)
     kill.add_argument("--all", "-a", action="store_true", help="signal all processes in the container")

@@ -24,7 +24,7 @@ class RuntimeFailure(Exception):
 
 
 class InvalidConfig(RuntimeFailure):
-    """An invalid OCI config, bundle or plan. `path` is the JSON path of the field, such as `process.user.uid`."""
+    """An invalid OCI config or plan. `path` is the JSON path of the field, such as `process.user.uid`."""
 
     kind = "invalid_config"
 

@@ -179,7 +179,6 @@ class Plan(TypedDict):
     """
 
     id: str
-    bundle: str
     annotations: dict[str, str]
     rootfs: RootfsPlan
     hostname: str

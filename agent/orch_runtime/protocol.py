@@ -66,7 +66,6 @@ class ContainerState:
     exit_signal: int = 0
     exit_known: bool = True
     oom_killed: bool = False
-    bundle: str = ""
     annotations: dict[str, str] = field(default_factory=dict)
     warnings: list[str] = field(default_factory=list)
     logs_dropped: int = 0

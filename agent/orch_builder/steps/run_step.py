@@ -79,7 +79,7 @@ def prepare(job: Job, stage: Stage, state: StageState, item: Instruction) -> Pre
         if code != 0:
             raise StepFailed(
                 f"{job.plan.dockerfile.file}:{item.line}: {item.text}: the command failed with exit code "
-                f"{code}; see its output above",
+                f"{code}; its output is in the build's progress, which a quiet build hides",
                 exit_code=code,
             )
 

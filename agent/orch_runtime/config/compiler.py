@@ -188,7 +188,6 @@ def compile_config(
     init: bool = False,
     stdin: bool = False,
     groups: Sequence[str] = (),
-    bundle: str = "",
 ) -> Plan:
     """Compiles an OCI config into a plan.
 
@@ -203,7 +202,6 @@ def compile_config(
         init: Whether to run an init process as PID 1 that reaps zombies.
         stdin: Whether to keep standard input open for attached clients.
         groups: Supplementary group names, resolved in the container.
-        bundle: The bundle path to report in the container's state.
 
     Raises:
         InvalidConfig: A field is invalid or unsupported.
@@ -239,7 +237,6 @@ def compile_config(
     linux.ignore("cgroupsPath")  # the supervisor places containers below its own cgroup parent
     plan: Plan = {
         "id": check_id(container_id),
-        "bundle": bundle,
         "annotations": top.text_map("annotations"),
         "rootfs": _rootfs(rootfs, readonly=readonly),
         "hostname": top.text("hostname", ""),

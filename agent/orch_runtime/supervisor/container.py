@@ -52,7 +52,6 @@ class Container:
 
     __slots__ = (
         "annotations",
-        "bundle",
         "cgroup",
         "checksum",
         "child",
@@ -103,7 +102,6 @@ class Container:
         self.pipes: list[int] = []
         self.input_pipe = 0
         self.warnings: list[str] = []
-        self.bundle = ""
         self.annotations: dict[str, str] = {}
         self.log_options: dict[str, object] | None = None
         self.child: Child | None = None
@@ -123,7 +121,6 @@ class Container:
 
     def apply_plan(self, plan: Plan) -> None:
         """Copies the fields that are needed later from the plan."""
-        self.bundle = plan["bundle"]
         self.annotations = plan["annotations"]
         self.log_options = plan["log"]  # type: ignore[assignment]  # a TypedDict is a dict
         self.has_stdin = plan["stdin"]
@@ -143,7 +140,6 @@ class Container:
             "exit_signal": self.exit_signal,
             "exit_known": self.exit_known,
             "oom_killed": self.oom_killed,
-            "bundle": self.bundle,
             "annotations": self.annotations,
             "warnings": self.warnings,
             "logs_dropped": self.log.dropped if self.log is not None else 0,

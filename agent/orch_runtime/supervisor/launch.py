@@ -43,7 +43,6 @@ def check_plan(plan: object, descriptors: list[int]) -> str:
         "limits",
         "log",
         "network",
-        "bundle",
     } - plan.keys()
     if missing:
         raise InvalidConfig("plan", f"lacks {', '.join(sorted(missing))}; create plans with compile_config")
