@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+import gc
 import os
 import sys
 import traceback
 from collections.abc import Sequence
 
-from orch_cli.dispatch import dispatch
+from orch_cli.dispatch import Invocation, dispatch
 from orch_cli.errors import EXIT_ERROR, CliError, format_error, note, print_error
 from orch_cli.output.escaping import EscapingStream
 from orch_support.errors import ExplainedError
@@ -20,7 +21,7 @@ def main(argv: Sequence[str] | None = None) -> int:
     streams = sys.stdout, sys.stderr
     sys.stdout, sys.stderr = (stream and EscapingStream(stream) for stream in streams)  # None if closed
     try:
-        found = dispatch(sys.argv[1:] if argv is None else argv)
+        found = _load_command() if argv is None else dispatch(argv)
         return found if isinstance(found, int) else found.handler.execute(found.arguments)
     except KeyboardInterrupt:
         return _INTERRUPTED
@@ -32,6 +33,16 @@ def main(argv: Sequence[str] | None = None) -> int:
         return report(error)
     finally:
         sys.stdout, sys.stderr = streams
+
+
+def _load_command() -> int | Invocation:
+    """Loads this process's command. The garbage collector never scans its modules, which saves about 80 ms."""
+    gc.disable()
+    try:
+        return dispatch(sys.argv[1:])
+    finally:
+        gc.freeze()
+        gc.enable()
 
 
 def report(error: Exception) -> int:

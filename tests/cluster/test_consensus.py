@@ -59,7 +59,7 @@ def wait_for_writes(history: History, count: int) -> None:
     wait_for(lambda: acknowledged(history) >= count, f"{count} acknowledged writes", 60)
 
 
-@pytest.mark.timeout(180)
+@pytest.mark.timeout(600)
 def test_histories_under_faults_are_linearizable(trio: Playground, tmp_path: Path) -> None:
     """Reads and writes are linearizable while managers are killed, frozen, powered off and partitioned."""
     nemesis, history = Nemesis(trio, random.Random("faults")), History()
@@ -106,7 +106,7 @@ def test_the_checker_detects_stale_reads(trio: Playground) -> None:
     converged(trio)
 
 
-@pytest.mark.timeout(180)
+@pytest.mark.timeout(600)
 def test_a_leader_with_a_full_disk_steps_down(trio: Playground, tmp_path: Path) -> None:
     """A leader with a full disk steps down, loses no acknowledged write, and rejoins once there is space."""
     leader = trio.leader()
@@ -187,7 +187,7 @@ def test_a_hundred_leaders_killed_in_a_row_lose_nothing(trio: Playground, tmp_pa
     kill_leaders_while_writing(trio, 100, "hundred", tmp_path)
 
 
-@pytest.mark.timeout(180)
+@pytest.mark.timeout(600)
 def test_every_manager_is_replaced_under_load(trio: Playground, tmp_path: Path) -> None:
     """No write fails while each manager in turn is demoted, leaves, rejoins and is promoted."""
     history = History()

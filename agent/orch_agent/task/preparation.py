@@ -150,9 +150,10 @@ class TaskPreparer:
         """
         attaching = asyncio.get_running_loop().create_task(self._attach(task, dependencies))
         try:
-            await self._ensure_image(task)
-            mounted = await self._mount_images(task) | await self._mount_volumes(task) | await self._mount_layer(task)
-            prepared_files = await asyncio.to_thread(self._prepare_files, task, dependencies, mounted)
+            image = await self._ensure_image(task)
+            mounted = await self._mount_images(task) | await self._mount_volumes(task, image)
+            mounted |= await self._mount_layer(task)
+            prepared_files = await asyncio.to_thread(self._prepare_files, task, image, dependencies, mounted)
             self._sockets.open(task)
             netns_path = await attaching
         except BaseException:
@@ -205,17 +206,17 @@ class TaskPreparer:
         """Removes the log of a task that is no longer assigned."""
         files.remove_task_files(self._log_dir / task_id)
 
-    async def _ensure_image(self, task: objects.Task) -> None:
-        """Obtains a missing image from its registry or from another node."""
+    async def _ensure_image(self, task: objects.Task) -> ImageInfo:
+        """Returns a task's image. A missing one is obtained from its registry or from another node."""
         spec = task.spec.container
         desired = spec.image_digest or spec.image
         is_local = "@" not in desired and bool(spec.image_digest)
         if spec.pull_policy == "never":
-            return
+            return await asyncio.to_thread(self._resolve, task)
         try:
             self._check_policy(task)
             try:
-                await asyncio.to_thread(select, self._images, desired, task_platform(task), best_only=True)
+                return await asyncio.to_thread(select, self._images, desired, task_platform(task), best_only=True)
             except ImageNotFound:
                 if is_local:
                     await self._fetch(spec.image, desired)
@@ -223,6 +224,7 @@ class TaskPreparer:
                     await self._pull_or_fetch(task, desired)
         except ImageError as error:
             raise TaskFailure(str(error), types.FAILURE_REASON_IMAGE) from error
+        return await asyncio.to_thread(self._resolve, task)
 
     async def _pull_or_fetch(self, task: objects.Task, desired: str) -> None:
         """Pulls an image. If that fails and the image is pinned by digest, fetches it from another node."""
@@ -252,8 +254,8 @@ class TaskPreparer:
         for mount in image_mounts(task.spec.container):
             holder = objects.Task(id=task.id, stack_id=task.stack_id)
             holder.spec.container.CopyFrom(mounted_image(task.spec.container, mount))
-            await self._ensure_image(holder)
-            image, layers = await asyncio.to_thread(self._use_image, holder)
+            image = await self._ensure_image(holder)
+            layers = await asyncio.to_thread(self._use_image, image)
             try:
                 mounted[mount.target] = await self._mount_points.mount_image(task.id, image.id, layers)
                 if mount.image.subpath:
@@ -262,11 +264,11 @@ class TaskPreparer:
                 raise TaskFailure(f"cannot mount image {mount.source}: {error}", types.FAILURE_REASON_MOUNT) from error
         return mounted
 
-    async def _mount_volumes(self, task: objects.Task) -> dict[str, Path]:
+    async def _mount_volumes(self, task: objects.Task, image: ImageInfo) -> dict[str, Path]:
         if not any(map(file_system_of, task.spec.container.mounts)):
             return {}
         await asyncio.to_thread(self._check_policy, task)
-        _, layers = await asyncio.to_thread(self._use_image, task)
+        layers = await asyncio.to_thread(self._use_image, image)
         return await mounts.mount_volumes(task, layers, node=self._node, points=self._mount_points)
 
     async def _mount_layer(self, task: objects.Task) -> dict[str, Path]:
@@ -302,14 +304,19 @@ class TaskPreparer:
         except ImageError as error:
             raise TaskFailure(str(error), types.FAILURE_REASON_IMAGE) from error
 
-    def _use_image(self, task: objects.Task) -> tuple[ImageInfo, tuple[str, ...]]:
-        image = self._resolve(task)
+    def _use_image(self, image: ImageInfo) -> tuple[str, ...]:
+        """Marks an image as used, and returns its layers."""
         self._images.mark_used(image.id)
-        return image, self._images.lower_dirs(image)
+        try:
+            return self._images.lower_dirs(image)
+        except ImageError as error:
+            raise TaskFailure(str(error), types.FAILURE_REASON_IMAGE) from error
 
-    def _prepare_files(self, task: objects.Task, dependencies: TaskDependencies, mounted: dict[str, Path]) -> _Files:
+    def _prepare_files(
+        self, task: objects.Task, image: ImageInfo, dependencies: TaskDependencies, mounted: dict[str, Path]
+    ) -> _Files:
         sources = self._check_policy(task)
-        image, lower = self._use_image(task)
+        lower = self._use_image(image)
         binds = files.write_task_files(
             self._records.directory(task.id),
             task,
