@@ -112,10 +112,10 @@ def routing_mesh_network(description: ServiceEndpoints) -> str:
 
 
 def _add_task(task: Task, node: Node, on: dict[str, ServiceOnNetwork]) -> None:
-    hostname = expand(task.spec.container.hostname, task, NodeFacts.of(node))
+    hostname = task.spec.container.hostname and expand(task.spec.container.hostname, task, NodeFacts.of(node))
     if is_standalone(task):
         hostname = hostname or short_id(task.service_id)
-    if hostname_problem(hostname):
+    if hostname and hostname_problem(hostname):
         # The node rejects the task and reports why. The name could be huge, so it is not sent to other nodes.
         hostname = ""
     for attachment in task.networks:
