@@ -93,9 +93,11 @@ fi
 run_tests "${unprivileged[@]}" "${marks[@]}" --numprocesses 2 --dist worksteal "$@"
 
 # At the lowest priority a test may wait long for a core, hence the timeout. A separate cache keeps --lf working.
-nice -n 19 python -m pytest "${background[@]}" -m "not long" --timeout 900 -o cache_dir=.pytest_cache/background "$@" \
-  >"$logs/background" 2>&1 &
+set -m # gives them a process group of their own
+nice -n 19 python -m pytest "${background[@]}" -m "not long" --timeout 3000 -o cache_dir=.pytest_cache/background "$@" \
+  </dev/null >"$logs/background" 2>&1 &
 background_pid=$!
+set +m
 
 # Cgroups are the one kind of leak that parallel test processes cannot attribute (tests/leaks.py).
 cgroups() { find /sys/fs/cgroup -type d -path '*orch*' | sort; }
@@ -103,6 +105,8 @@ cgroups_before=$(cgroups)
 # These tests mostly wait, so several processes share the cores. Each has its own network and mounts.
 run_tests "${privileged[@]}" -m "not long" --dist loadfile --no-loadscope-reorder \
   --tx "3*popen//python=tests/isolated.sh python" "$@"
+# On a busy machine, the lowest priority would never let them finish. This fails if they already have.
+renice "$(nice)" -g "$background_pid" >/dev/null 2>&1 || true
 record_status wait "$background_pid"
 cat "$logs/background"
 # Long tests need all cores, and some download packages.
