@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 import random
 import shutil
-import subprocess
 import threading
 import time
 from contextlib import suppress
@@ -19,6 +18,7 @@ from orch_runtime.errors import RuntimeUnavailable, SupervisorRefused
 from orch_runtime.keeper import sealed_program
 from orch_runtime.plan import Plan
 from orch_runtime.protocol import ContainerState
+from processes import idle_shell
 from runtime.runtime_node import BUSYBOX, RuntimeNode, kill_and_wait, wait_for
 
 SEED = int(os.environ.get("ORCH_TEST_SEED", "1"))
@@ -271,9 +271,8 @@ def test_interpreter_cannot_be_overwritten(busybox_rootfs: Path, tmp_path: Path)
     program = tmp_path / "program"
     shutil.copy(BUSYBOX, program)
     sealed = sealed_program(str(program))
-    with subprocess.Popen(["sleep", "100"], executable=sealed, close_fds=False) as process:
+    with idle_shell(executable=sealed, close_fds=False) as process:
         handle = os.open(f"/proc/{process.pid}/exe", os.O_PATH)
-        process.kill()
     os.close(int(sealed.rpartition("/")[2]))
     with pytest.raises(OSError, match="Read-only file system"):
         os.open(f"/proc/self/fd/{handle}", os.O_WRONLY)

@@ -11,6 +11,7 @@ import pytest
 
 from orch_network.addresses import IPV4, IPV6
 from orch_network.host.port_reservations import PortKey, PortReservations
+from processes import idle_shell
 
 HOST = "127.0.0.1"
 
@@ -18,10 +19,9 @@ HOST = "127.0.0.1"
 @pytest.fixture
 def program() -> Iterator[tuple[subprocess.Popen[bytes], PortKey]]:
     """Yields a process that holds a listening port."""
-    with socket.create_server((HOST, 0)) as listener:
+    with socket.create_server((HOST, 0)) as listener, idle_shell(pass_fds=[listener.fileno()]) as running:
         number = listener.getsockname()[1]
-        running = subprocess.Popen(["cat"], stdin=subprocess.PIPE, pass_fds=[listener.fileno()])
-    with running:
+        listener.close()
         yield running, (HOST, "tcp", number)
 
 
@@ -30,8 +30,8 @@ def test_program_keeps_its_port_until_it_exits(program: tuple[subprocess.Popen[b
     running, key = program
     reservations = PortReservations()
     assert not reservations.reserve(key, [IPV4])
-    assert reservations.conflicts == {key: f"cat (pid {running.pid})"}
-    assert reservations.probe(key) == f"cat (pid {running.pid})"
+    assert reservations.conflicts == {key: f"sh (pid {running.pid})"}
+    assert reservations.probe(key) == f"sh (pid {running.pid})"
     running.communicate()
     assert reservations.reserve(key, [IPV4])
     assert not reservations.conflicts

@@ -4,8 +4,6 @@ from __future__ import annotations
 
 import random
 import signal
-import subprocess
-import sys
 from ipaddress import IPv4Network
 from itertools import permutations
 from pathlib import Path
@@ -19,6 +17,7 @@ from orch_playground.delay_line import MAX_FRAMES, DelayQueue, tap_name
 from orch_playground.layout import Layout
 from orch_playground.processes import identify, with_directory_option
 from orch_rpc.errors import InvalidArgument
+from processes import idle_shell
 
 FIVE = Layout("x", IPv4Network("10.9.0.0/24"), 5)
 NAMES = [node.hostname for node in FIVE.nodes]
@@ -145,12 +144,9 @@ def test_signals_are_known_by_name_and_number(name: str) -> None:
 
 def test_process_is_found_by_its_run_directory(tmp_path: Path) -> None:
     """A process is matched by its directory option, but not by a directory with a similar name."""
-    words = [sys.executable, "-c", "input()", "--run-dir"]
-    matching = subprocess.Popen([*words, str(tmp_path / "node-1")], stdin=subprocess.PIPE)
-    nested = subprocess.Popen([*words, str(tmp_path / "node-1" / "runtime")], stdin=subprocess.PIPE)
-    other = subprocess.Popen([*words, str(tmp_path / "node-12")], stdin=subprocess.PIPE)
-    try:
+    with (
+        idle_shell("--run-dir", tmp_path / "node-1") as matching,
+        idle_shell("--run-dir", tmp_path / "node-1" / "runtime") as nested,
+        idle_shell("--run-dir", tmp_path / "node-12"),
+    ):
         assert set(with_directory_option(tmp_path / "node-1")) == {identify(matching.pid), identify(nested.pid)}
-    finally:
-        for process in (matching, nested, other):
-            process.communicate(b"\n", timeout=10)
