@@ -48,10 +48,10 @@ class CertificateRotation:
 
     def step(self, transaction: Transaction) -> int | None:
         """Marks outdated certificates, advances the rotation once none are left, and expires revocations."""
-        self._dirty = False
+        was_dirty, self._dirty = self._dirty, False
         due_ms: int | None = None
         for cluster in transaction.all(Cluster):
-            if cluster.root_ca.key_pem:
+            if was_dirty and cluster.root_ca.key_pem:
                 self._check_nodes(transaction, cluster)
             due_ms = self._expire_revocations(transaction, transaction.get(Cluster, cluster.id) or cluster)
         return due_ms
@@ -73,13 +73,15 @@ class CertificateRotation:
             transaction.stage(edited)
             _log.info("certificate.renewal_requested", node=node.id)
         phase = roots.phase_of(cluster.root_ca)
-        if complete and phase != RootPhase.ROOT_PHASE_STEADY and transaction.can_stage(Cluster, cluster.id):
+        if not complete or phase == RootPhase.ROOT_PHASE_STEADY:
+            return
+        self._dirty = True  # for the next phase, or for this one if the transaction is full
+        if transaction.can_stage(Cluster, cluster.id):
             edited_cluster = copy_of(cluster)
             edited_cluster.root_ca.CopyFrom(roots.next_phase(cluster.root_ca))
             transaction.stage(edited_cluster)
             ended = enum_word(RootPhase, phase)
             _log.info("ca.rotation_advanced", cluster=cluster.id, ended=ended)
-            self._dirty = True
 
     @staticmethod
     def _expire_revocations(transaction: Transaction, cluster: Cluster) -> int | None:

@@ -73,6 +73,8 @@ class SessionRegistry:
         self.dropped_statuses: Counter[str] = Counter()
         self.is_leader = False
         self._liveness_changed = asyncio.Event()
+        #: The nodes notified of each service in the current batch of events.
+        self._notified: dict[str, list[str]] = {}
 
     # ---- leadership ----------------------------------------------------------------------------------
 
@@ -104,11 +106,8 @@ class SessionRegistry:
 
     async def _follow(self, watch: Watch) -> None:
         async for event in watch:
-            if isinstance(event, Resync):
-                self._resync()
-                continue
-            self._observe(event)
-            for queued in watch.drain():
+            self._notified.clear()
+            for queued in [event, *watch.drain()]:
                 if isinstance(queued, Resync):
                     self._resync()
                 else:
@@ -154,12 +153,17 @@ class SessionRegistry:
                 session.mark_assignments()
 
     def _service_changed(self, service_id: str) -> list[str]:
-        """Queues an endpoint update for every interested node, and returns their IDs."""
-        self.endpoints.forget(service_id)
-        notified = [session for session in self.sessions.values() if session.assignments.service_changed(service_id)]
-        for session in notified:
-            session.mark_assignments()
-        return [session.node_id for session in notified]
+        """Queues an endpoint update for every interested node, and returns their IDs.
+
+        The store already holds the result of a whole batch of events, so once per batch is enough.
+        """
+        if service_id not in self._notified:
+            self.endpoints.forget(service_id)
+            sessions = [each for each in self.sessions.values() if each.assignments.service_changed(service_id)]
+            for session in sessions:
+                session.mark_assignments()
+            self._notified[service_id] = [session.node_id for session in sessions]
+        return self._notified[service_id]
 
     # ---- connection draining -------------------------------------------------------------------------
 

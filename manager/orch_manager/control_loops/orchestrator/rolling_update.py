@@ -167,6 +167,8 @@ def decide(context: ServiceContext) -> tuple[Decisions, SetUpdateState | None]:
     """Returns the next actions of an update. A status change must be written before any further action."""
     slots, decisions = Slots(context), Decisions()
     status = context.service.update_status
+    if status.state not in ROLLING and _is_up_to_date(slots):
+        return decisions, None
     config = effective_config(context)
     progress = _measure(slots, config, decisions)
     if status.state in ROLLING:
@@ -187,6 +189,12 @@ def decide(context: ServiceContext) -> tuple[Decisions, SetUpdateState | None]:
     for slot in in_update_order(slots, progress.outdated)[:batch]:
         _change_slot(slots, slot, config, decisions)
     return decisions, None
+
+
+def _is_up_to_date(slots: Slots) -> bool:
+    placement = slots.spec.task.placement
+    live = (task for tasks in slots.live.values() for task in tasks)
+    return all(task.spec.placement == placement and not slots.is_outdated(task) for task in live)
 
 
 def _stop_blocking_tasks(slots: Slots, decisions: Decisions) -> None:
