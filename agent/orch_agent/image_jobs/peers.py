@@ -17,6 +17,7 @@ import grpc
 
 from orch_agent.errors import RelayFailed
 from orch_agent.image_jobs.pool import ImageWorkers, run_job
+from orch_agent.single_flight import SingleFlight
 from orch_images.errors import ImageError
 from orch_images.store import ImageStore
 from orch_proto import defaults, dispatcher_pb2_grpc
@@ -61,7 +62,7 @@ class ImagePeers:
         self._workers = workers
         self._scratch = scratch
         self._channel = channel
-        self._in_progress: dict[str, asyncio.Task[None]] = {}
+        self._in_progress: SingleFlight[None] = SingleFlight()
         #: Progress of the downloads under way, by image ID or digest.
         self.transfers: dict[str, calls.ImageTransfer] = {}
         self._slots = asyncio.Semaphore(MAX_FETCHES)
@@ -76,20 +77,7 @@ class ImagePeers:
         Raises:
             FetchFailed: the image could not be fetched.
         """
-        fetching = self._in_progress.get(image_id)
-        if fetching is None:
-            fetching = asyncio.get_running_loop().create_task(
-                self._fetch(reference, image_id), name=f"fetch-{image_id}"
-            )
-            self._in_progress[image_id] = fetching
-            fetching.add_done_callback(lambda done: self._on_done(image_id, done))
-        await asyncio.shield(fetching)
-
-    def _on_done(self, image_id: str, done: asyncio.Task[None]) -> None:
-        self._in_progress.pop(image_id, None)
-        self.transfers.pop(image_id, None)
-        if not done.cancelled():
-            done.exception()  # mark it as retrieved, because all callers may have been cancelled
+        await self._in_progress.run(image_id, lambda: self._fetch(reference, image_id))
 
     async def _fetch(self, reference: str, image_id: str) -> None:
         what = f"cannot fetch {reference} from another node"
@@ -103,6 +91,8 @@ class ImagePeers:
             raise FetchFailed(f"{what}: {reason}") from error
         except (RelayFailed, OSError) as error:
             raise FetchFailed(f"{what}: {error}") from error
+        finally:
+            self.transfers.pop(image_id, None)
 
     async def _download_and_load(self, reference: str, image_id: str) -> None:
         channel = self._channel()

@@ -7,6 +7,7 @@ from pathlib import Path
 
 from orch_agent.errors import RelayFailed
 from orch_agent.image_jobs.pool import ImageWorkers, parse_transfer, run_job
+from orch_agent.single_flight import SingleFlight
 from orch_images.errors import ImageError
 from orch_images.registry.credentials import encode_login
 from orch_proto import node_pb2 as calls
@@ -33,7 +34,7 @@ class ImagePulls:
     def __init__(self, workers: ImageWorkers, root: Path) -> None:
         self._workers = workers
         self._root = root
-        self._in_progress: dict[tuple[str, str], asyncio.Task[None]] = {}
+        self._in_progress: SingleFlight[None] = SingleFlight()
         #: Progress of the downloads under way, by reference.
         self.transfers: dict[str, calls.ImageTransfer] = {}
         self._slots = asyncio.Semaphore(MAX_PULLS)
@@ -47,20 +48,7 @@ class ImagePulls:
         Raises:
             PullFailed: the image could not be pulled.
         """
-        pulling = self._in_progress.get((reference, platform))
-        if pulling is None:
-            pulling = asyncio.get_running_loop().create_task(
-                self._pull(reference, login, platform), name=f"pull-{reference}"
-            )
-            self._in_progress[reference, platform] = pulling
-            pulling.add_done_callback(lambda done: self._on_done(reference, platform, done))
-        await asyncio.shield(pulling)
-
-    def _on_done(self, reference: str, platform: str, done: asyncio.Task[None]) -> None:
-        self._in_progress.pop((reference, platform), None)
-        self.transfers.pop(reference, None)
-        if not done.cancelled():
-            done.exception()  # mark it as retrieved, because all callers may have been cancelled
+        await self._in_progress.run((reference, platform), lambda: self._pull(reference, login, platform))
 
     async def _pull(self, reference: str, login: calls.RegistryLogin | None, platform: str) -> None:
         request: dict[str, object] = {
@@ -83,5 +71,7 @@ class ImagePulls:
             raise PullFailed(f"cannot pull {reference}: it took more than {PULL_TIMEOUT_S:g} s; try again") from None
         except RelayFailed as error:
             raise PullFailed(f"cannot pull {reference}: {error}") from error
+        finally:
+            self.transfers.pop(reference, None)
         elapsed_s = asyncio.get_running_loop().time() - started_s
         log.info("image.pulled", image=reference, seconds=round(elapsed_s, 1))

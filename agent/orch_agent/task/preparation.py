@@ -20,6 +20,7 @@ from orch_agent.image_jobs.registry_logins import find_login
 from orch_agent.network.port_conflicts import describe, try_ports
 from orch_agent.packet_client import JsonObject, PacketLink
 from orch_agent.runtime import ContainerRequest
+from orch_agent.single_flight import SingleFlight
 from orch_agent.task.dependencies import TaskDependencies, select_dependencies
 from orch_agent.task.health import HealthPlan, plan_health
 from orch_agent.task.record import TaskRecords
@@ -133,6 +134,8 @@ class TaskPreparer:
         self._apparmor = AppArmor()
         self._policies = policies
         self._daemon_dirs = daemon_dirs
+        #: Replicas that arrive together share one lookup of their image.
+        self._lookups: SingleFlight[ImageInfo] = SingleFlight()
 
     def log_path(self, task_id: str) -> Path:
         """Returns the path of a task's current log file."""
@@ -216,7 +219,10 @@ class TaskPreparer:
         try:
             self._check_policy(task)
             try:
-                return await asyncio.to_thread(select, self._images, desired, task_platform(task), best_only=True)
+                key = desired, task_platform(task)
+                return await self._lookups.run(
+                    key, lambda: asyncio.to_thread(select, self._images, *key, best_only=True)
+                )
             except ImageNotFound:
                 if is_local:
                     await self._fetch(spec.image, desired)
