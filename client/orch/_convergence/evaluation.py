@@ -17,7 +17,20 @@ from orch_model.services.job_completions import SlotState, current_run
 from orch_model.services.modes import Slot, desired_tasks, is_global, is_job, slot_of
 from orch_model.templates.placeholders import slot_name
 from orch_proto.objects_pb2 import Service, Task
-from orch_proto.types_pb2 import DependencyCondition, Endpoint, HealthState, RestartCondition, TaskState, UpdateState
+from orch_proto.types_pb2 import (
+    TASK_STATE_COMPLETE,
+    TASK_STATE_FAILED,
+    TASK_STATE_PENDING,
+    TASK_STATE_REJECTED,
+    TASK_STATE_RUNNING,
+    TASK_STATE_STARTING,
+    DependencyCondition,
+    Endpoint,
+    HealthState,
+    RestartCondition,
+    TaskState,
+    UpdateState,
+)
 
 _NO_ELIGIBLE_NODE = "no active node meets its constraints"
 
@@ -120,7 +133,7 @@ def evaluate_service(service: Service, tasks: Iterable[Task]) -> ServiceProgress
     live: list[Task] = []
     ended: list[Task] = []
     for task in tasks:
-        (live if task.desired_state <= TaskState.TASK_STATE_RUNNING else ended).append(task)
+        (live if task.desired_state <= TASK_STATE_RUNNING else ended).append(task)
     if service.update_status.state in (UpdateState.UPDATE_STATE_COMPLETED, UpdateState.UPDATE_STATE_UNSPECIFIED):
         # A start-first update that tolerates failures keeps the old task if its replacement fails.
         failed = {slot_of(task) for task in _not_restarted(service, [], ended)[1]}
@@ -131,8 +144,7 @@ def evaluate_service(service: Service, tasks: Iterable[Task]) -> ServiceProgress
     if is_global(service) and service.update_status.state == UpdateState.UPDATE_STATE_COMPLETED:
         current = live  # nodes that do not accept new tasks keep running the old task
     running = sum(
-        task.status.state == TaskState.TASK_STATE_RUNNING and task.desired_state == TaskState.TASK_STATE_RUNNING
-        for task in current
+        task.status.state == TASK_STATE_RUNNING and task.desired_state == TASK_STATE_RUNNING for task in current
     )
     counted = desired_tasks(service)
     desired = counted or 0
@@ -175,7 +187,7 @@ def _evaluate_job(service: Service, tasks: Iterable[Task]) -> ServiceProgress:
     return ServiceProgress(
         name=service.spec.annotations.name,
         desired=desired or 0,
-        running=sum(task.status.state == TaskState.TASK_STATE_RUNNING for task in active),
+        running=sum(task.status.state == TASK_STATE_RUNNING for task in active),
         restarts=sum(slot.task.restart_count for slot in run),
         verdict=verdict,
         reason=_NO_ELIGIBLE_NODE if desired == 0 and is_global(service) else reason,
@@ -205,10 +217,10 @@ def _not_restarted(service: Service, live: list[Task], ended: list[Task]) -> tup
     for tasks in by_slot.values():
         last = max(tasks, key=lambda task: task.status.timestamp_unix_ms)
         never_restarts = policy.condition == RestartCondition.RESTART_CONDITION_NONE
-        if last.status.state == TaskState.TASK_STATE_COMPLETE:
+        if last.status.state == TASK_STATE_COMPLETE:
             if never_restarts or policy.condition == RestartCondition.RESTART_CONDITION_ON_FAILURE:
                 done.append(last)
-        elif last.status.state in (TaskState.TASK_STATE_FAILED, TaskState.TASK_STATE_REJECTED) and (
+        elif last.status.state in (TASK_STATE_FAILED, TASK_STATE_REJECTED) and (
             never_restarts or 0 < policy.max_attempts < len(tasks)
         ):
             exhausted.append(last)
@@ -227,7 +239,7 @@ def _verdict(
 ) -> ServiceConvergence:
     state = service.update_status.state
     if state in _BY_UPDATE:
-        down = [task for task in live if task.status.state != TaskState.TASK_STATE_RUNNING]
+        down = [task for task in live if task.status.state != TASK_STATE_RUNNING]
         is_broken = exhausted or any(task.restart_count or is_unplaced(task) for task in down)
         return (
             ServiceConvergence.FAILED
@@ -236,7 +248,7 @@ def _verdict(
         )
     if service.waits_for:
         return ServiceConvergence.WAITING
-    missing = [task for task in live if task.status.state < TaskState.TASK_STATE_RUNNING]
+    missing = [task for task in live if task.status.state < TASK_STATE_RUNNING]
     is_monitored = state == UpdateState.UPDATE_STATE_UPDATING and not (live and all(map(_is_verified, live)))
     settled = len(live) == len(current) == running and not is_monitored
     if settled and running <= desired <= running + done:
@@ -258,7 +270,7 @@ def _is_verified(task: Task) -> bool:
 def is_unplaced(task: Task) -> bool:
     """Returns whether the scheduler found no node for a task, and no stopping task is about to make room."""
     status = task.status
-    return status.state == TaskState.TASK_STATE_PENDING and (status.unschedulable or bool(status.error))
+    return status.state == TASK_STATE_PENDING and (status.unschedulable or bool(status.error))
 
 
 def _main_reason(service: Service, live: list[Task], ended: list[Task]) -> tuple[str, str]:
@@ -273,7 +285,7 @@ def _main_reason(service: Service, live: list[Task], ended: list[Task]) -> tuple
     ):
         failed = _newest_failure(ended, None)
         return service.update_status.message or "the update did not succeed", failed.id if failed else ""
-    waiting = [task for task in live if task.status.state != TaskState.TASK_STATE_RUNNING]
+    waiting = [task for task in live if task.status.state != TASK_STATE_RUNNING]
     if not waiting:
         return "", ""
     slots = {slot_of(task) for task in waiting}
@@ -286,7 +298,7 @@ def _main_reason(service: Service, live: list[Task], ended: list[Task]) -> tuple
     why = task.status.error or task.status.message or enum_word(TaskState, task.status.state)
     if task.status.health.state == HealthState.HEALTH_STATE_UNHEALTHY:
         why = f"unhealthy: {task.status.health.last_output.strip() or 'the health check failed'}"
-    elif task.status.state == TaskState.TASK_STATE_STARTING and task.status.health.failing_streak:
+    elif task.status.state == TASK_STATE_STARTING and task.status.health.failing_streak:
         output = task.status.health.last_output.strip()
         why = f"the health check failed {task.status.health.failing_streak} times" + (f": {output}" if output else "")
     return f"{short_name(task)}: {why}", ""
@@ -302,8 +314,7 @@ def _newest_failure(tasks: Iterable[Task], slots: set[Slot] | None) -> Task | No
     failures = [
         task
         for task in tasks
-        if task.status.state in (TaskState.TASK_STATE_FAILED, TaskState.TASK_STATE_REJECTED)
-        and (slots is None or slot_of(task) in slots)
+        if task.status.state in (TASK_STATE_FAILED, TASK_STATE_REJECTED) and (slots is None or slot_of(task) in slots)
     ]
     return max(failures, key=lambda task: task.status.timestamp_unix_ms, default=None)
 
