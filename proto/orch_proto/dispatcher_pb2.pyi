@@ -661,6 +661,8 @@ Global___SessionOpened: _TypeAlias = SessionOpened  # noqa: Y015
 
 @_typing.final
 class HeartbeatAck(_message.Message):
+    """Also sent unasked, with sequence 0, as soon as the list of managers changes."""
+
     DESCRIPTOR: _descriptor.Descriptor
 
     SEQUENCE_FIELD_NUMBER: _builtins.int

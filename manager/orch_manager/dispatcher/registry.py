@@ -20,6 +20,7 @@ from orch_manager.state import task_states
 from orch_manager.state.node_names import check_node_name, rename_notice
 from orch_manager.store.changes import Event
 from orch_manager.store.errors import StoreError
+from orch_manager.store.schema import StoreObject
 from orch_manager.store.store import Store
 from orch_manager.store.transaction import Transaction
 from orch_manager.store.watch import Resync, Watch
@@ -193,6 +194,9 @@ class SessionRegistry:
                 session.send(ManagerMessage(traffic_drained=TrafficDrained(task_ids=some, at_once=at_once)))
 
     def _node_changed(self, event: Event) -> None:
+        if _manager_address(event.old) != _manager_address(event.new):
+            for each in self.sessions.values():
+                each.wake.set()  # its stream sends the new list of managers
         session = self.sessions.get(event.object_id)
         if not isinstance(event.new, Node):
             self.liveness.forget(event.object_id)
@@ -383,6 +387,10 @@ def _record_refusal(node: Node, why: str) -> None:
 def _is_draining(task: Task | None) -> bool:
     """Returns whether a running task should no longer receive traffic."""
     return task is not None and task.status.state == task_states.RUNNING and not gets_traffic(task)
+
+
+def _manager_address(node: StoreObject | None) -> str:
+    return node.manager.address if isinstance(node, Node) else ""
 
 
 def _data_path(node: Node) -> tuple[str, bytes]:

@@ -181,6 +181,9 @@ class _Stream:
         session = self._session
         while True:
             await session.wake.wait()
+            if self._leader.addresses() != self._sent_managers:
+                # This cannot wait for a heartbeat: if the leader dies first, the agent may know no other manager.
+                session.send(ManagerMessage(heartbeat=self._heartbeat_ack(0)))
             session.wake.clear()
             for message in session.take_outbox():
                 await self._write(message)

@@ -17,7 +17,7 @@ from orch_agent.daemon.bootstrap import FirstNodeTrust, create_trust
 from orch_proto import control_pb2 as control
 from orch_proto.control_pb2_grpc import ControlStub
 from orch_proto.objects_pb2 import ChangeAction, Cluster, Node, StoreChanges
-from orch_proto.specs_pb2 import ConfigSpec, NodeAvailability, NodeRole
+from orch_proto.specs_pb2 import ClusterSpec, ConfigSpec, NodeAvailability, NodeRole
 from orch_proto.types_pb2 import Annotations, ObjectKind
 from orch_rpc.addresses import Address
 from orch_rpc.channels import unix_channel
@@ -155,6 +155,16 @@ class ManagerNode:
             with rpc_errors("read"):
                 request = control.GetRequest(kind=ObjectKind.OBJECT_KIND_NODE, reference=node_id)
                 return (await stub.Get(request, timeout=15)).object.node
+
+    async def update_cluster(self, spec: ClusterSpec) -> Cluster:
+        """Updates the cluster spec."""
+        found = (await self.info()).cluster
+        request = control.UpdateRequest(
+            kind=ObjectKind.OBJECT_KIND_CLUSTER, id=found.id, spec=control.Spec(cluster=spec)
+        )
+        async with self.control() as stub:
+            with rpc_errors("update the cluster"):
+                return (await stub.Update(request, timeout=10)).object.cluster
 
     async def set_role(self, node_id: str, role: NodeRole.ValueType) -> control.UpdateResponse:
         """Promotes or demotes a node."""

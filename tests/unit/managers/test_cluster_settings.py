@@ -7,23 +7,11 @@ from pathlib import Path
 
 import pytest
 
-from orch_proto import control_pb2 as control
-from orch_proto.objects_pb2 import Cluster
 from orch_proto.specs_pb2 import ClusterSpec
-from orch_proto.types_pb2 import ObjectKind
-from orch_rpc.errors import InvalidArgument, rpc_errors
-from unit.managers.manager_cluster import ManagerNode, managers, raises_with
+from orch_rpc.errors import InvalidArgument
+from unit.managers.manager_cluster import managers, raises_with
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(60)]
-
-
-async def update(node: ManagerNode, spec: ClusterSpec) -> Cluster:
-    """Updates the cluster spec."""
-    found = (await node.info()).cluster
-    request = control.UpdateRequest(kind=ObjectKind.OBJECT_KIND_CLUSTER, id=found.id, spec=control.Spec(cluster=spec))
-    async with node.control() as stub:
-        with rpc_errors("update the cluster"):
-            return (await stub.Update(request, timeout=10)).object.cluster
 
 
 def test_cluster_settings_are_validated(tmp_path: Path) -> None:
@@ -36,7 +24,7 @@ def test_cluster_settings_are_validated(tmp_path: Path) -> None:
             spec.ca.node_certificate_lifetime_ms = 7_200_000
             spec.dispatcher.heartbeat_period_ms = 2_000
             spec.orchestration.task_history_limit = 0
-            assert (await update(node, spec)).spec == spec
+            assert (await node.update_cluster(spec)).spec == spec
             assert (await node.info()).cluster.spec == spec
 
             wrong = ClusterSpec()
@@ -44,11 +32,11 @@ def test_cluster_settings_are_validated(tmp_path: Path) -> None:
             wrong.ca.node_certificate_lifetime_ms = 60_000
             wrong.dispatcher.heartbeat_period_ms = 1
             with raises_with(InvalidArgument, "must be between an hour", "heartbeat period must be between 0.5 s"):
-                await update(node, wrong)
+                await node.update_cluster(wrong)
             wrong.CopyFrom(spec)
             wrong.autolock = True
             with raises_with(InvalidArgument, "can change this way", "orch cluster lock"):
-                await update(node, wrong)
+                await node.update_cluster(wrong)
             assert (await node.info()).cluster.spec == spec
 
     asyncio.run(scenario())

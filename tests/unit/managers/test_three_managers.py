@@ -9,8 +9,14 @@ from pathlib import Path
 
 import pytest
 
+from orch_agent.daemon.certificate_renewal import join
+from orch_proto import defaults
+from orch_proto.dispatcher_pb2 import AgentMessage
+from orch_proto.dispatcher_pb2_grpc import DispatcherStub
 from orch_proto.specs_pb2 import NodeRole
 from orch_rpc.errors import AlreadyExists, FailedPrecondition, Unavailable
+from orch_rpc.tls import manager_channel
+from orch_rpc.tokens import JoinToken
 from unit.managers.manager_cluster import ManagerNode, managers, raises_with, remove, until, write
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(90)]
@@ -188,3 +194,33 @@ async def _written(node: ManagerNode, name: str) -> bool:
     with contextlib.suppress(AlreadyExists):
         await node.write(name)
     return True
+
+
+def test_workers_learn_of_managers_without_a_heartbeat(tmp_path: Path) -> None:
+    """Changes are pushed. Otherwise a worker whose only known manager dies just afterwards never finds the others."""
+
+    async def scenario() -> None:
+        async with managers(tmp_path, 1) as cluster:
+            first, root_ca = cluster.nodes[0], cluster.trust.root_ca
+            spec = (await first.info()).cluster.spec
+            spec.dispatcher.heartbeat_period_ms = defaults.HEARTBEAT_PERIOD_MAX_MS
+            await first.update_cluster(spec)
+            token = JoinToken(root_ca.certificate_digest, root_ca.join_tokens.worker).to_text()
+            worker = (await join(first.address, token, hostname="worker")).identity
+            async with manager_channel(first.address, worker) as channel:
+                session = DispatcherStub(channel).Attach()
+                await session.write(AgentMessage(open={"node_id": worker.name}))
+                assert (await session.read()).opened.managers == [str(first.address)]
+
+                async def next_list() -> set[str]:
+                    while not (addresses := (await session.read()).heartbeat.managers):
+                        pass
+                    return set(addresses)
+
+                second = await cluster.join()
+                assert await next_list() == {str(first.address), str(second.address)}
+                await cluster.voters(2)
+                await first.set_role(second.node_id, NodeRole.NODE_ROLE_WORKER)
+                assert await next_list() == {str(first.address)}
+
+    asyncio.run(scenario())
