@@ -13,7 +13,15 @@ from orch_compose.syntax.budget import Budget
 from orch_compose.syntax.nodes import MapNode, Node, ScalarNode
 from orch_compose.syntax.report import Report
 from orch_compose.syntax.view import MappingView
-from orch_model.network.features import CLOUD_METADATA, DIRECT_DRIVERS, ENCRYPTED_OPTION, HOST, MTU_OPTION, NONE
+from orch_model.network.features import (
+    CLOUD_METADATA,
+    DIRECT_DRIVERS,
+    ENCRYPTED_OPTION,
+    HOST,
+    MTU_OPTION,
+    NONE,
+    asks_for_encryption,
+)
 from orch_model.templates import files
 from orch_model.templates.placeholders import fill_in
 from orch_model.volumes import drivers
@@ -202,7 +210,7 @@ def _driver_options(view: MappingView, spec: NetworkSpec) -> None:
             spec.mtu = options.integer(name, defaults.NETWORK_MTU_MIN, defaults.NETWORK_MTU_MAX) or 0
         elif name == ENCRYPTED_OPTION:
             value = options.scalar(name)
-            spec.encrypted = value is None or value.text.lower() not in ("false", "0")
+            spec.encrypted = value is None or asks_for_encryption(value.text)
         elif spec.driver in DIRECT_DRIVERS or name == CLOUD_METADATA:
             spec.driver_options[name] = options.text(name) or ""
         else:

@@ -6,7 +6,15 @@ import hashlib
 from typing import Final
 
 from orch_docker.documents import Document, Json, object_header, omit_empty, timestamp_ms
-from orch_model.network.features import CLOUD_METADATA, DIRECT_DRIVERS, ENCRYPTED_OPTION, MTU_OPTION, NONE, PREDEFINED
+from orch_model.network.features import (
+    CLOUD_METADATA,
+    DIRECT_DRIVERS,
+    ENCRYPTED_OPTION,
+    MTU_OPTION,
+    NONE,
+    PREDEFINED,
+    asks_for_encryption,
+)
 from orch_proto.objects_pb2 import Network
 from orch_proto.specs_pb2 import NetworkSpec
 from orch_proto.types_pb2 import Annotations, Ipam, IpamPool
@@ -125,7 +133,7 @@ def read_network_spec(body: Document) -> tuple[NetworkSpec, list[str]]:
                 raise body.error("Options", f"{value!r} is not a valid MTU")
             spec.mtu = int(value)
         elif name == ENCRYPTED_OPTION:
-            spec.encrypted = value.lower() not in {"false", "0"}
+            spec.encrypted = asks_for_encryption(value)
         elif spec.driver in DIRECT_DRIVERS or name == CLOUD_METADATA:
             spec.driver_options[name] = value
         else:

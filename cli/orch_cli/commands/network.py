@@ -14,7 +14,7 @@ from orch_cli.handler import CommandHandler
 from orch_cli.options.values import parse_filters, parse_pairs, parse_time
 from orch_cli.output.listing import Listing, add_list_options, natural_key, print_listing, short_id
 from orch_cli.output.units import format_time
-from orch_model.network.features import ENCRYPTED_OPTION, MTU_OPTION
+from orch_model.network.features import ENCRYPTED_OPTION, MTU_OPTION, asks_for_encryption
 from orch_proto import defaults
 from orch_proto.node_pb2 import PruneFilter
 from orch_proto.specs_pb2 import NetworkSpec
@@ -156,7 +156,7 @@ def _network(option: str, text: str) -> IPv4Network | IPv6Network:
 async def _run_create(arguments: argparse.Namespace) -> int:
     pools = _pools(arguments)
     options = parse_pairs(arguments.opt, "option")
-    encrypted = options.pop(ENCRYPTED_OPTION, "false").lower() not in ("false", "0")
+    encrypted = asks_for_encryption(options.pop(ENCRYPTED_OPTION, "false"))
     spec = NetworkSpec(
         annotations=Annotations(name=arguments.name, labels=parse_pairs(arguments.label, "label")),
         driver=arguments.driver,

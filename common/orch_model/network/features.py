@@ -28,8 +28,12 @@ _LAST_VLAN: Final = 4094
 
 
 MTU_OPTION: Final = "com.docker.network.driver.mtu"
-#: Docker treats this option as true whenever it is present.
 ENCRYPTED_OPTION: Final = "encrypted"
+
+
+def asks_for_encryption(value: str) -> bool:
+    """Returns whether a value of `ENCRYPTED_OPTION` enables it. In Docker, even "false" and "0" do."""
+    return value.lower() not in ("false", "0")
 
 
 def allows_cloud_metadata(spec: NetworkSpec) -> bool:
