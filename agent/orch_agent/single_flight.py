@@ -21,7 +21,7 @@ class SingleFlight(Generic[_Result]):
         The work continues even if every caller is cancelled.
         """
         if key not in self._running:
-            self._running[key] = asyncio.create_task(start())
+            self._running[key] = asyncio.create_task(start(), name=str(key))
             self._running[key].add_done_callback(lambda _: self._finish(key))
         return await asyncio.shield(self._running[key])
 

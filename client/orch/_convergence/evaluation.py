@@ -17,7 +17,7 @@ from orch_model.services.job_completions import SlotState, current_run
 from orch_model.services.modes import Slot, desired_tasks, is_global, is_job, slot_of
 from orch_model.templates.placeholders import slot_name
 from orch_proto.objects_pb2 import Service, Task
-from orch_proto.types_pb2 import (
+from orch_proto.types_pb2 import (  # `TaskState.NAME` is too slow for the loops over tasks
     TASK_STATE_COMPLETE,
     TASK_STATE_FAILED,
     TASK_STATE_PENDING,

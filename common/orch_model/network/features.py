@@ -32,7 +32,7 @@ ENCRYPTED_OPTION: Final = "encrypted"
 
 
 def asks_for_encryption(value: str) -> bool:
-    """Returns whether a value of `ENCRYPTED_OPTION` enables it. In Docker, even "false" and "0" do."""
+    """Returns whether the option's value enables encryption. Unlike in Docker, "false" and "0" disable it."""
     return value.lower() not in ("false", "0")
 
 

@@ -8,19 +8,16 @@ from itertools import product
 
 import pytest
 
-from orch_manager.ca.rotation import CertificateRotation
 from orch_manager.control import validation
 from orch_manager.control.stacks.ports import PortCheck, check_ports, new_ports
 from orch_manager.control_loops.allocator.ports import PortAllocations
 from orch_manager.control_loops.scheduler.nodes import NodeSet
 from orch_manager.control_loops.scheduler.placement import place
 from orch_manager.store.tables import State
-from orch_manager.store.transaction import PendingState, Transaction
 from orch_model.network.published_ports import PortIndex
-from orch_proto.objects_pb2 import NODE_STATE_READY, Cluster, Node, RootCa, Service, Task
+from orch_proto.objects_pb2 import NODE_STATE_READY, Node, Service, Task
 from orch_proto.specs_pb2 import NODE_AVAILABILITY_ACTIVE, ServiceSpec
 from orch_proto.types_pb2 import MOUNT_TYPE_VOLUME, PUBLISH_MODE_HOST, PortConfig
-from orch_rpc.certificates import new_authority
 
 
 def publishing(first: int, count: int) -> ServiceSpec:
@@ -96,22 +93,6 @@ def test_work_is_linear(work: Callable[[int], None]) -> None:
         return sum(entry.callcount for entry in profile.getstats())
 
     assert calls(400) < 5 * calls(100)
-
-
-def test_certificates_are_checked_only_after_a_change() -> None:
-    """The control loops step together. A step that another loop caused does not look at the nodes."""
-    state, rotation, authority = State(), CertificateRotation(), new_authority("c", now_unix_ms=1_700_000_000_000)
-    state.put(Cluster(id="c", root_ca=RootCa(certificate_pem=authority.certificate_pem, key_pem=authority.key_pem)))
-    state.put(Node(id="n"))
-
-    def staged() -> int:
-        transaction = Transaction(PendingState(state), 0)
-        rotation.step(transaction)
-        return len(transaction.staged)
-
-    assert staged() == 0
-    rotation.observe(Node, "n", None, state.get(Node, "n"))
-    assert staged() == 1
 
 
 def test_ports_clash_where_their_addresses_may_overlap() -> None:

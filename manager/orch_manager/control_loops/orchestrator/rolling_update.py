@@ -168,7 +168,7 @@ def decide(context: ServiceContext) -> tuple[Decisions, SetUpdateState | None]:
     slots, decisions = Slots(context), Decisions()
     status = context.service.update_status
     if status.state not in ROLLING and _is_up_to_date(slots):
-        return decisions, None
+        return decisions, None  # the usual case, in which measuring the progress would change nothing
     config = effective_config(context)
     progress = _measure(slots, config, decisions)
     if status.state in ROLLING:

@@ -1,0 +1,42 @@
+"""When the certificate rotation loop looks at the nodes."""
+
+from __future__ import annotations
+
+from orch_manager.ca.roots import start_rotation
+from orch_manager.ca.rotation import CertificateRotation
+from orch_manager.store.tables import State
+from orch_manager.store.transaction import PendingState, Transaction
+from orch_proto.objects_pb2 import Cluster, Node, RootCa, Task
+from orch_rpc.certificates import new_authority
+
+
+def test_certificates_are_checked_only_after_a_change() -> None:
+    """The control loops step together. A step that another loop caused does not look at the nodes."""
+    state, rotation, authority = State(), CertificateRotation(), new_authority("c", now_unix_ms=1_700_000_000_000)
+    state.put(Cluster(id="c", root_ca=RootCa(certificate_pem=authority.certificate_pem, key_pem=authority.key_pem)))
+    state.put(Node(id="n"))
+
+    def staged() -> int:
+        transaction = Transaction(PendingState(state), 0)
+        rotation.step(transaction)
+        return len(transaction.staged)
+
+    assert staged() == 0
+    rotation.observe(Node, "n", None, state.get(Node, "n"))
+    assert staged() == 1
+
+
+def test_a_full_transaction_does_not_stall_a_root_rotation() -> None:
+    """No further change would cause another check, so the loop must remember its work."""
+    state, rotation, authority = State(), CertificateRotation(), new_authority("c", now_unix_ms=1_700_000_000_000)
+    root_ca = RootCa(certificate_pem=authority.certificate_pem, key_pem=authority.key_pem)
+    root_ca.rotation.CopyFrom(start_rotation(root_ca, "c", 1_700_000_000_000))
+    state.put(Cluster(id="c", root_ca=root_ca))
+    rotation.reset(state)
+    full, empty = Transaction(PendingState(state), 0), Transaction(PendingState(state), 0)
+    while full.has_room():
+        full.stage(Task(id=str(len(full.staged))))
+    rotation.step(full)
+    assert (Cluster, "c") not in full.staged
+    rotation.step(empty)
+    assert (Cluster, "c") in empty.staged
