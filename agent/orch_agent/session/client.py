@@ -98,6 +98,7 @@ class SessionClient:
         self._random = random_source or random.Random()  # noqa: S311 -- only used for jitter
         self._description_changed = asyncio.Event()
         self._period_ms = defaults.HEARTBEAT_PERIOD_MS
+        self._period_received = asyncio.Event()
         self._last_message_at_s = 0.0
         self._reconnect_requested = asyncio.Event()
         self._stop_reason = objects.NODE_STOP_REASON_NONE
@@ -263,6 +264,7 @@ class SessionClient:
                         self._worker.mark_drained(message.traffic_drained)
                     case "heartbeat":
                         self._period_ms = message.heartbeat.period_ms or self._period_ms
+                        self._period_received.set()
                         self._handler.managers_changed(message.heartbeat.managers)
                     case "call":
                         group.create_task(self._handle_call(message.call, outgoing))
@@ -291,13 +293,21 @@ class SessionClient:
     async def _send_heartbeats(self, outgoing: asyncio.Queue[dispatcher.AgentMessage]) -> None:
         sequence = 0
         while True:
-            jitter_ms = self._random.uniform(-defaults.HEARTBEAT_JITTER_MS, defaults.HEARTBEAT_JITTER_MS)
-            await asyncio.sleep(max(self._period_ms + jitter_ms, 100) / 1000)
+            await self._wait_one_period()
             silent_s = asyncio.get_running_loop().time() - self._last_message_at_s
             if silent_s > SILENT_PERIODS * self._period_ms / 1000:
                 raise _SessionBroken(f"no message from the manager for {silent_s:.1f} s")
             sequence += 1
             await outgoing.put(dispatcher.AgentMessage(heartbeat=dispatcher.Heartbeat(sequence=sequence)))
+
+    async def _wait_one_period(self) -> None:
+        """Waits for the latest period, even if it changes meanwhile. The leader has already added jitter to it."""
+        started_s = asyncio.get_running_loop().time()
+        with suppress(TimeoutError):
+            while True:
+                self._period_received.clear()
+                async with asyncio.timeout_at(started_s + max(self._period_ms, 100) / 1000):
+                    await self._period_received.wait()
 
     async def _send_statuses(self, outgoing: asyncio.Queue[dispatcher.AgentMessage]) -> None:
         while True:

@@ -80,7 +80,7 @@ class SessionRegistry:
     # ---- leadership ----------------------------------------------------------------------------------
 
     def set_heartbeat_period(self, period_ms: int) -> None:
-        """Sets the heartbeat period. It applies to each node from its next heartbeat."""
+        """Sets the heartbeat period. It applies to each node from its next message."""
         self.liveness.set_period(period_ms)
 
     async def run(self) -> None:
@@ -141,7 +141,7 @@ class SessionRegistry:
             if isinstance(new, Cluster):
                 self.set_heartbeat_period(new.spec.dispatcher.heartbeat_period_ms or defaults.HEARTBEAT_PERIOD_MS)
             for session in self.sessions.values():
-                session.mark_assignments()  # the policy may have changed
+                session.mark_assignments()  # the policy or the period may have changed
             return
         if event.kind is Network:
             # A changed name or subnet affects every service on the network.
@@ -156,7 +156,8 @@ class SessionRegistry:
     def _service_changed(self, service_id: str) -> list[str]:
         """Queues an endpoint update for every interested node, and returns their IDs.
 
-        The store already holds the result of a whole batch of events, so once per batch is enough.
+        The store already holds the result of a whole batch of events, so once per batch is enough. Only `_follow` may
+        lead here, because it starts each batch and does not yield during one.
         """
         if service_id not in self._notified:
             self.endpoints.forget(service_id)

@@ -54,6 +54,7 @@ class _Stream:
         self._session = session
         self._leader = leader
         self._sent_managers: list[str] = []
+        self._sent_grace_ms = registry.liveness.grace_ms
         self._context = context
         self._batches: asyncio.Queue[StatusBatch] = asyncio.Queue(maxsize=_WAITING_BATCHES)
         self._last_set_id = ""
@@ -136,7 +137,7 @@ class _Stream:
 
     def _heartbeat_ack(self, sequence: int) -> HeartbeatAck:
         ack = HeartbeatAck(sequence=sequence, period_ms=self._registry.liveness.next_period_ms())
-        managers = self._leader.addresses()
+        managers, self._sent_grace_ms = self._leader.addresses(), self._registry.liveness.grace_ms
         if managers != self._sent_managers:
             ack.managers.extend(managers)
             self._sent_managers = managers
@@ -181,8 +182,12 @@ class _Stream:
         session = self._session
         while True:
             await session.wake.wait()
-            if self._leader.addresses() != self._sent_managers:
-                # This cannot wait for a heartbeat: if the leader dies first, the agent may know no other manager.
+            # Neither change can wait for a heartbeat. If the leader dies first, the agent may know no other manager,
+            # and an agent that keeps a longer period misses its deadline.
+            if (
+                self._leader.addresses() != self._sent_managers
+                or self._registry.liveness.grace_ms != self._sent_grace_ms
+            ):
                 session.send(ManagerMessage(heartbeat=self._heartbeat_ack(0)))
             session.wake.clear()
             for message in session.take_outbox():

@@ -196,8 +196,8 @@ async def _written(node: ManagerNode, name: str) -> bool:
     return True
 
 
-def test_workers_learn_of_managers_without_a_heartbeat(tmp_path: Path) -> None:
-    """Changes are pushed. Otherwise a worker whose only known manager dies just afterwards never finds the others."""
+def test_workers_learn_of_changes_without_a_heartbeat(tmp_path: Path) -> None:
+    """The managers and the period are pushed. A worker whose only known manager dies must know the others by then."""
 
     async def scenario() -> None:
         async with managers(tmp_path, 1) as cluster:
@@ -222,5 +222,10 @@ def test_workers_learn_of_managers_without_a_heartbeat(tmp_path: Path) -> None:
                 await cluster.voters(2)
                 await first.set_role(second.node_id, NodeRole.NODE_ROLE_WORKER)
                 assert await next_list() == {str(first.address)}
+                spec.dispatcher.heartbeat_period_ms = 60_000
+                await first.update_cluster(spec)
+                while not (period_ms := (await session.read()).heartbeat.period_ms):
+                    pass
+                assert period_ms == pytest.approx(60_000, abs=defaults.HEARTBEAT_JITTER_MS)
 
     asyncio.run(scenario())

@@ -1,0 +1,69 @@
+"""The agent's heartbeats, against a scripted leader."""
+
+from __future__ import annotations
+
+import asyncio
+from pathlib import Path
+from typing import Any
+from unittest.mock import Mock
+
+import grpc
+
+from orch_agent.session.client import SessionClient
+from orch_agent.session.managers import ManagerQueue
+from orch_proto import defaults
+from orch_proto.dispatcher_pb2 import ManagerMessage
+from orch_proto.dispatcher_pb2_grpc import DispatcherServicer, add_DispatcherServicer_to_server
+from orch_proto.objects_pb2 import NodeDescription
+from orch_rpc.channels import unix_channel
+
+
+class ShorteningLeader(DispatcherServicer):
+    """Opens a session with the longest period, and then changes to the shortest."""
+
+    def __init__(self) -> None:
+        self.heard = asyncio.Event()
+
+    async def Attach(self, _requests: Any, context: Any) -> None:  # type: ignore[override]  # noqa: N802 - named by gRPC
+        await context.read()
+        await context.write(ManagerMessage(opened={"heartbeat_period_ms": defaults.HEARTBEAT_PERIOD_MAX_MS}))
+        await context.read()  # The agent's first report shows that its heartbeat timer has started.
+        await context.write(ManagerMessage(heartbeat={"period_ms": defaults.HEARTBEAT_PERIOD_MIN_MS}))
+        while not (await context.read()).HasField("heartbeat"):
+            pass
+        self.heard.set()
+        await asyncio.Event().wait()  # until the agent hangs up
+
+
+def test_a_shorter_period_applies_to_the_next_heartbeat(tmp_path: Path) -> None:
+    """The leader expects the new period at once, so an agent that finished its old wait would be marked down."""
+
+    async def scenario() -> None:
+        leader, server, applied = ShorteningLeader(), grpc.aio.server(), asyncio.Queue[str]()
+        add_DispatcherServicer_to_server(leader, server)
+        server.add_insecure_port(f"unix:{tmp_path}/s")
+        await server.start()
+        applied.put_nowait("first")
+        async with unix_channel(tmp_path / "s") as channel:
+            client = SessionClient(
+                node_id="n",
+                managers=ManagerQueue(["leader"]),
+                dial=lambda _: channel,
+                describe=NodeDescription,
+                reporter=Mock(next_batch=asyncio.Event().wait),
+                worker=Mock(),
+                calls=Mock(),
+                relay=Mock(),
+                handler=Mock(),
+                applied=applied.get,
+                version="test",
+            )
+            running = asyncio.create_task(client.run())
+            try:
+                await asyncio.wait_for(leader.heard.wait(), 30)
+            finally:
+                running.cancel()
+                await asyncio.gather(running, return_exceptions=True)
+                await server.stop(None)
+
+    asyncio.run(scenario())
