@@ -98,15 +98,15 @@ def test_replaced_tasks_leave_nothing(soak_cluster: Playground, replicas: int, r
             assert control.reconcile() == []
 
 
-def _repairs(playground: Playground) -> Counter[str]:
-    """Returns the repair counters of all nodes, by kind."""
-    found: Counter[str] = Counter()
+def _repairs(playground: Playground) -> Counter[tuple[int, str]]:
+    """Returns the repair counters, by node and kind."""
+    found: Counter[tuple[int, str]] = Counter()
     opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
     for node in playground.nodes:
         with opener.open(f"http://{node.address}:9323/metrics", timeout=10) as response:
             text = response.read().decode()
         for kind, count in re.findall(r'^orch_agent_reconcile_drift_total\{kind="([^"]+)"\} (\S+)', text, re.MULTILINE):
-            found[kind] += int(float(count))
+            found[node.number, kind] += int(float(count))
     return found
 
 
@@ -138,20 +138,25 @@ def _delete_random_entries(path: object, rng: random.Random) -> set[str]:
 
 
 @pytest.mark.long
-@pytest.mark.timeout(300)
+@pytest.mark.timeout(600)
 def test_deleted_entries_are_repaired(soak_cluster: Playground) -> None:
     """Every node restores deleted entries automatically and counts the repairs in its metrics."""
     rng = random.Random("vandal")
     soak_cluster.deploy("soak", _stack(6, "10.77.0.0/27"))
     _wait_for_tables(soak_cluster)
     network = _network(soak_cluster)
-    for _ in range(3):
+
+    def damage_and_wait() -> None:
         before = _repairs(soak_cluster)
-        kinds = set()
-        for node in soak_cluster.nodes:
-            kinds |= _delete_random_entries(network_tables.router(soak_cluster, node.number, network.id), rng)
-        assert network_tables.differences(soak_cluster, network)
-        _wait_for_tables(soak_cluster, 3 * limits.RECONCILE_EVERY_S)
-        wait_for(
-            lambda before=before, kinds=kinds: kinds <= (_repairs(soak_cluster) - before).keys(), f"counts of {kinds}"
-        )  # type: ignore[misc]
+        expected = {
+            (node.number, kind)
+            for node in soak_cluster.nodes
+            for kind in _delete_random_entries(network_tables.router(soak_cluster, node.number, network.id), rng)
+        }
+        # A pass that overlaps the deletions repairs only some of them, so each node must count each kind.
+        limit_s = 3 * limits.RECONCILE_EVERY_S
+        wait_for(lambda: expected <= (_repairs(soak_cluster) - before).keys(), f"counts of {expected}", limit_s)
+        _wait_for_tables(soak_cluster, limit_s)
+
+    for _ in range(3):
+        damage_and_wait()

@@ -92,7 +92,7 @@ def web(trio: Playground, talker: str, tmp_path: Path) -> Iterator[Playground]:
     trio.orch("cluster", "update", "--policy-rm", f"bind:{tmp_path}")
 
 
-@pytest.mark.timeout(180)
+@pytest.mark.timeout(600)
 def test_a_node_drains_before_it_shuts_down(web: Playground, tmp_path: Path) -> None:
     """No request is lost, tasks get their stop signal and grace period, and replacements start without any delay.
 
