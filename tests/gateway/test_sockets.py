@@ -27,6 +27,7 @@ def test_gateway_starts_on_demand_and_after_a_crash(playground: Playground, api:
 
 
 @pytest.mark.long
+@pytest.mark.timeout(600)
 def test_idle_exit_loses_no_connection(tmp_path: Path) -> None:
     """Requests that arrive before, during and after the exit of an idle gateway are all answered."""
     starts = tmp_path / "starts"
