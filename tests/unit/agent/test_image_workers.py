@@ -4,7 +4,12 @@ import asyncio
 import json
 from pathlib import Path
 
+import pytest
+
 from orch_agent.image_jobs.pool import ImageWorkers, run_job
+from orch_agent.image_jobs.pulls import ImagePulls, PullFailed
+from unit.images.archives import entry, tar
+from unit.images.registries import FaultyRegistry, image
 
 
 async def _until_it_has_children(process: asyncio.subprocess.Process, *, expected: bool) -> None:
@@ -54,3 +59,27 @@ def test_abandoned_job_is_killed() -> None:
         await workers.close()
 
     asyncio.run(abandon_job())
+
+
+def test_a_failed_pull_reports_no_progress_and_can_be_repeated(tmp_path: Path) -> None:
+    """A pull that fails midway leaves no transfer behind, and its error is not remembered."""
+    content = image([tar(entry("name", b"text"))])
+
+    async def pull_twice(registry: FaultyRegistry) -> None:
+        workers = ImageWorkers()
+        pulls, reference = ImagePulls(workers, tmp_path), f"{registry.host}/app:1"
+        try:
+            registry.put("1", content)
+            layer = json.loads(content.manifest)["layers"][0]
+            registry.blobs[layer["digest"]] = bytes(layer["size"])
+            with pytest.raises(PullFailed):
+                await pulls.pull(reference)
+            assert pulls.transfers == {}
+            registry.put("1", content)
+            await pulls.pull(reference)
+            assert pulls.transfers == {}
+        finally:
+            await workers.close()
+
+    with FaultyRegistry() as registry:
+        asyncio.run(pull_twice(registry))

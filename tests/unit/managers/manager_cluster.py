@@ -202,8 +202,8 @@ class ManagerCluster:
         bootstrap = first.directory / "bootstrap.pb"
         bootstrap.write_bytes(changes.SerializeToString())
         first.startup_args = ["--bootstrap", bootstrap]
-        await first.start()
         self.nodes.append(first)
+        await first.start()
         return first
 
     async def join(self, through: ManagerNode | None = None, *, start: bool = True) -> ManagerNode:
