@@ -301,12 +301,16 @@ class SessionClient:
             await outgoing.put(dispatcher.AgentMessage(heartbeat=dispatcher.Heartbeat(sequence=sequence)))
 
     async def _wait_one_period(self) -> None:
-        """Waits for the latest period, even if it changes meanwhile. The leader has already added jitter to it."""
-        started_s = asyncio.get_running_loop().time()
+        """Waits for one period, to which the leader has already added jitter.
+
+        If the period changes meanwhile, the shorter one applies, because the leader's deadline may come from either.
+        """
+        started_s, wait_ms = asyncio.get_running_loop().time(), self._period_ms
         with suppress(TimeoutError):
             while True:
                 self._period_received.clear()
-                async with asyncio.timeout_at(started_s + max(self._period_ms, 100) / 1000):
+                wait_ms = min(wait_ms, self._period_ms)
+                async with asyncio.timeout_at(started_s + max(wait_ms, 100) / 1000):
                     await self._period_received.wait()
 
     async def _send_statuses(self, outgoing: asyncio.Queue[dispatcher.AgentMessage]) -> None:

@@ -8,6 +8,7 @@ from typing import Any
 from unittest.mock import Mock
 
 import grpc
+import pytest
 
 from orch_agent.session.client import SessionClient
 from orch_agent.session.managers import ManagerQueue
@@ -17,29 +18,33 @@ from orch_proto.dispatcher_pb2_grpc import DispatcherServicer, add_DispatcherSer
 from orch_proto.objects_pb2 import NodeDescription
 from orch_rpc.channels import unix_channel
 
+LONGEST_MS = defaults.HEARTBEAT_PERIOD_MAX_MS
 
-class ShorteningLeader(DispatcherServicer):
-    """Opens a session with the longest period, and then changes to the shortest."""
 
-    def __init__(self) -> None:
+class ChangingLeader(DispatcherServicer):
+    """Opens a session with one period, and then changes to another."""
+
+    def __init__(self, old_ms: int, new_ms: int) -> None:
+        self._old_ms, self._new_ms = old_ms, new_ms
         self.heard = asyncio.Event()
 
     async def Attach(self, _requests: Any, context: Any) -> None:  # type: ignore[override]  # noqa: N802 - named by gRPC
         await context.read()
-        await context.write(ManagerMessage(opened={"heartbeat_period_ms": defaults.HEARTBEAT_PERIOD_MAX_MS}))
+        await context.write(ManagerMessage(opened={"heartbeat_period_ms": self._old_ms}))
         await context.read()  # The agent's first report shows that its heartbeat timer has started.
-        await context.write(ManagerMessage(heartbeat={"period_ms": defaults.HEARTBEAT_PERIOD_MIN_MS}))
+        await context.write(ManagerMessage(heartbeat={"period_ms": self._new_ms}))
         while not (await context.read()).HasField("heartbeat"):
             pass
         self.heard.set()
         await asyncio.Event().wait()  # until the agent hangs up
 
 
-def test_a_shorter_period_applies_to_the_next_heartbeat(tmp_path: Path) -> None:
-    """The leader expects the new period at once, so an agent that finished its old wait would be marked down."""
+@pytest.mark.parametrize(("old_ms", "new_ms"), [(LONGEST_MS, 1_000), (1_000, LONGEST_MS)], ids=["shorter", "longer"])
+def test_the_heartbeat_after_a_change_meets_both_periods(tmp_path: Path, old_ms: int, new_ms: int) -> None:
+    """The leader's deadline may come from either period, so waiting for the longer one would miss it."""
 
     async def scenario() -> None:
-        leader, server, applied = ShorteningLeader(), grpc.aio.server(), asyncio.Queue[str]()
+        leader, server, applied = ChangingLeader(old_ms, new_ms), grpc.aio.server(), asyncio.Queue[str]()
         add_DispatcherServicer_to_server(leader, server)
         server.add_insecure_port(f"unix:{tmp_path}/s")
         await server.start()
