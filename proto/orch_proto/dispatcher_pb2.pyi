@@ -661,7 +661,7 @@ Global___SessionOpened: _TypeAlias = SessionOpened  # noqa: Y015
 
 @_typing.final
 class HeartbeatAck(_message.Message):
-    """Also sent unsolicited, with sequence 0, when the period or the list of managers changes."""
+    """Also sent unsolicited, with sequence 0, when the period or the list of managers may have changed."""
 
     DESCRIPTOR: _descriptor.Descriptor
 

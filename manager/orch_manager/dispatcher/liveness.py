@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Collection
 from typing import Final
 
 from orch_manager.clock import IdSource
@@ -57,9 +58,9 @@ class Liveness:
         return node_id in self._due_s
 
     @property
-    def awaited(self) -> int:
-        """The number of nodes with a deadline."""
-        return len(self._due_s)
+    def awaited(self) -> Collection[str]:
+        """The IDs of the nodes with a deadline."""
+        return self._due_s.keys()
 
     def clear(self) -> None:
         """Discards the deadlines of an earlier term."""

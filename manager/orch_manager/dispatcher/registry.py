@@ -59,14 +59,13 @@ class SessionRegistry:
         store: the cluster state.
         clock: the time source.
         ids: generates session IDs.
-        heartbeat_period_ms: the interval between agent heartbeats.
     """
 
-    def __init__(self, store: Store, *, clock: Clock, ids: IdSource, heartbeat_period_ms: int) -> None:
+    def __init__(self, store: Store, *, clock: Clock, ids: IdSource) -> None:
         self.store = store
         self.clock = clock
         self.ids = ids
-        self.liveness = Liveness(ids, heartbeat_period_ms)
+        self.liveness = Liveness(ids)
         self.endpoints = EndpointCache(store)
         self.budget = WriteBudget(store, clock)
         self.drains = DrainTracker()
@@ -79,19 +78,15 @@ class SessionRegistry:
 
     # ---- leadership ----------------------------------------------------------------------------------
 
-    def set_heartbeat_period(self, period_ms: int) -> None:
-        """Sets the heartbeat period. It applies to each node from its next message."""
-        self.liveness.set_period(period_ms)
-
     async def run(self) -> None:
         """Serves agents until cancelled. Runs only on the leader."""
-        now_s = self.clock.monotonic_s()
-        self.endpoints.clear()
         self.liveness.clear()
         self.drains.clear()
+        self.endpoints.clear()
+        self._cluster_changed()
         for node in self.store.all(Node):
             if node.status.state != NodeState.NODE_STATE_DOWN:
-                self.liveness.expect_first_heartbeat(node.id, now_s)
+                self._expect_first_heartbeat(node.id)
         self.is_leader = True
         try:
             with self.store.watch(Task, Service, Network, Node, Secret, Config, Cluster) as watch:
@@ -115,10 +110,19 @@ class SessionRegistry:
                     self._observe(queued)
 
     def _resync(self) -> None:
+        """Catches up after lost events. Tasks that began to stop meanwhile wait for their full stop delay."""
         self.endpoints.clear()
-        for session in self.sessions.values():
-            session.assignments.mark_everything()
-            session.mark_assignments()
+        self._cluster_changed()
+        for node_id in {*self.sessions, *self.liveness.awaited}:
+            if self.store.get(Node, node_id) is None:
+                self._node_removed(node_id)
+        for node in self.store.all(Node):
+            if node.status.state == NodeState.NODE_STATE_UNKNOWN:
+                self._expect_first_heartbeat(node.id)
+            if (session := self.sessions.get(node.id)) is not None:
+                session.send(ManagerMessage(node=node))
+                session.assignments.mark_everything()
+                session.mark_assignments()
 
     def _observe(self, event: Event) -> None:
         old, new = event.old, event.new
@@ -138,10 +142,7 @@ class SessionRegistry:
             self._service_changed(event.object_id)
             return
         if event.kind is Cluster:
-            if isinstance(new, Cluster):
-                self.set_heartbeat_period(new.spec.dispatcher.heartbeat_period_ms or defaults.HEARTBEAT_PERIOD_MS)
-            for session in self.sessions.values():
-                session.mark_assignments()  # the policy or the period may have changed
+            self._cluster_changed()
             return
         if event.kind is Network:
             # A changed name or subnet affects every service on the network.
@@ -152,6 +153,14 @@ class SessionRegistry:
         for session in self.sessions.values():
             if session.assignments.observe(event.kind, event.object_id, old, new):
                 session.mark_assignments()
+
+    def _cluster_changed(self) -> None:
+        """Sends the cluster's policy and heartbeat period. A node's deadline changes with its next message."""
+        cluster = next(iter(self.store.all(Cluster)), Cluster())
+        self.liveness.set_period(cluster.spec.dispatcher.heartbeat_period_ms or defaults.HEARTBEAT_PERIOD_MS)
+        for session in self.sessions.values():
+            session.mark_assignments()
+            session.mark_heartbeat_ack()
 
     def _service_changed(self, service_id: str) -> list[str]:
         """Queues an endpoint update for every interested node, and returns their IDs.
@@ -176,7 +185,8 @@ class SessionRegistry:
             self._notify_drained(task.node_id, [task.id], at_once=True)
         elif balancers and (
             # DNS clients cache addresses and detached nodes cannot confirm, so the full stop delay applies.
-            service.spec.endpoint.mode == EndpointMode.ENDPOINT_MODE_DNSRR or self.liveness.awaited > len(self.sessions)
+            service.spec.endpoint.mode == EndpointMode.ENDPOINT_MODE_DNSRR
+            or len(self.liveness.awaited) > len(self.sessions)
         ):
             return
         elif self.drains.start(task.id, task.node_id, balancers):
@@ -197,26 +207,28 @@ class SessionRegistry:
     def _node_changed(self, event: Event) -> None:
         if _manager_address(event.old) != _manager_address(event.new):
             for each in self.sessions.values():
-                each.wake.set()  # its stream sends the new list of managers
-        session = self.sessions.get(event.object_id)
+                each.mark_heartbeat_ack()
         if not isinstance(event.new, Node):
-            self.liveness.forget(event.object_id)
-            if session is not None:
-                session.end("the node was removed from the cluster", reconnect=False)
+            self._node_removed(event.object_id)
             self._data_paths_changed()
             return
         old = event.old
         if not isinstance(old, Node):
-            self.liveness.expect_first_heartbeat(event.object_id, self.clock.monotonic_s())
-            self._liveness_changed.set()
+            self._expect_first_heartbeat(event.object_id)
         elif task_states.node_is_up(old) != task_states.node_is_up(event.new):
             for service_id in {task.service_id for task in self.store.find(Task, node_id=event.object_id)}:
                 self._service_changed(service_id)
         if not isinstance(old, Node) or _data_path(old) != _data_path(event.new):
             self._data_paths_changed()
+        session = self.sessions.get(event.object_id)
         if session is not None and isinstance(old, Node) and _concerns_node(old, event.new):
             session.send(ManagerMessage(node=event.new))
             session.mark_assignments()  # the policy may have changed
+
+    def _node_removed(self, node_id: str) -> None:
+        self.liveness.forget(node_id)
+        if (session := self.sessions.get(node_id)) is not None:
+            session.end("the node was removed from the cluster", reconnect=False)
 
     def _data_paths_changed(self) -> None:
         """Sends the current data-path addresses and keys to every node."""
@@ -325,6 +337,10 @@ class SessionRegistry:
 
     # ---- liveness ------------------------------------------------------------------------------------
 
+    def _expect_first_heartbeat(self, node_id: str) -> None:
+        self.liveness.expect_first_heartbeat(node_id, self.clock.monotonic_s())
+        self._liveness_changed.set()
+
     def record_heartbeat(self, node_id: str) -> None:
         """Extends a node's heartbeat deadline."""
         if self.liveness.record_heartbeat(node_id, self.clock.monotonic_s()):
@@ -353,27 +369,27 @@ class SessionRegistry:
         reconnect: bool,
         stop_reason: NodeStopReason.ValueType = NODE_STOP_REASON_NONE,
     ) -> None:
-        def write(transaction: Transaction) -> None:
-            for node_id in node_ids:
-                if transaction.get(Node, node_id) is None or self.liveness.expects(node_id):
-                    continue  # removed, or a heartbeat has arrived in the meantime
+        def write(transaction: Transaction) -> list[str]:
+            # In the meantime, a node may have been removed or sent a heartbeat.
+            silent = [each for each in node_ids if transaction.get(Node, each) and not self.liveness.expects(each)]
+            for node_id in silent:
                 node = transaction.edit(Node, node_id)
                 node.status.state = NodeState.NODE_STATE_DOWN
                 node.description.stop_reason = stop_reason or node.description.stop_reason
                 node.status.message = why
                 node.status.since_unix_ms = self.clock.unix_ms()
                 transaction.update(node)
+            return silent
 
         try:
-            await self.store.update(write, reason="nodes down")
+            down = await self.store.update(write, reason="nodes down")
         except (StoreError, ProposalOutcomeUnknown, ProposalQueueFull) as error:
             _log.warning("node.mark_down_failed", nodes=list(node_ids), error=error)
             for node_id in node_ids:
                 self.liveness.try_again(node_id, self.clock.monotonic_s())
             return
-        for node_id in node_ids:
-            if self.liveness.expects(node_id):
-                continue
+        # End the session even if a heartbeat arrived during the write: only a new one makes the node ready again.
+        for node_id in down:
             _log.warning("node.down", node=node_id, reason=why)
             session = self.sessions.get(node_id)
             if session is not None:

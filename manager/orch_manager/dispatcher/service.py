@@ -54,7 +54,6 @@ class _Stream:
         self._session = session
         self._leader = leader
         self._sent_managers: list[str] = []
-        self._sent_grace_ms = registry.liveness.grace_ms
         self._context = context
         self._batches: asyncio.Queue[StatusBatch] = asyncio.Queue(maxsize=_WAITING_BATCHES)
         self._last_set_id = ""
@@ -137,7 +136,7 @@ class _Stream:
 
     def _heartbeat_ack(self, sequence: int) -> HeartbeatAck:
         ack = HeartbeatAck(sequence=sequence, period_ms=self._registry.liveness.next_period_ms())
-        managers, self._sent_grace_ms = self._leader.addresses(), self._registry.liveness.grace_ms
+        managers = self._leader.addresses()
         if managers != self._sent_managers:
             ack.managers.extend(managers)
             self._sent_managers = managers
@@ -182,12 +181,8 @@ class _Stream:
         session = self._session
         while True:
             await session.wake.wait()
-            # Neither change can wait for a heartbeat. If the leader dies first, the agent may know no other manager,
-            # and an agent that keeps a longer period misses its deadline.
-            if (
-                self._leader.addresses() != self._sent_managers
-                or self._registry.liveness.grace_ms != self._sent_grace_ms
-            ):
+            if session.heartbeat_ack_dirty:
+                session.heartbeat_ack_dirty = False
                 session.send(ManagerMessage(heartbeat=self._heartbeat_ack(0)))
             session.wake.clear()
             for message in session.take_outbox():

@@ -39,6 +39,7 @@ class AgentSession:
         # The complete set must be sent first, even if nothing changes.
         self.wake.set()
         self.assignments_dirty = True
+        self.heartbeat_ack_dirty = False
         self.end_reason: SessionEnd | None = None
         self._outbox: deque[ManagerMessage] = deque()
         self._calls: dict[str, asyncio.Future[NodeCallResult]] = {}
@@ -60,6 +61,15 @@ class AgentSession:
     def mark_assignments(self) -> None:
         """Wakes the sender to check for changed assignments."""
         self.assignments_dirty = True
+        self.wake.set()
+
+    def mark_heartbeat_ack(self) -> None:
+        """Wakes the sender to send the heartbeat period and the list of managers before the next heartbeat.
+
+        A change to either cannot wait. An agent that keeps a longer period misses its deadline, and one with an old
+        list may know no other manager when the leader dies.
+        """
+        self.heartbeat_ack_dirty = True
         self.wake.set()
 
     def refuse_tasks(self, task_ids: Iterable[str]) -> None:

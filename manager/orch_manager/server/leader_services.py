@@ -21,7 +21,6 @@ from orch_manager.dispatcher.registry import SessionRegistry
 from orch_manager.observability import transitions
 from orch_manager.observability.metrics import ManagerMetrics
 from orch_manager.store.store import Store
-from orch_proto.objects_pb2 import Cluster
 from orch_raft.errors import EngineStopped, NotLeader
 from orch_rpc.errors import Internal
 from orch_support import loggers
@@ -100,10 +99,6 @@ class LeaderServices:
 
     async def run(self) -> None:
         """Runs the services until cancelled or until leadership is lost."""
-        cluster = next(iter(self._store.all(Cluster)), Cluster())
-        period_ms = cluster.spec.dispatcher.heartbeat_period_ms
-        if period_ms:
-            self._registry.set_heartbeat_period(period_ms)
         started_s = self._clock.monotonic_s()
         loops = (
             TimestampCorrector(self._clock),

@@ -53,7 +53,6 @@ from orch_manager.server.bootstrap import write_initial_objects
 from orch_manager.server.leader_services import LeaderServices
 from orch_manager.server.listeners import SOCKET_NAME, Listeners, ListenOptions
 from orch_manager.store.store import Store
-from orch_proto import defaults
 from orch_proto.ca_pb2_grpc import add_CAServicer_to_server
 from orch_proto.control_pb2_grpc import add_ControlServicer_to_server
 from orch_proto.dispatcher_pb2_grpc import add_DispatcherServicer_to_server, add_RelayServicer_to_server
@@ -131,9 +130,7 @@ class Manager:
         self.metrics = ManagerMetrics()
         observer = RaftObserver(self.metrics)
         self.store = Store(lambda machine: make_engine(machine, observer), clock_unix_ms=self._clock.unix_ms)
-        self.registry = SessionRegistry(
-            self.store, clock=self._clock, ids=self._ids, heartbeat_period_ms=defaults.HEARTBEAT_PERIOD_MS
-        )
+        self.registry = SessionRegistry(self.store, clock=self._clock, ids=self._ids)
         self.leader = LeaderTracker(self.store.engine.status, clock=self._clock)
         self._health = Health(self.leader)
         self._changes = MembershipChanger(self.store.engine)

@@ -61,7 +61,7 @@ def test_abandoned_job_is_killed() -> None:
     asyncio.run(abandon_job())
 
 
-def test_a_failed_pull_reports_no_progress_and_can_be_repeated(tmp_path: Path) -> None:
+def test_a_failed_pull_can_be_repeated(tmp_path: Path) -> None:
     """A pull that fails midway leaves no transfer behind, and its error is not remembered."""
     content = image([tar(entry("name", b"text"))])
 

@@ -1,0 +1,172 @@
+"""The session registry passes the changes of a real store on to the agents' sessions."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from pathlib import Path
+
+from orch_manager.clock import IdSource, SystemClock
+from orch_manager.dispatcher.registry import SessionRegistry
+from orch_manager.state import task_states
+from orch_manager.store.store import Store
+from orch_manager.store.transaction import Transaction
+from orch_proto.defaults import HEARTBEAT_GRACE_PERIODS, HEARTBEAT_PERIOD_MAX_MS
+from orch_proto.dispatcher_pb2 import SessionEnd
+from orch_proto.objects_pb2 import (
+    NODE_STATE_DOWN,
+    NODE_STOP_REASON_NONE,
+    Cluster,
+    Network,
+    Node,
+    NodeDescription,
+    Service,
+    Task,
+)
+from orch_proto.specs_pb2 import NODE_ROLE_MANAGER
+from orch_raft.driver import ReplicatedEngine
+from orch_raft.engine import Member
+from orch_raft.storage import bootstrap_cluster
+
+
+def create_cluster(transaction: Transaction) -> None:
+    """Creates a service with tasks 1 and 2 on node a, and task 3 on node b."""
+    transaction.create(Cluster(id="cluster", spec={"dispatcher": {"heartbeat_period_ms": HEARTBEAT_PERIOD_MAX_MS}}))
+    transaction.create(Network(id="net"))
+    transaction.create(Service(id="web", spec={"task": {"networks": [{"target": "net"}]}}))
+    for node_id in "ab":
+        transaction.create(Node(id=node_id))
+    for slot, node_id in enumerate("aab", 1):
+        task = Task(id=f"web-{slot}", service_id="web", slot=slot, node_id=node_id, desired_state=task_states.RUNNING)
+        task.status.state = task_states.RUNNING
+        task.networks.add(network_id="net", addresses=[f"10.0.0.{slot}/24"])
+        transaction.create(task)
+
+
+def run_as_leader(directory: Path, scenario: Callable[[SessionRegistry], Awaitable[None]]) -> None:
+    """Runs a scenario once both nodes have attached and received their assignments."""
+
+    async def lead() -> None:
+        bootstrap_cluster(directory, Member(1, "a"))
+        store = Store(lambda machine: ReplicatedEngine(directory, machine))
+        await store.start()
+        await store.update(create_cluster, reason="test")
+        registry = SessionRegistry(store, clock=SystemClock(), ids=IdSource())
+        try:
+            async with asyncio.TaskGroup() as group:
+                leading = group.create_task(registry.run())
+                await until(lambda: registry.is_leader)
+                for name in "ab":
+                    await registry.register(name, NodeDescription(hostname=name), "", 0)
+                for session in registry.sessions.values():
+                    session.assignments.changes()
+                await scenario(registry)
+                leading.cancel()
+        finally:
+            await store.stop()
+
+    asyncio.run(lead())
+
+
+async def until(condition: Callable[[], object]) -> None:
+    async with asyncio.timeout(30):
+        while not condition():  # noqa: ASYNC110 -- there is no event to wait for
+            await asyncio.sleep(0.01)
+
+
+def is_down(registry: SessionRegistry, node_id: str) -> bool:
+    node = registry.store.get(Node, node_id)
+    return node is not None and node.status.state == NODE_STATE_DOWN
+
+
+def lose_all_events(registry: SessionRegistry) -> None:
+    """Makes the registry's watch overflow at every event."""
+    (watch,) = registry.store._feed.watches
+    assert watch._queue_events
+    watch._queue_events = 0
+
+
+def test_tasks_that_stop_together_all_wait_for_every_node(tmp_path: Path) -> None:
+    """Nodes are notified of a service once per batch of events, but each of its tasks needs their confirmation."""
+
+    def stop_two_tasks(transaction: Transaction) -> None:
+        for task_id in ("web-1", "web-2"):
+            task = transaction.edit(Task, task_id)
+            task.desired_state = task_states.SHUTDOWN
+            transaction.update(task)
+
+    async def scenario(registry: SessionRegistry) -> None:
+        def drained() -> list[str]:
+            messages = registry.sessions["a"].take_outbox()
+            return [task_id for message in messages for task_id in message.traffic_drained.task_ids]
+
+        await registry.store.update(stop_two_tasks, reason="test")
+        await until(lambda: registry.drains.mark_sent("a", 1))
+        registry.confirmed("a", 1)
+        assert drained() == []
+        assert registry.drains.mark_sent("b", 1)
+        registry.confirmed("b", 1)
+        assert drained() == ["web-1", "web-2"]
+
+    run_as_leader(tmp_path, scenario)
+
+
+def test_changes_survive_lost_events(tmp_path: Path) -> None:
+    """A promotion, a removal, a join and a new heartbeat period all take effect even if the watch overflows."""
+
+    def change(transaction: Transaction) -> None:
+        node, cluster = transaction.edit(Node, "a"), transaction.edit(Cluster, "cluster")
+        node.role = NODE_ROLE_MANAGER
+        cluster.spec.dispatcher.heartbeat_period_ms = 60_000
+        transaction.update(node)
+        transaction.update(cluster)
+        transaction.delete(Node, "b")
+        transaction.delete(Node, "c")
+        transaction.create(Node(id="d"))
+
+    async def scenario(registry: SessionRegistry) -> None:
+        await registry.store.update(lambda transaction: transaction.create(Node(id="c")), reason="test")
+        await until(lambda: registry.liveness.expects("c"))
+        lose_all_events(registry)
+        promoted, removed = registry.sessions["a"], registry.sessions["b"]
+        await registry.store.update(change, reason="test")
+        await until(lambda: removed.end_reason)
+        assert "removed from the cluster" in str(removed.end_reason)
+        assert [message.node.role for message in promoted.take_outbox()] == [NODE_ROLE_MANAGER]
+        assert promoted.heartbeat_ack_dirty
+        assert registry.liveness.grace_ms == 60_000 * HEARTBEAT_GRACE_PERIODS
+        assert [name for name in "abcd" if registry.liveness.expects(name)] == ["a", "d"]
+
+    run_as_leader(tmp_path, scenario)
+
+
+def test_lost_events_do_not_keep_a_departing_node_up(tmp_path: Path) -> None:
+    """An overflow while a node waits to be marked down does not count as a sign of life."""
+
+    async def scenario(registry: SessionRegistry) -> None:
+        session = registry.sessions["a"]
+        leaving = asyncio.create_task(registry.left(session, NODE_STOP_REASON_NONE))
+        await asyncio.sleep(0)
+        registry._resync()
+        await leaving
+        assert is_down(registry, "a")
+        assert session.end_reason is not None
+
+    run_as_leader(tmp_path, scenario)
+
+
+def test_a_node_that_is_marked_down_loses_its_session(tmp_path: Path) -> None:
+    """Only a new session makes a node ready again, so a heartbeat that arrives during the write must not keep it."""
+
+    async def scenario(registry: SessionRegistry) -> None:
+        session = registry.sessions["a"]
+        registry.liveness.forget("a")
+        # Writes run in order, so this heartbeat comes after the node was edited and before that is committed.
+        await asyncio.gather(
+            registry._mark_down(["a"], why="no heartbeat", reconnect=True),
+            registry.store.update(lambda _: registry.record_heartbeat("a"), reason="test"),
+        )
+        assert is_down(registry, "a")
+        assert session.end_reason == SessionEnd(reason="no heartbeat", reconnect=True)
+
+    run_as_leader(tmp_path, scenario)
