@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 import json
 import math
+import select
 import socket
 import time
 from collections import Counter
@@ -93,6 +94,13 @@ class ConnectionTable:
         """Leaves all further connections to the next gateway process."""
         for listener in list(self._listeners):
             self.remove(listener)
+
+    def has_pending(self, channel: socket.socket) -> bool:
+        """Returns whether a client is waiting to be accepted, or a listener to be received from `channel`."""
+        poller = select.poll()
+        for each in (channel, *self._listeners.values()):
+            poller.register(each, select.POLLIN)
+        return bool(poller.poll(0))
 
     def sweep(self) -> float:
         """Closes overdue connections and forgets closed ones. Returns for how many seconds there has been none."""

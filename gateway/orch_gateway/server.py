@@ -56,7 +56,9 @@ class GatewayServer:
         for number in (signal.SIGTERM, signal.SIGINT):
             loop.add_signal_handler(number, self._stopping.set)
         loop.add_reader(channel, self._receive, channel)
-        while not self._stopping.is_set() and self._connections.sweep() < idle_s:
+        while not self._stopping.is_set() and (
+            self._connections.sweep() < idle_s or self._connections.has_pending(channel)
+        ):
             with contextlib.suppress(TimeoutError):
                 await asyncio.wait_for(self._stopping.wait(), min(idle_s, _SWEEP_INTERVAL_S))
         # Nothing is awaited between the last sweep and here, so an idle exit cannot drop an accepted connection.

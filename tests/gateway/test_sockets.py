@@ -50,6 +50,19 @@ def test_idle_exit_loses_no_connection(tmp_path: Path) -> None:
     asyncio.run(scenario())
 
 
+def test_the_gateway_serves_the_client_that_started_it(tmp_path: Path) -> None:
+    """It is not idle while a client waits, even if its start took longer than the idle timeout."""
+    only_once = ["sh", "-c", 'mkdir "$0" && exec "$@"', str(tmp_path / "started")]
+
+    async def scenario() -> int:
+        gateway = GatewayActivator([*only_once, *gateway_command(tmp_path, (), "info"), "--idle-ms", "1"])
+        open_node_sockets(gateway, tmp_path, "", None)
+        async with gateway.running():
+            return (await asyncio.to_thread(ApiClient(tmp_path / "docker.sock").request, "GET", "/unknown")).status
+
+    assert asyncio.run(scenario()) == 404
+
+
 def test_clients_are_disconnected_if_the_gateway_cannot_start(tmp_path: Path) -> None:
     """A broken installation does not leave clients waiting forever."""
 
