@@ -19,14 +19,13 @@ from dataclasses import dataclass
 from pathlib import Path
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
-sys.path.insert(0, str(Path(__file__).resolve().parents[1] / "bench"))
 
 import build_context
-import dockerd
 import image_contents
 from image_contents import Contents
-from playground_setup import bench_playground
 
+from bench import dockerd
+from bench.playground_setup import bench_playground
 from cluster.playground_driver import Playground
 
 DOCKERFILES = Path(__file__).with_name("dockerfiles")
@@ -38,6 +37,7 @@ TIME_LIMIT_S = 60
 _OLD_IGNORE = "docker 20.10 skips excluded directories even if a later ! pattern with ** matches files in them"
 EXPECTED_DIFFERENCES: dict[tuple[str, str], str] = {
     ("env-expansion", "WorkingDir"): "docker 20.10 keeps two slashes in a row, newer ones do not",
+    ("run-environment", "tmp/user"): "docker 20.10 does not add the primary group to the others (CVE-2022-36109)",
     ("refused-user", "*"): "BuildKit silently uses root for an unknown user",
     ("refused-many-to-file", "*"): "BuildKit silently keeps the last file; Docker's reference requires a directory",
     **{
@@ -127,7 +127,7 @@ def compare(name: str, theirs: Outcome, ours: Outcome) -> list[str]:
 def main() -> int:
     """Runs the named cases, or all of them by default."""
     busybox = shutil.which("busybox")
-    if why := dockerd.missing() or (None if busybox else "busybox missing: apt-get install busybox-static"):
+    if why := dockerd.unavailable_reason() or (None if busybox else "busybox missing: apt-get install busybox-static"):
         print(f"skipped: {why}")
         return 0
     assert busybox is not None
