@@ -227,8 +227,11 @@ class SessionRegistry:
 
     def _node_removed(self, node_id: str) -> None:
         self.liveness.forget(node_id)
+        self._end_session(node_id, "the node was removed from the cluster", reconnect=False)
+
+    def _end_session(self, node_id: str, why: str, *, reconnect: bool) -> None:
         if (session := self.sessions.get(node_id)) is not None:
-            session.end("the node was removed from the cluster", reconnect=False)
+            session.end(why, reconnect=reconnect)
 
     def _data_paths_changed(self) -> None:
         """Sends the current data-path addresses and keys to every node."""
@@ -387,13 +390,13 @@ class SessionRegistry:
             _log.warning("node.mark_down_failed", nodes=list(node_ids), error=error)
             for node_id in node_ids:
                 self.liveness.try_again(node_id, self.clock.monotonic_s())
+                if isinstance(error, ProposalOutcomeUnknown):
+                    self._end_session(node_id, why, reconnect=reconnect)
             return
         # End the session even if a heartbeat arrived during the write: only a new one makes the node ready again.
         for node_id in down:
             _log.warning("node.down", node=node_id, reason=why)
-            session = self.sessions.get(node_id)
-            if session is not None:
-                session.end(why, reconnect=reconnect)
+            self._end_session(node_id, why, reconnect=reconnect)
 
 
 def _record_refusal(node: Node, why: str) -> None:

@@ -6,6 +6,8 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from pathlib import Path
 
+import pytest
+
 from orch_manager.clock import IdSource, SystemClock
 from orch_manager.dispatcher.registry import SessionRegistry
 from orch_manager.state import task_states
@@ -26,6 +28,7 @@ from orch_proto.objects_pb2 import (
 from orch_proto.specs_pb2 import NODE_ROLE_MANAGER
 from orch_raft.driver import ReplicatedEngine
 from orch_raft.engine import Member
+from orch_raft.errors import ProposalOutcomeUnknown
 from orch_raft.storage import bootstrap_cluster
 
 
@@ -168,5 +171,25 @@ def test_a_node_that_is_marked_down_loses_its_session(tmp_path: Path) -> None:
         )
         assert is_down(registry, "a")
         assert session.end_reason == SessionEnd(reason="no heartbeat", reconnect=True)
+
+    run_as_leader(tmp_path, scenario)
+
+
+def test_a_node_that_may_be_down_loses_its_session(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A write that times out can still be committed. The node must attach again, or else be marked down again."""
+
+    async def scenario(registry: SessionRegistry) -> None:
+        update = registry.store.update
+
+        async def commit_but_time_out(function: Callable[[Transaction], object], *, reason: str) -> None:
+            await update(function, reason=reason)
+            raise ProposalOutcomeUnknown("it was not committed in time")
+
+        monkeypatch.setattr(registry.store, "update", commit_but_time_out)
+        registry.liveness.forget("a")
+        await registry._mark_down(["a"], why="no heartbeat", reconnect=True)
+        assert is_down(registry, "a")
+        assert registry.sessions["a"].end_reason == SessionEnd(reason="no heartbeat", reconnect=True)
+        assert registry.liveness.expects("a")
 
     run_as_leader(tmp_path, scenario)
