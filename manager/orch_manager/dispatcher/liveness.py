@@ -17,17 +17,17 @@ class Liveness:
 
     Args:
         ids: provides jitter, so that agents do not send heartbeats simultaneously.
-        period_ms: the heartbeat period.
     """
 
-    def __init__(self, ids: IdSource, period_ms: int = defaults.HEARTBEAT_PERIOD_MS) -> None:
+    def __init__(self, ids: IdSource) -> None:
         self._ids = ids
-        self._period_ms = period_ms
+        self._period_ms = defaults.HEARTBEAT_PERIOD_MS
         self._due_s: dict[str, float] = {}
 
-    def set_period(self, period_ms: int) -> None:
-        """Changes the heartbeat period without moving existing deadlines."""
-        self._period_ms = period_ms
+    def set_period(self, period_ms: int) -> bool:
+        """Sets the heartbeat period without moving existing deadlines. Returns whether it has changed."""
+        before_ms, self._period_ms = self._period_ms, period_ms
+        return period_ms != before_ms
 
     @property
     def grace_ms(self) -> int:

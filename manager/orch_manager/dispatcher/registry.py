@@ -123,6 +123,7 @@ class SessionRegistry:
                 session.send(ManagerMessage(node=node))
                 session.assignments.mark_everything()
                 session.mark_assignments()
+                session.mark_heartbeat_ack()
 
     def _observe(self, event: Event) -> None:
         old, new = event.old, event.new
@@ -157,10 +158,13 @@ class SessionRegistry:
     def _cluster_changed(self) -> None:
         """Sends the cluster's policy and heartbeat period. A node's deadline changes with its next message."""
         cluster = next(iter(self.store.all(Cluster)), Cluster())
-        self.liveness.set_period(cluster.spec.dispatcher.heartbeat_period_ms or defaults.HEARTBEAT_PERIOD_MS)
+        period_changed = self.liveness.set_period(
+            cluster.spec.dispatcher.heartbeat_period_ms or defaults.HEARTBEAT_PERIOD_MS
+        )
         for session in self.sessions.values():
             session.mark_assignments()
-            session.mark_heartbeat_ack()
+            if period_changed:
+                session.mark_heartbeat_ack()
 
     def _service_changed(self, service_id: str) -> list[str]:
         """Queues an endpoint update for every interested node, and returns their IDs.

@@ -265,7 +265,7 @@ def test_invalid_statuses_are_dropped() -> None:
 
 def test_heartbeat_deadlines() -> None:
     """A node is reported overdue once, after three silent periods or six after an election."""
-    liveness = Liveness(IdSource(), 5_000)
+    liveness = Liveness(IdSource())
     liveness.expect_first_heartbeat("a", 0.0)
     liveness.record_heartbeat("b", 0.0)
     assert liveness.overdue(14.9) == []
@@ -280,7 +280,7 @@ def test_heartbeat_deadlines() -> None:
 
 def test_suspended_leader_extends_deadlines() -> None:
     """After the leader was suspended, every node gets another full grace period."""
-    liveness = Liveness(IdSource(), 5_000)
+    liveness = Liveness(IdSource())
     liveness.record_heartbeat("a", 0.0)
     liveness.record_heartbeat("b", 4.0)
     assert liveness.overdue(60.0) == []
@@ -291,7 +291,7 @@ def test_suspended_leader_extends_deadlines() -> None:
 
 def test_overdue_node_is_retried() -> None:
     """If marking a node down fails, it is reported again a period later unless a heartbeat arrives."""
-    liveness = Liveness(IdSource(), 5_000)
+    liveness = Liveness(IdSource())
     liveness.record_heartbeat("a", 0.0)
     assert liveness.overdue(15.0) == ["a"]
     liveness.try_again("a", 16.0)

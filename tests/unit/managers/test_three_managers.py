@@ -224,7 +224,7 @@ def test_workers_learn_of_changes_without_a_heartbeat(tmp_path: Path) -> None:
                 assert await next_list() == {str(first.address)}
                 spec.dispatcher.heartbeat_period_ms = 60_000
                 await first.update_cluster(spec)
-                while not 0 < (period_ms := (await session.read()).heartbeat.period_ms) < 120_000:
+                while not (period_ms := (await session.read()).heartbeat.period_ms):
                     pass
                 assert period_ms == pytest.approx(60_000, abs=defaults.HEARTBEAT_JITTER_MS)
 
