@@ -37,7 +37,7 @@ TIME_LIMIT_S = 60
 _OLD_IGNORE = "docker 20.10 skips excluded directories even if a later ! pattern with ** matches files in them"
 EXPECTED_DIFFERENCES: dict[tuple[str, str], str] = {
     ("env-expansion", "WorkingDir"): "docker 20.10 keeps two slashes in a row, newer ones do not",
-    ("run-environment", "tmp/user"): "docker 20.10 does not add the primary group to the others (CVE-2022-36109)",
+    ("run-environment", "tmp/groups"): "docker 20.10 does not add the primary group to the others (CVE-2022-36109)",
     ("refused-user", "*"): "BuildKit silently uses root for an unknown user",
     ("refused-many-to-file", "*"): "BuildKit silently keeps the last file; Docker's reference requires a directory",
     **{

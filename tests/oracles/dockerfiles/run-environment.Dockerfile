@@ -4,7 +4,7 @@ ARG SECRETLESS=argument
 RUN env | grep -v -E '^(HOSTNAME|SHLVL|_|.*_proxy|.*_PROXY|PWD|OLDPWD)=' | sort > /root-env
 USER app
 WORKDIR /home/app
-RUN (id; pwd; echo $HOME) > /tmp/user
+RUN (id -u; id -un; id -g; id -gn; id -G | grep -ow 50; pwd; echo $HOME) > /tmp/user; id -G > /tmp/groups
 USER 1000:50
 RUN (id -u; id -g; echo "$HOME") > /tmp/numbers
 USER 4242

@@ -39,7 +39,11 @@ class ChangingLeader(DispatcherServicer):
         await asyncio.Event().wait()  # until the agent hangs up
 
 
-@pytest.mark.parametrize(("old_ms", "new_ms"), [(LONGEST_MS, 1_000), (1_000, LONGEST_MS)], ids=["shorter", "longer"])
+@pytest.mark.parametrize(
+    ("old_ms", "new_ms"),
+    [(LONGEST_MS, defaults.HEARTBEAT_PERIOD_MIN_MS), (1_000, LONGEST_MS)],
+    ids=["shorter", "longer"],
+)
 def test_the_heartbeat_after_a_change_meets_both_periods(tmp_path: Path, old_ms: int, new_ms: int) -> None:
     """The leader's deadline may come from either period, so waiting for the longer one would miss it."""
 
