@@ -95,7 +95,7 @@ class ConnectionTable:
         for listener in list(self._listeners):
             self.remove(listener)
 
-    def has_pending(self, channel: socket.socket) -> bool:
+    def has_pending_input(self, channel: socket.socket) -> bool:
         """Returns whether a client is waiting to be accepted, or a listener to be received from `channel`."""
         poller = select.poll()
         for each in (channel, *self._listeners.values()):

@@ -57,7 +57,7 @@ class GatewayServer:
             loop.add_signal_handler(number, self._stopping.set)
         loop.add_reader(channel, self._receive, channel)
         while not self._stopping.is_set() and (
-            self._connections.sweep() < idle_s or self._connections.has_pending(channel)
+            self._connections.sweep() < idle_s or self._connections.has_pending_input(channel)
         ):
             with contextlib.suppress(TimeoutError):
                 await asyncio.wait_for(self._stopping.wait(), min(idle_s, _SWEEP_INTERVAL_S))

@@ -30,6 +30,7 @@ from orch_raft.driver import ReplicatedEngine
 from orch_raft.engine import Member
 from orch_raft.errors import ProposalOutcomeUnknown
 from orch_raft.storage import bootstrap_cluster
+from polling import until
 
 
 def create_cluster(transaction: Transaction) -> None:
@@ -69,12 +70,6 @@ def run_as_leader(directory: Path, scenario: Callable[[SessionRegistry], Awaitab
             await store.stop()
 
     asyncio.run(lead())
-
-
-async def until(condition: Callable[[], object]) -> None:
-    async with asyncio.timeout(30):
-        while not condition():  # noqa: ASYNC110 -- there is no event to wait for
-            await asyncio.sleep(0.01)
 
 
 def is_down(registry: SessionRegistry, node_id: str) -> bool:

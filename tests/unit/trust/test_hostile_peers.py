@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import socket
-from collections.abc import Callable
 from contextlib import AsyncExitStack, ExitStack, suppress
 from pathlib import Path
 
@@ -26,19 +25,12 @@ from orch_rpc.errors import InvalidArgument, PermissionDenied, rpc_errors
 from orch_rpc.identity import Identity
 from orch_rpc.metrics_server import serve_metrics
 from orch_rpc.tls import joining_channel, manager_channel
+from polling import until
 from unit.trust.real_manager import FIRST_MANAGER, RealManager, with_manager
 
 pytestmark = pytest.mark.slow
 
 ISSUE = "/orch.v1.CA/IssueNodeCertificate"
-
-
-async def until(condition: Callable[[], bool]) -> None:
-    for _ in range(1500):
-        if condition():
-            return
-        await asyncio.sleep(0.02)
-    pytest.fail("the condition did not become true")
 
 
 def is_open(connection: socket.socket) -> bool:
