@@ -37,3 +37,15 @@ def tasks_by_node(playground: Playground, service: str, count: int) -> dict[int,
         }
 
     return wait_for(lambda: found if len(found := find()) == count else None, f"{count} nodes with a task of {service}")
+
+
+def first_answer(address: str, port: int, *, path: Path | None = None) -> tuple[str, str]:
+    """Repeats `talk` while connections are refused. A task without a health check runs before its server listens."""
+
+    def attempt() -> tuple[str, str] | None:
+        try:
+            return talk(address, port, path=path)
+        except ConnectionRefusedError:
+            return None
+
+    return wait_for(attempt, f"a response from {address} on port {port}")

@@ -9,8 +9,8 @@ from dataclasses import dataclass
 
 import pytest
 
-from cluster.playground_driver import Playground, wait_for
-from cluster.talk import talk, tasks_by_node
+from cluster.playground_driver import Playground
+from cluster.talk import first_answer, talk, tasks_by_node
 from network.netlab import addresses, resolve, tool
 from orch_proto.objects_pb2 import Task
 from process_state import in_network_namespace
@@ -80,7 +80,7 @@ def test_every_node_answers_at_its_ipv6_address(dual: DualStack) -> None:
         if node.number == client.number:
             continue
         address = dual.address(node.number)
-        server, seen = wait_for(lambda address=address: talk(address, 8111, path=client.namespace_path), "a response")  # type: ignore[misc]
+        server, seen = first_answer(address, 8111, path=client.namespace_path)
         assert server in {task.id[:12] for task, _ in here.values()}
         if node.number in here:
             assert seen == dual.address(client.number)

@@ -9,8 +9,8 @@ from collections.abc import Iterator
 
 import pytest
 
-from cluster.playground_driver import Playground, on_node, wait_for
-from cluster.talk import talk, tasks_by_node
+from cluster.playground_driver import Playground, on_node
+from cluster.talk import first_answer, talk, tasks_by_node
 
 STACK = """
 services:
@@ -52,7 +52,7 @@ def test_proxy_protocol_preserves_the_client_address(published: tuple[Playground
     playground, output = published
     ((task, _),) = tasks_by_node(playground, "open_told", 1).values()
     for node in playground.nodes:
-        seen = wait_for(lambda node=node: ask(playground, node.number, 8093), "a response")  # type: ignore[misc]
+        seen = first_answer(str(node.address), 8093)
         assert seen == (task.id[:12], str(playground.layout.gateway))
     assert "told: *:8093->8/tcp on every node; tasks receive the client's address (PROXY protocol v2)" in output
 
