@@ -27,8 +27,9 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
 def _netns_mount() -> None:
     """Triggers the permanent mount that `ip netns` creates on first use, so that it is not reported as a leak."""
     if os.geteuid() == 0:
-        subprocess.run(["ip", "netns", "add", "orch-first-use"], check=True)
-        subprocess.run(["ip", "netns", "delete", "orch-first-use"], check=True)
+        name = f"orch-first-use-{os.getpid()}"  # parallel workers start at the same moment
+        subprocess.run(["ip", "netns", "add", name], check=True)
+        subprocess.run(["ip", "netns", "delete", name], check=True)
 
 
 @pytest.fixture(scope="module")
