@@ -31,7 +31,7 @@ from orch_images.registry import challenges
 from orch_images.store import ImageStore
 from orch_images.tar import compression
 from orch_images.tar.reader import TarStream
-from orch_manager.control import validation
+from orch_manager.admission import validation
 from orch_manager.control_loops.scheduler import constraints
 from orch_model.builds import expand, file_patterns, git_checkout, session
 from orch_model.images import platforms

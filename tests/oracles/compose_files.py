@@ -21,7 +21,7 @@ from pathlib import Path
 from orch_compose.loader import LoadOptions, SourceFile, build_stack, load_model
 from orch_compose.syntax.encoding import decode
 from orch_compose.syntax.report import ComposeError
-from orch_manager.control import validation
+from orch_manager.admission import validation
 
 TIMEOUT_S = 60
 _COMPOSE_FILE = re.compile(rb"^(?:services|include):", re.MULTILINE)

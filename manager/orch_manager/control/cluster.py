@@ -10,9 +10,9 @@ from collections.abc import AsyncIterator, Sequence
 from dataclasses import replace
 from typing import Final
 
+from orch_manager.admission.quotas import quota_usage
 from orch_manager.clock import Clock
 from orch_manager.control.autolock import UnlockKeys
-from orch_manager.control.quotas import quota_usage
 from orch_manager.forwarding.leader import LeaderTracker
 from orch_manager.members import quorum
 from orch_manager.members.peers import Peers

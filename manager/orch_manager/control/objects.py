@@ -7,24 +7,24 @@ from collections.abc import Callable
 from itertools import islice
 from typing import Any, Final
 
+from orch_manager.admission import validation
+from orch_manager.admission.hostnames import check_hostname
+from orch_manager.admission.network_drivers import check_data_path_port
+from orch_manager.admission.policies import check_policies
+from orch_manager.admission.ports import check_ports
+from orch_manager.admission.quotas import check_new_quotas, check_quotas
+from orch_manager.admission.standalone import check_standalone
 from orch_manager.authorization.scope import rechecked
 from orch_manager.ca.revocation import revoke_node
 from orch_manager.clock import Clock, IdSource
-from orch_manager.control import validation
-from orch_manager.control.hostnames import check_hostname
-from orch_manager.control.network_drivers import check_data_path_port
 from orch_manager.control.nodes import NodeRules, removal_problem
-from orch_manager.control.policies import check_policies
-from orch_manager.control.quotas import check_new_quotas, check_quotas
 from orch_manager.control.references import check_not_removed, removal_obstacle, users_of
 from orch_manager.control.stacks import pruning
 from orch_manager.control.stacks.equivalence import with_current_spelling
 from orch_manager.control.stacks.images import apply_pins, pins_of, resolve_images
 from orch_manager.control.stacks.membership import StackMembership, current_author
-from orch_manager.control.stacks.ports import check_ports
 from orch_manager.control.stacks.specs import check_mode_unchanged, copy_spec, without_labels, without_tunables
 from orch_manager.control.stacks.versions import rollback_spec, with_new_spec
-from orch_manager.control.standalone import check_standalone
 from orch_manager.control.volume_claims import apply_availability, check_node_removal
 from orch_manager.control_loops.allocator.addresses import AllocationError
 from orch_manager.control_loops.allocator.planning import SubnetPlan, check_attachments

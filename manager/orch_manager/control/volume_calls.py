@@ -7,8 +7,8 @@ from collections.abc import Sequence
 from fnmatch import fnmatchcase
 from functools import partial
 
+from orch_manager.admission import validation
 from orch_manager.clock import IdSource
-from orch_manager.control import validation
 from orch_manager.control.volume_claims import drop_claims
 from orch_manager.dispatcher.calls import NodeCallClient
 from orch_manager.errors import translate_errors

@@ -2,7 +2,7 @@
 
 import pytest
 
-from orch_manager.control import validation
+from orch_manager.admission import validation
 from orch_proto import defaults
 from unit.compose.loading import load, problems
 

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
+from orch_manager.admission import validation
 from orch_manager.authorization.scope import StackScope
-from orch_manager.control import validation
 from orch_manager.control_loops.cleanup.volume_claims import VolumeClaimRecorder
 from orch_manager.dispatcher.endpoints import _add_task
 from orch_manager.store.tables import State

@@ -8,8 +8,8 @@ from itertools import product
 
 import pytest
 
-from orch_manager.control import validation
-from orch_manager.control.stacks.ports import PortCheck, check_ports, new_ports
+from orch_manager.admission import validation
+from orch_manager.admission.ports import PortCheck, check_ports, new_ports
 from orch_manager.control_loops.allocator.ports import PortAllocations
 from orch_manager.control_loops.scheduler.nodes import NodeSet
 from orch_manager.control_loops.scheduler.placement import place

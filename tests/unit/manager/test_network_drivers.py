@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from orch_manager.control import validation
+from orch_manager.admission import validation
 from orch_manager.control_loops.allocator.addresses import AllocationError, SubnetAllocations
 from orch_manager.control_loops.allocator.planning import SubnetPlan, check_attachments
 from orch_manager.control_loops.scheduler.filters import Requirements, first_rejection

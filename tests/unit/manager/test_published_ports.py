@@ -7,7 +7,7 @@ from typing import Any, cast
 
 import pytest
 
-from orch_manager.control.stacks.ports import check_host_ports
+from orch_manager.admission.ports import check_host_ports
 from orch_manager.dispatcher.calls import NodeCallClient
 from orch_proto.control_pb2 import NodeResponse
 from orch_proto.node_pb2 import CallError, NodeCall, NodeCallResult, PortsTryResult, PortTrial

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from orch_manager.control import validation
+from orch_manager.admission import validation
 from orch_manager.dispatcher.assignments import NodeAssignments
 from orch_manager.dispatcher.endpoints import EndpointCache
 from orch_manager.state import task_states

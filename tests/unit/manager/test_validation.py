@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from orch_manager.control import validation
+from orch_manager.admission import validation
 from orch_proto.specs_pb2 import StackSpec
 from orch_proto.types_pb2 import UpdateOrder
 

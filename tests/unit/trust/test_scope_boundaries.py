@@ -8,8 +8,8 @@ from dataclasses import replace
 import pytest
 
 from orch_agent.image_jobs.registry_logins import find_login
+from orch_manager.admission.quotas import quota_usage
 from orch_manager.authorization.scope import StackScope
-from orch_manager.control.quotas import quota_usage
 from orch_model.access.image_scope import ImageScope
 from orch_proto import control_pb2 as control
 from orch_proto import defaults

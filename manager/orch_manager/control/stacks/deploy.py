@@ -11,16 +11,16 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from typing import Any, Final
 
+from orch_manager.admission.hostnames import check_hostname
+from orch_manager.admission.policies import check_policies
+from orch_manager.admission.ports import PortCheck
 from orch_manager.clock import IdSource
-from orch_manager.control.hostnames import check_hostname
-from orch_manager.control.policies import check_policies
 from orch_manager.control.stacks import pruning
 from orch_manager.control.stacks.changes import field_changes
 from orch_manager.control.stacks.dry_run import service_context
 from orch_manager.control.stacks.equivalence import with_current_spelling
 from orch_manager.control.stacks.history import push_version
 from orch_manager.control.stacks.images import Pin, apply_pins
-from orch_manager.control.stacks.ports import PortCheck
 from orch_manager.control.stacks.specs import (
     check_mode_unchanged,
     check_reservations,

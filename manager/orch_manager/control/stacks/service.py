@@ -6,15 +6,15 @@ import asyncio
 from collections.abc import Sequence
 from itertools import islice
 
+from orch_manager.admission import validation
+from orch_manager.admission.ports import check_host_ports, new_ports
+from orch_manager.admission.quotas import check_quotas
 from orch_manager.authorization.scope import rechecked
 from orch_manager.clock import Clock, IdSource
-from orch_manager.control import validation
-from orch_manager.control.quotas import check_quotas
 from orch_manager.control.stacks.deploy import Deployer, Deployment
 from orch_manager.control.stacks.dry_run import DryRun
 from orch_manager.control.stacks.images import Pin, ResolvedImages, pins_of, resolve_images
 from orch_manager.control.stacks.masking import masked
-from orch_manager.control.stacks.ports import check_host_ports, new_ports
 from orch_manager.dispatcher.calls import NodeCallClient
 from orch_manager.errors import translate_errors
 from orch_manager.state.registry_credentials import credentials_for

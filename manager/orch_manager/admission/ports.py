@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from functools import cached_property
 
-from orch_manager.control.network_drivers import check_reserved_ports
+from orch_manager.admission.network_drivers import check_reserved_ports
 from orch_manager.control_loops.allocator.ports import protocol_name
 from orch_manager.dispatcher.calls import NodeCallClient
 from orch_manager.store.tables import StoreReader

@@ -15,7 +15,7 @@ from typing import Any, Final, TypeVar
 
 from google.protobuf.message import DecodeError
 
-from orch_manager.control import network_drivers
+from orch_manager.admission import network_drivers
 from orch_manager.control_loops.allocator.addresses import AllocationError, check_subnet
 from orch_manager.control_loops.scheduler.constraints import ConstraintSyntaxError, parse, preference_problem
 from orch_model.access import privileges
