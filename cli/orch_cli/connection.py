@@ -10,6 +10,9 @@ from contextlib import AbstractAsyncContextManager
 import orch
 from orch_cli.errors import EXIT_ERROR, EXIT_OK, format_error, print_error
 
+#: Scripts that send raw requests to the control API import it under this name.
+control = orch.connect_control
+
 
 def connect(
     arguments: argparse.Namespace, on_notice: orch.NoticeHandler | None = None

@@ -5,7 +5,7 @@ Start with `connect`. The names in ``__all__`` are the public interface, and eve
 
 import orch_rpc as _rpc  # noqa: F401 -- first, because it configures gRPC
 from orch._builds.transports import build_locally
-from orch._client import Client, connect
+from orch._client import Client, connect, connect_control
 from orch._cluster import ClusterHandle
 from orch._connection.contexts import DEFAULT_CONTEXT, Context, ContextStore
 from orch._connection.notices import Notice, NoticeHandler
@@ -126,6 +126,7 @@ __all__ = [
     "build_locally",
     "check_stack",
     "connect",
+    "connect_control",
     "connect_daemon",
     "container_spec",
     "default_host",

@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 import grpc.aio
 
@@ -27,10 +27,14 @@ from orch._stacks import Stacks
 from orch._tasks.handle import Tasks
 from orch._volumes import Volumes
 from orch_proto import daemon_pb2
+from orch_proto.control_pb2_grpc import ControlStub
 from orch_proto.specs_pb2 import NODE_ROLE_WORKER
 from orch_rpc.addresses import parse_address
 from orch_rpc.channels import STALE_METADATA, tls_channel, unix_channel
 from orch_rpc.errors import OrchError, Unavailable
+
+if TYPE_CHECKING:
+    from orch_proto.control_pb2_grpc import ControlAsyncStub
 
 _MANAGER_ADVICE: Final = (
     "check that orchd is running and this node is a manager; create a cluster with `orch cluster init`, try "
@@ -97,6 +101,16 @@ async def connect(
         yield Client(
             Connection(failover, STALE_METADATA if stale else (), on_notice=on_notice, local_socket=local_socket)
         )
+
+
+@asynccontextmanager
+async def connect_control(host: str | Context = "") -> AsyncIterator[ControlAsyncStub]:
+    """Yields the plain gRPC stub of the control API, for scripts that write its requests themselves.
+
+    It calls the first manager of `host` (as in `connect`), does not fail over, and raises gRPC's own errors.
+    """
+    async with next(iter(_channels(find_target(host)).values())) as channel:
+        yield ControlStub(channel)
 
 
 def _channels(target: str | Context) -> dict[str, grpc.aio.Channel]:
