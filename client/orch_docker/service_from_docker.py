@@ -13,7 +13,6 @@ from orch_docker.networks import INGRESS, LOCAL_NETWORKS
 from orch_docker.service_fields import SERVICE, TASK
 from orch_docker.service_to_docker import service_spec_document, with_defaults
 from orch_model.labels import IMAGE_LABEL
-from orch_model.nodes import NODE_ATTRIBUTES
 from orch_model.services.container_settings import LOG_DRIVERS
 from orch_proto import defaults
 from orch_proto.objects_pb2 import Network
@@ -118,7 +117,3 @@ def _ignored_fields(task: Document) -> Iterator[str]:
         if "Options" in mount.child("TmpfsOptions"):
             ignored.append("TmpfsOptions.Options")
         yield from (f"{name} of the mount at {mount.text('Target')} has no effect" for name in ignored)
-    for preference in task.child("Placement").children("Preferences"):
-        descriptor = preference.child("Spread").text("SpreadDescriptor")
-        if not descriptor.startswith(NODE_ATTRIBUTES):
-            yield f"the placement preference {descriptor!r} has no effect: spread over node.labels.NAME instead"

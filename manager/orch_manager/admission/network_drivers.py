@@ -8,8 +8,8 @@ from typing import Final
 from orch_manager.store.tables import StoreReader
 from orch_model.network.addressing import data_path_ports
 from orch_model.network.features import CLOUD_METADATA, DIRECT_DRIVERS, IPVLAN, MACVLAN, PREDEFINED
-from orch_proto.objects_pb2 import Cluster, Service
-from orch_proto.specs_pb2 import NetworkSpec, ServiceSpec
+from orch_proto.objects_pb2 import Service
+from orch_proto.specs_pb2 import NetworkSpec
 from orch_proto.types_pb2 import PortProtocol
 from orch_rpc.errors import FailedPrecondition
 
@@ -70,17 +70,3 @@ def check_data_path_port(reader: StoreReader, port: int, what: str) -> None:
                 name = service.spec.annotations.name
                 reason = f"service {name} is published at {item.published_port}/udp"
                 raise FailedPrecondition(what, reason, "choose another port, or change the service's published port")
-
-
-def check_reserved_ports(reader: StoreReader, spec: ServiceSpec, what: str) -> None:
-    """Rejects a service that would publish the data-path port.
-
-    Raises:
-        FailedPrecondition: one of its UDP ports is used for overlay traffic.
-    """
-    requested = {port.published_port for port in spec.endpoint.ports if port.protocol == PortProtocol.PORT_PROTOCOL_UDP}
-    if requested:
-        cluster = next(iter(reader.all(Cluster)), Cluster())
-        for port in requested.intersection(data_path_ports(cluster.spec.network.data_path_port)):
-            reason = f"service {spec.annotations.name}: port {port}/udp is reserved for overlay traffic"
-            raise FailedPrecondition(what, reason, "publish another port")

@@ -1,20 +1,22 @@
-"""Detects published ports that are already used by other services or by programs on the nodes."""
+"""Detects published ports that are used by orch itself, by other services or by programs on the nodes."""
 
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 from functools import cached_property
 
-from orch_manager.admission.network_drivers import check_reserved_ports
 from orch_manager.control_loops.allocator.ports import protocol_name
 from orch_manager.dispatcher.calls import NodeCallClient
 from orch_manager.store.tables import StoreReader
-from orch_model.network.published_ports import ClusterPorts
+from orch_model.network.addressing import data_path_ports
+from orch_model.network.published_ports import ClusterPorts, HostPort, host_port_of
+from orch_proto import defaults
 from orch_proto.control_pb2 import NodeResponse
 from orch_proto.node_pb2 import NodeCall, PortsTryCall
-from orch_proto.objects_pb2 import Service
+from orch_proto.objects_pb2 import Cluster, Node, Service
 from orch_proto.specs_pb2 import ServiceSpec
-from orch_proto.types_pb2 import PortConfig, PublishMode
+from orch_proto.types_pb2 import PORT_PROTOCOL_TCP, PORT_PROTOCOL_UDP, PortConfig, PublishMode
+from orch_rpc.addresses import parse_address
 from orch_rpc.errors import FailedPrecondition
 
 
@@ -31,40 +33,63 @@ class PortCheck:
             taken.add([*service.endpoint.ports, *service.spec.endpoint.ports], service.id)
         return taken
 
-    def check(self, spec: ServiceSpec, service_id: str, what: str) -> None:
-        """Rejects ports that another service publishes.
+    @cached_property
+    def _reserved(self) -> dict[tuple[int, int], str]:
+        """What orch itself uses each protocol and port for. Any node may become a manager later."""
+        cluster = next(iter(self._reader.all(Cluster)), Cluster())
+        addresses = [address for node in self._reader.all(Node) if (address := node.manager.address)]
+        tcp = {
+            defaults.DOCKER_TLS_PORT: "the Docker API",
+            defaults.NODE_METRICS_PORT: "the metrics of nodes",
+            defaults.MANAGER_METRICS_PORT: "the metrics of managers",
+        }
+        for port in {defaults.MANAGER_PORT, *(parse_address(address).port for address in addresses)}:
+            tcp |= {port: "the managers", port + defaults.JOIN_PORT_OFFSET: "nodes that join the cluster"}
+        udp = dict.fromkeys(data_path_ports(cluster.spec.network.data_path_port), "overlay traffic")
+        by_protocol = ((PORT_PROTOCOL_TCP, tcp), (PORT_PROTOCOL_UDP, udp))
+        return {(protocol, port): use for protocol, uses in by_protocol for port, use in uses.items()}
+
+    def check(self, spec: ServiceSpec, current: Service | None, what: str) -> None:
+        """Rejects new ports that orch reserves or that another service publishes.
 
         Raises:
             FailedPrecondition: a port is taken. The message names its owner.
         """
-        check_reserved_ports(self._reader, spec, what)
-        for port in spec.endpoint.ports:
-            if port.published_port and (owner_id := self._taken.owner_of(port, service_id)):
-                other = next(service for service in self._reader.all(Service) if service.id == owner_id)
+        for port in new_ports(spec, current):
+            subject = f"service {spec.annotations.name}: port {_describe(port)}"
+            if use := self._reserved.get(host_port_of(port)[1:]):
+                raise FailedPrecondition(what, f"{subject} is reserved for {use}", "publish another port")
+            if other := self._reader.get(Service, self._taken.owner_of(port, current.id if current else "")):
                 owner = other.spec.annotations.name
-                reason = f"port {port.published_port}/{protocol_name(port.protocol)} is published by service {owner}"
                 more = " (which is being removed)" if other.pending_delete else ""
                 advice = f"publish another port, or remove {owner} first"
-                raise FailedPrecondition(what, f"service {spec.annotations.name}: {reason}{more}", advice)
+                raise FailedPrecondition(what, f"{subject} is published by service {owner}{more}", advice)
 
 
-def check_ports(reader: StoreReader, spec: ServiceSpec, service_id: str, what: str) -> None:
-    """Runs `PortCheck.check` for a single service."""
-    PortCheck(reader).check(spec, service_id, what)
+def new_ports(spec: ServiceSpec, current: Service | None) -> list[PortConfig]:
+    """Returns the ports with a fixed number that a spec adds to those of the stored service."""
+    before = {_key(port) for port in (current or Service()).spec.endpoint.ports}
+    return [port for port in spec.endpoint.ports if port.published_port and _key(port) not in before]
 
 
-def new_ports(reader: StoreReader, specs: Iterable[ServiceSpec]) -> list[tuple[str, PortConfig]]:
-    """Returns the service name and port of each port that is not published yet."""
-    current = {
-        (service.spec.annotations.name, port.SerializeToString())
-        for service in reader.all(Service)
-        for port in service.spec.endpoint.ports
-    }
+def _key(port: PortConfig) -> tuple[HostPort, bool]:
+    return host_port_of(port), port.mode == PublishMode.PUBLISH_MODE_HOST
+
+
+def _describe(port: PortConfig) -> str:
+    return f"{port.published_port}/{protocol_name(port.protocol)}"
+
+
+def ports_to_try(reader: StoreReader, specs: Iterable[ServiceSpec]) -> list[tuple[str, PortConfig]]:
+    """Returns the service name and port of each port that `check_host_ports` should test.
+
+    As in Docker, a standalone container needs its ports only when it starts, and its node checks them then.
+    """
     return [
         (spec.annotations.name, port)
         for spec in specs
-        for port in spec.endpoint.ports
-        if port.published_port and (spec.annotations.name, port.SerializeToString()) not in current
+        if not spec.task.HasField("standalone")
+        for port in new_ports(spec, next(iter(reader.find(Service, name=spec.annotations.name)), None))
     ]
 
 
@@ -89,7 +114,7 @@ async def check_host_ports(calls: NodeCallClient, desired: Sequence[tuple[str, P
     responses = [answer for answer in responses if len(answer.result.ports_try.trials) == len(desired)]
     warnings = []
     for number, (service, port) in enumerate(desired):
-        name = f"{port.published_port}/{protocol_name(port.protocol)}"
+        name = _describe(port)
         if reason := _blocking_programs(responses, number, everywhere=port.mode == PublishMode.PUBLISH_MODE_HOST):
             advice = "publish another port, or stop that program"
             raise FailedPrecondition(what, f"service {service}: port {name} is taken by {reason}", advice)

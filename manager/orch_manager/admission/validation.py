@@ -94,10 +94,6 @@ def stack(spec: StackSpec) -> Problems:
         for item in items:
             problems = [*spec_size_problems(item)] or check(item)
             yield from (f"{label} {item.annotations.name}: {problem}" for problem in problems)
-    for item in spec.services:
-        for descriptor in (preference.spread_descriptor for preference in item.task.placement.preferences):
-            if not descriptor.startswith(NODE_ATTRIBUTES):
-                yield f"service {item.annotations.name}: placement preference {preference_problem(descriptor)}"
     if any(item.task.HasField("standalone") for item in spec.services):
         yield "a stack cannot contain standalone containers"
     yield from _port_conflicts(spec.services)
@@ -215,7 +211,7 @@ def _task(task: TaskSpec) -> Problems:
         except ConstraintSyntaxError as error:
             yield f"placement constraint {error}"
     for descriptor in (preference.spread_descriptor for preference in task.placement.preferences):
-        # Swarm accepts and ignores other descriptors, and its clients rely on that. Only `stack` refuses them.
+        # Swarm accepts and ignores other descriptors, and its clients rely on that. Admission warns about them.
         if descriptor.startswith(NODE_ATTRIBUTES) and (reason := preference_problem(descriptor)):
             yield f"placement preference {reason}"
     yield from reservation_problems(task.resources.reservations.generic)

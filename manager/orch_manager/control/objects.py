@@ -3,42 +3,39 @@
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Callable
+from functools import partial
 from itertools import islice
 from typing import Any, Final
 
 from orch_manager.admission import validation
-from orch_manager.admission.hostnames import check_hostname
 from orch_manager.admission.network_drivers import check_data_path_port
-from orch_manager.admission.policies import check_policies
-from orch_manager.admission.ports import check_ports
+from orch_manager.admission.ports import check_host_ports, ports_to_try
 from orch_manager.admission.quotas import check_new_quotas, check_quotas
-from orch_manager.admission.standalone import check_standalone
+from orch_manager.admission.services import ServiceWrite, admit_services, completed_spec, respelled
 from orch_manager.authorization.scope import rechecked
 from orch_manager.ca.revocation import revoke_node
 from orch_manager.clock import Clock, IdSource
 from orch_manager.control.nodes import NodeRules, removal_problem
 from orch_manager.control.references import check_not_removed, removal_obstacle, users_of
 from orch_manager.control.stacks import pruning
-from orch_manager.control.stacks.equivalence import with_current_spelling
 from orch_manager.control.stacks.images import apply_pins, pins_of, resolve_images
 from orch_manager.control.stacks.membership import StackMembership, current_author
-from orch_manager.control.stacks.specs import check_mode_unchanged, copy_spec, without_labels, without_tunables
+from orch_manager.control.stacks.specs import without_labels, without_tunables
 from orch_manager.control.stacks.versions import rollback_spec, with_new_spec
 from orch_manager.control.volume_claims import apply_availability, check_node_removal
 from orch_manager.control_loops.allocator.addresses import AllocationError
-from orch_manager.control_loops.allocator.planning import SubnetPlan, check_attachments
+from orch_manager.control_loops.allocator.planning import SubnetPlan
 from orch_manager.control_loops.orchestrator.dependencies import start_waiting
 from orch_manager.control_loops.orchestrator.rolling_update import ROLLBACK_STATES
 from orch_manager.dispatcher.calls import NodeCallClient
 from orch_manager.errors import translate_errors
 from orch_manager.state import task_states
-from orch_manager.state.objects import missing_references
+from orch_manager.state.objects import copy_spec, missing_references
 from orch_manager.state.queries import kind_of, label_of, name_of, resolve
 from orch_manager.state.registry_credentials import check_mountable, credentials_for, credentials_owner, own_credentials
-from orch_manager.state.volume_options import inherit_drivers, restore_passwords
 from orch_manager.store.schema import Kind, StoreObject
 from orch_manager.store.store import Store
+from orch_manager.store.tables import StoreReader
 from orch_manager.store.transaction import Transaction
 from orch_model.images.image_mounts import all_images
 from orch_model.images.registries import login_name
@@ -121,7 +118,7 @@ class ObjectApi:
         _check_credentials(request, spec, what)
         warnings: list[str] = []
         if label == "service":
-            spec, warnings = await self._resolved_service(spec, ServiceSpec(), request.credentials, what)
+            spec, warnings = await self._prepare_service(spec, None, request.credentials, what)
         object_id, author = self._ids.new(), current_author()
 
         def write(transaction: Transaction) -> StoreObject:
@@ -141,15 +138,14 @@ class ObjectApi:
         for removed in filter(pruning.is_marked, transaction.find(kind, name=spec.annotations.name)):
             transaction.update(pruning.renamed(removed))
         if label == "network":
-            _check_allocation(what, lambda: SubnetPlan(transaction).take(spec))
+            try:
+                SubnetPlan(transaction).take(spec)
+            except AllocationError as error:
+                raise FailedPrecondition(what, str(error), error.advice) from error
         if label == "service":
-            if any(other.pending_delete for other in transaction.find(Service, name=spec.annotations.name)):
-                raise AlreadyExists(what, "a service with this name is being removed", "wait until its tasks stop")
+            _check_name_is_free(transaction, spec, what)
             check_not_removed(transaction, spec, ServiceSpec(), what)
-            check_ports(transaction, spec, "", what)
-            check_policies(transaction, spec, what)
-            check_hostname(transaction, spec, what)
-            _check_allocation(what, lambda: check_attachments(transaction, spec, {}))
+            admit_services(transaction, [ServiceWrite(spec)], what)
             item = Service(id=object_id, spec=spec, spec_version=1)
             start_waiting(item, self._clock.unix_ms())
         elif label == "config":
@@ -179,40 +175,39 @@ class ObjectApi:
         written.meta.version_index = 0
         return written
 
-    async def _resolved_service(
-        self, spec: ServiceSpec, stored: ServiceSpec, credentials: SecretSpec, what: str
+    async def _prepare_service(
+        self, desired: ServiceSpec, current: Service | None, credentials: SecretSpec, what: str
     ) -> tuple[ServiceSpec, list[str]]:
-        """Returns a copy of the spec with references resolved to IDs and images pinned, and any warnings."""
-        resolved = copy_spec(spec)
-        container = resolved.task.container
-        for attachment in resolved.task.networks:
-            attachment.target = resolve(self._store, Network, attachment.target).id
-        for secret in container.secrets:
-            found: Secret = resolve(self._store, Secret, secret.secret_id or secret.secret_name)
-            check_mountable(found, what)
-            secret.secret_id = found.id
-        for config in container.configs:
-            config.config_id = resolve(self._store, Config, config.config_id or config.config_name).id
-        check_standalone(self._store, resolved, what)
-        inherit_drivers(self._store, container)
-        restore_passwords(container, stored.task.container)
+        """Returns the completed spec with its images pinned, and any warnings."""
+        spec = completed_spec(self._store, desired, current, partial(self._find_stored, what))
+        if current is None:
+            _check_name_is_free(self._store, spec, what)
+        # Fail early on errors that do not depend on images.
+        warnings = admit_services(self._store, [ServiceWrite(copy_spec(respelled(spec, current)), current)], what)
         # If the service already runs this tag from a registry, sending it without a pin requests the newest image.
-        pulled = {image: pin for image, pin in pins_of(stored.task).items() if "@" in pin.digest}
+        pulled = {image: pin for image, pin in pins_of((current or Service()).spec.task).items() if "@" in pin.digest}
         facts = await resolve_images(
             self._calls,
             {
                 source.image: source.pull_policy or ("always" if source.image in pulled else "")
-                for source in all_images(container)
+                for source in all_images(spec.task.container)
             },
             what=what,
-            existing=pins_of(resolved.task),
+            existing=pins_of(spec.task),
             running=pulled,
             credentials_for=lambda image: credentials_for(
                 self._store, image, stack=credentials_owner(spec), pending_secrets=[credentials]
             ),
         )
-        apply_pins(facts.pins, resolved.task)
-        return resolved, facts.warnings
+        apply_pins(facts.pins, spec.task)
+        warnings += await check_host_ports(self._calls, ports_to_try(self._store, [spec]), what)
+        return spec, facts.warnings + warnings
+
+    def _find_stored(self, what: str, kind: Any, object_id: str, name: str) -> tuple[str, str]:
+        found = resolve(self._store, kind, object_id or name)
+        if isinstance(found, Secret):
+            check_mountable(found, what)
+        return found.id, name_of(found)
 
     # ---- update --------------------------------------------------------------------------------------
 
@@ -236,9 +231,9 @@ class ObjectApi:
             self._restart_or_rollback_spec(current, request, what)
         else:
             spec = self._new_spec(request.spec, kind, what)
-            _check(label_of(kind), spec, what)
+            _check(label_of(kind), spec, what, is_update=True)
             if kind is Service:
-                spec, image_warnings = await self._resolved_service(spec, current.spec, request.credentials, what)
+                spec, image_warnings = await self._prepare_service(spec, current, request.credentials, what)
         author = current_author()
 
         def write(transaction: Transaction) -> tuple[StoreObject, list[str]]:
@@ -323,22 +318,13 @@ class ObjectApi:
     def _update_service(
         self, transaction: Transaction, service: Service, spec: ServiceSpec, what: str, *, rollback: bool
     ) -> Service:
-        if service.pending_delete:
-            raise FailedPrecondition(what, "it is being removed")
-        if spec.annotations.name != service.spec.annotations.name:
-            raise InvalidArgument(what, "a service cannot change its name", "create another service")
-        check_mode_unchanged(service, spec, what)
-        check_ports(transaction, spec, service.id, what)
         if not rollback:
-            check_policies(transaction, spec, what)
-            check_hostname(transaction, spec, what, service.spec)
+            spec = respelled(spec, service)
         elif missing := missing_references(transaction, spec.task):
             reason = f"its previous version uses what has since been removed: {', '.join(missing)}"
             raise FailedPrecondition(what, reason, "deploy the earlier stack file instead")
         check_not_removed(transaction, spec, service.spec, what)
-        _check_allocation(what, lambda: check_attachments(transaction, spec, {}, service.id))
-        if service.stack_id and not rollback:
-            spec = with_current_spelling(spec, service.spec)
+        admit_services(transaction, [ServiceWrite(spec, service)], what)
         edited, _ = with_new_spec(service, spec, self._clock.unix_ms())
         self._membership.assign(transaction, edited, what)
         check_quotas(transaction, [edited], what)
@@ -366,8 +352,6 @@ class ObjectApi:
             scaled: dict[str, Service] = {}
             for scale in request.scales:
                 found: Service = resolve(transaction, Service, scale.service)
-                if found.pending_delete:
-                    raise FailedPrecondition(what, f"service {scale.service} is being removed")
                 if is_global(found):
                     raise InvalidArgument(
                         what,
@@ -381,6 +365,8 @@ class ObjectApi:
                 else:
                     edited.spec.mode.replicated.replicas = scale.replicas
                 _check("service", edited.spec, what)
+                if edited.spec.mode != found.spec.mode or found.pending_delete:
+                    admit_services(transaction, [ServiceWrite(edited.spec, found)], what)
                 scaled[found.id] = edited
             check_quotas(transaction, scaled.values(), what)
             for edited in scaled.values():
@@ -451,17 +437,15 @@ def _check_credentials(request: CreateRequest | UpdateRequest, spec: object, wha
     _check("secret", credentials, what)
 
 
-def _check_allocation(what: str, check: Callable[[], None]) -> None:
-    try:
-        check()
-    except AllocationError as error:
-        raise FailedPrecondition(what, str(error), error.advice) from error
+def _check_name_is_free(reader: StoreReader, spec: ServiceSpec, what: str) -> None:
+    if any(other.pending_delete for other in reader.find(Service, name=spec.annotations.name)):
+        raise AlreadyExists(what, "a service with this name is being removed", "wait until its tasks stop")
 
 
-def _check(label: str, spec: Any, what: str) -> None:
+def _check(label: str, spec: Any, what: str, *, is_update: bool = False) -> None:
     found = _CHECKS[label](spec) if label in _CHECKS else ()
     problems = [*spec_size_problems(spec)] or [*islice(found, validation.MAX_PROBLEMS)]
-    if label in ("secret", "config") and not spec.data:
+    if is_update:
         # A request that only updates labels carries no content.
         problems = [problem for problem in problems if problem != validation.NO_CONTENT]
     if problems:

@@ -4,7 +4,7 @@ from typing import Final
 
 from orch_manager.store.tables import StoreReader
 from orch_proto.objects_pb2 import Cluster, Config, Network, Secret
-from orch_proto.specs_pb2 import PolicyRules, TaskSpec
+from orch_proto.specs_pb2 import PolicyRules, ServiceSpec, TaskSpec
 
 #: The stack that an object belongs to, as in Docker.
 NAMESPACE_LABEL: Final = "com.docker.stack.namespace"
@@ -13,6 +13,13 @@ NAMESPACE_LABEL: Final = "com.docker.stack.namespace"
 def cluster_rules(reader: StoreReader) -> PolicyRules:
     """Returns the rules that apply to all nodes."""
     return next(iter(reader.all(Cluster)), Cluster()).spec.policy
+
+
+def copy_spec(spec: ServiceSpec) -> ServiceSpec:
+    """Returns an editable copy of a spec."""
+    copied = ServiceSpec()
+    copied.CopyFrom(spec)
+    return copied
 
 
 def referenced_ids(spec: TaskSpec) -> set[str]:

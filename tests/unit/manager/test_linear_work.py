@@ -9,7 +9,7 @@ from itertools import product
 import pytest
 
 from orch_manager.admission import validation
-from orch_manager.admission.ports import PortCheck, check_ports, new_ports
+from orch_manager.admission.ports import PortCheck, ports_to_try
 from orch_manager.control_loops.allocator.ports import PortAllocations
 from orch_manager.control_loops.scheduler.nodes import NodeSet
 from orch_manager.control_loops.scheduler.placement import place
@@ -39,8 +39,8 @@ def one_node(claims: int = 0) -> NodeSet:
 def two_ranges(count: int) -> None:
     state = State()
     state.put(Service(id="a", spec=publishing(10000, count)))
-    assert not new_ports(state, [publishing(10000, count)])
-    check_ports(state, publishing(20000, count), "", "deploy")
+    assert not ports_to_try(state, [publishing(10000, count)])
+    PortCheck(state).check(publishing(20000, count), None, "deploy")
 
 
 def many_services(count: int) -> None:
@@ -49,7 +49,7 @@ def many_services(count: int) -> None:
         state.put(Service(id=str(number), spec=publishing(number, 1)))
     ports = PortCheck(state)
     for service in state.all(Service):
-        ports.check(service.spec, service.id, "deploy")
+        ports.check(service.spec, Service(id=service.id), "deploy")
 
 
 def many_addresses(count: int) -> None:

@@ -3,7 +3,7 @@
 import pytest
 from google.protobuf import text_format
 
-from orch_manager.control.stacks.equivalence import with_current_spelling
+from orch_manager.admission.equivalence import with_current_spelling
 from orch_proto.specs_pb2 import ServiceSpec
 
 BY_ORCH = 'container {image: "web" image_digest: "docker.io/library/web@sha256:1"}'

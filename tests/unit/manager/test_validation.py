@@ -42,7 +42,7 @@ def _global_start_first(web: Any) -> None:
         (lambda web: setattr(web.mode.replicated, "replicas", 10_001), "at most 10000"),
         (lambda web: setattr(web.mode.replicated_job, "total_completions", 10**9), "replicas: at most"),
         (lambda web: web.task.placement.constraints.append("zone == a"), "unknown key 'zone'"),
-        (lambda web: web.task.placement.preferences.add(spread_descriptor="zone"), "is not valid: spread over"),
+        (lambda web: web.task.placement.preferences.add(spread_descriptor="node.zone"), "is not valid: spread over"),
         (lambda web: setattr(web.update, "max_failure_ratio", 1.5), "between 0 and 1"),
         (lambda web: web.task.container.mounts.add(type=1, source="x", target="data"), "must be absolute"),
         (lambda web: [web.task.container.mounts.add(type=3, target=t) for t in ("/d", "/d/")], "have the target /d"),

@@ -9,35 +9,29 @@ import hashlib
 import hmac
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
+from functools import partial
 from typing import Any, Final
 
-from orch_manager.admission.hostnames import check_hostname
-from orch_manager.admission.policies import check_policies
-from orch_manager.admission.ports import PortCheck
+from orch_manager.admission.services import ServiceWrite, admit_services, completed_spec, respelled
 from orch_manager.clock import IdSource
 from orch_manager.control.stacks import pruning
 from orch_manager.control.stacks.changes import field_changes
 from orch_manager.control.stacks.dry_run import service_context
-from orch_manager.control.stacks.equivalence import with_current_spelling
 from orch_manager.control.stacks.history import push_version
 from orch_manager.control.stacks.images import Pin, apply_pins
 from orch_manager.control.stacks.specs import (
-    check_mode_unchanged,
-    check_reservations,
-    copy_spec,
     in_dependency_order,
     without_data,
 )
 from orch_manager.control.stacks.versions import with_new_spec, with_update_resumed
 from orch_manager.control_loops.allocator.addresses import AllocationError
-from orch_manager.control_loops.allocator.planning import SubnetPlan, check_attachments
+from orch_manager.control_loops.allocator.planning import SubnetPlan
 from orch_manager.control_loops.orchestrator import jobs
 from orch_manager.control_loops.orchestrator.dependencies import restarts_with, start_waiting
 from orch_manager.control_loops.orchestrator.rolling_update import PAUSED
 from orch_manager.control_loops.orchestrator.slots import Slots
 from orch_manager.state import task_states
 from orch_manager.state.registry_credentials import check_mountable
-from orch_manager.state.volume_options import inherit_drivers
 from orch_manager.store.schema import SCHEMA, Kind, StoreObject, copy_of
 from orch_manager.store.tables import StoreReader
 from orch_model.labels import SUPERSEDED_LABEL
@@ -90,7 +84,6 @@ class Deployer:
         self, reader: StoreReader, request: ApplyStackRequest, pins: Mapping[str, Pin], *, ids: IdSource, now_ms: int
     ) -> None:
         self._reader = reader
-        self._ports = PortCheck(reader)
         self._request = request
         self._spec = request.spec
         self._pins = pins
@@ -102,7 +95,6 @@ class Deployer:
         self._networks: dict[str, str] = {}
         self._subnets = SubnetPlan(reader)
         self._new_networks: dict[str, NetworkSpec] = {}
-        self._fixed: dict[tuple[str, str], str] = {}
         self._secrets: dict[str, str] = {}
         self._configs: dict[str, str] = {}
         self._resumed: list[Service] = []
@@ -129,8 +121,10 @@ class Deployer:
             self._content(Config, config, self._configs)
         for volume in self._spec.volumes:
             self._volume(volume)
-        for service in in_dependency_order(self._spec.services):
-            self._service(service)
+        writes = [self._service_write(spec) for spec in in_dependency_order(self._spec.services)]
+        self._result.warnings += admit_services(self._reader, writes, self._what, self._new_networks)
+        for write in writes:
+            self._service(write.spec, write.current)
         self._handle_undeclared()
         self._write_stack()
         # Added last because resuming changes no spec and must not create a stack version.
@@ -287,24 +281,26 @@ class Deployer:
         else:
             self._result.note(ChangeKind.CHANGE_KIND_NONE, found)
 
-    def _service(self, desired: ServiceSpec) -> None:
-        spec = self.resolved(desired)
-        self._check_addresses(spec)
-        name = spec.annotations.name
+    def _service_write(self, desired: ServiceSpec) -> ServiceWrite:
+        name = desired.annotations.name
         current: Service | None = self._own(Service, name)
-        if current is not None and current.pending_delete:
-            raise FailedPrecondition(
-                self._what, f"service {name} is being removed", "wait until it is gone and try again"
-            )
-        if current is not None:
-            check_mode_unchanged(current, spec, self._what)
-        self._ports.check(spec, current.id if current else "", self._what)
-        check_reservations(self._reader, spec, self._what)
-        check_policies(self._reader, spec, self._what, self._new_networks)
-        check_hostname(self._reader, spec, self._what)
+        find = partial(self._find_declared, name)
+        spec = completed_spec(self._reader, desired, current, find, defined_volumes=self._volume_names)
+        apply_pins(self._pins, spec.task)
+        return ServiceWrite(respelled(spec, current), current)
+
+    def _find_declared(self, service: str, kind: Any, _object_id: str, name: str) -> tuple[str, str]:
+        """Resolves a reference by name. A stack's services may use only what the stack declares."""
+        known = {Network: self._networks, Secret: self._secrets, Config: self._configs}[kind]
+        if name not in known:
+            label = SCHEMA[kind].label
+            reason = f"service {service} uses {label} {name}, which the stack does not declare"
+            raise InvalidArgument(self._what, reason, f"declare it under {label}s, or as external")
+        return known[name], name
+
+    def _service(self, spec: ServiceSpec, current: Service | None) -> None:
         if current is not None:
             spec.task.force_update = current.spec.task.force_update + restarts_with(spec.depends_on, self._replaced)
-            spec = with_current_spelling(spec, current.spec)
         if current is None:
             new = Service(id=self._ids.new(), spec=spec, spec_version=1, stack_id=self._result.stack_id)
             start_waiting(new, self._now_ms)
@@ -351,42 +347,6 @@ class Deployer:
         if self._request.request_id and self._request.request_id == service.deploy_request_id:
             return False
         return is_job(service) and not jobs.is_in_progress(service, self._reader.find(Task, service_id=service.id))
-
-    def _check_addresses(self, spec: ServiceSpec) -> None:
-        """Rejects static addresses that are unavailable or requested by two services of the stack."""
-        name = spec.annotations.name
-        current: Service | None = self._own(Service, name)
-        try:
-            check_attachments(self._reader, spec, self._new_networks, current.id if current is not None else "")
-        except AllocationError as error:
-            raise FailedPrecondition(self._what, f"service {name}: {error}", error.advice) from error
-        for attachment in spec.task.networks:
-            for address in filter(None, (attachment.ipv4_address, attachment.ipv6_address)):
-                owner = self._fixed.setdefault((attachment.target, address), name)
-                if owner != name:
-                    reason = f"service {name}: address {address} is also requested by service {owner}"
-                    raise FailedPrecondition(self._what, reason, "choose another one")
-
-    def resolved(self, desired: ServiceSpec) -> ServiceSpec:
-        """Returns a copy of a service spec with names resolved to IDs and images pinned."""
-        spec = copy_spec(desired)
-        name = spec.annotations.name
-        container = spec.task.container
-        apply_pins(self._pins, spec.task)
-        inherit_drivers(self._reader, container, defined=self._volume_names)
-        for attachment in spec.task.networks:
-            attachment.target = self._id_of(self._networks, attachment.target, "network", name)
-        for secret in container.secrets:
-            secret.secret_id = self._id_of(self._secrets, secret.secret_name, "secret", name)
-        for config in container.configs:
-            config.config_id = self._id_of(self._configs, config.config_name, "config", name)
-        return spec
-
-    def _id_of(self, known: Mapping[str, str], name: str, label: str, service: str) -> str:
-        if name not in known:
-            reason = f"service {service} uses {label} {name}, which the stack does not declare"
-            raise InvalidArgument(self._what, reason, f"declare it under {label}s, or as external")
-        return known[name]
 
     # ---- objects missing from the file ---------------------------------------------------------------
 

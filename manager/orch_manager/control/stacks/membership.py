@@ -7,8 +7,7 @@ from typing import Any, Final
 
 from orch_manager.clock import Clock, IdSource
 from orch_manager.control.stacks.history import DeployStep, SeriesTracker, push_version
-from orch_manager.control.stacks.specs import copy_spec
-from orch_manager.state.objects import NAMESPACE_LABEL
+from orch_manager.state.objects import NAMESPACE_LABEL, copy_spec
 from orch_manager.state.queries import label_of, name_of
 from orch_manager.store.schema import StoreObject, copy_of
 from orch_manager.store.tables import StoreReader

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from itertools import islice
 
 from orch_manager.admission import validation
-from orch_manager.admission.ports import check_host_ports, new_ports
+from orch_manager.admission.ports import check_host_ports, ports_to_try
 from orch_manager.admission.quotas import check_quotas
 from orch_manager.authorization.scope import rechecked
 from orch_manager.clock import Clock, IdSource
@@ -184,7 +184,7 @@ class StackApi:
                 self._store, image, stack=request.spec.name, pending_secrets=request.spec.secrets
             ),
         )
-        ports = new_ports(self._store, request.spec.services)
+        ports = ports_to_try(self._store, request.spec.services)
         if read_only:
             if ports:
                 numbers = ", ".join(str(port.published_port) for _, port in ports)

@@ -1,0 +1,184 @@
+"""Admits services. Every write of a service comes here: from a stack, a create, an update, a scale or a rollback.
+
+A request passes these steps in order (docs/manager.md):
+
+1. The interceptor checks its bounds and authorises the caller.
+2. `validation` checks each spec on its own.
+3. `completed_spec` applies defaults and resolves references.
+4. `admit_services` checks policies and conflicts. It runs again in the transaction that stores the result.
+5. `ports.check_host_ports` asks the nodes about new ports, and `quotas.check_quotas` checks the new totals.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any
+
+from orch_manager.admission.equivalence import with_current_spelling
+from orch_manager.admission.hostnames import check_hostname
+from orch_manager.admission.policies import check_policies
+from orch_manager.admission.ports import PortCheck
+from orch_manager.admission.reservations import check_reservations
+from orch_manager.admission.standalone import check_standalone
+from orch_manager.control_loops.allocator.addresses import AllocationError
+from orch_manager.control_loops.allocator.planning import check_attachments
+from orch_manager.control_loops.scheduler.constraints import preference_problem
+from orch_manager.state.objects import copy_spec
+from orch_manager.state.volume_options import inherit_drivers, restore_passwords
+from orch_manager.store.tables import StoreReader
+from orch_proto.objects_pb2 import Config, Network, Secret, Service
+from orch_proto.specs_pb2 import NetworkSpec, ServiceSpec
+from orch_rpc.errors import FailedPrecondition, InvalidArgument
+
+#: Takes `Network`, `Secret` or `Config`, the ID in a reference (which may be empty) and its name. Returns the ID and
+#: name of the object that the service may use, or raises `OrchError`.
+FindReference = Callable[[Any, str, str], tuple[str, str]]
+
+
+@dataclass(frozen=True, slots=True)
+class ServiceWrite:
+    """A service that a request creates or changes."""
+
+    #: The spec to store, with references resolved to IDs.
+    spec: ServiceSpec
+    #: The stored service, or None if it is new.
+    current: Service | None = None
+
+    @property
+    def name(self) -> str:
+        """The name of the service."""
+        return self.spec.annotations.name
+
+    @property
+    def only_scales(self) -> bool:
+        """Whether the number of tasks changes and their template does not."""
+        old = self.current.spec if self.current else None
+        return old is not None and old.mode != self.spec.mode and old.task == self.spec.task
+
+
+def completed_spec(
+    reader: StoreReader,
+    desired: ServiceSpec,
+    current: Service | None,
+    find: FindReference,
+    *,
+    defined_volumes: Collection[str] = (),
+) -> ServiceSpec:
+    """Returns a copy of a client's spec with defaults applied and references resolved to IDs.
+
+    Args:
+        reader: the cluster state.
+        desired: the spec in the request.
+        current: the service that it replaces, if any.
+        find: resolves a reference.
+        defined_volumes: names of the volumes that the same request defines.
+
+    Raises:
+        OrchError: a reference cannot be resolved, or a hidden password cannot be restored.
+    """
+    spec = copy_spec(desired)
+    container = spec.task.container
+    if not spec.mode.WhichOneof("mode"):
+        spec.mode.replicated.replicas = 1  # as in Swarm
+    for attachment in spec.task.networks:
+        attachment.target, _ = find(Network, "", attachment.target)
+    for secret in container.secrets:
+        secret.secret_id, name = find(Secret, secret.secret_id, secret.secret_name)
+        secret.secret_name = secret.secret_name or name
+    for config in container.configs:
+        config.config_id, name = find(Config, config.config_id, config.config_name)
+        config.config_name = config.config_name or name
+    inherit_drivers(reader, container, defined=defined_volumes)
+    restore_passwords(container, (current or Service()).spec.task.container)
+    return spec
+
+
+def respelled(spec: ServiceSpec, current: Service | None) -> ServiceSpec:
+    """Returns a pinned spec in the spelling of the stored one, so that either client can redeploy a stack unchanged."""
+    return with_current_spelling(spec, current.spec) if current and current.stack_id else spec
+
+
+def admit_services(
+    reader: StoreReader,
+    writes: Sequence[ServiceWrite],
+    what: str,
+    new_networks: Mapping[str, NetworkSpec] | None = None,
+) -> list[str]:
+    """Checks all services of a request against the cluster state and against each other. Returns warnings.
+
+    Args:
+        reader: the state before the request.
+        writes: the services.
+        what: the first part of error messages.
+        new_networks: the networks that the same request creates, by ID.
+
+    Raises:
+        OrchError: a service is refused.
+    """
+    networks, ports = dict(new_networks or {}), PortCheck(reader)
+    for write in writes:
+        previous = write.current.spec if write.current else None
+        if write.current:
+            _check_change(write.current, write.spec, what)
+        check_standalone(reader, write.spec, what)
+        ports.check(write.spec, write.current, what)
+        check_reservations(reader, write.spec, what, previous)
+        check_hostname(reader, write.spec, what, previous)
+    _check_networks(reader, writes, networks, what)
+    _check_dependencies(reader, writes, what)
+    for write in writes:
+        # A service must be able to shrink after its privileges have been withdrawn.
+        if not write.only_scales:
+            check_policies(reader, write.spec, what, networks)
+    return [
+        f"service {write.name}: the placement preference {descriptor!r} has no effect: spread over node.labels.NAME"
+        for write in writes
+        for descriptor in (preference.spread_descriptor for preference in write.spec.task.placement.preferences)
+        if preference_problem(descriptor)
+    ]
+
+
+def _check_change(current: Service, spec: ServiceSpec, what: str) -> None:
+    """Refuses what cannot change. As in Swarm, this includes the mode, because slots differ in each mode."""
+    name = current.spec.annotations.name
+    if current.pending_delete:
+        raise FailedPrecondition(what, f"service {name} is being removed", "wait until it is gone and try again")
+    if spec.annotations.name != name:
+        raise InvalidArgument(what, "a service cannot change its name", "create another service")
+    old, new = (
+        "a standalone container"
+        if item.task.HasField("standalone")
+        else (item.mode.WhichOneof("mode") or "replicated").replace("_", "-")
+        for item in (current.spec, spec)
+    )
+    if old != new:
+        advice = f"give the new one another name, or remove this one first: orch service rm {name}"
+        raise FailedPrecondition(what, f"service {name} is {old} and cannot become {new}", advice)
+
+
+def _check_networks(
+    reader: StoreReader, writes: Sequence[ServiceWrite], new_networks: dict[str, NetworkSpec], what: str
+) -> None:
+    """Refuses attachments that cannot work, and static addresses that are taken or requested twice."""
+    owners: dict[tuple[str, str], str] = {}
+    for write in writes:
+        try:
+            check_attachments(reader, write.spec, new_networks, write.current.id if write.current else "")
+        except AllocationError as error:
+            raise FailedPrecondition(what, f"service {write.name}: {error}", error.advice) from error
+        for attachment in write.spec.task.networks:
+            for address in filter(None, (attachment.ipv4_address, attachment.ipv6_address)):
+                if (owner := owners.setdefault((attachment.target, address), write.name)) != write.name:
+                    reason = f"service {write.name}: address {address} is also requested by service {owner}"
+                    raise FailedPrecondition(what, reason, "choose another one")
+
+
+def _check_dependencies(reader: StoreReader, writes: Sequence[ServiceWrite], what: str) -> None:
+    """Refuses a new dependency on a service that does not exist."""
+    written = {write.name for write in writes}
+    for write in writes:
+        before = {item.service for item in (write.current or Service()).spec.depends_on}
+        for name in (item.service for item in write.spec.depends_on):
+            if name not in written and name not in before and not reader.find(Service, name=name):
+                raise InvalidArgument(what, f"service {write.name} depends on {name}, which does not exist")
