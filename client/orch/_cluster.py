@@ -269,10 +269,17 @@ class ClusterHandle:
                     return
                 await asyncio.sleep(_POLL_S)
 
-    async def report_refusal(self, subject: str, reason: str) -> None:
-        """Records in the audit log that this program refused something, such as ``copy from web.1:/etc``."""
+    async def report_refusal(self, action: str, subject: str, reason: str) -> None:
+        """Records in the audit log that this program refused something.
+
+        Args:
+            action: what was tried, such as ``copy files from web.1``.
+            subject: the object, such as ``task web.1``.
+            reason: one of the reasons that the audit log knows. It does not record other text.
+        """
+        request = control.ReportRefusalRequest(action=action, object=subject, reason=reason)
         with rpc_errors("record a denial"):
-            await self._connection.control.ReportRefusal(control.ReportRefusalRequest(object=subject, reason=reason))
+            await self._connection.control.ReportRefusal(request)
 
 
 def _set_limit(quota: Quota, field: Literal["tasks", "memory_bytes"], limit: int | str | None) -> None:

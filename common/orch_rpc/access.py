@@ -19,13 +19,12 @@ from typing import Any, Final
 
 from orch_model.access.stack_prefix import prefix_covers
 from orch_model.access.task_access import PREFIX_LABEL, api_grant
-from orch_model.enums import enum_word
 from orch_model.nodes import READ_ONLY_CALLS
 from orch_proto import control_pb2 as control
 from orch_proto.specs_pb2 import ContainerSpec
-from orch_proto.types_pb2 import ObjectKind
+from orch_rpc.actions import kind_name
 from orch_rpc.callers import Caller, CallerKind, UserRole
-from orch_rpc.errors import PermissionDenied
+from orch_rpc.errors import Denial, PermissionDenied
 
 
 class Callers(Flag):
@@ -87,15 +86,13 @@ class AccessRule:
     callers: Callers
     #: Whether the method changes state. If so, every call is audited.
     writes: bool = False
-    #: Describes a request's subject for the audit log. Must not reveal secret data or tokens.
-    describe: Callable[[Any], str] = lambda _request: ""
     #: Further restrictions that depend on the content of the request.
     variants: Variants | None = None
     #: Overrides `writes` based on the content of the request.
     is_write: Callable[[Any], bool] | None = None
 
 
-# ---- request kinds and audit subjects ----------------------------------------------------------------
+# ---- request kinds ----------------------------------------------------------------
 
 _OBJECT_KINDS: Final = {
     **dict.fromkeys(("service", "network", "secret", "config", "volume", "stack"), Callers.DEPLOYERS),
@@ -138,15 +135,8 @@ _NODE_RELAYS: Final = {
 }
 
 
-def _kind_name(kind: ObjectKind.ValueType) -> str:
-    try:
-        return enum_word(ObjectKind, kind)
-    except ValueError:
-        return f"kind {kind}"
-
-
 def _removed_kind(request: control.RemoveRequest) -> str:
-    kind = _kind_name(request.kind)
+    kind = kind_name(request.kind)
     return "container" if kind == "task" and request.container_only else kind
 
 
@@ -158,90 +148,67 @@ def _node_relay(request: control.SendToNodeRequest) -> str:
     return (request.start.call.WhichOneof("call") or "") if request.HasField("start") else _INPUT
 
 
-def _describe_create(request: control.CreateRequest) -> str:
-    word = request.spec.WhichOneof("spec") or "nothing"
-    return f"{word} {getattr(request.spec, word).annotations.name}" if word != "nothing" else word
-
-
-def _describe_call(request: control.CallNodesRequest) -> str:
-    return f"{request.call.WhichOneof('call')} on node {request.node or '(all)'}"
-
-
 def _read(callers: Callers = Callers.READERS) -> AccessRule:
     return AccessRule(callers)
 
 
-def _write(callers: Callers, describe: Callable[[Any], str] = lambda _request: "", **options: Any) -> AccessRule:
-    return AccessRule(callers, writes=True, describe=describe, **options)
+def _write(callers: Callers, **options: Any) -> AccessRule:
+    return AccessRule(callers, writes=True, **options)
 
 
 # ---- the table ----------------------------------------------------------------
 
 _CONTROL: Final[Mapping[str, AccessRule]] = {
-    "ApplyStack": _write(Callers.DEPLOYERS, lambda request: f"stack {request.spec.name}"),
+    "ApplyStack": _write(Callers.DEPLOYERS),
     "PlanStack": _read(),
-    "RemoveStack": _write(Callers.DEPLOYERS, lambda request: f"stack {request.name}"),
+    "RemoveStack": _write(Callers.DEPLOYERS),
     "Get": _read(),
     "List": _read(),
     "Create": _write(
         Callers.DEPLOYERS,
-        _describe_create,
         variants=Variants(lambda request: request.spec.WhichOneof("spec") or "", _OBJECT_KINDS),
     ),
     "Update": _write(
         Callers.DEPLOYERS,
-        lambda request: f"{_kind_name(request.kind)} {request.id}",
-        variants=Variants(lambda request: _kind_name(request.kind), _OBJECT_KINDS),
+        variants=Variants(lambda request: kind_name(request.kind), _OBJECT_KINDS),
     ),
     "Remove": _write(
         Callers.DEPLOYERS,
-        lambda request: f"{_kind_name(request.kind)} {request.reference}",
         variants=Variants(_removed_kind, {**_OBJECT_KINDS, "container": Callers.DEPLOYERS}),
     ),
-    "ScaleServices": _write(
-        Callers.DEPLOYERS,
-        lambda request: "services " + ", ".join(f"{scale.service}={scale.replicas}" for scale in request.scales),
-    ),
+    "ScaleServices": _write(Callers.DEPLOYERS),
     "Watch": _read(),
     "Events": _read(),
     "ObjectEvents": _read(),
     "AuditLog": _read(Callers.ADMINS),
     "ReportRefusal": _read(Callers.DEPLOYERS | Callers.READ),  # the handler writes the audit record
     "ClusterInfo": _read(),
-    "Backup": _write(Callers.ADMINS, lambda _request: "the whole state, keys and secrets included"),
-    "UnlockKey": _write(Callers.ADMINS, lambda _request: "the unlock key"),
+    "Backup": _write(Callers.ADMINS),
+    "UnlockKey": _write(Callers.ADMINS),
     "CallNodes": _write(
         Callers.READERS,
-        _describe_call,
         variants=Variants(lambda request: request.call.WhichOneof("call") or "", _NODE_CALLS),
         is_write=lambda request: request.call.WhichOneof("call") not in READ_ONLY_CALLS,
     ),
     "Logs": _read(),
     "Exec": _write(
         Callers.DEPLOYERS,
-        lambda request: f"{_task_relay(request)} in {request.start.target}",
         variants=Variants(_task_relay, _TASK_RELAYS),
     ),
     "SendToNode": _write(
         Callers.DEPLOYERS,
-        lambda request: f"{_node_relay(request)} on node {request.start.node or '(local)'}",
         variants=Variants(_node_relay, _NODE_RELAYS),
     ),
 }
 _CA: Final[Mapping[str, AccessRule]] = {
     # Managers forward these calls on behalf of others.
     "GetRootCertificate": _read(Callers.ANONYMOUS | Callers.AUTHENTICATED),
-    "IssueNodeCertificate": _write(
-        Callers.ANONYMOUS | Callers.NODES, lambda request: "with a token" if request.token else "a renewal"
-    ),
+    "IssueNodeCertificate": _write(Callers.ANONYMOUS | Callers.NODES),
     "NodeCertificateStatus": _read(Callers.READERS | Callers.WORKER),
-    "IssueUserCertificate": _write(Callers.ADMINS, lambda request: f"user {request.user}"),
+    "IssueUserCertificate": _write(Callers.ADMINS),
     "IssueServerCertificate": _read(Callers.LOCAL),
-    "JoinTokens": _write(
-        Callers.ADMINS,
-        lambda request: "rotated" if request.rotate_worker or request.rotate_manager else "shown",
-    ),
-    "RotateRoot": _write(Callers.ADMINS, lambda _request: "the root certificate"),
+    "JoinTokens": _write(Callers.ADMINS),
+    "RotateRoot": _write(Callers.ADMINS),
     "RootStatus": _read(),
 }
 _DISPATCHER: Final[Mapping[str, AccessRule]] = {"Attach": _read(Callers.NODES | Callers.LOCAL)}
@@ -257,8 +224,8 @@ _RELAY: Final[Mapping[str, AccessRule]] = {
 _RAFT: Final[Mapping[str, AccessRule]] = {
     "Stream": _read(Callers.MANAGER),
     "Snapshot": _read(Callers.MANAGER),
-    "Join": _write(Callers.MANAGER, lambda request: f"node {request.node_id} at {request.address}"),
-    "Leave": _write(Callers.MANAGER, lambda request: f"member {request.raft_id}"),
+    "Join": _write(Callers.MANAGER),
+    "Leave": _write(Callers.MANAGER),
     "ResolveAddress": _read(Callers.MANAGER),
 }
 #: The daemon listens on a Unix socket only. Users reach it through the gateway (`act_as`).
@@ -266,7 +233,7 @@ _DAEMON: Final[Mapping[str, AccessRule]] = {
     "NodeInfo": _read(Callers.READERS & ~Callers.MANAGER),
     "ContainerEvents": _read(Callers.READERS & ~Callers.MANAGER),
     "InitCluster": _write(Callers.ADMINS),
-    "JoinCluster": _write(Callers.ADMINS, lambda request: f"through {request.remote_address}"),
+    "JoinCluster": _write(Callers.ADMINS),
     "LeaveCluster": _write(Callers.ADMINS),
     "UnlockCluster": _write(Callers.ADMINS),
     "RecoverCluster": _write(Callers.ADMINS),
@@ -318,10 +285,16 @@ def require_grantable(caller: Caller, container: ContainerSpec, failure: str) ->
     if grant is None or caller.user_role is not UserRole.DEPLOY:
         return
     if grant.role == UserRole.ADMIN:
-        raise PermissionDenied(failure, f"its Docker socket has the admin role, and you are {caller}", "ask an admin")
+        raise PermissionDenied(
+            failure,
+            f"its Docker socket has the admin role, and you are {caller}",
+            "ask an admin",
+            denial=Denial.PRIVILEGES,
+        )
     if not prefix_covers(caller.stack_prefix, grant.stack_prefix):
         raise PermissionDenied(
             failure,
             "its Docker socket reaches stacks other than yours",
             f"set x-orch.docker_api_prefix, or the container label {PREFIX_LABEL}, to {caller.stack_prefix}",
+            denial=Denial.PRIVILEGES,
         )

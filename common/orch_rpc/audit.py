@@ -6,12 +6,13 @@ import asyncio
 import re
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from dataclasses import dataclass, replace
+from dataclasses import astuple, dataclass, replace
 from typing import Final
 
 from orch_proto import defaults
+from orch_rpc.actions import Action
 from orch_rpc.callers import Caller
-from orch_rpc.errors import OrchError, PermissionDenied, PolicyRefusal, Unauthenticated
+from orch_rpc.errors import Denial, OrchError
 from orch_support import loggers
 
 _log = loggers.get("audit")
@@ -28,27 +29,23 @@ class AuditEntry:
     #: For example "Control/ApplyStack".
     method: str
     caller: Caller
-    #: The object that the call was about.
-    subject: str
+    action: Action
     #: The name of a gRPC status code, or STARTED, REJECTED or SUPPRESSED.
     outcome: str
-    #: Why the call was denied. Omitted for other errors, because their messages may quote the request.
-    reason: str = ""
+    #: Why the call was denied, or None if it was allowed.
+    denial: Denial | None = None
+    #: The privileges that the call granted or, if it was denied, lacked.
+    privileges: tuple[str, ...] = ()
     duration_s: float = 0.0
-    #: Whether a role, policy or quota denied the call.
-    denied: bool = False
 
 
-def entry_for(method: str, caller: Caller, subject: str, error: BaseException | None) -> AuditEntry:
+def entry_for(method: str, caller: Caller, action: Action, error: BaseException | None) -> AuditEntry:
     """Returns the entry for a call that ended with `error`, or successfully if that is None."""
-    if isinstance(error, (PermissionDenied, Unauthenticated, PolicyRefusal)):
-        reason = ": ".join(filter(None, (error.what, error.why)))
-        return AuditEntry(method, caller, subject, error.code.name, reason, denied=True)
     if isinstance(error, OrchError):
-        return AuditEntry(method, caller, subject, error.code.name)
+        return AuditEntry(method, caller, action, error.code.name, error.denial)
     if isinstance(error, (asyncio.CancelledError, GeneratorExit)):
-        return AuditEntry(method, caller, subject, "CANCELLED")
-    return AuditEntry(method, caller, subject, "OK" if error is None else "INTERNAL")
+        return AuditEntry(method, caller, action, "CANCELLED")
+    return AuditEntry(method, caller, action, "OK" if error is None else "INTERNAL")
 
 
 def write_audit_line(entry: AuditEntry) -> None:
@@ -57,10 +54,11 @@ def write_audit_line(entry: AuditEntry) -> None:
     write(
         "call",
         caller=entry.caller,
+        action=entry.action.text,
         method=entry.method,
-        object=entry.subject,
         outcome=entry.outcome,
-        reason=entry.reason,
+        reason=str(entry.denial or ""),
+        privileges=", ".join(entry.privileges),
         address=entry.caller.address,
         via=entry.caller.forwarded_by,
         duration_ms=round(entry.duration_s * 1000),
@@ -82,21 +80,25 @@ def recording_to(sink: Callable[[AuditEntry], None]) -> Iterator[None]:
 
 def record(entry: AuditEntry) -> None:
     """Records an entry. Text that a caller can choose is shortened, made printable and stripped of credentials."""
-    _sinks[-1](replace(entry, subject=_clean(entry.subject), reason=_clean(entry.reason)))
+    action = Action(*map(_clean, astuple(entry.action)))
+    privileges = tuple(map(_clean, entry.privileges[: defaults.AUDIT_PRIVILEGES]))
+    if more := len(entry.privileges) - len(privileges):
+        privileges += (f"{more} more",)
+    _sinks[-1](replace(entry, action=action, privileges=privileges))
 
 
-def record_refusal(method: str, caller: Caller, subject: str, reason: str) -> None:
+def record_refusal(method: str, caller: Caller, action: Action, denial: Denial) -> None:
     """Records a refusal that does not end a call. Managers limit the rate, so a flood is safe.
 
-    A call that ends with `PermissionDenied`, `Unauthenticated` or `PolicyRefusal` is recorded automatically.
+    A call that ends with an error that has a `denial` is recorded automatically.
 
     Args:
         method: a fixed name for what was tried, such as "Dispatcher/Attach".
         caller: who tried it; in a handler, `current_call().caller`.
-        subject: the object.
-        reason: why it was refused.
+        action: what was tried.
+        denial: why it was refused.
     """
-    record(AuditEntry(method, caller, subject, "REJECTED", reason, denied=True))
+    record(AuditEntry(method, caller, action, "REJECTED", denial))
 
 
 def _clean(text: str) -> str:

@@ -20,7 +20,7 @@ from orch_rpc.callers import (
     UserRole,
 )
 from orch_rpc.certificates import facts
-from orch_rpc.errors import OrchError, PermissionDenied, Unauthenticated
+from orch_rpc.errors import Denial, OrchError, PermissionDenied, Unauthenticated
 
 _MAX_FORWARDED_BYTES: Final = 1024
 _KNOWN_CERTIFICATES: Final = 1024  # cached to avoid parsing on every call
@@ -43,14 +43,20 @@ def caller_of(context: Any) -> Caller:
     if not forwarded:
         return peer
     if peer.kind is not CallerKind.MANAGER:
-        raise PermissionDenied("cannot accept the call", f"only managers may forward calls, and {peer} is not one")
+        raise PermissionDenied(
+            "cannot accept the call",
+            f"only managers may forward calls, and {peer} is not one",
+            denial=Denial.IMPERSONATION,
+        )
     return _parse_caller(forwarded, peer)
 
 
 def _acting_user(values: list[bytes], peer: Caller) -> Caller:
     what = "cannot act as another user"
     if peer.kind is not CallerKind.LOCAL:
-        raise PermissionDenied(what, f"{peer} is not connected to the manager's Unix socket")
+        raise PermissionDenied(
+            what, f"{peer} is not connected to the manager's Unix socket", denial=Denial.IMPERSONATION
+        )
     user = _parse_caller(values, peer)
     if user.kind is not CallerKind.USER or not user.id or (user.stack_prefix and user.user_role is UserRole.ADMIN):
         raise PermissionDenied(what, "the user needs a name and a role, and an admin cannot have a stack prefix")

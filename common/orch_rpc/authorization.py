@@ -1,7 +1,7 @@
 """The interceptor that enforces the access table (`access.py`) and audits every write.
 
 Handlers get the authenticated caller from `current_call()`. `Call.require_node` stops a node from acting as another
-node, and `Call.about` sets the subject of the audit record.
+node, and `Call.action` and `Call.privileges` complete the audit record.
 """
 
 from __future__ import annotations
@@ -17,13 +17,16 @@ from typing import TYPE_CHECKING, Any, Final
 
 import grpc
 import grpc.aio
+from google.protobuf import descriptor_pool, message_factory
+from google.protobuf.message import DecodeError
 
 from orch_proto.node_pb2 import RelayOutput
 from orch_rpc.access import RULES, AccessRule, Callers, category_of, describe_allowed_callers
+from orch_rpc.actions import Action, Finder, describe, find_nothing
 from orch_rpc.audit import AuditEntry, entry_for, record
 from orch_rpc.authentication import caller_of, peer_of
 from orch_rpc.callers import ANONYMOUS, Caller, CallerKind, UserRole
-from orch_rpc.errors import OrchError, PermissionDenied, Unauthenticated, Unavailable, from_call_error
+from orch_rpc.errors import Denial, OrchError, PermissionDenied, Unauthenticated, Unavailable, from_call_error
 from orch_rpc.identity import REJOIN
 from orch_rpc.servers import with_behaviour
 from orch_support.clock import now_unix_ms
@@ -43,12 +46,10 @@ class Call:
     method: str
     #: The original caller, even if the call was forwarded.
     caller: Caller
-    #: The object of the call, for the audit log.
-    subject: str = ""
-
-    def about(self, subject: str) -> None:
-        """Sets the audit subject, such as "task shop_web.1"."""
-        self.subject = subject
+    #: What the call does, for the audit log. A handler sets it if it knows more than the request says.
+    action: Action | None = None
+    #: For the audit log: the privileges that the call grants or, if it is denied, lacks.
+    privileges: tuple[str, ...] = ()
 
     def require_node(self, node_id: str) -> None:
         """Checks that the caller is the given node or uses the local socket.
@@ -56,7 +57,6 @@ class Call:
         Raises:
             PermissionDenied: the caller is anyone else.
         """
-        self.subject = self.subject or f"node {node_id}"
         caller = self.caller
         if caller.kind is CallerKind.LOCAL or (caller.is_node and caller.id == node_id):
             return
@@ -64,6 +64,7 @@ class Call:
             f"cannot act as node {node_id}",
             f"the certificate belongs to {caller}, and a node may only act for itself",
             "give each host its own certificate: join it with a token",
+            denial=Denial.IMPERSONATION,
         )
 
 
@@ -91,7 +92,9 @@ def _no_node(_node_id: str) -> bool:
 
 def _no_scope(caller: Caller, method: str, _request: Any) -> None:
     """Denies limited users on a server that cannot check their scope."""
-    raise PermissionDenied(f"cannot call {method}", f"{caller} is limited to specific stacks", "ask an admin")
+    raise PermissionDenied(
+        f"cannot call {method}", f"{caller} is limited to specific stacks", "ask an admin", denial=Denial.SCOPE
+    )
 
 
 @dataclass(frozen=True, slots=True)
@@ -111,6 +114,8 @@ class ServerPolicy:
     #: Raises PermissionDenied if a deploy user's request involves a task whose Docker API socket has more privileges
     #: than the user.
     check_grants: Callable[[Caller, Any], None] = lambda _caller, _request: None
+    #: Looks up the objects that requests refer to, so that audit entries can name them.
+    find: Finder = find_nothing
     #: Receives the audit entries.
     audit: Callable[[AuditEntry], None] = record
     #: Returns the current time.
@@ -158,20 +163,39 @@ class Authorization(_Interceptor):
         return with_behaviour(handler, wrap)
 
 
-async def _wait_for_first_request(requests: AsyncIterator[Any]) -> None:
-    """Waits for the first request of a denied stream.
+async def _wait_for_first_request(requests: AsyncIterator[Any]) -> Any:
+    """Returns the first request of a denied stream, or None if it does not arrive.
 
     If the call ends while the client is sending, gRPC reports "internal error" instead of the denial.
     """
     with contextlib.suppress(TimeoutError):
         async with asyncio.timeout(_FIRST_REQUEST_TIMEOUT_S):
-            await anext(requests, None)
+            return await anext(requests, None)
+    return None
+
+
+def parsed_request(method: str, request: Any) -> Any:
+    """Returns a request as a message. A follower has only its bytes, and a stream may have sent none."""
+    if request is not None and not isinstance(request, bytes):
+        return request
+    try:
+        descriptor = descriptor_pool.Default().FindMethodByName(f"orch.v1.{method.replace('/', '.')}")
+    except KeyError:
+        return None
+    message_class = message_factory.GetMessageClass(descriptor.input_type)
+    try:
+        return message_class.FromString(request or b"")
+    except DecodeError:
+        return message_class()
 
 
 def _require_member(caller: Caller, allowed: Callers, what: str) -> None:
     if not category_of(caller) & allowed:
         raise PermissionDenied(
-            f"cannot call {what}", f"{caller} may not do this", f"allowed callers: {describe_allowed_callers(allowed)}"
+            f"cannot call {what}",
+            f"{caller} may not do this",
+            f"allowed callers: {describe_allowed_callers(allowed)}",
+            denial=Denial.ROLE,
         )
 
 
@@ -226,6 +250,8 @@ class _Guard:
         self._has_started = False
         self._started_s = time.monotonic()
         self._denial: OrchError | None = None
+        #: The request, or the first message of a stream.
+        self._request: Any = None
 
     async def single(self, request: Any, context: Any) -> Any:
         """Runs a handler that is a coroutine."""
@@ -270,7 +296,8 @@ class _Guard:
             return request, context
 
         def check(message: Any) -> None:
-            call.subject = call.subject or self._rule.describe(message)
+            if self._request is None:
+                self._request = message
             try:
                 self._check_caller(call.caller)
                 self._check_request(call.caller, message)
@@ -283,23 +310,26 @@ class _Guard:
 
     async def _admit(self, request: Any, context: Any) -> Call:
         """Authorizes the caller and the request, and sets the current call."""
-        subject = self._rule.describe(request) if self._one_request else ""
-        caller = ANONYMOUS
+        self._request = None if self._many_requests else request
+        call = Call(self._method, ANONYMOUS)
+        _current.set(call)
         try:
-            caller = peer_of(context)  # named in the audit log if it tries to impersonate someone
-            caller = caller_of(context)
-            self._check_caller(caller)
-            self._check_method(caller, request)
+            call.caller = peer_of(context)  # named in the audit log if it tries to impersonate someone
+            call.caller = caller_of(context)
+            self._check_caller(call.caller)
+            self._check_method(call.caller, request)
         except OrchError as error:
             self._writes = True  # denied reads are audited too
-            self._audit(Call(self._method, caller, subject), error)
-            if self._many_requests:
-                await _wait_for_first_request(request)
+            try:
+                if self._many_requests:
+                    self._request = await _wait_for_first_request(request)
+            finally:
+                self._audit(call, error)
             raise
         if self._one_request and self._rule.is_write is not None:
             self._writes = self._rule.is_write(request)
-        call = Call(self._method, caller, subject)
-        _current.set(call)
+        if self._one_request and self._writes:
+            call.action = self._action(call)  # before the handler changes or removes the object
         return call
 
     def _check_caller(self, caller: Caller) -> None:
@@ -317,11 +347,14 @@ class _Guard:
                 what,
                 "its certificate has expired",
                 REJOIN if caller.is_node else "ask an admin for a new one: orch cluster user add",
+                denial=Denial.EXPIRED,
             )
         for node_id in filter(None, (caller.id if caller.is_node else "", caller.forwarded_by)):
             if policy.is_removed(node_id):
                 advice = "to add it again, run orch cluster leave on that host, then join with a token"
-                raise Unauthenticated(what, f"node {node_id} was removed from the cluster", advice)
+                raise Unauthenticated(
+                    what, f"node {node_id} was removed from the cluster", advice, denial=Denial.REVOKED
+                )
         manager_id = caller.forwarded_by or (caller.id if caller.kind is CallerKind.MANAGER else "")
         if manager_id and not self._method.startswith("Raft/") and policy.is_demoted(manager_id):
             # Nothing has changed, so the client can safely retry with another manager.
@@ -350,9 +383,13 @@ class _Guard:
             self._writes = False  # the client may now hang up, which is not a cancellation
         elif self._writes and not self._has_started:
             self._has_started = True
-            self._policy.audit(AuditEntry(call.method, call.caller, call.subject, "STARTED"))
+            self._policy.audit(AuditEntry(call.method, call.caller, self._action(call), "STARTED"))
+
+    def _action(self, call: Call) -> Action:
+        return call.action or describe(call.method, parsed_request(call.method, self._request), self._policy.find)
 
     def _audit(self, call: Call, error: BaseException | None = None) -> None:
-        entry = entry_for(call.method, call.caller, call.subject, error)
-        if self._writes or entry.denied:
-            self._policy.audit(replace(entry, duration_s=time.monotonic() - self._started_s))
+        if self._writes or (isinstance(error, OrchError) and error.denial):
+            entry = entry_for(call.method, call.caller, self._action(call), error)
+            duration_s = time.monotonic() - self._started_s
+            self._policy.audit(replace(entry, privileges=call.privileges, duration_s=duration_s))

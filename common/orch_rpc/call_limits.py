@@ -18,11 +18,12 @@ import grpc.aio
 
 from orch_proto import defaults
 from orch_rpc.access import RULES, category_of
+from orch_rpc.actions import Action
 from orch_rpc.audit import record_refusal
 from orch_rpc.authentication import peer_of
 from orch_rpc.callers import Caller, CallerKind
 from orch_rpc.connection_limits import Peer, parse_peer
-from orch_rpc.errors import InvalidArgument, OrchError, PermissionDenied, Unauthenticated, Unavailable
+from orch_rpc.errors import Denial, InvalidArgument, OrchError, PermissionDenied, Unauthenticated, Unavailable
 from orch_rpc.rate_limit import RateLimit
 
 # The class is generic in the type stubs but not at run time.
@@ -177,7 +178,9 @@ class CallLimits(_Interceptor):
     def _refuse(self, call: _Call, error: OrchError) -> NoReturn:
         if not self._reports.delay_s(call.owner, now_s := time.monotonic()):
             self._reports.charge(call.owner, now_s)
-            record_refusal(call.method, call.caller, "", error.why)
+            record_refusal(
+                call.method, call.caller, Action("send too many, too large or too slow requests"), Denial.LIMIT
+            )
         raise error
 
 

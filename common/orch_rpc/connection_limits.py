@@ -21,8 +21,10 @@ from typing import Final
 from urllib.parse import unquote
 
 from orch_proto import defaults
+from orch_rpc.actions import Action
 from orch_rpc.audit import record_refusal
 from orch_rpc.callers import ANONYMOUS
+from orch_rpc.errors import Denial
 from orch_rpc.rate_limit import RateLimit
 
 _SWEEP_DELAY_S: Final = 0.1
@@ -151,8 +153,8 @@ class ConnectionLimiter:
         if hosts and not self._reports.delay_s(None, now_s):
             self._reports.charge(None, now_s)
             host, count = hosts.most_common(1)[0]
-            why = f"too many connections: closed {count}"
-            record_refusal("Connect", replace(ANONYMOUS, address=host), f"port {self._port}", why)
+            action = Action(f"open {count} connections too many to port {self._port}", f"port {self._port}")
+            record_refusal("Connect", replace(ANONYMOUS, address=host), action, Denial.LIMIT)
 
     def _close(self, connections: list[Connection]) -> None:
         for connection in connections:

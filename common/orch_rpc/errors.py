@@ -21,6 +21,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import contextmanager
+from enum import StrEnum
 from typing import ClassVar, Final
 
 import grpc
@@ -30,10 +31,47 @@ from orch_rpc.tls_failures import explain_connection
 from orch_support.errors import ExplainedError
 
 
+class Denial(StrEnum):
+    """The reasons that the audit log gives. It never records a message, which may quote a request or a program."""
+
+    NOT_PERMITTED = "not permitted"
+    IDENTITY = "the certificate or token is not valid"
+    EXPIRED = "the certificate has expired"
+    REVOKED = "the certificate was revoked"
+    IMPERSONATION = "the caller may not act for someone else"
+    ROLE = "the caller's role does not allow it"
+    SCOPE = "it is outside the caller's stacks"
+    PRIVILEGES = "it has privileges that the caller may not use"
+    POLICY = "the node policy does not allow it"
+    QUOTA = "it exceeds a quota"
+    LIMIT = "the caller exceeds a limit on peers"
+    HOST_NAME = "the host name is not this node's"
+    ADDRESS = "the address belongs to another node"
+    UNSAFE_ARCHIVE = "the node sent an unsafe archive"
+    IMAGE = "the image is not available"
+    MOUNT = "a mount failed"
+    NETWORK = "the network could not be set up"
+    DEPENDENCY = "a secret, config or volume is missing"
+    HOOK = "a hook failed"
+    START = "the container could not be started"
+    DISK_LIMIT = "the task exceeded its disk limit"
+
+    @classmethod
+    def reported(cls, text: str) -> Denial:
+        """Returns the reason that another process reported, or the general one if it sent any other text."""
+        return next((denial for denial in cls if denial == text), cls.NOT_PERMITTED)
+
+
 class OrchError(ExplainedError):
     """The base class of orch's errors. Its attributes say `what` failed and `why`, and give `advice`."""
 
     code: ClassVar[StatusCode] = StatusCode.INTERNAL
+    #: If set, the audit log records the call as denied for this reason.
+    denial: Denial | None = None
+
+    def __init__(self, what: str, why: str = "", advice: str = "", *, denial: Denial | None = None) -> None:
+        super().__init__(what, why, advice)
+        self.denial = denial or self.denial
 
     def to_details(self) -> str:
         """Encodes the three parts, one per line, as the details of a gRPC status."""
@@ -62,6 +100,7 @@ class PermissionDenied(OrchError):
     """Raised when the caller's role does not allow the call."""
 
     code = StatusCode.PERMISSION_DENIED
+    denial = Denial.NOT_PERMITTED
     #: Whether a manager or a daemon denied the call itself, in which case it has written the audit record.
     is_audited = False
 
@@ -70,6 +109,7 @@ class Unauthenticated(OrchError):
     """Raised when the caller has no valid identity."""
 
     code = StatusCode.UNAUTHENTICATED
+    denial = Denial.IDENTITY
 
 
 class FailedPrecondition(OrchError):
@@ -80,6 +120,8 @@ class FailedPrecondition(OrchError):
 
 class PolicyRefusal(FailedPrecondition):
     """Raised when a node policy or a quota forbids the call. The audit log records it as denied."""
+
+    denial = Denial.POLICY
 
 
 class OutOfDate(OrchError):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import time
 from pathlib import Path
 from typing import Final
@@ -9,6 +10,7 @@ from typing import Final
 from orch import Client, Daemon, LocalSockets, OrchError, OutcomeUnknown, Principal, Unavailable
 from orch_proto import defaults
 from orch_proto.daemon_pb2 import NodeInfoResponse
+from orch_rpc.errors import Denial
 from orch_rpc.rate_limit import RateLimit
 from orch_support import loggers
 
@@ -75,16 +77,17 @@ class Backend:
         """This node's daemon."""
         return self._upstreams.sockets.daemon(self.principal)
 
-    async def report_denial(self, subject: str, error: OrchError) -> None:
+    async def report_denial(self, method: str, path: str, denial: Denial) -> None:
         """Records a request that the gateway denied: in the audit log, or failing that in the node's log."""
-        name, reason = self.principal.name, error.why or error.what
-        subject = subject[: defaults.AUDIT_TEXT_CHARACTERS].encode(errors="replace").decode()
+        name = self.principal.name
+        path = path[: defaults.AUDIT_TEXT_CHARACTERS // 2].encode(errors="replace").decode()
+        action = describe_request(method, path)
         try:
-            await self.client.cluster.report_refusal(subject, reason)
+            await self.client.cluster.report_refusal(action, f"{method} {path}", denial)
         except OrchError:
             if not self._upstreams.logged_denials.delay_s(name, now := time.monotonic()):
                 self._upstreams.logged_denials.charge(name, now)
-                log.warning("request.denied", caller=name, object=subject, reason=reason)
+                log.warning("request.denied", caller=name, action=action, reason=str(denial))
 
     async def node_info(self) -> NodeInfoResponse:
         """Returns this node's ID, role and membership state."""
@@ -95,3 +98,20 @@ class Backend:
         if node_id := (await self.node_info()).node_id:
             return node_id
         raise Unavailable("this node is not in a cluster", "", 'use "docker swarm init" or "docker swarm join"')
+
+
+def describe_request(method: str, path: str) -> str:
+    """Says what a request to the Docker API does: "kill container web" for ``POST /containers/web/kill``."""
+    collection, *parts = re.sub(r"^/v[0-9.]+(?=/)", "", path).strip("/").split("/")
+    noun = collection.removesuffix("s")
+    if method == "DELETE":
+        return f"remove {noun} {'/'.join(parts)}".strip()
+    if method in ("GET", "HEAD") and parts[-1:] != ["archive"]:
+        return " ".join(("read", collection, *(part for part in parts if part != "json")))
+    if not parts:
+        return f"request {collection}"
+    *name, verb = parts
+    if verb == "archive":
+        verb = "copy files to" if method == "PUT" else "copy files from"
+    verb = {"exec": "run a command in", "attach": "attach to"}.get(verb, verb)
+    return f"{verb} {collection if verb in ('prune', 'load') else noun} {'/'.join(name)}".strip()

@@ -24,6 +24,7 @@ from orch_gateway.docker.errors import error_response
 from orch_gateway.docker.polling import MIRRORS, Mirrors
 from orch_model.gateway_listeners import receive_listener
 from orch_proto import defaults
+from orch_rpc.errors import Denial
 
 _SWEEP_INTERVAL_S: Final = 1.0
 _SHUTDOWN_GRACE_S: Final = 0.5
@@ -96,7 +97,7 @@ class GatewayServer:
         connection = self._connections[request.protocol]
         if connection.refusal:
             error = PermissionDenied("access is denied", connection.refusal, "create a user: orch cluster user add")
-            await self._authenticate(request).report_denial(f"{request.method} {request.path}", error)
+            await self._authenticate(request).report_denial(request.method, request.path, Denial.IDENTITY)
             return error_response(error)
         connection.begin_request()
         try:

@@ -909,18 +909,23 @@ class ReportRefusalRequest(_message.Message):
 
     OBJECT_FIELD_NUMBER: _builtins.int
     REASON_FIELD_NUMBER: _builtins.int
+    ACTION_FIELD_NUMBER: _builtins.int
     object: _builtins.str
     """What the client requested, such as "copy from web.1:/etc"."""
     reason: _builtins.str
+    """One of the reasons in docs/audit.md. Other text is not recorded."""
+    action: _builtins.str
+    """What was tried, such as "remove node node-2"."""
     def __init__(
         self,
         *,
         object: _builtins.str = ...,
         reason: _builtins.str = ...,
+        action: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["object", b"object", "reason", b"reason"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "object", b"object", "reason", b"reason"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1058,6 +1063,9 @@ class AuditRecord(_message.Message):
     OUTCOME_FIELD_NUMBER: _builtins.int
     REASON_FIELD_NUMBER: _builtins.int
     DURATION_MS_FIELD_NUMBER: _builtins.int
+    ACTION_FIELD_NUMBER: _builtins.int
+    OBJECT_ID_FIELD_NUMBER: _builtins.int
+    PRIVILEGES_FIELD_NUMBER: _builtins.int
     sequence: _builtins.int
     timestamp_unix_ms: _builtins.int
     manager: _builtins.str
@@ -1070,6 +1078,10 @@ class AuditRecord(_message.Message):
     outcome: _builtins.str
     reason: _builtins.str
     duration_ms: _builtins.int
+    action: _builtins.str
+    object_id: _builtins.str
+    @_builtins.property
+    def privileges(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     def __init__(
         self,
         *,
@@ -1085,10 +1097,13 @@ class AuditRecord(_message.Message):
         outcome: _builtins.str = ...,
         reason: _builtins.str = ...,
         duration_ms: _builtins.int = ...,
+        action: _builtins.str = ...,
+        object_id: _builtins.str = ...,
+        privileges: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "caller", b"caller", "decision", b"decision", "duration_ms", b"duration_ms", "manager", b"manager", "method", b"method", "object", b"object", "outcome", b"outcome", "reason", b"reason", "sequence", b"sequence", "timestamp_unix_ms", b"timestamp_unix_ms", "via", b"via"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "address", b"address", "caller", b"caller", "decision", b"decision", "duration_ms", b"duration_ms", "manager", b"manager", "method", b"method", "object", b"object", "object_id", b"object_id", "outcome", b"outcome", "privileges", b"privileges", "reason", b"reason", "sequence", b"sequence", "timestamp_unix_ms", b"timestamp_unix_ms", "via", b"via"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -68,12 +68,14 @@ class NodeRefusal(_message.Message):
     METHOD_FIELD_NUMBER: _builtins.int
     OBJECT_FIELD_NUMBER: _builtins.int
     REASON_FIELD_NUMBER: _builtins.int
+    ACTION_FIELD_NUMBER: _builtins.int
     node_id: _builtins.str
     caller: _builtins.str
     """The client, as the node identified it."""
     method: _builtins.str
     object: _builtins.str
     reason: _builtins.str
+    action: _builtins.str
     def __init__(
         self,
         *,
@@ -82,10 +84,11 @@ class NodeRefusal(_message.Message):
         method: _builtins.str = ...,
         object: _builtins.str = ...,
         reason: _builtins.str = ...,
+        action: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["caller", b"caller", "method", b"method", "node_id", b"node_id", "object", b"object", "reason", b"reason"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "caller", b"caller", "method", b"method", "node_id", b"node_id", "object", b"object", "reason", b"reason"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

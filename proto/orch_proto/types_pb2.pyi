@@ -153,6 +153,9 @@ class _FailureReasonEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_Failure
     """a secret, config or volume is missing"""
     FAILURE_REASON_DISK_LIMIT: _FailureReason.ValueType  # 20
     """the writable layer outgrew storage_opt.size"""
+    FAILURE_REASON_HOOK: _FailureReason.ValueType  # 130
+    FAILURE_REASON_POLICY: _FailureReason.ValueType  # 131
+    """the node's policy does not allow the task"""
 
 class FailureReason(_FailureReason, metaclass=_FailureReasonEnumTypeWrapper):
     """Why a task ended, for restart accounting and metrics."""
@@ -176,6 +179,9 @@ FAILURE_REASON_DEPENDENCY: FailureReason.ValueType  # 12
 """a secret, config or volume is missing"""
 FAILURE_REASON_DISK_LIMIT: FailureReason.ValueType  # 20
 """the writable layer outgrew storage_opt.size"""
+FAILURE_REASON_HOOK: FailureReason.ValueType  # 130
+FAILURE_REASON_POLICY: FailureReason.ValueType  # 131
+"""the node's policy does not allow the task"""
 Global___FailureReason: _TypeAlias = FailureReason  # noqa: Y015
 
 class _HealthState:

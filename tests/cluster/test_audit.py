@@ -30,7 +30,7 @@ def test_relayed_calls_have_their_real_outcome(playground: Playground, tmp_path:
     outcomes = [item["outcome"] for item in records(playground, "method=SendToNode") if item["outcome"] != "STARTED"]
     playground.orch("image", "rm", "audited:1", "audited:2")
     assert outcomes[-3:] == ["FAILED_PRECONDITION", "OK", "OK"]
-    assert records(playground, "object=image_import on node")
+    assert records(playground, f"action=import image audited:2 on {playground.node.hostname}")
 
 
 def test_refused_copy_is_audited(playground: Playground, tmp_path: Path) -> None:
@@ -41,8 +41,7 @@ def test_refused_copy_is_audited(playground: Playground, tmp_path: Path) -> None
     playground.orch("stack", "rm", "copied")
     found = {item["method"]: item for item in records(playground, "object=copied_web")}
     assert found["Control/ReportRefusal"]["decision"] == "denied"
-    assert found["Control/Exec"]["object"].startswith("copy_out in task copied_web.1")
-    assert " on node " in found["Control/Exec"]["object"]
+    assert found["Control/Exec"]["action"] == f"copy files from copied_web.1 on {playground.node.hostname}"
 
 
 def test_refused_local_build_is_audited(playground: Playground, tmp_path: Path) -> None:
@@ -51,7 +50,7 @@ def test_refused_local_build_is_audited(playground: Playground, tmp_path: Path) 
     playground.orch("build", "--network", "host", "--no-cache", str(tmp_path), ok=False)
     record = wait_for(lambda: records(playground, "method=Node/Build"), "the refusal")[-1]
     assert record["decision"] == "denied"
-    assert "host-network" in record["reason"]
+    assert record["reason"] == "the node policy does not allow it"
 
 
 @pytest.mark.long
@@ -80,7 +79,7 @@ def test_any_manager_shows_all_denials(healthy_cluster: Playground, tmp_path: Pa
     read, _, quota, policy = records(healthy_cluster, "caller=dave", "decision=denied", node=other)
     assert read["manager"] == quota["via"] != quota["manager"]
     assert read["address"].split(":")[0] == quota["address"].split(":")[0] != ""
-    assert "privileged" in policy["reason"]
+    assert policy["privileges"] == ["privileged"]
     healthy_cluster.orch("quota", "rm", "shop")
 
     healthy_cluster.deploy("shop", web("user: no-such-user"), "--detach")
@@ -92,4 +91,22 @@ def test_any_manager_shows_all_denials(healthy_cluster: Playground, tmp_path: Pa
     healthy_cluster.power_off(follower)
     partial = healthy_cluster.orch("events", "--audit", "--no-follow", node=other, ok=False)
     assert f"manager {healthy_cluster.node_layout(follower).hostname} does not answer" in partial.stderr
-    assert 'denied Control/ApplyStack FAILED_PRECONDITION caller="user dave (deploy)"' in partial.stdout
+    assert ": deploy stack shop: denied, it exceeds a quota" in partial.stdout
+
+
+def test_records_say_what_happened_without_output(playground: Playground) -> None:
+    """Records name actions as people do. Neither they nor the logs of the node hold a hook's command or output."""
+    hook = "post_start: [{command: [sh, -c, 'echo CANARY; exit 1']}]"
+    playground.deploy("hooked", f"services: {{web: {{image: test:1, stop_grace_period: 0s, {hook}}}}}", "--detach")
+    failure = wait_for(lambda: records(playground, "method=Node/StartTask", "object=hooked_web"), "the failure")[0]
+    assert "CANARY" in playground.orch("ps", "--no-trunc", "--all", "hooked").stdout
+    playground.orch("service", "scale", "--detach", "hooked_web=0")
+    playground.orch("stack", "rm", "hooked")
+    assert failure["reason"] == "a hook failed"
+    text = playground.orch("events", "--audit", "--no-follow").stdout
+    for line in ("deploy stack hooked: done", "scale hooked_web to 0: done", "remove stack hooked: done"):
+        assert line in text
+    assert "CANARY" not in text
+    log = playground.node.log_file.read_text()
+    assert "a hook failed" in log
+    assert "CANARY" not in log

@@ -69,8 +69,8 @@ def test_foreign_names_are_refused_and_audited(trio: Playground, limited: Orch, 
     trio.orch("image", "tag", "test:1", "localhost:1/victim:3")
     assert "stack prefix" in limited("image", "push", "localhost:1/victim:3", ok=False).stderr
     trio.orch("image", "rm", "localhost:1/victim:3")
-    log = trio.orch("events", "--audit", "--since", "1h", "--no-follow").stdout
-    for text in ("an image victim:1", "an image test:1", "an image victim:2", "push"):
+    log = trio.orch("events", "--audit", "--since", "1h", "--no-follow", "--filter=decision=denied").stdout
+    for text in ("build image victim:1", "load images", "import image victim:2", "push image localhost:1/victim:3"):
         assert text in log
 
 

@@ -54,5 +54,5 @@ def test_a_task_over_the_default_limit_is_killed(clean: Playground) -> None:
     (task,) = wait_for(lambda: [item for item in clean.tasks("big_app") if item.status.error], "the failure", 90)
     assert task.status.reason == types_pb2.FAILURE_REASON_DISK_LIMIT, task.status.error
     assert "raise storage_opt.size" in task.status.error
-    audit = ("events", "--audit", "--no-follow", "--filter=method=Node/DiskLimit")
+    audit = ("events", "--audit", "--no-follow", "--format=json", "--filter=method=Node/DiskLimit")
     wait_for(lambda: task.id in clean.orch(*audit).stdout, "the audit record")

@@ -92,7 +92,7 @@ def test_worker_enforces_roles_and_prefixes(pair: Playground) -> None:
 
 
 def _audit_log(pair: Playground, method: str) -> str:
-    return pair.orch("events", "--audit", "--no-follow", f"--filter=method={method}").stdout
+    return pair.orch("events", "--audit", "--no-follow", "--format=json", f"--filter=method={method}").stdout
 
 
 def test_denial_on_a_task_socket_is_audited(pair: Playground) -> None:

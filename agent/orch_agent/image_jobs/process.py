@@ -200,7 +200,7 @@ def build(
         return
     except (ImageError, BuildError, OSError) as error:
         if environment.local_uid and _is_refusal(error):
-            report_refusal(environment.callback_socket, environment.local_uid, str(error))
+            report_refusal(environment.callback_socket, environment.local_uid)
         with contextlib.suppress(SessionBroken):
             session.send_json(protocol.FAILURE, {"code": _status_code(error), "message": str(error)})
 

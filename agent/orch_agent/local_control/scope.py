@@ -20,7 +20,7 @@ from orch_proto.types_pb2 import MOUNT_TYPE_VOLUME
 from orch_rpc.access import require_grantable
 from orch_rpc.authorization import current_call
 from orch_rpc.callers import Caller
-from orch_rpc.errors import PermissionDenied
+from orch_rpc.errors import Denial, PermissionDenied
 
 #: The handlers of these methods apply the prefix themselves.
 _SCOPED_METHODS: Final = frozenset(
@@ -66,7 +66,10 @@ def denial(name: str, reason: str) -> PermissionDenied:
     """Returns the error for an object outside the current caller's stack prefix."""
     stacks = covered_stacks(current_call().caller.stack_prefix)
     return PermissionDenied(
-        f"cannot access {name}", f"{reason}, and you are limited to stacks named {stacks}", "ask an admin"
+        f"cannot access {name}",
+        f"{reason}, and you are limited to stacks named {stacks}",
+        "ask an admin",
+        denial=Denial.SCOPE,
     )
 
 

@@ -19,14 +19,14 @@ from orch_agent.local_control.relay import relay_locally
 from orch_agent.local_control.scope import hide_other_stacks, require_confined
 from orch_agent.local_control.view import LOCAL_KINDS, LocalView, needs_manager, public_object
 from orch_model.nodes import READ_ONLY_CALLS
-from orch_model.templates.placeholders import slot_name
 from orch_proto import control_pb2 as control
 from orch_proto.control_pb2_grpc import ControlServicer, add_ControlServicer_to_server
 from orch_proto.node_pb2 import LogLines, LogsCall, RelayCall, RelayOutput
 from orch_proto.types_pb2 import OBJECT_KIND_NODE, OBJECT_KIND_TASK
+from orch_rpc.actions import Action, task_action
 from orch_rpc.audit import record_refusal
 from orch_rpc.authorization import current_call
-from orch_rpc.errors import InvalidArgument, Unavailable, from_call_error
+from orch_rpc.errors import Denial, InvalidArgument, Unavailable, from_call_error
 
 #: The other calls need the cluster's state. For example, only a manager knows which volumes services still need.
 _NODE_CALLS: Final = READ_ONLY_CALLS | {"image_tag", "image_remove", "image_resolve", "volume_create", "volume_remove"}
@@ -102,7 +102,9 @@ class LocalControlService:
         """Records a request that the gateway denied. The agent passes it on to the leader."""
         self._view()  # outside a cluster, the gateway logs it instead
         call = current_call()
-        record_refusal(call.method, call.caller, request.object, request.reason)
+        record_refusal(
+            call.method, call.caller, Action(request.action, request.object), Denial.reported(request.reason)
+        )
         return control.ReportRefusalResponse()
 
     async def Logs(self, request: control.LogsRequest, _context: Any) -> AsyncIterator[LogLines]:
@@ -126,7 +128,7 @@ class LocalControlService:
         controller = view.controllers[view.resolve(OBJECT_KIND_TASK, start.target).id]
         call = start.task_call if start.task_call.WhichOneof("call") else RelayCall(exec=start.call)
         kind, task = call.WhichOneof("call") or "exec", controller.task
-        current_call().about(f"{kind} in task {slot_name(task)} {task.id} on node {task.node_id}")
+        current_call().action = task_action(start, task, view.node.description.hostname)
         require_confined(controller)
         getattr(call, kind).task_id = task.id
         async with aclosing(relay_locally(view, call, requests)) as outputs:

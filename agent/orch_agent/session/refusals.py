@@ -43,7 +43,7 @@ class RefusalReporter:
                     await asyncio.sleep(_RETRY_S)
 
     def _record(self, entry: AuditEntry) -> None:
-        if entry.denied:
+        if entry.denial:
             caller, now_s = str(entry.caller), time.monotonic()
             if self._limit.delay_s(caller, now_s):
                 return
@@ -54,8 +54,9 @@ class RefusalReporter:
                         node_id=self._node_id,
                         caller=caller,
                         method=entry.method,
-                        object=entry.subject,
-                        reason=entry.reason,
+                        action=entry.action.text,
+                        object=entry.action.subject,
+                        reason=entry.denial,
                     )
                 )
         write_audit_line(entry)

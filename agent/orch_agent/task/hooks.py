@@ -22,11 +22,12 @@ async def run_hooks(runtime: Runtime, task_id: str, kind: str, hooks: Sequence[t
         timeout_s: the total timeout for all hooks.
 
     Raises:
-        TaskFailure: a hook failed or timed out. The remaining hooks were skipped.
+        TaskFailure: a hook failed or timed out. The remaining hooks were skipped. The message quotes the hook's
+            output, so it must not be logged.
     """
     deadline = asyncio.get_running_loop().time() + timeout_s
-    for hook in hooks:
-        what = f"{kind}: {' '.join(hook.command)[:100]}"
+    for number, hook in enumerate(hooks, 1):
+        what = f"{kind} hook {number}"
         remaining_s = max(deadline - asyncio.get_running_loop().time(), 0.001)
         try:
             result = await runtime.execute(
@@ -39,11 +40,11 @@ async def run_hooks(runtime: Runtime, task_id: str, kind: str, hooks: Sequence[t
                 user=hook.user,
             )
         except (LinkLost, LinkRefused) as error:
-            raise TaskFailure(f"{what}: {error}", types.FAILURE_REASON_START) from error
+            raise TaskFailure(f"{what}: {error}", types.FAILURE_REASON_HOOK) from error
         if result.timed_out:
-            raise TaskFailure(f"{what}: timed out after {timeout_s:g} s", types.FAILURE_REASON_START)
+            raise TaskFailure(f"{what}: timed out after {timeout_s:g} s", types.FAILURE_REASON_HOOK)
         if result.exit_code:
             output = result.output.strip()[-200:]
             raise TaskFailure(
-                f"{what}: exit code {result.exit_code}" + (f": {output}" if output else ""), types.FAILURE_REASON_START
+                f"{what}: exit code {result.exit_code}" + (f": {output}" if output else ""), types.FAILURE_REASON_HOOK
             )

@@ -12,6 +12,7 @@ from orch_agent.runtime import ContainerExit, ContainerView
 from orch_agent.task.health import HealthView
 from orch_agent.task.record import TaskRecord
 from orch_model.enums import enum_word
+from orch_model.services.restart import error_without_output
 from orch_proto import objects_pb2 as objects
 from orch_proto import types_pb2 as types
 from orch_support import loggers
@@ -86,10 +87,10 @@ class StatusTracker:
         self.set_message(message, notice)
         self.status.timestamp_unix_ms = now_unix_ms()
         self.status.applied_by = self._node_id
-        # The leader's audit log records every transition. Here, only outcomes are logged at info level.
+        # The leader's log records every transition. Here, only outcomes are logged at info level.
         write_log = self._log.info if state >= types.TASK_STATE_RUNNING else self._log.debug
         name = enum_word(types.TaskState, state)
-        write_log("task.state", state=name, message=self.status.message, error=self.status.error)
+        write_log("task.state", state=name, message=self.status.message, error=error_without_output(self.status))
         self.report()
 
     def report(self) -> None:

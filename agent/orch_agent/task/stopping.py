@@ -48,8 +48,8 @@ async def _run_pre_stop_hooks(runtime: Runtime, task: objects.Task, timeout_s: f
     """Runs the service's pre_stop hooks."""
     try:
         await run_hooks(runtime, task.id, "pre_stop", task.spec.container.pre_stop, timeout_s)
-    except TaskFailure as failure:
-        log.warning("task.pre_stop_failed", task=task.id, why=str(failure))
+    except TaskFailure:
+        log.warning("task.pre_stop_failed", task=task.id)
 
 
 async def thaw(runtime: Runtime, task_id: str) -> None:

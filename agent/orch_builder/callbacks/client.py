@@ -5,7 +5,6 @@ import socket
 from pathlib import Path
 
 from orch_images.registry.credentials import Login, decode_login
-from orch_proto import defaults
 
 _WAIT_S = 15.0
 
@@ -20,9 +19,9 @@ def cluster_login(socket_path: Path | None, image: str) -> Login | None:
     return decode_login(_call(socket_path, {"image": image}))
 
 
-def report_refusal(socket_path: Path | None, uid: str, reason: str) -> None:
+def report_refusal(socket_path: Path | None, uid: str) -> None:
     """Reports to the audit log that a local user's build was refused."""
-    _call(socket_path, {"uid": uid, "refusal": reason[: defaults.AUDIT_TEXT_CHARACTERS]})
+    _call(socket_path, {"uid": uid})
 
 
 def _call(socket_path: Path | None, request: dict[str, str]) -> dict[str, str]:

@@ -17,9 +17,10 @@ from orch_images.registry.credentials import encode_login
 from orch_proto import dispatcher_pb2 as dispatcher
 from orch_proto import dispatcher_pb2_grpc
 from orch_rpc import servers
+from orch_rpc.actions import Action
 from orch_rpc.audit import LOCAL_BUILD, record_refusal
 from orch_rpc.callers import Caller, CallerKind
-from orch_rpc.errors import from_status
+from orch_rpc.errors import Denial, from_status
 from orch_support import loggers
 
 log = loggers.get("build")
@@ -65,7 +66,9 @@ class BuildCallbacks:
     async def _handle(self, request: dict[str, str]) -> dict[str, str]:
         if "image" in request:
             return await self._login(request["image"])
-        record_refusal(LOCAL_BUILD, Caller(CallerKind.LOCAL), f"build by UID {request['uid']}", request["refusal"])
+        record_refusal(
+            LOCAL_BUILD, Caller(CallerKind.LOCAL), Action(f"build an image as UID {request['uid']}"), Denial.POLICY
+        )
         return {}
 
     async def _login(self, reference: str) -> dict[str, str]:

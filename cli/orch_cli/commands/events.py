@@ -17,7 +17,8 @@ from orch_model.enums import enum_word
 from orch_proto.control_pb2 import AuditRecord
 from orch_proto.types_pb2 import ObjectKind
 
-_AUDIT_FILTERS: Final = ("caller", "address", "method", "object", "decision", "outcome")
+_AUDIT_FILTERS: Final = ("caller", "address", "action", "method", "object", "decision", "outcome")
+_OUTCOMES: Final = {"OK": "done", "STARTED": "started", "CANCELLED": "cancelled"}
 
 
 def _configure(parser: argparse.ArgumentParser) -> None:
@@ -79,13 +80,17 @@ async def _show_audit_log(arguments: argparse.Namespace, since_unix_ms: int) -> 
 
 def _fields(record: AuditRecord) -> dict[str, object]:
     """Formats a record as it appears in the managers' audit files."""
-    return {field.name: getattr(record, field.name) for field in record.DESCRIPTOR.fields}
+    fields = {field.name: getattr(record, field.name) for field in record.DESCRIPTOR.fields}
+    return fields | {"privileges": list(record.privileges)}
 
 
 def _as_text(record: AuditRecord) -> str:
-    names = ("caller", "address", "via", "manager", "object", "reason")
-    pairs = (f"{name}={json.dumps(value, ensure_ascii=False)}" for name in names if (value := getattr(record, name)))
-    return " ".join((format_time(record.timestamp_unix_ms), record.decision, record.method, record.outcome, *pairs))
+    """Formats a record as a sentence: who did what, and how it ended."""
+    caller = f"{record.caller} from {record.address}" if record.address not in ("", "unix") else record.caller
+    outcome = f"denied, {record.reason}" if record.decision == "denied" else _OUTCOMES.get(record.outcome, "")
+    outcome = outcome or f"failed, {record.outcome.lower().replace('_', ' ')}"
+    privileges = f" (privileges: {', '.join(record.privileges)})" if record.privileges else ""
+    return f"{format_time(record.timestamp_unix_ms)} {caller}: {record.action}: {outcome}{privileges}"
 
 
 EVENTS: Final = CommandHandler(_configure, _run)

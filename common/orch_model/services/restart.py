@@ -13,7 +13,15 @@ from dataclasses import dataclass
 from orch_model.enums import enum_word
 from orch_proto import defaults
 from orch_proto.objects_pb2 import Task
-from orch_proto.types_pb2 import FAILURE_REASON_LOST, RestartCondition, RestartPolicy, TaskState
+from orch_proto.types_pb2 import (
+    FAILURE_REASON_HOOK,
+    FAILURE_REASON_LOST,
+    FAILURE_REASON_UNHEALTHY,
+    RestartCondition,
+    RestartPolicy,
+    TaskState,
+    TaskStatus,
+)
 
 #: `Task.restart_count` has 32 bits, and a node can report any value.
 _MAX_RESTART_COUNT = 2**32 - 1
@@ -117,4 +125,11 @@ def decide_restart(task: Task, history: Sequence[Task], policy: RestartPolicy, n
 def state_reason(task: Task) -> str:
     """Describes how a task finished, for the status message of its replacement."""
     name = enum_word(TaskState, task.status.state)
-    return f"{name} ({task.status.error})" if task.status.error else name
+    return f"{name} ({error_without_output(task.status)})" if task.status.error else name
+
+
+def error_without_output(status: TaskStatus) -> str:
+    """Returns a task's error for logs. The command and output of a hook or a health check may hold secrets."""
+    if status.reason == FAILURE_REASON_HOOK:
+        return "a hook failed"
+    return "unhealthy" if status.reason == FAILURE_REASON_UNHEALTHY else status.error

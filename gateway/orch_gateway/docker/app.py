@@ -20,6 +20,7 @@ from orch_gateway.docker.routing import ApiRequest, ApiRoute
 from orch_gateway.docker.streams import allow_tcp_upgrades
 from orch_gateway.docker.swarm import cluster, networks, nodes, secrets_configs, services, tasks
 from orch_gateway.docker.versions import API_HEADERS, API_VERSION, negotiate
+from orch_rpc.errors import Denial
 from orch_support import loggers
 
 #: The endpoints for the objects of this node, most of which need no quorum.
@@ -77,7 +78,7 @@ async def _serve(route: ApiRoute, authenticate: Authenticate, http: web.Request)
         if route.method not in {"GET", "HEAD"}:
             http.app[MIRRORS].note_write()
     if isinstance(failure, PermissionDenied) and not failure.is_audited:
-        await backend.report_denial(f"{http.method} {http.path}", failure)
+        await backend.report_denial(http.method, http.path, failure.denial or Denial.NOT_PERMITTED)
     if http.writer.output_size:
         raise failure  # The response has begun, so aiohttp closes the connection.
     return error_response(failure)
@@ -104,6 +105,7 @@ def _authorize(route: ApiRoute, request: ApiRequest) -> None:
             f"set x-orch.docker_api, or the container label orch.docker_api, to {route.role}"
             if principal.name.startswith("task:")
             else "ask an admin for a certificate with that role",
+            denial=Denial.ROLE,
         )
     if route.managers_only:
         request.backend.require_manager()

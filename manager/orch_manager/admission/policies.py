@@ -12,6 +12,7 @@ from orch_model.network.features import required_features
 from orch_model.volumes.drivers import file_system_of
 from orch_proto.objects_pb2 import Network, Node
 from orch_proto.specs_pb2 import NetworkSpec, ServiceSpec
+from orch_rpc.authorization import current_call
 from orch_rpc.errors import PolicyRefusal
 
 
@@ -51,6 +52,7 @@ def check_policies(
             for mount in spec.task.container.mounts
             if (file_system := file_system_of(mount)) and set(privileges.required_to_mount(file_system)) & set(names)
         )
+        current_call().privileges = tuple(map(str, names))
         raise PolicyRefusal(
             what,
             f"service {spec.annotations.name} asks for {', '.join(names)}{causes}, which no node's policy allows",

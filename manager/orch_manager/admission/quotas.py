@@ -22,7 +22,7 @@ from orch_proto.control_pb2 import QuotaUsage
 from orch_proto.objects_pb2 import Node, Service
 from orch_proto.specs_pb2 import Quota
 from orch_rpc.callers import STACK_PREFIX
-from orch_rpc.errors import FailedPrecondition, InvalidArgument, PolicyRefusal
+from orch_rpc.errors import Denial, FailedPrecondition, InvalidArgument, PolicyRefusal
 
 _UINT64_MAX: Final = 2**64 - 1
 _SET_A_LIMIT: Final = "deploy it with deploy.resources.limits.memory"
@@ -50,10 +50,15 @@ def check_quotas(reader: StoreReader, changed: Iterable[StoreObject], what: str,
         if not new:
             continue
         if reason := _missing_limits(quota, new.values()):
-            raise PolicyRefusal(what, reason, _SET_A_LIMIT)
+            raise PolicyRefusal(what, reason, _SET_A_LIMIT, denial=Denial.QUOTA)
         old = _covered(reader, quota)
         if reason := exceeded_reason(quota, _requested(reader, old.values()), _requested(reader, (old | new).values())):
-            raise PolicyRefusal(what, reason, "request less (see orch quota ls), or ask an admin to raise the quota")
+            raise PolicyRefusal(
+                what,
+                reason,
+                "request less (see orch quota ls), or ask an admin to raise the quota",
+                denial=Denial.QUOTA,
+            )
 
 
 def check_new_quotas(reader: StoreReader, quotas: Sequence[Quota], what: str) -> None:

@@ -41,7 +41,8 @@ class AuditFiles:
             OSError: the record could not be written.
         """
         record.sequence = self.last_sequence = max(self.last_sequence + 1, record.timestamp_unix_ms * 1000)
-        line = json.dumps({name: getattr(record, name) for name in _FIELDS}, ensure_ascii=False).encode() + b"\n"
+        fields = {name: getattr(record, name) for name in _FIELDS}
+        line = json.dumps(fields, ensure_ascii=False, default=list).encode() + b"\n"
         path = self._current.get(category)
         if path is None or not path.exists() or path.stat().st_size + len(line) > self._file_bytes:
             path = self._rotate(category)

@@ -12,6 +12,7 @@ from orch_proto import defaults
 from orch_proto.control_pb2 import AuditRecord
 from orch_rpc.audit import AuditEntry, write_audit_line
 from orch_rpc.callers import CallerKind, UserRole
+from orch_rpc.errors import Denial
 from orch_support import loggers
 
 _log = loggers.get("audit")
@@ -37,8 +38,8 @@ class AuditLog:
 
     def record(self, entry: AuditEntry) -> None:
         """Records an entry. Only denials and failed anonymous calls are subject to the rate limit."""
-        if entry.denied or (entry.caller.kind is CallerKind.ANONYMOUS and entry.outcome != "OK"):
-            entry = replace(entry, denied=True)
+        if entry.denial or (entry.caller.kind is CallerKind.ANONYMOUS and entry.outcome != "OK"):
+            entry = replace(entry, denial=entry.denial or Denial.NOT_PERMITTED)
             key = (str(entry.caller), entry.method)
             self._failures[key] += 1
             if self._failures[key] > defaults.AUDIT_DENIALS:
@@ -49,8 +50,8 @@ class AuditLog:
     def end_window(self) -> None:
         """Records how many entries were suppressed, and resets the rate limit."""
         for key, last in self._last_suppressed.items():
-            reason = f"{self._failures[key] - defaults.AUDIT_DENIALS} more denials; the last: {last.reason}"
-            self._write(replace(last, outcome="SUPPRESSED", reason=reason))
+            text = f"{self._failures[key] - defaults.AUDIT_DENIALS} more denials; the last: {last.action.text}"
+            self._write(replace(last, outcome="SUPPRESSED", action=replace(last.action, text=text)))
         self._failures.clear()
         self._last_suppressed.clear()
 
@@ -71,10 +72,13 @@ class AuditLog:
             address=entry.caller.address,
             via=entry.caller.forwarded_by,
             method=entry.method,
-            object=entry.subject,
-            decision="denied" if entry.denied else "allowed",
+            action=entry.action.text,
+            object=entry.action.subject,
+            object_id=entry.action.object_id,
+            privileges=entry.privileges,
+            decision="denied" if entry.denial else "allowed",
             outcome=entry.outcome,
-            reason=entry.reason,
+            reason=entry.denial or "",
             duration_ms=round(entry.duration_s * 1000),
         )
         is_admin = entry.caller.kind is CallerKind.LOCAL or entry.caller.user_role is UserRole.ADMIN

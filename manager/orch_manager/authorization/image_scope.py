@@ -9,7 +9,7 @@ from orch_model.access.stack_prefix import prefix_covers
 from orch_model.images.image_mounts import all_images
 from orch_proto.node_pb2 import RelayCall
 from orch_proto.objects_pb2 import Service
-from orch_rpc.errors import PermissionDenied
+from orch_rpc.errors import Denial, PermissionDenied
 from orch_support.clock import now_unix_ms
 
 
@@ -27,7 +27,7 @@ def confine_image_call(reader: StoreReader, prefix: str, call: RelayCall) -> Non
     call.reserved_images.extend(scope.reserved)
     name = call.image_import.reference or call.image_fetch.reference
     if name and (refusal := scope.refusal(name)):
-        raise PermissionDenied(*refusal)
+        raise PermissionDenied(*refusal, denial=Denial.SCOPE)
     if call.HasField("image_fetch"):
         # A future timestamp would take precedence over an admin's later builds.
         call.image_fetch.tagged_at_unix_ms = min(call.image_fetch.tagged_at_unix_ms, now_unix_ms())

@@ -18,7 +18,7 @@ from orch_proto.control_pb2 import Filter
 from orch_proto.node_pb2 import NodeCallResult
 from orch_proto.objects_pb2 import Cluster, Node, Secret, Stack, Task, Volume
 from orch_rpc.authorization import current_call
-from orch_rpc.errors import PermissionDenied
+from orch_rpc.errors import Denial, PermissionDenied
 
 
 def out_of_scope(prefix: str, what: str) -> PermissionDenied:
@@ -27,6 +27,7 @@ def out_of_scope(prefix: str, what: str) -> PermissionDenied:
         f"cannot access {what}",
         f"it is not part of your stacks: you are limited to stacks named {covered_stacks(prefix)}",
         "use one of your own, or ask an admin for a certificate without the limit",
+        denial=Denial.SCOPE,
     )
 
 

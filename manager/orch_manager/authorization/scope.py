@@ -42,7 +42,7 @@ from orch_proto.specs_pb2 import (
 from orch_proto.types_pb2 import Annotations, MountType
 from orch_rpc.authorization import current_call
 from orch_rpc.callers import Caller, UserRole
-from orch_rpc.errors import NotFound, PermissionDenied
+from orch_rpc.errors import Denial, NotFound, PermissionDenied
 
 _Result = TypeVar("_Result")
 _KINDS: Final[Mapping[type, Kind]] = {
@@ -322,6 +322,7 @@ class StackScope:
                 failure,
                 f"it requests {what}, and you are limited to stacks with the prefix {prefix!r}",
                 "ask an admin to do it, or leave that out",
+                denial=Denial.PRIVILEGES,
             )
 
 

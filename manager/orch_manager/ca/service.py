@@ -18,6 +18,7 @@ from orch_proto import defaults
 from orch_proto.ca_pb2_grpc import CAServicer
 from orch_proto.objects_pb2 import Cluster, Node, NodeState
 from orch_proto.specs_pb2 import NodeAvailability, NodeRole
+from orch_rpc.actions import node_action
 from orch_rpc.authorization import current_call
 from orch_rpc.callers import STACK_PREFIX, Caller, CallerKind
 from orch_rpc.certificates import (
@@ -190,7 +191,7 @@ class CAService(CAServicer):
         with translate_errors("cannot issue a certificate"):
             node = await self._store.update(write, reason="issue a node's certificate")
         cluster = self._cluster(self._store)
-        call.about(f"node {node.id}, {'with a token' if request.token else 'a renewal'}")
+        call.action = node_action("join {} with a token" if request.token else "renew the certificate of {}", node)
         return ca.IssueNodeCertificateResponse(
             node_id=node.id,
             role=node.certificate.role,

@@ -29,11 +29,12 @@ from orch_proto.control_pb2_grpc import ControlServicer
 from orch_proto.node_pb2 import LogLines, RelayOutput
 from orch_proto.objects_pb2 import Node
 from orch_rpc.access import Callers, category_of
+from orch_rpc.actions import Action
 from orch_rpc.audit import record_refusal
 from orch_rpc.authorization import current_call
 from orch_rpc.callers import CallerKind
 from orch_rpc.channels import STALE_METADATA
-from orch_rpc.errors import Unavailable
+from orch_rpc.errors import Denial, Unavailable
 
 _Context = Any
 _BARRIER_S: Final = defaults.LEADER_WAIT_MS / 1000
@@ -189,7 +190,9 @@ class ControlService(ControlServicer):
         """Records a client's refusal under the client's own name, because the manager cannot verify it."""
         del context
         call = current_call()
-        record_refusal(call.method, call.caller, request.object, request.reason)
+        record_refusal(
+            call.method, call.caller, Action(request.action, request.object), Denial.reported(request.reason)
+        )
         return control.ReportRefusalResponse()
 
     async def Backup(self, request: control.BackupRequest, context: _Context) -> AsyncIterator[control.BackupPart]:

@@ -23,6 +23,7 @@ from orch_model.services.modes import is_standalone
 from orch_proto.control_pb2 import LogsRequest
 from orch_proto.node_pb2 import CallError, LogLine, LogLines, LogsCall, LogsOptions, RelayCall, RelayOutput
 from orch_proto.objects_pb2 import Node, Task
+from orch_rpc.actions import node_call_action, task_action
 from orch_rpc.authorization import current_call
 from orch_rpc.batching import log_batches
 from orch_rpc.errors import FailedPrecondition, InvalidArgument, OrchError, Unavailable
@@ -143,9 +144,12 @@ class StreamApi:
                 line.service_name, line.slot = task.service_name, task.slot
         return line
 
-    def _note(self, node_id: str, problem: str) -> LogLine:
+    def _hostname(self, node_id: str) -> str:
         node = self._store.get(Node, node_id)
-        name = node.description.hostname if node is not None else node_id
+        return node.description.hostname if node is not None else node_id
+
+    def _note(self, node_id: str, problem: str) -> LogLine:
+        name = self._hostname(node_id)
         text = f"logs of node {name} are {problem}"
         return LogLine(node_id=node_id, node_hostname=name, stream="orch", line=text.encode())
 
@@ -158,7 +162,7 @@ class StreamApi:
             raise InvalidArgument("cannot run a command", "the first message must be `start`")
         kind = first.start.task_call.WhichOneof("call")
         task = self._running_task(first.start.target, exactly_one=kind in ("pause", "kill", "copy_in"))
-        current_call().about(f"{kind or 'exec'} in task {name_of(task)} {task.id} on node {task.node_id}")
+        current_call().action = task_action(first.start, task, self._hostname(task.node_id))
         call = RelayCall(exec=first.start.call)
         if kind is not None:
             call = first.start.task_call
@@ -195,7 +199,7 @@ class StreamApi:
         # Default to the manager that the client contacted, even if it forwarded the call.
         own_id = call.caller.forwarded_by or self._node_id
         node_id = resolve(self._store, Node, reference).id if reference else own_id
-        call.about(f"{first.start.call.WhichOneof('call')} on node {node_id}")
+        call.action = node_call_action(first.start.call, self._hostname(node_id), node_id)
         confine_image_call(self._store, call.caller.stack_prefix, first.start.call)
         await record_source(self._store, node_id, first.start.call)
         if (kind := first.start.call.WhichOneof("call") or "") in ("image_pull", "image_push"):

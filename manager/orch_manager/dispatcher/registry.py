@@ -42,10 +42,11 @@ from orch_proto.objects_pb2 import (
 from orch_proto.specs_pb2 import NODE_ROLE_MANAGER
 from orch_proto.types_pb2 import EndpointMode
 from orch_raft.errors import ProposalOutcomeUnknown, ProposalQueueFull
+from orch_rpc.actions import node_action
 from orch_rpc.audit import record_refusal
 from orch_rpc.batching import by_size
 from orch_rpc.callers import Caller, CallerKind
-from orch_rpc.errors import FailedPrecondition, NotFound, Unavailable
+from orch_rpc.errors import Denial, FailedPrecondition, NotFound, Unavailable
 from orch_support import loggers
 
 _log = loggers.get("dispatcher")
@@ -295,7 +296,7 @@ class SessionRegistry:
         reason = conflict_reason(transaction, node_id, description.data_path_address, address or node.status.address)
         if reason:
             if reason != node.status.message:
-                _record_refusal(node, reason)
+                _record_refusal(node, "connect {}", Denial.ADDRESS)
             node.status.state = NodeState.NODE_STATE_DOWN
             node.status.message = reason
             if node.SerializeToString(deterministic=True) != before:
@@ -315,7 +316,7 @@ class SessionRegistry:
             node.status.since_unix_ms = self.clock.unix_ms()
         notice = rename_notice(node, reported)
         if notice and notice != node.status.message:
-            _record_refusal(node, notice)
+            _record_refusal(node, "rename {}", Denial.HOST_NAME)
         node.status.message = notice
         if node.SerializeToString(deterministic=True) != before:
             transaction.update(node)
@@ -403,9 +404,10 @@ class SessionRegistry:
             self._end_session(node_id, why, reconnect=reconnect)
 
 
-def _record_refusal(node: Node, why: str) -> None:
+def _record_refusal(node: Node, text: str, denial: Denial) -> None:
     kind = CallerKind.MANAGER if node.role == NODE_ROLE_MANAGER else CallerKind.WORKER
-    record_refusal("Dispatcher/Attach", Caller(kind, node.id, address=node.status.address), f"node {node.id}", why)
+    caller = Caller(kind, node.id, address=node.status.address)
+    record_refusal("Dispatcher/Attach", caller, node_action(text, node), denial)
 
 
 def _is_draining(task: Task | None) -> bool:

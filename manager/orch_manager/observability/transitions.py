@@ -2,18 +2,38 @@
 
 from __future__ import annotations
 
+from typing import Final
+
 from orch_manager.state import task_states
+from orch_manager.state.queries import name_of
 from orch_manager.store.changes import Event
 from orch_manager.store.store import Store
 from orch_manager.store.watch import Resync
 from orch_model.nodes import node_problems, node_status
+from orch_model.services.restart import error_without_output
+from orch_proto import types_pb2 as types
 from orch_proto.objects_pb2 import Node, Task
-from orch_proto.types_pb2 import FAILURE_REASON_DISK_LIMIT, FAILURE_REASON_MOUNT, FAILURE_REASON_START
+from orch_rpc.actions import Action
 from orch_rpc.audit import record_refusal
 from orch_rpc.callers import Caller, CallerKind
+from orch_rpc.errors import Denial
 from orch_support import loggers
 
 _log = loggers.get("transitions")
+#: The failures that are always audited.
+_DENIALS: Final = {
+    types.FAILURE_REASON_MOUNT: Denial.MOUNT,
+    types.FAILURE_REASON_START: Denial.START,
+    types.FAILURE_REASON_HOOK: Denial.HOOK,
+    types.FAILURE_REASON_POLICY: Denial.POLICY,
+    types.FAILURE_REASON_DISK_LIMIT: Denial.DISK_LIMIT,
+}
+#: The failures that are audited if the node has rejected the task.
+_REJECTIONS: Final = {
+    types.FAILURE_REASON_IMAGE: Denial.IMAGE,
+    types.FAILURE_REASON_NETWORK: Denial.NETWORK,
+    types.FAILURE_REASON_DEPENDENCY: Denial.DEPENDENCY,
+}
 
 
 def _task_line(old: Task | None, new: Task | None) -> None:
@@ -28,7 +48,7 @@ def _task_line(old: Task | None, new: Task | None) -> None:
             "task.state",
             state=task_states.state_name(new.status.state),
             node=new.node_id,
-            reason=new.status.error or new.status.message,
+            reason=error_without_output(new.status) or new.status.message,
         )
     elif old.status.message != new.status.message and new.status.state <= task_states.PENDING:
         bound.info("task.waiting", reason=new.status.message)
@@ -70,15 +90,17 @@ def _audit_rejection(store: Store, event: Event) -> None:
         or not task_states.has_failed(task)
     ):
         return
-    if task.status.state == task_states.REJECTED or task.status.reason in (FAILURE_REASON_MOUNT, FAILURE_REASON_START):
-        method = "Node/StartTask"
-    elif task.status.reason == FAILURE_REASON_DISK_LIMIT:
-        method = "Node/DiskLimit"
-    else:
+    reason = task.status.reason
+    if task.status.state != task_states.REJECTED and reason not in _DENIALS:
         return
     node = store.get(Node, task.node_id)
     caller = Caller(CallerKind.WORKER, task.node_id, address=node.status.address if node else "")
-    record_refusal(method, caller, f"task {task.id} of service {task.service_name}", task.status.error)
+    method, verb = (
+        ("Node/DiskLimit", "run") if reason == types.FAILURE_REASON_DISK_LIMIT else ("Node/StartTask", "start")
+    )
+    name = name_of(task)
+    action = Action(f"{verb} task {name} on {name_of(node) if node else task.node_id}", f"task {name}", task.id)
+    record_refusal(method, caller, action, (_DENIALS | _REJECTIONS).get(reason, Denial.START))
 
 
 def _log_event(event: Event) -> None:

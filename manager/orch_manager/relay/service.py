@@ -11,6 +11,7 @@ from orch_manager.relay.build_credentials import build_credentials
 from orch_manager.relay.delivery import ImageDelivery
 from orch_manager.relay.grants import NodeGrants
 from orch_manager.relay.images_in_use import images_in_use
+from orch_manager.state.queries import name_of
 from orch_manager.store.store import Store
 from orch_proto.dispatcher_pb2 import (
     BuildLoginRequest,
@@ -23,8 +24,11 @@ from orch_proto.dispatcher_pb2 import (
 )
 from orch_proto.dispatcher_pb2_grpc import RelayServicer
 from orch_proto.node_pb2 import RegistryLogin
+from orch_proto.objects_pb2 import Node
+from orch_rpc.actions import Action
 from orch_rpc.audit import LOCAL_BUILD, record_refusal
 from orch_rpc.authorization import current_call
+from orch_rpc.errors import Denial
 
 
 class RelayService(RelayServicer):
@@ -70,6 +74,7 @@ class RelayService(RelayServicer):
         call.require_node(request.node_id)
         # The rate limit is per method, so the node must not be able to choose arbitrary method names.
         method = LOCAL_BUILD if request.method == LOCAL_BUILD else "Node/Request"
-        subject = f"{request.caller} on node {request.node_id}: {request.object or request.method}"
-        record_refusal(method, call.caller, subject, request.reason)
+        node = self._store.get(Node, request.node_id)
+        text = f"{request.action}, by {request.caller} on {name_of(node) if node else request.node_id}"
+        record_refusal(method, call.caller, Action(text, request.object), Denial.reported(request.reason))
         return NodeRefusalResponse()

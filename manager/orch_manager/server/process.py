@@ -52,6 +52,7 @@ from orch_manager.relay.service import RelayService
 from orch_manager.server.bootstrap import write_initial_objects
 from orch_manager.server.leader_services import LeaderServices
 from orch_manager.server.listeners import SOCKET_NAME, Listeners, ListenOptions
+from orch_manager.state.queries import find_for_audit
 from orch_manager.store.store import Store
 from orch_proto.ca_pb2_grpc import add_CAServicer_to_server
 from orch_proto.control_pb2_grpc import add_ControlServicer_to_server
@@ -213,6 +214,7 @@ class Manager:
             is_removed=RemovedNodes(self.store),
             is_demoted=DemotedManagers(self.store),
             check_scope=self._scope,
+            find=partial(find_for_audit, self.store),
             check_grants=partial(check_api_grants, self.store),
         )
         interceptors: list[object] = [Authorization(policy)]

@@ -8,7 +8,7 @@ from typing import Final
 from orch_manager.store.tables import StoreReader
 from orch_proto import defaults
 from orch_proto.objects_pb2 import Node
-from orch_rpc.errors import InvalidArgument, PermissionDenied
+from orch_rpc.errors import Denial, InvalidArgument, PermissionDenied
 
 _HOST_NAME: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]*", re.ASCII)
 #: Shorter names, such as "db", would too often match the prefix of a random ID.
@@ -34,9 +34,19 @@ def check_node_name(reader: StoreReader, node_id: str, name: str, what: str) -> 
             continue
         if folded in (other.description.hostname.casefold(), other.spec.annotations.name.casefold()):
             advice = f"if this host replaces that node, run `orch node rm --force {other.id}` on a manager first; "
-            raise PermissionDenied(what, f"host name {name} belongs to node {other.id}", f"{advice}or {other_name}")
+            raise PermissionDenied(
+                what,
+                f"host name {name} belongs to node {other.id}",
+                f"{advice}or {other_name}",
+                denial=Denial.HOST_NAME,
+            )
         if name != node_id and len(name) >= _SHORTEST_ID_PREFIX and other.id.startswith(folded):
-            raise PermissionDenied(what, f"host name {name} can be mistaken for the id of another node", other_name)
+            raise PermissionDenied(
+                what,
+                f"host name {name} can be mistaken for the id of another node",
+                other_name,
+                denial=Denial.HOST_NAME,
+            )
 
 
 def rename_notice(node: Node, reported: str) -> str:

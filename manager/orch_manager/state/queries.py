@@ -108,6 +108,15 @@ def resolve(reader: StoreReader, kind: Kind, reference: str) -> Any:
     return found[0]
 
 
+def find_for_audit(reader: StoreReader, kind: ObjectKind.ValueType, reference: str) -> StoreObject | None:
+    """Returns the object that a request refers to, or None, so that its audit record can name it."""
+    try:
+        found: StoreObject = reader.get(kind_of(kind), reference) or resolve(reader, kind_of(kind), reference)
+    except (NotFound, InvalidArgument):
+        return None
+    return found
+
+
 def _runs_of_container(reader: StoreReader, prefix: str) -> list[Task]:
     """Returns the tasks of the standalone container that an ID prefix identifies, unless it is ambiguous."""
     tasks = [task for task in reader.all(Task) if task.id.startswith(prefix) or container_id(task).startswith(prefix)]

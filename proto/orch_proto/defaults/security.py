@@ -91,6 +91,7 @@ LIMITED_USER_LOCKED_BYTES: Final = _group.add(
 QUOTA_CLAIMS_BYTES: Final = _group.add("volume claims under a quota", 64 * KIB, "bytes", "limit", "on each node")
 AUDIT_FILE_BYTES: Final = _group.add("size of an audit file", 2 * MIB, "bytes", "limit", "about 6,000 records")
 AUDIT_FILES: Final = _group.add("audit files per category", 8, "count", "limit", "160 MiB for all ten categories")
+AUDIT_PRIVILEGES: Final = _group.add("privileges in an audit record", 200, "count", "limit", "the rest are counted")
 AUDIT_TEXT_CHARACTERS: Final = _group.add(
     "length of an audit field", 400, "count", "limit", "fields contain names chosen by callers"
 )

@@ -394,4 +394,4 @@ def test_hooks_run_after_start_and_before_stop(tmp_path: Path) -> None:
 
     on_success, on_failure = asyncio.run(scenario([0, 9])), asyncio.run(scenario([4, 0]))
     assert on_success == ["RUNNING", "SHUTDOWN", ""]
-    assert on_failure == ["STARTING", "FAILED", "post_start: first: exit code 4: probe returned 4"]
+    assert on_failure == ["STARTING", "FAILED", "post_start hook 1: exit code 4: probe returned 4"]

@@ -127,8 +127,8 @@ def test_refused_copy_is_reported_even_if_the_node_aborts(tmp_path: Path) -> Non
             yield RelayOutput(data=tarfile.TarInfo(".profile").tobuf())
 
         async def ReportRefusal(self, request: Any, _context: Any) -> Any:  # noqa: N802
-            reports.append((request.object, request.reason))
+            reports.append((request.action, request.reason))
             return control_pb2.ReportRefusalResponse()
 
     assert "refused an unsafe copy" in run(tmp_path, Hostile(), "cp", "web:/x", str(tmp_path)).err
-    assert reports == [("copy from web:/x", "the node sent '.profile', which was not requested")]
+    assert reports == [("copy files from web", "the node sent an unsafe archive")]

@@ -10,14 +10,17 @@ from orch_manager.audit.log import AuditLog
 from orch_proto import defaults
 from orch_proto.control_pb2 import AuditRecord
 from orch_rpc import audit
+from orch_rpc.actions import Action
 from orch_rpc.callers import ANONYMOUS, LOCAL, Caller, CallerKind, UserRole
-from orch_rpc.errors import InvalidArgument, PermissionDenied
+from orch_rpc.errors import Denial, InvalidArgument, PermissionDenied
 
 DAVE = Caller(CallerKind.USER, "dave", user_role=UserRole.DEPLOY)
 
 
 def entry(caller: Caller, subject: str, *, denied: bool = False) -> audit.AuditEntry:
-    return audit.entry_for("Control/Create", caller, subject, PermissionDenied("no") if denied else None)
+    return audit.entry_for(
+        "Control/Create", caller, Action(subject, subject), PermissionDenied("no") if denied else None
+    )
 
 
 def open_log(directory: Path, now_ms: int = 1000, file_bytes: int = 100_000) -> AuditLog:
@@ -55,7 +58,7 @@ def test_denials_beyond_the_rate_are_counted(tmp_path: Path) -> None:
     log.record(entry(ANONYMOUS, "next window", denied=True))
     other, summary, later = stored(tmp_path)[defaults.AUDIT_DENIALS :]
     assert (other.object, summary.outcome, later.object) == ("seen", "SUPPRESSED", "next window")
-    assert summary.reason.startswith("500 more")
+    assert summary.action.startswith("500 more")
 
 
 def test_a_restart_after_a_crash(tmp_path: Path) -> None:
@@ -71,9 +74,10 @@ def test_a_restart_after_a_crash(tmp_path: Path) -> None:
 def test_records_hold_no_credentials(tmp_path: Path) -> None:
     """Errors that quote a request, tokens, passwords and control characters stay out, and length is bounded."""
     with audit.recording_to(open_log(tmp_path).record):
-        audit.record(audit.entry_for("Control/Create", DAVE, "", InvalidArgument("bad", "env =hunter2")))
-        reason = "ORCHTKN-1-a-hunter2 o=user=a,password=hunter2 https://a:hunter2@localhost/x"
-        audit.record_refusal("Node/StartTask", DAVE, "\x1b\n" * 10_000, reason)
+        audit.record(audit.entry_for("Control/Create", DAVE, Action(""), InvalidArgument("bad", "env =hunter2")))
+        audit.record(audit.entry_for("Control/Create", DAVE, Action(""), PermissionDenied("hunter2", "hunter2")))
+        text = "ORCHTKN-1-a-hunter2 o=user=a,password=hunter2 https://a:hunter2@localhost/x"
+        audit.record_refusal("Node/StartTask", DAVE, Action(text, "\x1b\n" * 10_000), Denial.reported("hunter2"))
     records = stored(tmp_path)
     assert "hunter2" not in str(records)
-    assert records[1].object == "?" * defaults.AUDIT_TEXT_CHARACTERS
+    assert records[2].object == "?" * defaults.AUDIT_TEXT_CHARACTERS

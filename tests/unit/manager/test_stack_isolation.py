@@ -115,7 +115,7 @@ def test_a_reader_cannot_guess_secrets_or_probe_ports(tmp_path: Path) -> None:
             records = (await stub.AuditLog(control.AuditLogRequest())).records
             (probe,) = (item for item in records if item.decision == "denied")
             assert (probe.method, probe.caller) == ("Control/PlanStack", "user rita (read)")
-            assert "22" in probe.reason
+            assert probe.action.endswith(": 22")
 
     with_manager(tmp_path, scenario)
 

@@ -319,11 +319,11 @@ def test_writes_and_denials_are_audited(tmp_path: Path) -> None:
         await harness.call(
             Callers.WORKER, "/orch.v1.CA/IssueNodeCertificate", ca.IssueNodeCertificateRequest(token="ORCHTKN-1-a-b")
         )
-        records = [(str(entry.caller), entry.method, entry.subject, entry.outcome) for entry in harness.entries]
+        records = [(str(entry.caller), entry.method, entry.action.text, entry.outcome) for entry in harness.entries]
         assert records == [
-            ("user dave (deploy)", "Control/Create", "secret db_password", "OK"),
-            ("worker worker1", "Control/List", "", "PERMISSION_DENIED"),
-            ("worker worker1", "CA/IssueNodeCertificate", "with a token", "OK"),
+            ("user dave (deploy)", "Control/Create", "create secret db_password", "OK"),
+            ("worker worker1", "Control/List", "list objects", "PERMISSION_DENIED"),
+            ("worker worker1", "CA/IssueNodeCertificate", "join a node with a token", "OK"),
         ]
         assert "hunter2" not in str(harness.entries)
         assert "ORCHTKN" not in str(harness.entries)

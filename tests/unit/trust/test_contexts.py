@@ -61,8 +61,8 @@ def test_an_admin_hands_out_a_certificate_that_works_elsewhere(tmp_path: Path) -
         listed = await orch("context", "ls", "--format", "{{.Id}} {{.Endpoint}} {{.User}} {{.Error}}")
         assert f"prod {manager.address} rita (read)" in listed.out
         audited = manager.log.read_text()
-        assert 'caller=local method=CA/IssueUserCertificate object="user rita" outcome=OK' in audited
-        assert 'caller="user rita (read)" method=Control/RemoveStack object="stack shop"' in audited
+        assert 'caller=local action="add user rita with the role read" method=CA/IssueUserCertificate' in audited
+        assert 'caller="user rita (read)" action="remove stack shop" method=Control/RemoveStack' in audited
 
     with_manager(tmp_path, scenario)
 

@@ -63,7 +63,7 @@ def check_policy(
 
 
 def _refusal(what: str) -> TaskFailure:
-    return TaskFailure(f"the policy of this node does not allow {what}", types.FAILURE_REASON_START)
+    return TaskFailure(f"the policy of this node does not allow {what}", types.FAILURE_REASON_POLICY)
 
 
 def apply_privileges(config: dict[str, Any], task: objects.Task) -> None:

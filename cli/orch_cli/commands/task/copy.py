@@ -16,7 +16,7 @@ from orch_cli.containers.archive import Unpacker, UnsafeArchiveError, is_local_d
 from orch_cli.errors import EXIT_OK, UsageError, note
 from orch_cli.handler import CommandHandler
 from orch_cli.output.units import format_size
-from orch_proto import defaults
+from orch_rpc.errors import Denial
 from orch_support.text import base_name
 
 _FRAME_BYTES = 128 * 1024
@@ -98,9 +98,9 @@ async def _copy_out(cluster: orch.Client, source: CopyLocation, destination: str
         async def unpack_or_report() -> None:
             try:
                 await asyncio.to_thread(unpack)
-            except UnsafeArchiveError as error:
+            except UnsafeArchiveError:
                 # Reported here, because the node decides when the stream ends.
-                await _report_refusal(cluster, source, error.why)
+                await _report_refusal(cluster, source)
                 raise
 
         unpacking = asyncio.create_task(unpack_or_report())
@@ -122,12 +122,11 @@ async def _copy_out(cluster: orch.Client, source: CopyLocation, destination: str
         return copied
 
 
-async def _report_refusal(cluster: orch.Client, source: CopyLocation, reason: str) -> None:
+async def _report_refusal(cluster: orch.Client, source: CopyLocation) -> None:
     """Adds a refused copy to the audit log, or warns if that fails."""
-    # The reason quotes file names from the node, which may be huge or invalid UTF-8.
-    reason = reason[: defaults.AUDIT_TEXT_CHARACTERS].encode(errors="replace").decode()
+    action = f"copy files from {source.target}"
     try:
-        await cluster.cluster.report_refusal(f"copy from {source.target}:{source.path}", reason)
+        await cluster.cluster.report_refusal(action, f"task {source.target}", Denial.UNSAFE_ARCHIVE)
     except orch.OrchError as error:
         note(f"orch: warning: the refused copy may be missing from the audit log: {error.why or error.what}")
 

@@ -35,9 +35,10 @@ from orch_proto.control_pb2 import (
 )
 from orch_proto.objects_pb2 import Service, Stack
 from orch_proto.types_pb2 import ObjectKind
+from orch_rpc.actions import Action
 from orch_rpc.audit import record_refusal
 from orch_rpc.authorization import current_call
-from orch_rpc.errors import InvalidArgument, NotFound
+from orch_rpc.errors import Denial, InvalidArgument, NotFound
 from orch_support import loggers
 
 _log = loggers.get("control")
@@ -188,8 +189,8 @@ class StackApi:
         if read_only:
             if ports:
                 numbers = ", ".join(str(port.published_port) for _, port in ports)
-                reason = f"the read role may not test ports; skipped {numbers}"
-                record_refusal("Control/PlanStack", current_call().caller, f"stack {request.spec.name}", reason)
+                action = Action(f"test ports for stack {request.spec.name}: {numbers}", f"stack {request.spec.name}")
+                record_refusal("Control/PlanStack", current_call().caller, action, Denial.ROLE)
             facts.warnings.append(
                 "with the read role, a plan does not compare secrets or passwords, query registries, or test ports"
             )

@@ -1,0 +1,315 @@
+"""Says what a request does in the words that people use, such as "drain node-2", for the audit log.
+
+A description quotes names and counts only. Commands, paths in containers, labels and other values may hold secrets.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass
+from typing import Any, Final
+
+from orch_model.enums import enum_word
+from orch_model.templates.placeholders import slot_name
+from orch_proto import ca_pb2 as ca
+from orch_proto import control_pb2 as control
+from orch_proto import specs_pb2 as specs
+from orch_proto import types_pb2 as types
+from orch_proto.objects_pb2 import Cluster, Node, Service, Stack, Task
+
+
+@dataclass(frozen=True, slots=True)
+class Action:
+    """What a caller did or tried to do."""
+
+    #: For example "scale shop_web to 3".
+    text: str
+    #: The kind and name of the object, such as "service shop_web".
+    subject: str = ""
+    #: The object's ID, if it existed.
+    object_id: str = ""
+
+
+#: Returns the stored object of a kind that a reference names, or None.
+Finder = Callable[[types.ObjectKind.ValueType, str], Any]
+_Describer = Callable[[Any, Finder], Action]
+
+#: How many services the description of one request names.
+_MOST_NAMES: Final = 10
+_AVAILABILITY_VERBS: Final = {
+    specs.NODE_AVAILABILITY_ACTIVE: "activate",
+    specs.NODE_AVAILABILITY_PAUSE: "pause",
+    specs.NODE_AVAILABILITY_DRAIN: "drain",
+}
+_ROLE_VERBS: Final = {specs.NODE_ROLE_MANAGER: "promote", specs.NODE_ROLE_WORKER: "demote"}
+_CONTAINER_VERBS: Final = {types.TASK_STATE_RUNNING: "start", types.TASK_STATE_SHUTDOWN: "stop"}
+_SETTINGS: Final = {
+    "annotations": "name or labels",
+    "dispatcher": "heartbeat period",
+    "ca": "certificate lifetime",
+    "orchestration": "task history",
+}
+_UNLOCK_KEY_ACTIONS: Final = {
+    control.UNLOCK_KEY_ACTION_LOCK: "turn autolock on",
+    control.UNLOCK_KEY_ACTION_ROTATE: "rotate the unlock key",
+    control.UNLOCK_KEY_ACTION_DISABLE: "turn autolock off",
+}
+_TASK_CALLS: Final = {
+    "exec": "run a command in",
+    "attach": "attach to",
+    "copy_in": "copy files to",
+    "copy_out": "copy files from",
+    "path_stat": "examine a path in",
+    "changes": "list the changed files of",
+    "processes": "list the processes of",
+    "logs": "read the logs of",
+}
+#: The templates are filled in with the call's message.
+_NODE_CALLS: Final = {
+    "disk_usage": "show the disk usage",
+    "image_build": "build image {0.name}",
+    "image_fetch": "fetch image {0.reference}",
+    "image_import": "import image {0.reference}",
+    "image_inspect": "inspect image {0.reference}",
+    "image_list": "list images",
+    "image_load": "load images",
+    "image_prune": "prune images",
+    "image_pull": "pull image {0.reference}",
+    "image_push": "push image {0.reference}",
+    "image_remove": "remove image {0.reference}",
+    "image_resolve": "look up image {0.reference}",
+    "image_save": "save images",
+    "image_tag": "tag image {0.source} as {0.target}",
+    "image_transfers": "list image transfers",
+    "network_examine": "examine the network",
+    "ports_try": "test ports",
+    "registry_check": "check a registry login",
+    "task_stats": "show task statistics",
+    "volume_create": "create volume {0.name}",
+    "volume_list": "list volumes",
+    "volume_prune": "prune volumes",
+    "volume_remove": "remove volume {0.name}",
+}
+
+
+def find_nothing(_kind: types.ObjectKind.ValueType, _reference: str) -> None:
+    """The `Finder` of a server that stores no objects."""
+
+
+def kind_name(kind: types.ObjectKind.ValueType) -> str:
+    """Returns the word for a kind of object, also for one that this version does not know."""
+    return enum_word(types.ObjectKind, kind) if kind in types.ObjectKind.values() else f"kind {kind}"
+
+
+def node_action(text: str, node: Node) -> Action:
+    """Returns an action on a node. Its name replaces ``{}`` in the text."""
+    name = _name(node) or node.id
+    return Action(text.format(name), f"node {name}", node.id)
+
+
+def task_action(start: control.ExecStart, task: Task | None = None, hostname: str = "") -> Action:
+    """Describes a call to a task. Without `task`, it names the target as the caller wrote it."""
+    call = start.task_call
+    kind = call.WhichOneof("call") or "exec"
+    verb = _TASK_CALLS.get(kind, kind.replace("_", " "))
+    if kind == "pause" and not call.pause.paused:
+        verb = "unpause"
+    elif kind == "kill" and call.kill.stop:
+        verb = "stop"
+    if task is None:
+        return Action(f"{verb} {start.target}", f"task {start.target}")
+    return Action(f"{verb} {slot_name(task)} on {hostname}", f"task {slot_name(task)}", task.id)
+
+
+def node_call_action(call: Any, hostname: str, node_id: str = "") -> Action:
+    """Describes a `NodeCall`, or a `RelayCall` about images."""
+    kind = call.WhichOneof("call")
+    text = _NODE_CALLS[kind].format(getattr(call, kind)) if kind in _NODE_CALLS else "send a request"
+    return Action(f"{text.strip()} on {hostname}", f"node {hostname}" if node_id else "", node_id)
+
+
+def describe(method: str, request: Any, find: Finder = find_nothing) -> Action:
+    """Describes a call, such as "Control/Update", by its request or the first message of its stream."""
+    describer = ACTIONS.get(method, f"call {method}")
+    if not isinstance(describer, str):
+        return describer(request, find)
+    subject = describer.partition("[")[2].partition("]")[0]
+    text = describer.replace("[", "").replace("]", "")
+    return Action(text.format(request).strip(), subject.format(request).strip())
+
+
+def _name(item: Any) -> str:
+    if isinstance(item, Task):
+        return slot_name(item)
+    if isinstance(item, Node):
+        return item.spec.annotations.name or item.description.hostname
+    return str((item if isinstance(item, Stack) else item.spec).annotations.name)
+
+
+def _on_object(verb: str, kind: types.ObjectKind.ValueType, reference: str, item: Any) -> Action:
+    is_container = isinstance(item, Service) and item.spec.task.HasField("standalone")
+    subject = f"{'container' if is_container else kind_name(kind)} {reference if item is None else _name(item)}".strip()
+    return Action(f"{verb} {subject}", subject, "" if item is None else item.id)
+
+
+def _get(request: control.GetRequest, find: Finder) -> Action:
+    return _on_object("inspect", request.kind, request.reference, find(request.kind, request.reference))
+
+
+def _create(request: control.CreateRequest, _find: Finder) -> Action:
+    if (kind := request.spec.WhichOneof("spec")) is None:
+        return Action("create an object")
+    noun = "container" if request.spec.service.task.HasField("standalone") else kind
+    subject = f"{noun} {getattr(request.spec, kind).annotations.name}"
+    return Action(f"create {subject}", subject)
+
+
+def _remove(request: control.RemoveRequest, find: Finder) -> Action:
+    verb = "remove the container of" if request.container_only else "remove"
+    return _on_object(verb, request.kind, request.reference, find(request.kind, request.reference))
+
+
+def _update(request: control.UpdateRequest, find: Finder) -> Action:
+    item = find(request.kind, request.id)
+    verb = "restart" if request.restart else "roll back" if request.rollback else "update"
+    plain = _on_object(verb, request.kind, request.id, item)
+    text = ""
+    if isinstance(item, Node) and request.spec.HasField("node"):
+        text = _node_change(item, request.spec.node)
+    elif isinstance(item, Service) and request.spec.HasField("service") and verb == "update":
+        text = _service_change(item.spec, request.spec.service)
+    elif isinstance(item, Cluster) and request.spec.HasField("cluster"):
+        settings = _setting_names(_changed_fields(item.spec, request.spec.cluster))
+        text = f"change the cluster's {settings}" if settings else "update the cluster"
+    return Action(text or plain.text, plain.subject, plain.object_id)
+
+
+def _changed_fields(old: Any, new: Any) -> list[str]:
+    return [field.name for field in old.DESCRIPTOR.fields if getattr(old, field.name) != getattr(new, field.name)]
+
+
+def _setting_names(fields: list[str]) -> str:
+    return ", ".join(_SETTINGS.get(field, field.replace("_", " ")) for field in fields)
+
+
+def _node_change(node: Node, spec: specs.NodeSpec) -> str:
+    changed = _changed_fields(node.spec, spec)
+    verbs = []
+    if "desired_role" in changed and spec.desired_role in _ROLE_VERBS:
+        verbs.append(_ROLE_VERBS[spec.desired_role])
+    if "availability" in changed:
+        verbs.append(_AVAILABILITY_VERBS.get(spec.availability, "activate"))
+    if others := _setting_names([field for field in changed if field not in ("desired_role", "availability")]):
+        verbs.append(f"change the {others} of")
+    return f"{' and '.join(verbs)} {_name(node)}" if verbs else ""
+
+
+def _service_change(old: specs.ServiceSpec, new: specs.ServiceSpec) -> str:
+    changed, name = _changed_fields(old, new), old.annotations.name
+    if "standalone_state" in changed and new.standalone_state in _CONTAINER_VERBS:
+        return f"{_CONTAINER_VERBS[new.standalone_state]} container {name}"
+    if changed == ["mode"] and new.mode.HasField("replicated"):
+        return f"scale {name} to {new.mode.replicated.replicas}"
+    return ""
+
+
+def _scale(request: control.ScaleServicesRequest, find: Finder) -> Action:
+    scales = request.scales[:_MOST_NAMES]
+    found = [find(types.OBJECT_KIND_SERVICE, scale.service) for scale in scales]
+    names = [scale.service if item is None else _name(item) for scale, item in zip(scales, found, strict=True)]
+    parts = [f"{name} to {scale.replicas}" for name, scale in zip(names, scales, strict=True)]
+    if more := len(request.scales) - len(scales):
+        parts.append(f"{more} more")
+    object_id = found[0].id if len(found) == 1 and found[0] is not None else ""
+    return Action(f"scale {', '.join(parts) or 'services'}", ", ".join(f"service {name}" for name in names), object_id)
+
+
+def _logs(request: control.LogsRequest, _find: Finder) -> Action:
+    subject = f"stack {request.stack}" if request.stack else ", ".join(request.targets[:_MOST_NAMES])
+    return Action(f"read the logs of {subject or 'tasks'}", subject)
+
+
+def _on_node(call: Any, reference: str, find: Finder, default: str) -> Action:
+    node = find(types.OBJECT_KIND_NODE, reference) if reference else None
+    return (
+        node_call_action(call, reference or default) if node is None else node_call_action(call, _name(node), node.id)
+    )
+
+
+def _on_named_node(text: str) -> _Describer:
+    """Returns the describer for requests with the field `node_id`."""
+
+    def describer(request: Any, find: Finder) -> Action:
+        return node_action(text, find(types.OBJECT_KIND_NODE, request.node_id) or Node(id=request.node_id))
+
+    return describer
+
+
+def _add_user(request: ca.IssueUserCertificateRequest, _find: Finder) -> Action:
+    role = enum_word(ca.UserRole, request.role) if request.role in ca.UserRole.values() else "unknown"
+    scope = f" and the stack prefix {request.stack_prefix}" if request.stack_prefix else ""
+    return Action(f"add user {request.user} with the role {role}{scope}", f"user {request.user}")
+
+
+def _join_tokens(request: ca.JoinTokensRequest, _find: Finder) -> Action:
+    rotated = " and ".join(role for role in ("worker", "manager") if getattr(request, f"rotate_{role}"))
+    return Action(f"rotate the {rotated} join token" if rotated else "show the join tokens")
+
+
+#: Every method of the access table. A text is a template for the request, with the object in square brackets.
+ACTIONS: Final[Mapping[str, str | _Describer]] = {
+    "Control/ApplyStack": "deploy [stack {0.spec.name}]",
+    "Control/PlanStack": "plan [stack {0.spec.name}]",
+    "Control/RemoveStack": "remove [stack {0.name}]",
+    "Control/Get": _get,
+    "Control/List": lambda request, _: Action(f"list {kind_name(request.kind) if request.kind else 'object'}s"),
+    "Control/Create": _create,
+    "Control/Update": _update,
+    "Control/Remove": _remove,
+    "Control/ScaleServices": _scale,
+    "Control/Watch": "watch for changes",
+    "Control/Events": "read the events",
+    "Control/ObjectEvents": "read the events",
+    "Control/AuditLog": "read the audit log",
+    "Control/ReportRefusal": "report a refusal",
+    "Control/ClusterInfo": "show the cluster's status",
+    "Control/Backup": "back up the cluster, keys and secrets included",
+    "Control/UnlockKey": lambda request, _: Action(_UNLOCK_KEY_ACTIONS.get(request.action, "show the unlock key")),
+    "Control/CallNodes": lambda request, find: _on_node(request.call, request.node, find, "all nodes"),
+    "Control/Logs": _logs,
+    "Control/Exec": lambda request, _: task_action(request.start),
+    "Control/SendToNode": lambda request, find: _on_node(request.start.call, request.start.node, find, "this node"),
+    "CA/GetRootCertificate": "read the root certificate",
+    "CA/IssueNodeCertificate": lambda request, _: Action(
+        f"join {request.hostname or 'a node'} with a token" if request.token else "renew a node's certificate"
+    ),
+    "CA/NodeCertificateStatus": "check a node's certificate",
+    "CA/IssueUserCertificate": _add_user,
+    "CA/IssueServerCertificate": "issue a server certificate",
+    "CA/JoinTokens": _join_tokens,
+    "CA/RotateRoot": "rotate the root CA",
+    "CA/RootStatus": "show the status of the root CA",
+    "Dispatcher/Attach": "connect as a node",
+    "Relay/Open": "answer a relayed call",
+    "Relay/FetchImage": "fetch [image {0.reference}] from another node",
+    "Relay/WantedImages": "list the images in use",
+    "Relay/BuildLogin": "get the credentials for [image {0.reference}]",
+    "Relay/ReportNodeRefusal": "report a refusal",
+    "Raft/Stream": "exchange Raft messages",
+    "Raft/Snapshot": "send a Raft snapshot",
+    "Raft/Join": _on_named_node("add {} to the managers"),
+    "Raft/Leave": "remove [member {0.raft_id:x}] from the managers",
+    "Raft/ResolveAddress": "look up a manager's address",
+    "Daemon/NodeInfo": "show this node's status",
+    "Daemon/ContainerEvents": "read this node's events",
+    "Daemon/InitCluster": "create a cluster",
+    "Daemon/JoinCluster": "join the cluster at {0.remote_address}",
+    "Daemon/LeaveCluster": "leave the cluster",
+    "Daemon/UnlockCluster": "unlock this manager",
+    "Daemon/RecoverCluster": "recover the cluster",
+    "Daemon/RestoreCluster": "restore the cluster from a backup",
+    "Daemon/Shutdown": "shut down this node",
+    "grpc.health.v1.Health/Check": "check the server's health",
+    "grpc.health.v1.Health/List": "check the server's health",
+    "grpc.health.v1.Health/Watch": "check the server's health",
+}
