@@ -99,7 +99,7 @@ def test_records_say_what_happened_without_output(playground: Playground) -> Non
     hook = "post_start: [{command: [sh, -c, 'echo CANARY; exit 1']}]"
     playground.deploy("hooked", f"services: {{web: {{image: test:1, stop_grace_period: 0s, {hook}}}}}", "--detach")
     failure = wait_for(lambda: records(playground, "method=Node/StartTask", "object=hooked_web"), "the failure")[0]
-    assert "CANARY" in playground.orch("ps", "--no-trunc", "--all", "hooked").stdout
+    assert "CANARY" in playground.orch("ps", "--no-trunc", "--all", "--filter=stack=hooked").stdout
     playground.orch("service", "scale", "--detach", "hooked_web=0")
     playground.orch("stack", "rm", "hooked")
     assert failure["reason"] == "a hook failed"

@@ -59,7 +59,7 @@ async def build_through_manager(
 ) -> str:
     """Builds an image on a node, by default the manager's, and returns its ID."""
     ours, theirs = socket.socketpair()
-    call = ImageBuildCall(name=next(iter(build.tags), ""))
+    call = ImageBuildCall(name=build.image or next(iter(build.tags), ""))
     reader, writer = await asyncio.open_unix_connection(sock=theirs)
 
     async def relay() -> None:
