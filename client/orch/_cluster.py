@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncGenerator, Callable, Iterable
+from collections.abc import AsyncGenerator, Callable, Iterable, Sequence
 from typing import BinaryIO, Final, Literal
 
 from orch._connection.connection import CALL_TIMEOUT_S, Connection, closing_call
@@ -14,7 +14,7 @@ from orch_proto import ca_pb2 as ca
 from orch_proto import control_pb2 as control
 from orch_proto import defaults
 from orch_proto.objects_pb2 import Cluster
-from orch_proto.specs_pb2 import ClusterSpec, Quota
+from orch_proto.specs_pb2 import ClusterSpec, PortRange, Quota
 from orch_proto.types_pb2 import OBJECT_KIND_CLUSTER
 from orch_rpc.backups import write_part
 from orch_rpc.callers import UserRole
@@ -83,6 +83,7 @@ class ClusterHandle:
         *,
         tasks: int | Literal["unlimited"] | None = None,
         memory_bytes: int | Literal["unlimited"] | None = None,
+        ports: Sequence[tuple[int, int]] | None = None,
     ) -> WriteResult[Cluster]:
         """Creates or changes the quota that all stacks with a name prefix share. `info` reports its usage.
 
@@ -90,6 +91,8 @@ class ClusterHandle:
             prefix: the start of the stack names, such as ``shop-``.
             tasks: the total number of tasks. None keeps the current limit.
             memory_bytes: the total of their memory limits. None keeps the current limit.
+            ports: the first and last port of each range that users with a stack prefix may publish for these stacks.
+                An empty list restores the default, and None keeps the current ranges.
 
         Raises:
             InvalidArgument: the prefix or a limit is not valid.
@@ -101,6 +104,9 @@ class ClusterHandle:
                 quota = spec.quotas.add(prefix=prefix)
             _set_limit(quota, "tasks", tasks)
             _set_limit(quota, "memory_bytes", memory_bytes)
+            if ports is not None:
+                del quota.ports[:]
+                quota.ports.extend(PortRange(first=first, last=last) for first, last in ports)
             spec.quotas.sort(key=lambda each: each.prefix)
 
         return await self.edit(edit)

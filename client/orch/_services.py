@@ -13,7 +13,6 @@ from orch._convergence.removal import RELEASE_TIMEOUT_S, wait_for_release
 from orch._convergence.wait import WAIT_TIMEOUT_S, Outcome, Progress, follow_progress, require_converged
 from orch._objects import Objects, WriteResult, as_filters, repeat_if_out_of_date
 from orch._registries import credentials_for
-from orch_proto import defaults
 from orch_proto.control_pb2 import CreateRequest, ScaleServicesRequest, ServiceScale, Spec, UpdateRequest
 from orch_proto.node_pb2 import RegistryLogin
 from orch_proto.objects_pb2 import Service
@@ -50,7 +49,7 @@ class Services(Objects[Service]):
             AlreadyExists: the name is taken.
             FailedPrecondition: a port is taken, or a policy or quota forbids the service.
         """
-        request = CreateRequest(spec=_with_defaults(spec), credentials=await _credentials(spec, registry_auth))
+        request = CreateRequest(spec=Spec(service=spec), credentials=await _credentials(spec, registry_auth))
         await wait_for_release(self._connection, [spec], timeout_s)
         return await self._create(request, spec.annotations.name, APPLY_TIMEOUT_S)
 
@@ -73,7 +72,7 @@ class Services(Objects[Service]):
         request = UpdateRequest(
             id=service.id,
             version_index=service.meta.version_index,
-            spec=_with_defaults(spec),
+            spec=Spec(service=spec),
             credentials=await _credentials(spec, registry_auth),
         )
         await self._wait_for_ports(service, spec, timeout_s)
@@ -205,18 +204,6 @@ class Services(Objects[Service]):
         old_ports = () if spec is service.spec else service.spec.endpoint.ports
         if any(port not in old_ports for port in spec.endpoint.ports):
             await wait_for_release(self._connection, [ServiceSpec(endpoint=spec.endpoint)], timeout_s)
-
-
-def _with_defaults(spec: ServiceSpec) -> Spec:
-    """Returns a copy for the manager, which reads a missing mode as no replicas and ignores an unflagged command."""
-    copy = Spec(service=spec)
-    if not spec.mode.WhichOneof("mode"):
-        copy.service.mode.replicated.replicas = defaults.REPLICAS
-    if spec.task.container.args:
-        copy.service.task.container.args_set = True
-    if spec.task.container.entrypoint:
-        copy.service.task.container.entrypoint_set = True
-    return copy
 
 
 def _name(service: Service) -> str:

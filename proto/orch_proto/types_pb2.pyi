@@ -1945,6 +1945,7 @@ class Privileges(_message.Message):
     SELINUX_LABEL_FIELD_NUMBER: _builtins.int
     privileged: _builtins.bool
     allow_new_privileges: _builtins.bool
+    """Setuid programs work. Admission sets it to true if it is absent, as in Docker."""
     seccomp: _builtins.str
     """"unconfined" or a profile in OCI JSON format. If empty, the default profile is used."""
     apparmor: _builtins.str
@@ -1953,16 +1954,18 @@ class Privileges(_message.Message):
         self,
         *,
         privileged: _builtins.bool = ...,
-        allow_new_privileges: _builtins.bool = ...,
+        allow_new_privileges: _builtins.bool | None = ...,
         seccomp: _builtins.str = ...,
         apparmor: _builtins.str = ...,
         selinux_label: _builtins.str = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_allow_new_privileges", b"_allow_new_privileges", "allow_new_privileges", b"allow_new_privileges"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["allow_new_privileges", b"allow_new_privileges", "apparmor", b"apparmor", "privileged", b"privileged", "seccomp", b"seccomp", "selinux_label", b"selinux_label"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_allow_new_privileges", b"_allow_new_privileges", "allow_new_privileges", b"allow_new_privileges", "apparmor", b"apparmor", "privileged", b"privileged", "seccomp", b"seccomp", "selinux_label", b"selinux_label"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    _WhichOneofReturnType__allow_new_privileges: _TypeAlias = _typing.Literal["allow_new_privileges"]  # noqa: Y015
+    _WhichOneofArgType__allow_new_privileges: _TypeAlias = _typing.Literal["_allow_new_privileges", b"_allow_new_privileges"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__allow_new_privileges) -> _WhichOneofReturnType__allow_new_privileges | None: ...
 
 Global___Privileges: _TypeAlias = Privileges  # noqa: Y015
 

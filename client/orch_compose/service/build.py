@@ -7,9 +7,9 @@ import os
 from orch_compose.project import Project
 from orch_compose.service.container import read_hosts, read_ulimits
 from orch_compose.syntax.nodes import MapNode, ScalarNode
-from orch_compose.syntax.short_forms import image_reference_problem
 from orch_compose.syntax.view import MappingView
 from orch_model.builds.spec import IMAGE, Build, is_remote
+from orch_model.images.references import image_reference_problem
 
 
 def read_build(view: MappingView, image: str, root: MappingView, project: Project) -> Build | None:

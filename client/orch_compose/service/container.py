@@ -27,7 +27,7 @@ from orch_compose.syntax.short_forms import (
 )
 from orch_compose.syntax.view import MappingView
 from orch_model.limits import ULIMITS
-from orch_model.services.container_settings import LOG_DRIVERS, UNSET_LOG_OPTION, signal_number
+from orch_model.services.container_settings import HOSTNAME, LOG_DRIVERS, UNSET_LOG_OPTION, signal_number
 from orch_model.templates import placeholders
 from orch_proto import defaults
 from orch_proto.specs_pb2 import ContainerSpec
@@ -36,7 +36,6 @@ from orch_support.text import did_you_mean, is_decimal
 
 #: From resolv.conf(5). Matches the node's limit in orch_network.limits.
 MAX_NAME_SERVERS: Final = 3
-_HOSTNAME = re.compile(r"[!-~]{1,64}")
 _ENV_NAME = re.compile(r"[^=\0]+")
 
 
@@ -166,7 +165,7 @@ def _absolute(service: MappingView, key: str) -> str:
 
 def _hostname(service: MappingView) -> str:
     text = service.text("hostname")
-    if text is not None and not _HOSTNAME.fullmatch(text) and "{{" not in text:
+    if text and "{{" not in text and not (HOSTNAME.fullmatch(text) and len(text) <= defaults.HOSTNAME_BYTES):
         service.error("hostname", f"{text!r} is not a valid hostname", "at most 64 ASCII characters without spaces")
     return text or ""
 

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-import re
 from typing import Final
 
 from orch_compose.syntax.view import MappingView
 from orch_model.generic_resources import reservation_problems
+from orch_model.services.container_settings import CPUSET
 from orch_proto import defaults
 from orch_proto.types_pb2 import (
     BlockDeviceLimit,
@@ -25,7 +25,6 @@ _BY_DEVICE: Final = {
     "device_read_iops": ("rate", "reads_per_s"),
     "device_write_iops": ("rate", "writes_per_s"),
 }
-_CPUSET = re.compile(r"\d{1,4}(-\d{1,4})?(,\d{1,4}(-\d{1,4})?)*")
 
 
 def read_resources(service: MappingView, deploy: MappingView) -> ResourceRequirements | None:
@@ -106,7 +105,7 @@ def _cpu_time(service: MappingView, key: str) -> int:
 
 def _cpuset(service: MappingView, limits: Limits) -> None:
     text = service.text("cpuset") or ""
-    if text and not _CPUSET.fullmatch(text):
+    if text and not CPUSET.fullmatch(text):
         service.error("cpuset", f"{text!r} is not a valid CPU set", "expected numbers and ranges", "write 0-3,7")
     limits.cpuset = text
 

@@ -8,7 +8,7 @@ from typing import Final
 from orch_compose.project import Project
 from orch_compose.syntax.view import MappingView
 from orch_model.access.task_access import API_ROLES, api_grant
-from orch_model.services.container_settings import CAPABILITIES, NAMESPACED_SYSCTL, capability_name
+from orch_model.services.container_settings import CAPABILITIES, NAMESPACED_SYSCTL, capability_name, seccomp_problem
 from orch_proto.specs_pb2 import ContainerSpec
 from orch_proto.types_pb2 import Privileges
 from orch_support.text import did_you_mean
@@ -105,14 +105,7 @@ def _seccomp_profile(service: MappingView, name: str, project: Project) -> str:
     if len(data) > MAX_PROFILE_BYTES:
         service.error("security_opt", f"{full} is too large", f"the limit is {MAX_PROFILE_BYTES} bytes")
         return ""
-    try:
-        profile = json.loads(data)
-    except (ValueError, RecursionError) as error:
-        service.error(
-            "security_opt", f"{full or 'an empty name'} is not a valid seccomp profile", f"invalid JSON: {error}", hint
-        )
+    if reason := seccomp_problem(data):
+        service.error("security_opt", f"{full or 'an empty name'} is not a valid seccomp profile", reason, hint)
         return ""
-    if not isinstance(profile, dict) or not isinstance(profile.get("defaultAction"), str):
-        service.error("security_opt", f"{full} is not a valid seccomp profile", "it has no defaultAction", hint)
-        return ""
-    return json.dumps(profile, separators=(",", ":"))
+    return json.dumps(json.loads(data), separators=(",", ":"))

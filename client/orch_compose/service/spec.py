@@ -14,9 +14,9 @@ from orch_compose.service.ports import read_endpoint
 from orch_compose.service.relations import Relations
 from orch_compose.service.resources import read_resources
 from orch_compose.syntax.nodes import MapNode
-from orch_compose.syntax.short_forms import image_reference_problem
 from orch_compose.syntax.view import MappingView
 from orch_model.builds.spec import Build
+from orch_model.images.references import image_reference_problem
 from orch_model.labels import IMAGE_LABEL
 from orch_proto import defaults
 from orch_proto.specs_pb2 import ServiceSpec, TaskSpec

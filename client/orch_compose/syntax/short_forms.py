@@ -24,23 +24,6 @@ class Port(NamedTuple):
     host_ip: str
 
 
-_REFERENCE = re.compile(
-    r"(?:[a-zA-Z0-9][a-zA-Z0-9.-]*(?::\d+)?/)?[a-z0-9]+(?:(?:[._]|__|-+)[a-z0-9]+)*(?:/[a-z0-9]+(?:(?:[._]|__|-+)[a-z0-9]+)*)*"
-    r"(?::[A-Za-z0-9_][A-Za-z0-9_.-]{0,127})?(?:@sha256:[0-9a-f]{64})?"
-)
-
-
-def image_reference_problem(text: str) -> str:
-    """Returns why ``text`` is not a valid image reference, or an empty string."""
-    if _REFERENCE.fullmatch(text):
-        return ""
-    if text != text.lower() and _REFERENCE.fullmatch(text.lower()):
-        return "image names must be lowercase"
-    if text.endswith(":"):
-        return "the tag after the colon is missing"
-    return "expected [registry/]name[:tag][@digest]"
-
-
 def parse_port_range(text: str, *, zero: bool = False) -> tuple[int, int]:
     """Returns the first and last port of ``80`` or ``80-82``. ``zero`` allows port 0."""
     match = _RANGE.fullmatch(text)

@@ -6,16 +6,19 @@ Admission applies these rules, so that a node never rejects an accepted service 
 from __future__ import annotations
 
 import ipaddress
+import json
 import re
 import signal
 from collections.abc import Iterator
 from typing import Final
 
+from orch_model.images.references import image_reference_problem
 from orch_model.limits import ULIMITS
+from orch_model.templates.placeholders import first_unknown_placeholder
 from orch_model.volumes.short_syntax import PROPAGATIONS
 from orch_proto import defaults
 from orch_proto.specs_pb2 import ContainerSpec, TaskSpec
-from orch_proto.types_pb2 import LogDriver, Mount
+from orch_proto.types_pb2 import Limits, LogDriver, Mount
 from orch_support.text import is_decimal
 from orch_support.units import parse_size_bytes
 
@@ -34,6 +37,11 @@ CAPABILITIES: Final = frozenset(
 DEVICE_RULE: Final = re.compile(r"[abc] (?:\d{1,7}|\*):(?:\d{1,7}|\*) [rwm]{1,3}")
 #: The sysctls that affect only the container's own namespaces.
 NAMESPACED_SYSCTL: Final = re.compile(r"net\..+|kernel\.(?:shm\w+|msg\w+|sem|domainname|hostname)|fs\.mqueue\..+")
+HOSTNAME: Final = re.compile(r"[!-~]+")
+#: Numbers and ranges of CPUs, such as ``0-3,7``.
+CPUSET: Final = re.compile(r"[0-9]{1,4}(-[0-9]{1,4})?(,[0-9]{1,4}(-[0-9]{1,4})?)*")
+#: The address in an extra host entry that stands for the node's own.
+HOST_GATEWAY: Final = "host-gateway"
 #: Where a secret with a relative target is mounted.
 SECRETS_DIRECTORY: Final = "/run/secrets"
 LOG_DRIVERS: Final = ("json-file", "local", "none")
@@ -101,18 +109,19 @@ def setting_problems(task: TaskSpec) -> Iterator[str]:
     except ValueError as error:
         yield str(error)
     container = task.container
+    if container.image and (reason := image_reference_problem(container.image)):
+        yield f"{container.image!r} is not a valid image reference: {reason}"
     yield from _process_problems(container)
+    yield from _command_problems(container)
+    yield from _name_problems(container)
+    yield from _isolation_problems(task)
+    yield from _limit_problems(task.resources.limits)
     for mount in container.mounts:
         yield from (f"mount at {mount.target}: {problem}" for problem in _mount_problems(mount))
     for file in (*(item.file for item in container.secrets), *(item.file for item in container.configs)):
         for what, text in (("uid", file.uid), ("gid", file.gid)):
             if text and not is_decimal(text):
                 yield f"{what} {text!r} of a secret or config is not a number; use a numeric ID"
-    for server in container.dns.nameservers:
-        try:
-            ipaddress.ip_address(server)
-        except ValueError:
-            yield f"name server {server!r} is not an IP address"
 
 
 def _process_problems(container: ContainerSpec) -> Iterator[str]:
@@ -132,6 +141,71 @@ def _process_problems(container: ContainerSpec) -> Iterator[str]:
     for rule in container.device_cgroup_rules:
         if not DEVICE_RULE.fullmatch(rule):
             yield f"{rule!r} is not a valid device rule; write c 189:* rwm"
+
+
+def _command_problems(container: ContainerSpec) -> Iterator[str]:
+    hooks = (*container.post_start, *container.pre_stop)
+    if not all(hook.command for hook in hooks):
+        yield "a hook needs a command to run"
+    for directory in (container.working_dir, *(hook.working_dir for hook in hooks)):
+        if directory and not directory.startswith("/"):
+            yield f"working directory {directory!r} is not an absolute path"
+    paths = (path for mount in container.mounts for path in (mount.source, mount.target))
+    for unknown in filter(None, map(first_unknown_placeholder, (container.hostname, *container.env, *paths))):
+        yield f"{unknown[:60]} is not a valid placeholder"
+
+
+def _name_problems(container: ContainerSpec) -> Iterator[str]:
+    """Checks what goes into /etc/hosts and /etc/resolv.conf, where white space would start another entry."""
+    names = [container.domainname, *(entry.hostname for entry in container.hosts), *container.dns.search]
+    for name in names if "{{" in container.hostname else [container.hostname, *names]:
+        if name and not HOSTNAME.fullmatch(name):
+            yield f"{name!r} is not a valid hostname: use ASCII characters without spaces"
+    addresses = (entry.address for entry in container.hosts if entry.address != HOST_GATEWAY)
+    for what, texts in (("name server", container.dns.nameservers), ("extra host", addresses)):
+        for text in texts:
+            try:
+                ipaddress.ip_address(text)
+            except ValueError:
+                yield f"{what} {text!r} is not a valid IP address"
+
+
+def seccomp_problem(profile: str | bytes) -> str:
+    """Returns why a text is not a seccomp profile in Docker's format, or an empty string. Nodes check its rules."""
+    try:
+        parsed = json.loads(profile)
+    except (ValueError, RecursionError) as error:
+        return f"invalid JSON: {error}"
+    has_default = isinstance(parsed, dict) and isinstance(parsed.get("defaultAction"), str)
+    return "" if has_default else "it has no defaultAction"
+
+
+def _isolation_problems(task: TaskSpec) -> Iterator[str]:
+    container = task.container
+    namespaces, seccomp = container.namespaces, container.privileges.seccomp
+    for field, mode in namespaces.ListFields():
+        if mode not in ("private", "host") and (field.name, mode) != ("network", "none"):
+            yield f"{field.name} namespace {mode!r} is not supported: use host or private"
+    if namespaces.network in ("host", "none") and task.networks:
+        yield f"the network {namespaces.network} cannot be combined with others"
+    if namespaces.user == "private" and container.privileges.privileged:
+        yield "privileged cannot be combined with userns"
+    if namespaces.uts == "host" and (container.hostname or container.domainname):
+        yield "a task cannot change the node's hostname: remove the hostname or uts: host"
+    if seccomp not in ("", "unconfined") and (reason := seccomp_problem(seccomp)):
+        yield f"the seccomp profile is not valid: {reason}"
+    for device in container.devices:
+        if set(device.permissions) - set("rwm"):
+            yield f"{device.permissions!r} is not a valid set of permissions for a device: write rwm"
+
+
+def _limit_problems(limits: Limits) -> Iterator[str]:
+    if limits.cpuset and not CPUSET.fullmatch(limits.cpuset):
+        yield f"{limits.cpuset!r} is not a valid CPU set: write 0-3,7"
+    if limits.memory_swap_bytes > 0 and not limits.memory_bytes:
+        yield "a swap limit requires a memory limit"
+    elif 0 < limits.memory_swap_bytes < limits.memory_bytes:
+        yield "memswap_limit is below the memory limit: it is memory plus swap"
 
 
 def _mount_problems(mount: Mount) -> Iterator[str]:

@@ -75,6 +75,9 @@ def check_new_quotas(reader: StoreReader, quotas: Sequence[Quota], what: str) ->
         if not STACK_PREFIX.fullmatch(quota.prefix):
             reason = f"{quota.prefix!r} is not a valid stack prefix"
             raise InvalidArgument(what, reason, "use lowercase letters, digits, - and _, without a wildcard")
+        for item in quota.ports:
+            if not 0 < item.first <= item.last:
+                raise InvalidArgument(what, f"{item.first}-{item.last} is not a valid port range", "write 8000-8099")
         services = _covered(reader, quota).values()
         if reason := _missing_limits(quota, services):
             raise FailedPrecondition(what, reason, f"{_SET_A_LIMIT} first")

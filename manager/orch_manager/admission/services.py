@@ -27,6 +27,7 @@ from orch_manager.control_loops.scheduler.constraints import preference_problem
 from orch_manager.state.objects import copy_spec
 from orch_manager.state.volume_options import inherit_drivers, restore_passwords
 from orch_manager.store.tables import StoreReader
+from orch_proto import defaults
 from orch_proto.objects_pb2 import Config, Network, Secret, Service
 from orch_proto.specs_pb2 import NetworkSpec, ServiceSpec
 from orch_rpc.errors import FailedPrecondition, InvalidArgument
@@ -80,7 +81,11 @@ def completed_spec(
     spec = copy_spec(desired)
     container = spec.task.container
     if not spec.mode.WhichOneof("mode"):
-        spec.mode.replicated.replicas = 1  # as in Swarm
+        spec.mode.replicated.replicas = defaults.REPLICAS
+    container.args_set |= bool(container.args)
+    container.entrypoint_set |= bool(container.entrypoint)
+    if not container.privileges.HasField("allow_new_privileges"):
+        container.privileges.allow_new_privileges = True
     for attachment in spec.task.networks:
         attachment.target, _ = find(Network, "", attachment.target)
     for secret in container.secrets:

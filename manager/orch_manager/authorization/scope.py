@@ -19,10 +19,12 @@ from orch_manager.control_loops.allocator.planning import cluster_range_check
 from orch_manager.state import task_states
 from orch_manager.state.objects import NAMESPACE_LABEL
 from orch_manager.state.queries import find_target, kind_of, label_of, name_of, resolve
+from orch_manager.state.quotas import all_quotas
 from orch_manager.store.schema import Kind, StoreObject
 from orch_manager.store.tables import StoreReader
 from orch_manager.store.transaction import Transaction
 from orch_model.access.confinement import escalations
+from orch_model.access.port_ranges import port_refusal_reason
 from orch_model.access.stack_prefix import prefix_covers
 from orch_model.network.features import CLOUD_METADATA, DIRECT_DRIVERS, allows_cloud_metadata
 from orch_model.network.published_ports import PortIndex, host_port_of
@@ -287,7 +289,10 @@ class StackScope:
             )
 
     def _check_ports(self, prefix: str, specs: Collection[ServiceSpec]) -> None:
-        """Rejects ports used by other stacks. In host mode, a pending task could take one when its owner restarts."""
+        """Rejects new ports outside the user's range, and those of other stacks.
+
+        In host mode, a pending task could otherwise take a port when its owner restarts.
+        """
         foreign, current = PortIndex(), set()
         for service in self._reader.all(Service):
             is_own = owns(self._reader, prefix, service)
@@ -296,16 +301,19 @@ class StackScope:
                     current.add((name_of(service), host_port_of(port)))
                 elif port.published_port:
                     foreign.add(host_port_of(port), service.id)
+        quotas = all_quotas(self._reader)
         for spec in specs:
+            name = spec.annotations.name
+            what, stack = f"cannot deploy service {name}", spec.annotations.labels.get(NAMESPACE_LABEL, name)
             for port in spec.endpoint.ports:
-                if (spec.annotations.name, host_port_of(port)) not in current and any(
-                    foreign.clashes(host_port_of(port))
-                ):
-                    raise PermissionDenied(
-                        f"cannot deploy service {spec.annotations.name}",
-                        f"port {port.published_port} is published by a service outside your stacks",
-                        "publish another port",
-                    )
+                if not port.published_port or (name, host_port_of(port)) in current:
+                    continue
+                if reason := port_refusal_reason(quotas, stack, port.published_port):
+                    advice = f"publish another port, or ask an admin to allow it: orch quota set {prefix} --ports LIST"
+                    raise PermissionDenied(what, reason, advice)
+                if any(foreign.clashes(host_port_of(port))):
+                    reason = f"port {port.published_port} is published by a service outside your stacks"
+                    raise PermissionDenied(what, reason, "publish another port")
 
     def _task(self, prefix: str, spec: TaskSpec, failure: str) -> None:
         container = spec.container

@@ -81,6 +81,9 @@ _group = SettingGroup("Audit log and quotas")
 LIMITED_USER_PORTS: Final = _group.add(
     "ports that a user with a stack prefix may publish", 1024, "count", "limit", "an eighth of a node's port table"
 )
+LIMITED_USER_FIRST_PORT: Final = _group.add(
+    "lowest port of a user with a stack prefix", 1024, "port", "default", "unprivileged; a quota can list other ports"
+)
 LIMITED_USER_LOCKED_BYTES: Final = _group.add(
     "ulimits memlock and msgqueue of a user with a stack prefix",
     8192 * KIB,

@@ -69,7 +69,7 @@ def _global_start_first(web: Any) -> None:
         (lambda web: web.task.container.ulimits.add(name="nofile", soft=2, hard=1), "soft limit is above"),
         (lambda web: web.task.container.sysctls.update({"vm.swappiness": "1"}), "is not namespaced"),
         (lambda web: web.task.container.device_cgroup_rules.append("c 1"), "is not a valid device rule"),
-        (lambda web: web.task.container.dns.nameservers.append("ns1"), "'ns1' is not an IP address"),
+        (lambda web: web.task.container.dns.nameservers.append("ns1"), "'ns1' is not a valid IP address"),
         (lambda web: web.task.container.secrets.add(file={"uid": "www"}), "uid 'www' of a secret or config"),
         (lambda web: web.task.container.mounts.add(bind={"propagation": "rw"}), "not a valid propagation"),
         (lambda web: web.task.container.mounts.add(tmpfs={"options": ["size=big"]}), "size=big is not valid"),

@@ -65,13 +65,42 @@ def test_a_network_named_ingress_is_not_public() -> None:
 def test_a_host_port_of_another_stack_cannot_be_taken(owners: list[str], *, is_allowed: bool) -> None:
     """A waiting task would get the port when its owner restarts. A service keeps a port that it already has."""
     state, spec = state_with(), service()
-    spec.endpoint.ports.add(published_port=443, target_port=443, mode=PUBLISH_MODE_HOST)
+    spec.endpoint.ports.add(published_port=8443, target_port=443, mode=PUBLISH_MODE_HOST)
     for name in owners:
         owner = Service(id=name, spec=spec)
         owner.spec.annotations.name = name
         state.put(owner)
-    with nullcontext() if is_allowed else pytest.raises(PermissionDenied, match="port 443"):
+    with nullcontext() if is_allowed else pytest.raises(PermissionDenied, match="port 8443 is published"):
         StackScope(state)(LIMITED, "Control/ApplyStack", apply_request("shop", spec))
+
+
+@pytest.mark.parametrize(
+    ("owner", "port", "refusal"),
+    [
+        ("", 22, "port 22 is below 1024"),
+        ("", 1024, ""),
+        ("shop", 443, ""),
+        ("shop", 8099, ""),
+        ("shop", 8100, r"not one of the ports for shop\* \(443,8000-8099\)"),
+        ("shop", 0, ""),
+        ("bank", 443, "below 1024"),
+        ("bank", 8000, "reserved for other stacks"),
+        ("bank", 8100, ""),
+    ],
+)
+def test_a_limited_user_publishes_only_ports_in_range(owner: str, port: int, refusal: str) -> None:
+    """The range is the unprivileged ports, or the list in the prefix's quota, which other prefixes cannot use."""
+    state, spec, cluster = state_with(), service(), Cluster(id="cluster")
+    if owner:
+        cluster.spec.quotas.add(prefix=owner, ports=[{"first": 443, "last": 443}, {"first": 8000, "last": 8099}])
+    state.put(cluster)
+    spec.endpoint.ports.add(published_port=port, target_port=80)
+    for method, request in (
+        ("Control/ApplyStack", apply_request("shop", spec)),
+        ("Control/Create", control.CreateRequest(spec={"service": spec})),
+    ):
+        with pytest.raises(PermissionDenied, match=refusal) if refusal else nullcontext():
+            StackScope(state)(LIMITED, method, request)
 
 
 def test_a_login_without_a_stack_does_not_replace_the_cluster_login() -> None:

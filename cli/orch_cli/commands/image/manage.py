@@ -11,7 +11,7 @@ from orch_cli.handler import CommandHandler
 from orch_cli.options.nodes import add_node_filter
 from orch_cli.output.images import image_rows, split_tag
 from orch_cli.output.listing import Listing, add_list_options, natural_key, print_listing
-from orch_compose.syntax.short_forms import image_reference_problem
+from orch_model.images.references import image_reference_problem
 
 IMAGES: Final = Listing(
     columns=(

@@ -17,7 +17,7 @@ from orch_cli.handler import CommandHandler
 from orch_cli.options.nodes import add_target_node
 from orch_cli.output.transfers import transfer_display
 from orch_cli.terminal import standard_input
-from orch_compose.syntax.short_forms import image_reference_problem
+from orch_model.images.references import image_reference_problem
 from orch_support.state_files import replacing
 
 # ---- pull, push --------------------------------------------------------------------------------------------
