@@ -29,7 +29,7 @@ def check_reservations(reader: StoreReader, spec: ServiceSpec, what: str, previo
         ),
         ("CPU", reserved.nano_cpus, max((node.description.resources.nano_cpus for node in nodes), default=0)),
     ):
-        if needed > maximum:
+        if 0 < maximum < needed:  # a new cluster's node has not reported its resources yet
             raise FailedPrecondition(
                 what,
                 f"service {spec.annotations.name} reserves {_format_amount(label, needed)} of {label}, and the largest "

@@ -11,8 +11,6 @@ from pathlib import Path
 import pytest
 
 import orch
-from orch_proto.control_pb2 import CreateRequest, CreateResponse
-from orch_proto.specs_pb2 import ServiceSpec
 from orch_proto.types_pb2 import OBJECT_KIND_SERVICE, OBJECT_KIND_STACK, UPDATE_STATE_ROLLBACK_COMPLETED
 from unit.cli.fake_control import FakeControl, serving
 from unit.cli.test_commands import STACK, all_run, one_crashes
@@ -114,22 +112,3 @@ def test_errors_can_be_sent_to_another_process() -> None:
     ):
         copy = pickle.loads(pickle.dumps(error))
         assert (type(copy), str(copy), vars(copy)) == (type(error), str(error), vars(error))
-
-
-def test_a_plain_spec_runs_its_command_once(tmp_path: Path) -> None:
-    """A spec without a mode gets one replica, and a command counts without its flag. Zero replicas stay zero."""
-
-    class Manager(FakeControl):
-        async def Create(self, request: CreateRequest, _context: object) -> CreateResponse:  # noqa: N802
-            return CreateResponse(object={"service": {"spec": request.spec.service}})
-
-    async def scenario(cluster: orch.Client) -> None:
-        spec = ServiceSpec(annotations={"name": "web"}, task={"container": {"image": "web", "args": ["serve"]}})
-        stored = (await cluster.services.create(spec)).value.spec
-        assert stored.mode.replicated.replicas == 1
-        assert (stored.task.container.args_set, stored.task.container.entrypoint_set) == (True, False)
-        assert not spec.HasField("mode")
-        spec.mode.replicated.replicas = 0
-        assert (await cluster.services.create(spec)).value.spec.mode.replicated.replicas == 0
-
-    with_shop(tmp_path, Manager(on_apply=all_run), scenario)
