@@ -71,7 +71,6 @@ def test_a_plain_spec_gets_dockers_defaults(write: Write, fields: dict[str, Any]
         ("service", web(depends_on=[{"service": "db"}]), "depends on db"),
         ("service", web(endpoint={"ports": [{"published_port": 7378, "target_port": 1}]}), "7378/tcp is reserved"),
         ("secret", {"annotations": {"name": "key"}}, "no content"),
-        ("volume", {"annotations": {"name": "v"}, "driver_options": {"type": "nfs"}}, "option device is missing"),
     ],
 )
 def test_refusals_agree(write: Write, kind: str, spec: dict[str, Any], refusal: str) -> None:
@@ -98,6 +97,21 @@ def test_a_useless_preference_is_accepted_with_a_warning(write: Write) -> None:
         spec = web()
         spec["task"]["placement"] = {"preferences": [{"spread_descriptor": "zone"}]}
         assert "preference 'zone' has no effect" in str((await write(cluster, "service", spec)).warnings)
+
+    simulate(scenario)
+
+
+@each_write
+def test_inherited_volume_options_are_validated(write: Write) -> None:
+    """A mount that only names a volume cannot bring in options that the mount itself could not have."""
+
+    async def scenario(cluster: SimulatedCluster) -> None:
+        options = {"type": "tmpfs", "device": "/etc", "o": "bind"}
+        await create(cluster, "volume", {"annotations": {"name": "v"}, "driver_options": options})
+        spec = web()
+        spec["task"]["container"]["mounts"] = [{"type": types.MOUNT_TYPE_VOLUME, "source": "v", "target": "/v"}]
+        with pytest.raises(InvalidArgument, match="needs a bind mount"):
+            await write(cluster, "service", spec)
 
     simulate(scenario)
 

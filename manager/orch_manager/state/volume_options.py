@@ -8,7 +8,7 @@ from collections.abc import Collection, Iterator, MutableMapping
 from google.protobuf.message import Message
 
 from orch_manager.store.tables import StoreReader
-from orch_model.volumes.drivers import REDACTED, is_local_driver, redact
+from orch_model.volumes.drivers import REDACTED, file_system_of, is_local_driver, options_problem, redact
 from orch_proto.objects_pb2 import Service, Stack, StackVersion, Task, Volume
 from orch_proto.specs_pb2 import ContainerSpec, ServiceSpec, VolumeSpec
 from orch_proto.types_pb2 import MOUNT_TYPE_VOLUME, Mount
@@ -22,6 +22,9 @@ def inherit_drivers(reader: StoreReader, container: ContainerSpec, *, defined: C
         reader: the cluster state.
         container: edited in place.
         defined: names of the volumes that the same request defines. Their mounts are complete.
+
+    Raises:
+        InvalidArgument: a volume cannot be mounted with its options. A stack may define such a volume if it is unused.
     """
     for mount in container.mounts:
         if mount.type != MOUNT_TYPE_VOLUME or mount.source in defined or mount.volume.HasField("driver"):
@@ -30,6 +33,8 @@ def inherit_drivers(reader: StoreReader, container: ContainerSpec, *, defined: C
             if volume.spec.driver_options or not is_local_driver(volume.spec.driver):
                 mount.volume.driver.name = volume.spec.driver
                 mount.volume.driver.options.update(volume.spec.driver_options)
+            if file_system_of(mount) and (problem := options_problem(mount.volume.driver.options)):
+                raise InvalidArgument(f"cannot mount volume {mount.source}", f"driver_opts: {problem}")
 
 
 def hide_passwords(item: Message) -> None:
