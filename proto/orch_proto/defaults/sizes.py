@@ -31,6 +31,20 @@ MESSAGE_BYTES: Final = _group.add(
     "gRPC message of Raft or assignments", 4 * MIB, "bytes", "limit", "gRPC's default and Swarm's"
 )
 REQUEST_BYTES: Final = _group.add("gRPC request", 20 * MIB, "bytes", "limit", "the largest stack and its source")
+REQUEST_VALUES: Final = _group.add(
+    "values in a request", 500_000, "count", "limit", "fields and entries at any depth; bounds the time to parse it"
+)
+LIST_ENTRIES: Final = _group.add(
+    "labels, variables or arguments in one list", 10_000, "count", "limit", "far more than real services use"
+)
+STACK_OBJECTS: Final = _group.add(
+    "services of a stack", 5_000, "count", "limit", "likewise its networks, secrets, configs and volumes"
+)
+SERVICE_PORTS: Final = _group.add("ports of a service", 16_384, "count", "limit", "the dynamic range (RFC 6335)")
+DURATION_MAX_MS: Final = _group.add(
+    "longest duration", 36_525 * 86_400_000, "ms", "limit", "100 years; a date that far ahead still fits every field"
+)
+SIZE_MAX_BYTES: Final = _group.add("largest size", 1 << 50, "bytes", "limit", "1 PiB of memory or disk space")
 RESPONSE_BYTES: Final = _group.add("gRPC response", 128 * MIB, "bytes", "limit", "plans, and responses from all nodes")
 LIST_PAGE_BYTES: Final = _group.add("page of a list", 3 * MIB, "bytes", "limit", "below gRPC's default limit")
 ENTRY_BYTES: Final = _group.add("Raft log entry", 1_572_864, "bytes", "limit", "Swarm's 1.5 MiB")

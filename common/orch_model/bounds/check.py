@@ -1,0 +1,174 @@
+"""Checks a message against the table, in time that is linear in its size.
+
+The checks are generators that yield None every millisecond or so. A server lets other calls run at those points.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from functools import cache
+from typing import Any, Final, NamedTuple
+
+from google.protobuf.message import DecodeError, Message
+
+from orch_model.bounds.kinds import Choice, Many, Scalar
+from orch_model.bounds.table import BOUNDS
+from orch_model.field_names import with_key
+from orch_proto import defaults
+
+_VALUES_PER_STEP: Final = 2000
+#: The messages that users know by name.
+_OBJECTS: Final = {f"{kind.title()}Spec": kind for kind in ("service", "network", "secret", "config", "volume")}
+#: How a message was reached: the place of its parent, the parent, the field, and the index in a list.
+_Place = tuple[Any, Any, Any, int | None]
+
+
+class Violation(NamedTuple):
+    """A value outside its limit."""
+
+    #: For example "service shop_web". Empty if the value is not part of such an object.
+    owner: str
+    #: For example "deploy.restart_policy.delay" or "volumes[2].target".
+    key: str
+    #: For example "has 300 characters, but the limit is 255".
+    reason: str
+
+    def __str__(self) -> str:
+        """Returns a sentence without a full stop."""
+        return f"{self.owner}: {self.key} {self.reason}" if self.owner else f"{self.key} {self.reason}"
+
+
+class _Rule(NamedTuple):
+    """How to check one field."""
+
+    many: Many | None
+    #: The limit of the value or of each entry. None for messages and booleans.
+    each: Scalar | None
+    holds_messages: bool
+
+
+@cache
+def rule_of(field: Any) -> _Rule:
+    """Returns how to check a field.
+
+    Raises:
+        LookupError: the table lacks a limit that the field needs.
+    """
+    bound = BOUNDS.get(field.containing_type.name, {}).get(field.name)
+    many, each = (bound, bound.each) if isinstance(bound, Many) else (None, bound)
+    is_map = field.message_type is not None and field.message_type.GetOptions().map_entry
+    value = field.message_type.fields_by_name["value"] if is_map else field
+    if value.enum_type is not None:
+        each = Choice(frozenset(value.enum_type.values_by_number))
+    needs_each = value.message_type is None and value.type != value.TYPE_BOOL
+    if (field.is_repeated, is_map, needs_each) != (many is not None, bool(many and many.key), each is not None):
+        raise LookupError(f"{field.full_name} needs a limit that fits its type: add it to orch_model/bounds/table.py")
+    return _Rule(many, each, value.message_type is not None)
+
+
+def violations(message: Message) -> Iterator[Violation]:
+    """Yields the values of a message that are outside their limits."""
+    return filter(None, check_in_steps(message))
+
+
+def check_in_steps(message: Message) -> Iterator[Violation | None]:
+    """Yields the values that are outside their limits. The entries of a list that is too long are not visited."""
+    pending: list[tuple[Any, _Place | None]] = [(message, None)]
+    work = 0
+    while pending:
+        current, place = pending.pop()
+        work += 1
+        for field, value in current.ListFields():
+            many, each, holds_messages = rule_of(field)
+            work += 1
+            if many is None:
+                if holds_messages:
+                    pending.append((value, (place, current, field, None)))
+                elif each is not None and (reason := each.refusal_reason(value)):
+                    yield _violation((place, current, field, None), reason)
+                continue
+            if reason := many.refusal_reason(len(value)):
+                yield _violation((place, current, field, None), reason)
+                continue
+            for index, entry in enumerate(value):
+                item = entry if many.key is None else value[entry]
+                here = (place, current, field, index if many.key is None else None)
+                if many.key is not None and (reason := many.key.refusal_reason(entry)):
+                    yield _violation(here, f"has a key that {reason}")
+                elif each is None:
+                    pending.append((item, here))
+                elif reason := each.refusal_reason(item):
+                    yield _violation(here, reason if many.key is None else f"has a value that {reason}")
+                if (work := work + 1) >= _VALUES_PER_STEP:
+                    work = 0
+                    yield None
+        if work >= _VALUES_PER_STEP:
+            work = 0
+            yield None
+
+
+def _violation(place: _Place | None, reason: str) -> Violation:
+    steps = []
+    while place is not None:
+        place, message, field, index = place
+        steps.append((message, field, index))
+    owner = path = ""
+    for message, field, index in reversed(steps):
+        if kind := _OBJECTS.get(message.DESCRIPTOR.name):
+            name = message.annotations.name[: defaults.SECRET_NAME_LENGTH]
+            owner, path = f"{kind} {name if name.isprintable() else repr(name)}".strip(), ""
+        path = with_key(path, message.DESCRIPTOR.name, field.name)
+        if path and index is not None:
+            path += f"[{index}]"
+    return Violation(owner, path, reason)
+
+
+def count_in_steps(data: bytes, descriptor: Any) -> Iterator[Violation | None]:
+    """Checks the number of values in an encoded message.
+
+    Parsing cannot be interrupted, and 20 MiB of empty messages take a second and 750 MiB. So this reads only the tags
+    and lengths of the encoding (protobuf.dev/programming-guides/encoding) before the parser runs.
+
+    Raises:
+        DecodeError: the encoding is not valid.
+    """
+    if len(data) <= defaults.REQUEST_VALUES:
+        return
+    position, count, next_pause = 0, 0, _VALUES_PER_STEP
+    enclosing = [(len(data), descriptor)]
+    while position < len(data):
+        while position >= enclosing[-1][0]:
+            enclosing.pop()
+        tag, position = _varint(data, position)
+        count += 1
+        if tag & 7 in (1, 5):
+            position += 8 if tag & 7 == 1 else 4
+        elif tag & 7 == 0:
+            _, position = _varint(data, position)
+        elif tag & 7 == 2:
+            length, position = _varint(data, position)
+            field = enclosing[-1][1].fields_by_number.get(tag >> 3)
+            if field is not None and field.message_type is not None:
+                enclosing.append((position + length, field.message_type))
+            else:
+                is_packed = field is not None and field.type not in (field.TYPE_STRING, field.TYPE_BYTES)
+                count += length if is_packed else 0
+                position += length
+        else:
+            raise DecodeError("proto3 has no groups")
+        if count > defaults.REQUEST_VALUES:
+            yield Violation("", "the request", f"has more than the limit of {defaults.REQUEST_VALUES} values")
+            return
+        if count >= next_pause:
+            next_pause = count + _VALUES_PER_STEP
+            yield None
+
+
+def _varint(data: bytes, position: int) -> tuple[int, int]:
+    """Returns the number at a position, and the position after it."""
+    value = 0
+    for offset, byte in enumerate(data[position : position + 10]):
+        value |= (byte & 0x7F) << 7 * offset
+        if byte < 0x80:
+            return value, position + offset + 1
+    raise DecodeError("a number does not end")

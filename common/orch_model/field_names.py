@@ -1,0 +1,77 @@
+"""What users call the fields of specs: their keys in a stack file."""
+
+from __future__ import annotations
+
+import re
+from typing import Final
+
+#: A key relative to that of the enclosing message. An empty key adds nothing, and a leading / starts at the object.
+_KEYS: Final = {
+    "ApplyStackRequest": {"spec": ""},
+    "CreateRequest": {"spec": ""},
+    "UpdateRequest": {"spec": ""},
+    "InitClusterRequest": {"spec": ""},
+    "ScaleServicesRequest": {"scales": ""},
+    "ServiceSpec": {
+        "annotations": "deploy",
+        "task": "",
+        "mode": "deploy",
+        "update": "deploy.update_config",
+        "rollback": "deploy.rollback_config",
+        "endpoint": "",
+    },
+    "Annotations": {"name": "/name"},
+    "ServiceMode": {"replicated": "", "replicated_job": ""},
+    "ReplicatedJobMode": {"total_completions": "replicas", "max_concurrent": "/x-orch.max_concurrent"},
+    "EndpointSpec": {"mode": "deploy.endpoint_mode", "proxy_protocol": "x-orch.proxy_protocol"},
+    "PortConfig": {"target_port": "target", "published_port": "published"},
+    "TaskSpec": {
+        "container": "",
+        "resources": "deploy.resources",
+        "restart": "deploy.restart_policy",
+        "placement": "deploy.placement",
+        "log_driver": "logging",
+        "disconnect_grace_ms": "x-orch.disconnect_grace",
+    },
+    "LogDriver": {"name": "driver"},
+    "Resources": {"nano_cpus": "cpus", "generic": "generic_resources"},
+    "Limits": {
+        "nano_cpus": "cpus",
+        "memory_swap_bytes": "/memswap_limit",
+        "cpu_shares": "/cpu_shares",
+        "cpu_quota_us": "/cpu_quota",
+        "cpu_period_us": "/cpu_period",
+        "cpuset": "/cpuset",
+        "blkio_weight": "/blkio_config.weight",
+        "blkio_devices": "/blkio_config",
+    },
+    "ContainerSpec": {
+        "args": "command",
+        "env": "environment",
+        "groups": "group_add",
+        "stop_grace_ms": "stop_grace_period",
+        "stop_delay_ms": "x-orch.stop_delay",
+        "mounts": "volumes",
+        "hosts": "extra_hosts",
+        "oci_annotations": "annotations",
+        "storage_size_bytes": "storage_opt.size",
+        "docker_api": "x-orch.docker_api",
+        "docker_api_prefix": "x-orch.docker_api_prefix",
+    },
+    "DnsConfig": {"nameservers": "/dns", "search": "/dns_search", "options": "/dns_opt"},
+    "Hook": {"env": "environment"},
+    "FileTarget": {"path": "target"},
+    "IpamPool": {"auxiliary_addresses": "aux_addresses"},
+    "Ipam": {"pools": "config"},
+    "SecretSpec": {"data": "content"},
+    "ConfigSpec": {"data": "content"},
+}
+#: The keys that are the same in every message.
+_COMMON: Final = {"annotations": "", "file": "", "driver_options": "driver_opts"}
+_UNIT: Final = re.compile(r"(_unix)?_(ms|ns|bytes|pem)$")
+
+
+def with_key(path: str, message_name: str, field_name: str) -> str:
+    """Extends the dotted path of a message by the key of one of its fields."""
+    key = _KEYS.get(message_name, {}).get(field_name, _COMMON.get(field_name, _UNIT.sub("", field_name)))
+    return key[1:] if key.startswith("/") else ".".join(filter(None, (path, key)))
