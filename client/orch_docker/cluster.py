@@ -70,32 +70,17 @@ def read_cluster_spec(document: Document, stored: ClusterSpec) -> ClusterSpec:
         spec.annotations.labels.update(document.mapping("Labels"))
     orchestration, ca = document.child("Orchestration"), document.child("CAConfig")
     if "TaskHistoryRetentionLimit" in orchestration:
-        limit = orchestration.integer("TaskHistoryRetentionLimit", -(2**63), defaults.TASK_HISTORY_MAX)
+        limit = orchestration.integer("TaskHistoryRetentionLimit", -(2**63))
         spec.orchestration.task_history_limit = limit
-    spec.dispatcher.heartbeat_period_ms = (
-        _duration_ms(
-            document.child("Dispatcher"),
-            "HeartbeatPeriod",
-            defaults.HEARTBEAT_PERIOD_MIN_MS,
-            defaults.HEARTBEAT_PERIOD_MAX_MS,
-        )
-        or stored.dispatcher.heartbeat_period_ms
-    )
-    spec.ca.node_certificate_lifetime_ms = (
-        _duration_ms(
-            ca, "NodeCertExpiry", defaults.NODE_CERTIFICATE_MIN_LIFETIME_MS, defaults.ROOT_CERTIFICATE_LIFETIME_MS
-        )
-        or stored.ca.node_certificate_lifetime_ms
-    )
+    period_ms = _duration_ms(document.child("Dispatcher"), "HeartbeatPeriod")
+    spec.dispatcher.heartbeat_period_ms = period_ms or stored.dispatcher.heartbeat_period_ms
+    spec.ca.node_certificate_lifetime_ms = _duration_ms(ca, "NodeCertExpiry") or stored.ca.node_certificate_lifetime_ms
     spec.ca.force_rotate = ca.integer("ForceRotate") or stored.ca.force_rotate
     return spec
 
 
-def _duration_ms(document: Document, key: str, low_ms: int, high_ms: int) -> int:
-    duration_ns = document.integer(key)
-    if duration_ns and not low_ms <= duration_ns // NS_PER_MS <= high_ms:
-        raise document.error(key, f"expected {low_ms / 1000:g} to {high_ms // 1000} seconds")
-    return duration_ns // NS_PER_MS
+def _duration_ms(document: Document, key: str) -> int:
+    return -(-document.integer(key) // NS_PER_MS)  # rounded up, because 0 means no change
 
 
 def _refuse_unsupported(document: Document) -> None:

@@ -12,6 +12,7 @@ _KEYS: Final = {
     "UpdateRequest": {"spec": ""},
     "InitClusterRequest": {"spec": ""},
     "ScaleServicesRequest": {"scales": ""},
+    "Spec": {"cluster": "", "node": ""},
     "ServiceSpec": {
         "annotations": "deploy",
         "task": "",

@@ -49,8 +49,6 @@ def reservation_problems(reserved: Iterable[GenericResource]) -> Iterator[str]:
     for resource in reserved:
         if not _WORD.fullmatch(resource.kind):
             yield f"{resource.kind!r} is not a valid kind of generic resource: use a name without spaces, commas or '='"
-        elif resource.discrete < 0:
-            yield f"generic resource {resource.kind} needs a count of 0 or more"
         elif (resource.kind, resource.named) in seen:
             yield f"generic resource {resource.kind} is reserved twice: add up the values in one entry"
         seen.add((resource.kind, resource.named))

@@ -1,5 +1,7 @@
 """The interceptor that enforces the access table (`access.py`) and audits every write.
 
+It also parses the requests, so that no other code sees one that exceeds a limit (`requests.py`).
+
 Handlers get the authenticated caller from `current_call()`. `Call.require_node` stops a node from acting as another
 node, and `Call.action` and `Call.privileges` complete the audit record.
 """
@@ -13,12 +15,11 @@ import time
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextvars import ContextVar
 from dataclasses import dataclass, replace
+from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
 import grpc
 import grpc.aio
-from google.protobuf import descriptor_pool, message_factory
-from google.protobuf.message import DecodeError
 
 from orch_proto.node_pb2 import RelayOutput
 from orch_rpc.access import RULES, AccessRule, Callers, category_of, describe_allowed_callers
@@ -26,8 +27,17 @@ from orch_rpc.actions import Action, Finder, describe, find_nothing
 from orch_rpc.audit import AuditEntry, entry_for, record
 from orch_rpc.authentication import caller_of, peer_of
 from orch_rpc.callers import ANONYMOUS, Caller, CallerKind, UserRole
-from orch_rpc.errors import Denial, OrchError, PermissionDenied, Unauthenticated, Unavailable, from_call_error
+from orch_rpc.errors import (
+    Denial,
+    InvalidArgument,
+    OrchError,
+    PermissionDenied,
+    Unauthenticated,
+    Unavailable,
+    from_call_error,
+)
 from orch_rpc.identity import REJOIN
+from orch_rpc.requests import parse_request
 from orch_rpc.servers import with_behaviour
 from orch_support.clock import now_unix_ms
 
@@ -146,21 +156,11 @@ class Authorization(_Interceptor):
         rule = RULES.get(path, AccessRule(Callers.NOBODY))
 
         def wrap(behaviour: Callable[[Any, Any], Any]) -> Callable[[Any, Any], Any]:
-            # Requests forwarded to the leader are not parsed here. The leader checks and audits them.
-            is_forwarded = handler.request_deserializer is None
-            one_request = not handler.request_streaming and not is_forwarded
-            guard = _Guard(
-                self._policy,
-                method,
-                rule,
-                behaviour,
-                one_request=one_request,
-                many_requests=handler.request_streaming,
-                writes=rule.writes and not is_forwarded,
-            )
+            request_type = type(handler.request_deserializer(b""))
+            guard = _Guard(self._policy, method, rule, behaviour, request_type, many_requests=handler.request_streaming)
             return guard.stream if inspect.isasyncgenfunction(behaviour) else guard.single
 
-        return with_behaviour(handler, wrap)
+        return with_behaviour(handler, wrap, deserializer=bytes)
 
 
 async def _wait_for_first_request(requests: AsyncIterator[Any]) -> Any:
@@ -174,21 +174,6 @@ async def _wait_for_first_request(requests: AsyncIterator[Any]) -> Any:
     return None
 
 
-def parsed_request(method: str, request: Any) -> Any:
-    """Returns a request as a message. A follower has only its bytes, and a stream may have sent none."""
-    if request is not None and not isinstance(request, bytes):
-        return request
-    try:
-        descriptor = descriptor_pool.Default().FindMethodByName(f"orch.v1.{method.replace('/', '.')}")
-    except KeyError:
-        return None
-    message_class = message_factory.GetMessageClass(descriptor.input_type)
-    try:
-        return message_class.FromString(request or b"")
-    except DecodeError:
-        return message_class()
-
-
 def _require_member(caller: Caller, allowed: Callers, what: str) -> None:
     if not category_of(caller) & allowed:
         raise PermissionDenied(
@@ -200,12 +185,12 @@ def _require_member(caller: Caller, allowed: Callers, what: str) -> None:
 
 
 class _CheckedStream:
-    """Wraps both the request iterator and the context of a stream, so that every message is checked."""
+    """Wraps both the request iterator and the context of a stream, so that every message is parsed and checked."""
 
-    def __init__(self, requests: AsyncIterator[Any], context: Any, check: Callable[[Any], None]) -> None:
+    def __init__(self, requests: AsyncIterator[Any], context: Any, admit: Callable[[bytes], Awaitable[Any]]) -> None:
         self._requests = requests
         self._context = context
-        self._check = check
+        self._admit = admit
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._context, name)
@@ -214,16 +199,12 @@ class _CheckedStream:
         return self
 
     async def __anext__(self) -> Any:
-        message = await anext(self._requests)
-        self._check(message)
-        return message
+        return await self._admit(await anext(self._requests))
 
     async def read(self) -> Any:
         """Returns the next message, or gRPC's end-of-stream marker."""
-        message = await self._context.read()
-        if message is not grpc.aio.EOF:  # type: ignore[attr-defined]  # missing from the stubs
-            self._check(message)
-        return message
+        data = await self._context.read()
+        return await self._admit(data) if isinstance(data, bytes) else data
 
 
 class _Guard:
@@ -235,29 +216,30 @@ class _Guard:
         method: str,
         rule: AccessRule,
         behaviour: Callable[[Any, Any], Any],
+        request_type: Any,
         *,
-        one_request: bool,
         many_requests: bool,
-        writes: bool,
     ) -> None:
         self._policy = policy
         self._method = method
         self._rule = rule
         self._behaviour = behaviour
-        self._one_request = one_request
+        self._parse = partial(parse_request, method, request_type)
         self._many_requests = many_requests
-        self._writes = writes
+        self._writes = rule.writes
         self._has_started = False
         self._started_s = time.monotonic()
         self._denial: OrchError | None = None
-        #: The request, or the first message of a stream.
-        self._request: Any = None
+        #: The request, or the first message of a stream. Empty until one has been found to be within its limits.
+        self._request: Any = request_type()
+        self._has_request = False
 
     async def single(self, request: Any, context: Any) -> Any:
         """Runs a handler that is a coroutine."""
-        call = await self._admit(request, context)
+        call, request = await self._admit(request, context)
         try:
             response = await self._behaviour(*self._arguments(call, request, context))
+            self._raise_denial()
         except BaseException as error:
             self._audit(call, error)
             raise
@@ -266,7 +248,7 @@ class _Guard:
 
     async def stream(self, request: Any, context: Any) -> AsyncIterator[Any]:
         """Runs a handler that is an asynchronous generator."""
-        call = await self._admit(request, context)
+        call, request = await self._admit(request, context)
         responses = self._behaviour(*self._arguments(call, request, context))
         try:
             async for response in responses:
@@ -291,46 +273,57 @@ class _Guard:
             raise self._denial
 
     def _arguments(self, call: Call, request: Any, context: Any) -> tuple[Any, Any]:
-        """Returns the handler's arguments. Streams whose messages can affect the decision are wrapped."""
-        if not self._many_requests or (self._rule.variants is None and call.caller.kind is not CallerKind.USER):
+        """Returns the handler's arguments. A stream of requests is wrapped."""
+        if not self._many_requests:
             return request, context
 
-        def check(message: Any) -> None:
-            if self._request is None:
-                self._request = message
+        async def admit(data: bytes) -> Any:
             try:
-                self._check_caller(call.caller)
-                self._check_request(call.caller, message)
+                message = await self._parse(data)
+                if self._rule.variants is not None or call.caller.kind is CallerKind.USER:
+                    if not self._has_request:
+                        self._request, self._has_request = message, True
+                    self._check_caller(call.caller)
+                    self._check_request(call.caller, message)
             except OrchError as error:
                 self._denial = error
                 raise
+            return message
 
-        stream = _CheckedStream(request, context, check)
+        stream = _CheckedStream(request, context, admit)
         return stream, stream
 
-    async def _admit(self, request: Any, context: Any) -> Call:
-        """Authorizes the caller and the request, and sets the current call."""
-        self._request = None if self._many_requests else request
+    async def _admit(self, data: Any, context: Any) -> tuple[Call, Any]:
+        """Authorizes the caller and the request, and sets the current call. Returns it with the parsed request."""
         call = Call(self._method, ANONYMOUS)
         _current.set(call)
         try:
             call.caller = peer_of(context)  # named in the audit log if it tries to impersonate someone
             call.caller = caller_of(context)
             self._check_caller(call.caller)
-            self._check_method(call.caller, request)
+            _require_member(call.caller, self._rule.callers, self._method)
         except OrchError as error:
             self._writes = True  # denied reads are audited too
             try:
-                if self._many_requests:
-                    self._request = await _wait_for_first_request(request)
+                with contextlib.suppress(InvalidArgument):
+                    first = await _wait_for_first_request(data) if self._many_requests else data
+                    self._request = await self._parse(first or b"")
             finally:
                 self._audit(call, error)
             raise
-        if self._one_request and self._rule.is_write is not None:
+        if self._many_requests:
+            return call, data
+        try:
+            self._request = request = await self._parse(data)
+            self._check_request(call.caller, request)
+        except OrchError as error:
+            self._audit(call, error)
+            raise
+        if self._rule.is_write is not None:
             self._writes = self._rule.is_write(request)
-        if self._one_request and self._writes:
+        if self._writes:
             call.action = self._action(call)  # before the handler changes or removes the object
-        return call
+        return call, request
 
     def _check_caller(self, caller: Caller) -> None:
         """Rejects foreign, expired and revoked certificates, and those of demoted managers."""
@@ -360,12 +353,6 @@ class _Guard:
             # Nothing has changed, so the client can safely retry with another manager.
             raise Unavailable(what, f"node {manager_id} is no longer a manager", "try another manager")
 
-    def _check_method(self, caller: Caller, request: Any) -> None:
-        """Checks that the caller may call this method with this request."""
-        _require_member(caller, self._rule.callers, self._method)
-        if self._one_request:
-            self._check_request(caller, request)
-
     def _check_request(self, caller: Caller, request: Any) -> None:
         """Checks a request, or one message of a stream, against the table and the caller's scope."""
         if (variants := self._rule.variants) is not None:
@@ -386,7 +373,7 @@ class _Guard:
             self._policy.audit(AuditEntry(call.method, call.caller, self._action(call), "STARTED"))
 
     def _action(self, call: Call) -> Action:
-        return call.action or describe(call.method, parsed_request(call.method, self._request), self._policy.find)
+        return call.action or describe(call.method, self._request, self._policy.find)
 
     def _audit(self, call: Call, error: BaseException | None = None) -> None:
         if self._writes or (isinstance(error, OrchError) and error.denial):

@@ -141,12 +141,18 @@ class ErrorInterceptor(_Interceptor):
         return with_behaviour(handler, wrap)
 
 
-def with_behaviour(handler: Any, wrap: Callable[[Callable[[Any, Any], Any]], Callable[[Any, Any], Any]]) -> Any:
+def with_behaviour(
+    handler: Any,
+    wrap: Callable[[Callable[[Any, Any], Any]], Callable[[Any, Any], Any]],
+    *,
+    deserializer: Callable[[bytes], Any] | None = None,
+) -> Any:
     """Returns a copy of a method handler with its function wrapped, for use in interceptors.
 
     Args:
         handler: the original method handler.
         wrap: takes its function and returns one of the same kind (coroutine or asynchronous generator).
+        deserializer: replaces the handler's own.
     """
     if handler.request_streaming:
         behaviour = handler.stream_stream if handler.response_streaming else handler.stream_unary
@@ -160,7 +166,7 @@ def with_behaviour(handler: Any, wrap: Callable[[Callable[[Any, Any], Any]], Cal
     }[(bool(handler.request_streaming), bool(handler.response_streaming))]
     return factory(
         wrap(behaviour),
-        request_deserializer=handler.request_deserializer,
+        request_deserializer=deserializer or handler.request_deserializer,
         response_serializer=handler.response_serializer,
     )
 

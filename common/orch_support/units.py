@@ -30,6 +30,7 @@ _DATE = re.compile(r"\d{4}-", re.ASCII)
 _SIZE = re.compile(r"(\d{1,40}(?:\.\d+)?|\.\d+) ?([kmgtpKMGTP]?)(?:[iI]?[bB])?", re.ASCII)
 _POWERS: Final = {"": 0, "k": 1, "m": 2, "g": 3, "t": 4, "p": 5}
 MAX_INT64: Final = 2**63 - 1
+MAX_UINT32: Final = 2**32 - 1
 
 
 def parse_duration_ns(text: str) -> int:

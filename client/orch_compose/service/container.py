@@ -297,4 +297,4 @@ def _storage_size_bytes(service: MappingView) -> int:
     for name in service.label_pairs("storage_opt"):
         if name != "size":
             table.warn(name, "has no effect", "only size is supported")
-    return table.size_bytes("size", defaults.STORAGE_MIN_BYTES) or 0
+    return table.size_bytes("size", 1) or 0

@@ -59,7 +59,7 @@ def read_mode(service: MappingView, deploy: MappingView) -> ServiceMode:
     mode = deploy.choice("mode", ("replicated", "global", "replicated-job", "global-job")) or "replicated"
     _check_job_attributes(mode, service, deploy)
     if mode == "replicated-job":
-        limit = service.view("x-orch").integer("max_concurrent", 1, defaults.MAX_REPLICAS) or 0
+        limit = service.view("x-orch").integer("max_concurrent", 1) or 0
         job = ReplicatedJobMode(total_completions=_replicas(service, deploy), max_concurrent=limit)
         return ServiceMode(replicated_job=job)
     if mode == "replicated":
@@ -87,8 +87,8 @@ def _check_job_attributes(mode: str, service: MappingView, deploy: MappingView) 
 
 def _replicas(service: MappingView, deploy: MappingView) -> int:
     """Returns ``deploy.replicas``, falling back to ``scale`` and then to the default."""
-    replicas = deploy.integer("replicas", 0, defaults.MAX_REPLICAS)
-    scale = service.integer("scale", 0, defaults.MAX_REPLICAS)
+    replicas = deploy.integer("replicas")
+    scale = service.integer("scale")
     if scale is not None and replicas is not None and scale != replicas:
         service.error("scale", f"scale {scale} and deploy.replicas {replicas} differ", "", "remove scale")
     if replicas is None:

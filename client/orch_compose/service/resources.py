@@ -7,7 +7,6 @@ from typing import Final
 from orch_compose.syntax.view import MappingView
 from orch_model.generic_resources import reservation_problems
 from orch_model.services.container_settings import CPUSET
-from orch_proto import defaults
 from orch_proto.types_pb2 import (
     BlockDeviceLimit,
     GenericResource,
@@ -16,6 +15,7 @@ from orch_proto.types_pb2 import (
     Resources,
 )
 from orch_support.text import is_decimal
+from orch_support.units import MAX_UINT32
 
 #: Maps each ``blkio_config`` list to the value key of its entries and the spec field to set.
 _BY_DEVICE: Final = {
@@ -37,7 +37,7 @@ def read_resources(service: MappingView, deploy: MappingView) -> ResourceRequire
             memory_bytes=_reconcile_limit(
                 service, "mem_limit", service.size_bytes("mem_limit"), limits.size_bytes("memory")
             ),
-            cpu_shares=service.integer("cpu_shares", 2, 262_144) or 0,
+            cpu_shares=service.integer("cpu_shares") or 0,
             cpu_quota_us=_cpu_time(service, "cpu_quota"),
             cpu_period_us=_cpu_time(service, "cpu_period"),
         ),
@@ -57,8 +57,6 @@ def read_resources(service: MappingView, deploy: MappingView) -> ResourceRequire
     _swap(service, result.limits)
     _cpuset(service, result.limits)
     read_block_io(service, result.limits)
-    _check_amounts(limits, result.limits.nano_cpus, result.limits.memory_bytes, service)
-    _check_amounts(reserved, result.reservations.nano_cpus, result.reservations.memory_bytes, service)
     limit, reservation = result.limits, result.reservations
     if limit.memory_bytes and reservation.memory_bytes > limit.memory_bytes:
         reserved.warn(
@@ -71,16 +69,6 @@ def read_resources(service: MappingView, deploy: MappingView) -> ResourceRequire
             "cpu_quota", "cpus conflicts with cpu_quota", "both limit CPU time", "remove cpu_quota and cpu_period"
         )
     return result if result.limits.ByteSize() or result.reservations.ByteSize() else None
-
-
-def _check_amounts(view: MappingView, nano_cpus: int, memory_bytes: int, service: MappingView) -> None:
-    if 0 < nano_cpus < defaults.MIN_NANO_CPUS:
-        (view if view.has("cpus") else service).error("cpus", "too few CPUs", "the minimum is 0.001")
-    if 0 < memory_bytes < defaults.MIN_MEMORY_BYTES:
-        key = "memory" if view.has("memory") else "mem_limit"
-        (view if view.has("memory") else service).error(
-            key, "too little memory", f"the minimum is {defaults.MIN_MEMORY_BYTES} bytes (4M)"
-        )
 
 
 def _reconcile_optional_limit(service: MappingView, key: str, old: int | None, new: int | None) -> int | None:
@@ -99,7 +87,7 @@ def _cpu_time(service: MappingView, key: str) -> int:
     if node is None:
         return 0
     if isinstance(node.value, int) or is_decimal(node.text):
-        return service.integer(key, 1000, 1_000_000_000) or 0
+        return service.integer(key) or 0
     return (service.duration_ms(key, 1) or 0) * 1000
 
 
@@ -130,7 +118,7 @@ def _swap(service: MappingView, limits: Limits) -> None:
 def read_block_io(service: MappingView, limits: Limits) -> None:
     """Adds the service's ``blkio_config`` to ``limits``."""
     config = service.view("blkio_config")
-    limits.blkio_weight = config.integer("weight", 10, 1000) or 0
+    limits.blkio_weight = config.integer("weight", 0, MAX_UINT32) or 0
     devices: dict[str, BlockDeviceLimit] = {}
     for key, (entry_key, field) in _BY_DEVICE.items():
         for node, path in config.items(key):
@@ -145,7 +133,7 @@ def read_block_io(service: MappingView, limits: Limits) -> None:
                 )
                 continue
             if key == "weight_device":
-                value = entry.integer(entry_key, 10, 1000)
+                value = entry.integer(entry_key, 1, MAX_UINT32)
             elif key.endswith("_bps"):
                 value = entry.size_bytes(entry_key, 1)
             else:

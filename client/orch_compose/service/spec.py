@@ -15,6 +15,7 @@ from orch_compose.service.relations import Relations
 from orch_compose.service.resources import read_resources
 from orch_compose.syntax.nodes import MapNode
 from orch_compose.syntax.view import MappingView
+from orch_model.bounds.check import Violation, violations
 from orch_model.builds.spec import Build
 from orch_model.images.references import image_reference_problem
 from orch_model.labels import IMAGE_LABEL
@@ -40,12 +41,20 @@ _CONDITIONS: Final = {
     "service_healthy": DEPENDENCY_CONDITION_HEALTHY,
     "service_completed_successfully": DEPENDENCY_CONDITION_COMPLETED_SUCCESSFULLY,
 }
+_LEGACY_KEYS: Final = {
+    "deploy.replicas": "scale",
+    "deploy.resources.limits.cpus": "cpus",
+    "deploy.resources.limits.memory": "mem_limit",
+    "deploy.resources.limits.pids": "pids_limit",
+    "deploy.resources.reservations.memory": "mem_reservation",
+}
 
 
 def read_service(
     key: str, view: MappingView, root: MappingView, project: Project, relations: Relations
 ) -> tuple[ServiceSpec, Build | None]:
     """Returns the spec and build of a service. The result is invalid if any error was reported."""
+    earlier_problems = len(view.report.problems)
     _check_key(key, view, project)
     deploy = view.view("deploy")
     build, image = _image(key, view, root, project)
@@ -73,7 +82,21 @@ def read_service(
         depends_on=_dependencies(key, view, root, project, relations),
     )
     _avoid_port_deadlock(deploy, spec)
+    if len(view.report.problems) == earlier_problems:
+        for violation in violations(spec):
+            _report(view, violation)
     return spec, build
+
+
+def _report(view: MappingView, violation: Violation) -> None:
+    """Reports a value that the managers would refuse, at the innermost key that the file has."""
+    key = violation.key
+    if view.has(_LEGACY_KEYS.get(key, "")):
+        key = _LEGACY_KEYS[key]
+    first, *rest = key.partition("[")[0].split(".")
+    while rest and view.view(first).has(rest[0]):
+        view, first = view.view(first), rest.pop(0)
+    view.error(first if view.has(first) else "", f"{key if rest or '[' in key else 'it'} {violation.reason}")
 
 
 def _avoid_port_deadlock(deploy: MappingView, spec: ServiceSpec) -> None:

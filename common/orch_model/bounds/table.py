@@ -12,9 +12,7 @@ from typing import Final
 from orch_model.bounds.kinds import Bound, Data, Many, Number, Text, as_cpus, as_duration, as_size
 from orch_proto import defaults
 from orch_proto.defaults import KIB, MIB
-
-_INT64: Final = 2**63 - 1
-_UINT32: Final = 2**32 - 1
+from orch_support.units import MAX_INT64, MAX_UINT32
 
 WORD: Final = Text(128)  # IDs, keywords and addresses
 NAME: Final = Text(255)
@@ -28,8 +26,8 @@ VALUES: Final = Many(defaults.LIST_ENTRIES, VALUE)  # arguments and environment 
 
 COUNT: Final = Number(0, 10**12)
 #: Leaves room to count on in an unsigned field.
-SERIAL: Final = Number(0, _INT64)
-UINT32: Final = Number(0, _UINT32)
+SERIAL: Final = Number(0, MAX_INT64)
+UINT32: Final = Number(0, MAX_UINT32)
 UINT64: Final = Number(0, 2**64 - 1)
 DURATION: Final = Number(0, defaults.DURATION_MAX_MS, as_duration)
 TIME: Final = Number(-(10**14), 10**14)  # Unix milliseconds, within 3,000 years
@@ -44,15 +42,14 @@ CPUS: Final = Number(defaults.MIN_NANO_CPUS, 10**15, as_cpus, (0,))
 MEMORY: Final = Number(defaults.MIN_MEMORY_BYTES, defaults.SIZE_MAX_BYTES, as_size, (0,))
 PIDS: Final = Number(0, 1 << 22)  # PID_MAX_LIMIT
 IO_WEIGHT: Final = Number(10, 1000, special=(0,))
-ULIMIT: Final = Number(-1, _INT64)
+ULIMIT: Final = Number(-1, MAX_INT64)
 REMAINDER: Final = Number(0, 999_999)
 HEALTH_PERIOD: Final = Number(defaults.HEALTH_MIN_MS, defaults.DURATION_MAX_MS, as_duration, (0,))
-VXLAN_PORT: Final = Number(defaults.DATA_PATH_PORT_FIRST, defaults.DATA_PATH_PORT_LAST, special=(0,))
 
 # A node quotes what it finds in images, containers and registries. Refusing that would let a user end the node's
 # session, so these limits are only those of a message.
 QUOTED: Final = Data(defaults.REQUEST_BYTES)
-MEASURED: Final = Number(-_INT64 - 1, _INT64)
+MEASURED: Final = Number(-MAX_INT64 - 1, MAX_INT64)
 FOUND: Final = Many(defaults.REQUEST_VALUES)
 QUOTED_LIST: Final = Many(defaults.REQUEST_VALUES, QUOTED)
 QUOTED_MAP: Final = Many(defaults.REQUEST_VALUES, QUOTED, QUOTED)
@@ -115,7 +112,7 @@ _SERVICES: Final[_Table] = {
         "pids": PIDS,
         "memory_swap_bytes": SIZE._replace(special=(-1,)),
         "cpu_shares": Number(2, 262_144, special=(0,)),
-        "cpu_quota_us": Number(1000, 10**9, special=(0, -1)),
+        "cpu_quota_us": Number(1000, 10**9, special=(0,)),
         "cpu_period_us": Number(1000, 10**6, special=(0,)),
         "cpuset": PATH,
         "blkio_weight": IO_WEIGHT,
@@ -216,11 +213,11 @@ _OTHER_SPECS: Final[_Table] = {
         ),
         "force_rotate": SERIAL,
     },
-    "OrchestrationConfig": {"task_history_limit": Number(-_INT64 - 1, defaults.TASK_HISTORY_MAX)},
+    "OrchestrationConfig": {"task_history_limit": Number(-MAX_INT64 - 1, defaults.TASK_HISTORY_MAX)},
     "NetworkDefaults": {
         "address_pools": Many(64, WORD),
         "subnet_prefix_length": Number(0, 32),
-        "data_path_port": VXLAN_PORT,
+        "data_path_port": PORT,
     },
     "TaskDefaults": {"pids_limit": PIDS},
 }
@@ -276,7 +273,7 @@ _CALLS: Final[_Table] = {
     "ExaminedNode": _fields(REFERENCE, "node_id hostname data_path_address manager_address"),
     "PortsTryCall": {"ports": Many(defaults.SERVICE_PORTS)},
     "LogsCall": {"task_ids": Many(defaults.LIST_ENTRIES, WORD)},
-    "LogsOptions": {**_fields(TIME, "since_unix_ms until_unix_ms"), "tail_lines": Number(-_INT64 - 1, COUNT.most)},
+    "LogsOptions": {**_fields(TIME, "since_unix_ms until_unix_ms"), "tail_lines": Number(-MAX_INT64 - 1, COUNT.most)},
     "ExecCall": {
         **_fields(WORD, "task_id exec_id"),
         **_fields(VALUES, "command env"),
@@ -303,7 +300,11 @@ _RESULTS: Final[_Table] = {
         "references": QUOTED_LIST,
         "labels": QUOTED_MAP,
     },
-    "ImageInspectResult": {"config_json": QUOTED, "layer_bytes": FOUND._replace(each=MEASURED), "chain_ids": QUOTED_LIST},
+    "ImageInspectResult": {
+        "config_json": QUOTED,
+        "layer_bytes": FOUND._replace(each=MEASURED),
+        "chain_ids": QUOTED_LIST,
+    },
     "ImageRemoveResult": _fields(QUOTED_LIST, "untagged deleted"),
     "ImagePruneResult": {**_fields(QUOTED_LIST, "untagged deleted"), "freed_bytes": MEASURED},
     "ImageResolveResult": {"pinned_reference": QUOTED, "platforms": FOUND},
@@ -321,7 +322,9 @@ _RESULTS: Final[_Table] = {
     "TaskStatsResult": {"stats": FOUND},
     "TaskStats": {
         "task_id": WORD,
-        **_fields(MEASURED, "cpu_usage_ns cpu_user_ns cpu_system_ns cpu_periods cpu_throttled_periods cpu_throttled_ns"),
+        **_fields(
+            MEASURED, "cpu_usage_ns cpu_user_ns cpu_system_ns cpu_periods cpu_throttled_periods cpu_throttled_ns"
+        ),
         **_fields(MEASURED, "memory_usage_bytes memory_limit_bytes memory_rss_bytes memory_cache_bytes"),
         **_fields(MEASURED, "network_receive_bytes network_transmit_bytes block_read_bytes block_write_bytes"),
         **_fields(MEASURED, "memory_inactive_file_bytes pids sampled_at_unix_ms node_cpus node_memory_bytes"),
@@ -421,7 +424,10 @@ _NODES: Final[_Table] = {
 }
 _MEMBERSHIP: Final[_Table] = {
     "GetRootCertificateRequest": {"digest": WORD},
-    "IssueNodeCertificateRequest": {**_fields(PEM, "csr_pem previous_certificate_pem"), **_fields(NAME, "token hostname")},
+    "IssueNodeCertificateRequest": {
+        **_fields(PEM, "csr_pem previous_certificate_pem"),
+        **_fields(NAME, "token hostname"),
+    },
     "NodeCertificateStatusRequest": {"node_id": WORD},
     "IssueUserCertificateRequest": {
         "csr_pem": PEM,

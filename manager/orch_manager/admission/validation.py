@@ -1,7 +1,7 @@
 """Validates specs without consulting the cluster state, and yields the problems found.
 
-Limits come from `defaults`. The rules follow Swarm where it has any (SwarmKit: manager/controlapi/service.go,
-secret.go, network.go).
+The interceptor has already checked lengths and ranges (`orch_model.bounds`). The rules follow Swarm where it has any
+(SwarmKit: manager/controlapi/service.go, secret.go, network.go).
 """
 
 from __future__ import annotations
@@ -54,9 +54,6 @@ from orch_proto.types_pb2 import (
     MountType,
     PortProtocol,
     PublishMode,
-    ResourceRequirements,
-    RestartPolicy,
-    UpdateConfig,
     UpdateOrder,
 )
 from orch_rpc.callers import STACK_PREFIX
@@ -69,7 +66,7 @@ MAX_PROBLEMS: Final = 50
 NO_CONTENT: Final = "it has no content"
 
 _SERVICE_NAME: Final = re.compile(r"[a-zA-Z0-9]([-_a-zA-Z0-9]*[a-zA-Z0-9])?")
-_OBJECT_NAME: Final = re.compile(r"[a-zA-Z0-9]+(?:[a-zA-Z0-9._-]*[a-zA-Z0-9])?")
+_OBJECT_NAME: Final = re.compile(r"[a-zA-Z0-9](?:[a-zA-Z0-9._-]*[a-zA-Z0-9])?")
 _HEALTH_FORMS: Final = ("NONE", "CMD", "CMD-SHELL")
 
 
@@ -114,7 +111,6 @@ def service(spec: ServiceSpec) -> Problems:
             "- and _, starting and ending with a letter or digit"
         )
     mode = spec.mode.WhichOneof("mode") or "replicated"
-    replicas = spec.mode.replicated.replicas or spec.mode.replicated_job.total_completions
     if mode in JOB_MODES and spec.HasField("update"):
         yield "a job cannot have an update_config, because every update starts a new run: remove it"
     elif mode in ("global", "global_job") and spec.task.placement.max_replicas_per_node:
@@ -124,16 +120,10 @@ def service(spec: ServiceSpec) -> Problems:
             "a global service with host-mode ports cannot use order start-first, because the old task holds the "
             "ports: use stop-first"
         )
-    elif replicas > defaults.MAX_REPLICAS:
-        yield f"{replicas} replicas: at most {defaults.MAX_REPLICAS} are allowed"
-    for label, update in (("update_config", spec.update), ("rollback_config", spec.rollback)):
-        yield from (f"{label}.{problem}" for problem in _update_config(update))
     if spec.task.HasField("standalone") and spec.mode.replicated.replicas != 1:
         yield "a standalone container has exactly one replica: create a service instead"
     yield from _endpoint(spec.endpoint)
     yield from _task(spec.task)
-    if len(spec.task.container.hostname) > defaults.HOSTNAME_TEMPLATE_LENGTH:
-        yield f"hostname is too long: its template may have at most {defaults.HOSTNAME_TEMPLATE_LENGTH} characters"
     if inserted_label_bytes(spec) > defaults.TEMPLATE_INSERTED_BYTES:
         yield f"templates may insert more than {defaults.TEMPLATE_INSERTED_BYTES} bytes: shorten the longest label"
     unsupported = {
@@ -150,22 +140,11 @@ def _would_block_itself(spec: ServiceSpec) -> bool:
     return starts_first and any(port.mode == PublishMode.PUBLISH_MODE_HOST for port in spec.endpoint.ports)
 
 
-def _update_config(config: UpdateConfig) -> Problems:
-    if config.delay_ms < 0 or (config.HasField("monitor_ms") and config.monitor_ms < 0):
-        yield "delay and monitor cannot be negative"
-    if not 0 <= config.max_failure_ratio <= 1:
-        yield f"max_failure_ratio is {config.max_failure_ratio:g}: it must be between 0 and 1"
-    if config.HasField("progress_deadline_ms") and config.progress_deadline_ms <= 0:
-        yield "progress_deadline must be positive"
-
-
 def _endpoint(endpoint: EndpointSpec) -> Problems:
     seen = PortIndex()
     for port in endpoint.ports:
-        if not 1 <= port.target_port <= 65535:
-            yield f"target port {port.target_port} must be between 1 and 65535"
-        if port.published_port > 65535:
-            yield f"published port {port.published_port} must be between 1 and 65535"
+        if not port.target_port:
+            yield "target port 0 must be between 1 and 65535"
         if endpoint.mode == EndpointMode.ENDPOINT_MODE_DNSRR and port.mode != PublishMode.PUBLISH_MODE_HOST:
             yield f"port {port.published_port}: endpoint mode dnsrr cannot publish in ingress mode: use mode host"
         if port.host_ip and not (is_interface_name(port.host_ip) or _is_address(port.host_ip)):
@@ -178,8 +157,6 @@ def _endpoint(endpoint: EndpointSpec) -> Problems:
 
 
 def _proxy_protocol(endpoint: EndpointSpec) -> Problems:
-    if endpoint.proxy_protocol > 2:
-        yield f"x-orch.proxy_protocol {endpoint.proxy_protocol}: the version must be 1 or 2"
     tcp = [port for port in endpoint.ports if port.protocol in (0, PortProtocol.PORT_PROTOCOL_TCP)]
     if not tcp:
         yield "x-orch.proxy_protocol requires a published TCP port: remove it"
@@ -203,8 +180,6 @@ def _is_address(text: str, version: int = 0) -> bool:
 def _task(task: TaskSpec) -> Problems:
     yield from _container(task.container)
     yield from setting_problems(task)
-    yield from _resources(task.resources)
-    yield from _restart(task.restart)
     for text in task.placement.constraints:
         try:
             parse(text)
@@ -220,8 +195,6 @@ def _task(task: TaskSpec) -> Problems:
         for text, version in ((attachment.ipv4_address, 4), (attachment.ipv6_address, 6)):
             if text and not _is_address(text, version):
                 yield f"network {attachment.target}: '{text}' is not a valid IPv{version} address"
-    if task.disconnect_grace_ms < 0:
-        yield "x-orch.disconnect_grace cannot be negative"
 
 
 def _docker_api(container: ContainerSpec) -> Problems:
@@ -241,7 +214,7 @@ def _container(container: ContainerSpec) -> Problems:
     yield from _health(container.healthcheck)
     yield from _docker_api(container)
     for entry in container.env:
-        if not entry or entry.startswith("=") or "\0" in entry:
+        if not entry or entry.startswith("="):
             yield f"environment: '{entry.partition('=')[0]}' is not a valid variable name"
     targets = [posixpath.normpath(mount.target) for mount in container.mounts]
     for mount in container.mounts:
@@ -259,15 +232,6 @@ def _container(container: ContainerSpec) -> Problems:
     files = [posixpath.join(SECRETS_DIRECTORY, item.file.path or item.secret_name) for item in container.secrets]
     files += [posixpath.join("/", item.file.path or item.config_name) for item in container.configs]
     yield from (f"two secrets or configs have the target {target}" for target in dict.fromkeys(_duplicates(files)))
-    for label, value in (
-        ("stop_grace_period", container.stop_grace_ms),
-        ("x-orch.stop_delay", container.stop_delay_ms),
-        ("shm_size", container.shm_size_bytes),
-    ):
-        if value < 0:
-            yield f"{label} cannot be negative"
-    if 0 != container.storage_size_bytes < defaults.STORAGE_MIN_BYTES:
-        yield f"storage_opt.size must be at least {defaults.STORAGE_MIN_BYTES} bytes"
 
 
 def _health(health: HealthConfig) -> Problems:
@@ -275,31 +239,6 @@ def _health(health: HealthConfig) -> Problems:
         yield f"healthcheck test starts with '{health.test[0]}': use one of {', '.join(_HEALTH_FORMS)}"
     if len(health.test) == 1 and health.test[0] != "NONE":
         yield f"healthcheck test {health.test[0]} requires a command"
-    for field in ("interval_ms", "timeout_ms", "start_interval_ms"):
-        value = getattr(health, field)
-        if health.HasField(field) and 0 != value < defaults.HEALTH_MIN_MS:
-            yield f"healthcheck {field.removesuffix('_ms')} is {value} ms, less than {defaults.HEALTH_MIN_MS} ms"
-    if health.start_period_ms < 0:
-        yield "healthcheck start_period cannot be negative"
-
-
-def _resources(resources: ResourceRequirements) -> Problems:
-    limits, reserved = resources.limits, resources.reservations
-    for label, cpus, memory in (
-        ("limits", limits.nano_cpus, limits.memory_bytes),
-        ("reservations", reserved.nano_cpus, reserved.memory_bytes),
-    ):
-        if cpus and cpus < defaults.MIN_NANO_CPUS:
-            yield f"resources.{label}.cpus must be at least {defaults.MIN_NANO_CPUS / 1e9:g}"
-        if memory and memory < defaults.MIN_MEMORY_BYTES:
-            yield f"resources.{label}.memory must be at least {defaults.MIN_MEMORY_BYTES // defaults.MIB} MiB"
-    if limits.pids < 0:
-        yield "resources.limits.pids cannot be negative (0 means unlimited)"
-
-
-def _restart(policy: RestartPolicy) -> Problems:
-    if policy.delay_ms < 0 or policy.window_ms < 0 or policy.max_delay_ms < 0:
-        yield "restart_policy: delay, window and maximum delay cannot be negative"
 
 
 def network(spec: NetworkSpec) -> Problems:
@@ -309,9 +248,8 @@ def network(spec: NetworkSpec) -> Problems:
     has = {4: not spec.disable_ipv4, 6: spec.enable_ipv6}
     if not any(has.values()):
         yield "it has neither IPv4 nor IPv6: enable at least one"
-    minimum = defaults.NETWORK_MTU_MIN_IPV6 if spec.enable_ipv6 else defaults.NETWORK_MTU_MIN
-    if spec.mtu and not minimum <= spec.mtu <= defaults.NETWORK_MTU_MAX:
-        yield f"mtu {spec.mtu}: the range is {minimum} to {defaults.NETWORK_MTU_MAX} bytes{' with IPv6' * has[6]}"
+    if has[6] and 0 < spec.mtu < defaults.NETWORK_MTU_MIN_IPV6:
+        yield f"mtu is {spec.mtu}, but must be at least {defaults.NETWORK_MTU_MIN_IPV6} with IPv6"
     versions = []
     for pool in spec.ipam.pools:
         if not pool.subnet:
@@ -358,8 +296,6 @@ def secret(spec: SecretSpec) -> Problems:
     yield from _object_name(spec.annotations.name, "secret", defaults.SECRET_NAME_LENGTH * (2 if spec.registry else 1))
     if not spec.data:
         yield NO_CONTENT
-    if len(spec.data) >= defaults.SECRET_BYTES:
-        yield f"it has {len(spec.data)} bytes but must have fewer than {defaults.SECRET_BYTES}"
     yield from _template(spec)
     if spec.registry:
         yield from _credentials(spec)
@@ -386,8 +322,6 @@ def _template(spec: SecretSpec | ConfigSpec) -> Problems:
 def config(spec: ConfigSpec) -> Problems:
     """Yields the problems with a config."""
     yield from _object_name(spec.annotations.name, "config", defaults.SECRET_NAME_LENGTH)
-    if len(spec.data) >= defaults.CONFIG_BYTES:
-        yield f"it has {len(spec.data)} bytes but must have fewer than {defaults.CONFIG_BYTES}"
     yield from _template(spec)
 
 
@@ -407,19 +341,6 @@ def policy(rules: PolicyRules) -> Problems:
 def cluster(spec: ClusterSpec) -> Problems:
     """Yields the problems with the cluster settings. A value of 0 selects the default."""
     yield from policy(spec.policy)
-    lifetime_ms = spec.ca.node_certificate_lifetime_ms
-    if lifetime_ms and not (
-        defaults.NODE_CERTIFICATE_MIN_LIFETIME_MS <= lifetime_ms <= defaults.ROOT_CERTIFICATE_LIFETIME_MS
-    ):
-        yield "the node certificate lifetime must be between an hour and that of the root certificate (20 years)"
-    period_ms = spec.dispatcher.heartbeat_period_ms
-    if period_ms and not defaults.HEARTBEAT_PERIOD_MIN_MS <= period_ms <= defaults.HEARTBEAT_PERIOD_MAX_MS:
-        yield (
-            f"the heartbeat period must be between {defaults.HEARTBEAT_PERIOD_MIN_MS / 1000:g} s and "
-            f"{defaults.HEARTBEAT_PERIOD_MAX_MS / 1000:g} s"
-        )
-    if spec.orchestration.task_history_limit > defaults.TASK_HISTORY_MAX:
-        yield f"at most {defaults.TASK_HISTORY_MAX} old tasks are kept per slot; a negative number keeps all"
     if problem := port_problem(spec.network.data_path_port):
         yield problem
 

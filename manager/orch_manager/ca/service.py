@@ -304,13 +304,6 @@ class CAService(CAServicer):
         if request.stack_prefix and not STACK_PREFIX.fullmatch(request.stack_prefix):
             raise InvalidArgument(what, "the stack prefix is not valid", "use a-z, 0-9, _ and -")
         lifetime_ms = request.lifetime_ms or defaults.USER_CERTIFICATE_LIFETIME_MS
-        if not 0 < lifetime_ms <= defaults.USER_CERTIFICATE_MAX_LIFETIME_MS:
-            days = defaults.USER_CERTIFICATE_MAX_LIFETIME_MS // 86_400_000
-            raise InvalidArgument(
-                what,
-                f"the lifetime must be positive and at most {days} days",
-                "choose a shorter one, because user certificates cannot be revoked",
-            )
         cluster = self._cluster(self._store)
         issued = roots.signing_authority(cluster.root_ca).issue(
             request.csr_pem,

@@ -109,11 +109,6 @@ class _Stream:
             if kind == "heartbeat":
                 self._session.send(ManagerMessage(heartbeat=self._heartbeat_ack(message.heartbeat.sequence)))
             elif kind == "statuses":
-                if max(len(message.statuses.updates), len(message.statuses.replacements)) > defaults.STATUS_BATCH_ITEMS:
-                    what = f"cannot accept the statuses of node {node_id}"
-                    raise InvalidArgument(
-                        what, f"more than {defaults.STATUS_BATCH_ITEMS} in one batch", "send smaller batches"
-                    )
                 await self._batches.put(message.statuses)
             elif kind == "description":
                 await self._registry.budget.admit_description(node_id, message.description)

@@ -64,20 +64,13 @@ class ForwardingInterceptor(_Interceptor):
     def _unary(self, local: Any, method: Method) -> Any:
         """Returns a local handler that falls back to forwarding if this manager has lost leadership."""
 
-        async def handle(request: Any, context: _Context) -> Any:
+        async def handle(request: bytes, context: _Context) -> bytes:
             try:
-                return await local.unary_unary(request, context)
+                return await _as_bytes(local)(request, context)
             except LeaderRequired:
-                response = await self._forwarder.unary(
-                    method, request.SerializeToString(), context, local=_as_bytes(local)
-                )
-                return method.response_type.FromString(response)
+                return await self._forwarder.unary(method, request, context, local=_as_bytes(local))
 
-        return grpc.unary_unary_rpc_method_handler(
-            handle,
-            request_deserializer=local.request_deserializer,
-            response_serializer=local.response_serializer,
-        )
+        return grpc.unary_unary_rpc_method_handler(handle)
 
     def _forwarded_unary(self, local: Any, method: Method) -> Any:
         async def handle(request: bytes, context: _Context) -> bytes:

@@ -6,9 +6,7 @@ from dataclasses import dataclass
 from enum import Enum
 from typing import Final
 
-from google.protobuf import message_factory
 from google.protobuf.descriptor import MethodDescriptor
-from google.protobuf.message import Message
 
 from orch_proto import ca_pb2, control_pb2, dispatcher_pb2, raft_pb2
 
@@ -35,7 +33,6 @@ class Method:
     repeatable: bool
     #: Whether leadership must be confirmed before a response that involved no write.
     needs_leader_check: bool
-    response_type: type[Message]
     #: Whether the method streams in either direction.
     streams: bool
 
@@ -120,7 +117,6 @@ def _table() -> dict[str, Method]:
                 served_by,
                 repeatable,
                 served_by is ServedBy.LEADER and name not in _NO_LEADER_CHECK,
-                message_factory.GetMessageClass(description.output_type),
                 bool(description.client_streaming or description.server_streaming),
             )
     return table

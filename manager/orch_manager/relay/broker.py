@@ -43,16 +43,7 @@ class Relay:
         self._up: asyncio.Queue[RelayOutput | None] = asyncio.Queue(maxsize=_QUEUE_FRAMES)
 
     async def send(self, message: RelayInput) -> None:
-        """Sends a frame to the node, or drops it if the stream has closed.
-
-        Raises:
-            InvalidArgument: the frame is too large.
-        """
-        if len(message.data) > defaults.RELAY_CHUNK_BYTES:
-            limit = defaults.RELAY_CHUNK_BYTES
-            raise InvalidArgument(
-                "cannot send data to the node", f"a frame may have at most {limit} bytes", "send smaller ones"
-            )
+        """Sends a frame to the node, or drops it if the stream has closed."""
         frame = RelayDown(input=message)
         if not self.done.is_set():
             await _put_unless(self._down, frame, self.done)

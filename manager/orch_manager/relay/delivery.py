@@ -14,7 +14,6 @@ from orch_manager.state import task_states
 from orch_manager.store.store import Store
 from orch_model.images.image_mounts import all_images
 from orch_model.images.platforms import can_run, normal_architecture
-from orch_proto import defaults
 from orch_proto.control_pb2 import NodeResponse
 from orch_proto.dispatcher_pb2 import FetchImagePart, FetchImageRequest, ImageSource
 from orch_proto.node_pb2 import ImageInspectCall, ImageSaveCall, ImageSummary, NodeCall, RelayCall
@@ -24,8 +23,6 @@ from orch_rpc.errors import InvalidArgument, NotFound, OrchError, PermissionDeni
 from orch_support import loggers
 
 _log = loggers.get("images")
-#: Enough for a 255-character name and a digest.
-_REFERENCE_CHARACTERS: Final = 512
 #: A pinned image: an ID, or a registry reference with a digest.
 _PINNED: Final = re.compile(r"(?:[^@\s]{1,300}@)?sha256:[0-9a-f]{64}")
 
@@ -93,10 +90,6 @@ class ImageDelivery:
     def _check(self, what: str, request: FetchImageRequest) -> None:
         if not _PINNED.fullmatch(request.image_id):
             raise InvalidArgument(what, f"{request.image_id[:80]!r} is not an image ID or a name with a digest")
-        if len(request.reference) > _REFERENCE_CHARACTERS:
-            raise InvalidArgument(what, f"its name is longer than {_REFERENCE_CHARACTERS} characters")
-        if len(request.chains_here) > defaults.FETCH_CHAINS_MAX:
-            raise InvalidArgument(what, f"the request lists more than {defaults.FETCH_CHAINS_MAX} layers")
         if self._grants.may_fetch(request.node_id, request.image_id):
             return
         for task in self._store.find(Task, node_id=request.node_id):

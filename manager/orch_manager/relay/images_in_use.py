@@ -7,12 +7,10 @@ from collections.abc import Iterator
 from orch_manager.state import task_states
 from orch_manager.store.tables import StoreReader
 from orch_model.images.image_mounts import all_images
-from orch_proto import defaults
 from orch_proto.dispatcher_pb2 import WantedImagesRequest, WantedImagesResponse
 from orch_proto.objects_pb2 import Service, Task
 from orch_proto.specs_pb2 import ContainerSpec
 from orch_rpc.authorization import current_call
-from orch_rpc.errors import InvalidArgument
 
 _DEFAULT_REGISTRY = "docker.io/"
 _LIBRARY = "library/"
@@ -22,14 +20,9 @@ def images_in_use(reader: StoreReader, request: WantedImagesRequest) -> WantedIm
     """Returns the IDs of the listed images that are in use. Reveals nothing about other images.
 
     Raises:
-        InvalidArgument: the request lists too many images.
         PermissionDenied: the caller is a different node.
     """
     current_call().require_node(request.node_id)
-    if len(request.images) > defaults.WANTED_IMAGES_MAX:
-        raise InvalidArgument(
-            "cannot check which images are in use", f"the limit is {defaults.WANTED_IMAGES_MAX} per request"
-        )
     digests: set[str] = set()
     names: set[str] = set()
     for container in _containers(reader):

@@ -160,8 +160,8 @@ async def _chunk_data(
             raise FailedPrecondition(
                 "cannot accept the snapshot", "the stream ended before the last chunk", "send it again"
             )
-        if chunk.offset != offset or len(chunk.data) > defaults.RAFT_CHUNK_BYTES:
-            raise InvalidArgument("cannot accept the snapshot", f"the chunk at byte {offset} is missing or too large")
+        if chunk.offset != offset:
+            raise InvalidArgument("cannot accept the snapshot", f"the chunk at byte {offset} is missing")
         yield chunk.data
         offset += len(chunk.data)
         if chunk.last:

@@ -9,6 +9,7 @@ from orch_manager.authorization.scope import StackScope
 from orch_manager.control_loops.cleanup.volume_claims import VolumeClaimRecorder
 from orch_manager.dispatcher.endpoints import _add_task
 from orch_manager.store.tables import State
+from orch_model.bounds.check import violations
 from orch_model.templates.placeholders import fill_in
 from orch_proto import defaults
 from orch_proto.control_pb2 import UpdateRequest
@@ -90,4 +91,4 @@ def test_a_huge_hostname_template_is_refused() -> None:
     """The leader expands the template once per node and per task, even if the result is short."""
     spec = ServiceSpec()
     spec.task.container.hostname = "{{if .Node.ID}}{{end}}" * 1000 + "web"
-    assert any("hostname" in problem for problem in validation.service(spec))
+    assert [violation.key for violation in violations(spec)] == ["hostname"]

@@ -9,13 +9,12 @@ import pytest
 from orch_manager.relay.images_in_use import images_in_use
 from orch_manager.store.tables import State
 from orch_manager.store.transaction import PendingState
-from orch_proto import defaults
 from orch_proto.dispatcher_pb2 import ImageNames, WantedImagesRequest
 from orch_proto.objects_pb2 import Service, Task
 from orch_proto.types_pb2 import TaskState
 from orch_rpc.authorization import calling_as
 from orch_rpc.callers import Caller, CallerKind
-from orch_rpc.errors import InvalidArgument, PermissionDenied
+from orch_rpc.errors import PermissionDenied
 
 NODE = Caller(CallerKind.WORKER, "n1", "cluster1")
 
@@ -74,8 +73,6 @@ def test_images_match_by_digest_and_name(cluster: PendingState) -> None:
 
 
 def test_invalid_requests_are_rejected(cluster: PendingState) -> None:
-    """A node cannot ask on behalf of another node or list too many images."""
+    """A node cannot ask on behalf of another node."""
     with pytest.raises(PermissionDenied):
         query(cluster, node="n2")
-    with pytest.raises(InvalidArgument, match="the limit is 1000"):
-        query(cluster, *[ImageNames(id="x")] * (defaults.WANTED_IMAGES_MAX + 1))

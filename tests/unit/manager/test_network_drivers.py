@@ -138,8 +138,7 @@ def test_nodes_keep_their_addresses_on_a_shared_subnet(cluster: Any) -> None:
         (lan(driver="ipvlan", ipvlan_mode="l3"), "one of l2"),
         (lan(driver="overlay"), "overlay networks support mtu, encrypted"),
         (NetworkSpec(driver="bridge", encrypted=True), "a bridge network cannot be encrypted"),
-        (NetworkSpec(mtu=500), "mtu 500: the range is 576 to 65535 bytes"),
-        (NetworkSpec(mtu=1279, enable_ipv6=True), "mtu 1279: the range is 1280 to 65535 bytes with IPv6"),
+        (NetworkSpec(mtu=1279, enable_ipv6=True), "mtu is 1279, but must be at least 1280 with IPv6"),
     ],
 )
 def test_invalid_driver_settings(spec: NetworkSpec, why: str) -> None:

@@ -31,7 +31,7 @@ def test_cluster_settings_are_validated(tmp_path: Path) -> None:
             wrong.CopyFrom(spec)
             wrong.ca.node_certificate_lifetime_ms = 60_000
             wrong.dispatcher.heartbeat_period_ms = 1
-            with raises_with(InvalidArgument, "must be between an hour", "heartbeat period must be between 0.5 s"):
+            with raises_with(InvalidArgument, "lifetime is 1m, but must be at least 1h", "must be at least 500ms"):
                 await node.update_cluster(wrong)
             wrong.CopyFrom(spec)
             wrong.autolock = True

@@ -7,6 +7,7 @@ from typing import Any
 
 import pytest
 from google.protobuf.json_format import ParseDict
+from grpc_health.v1.health_pb2 import HealthCheckRequest
 
 from orch_gateway.backend import describe_request
 from orch_proto import control_pb2 as control
@@ -14,8 +15,8 @@ from orch_proto import types_pb2 as types
 from orch_proto.objects_pb2 import Cluster, Node, Secret, Service
 from orch_rpc.access import RULES
 from orch_rpc.actions import ACTIONS, describe
-from orch_rpc.authorization import parsed_request
 from orch_rpc.errors import Denial
+from request_fields import request_types
 
 NODE = {"annotations": {"name": "node-2"}, "desired_role": "NODE_ROLE_WORKER"}
 WEB = {"annotations": {"name": "shop_web"}, "mode": {"replicated": {"replicas": 1}}}
@@ -50,7 +51,7 @@ def update(kind: str, spec: dict[str, Any], **fields: Any) -> dict[str, Any]:
 )
 def test_requests_are_described_in_words(method: str, request_fields: dict[str, Any], expected: str) -> None:
     """IDs become names, and an update is named for what it changes."""
-    request = ParseDict(request_fields, parsed_request(f"Control/{method}", None))
+    request = ParseDict(request_fields, request_types()[f"Control/{method}"]())
     assert describe(f"Control/{method}", request, lambda kind, _reference: STORED[kind]).text == expected
 
 
@@ -59,7 +60,7 @@ def test_every_method_and_node_call_has_a_description() -> None:
     methods = {path.removeprefix("/").removeprefix("orch.v1.") for path in RULES}
     assert methods == set(ACTIONS)
     for method in methods:
-        assert describe(method, parsed_request(method, b"\xff")).text
+        assert describe(method, request_types().get(method, HealthCheckRequest)()).text
     for kind in RULES["/orch.v1.Control/CallNodes"].variants.callers:  # type: ignore[union-attr]
         request = control.CallNodesRequest()
         getattr(request.call, kind).SetInParent()

@@ -450,7 +450,7 @@ def test_user_certificates_enforce_their_role(tmp_path: Path) -> None:
             ({"role": ca.USER_ROLE_UNSPECIFIED}, "it needs a role"),
             ({"role": ca.USER_ROLE_READ, "stack_prefix": "shop"}, "only the deploy role"),
             ({"role": ca.USER_ROLE_DEPLOY, "stack_prefix": "Shop!"}, "stack prefix is not valid"),
-            ({"role": ca.USER_ROLE_ADMIN, "lifetime_ms": 900 * DAY_MS}, "at most 366 days"),
+            ({"role": ca.USER_ROLE_ADMIN, "lifetime_ms": 900 * DAY_MS}, "at most 366d"),
         ):
             with pytest.raises(OrchError, match=why):
                 await user("eve", **fields)

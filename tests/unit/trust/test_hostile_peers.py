@@ -178,10 +178,10 @@ def test_admission_stops_after_many_problems(tmp_path: Path) -> None:
     """A spec with countless problems gets a readable answer, and an oversized one is not examined at all."""
 
     async def scenario(manager: RealManager) -> None:
-        for count, problem in ((10_000, "is not a valid IP address"), (400_000, "the limit is 1 MiB")):
+        for count, problem in ((10_000, "is not a valid variable name"), (400_000, "the limit is 10000")):
             spec = ServiceSpec(annotations={"name": "shop_web"})
             spec.task.container.image = "web:1"
-            spec.task.container.dns.nameservers.extend(["x"] * count)
+            spec.task.container.env.extend(["="] * count)
             async with manager.as_local() as (_, api):
                 with pytest.raises(InvalidArgument, match=problem), rpc_errors("call"):
                     await api.Create(control.CreateRequest(spec=control.Spec(service=spec)))
