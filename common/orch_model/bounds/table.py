@@ -241,7 +241,7 @@ _CONTROL: Final[_Table] = {
     "EventsRequest": {"since_unix_ms": TIME, "since_index": SERIAL, "filters": Many(64)},
     "ObjectEventsRequest": {"since_unix_ns": MEASURED},
     "AuditLogRequest": {"since_unix_ms": TIME, "cursors": Many(1000, SERIAL, WORD)},
-    "ReportRefusalRequest": _fields(STATUS_TEXT, "object reason"),
+    "ReportRefusalRequest": _fields(STATUS_TEXT, "object reason action"),
     "CallNodesRequest": {"node": REFERENCE},
     "LogsRequest": {"targets": Many(1000, REFERENCE), "stack": REFERENCE},
     "ExecStart": {"target": REFERENCE},
@@ -263,7 +263,7 @@ _CALLS: Final[_Table] = {
     "ImageSaveCall": {"references": Many(1000, REFERENCE), "chains_here": Many(defaults.FETCH_CHAINS_MAX, WORD)},
     "ImageFetchCall": {**_fields(REFERENCE, "reference image_id"), "tagged_at_unix_ms": TIME},
     "ImageImportCall": {"reference": REFERENCE, "changes": Many(256, Text(64 * KIB)), "platform": WORD},
-    "ImageBuildCall": {"registries": Many(256, REFERENCE)},
+    "ImageBuildCall": {"registries": Many(256, REFERENCE), "name": REFERENCE},
     "PruneFilter": {**_fields(Many(256, PATH), "labels excluded_labels"), "until_unix_ms": TIME},
     "VolumeCreateCall": {"name": NAME, "labels": LABELS, "options": OPTIONS},
     "VolumePruneCall": {"keep": Many(1000, PATH)},
@@ -420,7 +420,7 @@ _NODES: Final[_Table] = {
     "WantedImagesRequest": {"node_id": WORD, "images": Many(defaults.WANTED_IMAGES_MAX)},
     "ImageNames": {"id": REFERENCE, **_fields(Many(defaults.LIST_ENTRIES, REFERENCE), "digests names")},
     "BuildLoginRequest": {"node_id": WORD, "reference": REFERENCE},
-    "NodeRefusal": {"node_id": WORD, **_fields(STATUS_TEXT, "caller method object reason")},
+    "NodeRefusal": {"node_id": WORD, **_fields(STATUS_TEXT, "caller method object reason action")},
 }
 _MEMBERSHIP: Final[_Table] = {
     "GetRootCertificateRequest": {"digest": WORD},
