@@ -197,7 +197,8 @@ _OTHER_SPECS: Final[_Table] = {
     "VolumeSpec": {"driver": NAME, "driver_options": OPTIONS, "node_id": WORD},
     "PolicyRules": _fields(Many(1000, PATH), "allow deny"),
     "ClusterSpec": {"quotas": Many(1000)},
-    "Quota": {"prefix": WORD, "tasks": COUNT, "memory_bytes": SIZE},
+    "Quota": {"prefix": WORD, "tasks": COUNT, "memory_bytes": SIZE, "ports": Many(64)},
+    "PortRange": _fields(PORT, "first last"),
     "RaftConfig": {
         **_fields(COUNT, "snapshot_interval_entries keep_entries_for_slow_followers"),
         **_fields(UINT32, "heartbeat_ticks election_ticks tick_ms"),
