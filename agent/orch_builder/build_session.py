@@ -43,8 +43,10 @@ class BuildEnvironment:
     local_uid: str = ""
 
 
-def serve(session: BuildSession, environment: BuildEnvironment, cancel: Callable[[], None]) -> None:
+def serve(session: BuildSession, environment: BuildEnvironment, secrets_dir: Path, cancel: Callable[[], None]) -> None:
     """Runs the client's build and reports progress and the result. Calls `cancel` if the client disconnects.
+
+    `secrets_dir` is a directory on a tmpfs for the build's secrets.
 
     Raises:
         BuildError, ImageError: the build failed.
@@ -68,7 +70,7 @@ def serve(session: BuildSession, environment: BuildEnvironment, cancel: Callable
             target=_watch_client, args=(session, agents, finished, cancel), name="client", daemon=True
         )
         watcher.start()
-        image = _build(client, request, environment, store, _ClientInputs(build_contexts, agents))
+        image = _build(client, request, environment, store, _ClientInputs(build_contexts, agents, secrets_dir))
         finished.set()
         client.send_json(protocol.RESULT, {"id": image})
     # Clean up after sending the result, so that the client does not have to wait.
@@ -103,6 +105,8 @@ class _ClientInputs:
 
     build_contexts: Mapping[str, BuildContext]
     agents: SshAgents
+    #: Where the client's secrets and the sockets of its agents are kept.
+    secrets_dir: Path
 
 
 def _build(
@@ -124,11 +128,10 @@ def _build(
         )
         return name
 
-    # The runtime's directory is on the node's tmpfs.
     builder = Builder(
         store,
         RuntimeStepRunner(str(environment.runtime_socket)),
-        secrets_dir=environment.runtime_socket.parent,
+        secrets_dir=inputs.secrets_dir,
         fetch_image=fetch,
     )
     image = builder.build(

@@ -8,6 +8,7 @@ from pathlib import Path
 
 from orch_images.errors import InvalidReference
 from orch_images.model import ImageConfig
+from orch_kernel.private_root import outside
 from orch_model.images.platforms import ImagePlatform, normal_architecture
 
 #: Requests an image that runs on every CPU of this architecture. Builds use it for base images.
@@ -39,7 +40,7 @@ def detect(machine: str, cpuinfo: str) -> ImagePlatform:
 @functools.cache
 def host_platform() -> ImagePlatform:
     """Returns the best platform that this node's CPU supports."""
-    return detect(os.uname().machine, Path("/proc/cpuinfo").read_text(errors="replace"))
+    return detect(os.uname().machine, outside(Path("/proc/cpuinfo").read_bytes).decode(errors="replace"))
 
 
 def parse_platform(text: str = "") -> ImagePlatform:

@@ -229,7 +229,7 @@ class ImageStore:
         self.collect_garbage()
         return infos
 
-    def accept(self, source: Path, requested: str, name: str, tagged_at_unix_ms: int = 0) -> ImageInfo:
+    def accept(self, source: BinaryIO | Path, requested: str, name: str, tagged_at_unix_ms: int = 0) -> ImageInfo:
         """Loads one requested image from another node's archive, which may omit layers that this node has.
 
         Names in the archive are ignored. The image gets only `name` and its verified digest references.

@@ -222,7 +222,9 @@ def test_ssh_agent_is_forwarded(
                 time.sleep(0.01)
             ours, theirs = socket.socketpair()
             location = BuildEnvironment(store.root, Path(runtime_socket))
-            serving = threading.Thread(target=build_session.serve, args=(BuildSession(theirs), location, lambda: None))
+            serving = threading.Thread(
+                target=build_session.serve, args=(BuildSession(theirs), location, directory.parent, lambda: None)
+            )
             serving.start()
             with ours:
                 client.build(BuildSession(ours), Build(str(directory), image="t", agents={"default": str(agent)}), None)

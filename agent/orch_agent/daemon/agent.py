@@ -184,7 +184,7 @@ class Agent:
             paths.network_root / "netns",
         )
         self._stats = StatsReader(self._runtime)
-        workers = self._image_workers = ImageWorkers()
+        workers = self._image_workers = ImageWorkers(paths.state_dir, paths.run_dir)
         pulls = ImagePulls(workers, self._images.root)
         peers = ImagePeers(membership.node_id, self._images, workers, uploads, lambda: self._session.channel)
         self._preparer = TaskPreparer(

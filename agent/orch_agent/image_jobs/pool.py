@@ -9,6 +9,7 @@ import socket
 from collections.abc import AsyncIterator, Mapping
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
+from pathlib import Path
 
 from orch_agent.errors import RelayFailed
 from orch_kernel.interpreter import python_module
@@ -30,9 +31,14 @@ class ImageWorker:
 
 
 class ImageWorkers:
-    """A source of worker processes for image jobs. The fork server and its workers exit when the daemon does."""
+    """A source of worker processes for image jobs. The fork server and its workers exit when the daemon does.
 
-    def __init__(self) -> None:
+    Args:
+        daemon_dirs: the daemon's state and run directories, which jobs must not see.
+    """
+
+    def __init__(self, *daemon_dirs: Path) -> None:
+        self._daemon_dirs = daemon_dirs
         self._process: asyncio.subprocess.Process | None = None
         self._control: socket.socket | None = None
         self._expiry: asyncio.TimerHandle | None = None
@@ -88,7 +94,7 @@ class ImageWorkers:
         ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         with theirs:
             self._process = await asyncio.create_subprocess_exec(
-                *python_module("orch_agent.image_jobs.process"),
+                *python_module("orch_agent.image_jobs.process", *map(str, self._daemon_dirs)),
                 stdin=theirs.fileno(),
                 stdout=asyncio.subprocess.DEVNULL,
                 start_new_session=True,

@@ -7,7 +7,8 @@ a new interpreter takes hundreds. Standard input is a socket over which `ImageWo
 - For other jobs, it leads to the daemon, which sends one line of JSON. The worker responds with JSON lines: any number
   of ``progress``, ``transfer`` and ``pushed`` events, then ``{"images": [ids]}`` or ``{"error": …, "code": …}``.
 
-If the peer closes the connection, the worker cleans up its partial results and exits.
+If the peer closes the connection, the worker cleans up its partial results and exits. Each worker confines itself
+(`sandbox`) before it handles a user's data.
 """
 
 from __future__ import annotations
@@ -21,17 +22,20 @@ import socket
 import sys
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from dataclasses import asdict
+from functools import partial
 from pathlib import Path
 from types import FrameType
-from typing import Any, NoReturn
+from typing import Any, BinaryIO, NoReturn
 
+from orch_agent.image_jobs import sandbox
 from orch_builder import build_session
 from orch_builder.callbacks.client import report_refusal
 from orch_builder.containers.network import RoutedBuildNetwork
 from orch_builder.dockerfile.changes import apply_changes
 from orch_builder.errors import BuildError
+from orch_builder.inputs.secret_files import private_directory
 from orch_images.errors import ImageError, ImageNotFound, InvalidReference, NotPermitted
 from orch_images.export import ArchiveWriter
 from orch_images.manifests import Descriptor
@@ -42,6 +46,7 @@ from orch_images.registry.meter import Transfer
 from orch_images.registry.pull import name_to_pull, pull
 from orch_images.registry.push import push
 from orch_images.store import ImageStore
+from orch_kernel.private_root import outside
 from orch_model.access.image_scope import ImageScope
 from orch_model.builds import session as protocol
 from orch_model.builds.session import BuildSession, SessionBroken
@@ -93,7 +98,7 @@ def _status_code(error: Exception) -> str:
 # ---- jobs other than builds ------------------------------------------------------------------------
 
 
-def serve_job(connection: socket.socket) -> None:
+def serve_job(connection: socket.socket, daemon_dirs: Collection[str] = ()) -> None:
     """Reads a job from the connection, runs it and reports its progress and result."""
     with connection.makefile("rb") as lines, connection.makefile("w", encoding="utf-8") as responses:
         write_lock = threading.Lock()  # layers are downloaded in threads
@@ -106,9 +111,12 @@ def serve_job(connection: socket.socket) -> None:
         line = lines.readline()
         if not line:
             return
-        threading.Thread(target=_terminate_on_disconnect, args=(connection,), name="caller", daemon=True).start()
+        request = json.loads(line)
+        root = Path(request["root"]).resolve()
         try:
-            images = _execute(json.loads(line), emit)
+            sandbox.enter(daemon_dirs, root)
+            threading.Thread(target=_terminate_on_disconnect, args=(connection,), name="caller", daemon=True).start()
+            images = _execute(ImageStore(root, scope=_parse_scope(request)), request, emit)
             emit(images=[image.id for image in images])
         except (ImageError, BuildError, OSError) as error:
             emit(error=str(error), code=_status_code(error))
@@ -120,7 +128,7 @@ def _terminate_on_disconnect(connection: socket.socket) -> None:
     terminate()
 
 
-def _execute(request: dict[str, Any], emit: Callable[..., None]) -> list[ImageInfo]:
+def _execute(store: ImageStore, request: dict[str, Any], emit: Callable[..., None]) -> list[ImageInfo]:
     def progress(text: str) -> None:
         emit(progress=text)
 
@@ -130,7 +138,9 @@ def _execute(request: dict[str, Any], emit: Callable[..., None]) -> list[ImageIn
     def on_pushed(manifest: Descriptor) -> None:
         emit(pushed={"digest": manifest.digest, "size_bytes": manifest.size_bytes, "media_type": manifest.media_type})
 
-    store = ImageStore(Path(request["root"]), scope=_parse_scope(request))
+    def open_upload() -> BinaryIO:
+        return outside(lambda: Path(request["upload"]).open("rb"))
+
     match request["work"]:
         case "pull":
             return [
@@ -155,28 +165,27 @@ def _execute(request: dict[str, Any], emit: Callable[..., None]) -> list[ImageIn
                 )
             ]
         case "save":
-            with Path(request["archive"]).open("wb") as archive:
+            with outside(lambda: Path(request["archive"]).open("wb")) as archive:
                 writer = ArchiveWriter(
                     store, archive.write, leave_out=request["leave_out"], with_origins=request["with_origins"]
                 )
                 return list(writer.save(request["references"]))
         case "accept":
-            return [
-                store.accept(
-                    Path(request["upload"]), request["image_id"], request["reference"], request["tagged_at_unix_ms"]
-                )
-            ]
+            with open_upload() as upload:
+                return [store.accept(upload, request["image_id"], request["reference"], request["tagged_at_unix_ms"])]
         case "load":
-            return list(store.load(Path(request["upload"])))
+            with open_upload() as upload:
+                return list(store.load(upload))
         case "import":
-            return [
-                store.import_rootfs(
-                    Path(request["upload"]),
-                    request["reference"],
-                    configure=lambda config: apply_changes(config, request["changes"]),
-                    platform=request.get("platform", ""),
-                )
-            ]
+            with open_upload() as upload:
+                return [
+                    store.import_rootfs(
+                        upload,
+                        request["reference"],
+                        configure=lambda config: apply_changes(config, request["changes"]),
+                        platform=request.get("platform", ""),
+                    )
+                ]
         case other:
             raise ImageError(f"this node does not support the image job {other!r}; upgrade it")
 
@@ -185,9 +194,13 @@ def _execute(request: dict[str, Any], emit: Callable[..., None]) -> list[ImageIn
 
 
 def build(
-    connection: socket.socket, environment: build_session.BuildEnvironment, *, is_overloaded: bool = False
+    connection: socket.socket,
+    environment: build_session.BuildEnvironment,
+    *,
+    is_overloaded: bool = False,
+    confine: Callable[[Path, Path], None] = lambda _images, _secrets: None,
 ) -> None:
-    """Runs a build for the connected client."""
+    """Runs a build for the connected client. `confine` receives the two directories that the build writes to."""
     session = BuildSession(connection)
     session.set_timeout(UPLOAD_TIMEOUT_S)
     try:
@@ -195,7 +208,10 @@ def build(
             reason = f"the node is already running {MAX_JOBS} image jobs; try again when some have finished"
             session.send_json(protocol.FAILURE, {"code": "RESOURCE_EXHAUSTED", "message": reason})
         else:
-            build_session.serve(session, environment, terminate)
+            # The runtime's directory is on the node's tmpfs.
+            with private_directory(environment.runtime_socket.parent.resolve()) as secrets_dir:
+                confine(environment.images, secrets_dir)
+                build_session.serve(session, environment, secrets_dir, terminate)
     except SessionBroken:
         return
     except (ImageError, BuildError, OSError) as error:
@@ -242,13 +258,13 @@ def main() -> None:
 
 
 def _child(settings: dict[str, str], connection: socket.socket, *, is_overloaded: bool) -> NoReturn:
-    status = 1
+    status, daemon_dirs = 1, sys.argv[1:]
     try:
         signal.signal(signal.SIGCHLD, signal.SIG_DFL)
         signal.signal(signal.SIGTERM, _on_sigterm)
         if settings:
             environment = build_session.BuildEnvironment(
-                Path(settings["images"]),
+                Path(settings["images"]).resolve(),
                 Path(settings["runtime_socket"]),
                 allows_privileged=settings["allows_privileged"] == "yes",
                 callback_socket=Path(settings["callback_socket"]),
@@ -259,9 +275,9 @@ def _child(settings: dict[str, str], connection: socket.socket, *, is_overloaded
                 scope=_parse_scope(settings),
                 local_uid=settings.get("local_uid", ""),
             )
-            build(connection, environment, is_overloaded=is_overloaded)
+            build(connection, environment, is_overloaded=is_overloaded, confine=partial(sandbox.enter, daemon_dirs))
         else:
-            serve_job(connection)
+            serve_job(connection, daemon_dirs)
         status = 0
     except SystemExit:
         status = 143

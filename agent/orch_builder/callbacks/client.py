@@ -5,6 +5,7 @@ import socket
 from pathlib import Path
 
 from orch_images.registry.credentials import Login, decode_login
+from orch_kernel.private_root import outside
 
 _WAIT_S = 15.0
 
@@ -31,7 +32,7 @@ def _call(socket_path: Path | None, request: dict[str, str]) -> dict[str, str]:
     try:
         with socket.socket(socket.AF_UNIX) as connection:
             connection.settimeout(_WAIT_S)
-            connection.connect(str(socket_path))
+            outside(lambda: connection.connect(str(socket_path)))
             connection.sendall(json.dumps(request).encode() + b"\n")
             with connection.makefile("rb") as responses:
                 return dict(json.loads(responses.readline()))

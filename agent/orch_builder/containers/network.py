@@ -17,6 +17,7 @@ from typing import TypeVar
 from orch_builder.containers import step_containers
 from orch_builder.errors import BuildError
 from orch_kernel import KernelError, mounts
+from orch_kernel.private_root import outside
 from orch_kernel.process import CLONE_NEWNET, CLONE_NEWNS, setns, unshare
 from orch_network import limits
 from orch_network.client import NetworkClient
@@ -55,7 +56,7 @@ class RoutedBuildNetwork:
         with self._lock:
             if not self._path:
                 try:
-                    with NetworkClient(self._socket) as client:
+                    with self._connect() as client:
                         client.network_set(Network(self._id, "build", _SUBNET, _GATEWAY, vxlan_port=self._overlay_port))
                         self._path = client.attach(Task(self._id, (TaskAddress(self._id, _ADDRESS),), self._id))
                 except NetworkError as error:
@@ -84,15 +85,18 @@ class RoutedBuildNetwork:
         """Removes the network. If that fails or the build is killed, the agent's next full sync removes it."""
         if self._path:
             self._path = ""
-            with contextlib.suppress(NetworkError), NetworkClient(self._socket) as client:
+            with contextlib.suppress(NetworkError), self._connect() as client:
                 client.detach(self._id)
                 client.network_remove(self._id)
+
+    def _connect(self) -> NetworkClient:
+        return outside(lambda: NetworkClient(self._socket))
 
 
 def _enter(namespace: str, resolv_conf: str) -> None:
     """Moves this thread into the network, with its own resolv.conf: the node's name server may be on loopback."""
     try:
-        with Path(namespace).open("rb") as file:
+        with outside(lambda: Path(namespace).open("rb")) as file:
             setns(file.fileno(), CLONE_NEWNET)
         unshare(CLONE_NEWNS)
         mounts.mount("", "/", "", mounts.MS_REC | mounts.MS_SLAVE)

@@ -16,14 +16,17 @@ from pathlib import Path
 from orch_builder.containers import step_containers
 from orch_builder.containers.runner import Output, StepCommand, StepMount
 from orch_builder.errors import BuildError
+from orch_images.errors import ArchiveRefused
 from orch_images.layers.merged import MergedTree, PathProblem
 from orch_images.layers.size_limit import LayerLimit
 from orch_kernel import KernelError
+from orch_kernel.private_root import outside
 from orch_proto import defaults
 from orch_runtime.capabilities import NUMBERS
 from orch_runtime.client import RuntimeClient
 from orch_runtime.config import DEFAULT_CAPABILITIES, DEFAULT_MOUNTS, compile_config, default_config
 from orch_runtime.config.default_seccomp import default_profile
+from orch_runtime.config.mounts import NO_SYMLINKS_OPTION
 from orch_runtime.config.seccomp_profile import Host, resolve_profile
 from orch_runtime.config.unconfined import unconfine
 from orch_runtime.errors import RuntimeFailure, RuntimeUnavailable
@@ -62,7 +65,7 @@ class RuntimeStepRunner:
         container_id = step_containers.new_id()
         read_fd, write_fd = os.pipe2(os.O_CLOEXEC)
         try:
-            with RuntimeClient(self._socket_path) as client, open(os.devnull, "rb") as null:  # noqa: PTH123
+            with self._connect() as client, open(os.devnull, "rb") as null:  # noqa: PTH123
                 try:
                     started = client.run(_plan(command, container_id), descriptors=(null.fileno(), write_fd, write_fd))
                 finally:
@@ -81,6 +84,9 @@ class RuntimeStepRunner:
             os.close(read_fd)
             self._delete_container(container_id)
             _remove_mount_targets(command)
+
+    def _connect(self) -> RuntimeClient:
+        return outside(lambda: RuntimeClient(self._socket_path))
 
     @staticmethod
     def _follow(
@@ -117,7 +123,7 @@ class RuntimeStepRunner:
         unavailable_since: float | None = None
         while time.monotonic() < deadline:
             try:
-                with RuntimeClient(self._socket_path) as client:
+                with self._connect() as client:
                     state = client.state(container_id)
                 unavailable_since = None
             except RuntimeUnavailable:
@@ -135,12 +141,12 @@ class RuntimeStepRunner:
 
     def _delete_container(self, container_id: str) -> None:
         # If the runtime is unavailable, the agent removes the abandoned container later.
-        with contextlib.suppress(RuntimeFailure, KernelError), RuntimeClient(self._socket_path) as client:
+        with contextlib.suppress(RuntimeFailure, KernelError), self._connect() as client:
             client.delete(container_id, force=True)
 
 
 def _check_space(limit: LayerLimit) -> None:
-    if violation := limit.violation():
+    if violation := outside(limit.violation):  # it reads the container's /proc
         raise BuildError(f"the command was stopped: {violation}; split it into several steps")
 
 
@@ -183,9 +189,10 @@ def _plan(command: StepCommand, container_id: str) -> Plan:
     config["mounts"] += [_mount_entry(mount) for mount in command.mounts]
     config["linux"]["seccomp"] = resolve_profile(default_profile(), DEFAULT_CAPABILITIES, Host.local())
     if command.is_insecure:
-        unconfine(config)
+        outside(lambda: unconfine(config))  # it lists the node's devices
     rootfs = OverlayRootfs(command.lower_dirs, command.upper_dir, command.work_dir)
-    return compile_config(config, rootfs=rootfs, container_id=container_id, user=command.user or None)
+    # It reads the kernel's capabilities from /proc.
+    return outside(lambda: compile_config(config, rootfs=rootfs, container_id=container_id, user=command.user or None))
 
 
 def _limit(value: int) -> int:
@@ -214,7 +221,8 @@ def _mount_entry(mount: StepMount) -> dict[str, object]:
     if not mount.source:
         options = [access, "nosuid", "nodev", *mount.options]
         return {"destination": mount.target, "type": "tmpfs", "source": "tmpfs", "options": options}
-    options = ["bind", access, "nosuid", "nodev"]
+    # The supervisor opens the source among the node's files, where a link could lead anywhere.
+    options = ["bind", access, "nosuid", "nodev", NO_SYMLINKS_OPTION]
     return {"destination": mount.target, "type": "bind", "source": mount.source, "options": options}
 
 
@@ -240,14 +248,16 @@ def _remove_mount_targets(command: StepCommand) -> None:
             continue
         if created is None or created.path != path:  # the command may have replaced a parent with a link
             continue
-        target, status = Path(created.source), created.status
-        with contextlib.suppress(OSError):  # not empty, so the command wrote to it
+        status = created.status
+        # A directory that is not empty stays, because the command wrote to it.
+        with contextlib.suppress(OSError, ArchiveRefused), created.layer() as root:
+            parent, name = root.parent(path)
             if stat.S_ISDIR(status.st_mode):
                 # A directory that matches its lower copy was only copied up to hold a mount point.
                 if known is None or _same_owner_and_mode(status, known.status):
-                    target.rmdir()
+                    os.rmdir(name, dir_fd=parent)
             elif known is None and stat.S_ISREG(status.st_mode) and status.st_size == 0:
-                target.unlink()
+                os.unlink(name, dir_fd=parent)
 
 
 def _same_owner_and_mode(first: os.stat_result, other: os.stat_result) -> bool:

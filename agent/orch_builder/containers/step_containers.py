@@ -5,6 +5,8 @@ import re
 import secrets
 from pathlib import Path
 
+from orch_kernel.private_root import outside
+
 #: Distinguishes build containers from task containers.
 _PREFIX = "build-"
 _ID = re.compile(rf"{_PREFIX}(\d+)-(\d+)-[0-9a-f]+\Z")
@@ -13,7 +15,7 @@ _EXITED_STATES = ("Z", "X")
 
 def new_id() -> str:
     """Returns a new ID for a container owned by this process."""
-    return f"{_PREFIX}{os.getpid()}-{_started_at(os.getpid())}-{secrets.token_hex(8)}"
+    return f"{_PREFIX}{os.getpid()}-{outside(lambda: _started_at(os.getpid()))}-{secrets.token_hex(8)}"
 
 
 def is_in_use(container_id: str) -> bool:

@@ -22,6 +22,8 @@ from typing import Any, Self
 
 from orch_builder.errors import BuildError
 from orch_images import files
+from orch_images.layers.safe_path import NEW_FILE, SafeRoot, is_plain_name, name_on_disk
+from orch_kernel.private_root import outside
 from orch_model.builds.session import CONTEXT_BYTES_MAX, ENTRIES_MAX
 from orch_support.state_files import write_file
 
@@ -33,6 +35,7 @@ _KEY = re.compile(r"[0-9a-f]{64}\Z")
 _LOCK, _INDEX, _SIZE, _TREE = "lock", "index.json", "bytes", "tree"
 _PATH_CHARACTERS_MAX = 4096
 _TIME_NS_MAX = 1 << 63
+_MODE_MAX = 0o177777
 
 #: Path, mode and mtime in nanoseconds. A link adds its target. A file adds its size, ctime in nanoseconds and inode. A
 #: ctime of 0 means that the file is too new for a later change to be detected.
@@ -162,47 +165,44 @@ class ReceivedContext:
         """
         if self._changed or needed:
             (self._directory / _INDEX).unlink(missing_ok=True)
-            if self._changed:
-                self._reshape()
-            remaining_bytes = CONTEXT_BYTES_MAX
-            for position in needed:
-                path, mode, changed_ns = self._entries[position][:3]
-                self._digests[path], size = _write(self._tree / path, content(position), remaining_bytes)
-                remaining_bytes -= size
-                os.chmod(self._tree / path, stat.S_IMODE(mode))  # noqa: PTH101 - called for thousands of files
-                os.utime(self._tree / path, ns=(changed_ns, changed_ns))
-            self._set_directory_metadata()
+            if self._changed and not self._old:
+                files.remove_tree(self._tree)
+            self._tree.mkdir(exist_ok=True)
+            self._tree.chmod(0o755)
+            with SafeRoot(str(self._tree)) as root:
+                if self._changed:
+                    self._reshape(root)
+                remaining_bytes = CONTEXT_BYTES_MAX
+                for position in needed:
+                    entry = self._entries[position]
+                    self._digests[entry[0]], size = _write(root, entry, content(position), remaining_bytes)
+                    remaining_bytes -= size
+                self._set_directory_metadata(root)
             self._write_index()
         return BuildContext(self._tree, self._digests, label)
 
-    def _reshape(self) -> None:
+    def _reshape(self, root: SafeRoot) -> None:
         """Removes entries that were deleted or changed type, and creates directories and links."""
-        if not self._old:
-            files.remove_tree(self._tree)
-        self._tree.mkdir(exist_ok=True)
-        self._tree.chmod(0o755)
         now = {entry[0]: entry for entry in self._entries}
         for path, entry in reversed(self._old.items()):
             present = now.get(path)
             if present is None or stat.S_IFMT(present[1]) != stat.S_IFMT(entry[1]):
                 self._digests.pop(path, None)
-                (self._tree / path).rmdir() if stat.S_ISDIR(entry[1]) else (self._tree / path).unlink()
+                parent, name = root.parent(path)
+                (os.rmdir if stat.S_ISDIR(entry[1]) else os.unlink)(name, dir_fd=parent)
+                root.forget(_parts(path))
         for entry in self._entries:
-            path = self._tree / entry[0]
             if stat.S_ISDIR(entry[1]):
-                path.mkdir(exist_ok=True)
-                path.chmod(stat.S_IMODE(entry[1]) | 0o700)
+                os.fchmod(root.directory(_parts(entry[0]), create=True), stat.S_IMODE(entry[1]) | 0o700)
             elif len(entry) == 4 and self._old.get(entry[0]) != entry:
-                path.unlink(missing_ok=True)
-                path.symlink_to(entry[3])
-                os.utime(path, ns=(entry[2], entry[2]), follow_symlinks=False)
+                parent, name = _clear(root, entry[0])
+                os.symlink(entry[3], name, dir_fd=parent)
+                os.utime(name, ns=(entry[2], entry[2]), dir_fd=parent, follow_symlinks=False)
 
-    def _set_directory_metadata(self) -> None:
+    def _set_directory_metadata(self, root: SafeRoot) -> None:
         for entry in reversed(self._entries):
             if len(entry) == 3:
-                path = self._tree / entry[0]
-                path.chmod(stat.S_IMODE(entry[1]))
-                os.utime(path, ns=(entry[2], entry[2]))
+                _set_metadata(root.directory(_parts(entry[0]), create=False), entry)
 
     def _read_index(self) -> dict[str, Any] | None:
         try:
@@ -221,6 +221,8 @@ class ReceivedContext:
 def _validate_listing(entries: object) -> list[Entry]:
     """Validates a listing: directories must precede their content, and no path may leave the context.
 
+    Paths are rewritten in the spelling that they have on disk, so that equal bytes are equal strings.
+
     Raises:
         BuildError: the listing is malformed or too large.
     """
@@ -232,9 +234,10 @@ def _validate_listing(entries: object) -> list[Entry]:
     for entry in entries:
         if not _is_entry(entry):
             raise BuildError(f"the build context listing has an invalid entry: {str(entry)[:200]}")
-        path, mode = entry[0], entry[1]
+        path = entry[0] = name_on_disk(entry[0])
+        mode = entry[1]
         parent, _, name = path.rpartition("/")
-        if path in seen or path[:1] == "/" or parent not in directories or name in ("", ".", "..") or "\0" in path:
+        if path in seen or path[:1] == "/" or parent not in directories or not is_plain_name(name):
             raise BuildError(f"the build context listing has an invalid or misplaced path: {path[:200]!r}")
         seen.add(path)
         if stat.S_ISDIR(mode):
@@ -250,11 +253,13 @@ def _is_entry(entry: object) -> bool:
     if not isinstance(entry, list) or len(entry) < 3 or not isinstance(entry[0], str):
         return False
     path, mode, *rest = entry
-    if len(path) > _PATH_CHARACTERS_MAX or not _is_number(mode):
+    if len(path) > _PATH_CHARACTERS_MAX or not _is_number(mode) or mode > _MODE_MAX:
         return False
     if stat.S_ISLNK(mode):
         *numbers, target = rest
-        is_target = isinstance(target, str) and 0 < len(target) <= _PATH_CHARACTERS_MAX and "\0" not in target
+        is_target = (
+            isinstance(target, str) and 0 < len(name_on_disk(target)) <= _PATH_CHARACTERS_MAX and "\0" not in target
+        )
         return len(rest) == 2 and _is_number(*numbers) and is_target
     counts = {stat.S_IFDIR: 1, stat.S_IFREG: 4}
     return len(rest) == counts.get(stat.S_IFMT(mode)) and _is_number(*rest)
@@ -264,12 +269,29 @@ def _is_number(*values: object) -> bool:
     return all(type(value) is int and 0 <= value < _TIME_NS_MAX for value in values)
 
 
-def _write(path: Path, parts: Iterator[bytes], remaining_bytes: int) -> tuple[str, int]:
-    """Replaces `path` with a new file and returns its digest and size."""
-    path.unlink(missing_ok=True)
+def _parts(path: str) -> tuple[str, ...]:
+    return tuple(path.split("/"))
+
+
+def _clear(root: SafeRoot, path: str) -> tuple[int, str]:
+    """Removes a file or link if it exists, and returns its directory's descriptor and its name."""
+    parent, name = root.parent(path)
+    with contextlib.suppress(FileNotFoundError):
+        os.unlink(name, dir_fd=parent)
+    return parent, name
+
+
+def _set_metadata(descriptor: int, entry: Entry) -> None:
+    os.fchmod(descriptor, stat.S_IMODE(entry[1]))
+    os.utime(descriptor, ns=(entry[2], entry[2]))
+
+
+def _write(root: SafeRoot, entry: Entry, parts: Iterator[bytes], remaining_bytes: int) -> tuple[str, int]:
+    """Replaces an entry with a new file and returns its digest and size."""
+    parent, name = _clear(root, entry[0])
     total = hashlib.sha256()
     size = 0
-    descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_NOFOLLOW | os.O_CLOEXEC, 0o600)
+    descriptor = os.open(name, NEW_FILE, 0o600, dir_fd=parent)
     with os.fdopen(descriptor, "wb", buffering=0) as file:
         for part in parts:
             size += len(part)
@@ -277,11 +299,12 @@ def _write(path: Path, parts: Iterator[bytes], remaining_bytes: int) -> tuple[st
                 raise BuildError(f"the build context has more than {CONTEXT_BYTES_MAX >> 30} GiB; use a .dockerignore")
             total.update(part)
             file.write(part)
+        _set_metadata(descriptor, entry)
     return total.hexdigest(), size
 
 
 def _boot_id() -> str:
-    return Path("/proc/sys/kernel/random/boot_id").read_text().strip()
+    return outside(Path("/proc/sys/kernel/random/boot_id").read_text).strip()
 
 
 def _size(directory: Path) -> int | None:

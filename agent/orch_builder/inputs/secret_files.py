@@ -14,11 +14,14 @@ from pathlib import Path
 from orch_builder.dockerfile.mount_specs import MountSpec
 from orch_builder.errors import BuildError
 from orch_images import files
+from orch_kernel.private_root import outside
 
 #: The same limit as for cluster secrets and in Docker.
 SECRET_BYTES_MAX = 500 * 1024
 DEFAULT_DIRECTORY = Path("/dev/shm")  # noqa: S108 - a tmpfs, and the directory created there is private
-_PREFIX = "orch-build-secrets-"
+#: Short, because the path of a socket has at most 107 bytes.
+_PREFIX = "orch-tmp-"
+_TRY_LOCK = fcntl.LOCK_EX | fcntl.LOCK_NB
 
 
 class SecretFiles:
@@ -69,26 +72,38 @@ def open_secrets(contents: Mapping[str, bytes], parent: Path | None, *, sockets:
     if not contents and not sockets:
         yield SecretFiles({}, Path())
         return
-    parent = parent or DEFAULT_DIRECTORY
-    sweep(parent)
-    directory = parent / f"{_PREFIX}{secrets.token_hex(8)}"
-    directory.mkdir(mode=0o700)
-    descriptor = os.open(directory, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
-    try:
-        fcntl.flock(descriptor, fcntl.LOCK_EX)
+    with private_directory(parent or DEFAULT_DIRECTORY) as directory:
         yield SecretFiles(contents, directory)
-    finally:
-        files.remove_tree(directory)
-        os.close(descriptor)
+
+
+@contextlib.contextmanager
+def private_directory(parent: Path) -> Iterator[Path]:
+    """Yields a new, locked directory under `parent`, and removes it afterwards."""
+    sweep(parent)
+    directory = parent / f"{_PREFIX}{secrets.token_hex(4)}"
+    with contextlib.ExitStack() as exit_stack:
+        with _locked(parent, fcntl.LOCK_SH):  # keeps `sweep` away until the new directory is locked
+            directory.mkdir(mode=0o700)
+            exit_stack.enter_context(_locked(directory, fcntl.LOCK_EX))
+        try:
+            yield directory
+        finally:
+            outside(lambda: files.remove_tree(directory))
 
 
 def sweep(parent: Path) -> None:
     """Removes the secret directories that killed builds left under `parent`."""
     for directory in parent.glob(f"{_PREFIX}*"):
-        with contextlib.suppress(OSError):  # still locked, or being removed by its build
-            descriptor = os.open(directory, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW | os.O_CLOEXEC)
-            try:
-                fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
-                files.remove_tree(directory)
-            finally:
-                os.close(descriptor)
+        # An error means that it is still locked, or being removed by its build.
+        with contextlib.suppress(OSError), _locked(parent, fcntl.LOCK_EX), _locked(directory, _TRY_LOCK):
+            files.remove_tree(directory)
+
+
+@contextlib.contextmanager
+def _locked(directory: Path, operation: int) -> Iterator[None]:
+    descriptor = os.open(directory, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW | os.O_CLOEXEC)
+    try:
+        fcntl.flock(descriptor, operation)
+        yield
+    finally:
+        os.close(descriptor)

@@ -12,8 +12,6 @@ from orch_builder.inputs.contexts import BuildContext
 from orch_images.layers.merged import Attributes, MergedTree, Node, PathProblem
 from orch_model.builds.file_patterns import IgnoreRules, PatternError, component_regex, has_wildcard
 
-_CHUNK_BYTES = 1024 * 1024
-
 
 @dataclass(frozen=True, slots=True)
 class Source:
@@ -155,8 +153,8 @@ class SourceTree:
     def content_digest(self, node: Node) -> str:
         """Returns the digest of a file."""
         if self._digests and node.source.startswith(self._directory):
-            return self._digests.get(node.source[len(self._directory) :]) or _file_digest(node.source)
-        return _file_digest(node.source)
+            return self._digests.get(node.source[len(self._directory) :]) or _file_digest(node)
+        return _file_digest(node)
 
 
 def context_tree(context: BuildContext) -> SourceTree:
@@ -187,17 +185,12 @@ def _record(tree: SourceTree, name: str, node: Node, attributes: Attributes) -> 
         name,
         stat.S_IFMT(status.st_mode),
         attributes.mode_of(status.st_mode),
-        status.st_uid if attributes.uid is None else attributes.uid,
-        status.st_gid if attributes.gid is None else attributes.gid,
+        *attributes.owner_of(status),
         content,
     )
     return json.dumps(fields).encode("utf-8", "surrogateescape") + b"\n"
 
 
-def _file_digest(path: str) -> str:
-    total = hashlib.sha256()
-    descriptor = os.open(path, os.O_RDONLY | os.O_NOFOLLOW | os.O_CLOEXEC)
-    with os.fdopen(descriptor, "rb") as file:
-        while data := file.read(_CHUNK_BYTES):
-            total.update(data)
-    return total.hexdigest()
+def _file_digest(node: Node) -> str:
+    with node.open() as file:
+        return hashlib.file_digest(file, "sha256").hexdigest()  # type: ignore[arg-type]  # it has readinto

@@ -98,7 +98,7 @@ def _heredoc(job: Job, state: StageState, item: Instruction, document: Heredoc) 
             raise job.plan.dockerfile.error(item.line, f"{item.keyword} <<{document.name}: {error}") from error
     directory = job.scratch / secrets.token_hex(8)
     directory.mkdir()
-    path = directory / document.name
+    path = directory / "heredoc"
     path.write_text(body, encoding="utf-8", errors="surrogateescape")
     path.chmod(0o644)
     return _file_source(path, document.name)

@@ -7,12 +7,11 @@ archives").
 import stat
 from collections.abc import Sequence
 from dataclasses import dataclass
-from pathlib import Path
 
 from orch_builder.errors import ContextError
 from orch_builder.inputs.sources import Source, SourceTree
 from orch_images.errors import ArchiveRefused
-from orch_images.layers.merged import Attributes, LayerWriter, MergedTree, PathProblem
+from orch_images.layers.merged import Attributes, LayerWriter, MergedTree, Node, PathProblem
 from orch_images.layers.unpack import Extractor
 from orch_images.limits import UnpackLimits
 from orch_images.tar.compression import open_decompressed
@@ -47,7 +46,7 @@ def run(plan: CopyPlan, writer: LayerWriter, limits: UnpackLimits) -> None:
         for source in plan.sources:
             if source.node.is_directory:
                 _copy_directory(plan, source, writer)
-            elif source.unpack and is_archive(source.node.source):
+            elif source.unpack and is_archive(source.node):
                 _unpack(plan, source, writer, limits)
             else:
                 target = plan.destination.rstrip("/")
@@ -70,13 +69,13 @@ def owner(text: str, tree: MergedTree) -> tuple[int, int]:
     return uid, gid
 
 
-def is_archive(path: str) -> bool:
+def is_archive(node: Node) -> bool:
     """Returns whether a file is a non-empty, possibly compressed tar archive, judging by its first header."""
     limits = UnpackLimits(entries=1_000_000)
     try:
-        with Path(path).open("rb") as file:
+        with node.open() as file:
             return next(iter(TarStream(open_decompressed(file)[1], limits)), None) is not None
-    except ArchiveRefused:
+    except (ArchiveRefused, PathProblem):
         return False
 
 
@@ -106,7 +105,7 @@ def _unpack(plan: CopyPlan, source: Source, writer: LayerWriter, limits: UnpackL
     destination = writer.tree.lookup(writer.make_directory(plan.destination, plan.attributes))
     assert destination is not None, "it was just created"
     upper, *lower = destination.sources
-    with Path(source.node.source).open("rb") as file:
+    with source.node.open() as file:
         Extractor(upper, limits, whiteouts=False, lower=lower).extract(TarStream(open_decompressed(file)[1], limits))
     writer.forget_paths()
 
@@ -119,9 +118,8 @@ def _account(tree: MergedTree, file: str, name: str) -> tuple[int, int]:
         node = tree.lookup(file)
     except PathProblem as error:
         raise ContextError(f"--chown={name}: {error}") from error
-    # A build step could put a device node here, and opening it would access a host device.
     if node and stat.S_ISREG(node.status.st_mode):
-        with Path(node.source).open("rb") as accounts:
+        with node.open() as accounts:
             text = accounts.read(_ACCOUNTS_BYTES_MAX).decode("utf-8", "replace")
         fields = _line_of(text.splitlines(), name)
         if fields:

@@ -34,8 +34,7 @@ def rfc3339(seconds: int) -> str:
 def set_times(tree: Path, seconds: int, *, overwrite: bool) -> None:
     """Clamps the timestamps in a tree to `seconds`. With `overwrite`, earlier timestamps are overwritten too."""
     max_ns = seconds * 1_000_000_000
-    for directory, directories, names in os.walk(tree):
+    for _, directories, names, parent in os.fwalk(tree):
         for name in (*directories, *names):
-            path = f"{directory}/{name}"
-            if overwrite or os.lstat(path).st_mtime_ns > max_ns:
-                os.utime(path, ns=(max_ns, max_ns), follow_symlinks=False)
+            if overwrite or os.lstat(name, dir_fd=parent).st_mtime_ns > max_ns:
+                os.utime(name, ns=(max_ns, max_ns), dir_fd=parent, follow_symlinks=False)

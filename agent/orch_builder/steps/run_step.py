@@ -4,7 +4,6 @@ import contextlib
 import os
 import posixpath
 import secrets
-import shutil
 import stat
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
@@ -255,10 +254,7 @@ def _copy_tree(origin: SourceLocation, source: Source, target: Path, *, link: bo
     os.chown(target, status.st_uid, status.st_gid)
     for relative, node in origin.tree.below(source.node):
         if link and stat.S_ISREG(node.status.st_mode):
-            try:
-                os.link(node.source, target / relative, follow_symlinks=False)
-            except OSError:  # another file system, or too many links
-                shutil.copy2(node.source, target / relative, follow_symlinks=False)
+            writer.hard_link(node, f"/{relative}")
         else:
             writer.copy(node, f"/{relative}", Attributes())
 

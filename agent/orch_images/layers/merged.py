@@ -2,7 +2,7 @@
 
 COPY between stages, user name lookups and volume initialisation all read an image's files. A mount would leak if the
 process were killed. Links are resolved inside the stack, never on the host: a path component is entered only after it
-has been confirmed to be a real directory.
+has been confirmed to be a real directory. Content is read, and everything is written, through `SafeRoot`.
 
 Source: overlayfs documentation, "Upper and Lower" and "whiteouts and opaque directories".
 """
@@ -14,10 +14,19 @@ import stat
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
+from typing import BinaryIO
 
 from orch_images.errors import ArchiveRefused, ImageError
 from orch_images.layers import xattrs
-from orch_images.layers.safe_path import OPAQUE_XATTR, SafeRoot, is_whiteout
+from orch_images.layers.safe_path import (
+    NEW_FILE,
+    OPAQUE_XATTR,
+    SafeRoot,
+    is_plain_name,
+    is_whiteout,
+    name_on_disk,
+    opened_entry,
+)
 
 _LINKS_MAX = 40  # the kernel's limit on links in one path
 #: The limit on the total number of components in a path's link targets. Each one costs a lookup per archive entry.
@@ -54,6 +63,22 @@ class Node:
     def is_special(self) -> bool:
         """Whether it is a device node or a socket. Copies skip these."""
         return stat.S_IFMT(self.status.st_mode) in (stat.S_IFCHR, stat.S_IFBLK, stat.S_IFSOCK)
+
+    def layer(self) -> SafeRoot:
+        """Opens the layer that holds the topmost copy."""
+        return SafeRoot(self.source.removesuffix(self.path))
+
+    def open(self) -> BinaryIO:
+        """Opens a regular file for reading.
+
+        Raises:
+            PathProblem: it is something else. A build step can create a node of any device of the host.
+        """
+        if not stat.S_ISREG(self.status.st_mode):
+            raise PathProblem(f"{self.path} is not a regular file; check the path")
+        with self.layer() as root:
+            parent, name = root.parent(self.path)
+            return os.fdopen(os.open(name, os.O_RDONLY | os.O_NOFOLLOW | os.O_CLOEXEC, dir_fd=parent), "rb")
 
 
 class MergedTree:
@@ -140,7 +165,14 @@ class MergedTree:
 
     @staticmethod
     def child(directory: Node, name: str) -> Node | None:
-        """Returns a directory's child without following links, or None if it does not exist."""
+        """Returns a directory's child without following links, or None if it does not exist.
+
+        Raises:
+            PathProblem: no file can have this name.
+        """
+        if not is_plain_name(on_disk := name_on_disk(name)):
+            raise PathProblem(f"{name[:200]!r} is not a valid file name; check the path")
+        name = on_disk
         path = f"{directory.path.rstrip('/')}/{name}"
         top: os.stat_result | None = None
         merged: list[str] = []
@@ -171,6 +203,10 @@ class Attributes:
     gid: int | None = None
     #: The permission bits, or a function that derives them from the source's mode.
     mode: int | Callable[[int], int] | None = None
+
+    def owner_of(self, status: os.stat_result) -> tuple[int, int]:
+        """Returns the UID and GID of a copy, given the source's status."""
+        return status.st_uid if self.uid is None else self.uid, status.st_gid if self.gid is None else self.gid
 
     def mode_of(self, mode: int) -> int:
         """Returns the permission bits of a copy, given the source's full mode."""
@@ -204,7 +240,7 @@ class LayerWriter:
         node = self.tree.lookup(resolved)
         if node and not node.is_directory:
             raise PathProblem(f"{path} is a file, but a directory is needed; choose another destination")
-        parts = [part for part in resolved.split("/") if part]
+        parts = _parts(resolved)
         for depth in range(1, len(parts) + 1):
             self._materialise("/" + "/".join(parts[:depth]), attributes)
         return resolved
@@ -223,23 +259,42 @@ class LayerWriter:
             if present and not present.is_directory:
                 raise PathProblem(f"{path} is a file and cannot be replaced by a directory; choose another destination")
             target = self.make_directory(path, Attributes())
-            copy_attributes(self._upper + target, node, attributes)
+            with SafeRoot(self._upper) as root:
+                copy_attributes(root.directory(_parts(target), create=False), node, attributes)
             return
         if present and present.is_directory:
             raise PathProblem(f"{path} is a directory and cannot be replaced by a file; choose another destination")
-        target = self._upper + path
-        self._clear(target)
-        _create_copy(node, target)
-        copy_attributes(target, node, attributes)
+        with self._cleared(path) as (parent, name):
+            _create_copy(node, parent, name)
+            if node.is_symlink:
+                os.chown(name, *attributes.owner_of(node.status), dir_fd=parent, follow_symlinks=False)
+                os.utime(name, ns=_times_ns(node), dir_fd=parent, follow_symlinks=False)
+            else:
+                with opened_entry(parent, name) as descriptor:
+                    copy_attributes(descriptor, node, attributes)
+
+    def hard_link(self, node: Node, path: str) -> None:
+        """Makes `path` another name of a file, or a copy if that is impossible. Neither may be modified afterwards."""
+        try:
+            with node.layer() as source, self._cleared(self._place(path, Attributes())[0]) as (parent, name):
+                source_parent, source_name = source.parent(node.path)
+                os.link(source_name, name, src_dir_fd=source_parent, dst_dir_fd=parent, follow_symlinks=False)
+        except OSError:  # another file system, or too many links
+            self.copy(node, path, Attributes())
+
+    def symlink(self, path: str, target: str) -> None:
+        """Creates a symbolic link, or raises FileExistsError if the upper directory already has `path`."""
+        with SafeRoot(self._upper) as root:
+            parent, name = root.parent(self._place(path, Attributes())[0])
+            os.symlink(target, name, dir_fd=parent)
 
     def write_file(self, path: str, content: bytes, attributes: Attributes) -> None:
         """Creates or replaces the file at `path`, with mode 0644 by default."""
         path, present = self._place(path, attributes)
         if present and present.is_directory:
             raise PathProblem(f"{path} is a directory and cannot be replaced by a file; choose another destination")
-        target = self._upper + path
-        self._clear(target)
-        descriptor = os.open(target, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_NOFOLLOW | os.O_CLOEXEC, 0o600)
+        with self._cleared(path) as (parent, name):
+            descriptor = os.open(name, NEW_FILE, 0o600, dir_fd=parent)
         with os.fdopen(descriptor, "wb") as file:
             file.write(content)
             os.fchown(file.fileno(), attributes.uid or 0, attributes.gid or 0)
@@ -256,35 +311,41 @@ class LayerWriter:
         parent_node = self._last[1]
         return f"{parent_node.path.rstrip('/')}/{name}", self.tree.child(parent_node, name)
 
-    @staticmethod
-    def _clear(target: str) -> None:
-        """Removes a file from the upper layer if it exists."""
-        with contextlib.suppress(FileNotFoundError):
-            os.unlink(target)  # noqa: PTH108 - this module uses string paths
+    @contextlib.contextmanager
+    def _cleared(self, path: str) -> Iterator[tuple[int, str]]:
+        """Removes a file from the upper layer if it exists. Yields its directory's descriptor and its name."""
+        with SafeRoot(self._upper) as root:
+            parent, name = root.parent(path)
+            with contextlib.suppress(FileNotFoundError):
+                os.unlink(name, dir_fd=parent)
+            yield parent, name
 
     def _materialise(self, path: str, attributes: Attributes) -> None:
         """Creates the resolved directory `path` in the upper layer, with the attributes of its lower copy if any."""
-        target = self._upper + path
         node = self.tree.lookup(path, follow=False)
-        if node and node.source == target:
+        if node and node.source == self._upper + node.path:
             return
-        hides = os.path.lexists(target)  # a whiteout: the lower content must stay hidden
-        if hides:
-            os.unlink(target)  # noqa: PTH108
-        os.mkdir(target, 0o755)  # noqa: PTH102
-        if hides:
-            os.setxattr(target, OPAQUE_XATTR, b"y")
-        if node:
-            copy_attributes(target, node, Attributes())
-        else:
-            os.chown(target, attributes.uid or 0, attributes.gid or 0)
-            os.chmod(target, attributes.mode_of(stat.S_IFDIR | 0o755))  # noqa: PTH101
+        with SafeRoot(self._upper) as root:
+            created = root.directory(_parts(path), create=True)
+            if node:
+                copy_attributes(created, node, Attributes())
+            else:
+                os.fchown(created, attributes.uid or 0, attributes.gid or 0)
+                os.fchmod(created, attributes.mode_of(stat.S_IFDIR | 0o755))
+
+
+def _parts(path: str) -> tuple[str, ...]:
+    return tuple(part for part in path.split("/") if part)
+
+
+def _times_ns(node: Node) -> tuple[int, int]:
+    return node.status.st_atime_ns, node.status.st_mtime_ns
 
 
 def copy_into_shared(tree: MergedTree, top: Node, target: str) -> None:
     """Copies the content of the directory `top` into a directory that containers may change at the same time.
 
-    Unlike `LayerWriter`, this uses descriptors and never follows links in `target`. Existing files are kept.
+    Unlike `LayerWriter`, this opens nothing that a container could replace with a device. Existing files are kept.
 
     Raises:
         PathProblem: something replaced an entry during the copy.
@@ -293,12 +354,11 @@ def copy_into_shared(tree: MergedTree, top: Node, target: str) -> None:
         for node in tree.walk(top):
             if node.is_special:
                 continue
-            *parents, name = node.path.removeprefix(top.path).lstrip("/").split("/")
             replaced = PathProblem(f"the copy of {node.path} was replaced by another program; set volume.nocopy")
             try:
-                location = f"/proc/self/fd/{root.directory(tuple(parents), create=False)}/{name}"
-                _create_copy(node, location)
-                created = os.open(location, os.O_PATH | os.O_NOFOLLOW | os.O_CLOEXEC)
+                parent, name = root.parent(node.path.removeprefix(top.path))
+                _create_copy(node, parent, name)
+                created = os.open(name, os.O_PATH | os.O_NOFOLLOW | os.O_CLOEXEC, dir_fd=parent)
             except FileExistsError:
                 continue
             except (ArchiveRefused, FileNotFoundError) as error:
@@ -307,35 +367,36 @@ def copy_into_shared(tree: MergedTree, top: Node, target: str) -> None:
                 if stat.S_IFMT(os.fstat(created).st_mode) != stat.S_IFMT(node.status.st_mode):
                     raise replaced
                 # This path resolves to the descriptor's own inode, even if that is a symbolic link.
-                copy_attributes(f"/proc/self/fd/{created}", node, Attributes(), follow=True)
+                copy_attributes(f"/proc/self/fd/{created}", node, Attributes())
             finally:
                 os.close(created)
 
 
-def _create_copy(node: Node, target: str) -> None:
-    """Creates `target` as a copy of `node`, without attributes or children. The target must not exist."""
+def _create_copy(node: Node, parent: int, name: str) -> None:
+    """Creates a copy of `node` in a directory, without attributes or children. The name must be free."""
     if node.is_directory:
-        os.mkdir(target, 0o755)  # noqa: PTH102
+        os.mkdir(name, 0o755, dir_fd=parent)
     elif node.is_symlink:
-        os.symlink(os.readlink(node.source), target)  # noqa: PTH115, PTH211
+        os.symlink(os.readlink(node.source), name, dir_fd=parent)  # noqa: PTH115
     elif stat.S_ISREG(node.status.st_mode):
-        _copy_content(node.source, target)
+        with node.open() as source, os.fdopen(os.open(name, NEW_FILE, 0o600, dir_fd=parent), "wb") as target:
+            _copy_content(source.fileno(), target.fileno())
     else:
-        os.mkfifo(target)
+        os.mkfifo(name, dir_fd=parent)
 
 
-def copy_attributes(target: str, node: Node, attributes: Attributes, *, follow: bool = False) -> None:
-    """Gives `target` the owner, mode, extended attributes and times of `node`, unless `attributes` overrides them."""
-    status = node.status
-    uid = status.st_uid if attributes.uid is None else attributes.uid
-    gid = status.st_gid if attributes.gid is None else attributes.gid
-    os.chown(target, uid, gid, follow_symlinks=follow)
+def copy_attributes(target: int | str, node: Node, attributes: Attributes) -> None:
+    """Gives a file the owner, mode, extended attributes and times of `node`, unless `attributes` overrides them.
+
+    `target` is a descriptor, or the link to one in /proc/self/fd.
+    """
+    os.chown(target, *attributes.owner_of(node.status))
     if not node.is_symlink:
-        os.chmod(target, attributes.mode_of(status.st_mode))  # noqa: PTH101
+        os.chmod(target, attributes.mode_of(node.status.st_mode))  # noqa: PTH101
     for name in os.listxattr(node.source, follow_symlinks=False):
         if xattrs.is_kept(name):
-            os.setxattr(target, name, os.getxattr(node.source, name, follow_symlinks=False), follow_symlinks=follow)
-    os.utime(target, ns=(status.st_atime_ns, status.st_mtime_ns), follow_symlinks=follow)
+            os.setxattr(target, name, os.getxattr(node.source, name, follow_symlinks=False))
+    os.utime(target, ns=_times_ns(node))
 
 
 def is_opaque(directory: str) -> bool:
@@ -348,15 +409,12 @@ def is_opaque(directory: str) -> bool:
         raise
 
 
-def _copy_content(source: str, target: str) -> None:
-    flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_NOFOLLOW | os.O_CLOEXEC
-    reader = os.open(source, os.O_RDONLY | os.O_NOFOLLOW | os.O_CLOEXEC)
-    with os.fdopen(reader, "rb") as source_file, os.fdopen(os.open(target, flags, 0o600), "wb") as target_file:
-        for start, end in _data_ranges(source_file.fileno()):
-            position = os.lseek(target_file.fileno(), start, os.SEEK_SET)
-            while position < end and (sent := os.sendfile(target_file.fileno(), reader, position, end - position)):
-                position += sent
-        os.ftruncate(target_file.fileno(), os.fstat(reader).st_size)
+def _copy_content(source: int, target: int) -> None:
+    for start, end in _data_ranges(source):
+        position = os.lseek(target, start, os.SEEK_SET)
+        while position < end and (sent := os.sendfile(target, source, position, end - position)):
+            position += sent
+    os.ftruncate(target, os.fstat(source).st_size)
 
 
 def _data_ranges(descriptor: int) -> Iterator[tuple[int, int]]:
@@ -386,5 +444,6 @@ def copy_from_image(layers: Sequence[str], path: str, data: Path, on_start: Call
     if tree.children(source):
         on_start()
     copy_into_shared(tree, source, str(data))
-    os.chown(data, source.status.st_uid, source.status.st_gid)
-    data.chmod(source.status.st_mode & 0o7777)
+    with SafeRoot(str(data)) as root:
+        os.fchown(root.directory((), create=False), source.status.st_uid, source.status.st_gid)
+        os.fchmod(root.directory((), create=False), stat.S_IMODE(source.status.st_mode))

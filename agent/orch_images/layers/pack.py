@@ -13,7 +13,7 @@ from pathlib import Path
 
 from orch_images.digests import CHUNK_BYTES
 from orch_images.errors import StoreCorrupt
-from orch_images.layers.safe_path import OPAQUE_XATTR, OVERLAY_PREFIX, is_whiteout
+from orch_images.layers.safe_path import OPAQUE_XATTR, OVERLAY_PREFIX, SafeRoot, is_whiteout, opened_entry
 from orch_images.layers.unpack import OPAQUE_NAME, WHITEOUT_PREFIX
 
 _MEANINGFUL_OVERLAY = (f"{OVERLAY_PREFIX}redirect", f"{OVERLAY_PREFIX}metacopy")
@@ -36,6 +36,11 @@ def write_layer(root: str, write: Callable[[bytes], object]) -> PackResult:
     Raises:
         StoreCorrupt: the tree uses features of overlayfs (redirects, metadata-only copies) that a tar cannot hold.
     """
+    with SafeRoot(root) as files:
+        return _write_entries(root, files, write)
+
+
+def _write_entries(root: str, files: SafeRoot, write: Callable[[bytes], object]) -> PackResult:
     links: dict[tuple[int, int], str] = {}
     entries = 0
     size_bytes = 0
@@ -57,7 +62,7 @@ def write_layer(root: str, write: Callable[[bytes], object]) -> PackResult:
         opaque = xattrs.pop(OPAQUE_XATTR, b"") == b"y"
         write(_header(info, xattrs))
         if info.type == tarfile.REGTYPE:
-            _content(path, info.size, write)
+            _content(files, name, info.size, write)
             size_bytes += info.size
         if opaque and name:
             write(_header(_whiteout(f"{name}/{OPAQUE_NAME}"), {}))
@@ -125,10 +130,9 @@ def _header(info: tarfile.TarInfo, xattrs: dict[str, bytes]) -> bytes:
     return info.tobuf(tarfile.PAX_FORMAT, "utf-8", "surrogateescape")
 
 
-def _content(path: str, size: int, write: Callable[[bytes], object]) -> None:
+def _content(root: SafeRoot, path: str, size: int, write: Callable[[bytes], object]) -> None:
     left = size
-    descriptor = os.open(path, os.O_RDONLY | os.O_NOFOLLOW | os.O_CLOEXEC)
-    try:
+    with opened_entry(*root.parent(path)) as descriptor:
         while left:
             data = os.read(descriptor, min(CHUNK_BYTES, left))
             if not data:
@@ -137,7 +141,5 @@ def _content(path: str, size: int, write: Callable[[bytes], object]) -> None:
                 )
             write(data)
             left -= len(data)
-    finally:
-        os.close(descriptor)
     if size % tarfile.BLOCKSIZE:
         write(bytes(-size % tarfile.BLOCKSIZE))

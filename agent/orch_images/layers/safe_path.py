@@ -1,14 +1,18 @@
 """Opens directories under a root one component at a time, using file descriptors and never following links."""
 
+import contextlib
 import errno
 import os
 import stat
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Self
 
 from orch_images.errors import ArchiveRefused
 
 _OPEN_DIRECTORY = os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW | os.O_CLOEXEC
+#: Creates a file, and fails if anything has its name.
+NEW_FILE = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_NOFOLLOW | os.O_CLOEXEC
 _CACHED_DIRECTORIES = 32
 _UID_MAP = Path("/proc/self/uid_map")
 #: Only the initial user namespace maps all IDs to themselves.
@@ -79,6 +83,16 @@ class SafeRoot:
         self._remember(parts, descriptor)
         return descriptor
 
+    def parent(self, path: str) -> tuple[int, str]:
+        """Returns a descriptor of the directory that holds `path`, valid until the next call, and the last component.
+
+        Raises:
+            ArchiveRefused: a directory in the path is missing or is a link, or a component is not a plain name.
+        """
+        parts = tuple(path.removeprefix("/").split("/"))
+        _check_name(parts, len(parts) - 1)
+        return self.directory(parts[:-1], create=False), parts[-1]
+
     def forget(self, parts: tuple[str, ...]) -> None:
         """Drops descriptors at or below `parts`, because that directory was replaced."""
         for key in [key for key in self._open if key[: len(parts)] == parts]:
@@ -91,6 +105,7 @@ class SafeRoot:
         self._open[parts] = descriptor
 
     def _step(self, descriptor: int, parts: tuple[str, ...], index: int, *, create: bool) -> int:
+        _check_name(parts, index)
         name = parts[index]
         hides_below = False
         try:
@@ -119,9 +134,40 @@ class SafeRoot:
         return is_whiteout(os.stat(name, dir_fd=descriptor, follow_symlinks=False))
 
 
+@contextlib.contextmanager
+def opened_entry(parent: int, name: str) -> Iterator[int]:
+    """Yields a descriptor of a file, directory or FIFO in a directory, or raises OSError if it is a link."""
+    descriptor = os.open(name, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_CLOEXEC, dir_fd=parent)
+    try:
+        yield descriptor
+    finally:
+        os.close(descriptor)
+
+
 def is_whiteout(status: os.stat_result) -> bool:
     """Returns whether a file is an overlayfs whiteout, which is a character device 0:0."""
     return stat.S_ISCHR(status.st_mode) and status.st_rdev == 0
+
+
+def is_plain_name(name: str) -> bool:
+    """Returns whether a name can only mean one entry of the directory in which it is looked up."""
+    return name not in ("", ".", "..") and "/" not in name and "\0" not in name
+
+
+def name_on_disk(name: str) -> str:
+    """Returns a name as a directory listing would spell it, or "" if no file can have it.
+
+    Different strings can be the same bytes: a letter, and the surrogates that stand for its bytes (PEP 383).
+    """
+    try:
+        return os.fsdecode(os.fsencode(name))
+    except UnicodeError:
+        return ""
+
+
+def _check_name(parts: tuple[str, ...], index: int) -> None:
+    if not is_plain_name(parts[index]):
+        raise _refused(parts, index, "does not end with a file name")
 
 
 def _refused(parts: tuple[str, ...], index: int, reason: str) -> ArchiveRefused:

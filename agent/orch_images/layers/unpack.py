@@ -19,7 +19,7 @@ from orch_images import files
 from orch_images.errors import ArchiveRefused
 from orch_images.layers import xattrs
 from orch_images.layers.merged import Attributes, LayerWriter, MergedTree, Node, PathProblem, copy_attributes
-from orch_images.layers.safe_path import OPAQUE_XATTR, SafeRoot, is_whiteout, split_path
+from orch_images.layers.safe_path import NEW_FILE, OPAQUE_XATTR, SafeRoot, is_whiteout, opened_entry, split_path
 from orch_images.layers.tar_record import TarRecorder
 from orch_images.limits import UnpackLimits
 from orch_images.tar.reader import TarEntry, TarEntryKind, TarStream
@@ -27,7 +27,6 @@ from orch_images.tar.reader import TarEntry, TarEntryKind, TarStream
 WHITEOUT_PREFIX = ".wh."
 OPAQUE_NAME = ".wh..wh..opq"
 _AUFS_PREFIX = ".wh..wh."
-_NEW_FILE = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_NOFOLLOW | os.O_CLOEXEC
 _LINK_BYTES_MAX = 4095  # PATH_MAX without its NUL
 #: Errors caused by the entry rather than by the node.
 _INVALID_ENTRY = (errno.ENAMETOOLONG, errno.EINVAL, errno.ERANGE, errno.E2BIG, errno.EMLINK)
@@ -160,10 +159,10 @@ class Extractor:
             return
         self._make_parents(root, parts[:-1])
         below = self._visible(parts)
-        root.directory(parts, create=True)
+        created = root.directory(parts, create=True)
         self._directories[parts] = None
         if below and below.is_directory:
-            copy_attributes("/".join((self._target, *parts)), below, Attributes())
+            copy_attributes(created, below, Attributes())
             self._directories[parts] = below.status.st_mtime_ns
 
     def _clear(self, root: SafeRoot, parts: _Parts) -> int:
@@ -192,7 +191,7 @@ class Extractor:
         if self._recorder:
             for extent in entry.extents:
                 self._recorder.content(parts, extent.size, extent.offset)
-        descriptor = os.open(parts[-1], _NEW_FILE, 0o600, dir_fd=parent)
+        descriptor = os.open(parts[-1], NEW_FILE, 0o600, dir_fd=parent)
         try:
             end = 0
             for offset, data in content.chunks(entry):
@@ -319,7 +318,8 @@ def _make_link_or_fifo(parent: int, name: str, entry: TarEntry) -> None:
         os.mkfifo(name, 0o600, dir_fd=parent)
     os.chown(name, entry.uid, entry.gid, dir_fd=parent, follow_symlinks=False)
     if entry.kind is TarEntryKind.FIFO:
-        os.chmod(name, entry.mode, dir_fd=parent)
+        with opened_entry(parent, name) as descriptor:
+            os.fchmod(descriptor, entry.mode)
     os.utime(name, ns=(entry.mtime_ns, entry.mtime_ns), dir_fd=parent, follow_symlinks=False)
 
 

@@ -5,6 +5,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from orch_images.registry.errors import SettingsInvalid
+from orch_kernel.private_root import outside
 from orch_proto.node_pb2 import RegistryLogin
 from orch_support import docker_credentials
 from orch_support.docker_credentials import Credentials, DockerConfigError
@@ -32,7 +33,7 @@ def find(registry: str, path: Path | None = None) -> Credentials | None:
         SettingsInvalid: the configuration file or its credential helper is unusable.
     """
     try:
-        return docker_credentials.find(registry, path)
+        return outside(lambda: docker_credentials.find(registry, path))
     except DockerConfigError as error:
         raise SettingsInvalid(str(error)) from error
 

@@ -21,6 +21,7 @@ import yaml
 
 from orch_images.reference import DEFAULT_REGISTRY
 from orch_images.registry.errors import SettingsInvalid
+from orch_kernel.private_root import outside
 
 DEFAULT_FILE = Path("/etc/orch/registries.yml")
 FILE_VARIABLE = "ORCH_REGISTRIES_FILE"
@@ -86,7 +87,7 @@ def read_settings(path: Path | None = None) -> Settings:
     """
     path = path or Path(os.environ.get(FILE_VARIABLE) or DEFAULT_FILE)
     try:
-        with path.open("rb") as file:
+        with outside(lambda: path.open("rb")) as file:
             raw = file.read(_FILE_BYTES + 1)
         if len(raw) > _FILE_BYTES:
             raise SettingsInvalid(f"cannot use {path}: it is larger than {_FILE_BYTES} bytes; shorten it")

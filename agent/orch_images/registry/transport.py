@@ -17,6 +17,7 @@ from orch_images.registry.errors import (
 from orch_images.registry.pace import release_response
 from orch_images.registry.proxies import HttpProxy, proxy_for
 from orch_images.registry.settings import RegistryEndpoint
+from orch_kernel.private_root import outside
 from orch_proto.version import VERSION
 
 CONNECT_TIMEOUT_S = 10.0
@@ -93,7 +94,7 @@ class RegistryTransport:
         key = (endpoint.verify, endpoint.ca, proxy)
         with self._lock:
             if key not in self._pools:
-                context = ssl.create_default_context(cafile=endpoint.ca or None)
+                context = outside(lambda: ssl.create_default_context(cafile=endpoint.ca or None))
                 if not endpoint.verify:
                     # The administrator chose `insecure`, and the warning would flood the log.
                     urllib3.disable_warnings(urllib3.exceptions.InsecureRequestWarning)

@@ -76,11 +76,11 @@ def test_clear_removes_all_unused_entries(store: ImageStore) -> None:
 
 def test_trim_removes_leftovers_of_killed_builds(store: ImageStore, tmp_path: Path) -> None:
     """Abandoned secrets are removed, and those of a running build are kept."""
-    left = tmp_path / "orch-build-secrets-left"
+    left = tmp_path / "orch-tmp-left"
     left.mkdir()
     (left / "s").write_text("geheim")
     with secret_files.open_secrets({"s": b"geheim"}, tmp_path):
-        [held] = [path for path in tmp_path.glob("orch-build-secrets-*") if path != left]
+        [held] = [path for path in tmp_path.glob("orch-tmp-*") if path != left]
         left.mkdir(exist_ok=True)
         BuildCache(store, tmp_path).trim()
         assert not left.exists()

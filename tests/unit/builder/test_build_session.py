@@ -80,7 +80,7 @@ class Node:
         session = BuildSession(connection)
         with connection:
             try:
-                build_session.serve(session, self.place, lambda: None)
+                build_session.serve(session, self.place, self.directory.parent, lambda: None)
             except (BuildError, ImageError) as error:
                 session.send_json(protocol.FAILURE, {"code": "FAILED_PRECONDITION", "message": str(error)})
 
@@ -259,12 +259,40 @@ def test_least_recently_used_contexts_are_evicted(tmp_path: Path) -> None:
         [["l", stat.S_IFLNK, 0, ""]],
         [[1, 2, 3]],
         ["f"],
+        [["\udcc3\udca9", stat.S_IFLNK, 1, "/"], ["\u00e9", stat.S_IFDIR, 1], ["\u00e9/f", stat.S_IFREG, 1, 0, 0, 1]],
+        [["\ud800", stat.S_IFDIR, 1]],
+        [["link", stat.S_IFLNK, 1, "\ud800"]],
+        [["directory", stat.S_IFDIR | 1 << 40, 1]],
     ],
 )
 def test_hostile_listing_is_rejected(tmp_path: Path, entries: object) -> None:
     """A listing that is malformed, escapes the context or passes through a link changes nothing on the node."""
     with BuildContextStore(tmp_path).opened("") as received, pytest.raises(BuildError, match="the build context"):
         received.compare(entries)
+
+
+@pytest.mark.parametrize("change", ["new file", "new link", "removed file", "directory mode"])
+def test_context_is_never_written_through_a_link(tmp_path: Path, change: str) -> None:
+    """Even a link that the validation knows nothing about does not lead a write out of the context."""
+    outside = tmp_path / "outside"
+    outside.mkdir(mode=0o755)
+    (outside / "old").write_text("kept")
+    directory, old = ["d", stat.S_IFDIR | 0o755, 1], ["d/old", stat.S_IFREG | 0o644, 1, 1, 1, 1]
+    listing = {
+        "new file": [directory, old, ["d/new", stat.S_IFREG | 0o644, 1, 1, 1, 2]],
+        "new link": [directory, old, ["d/new", stat.S_IFLNK | 0o777, 1, "old"]],
+        "removed file": [directory],
+        "directory mode": [["d", stat.S_IFDIR | 0o777, 1], old],
+    }[change]
+    store, key = BuildContextStore(tmp_path / "contexts"), context_key("owner", "path")
+    with store.opened(key) as received:
+        tree = received.receive(received.compare([directory, old]), lambda _: iter([b"x"]), "").path
+    (tree / "d").rename(tmp_path / "moved")
+    (tree / "d").symlink_to(outside)
+    before = outside.stat()
+    with store.opened(key) as received, pytest.raises(ImageError, match="'d' is not a directory"):
+        received.receive(received.compare(listing), lambda _: iter([b"x"]), "")
+    assert (list(outside.iterdir()), outside.stat().st_mode) == ([outside / "old"], before.st_mode)
 
 
 def test_protocol_violations_raise_errors() -> None:

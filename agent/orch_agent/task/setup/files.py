@@ -201,5 +201,4 @@ def write_init_files(upper: str, lower: Sequence[str]) -> None:
     with suppress(PathProblem):
         writer.write_file("/.dockerenv", b"", Attributes())
     with suppress(PathProblem, FileExistsError):
-        etc = writer.make_directory("/etc", Attributes())
-        Path(f"{upper}{etc}/mtab").symlink_to("/proc/mounts")
+        writer.symlink("/etc/mtab", "/proc/mounts")

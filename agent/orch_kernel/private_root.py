@@ -1,0 +1,90 @@
+"""Gives a process a root directory that holds only chosen paths, so that a wrong path cannot reach the node's files.
+
+A mount namespace belongs to a thread. One thread stays in the node's namespace and runs the functions that are passed
+to `outside`. The new root has no /proc, whose links would lead back to the node's files.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable, Collection
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from typing import Final, TypeVar
+
+from orch_kernel import mounts
+from orch_kernel.process import CLONE_NEWNS, unshare
+
+_Result = TypeVar("_Result")
+_READ_ONLY: Final = mounts.MOUNT_ATTR_RDONLY | mounts.MOUNT_ATTR_NOSUID
+#: A layer can hold programs and device nodes of a user's choice.
+_DATA_ONLY: Final = mounts.MOUNT_ATTR_NOSUID | mounts.MOUNT_ATTR_NODEV | mounts.MOUNT_ATTR_NOEXEC
+_TEMPORARY: Final = Path("/tmp")  # noqa: S108 -- a private tmpfs
+_outside: list[ThreadPoolExecutor] = []
+
+
+def outside(function: Callable[[], _Result]) -> _Result:
+    """Calls a function that needs the node's files. It must not use a path that a user chose, nor call `outside`."""
+    return _outside[0].submit(function).result() if _outside else function()
+
+
+def enter(*, writable: Collection[Path], readable: Collection[Path], hidden: Collection[Path]) -> None:
+    """Moves this thread, and the threads and processes that it starts later, into a new root with an empty /tmp.
+
+    Args:
+        writable: the directories that can be changed. They keep their paths.
+        readable: the directories, files and devices that can be read. Missing ones are skipped.
+        hidden: directories that appear empty even if a readable one contains them.
+
+    Raises:
+        KernelError, OSError: the root cannot be created. The process must then exit.
+    """
+    pool = ThreadPoolExecutor(1, thread_name_prefix="outside")
+    pool.submit(int).result()  # starts the thread
+    _outside.append(pool)
+    unshare(CLONE_NEWNS)
+    mounts.mount("", "/", "", mounts.MS_REC | mounts.MS_PRIVATE)
+    # Files are copied, because the node replaces some of them, and nothing can be mounted on a deleted file.
+    copies = {path: path.read_bytes() for path in readable if path.is_file()}
+    shown = {path: _clone(path, _READ_ONLY) for path in readable if path not in copies and path.exists()}
+    changeable = {_TEMPORARY: _tmpfs()} | {path: _clone(path, _DATA_ONLY) for path in writable}
+    root = _tmpfs()
+    _attach(root, Path("/proc"))  # any directory will do
+    os.fchdir(root)
+    mounts.pivot_root_here()
+    sealed = [root]
+    for path in sorted({*copies, *shown, *changeable, *hidden}):  # parents first
+        if path in changeable:
+            _attach(changeable[path], path)
+        elif path in hidden:
+            if path.exists():
+                sealed.append(_tmpfs())
+                _attach(sealed[-1], path)
+        elif not os.path.lexists(path):  # otherwise a readable directory contains it
+            path.parent.mkdir(parents=True, exist_ok=True)
+            if path in copies:
+                path.write_bytes(copies[path])
+            else:
+                _attach(shown[path], path)
+    for tree in sealed:
+        mounts.set_mount_attributes(tree, _READ_ONLY)
+    for tree in (*sealed, *shown.values(), *changeable.values()):
+        os.close(tree)
+
+
+def _tmpfs() -> int:
+    return mounts.detached_filesystem("tmpfs", [("size", "16m"), ("mode", "755")], _DATA_ONLY)
+
+
+def _clone(path: Path, attributes: int) -> int:
+    tree = mounts.open_tree(mounts.AT_FDCWD, str(path), mounts.OPEN_TREE_CLONE | mounts.AT_RECURSIVE)
+    mounts.set_mount_attributes(tree, attributes, recursive=True, name=str(path))
+    return tree
+
+
+def _attach(tree: int, path: Path) -> None:
+    root = os.open("/", os.O_PATH | os.O_CLOEXEC)
+    target = mounts.open_target(root, str(path), directory=mounts.is_directory(tree))
+    mounts.move_mount_fd(tree, target, str(path))
+    os.close(target)
+    os.close(root)
