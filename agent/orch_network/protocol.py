@@ -83,6 +83,8 @@ class Network:
     extra_subnets: tuple[str, ...] = ()
     #: Whether tasks may connect to `limits.METADATA_ADDRESSES`.
     cloud_metadata: bool = False
+    #: Whether tasks are kept from reaching each other and from resolving the network's names.
+    isolated: bool = False
 
 
 def _read_extra_subnet(value: object, where: str) -> str:
@@ -109,6 +111,7 @@ def read_network(value: object, where: str = "network") -> Network:
         encrypted=fields.boolean("encrypted", default=False),
         extra_subnets=fields.objects("extra_subnets", limits.MAX_EXTRA_SUBNETS, _read_extra_subnet, ()),
         cloud_metadata=fields.boolean("cloud_metadata", default=False),
+        isolated=fields.boolean("isolated", default=False),
     )
     fields.done()
     if not network.subnet and not network.subnet6:

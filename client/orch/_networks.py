@@ -60,7 +60,7 @@ class Networks(Objects[Network]):
             network
             for network in networks
             if network.id not in used
-            and not network.pending_delete
+            and not (network.pending_delete or network.spec.ingress)
             and is_selected(conditions, network.spec.annotations.labels, network.meta.created_at_unix_ms)
         ]
 

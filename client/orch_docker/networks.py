@@ -15,16 +15,15 @@ from orch_model.network.features import (
     PREDEFINED,
     asks_for_encryption,
 )
+from orch_model.network.ingress import ingress_network
 from orch_proto.objects_pb2 import Network
 from orch_proto.specs_pb2 import NetworkSpec
 from orch_proto.types_pb2 import Annotations, Ipam, IpamPool
 from orch_support.text import is_decimal
 
 _VNI_OPTION: Final = "com.docker.network.driver.overlay.vxlanid_list"
-#: A placeholder with no addresses. orch needs no ingress network to publish ports, but clients expect one.
-INGRESS: Final = Network(
-    id="ingress".ljust(25, "0"), spec=NetworkSpec(annotations=Annotations(name="ingress"), ingress=True)
-)
+#: Stands in for the ingress network while no service needs it, because clients expect one.
+INGRESS: Final = ingress_network("ingress".ljust(25, "0"))
 #: The networks that every Docker host has, by name.
 LOCAL_NETWORKS: Final = {
     name: Network(
@@ -113,7 +112,7 @@ def read_network_spec(body: Document) -> tuple[NetworkSpec, list[str]]:
         InvalidDocumentError: A field is malformed or unsupported.
     """
     if body.flag("Ingress"):
-        raise body.error("Ingress", "orch publishes ports without an ingress network, so there is none to create")
+        raise body.error("Ingress", "orch manages the ingress network itself")
     if body.flag("ConfigOnly") or body.child("ConfigFrom").text("Network"):
         key = "ConfigOnly" if body.flag("ConfigOnly") else "ConfigFrom"
         raise body.error(key, "config-only networks are not supported: set the subnet and options on the network")

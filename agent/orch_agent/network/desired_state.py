@@ -78,6 +78,7 @@ def desired_network(network: objects.Network, local_node: LocalNode) -> protocol
         subnet6=ipv6.subnet,
         gateway6=ipv6.gateway,
         internal=network.spec.internal,
+        isolated=network.spec.ingress,
         mtu=mtu,
         vni=network.vni if spans else 0,
         underlay=local_node.data_path_address if spans else "",

@@ -68,6 +68,7 @@ class FamilyState:
         self.node_alias = b""
         self._description = f"update the load balancer of network {network.name}"
         self._internal = network.internal
+        self._isolated = network.isolated
         self._cloud_metadata = network.cloud_metadata
         self._nftables: Nftables
 
@@ -92,6 +93,7 @@ class FamilyState:
             self.gateway,
             self.uplink_address,
             internal=self._internal,
+            isolated=self._isolated,
             underlay=self.node_alias,
             cloud_metadata=self._cloud_metadata,
             vxlan_port=self._vxlan_port,

@@ -172,6 +172,7 @@ def router_ruleset(
     uplink_address: bytes,
     *,
     internal: bool,
+    isolated: bool = False,
     underlay: bytes = b"",
     cloud_metadata: bool = False,
     vxlan_port: int = limits.VXLAN_PORT,
@@ -184,6 +185,7 @@ def router_ruleset(
     after = R[family.words :]
     from_uplink = (x.input_link_name(R0), x.equals(R0, limits.ROUTER_UPLINK.encode() + b"\0"))
     to_uplink = (x.output_link_name(R0), x.equals(R0, limits.ROUTER_UPLINK.encode() + b"\0"))
+    from_tasks = (x.input_link_name(R0), x.equals(R0, limits.TASK_LINK_PREFIX.encode()))
     in_subnets = [x.in_subnet(R0, subnet.network, subnet.prefix_length) for subnet in subnets]
     hide_source = (x.immediate(R2, uplink_address), x.source_nat(family, R2))
     # Mesh connections use the node's alias as their source, so that the remote router knows where to reply.
@@ -213,10 +215,18 @@ def router_ruleset(
     # For IPv4, the kernel's rp_filter prevents spoofing.
     anti_spoofing: tuple[NftRule, ...] = ()
     if family is IPV6:
-        from_tasks = (x.input_link_name(R0), x.equals(R0, limits.TASK_LINK_PREFIX.encode()))
         anti_spoofing = (_rule(*from_tasks, x.fails_reverse_path(R0), x.drop()),)
     refuse = (x.is_new_connection(R0), x.reject_prohibited(family))
     egress = [_rule(*to_uplink, *refuse)] if internal else []
+    if isolated:
+        # Only replies to the routing mesh may enter the overlay.
+        to_overlay = (x.output_link_name(R0), x.equals(R0, limits.OVERLAY_LINK.encode() + b"\0"))
+        to_tasks = (x.output_link_name(R0), x.equals(R0, limits.TASK_LINK_PREFIX.encode()))
+        egress += [
+            _rule(*from_tasks, *to_tasks, x.reject_prohibited(family)),
+            _rule(*from_tasks, *to_overlay, *refuse),
+            _rule(*from_tasks, x.has_no_connection(R0), x.drop()),
+        ]
     egress += [
         _rule(x.destination_address(family, R0), x.equals(R0, address), *refuse)
         for address in _METADATA

@@ -380,8 +380,9 @@ class NetworkController:
     def serve_dns(self, task: Task, sockets: ResolverSockets) -> None:
         """Starts answering a task's DNS queries."""
         ordered = sorted(task.networks, key=lambda attachment: attachment.network_id != task.default_network)
-        zones = [self.zones[attachment.network_id] for attachment in ordered]
-        may_forward = any(not self.routers[attachment.network_id].network.internal for attachment in ordered)
+        networks = [self.routers[attachment.network_id].network for attachment in ordered]
+        zones = [self.zones[network.id] for network in networks if not network.isolated]
+        may_forward = any(not network.internal for network in networks)
         path = self.paths.task(task.task_id)
         own = UpstreamServers(task.resolvers, partial(self.namespaces.open_socket, path)) if task.resolvers else None
         self.resolver.serve(DnsView(task.task_id, zones, may_forward, own, task.stack_id), sockets)

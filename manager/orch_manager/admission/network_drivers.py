@@ -8,6 +8,7 @@ from typing import Final
 from orch_manager.store.tables import StoreReader
 from orch_model.network.addressing import data_path_ports
 from orch_model.network.features import CLOUD_METADATA, DIRECT_DRIVERS, IPVLAN, MACVLAN, PREDEFINED
+from orch_model.network.ingress import INGRESS_NAME
 from orch_proto.objects_pb2 import Service
 from orch_proto.specs_pb2 import NetworkSpec
 from orch_proto.types_pb2 import PortProtocol
@@ -25,8 +26,10 @@ _LINK_NAME_LENGTH: Final = 15
 def problems(spec: NetworkSpec) -> Iterator[str]:
     """Yields the problems with a network's driver and driver options."""
     name = spec.annotations.name
-    if name in PREDEFINED:
+    if name in (*PREDEFINED, INGRESS_NAME):
         yield f"the name {name} is reserved for a predefined network: choose another name"
+    elif spec.ingress:
+        yield "orch manages the ingress network itself"
     options = _OPTIONS.get(spec.driver)
     if options is None:
         yield f"unknown driver '{spec.driver}': use overlay, bridge, macvlan or ipvlan"

@@ -13,10 +13,11 @@ from orch_manager.store.schema import Kind, StoreObject
 from orch_manager.store.tables import StoreReader
 from orch_model.access.stack_prefix import covered_stacks, prefix_covers
 from orch_model.images.registries import is_cluster_login
+from orch_model.network.ingress import INGRESS_NAME
 from orch_model.volumes.drivers import ANONYMOUS_PREFIX
 from orch_proto.control_pb2 import Filter
 from orch_proto.node_pb2 import NodeCallResult
-from orch_proto.objects_pb2 import Cluster, Node, Secret, Stack, Task, Volume
+from orch_proto.objects_pb2 import Cluster, Network, Node, Secret, Stack, Task, Volume
 from orch_rpc.authorization import current_call
 from orch_rpc.errors import Denial, PermissionDenied
 
@@ -51,6 +52,8 @@ def owns_name(reader: StoreReader, prefix: str, kind: Kind, name: str) -> bool:
 def _covers(reader: StoreReader, prefix: str, kind: Kind, name: str) -> bool:
     if kind is Secret and is_cluster_login(name):
         return False
+    if kind is Network and name == INGRESS_NAME:
+        return False
     if kind is Volume and name.startswith(ANONYMOUS_PREFIX):
         return False
     # The prefix "team_a" does not cover the stack "team", whose volume "a_data" is named "team_a_data".
@@ -59,6 +62,8 @@ def _covers(reader: StoreReader, prefix: str, kind: Kind, name: str) -> bool:
 
 
 def _is_visible(reader: StoreReader, prefix: str, item: StoreObject) -> bool:
+    if isinstance(item, Network) and item.spec.ingress:
+        return True
     return not prefix or isinstance(item, Cluster | Node) or owns(reader, prefix, item)
 
 

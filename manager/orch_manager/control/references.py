@@ -49,6 +49,8 @@ def removal_obstacle(reader: StoreReader, item: StoreObject, *, force: bool) -> 
         return refused[0] if refused else ""
     if isinstance(item, Service):
         return ""
+    if isinstance(item, Network) and item.spec.ingress:
+        return "it is used by the services without networks, and disappears with the last of them"
     if isinstance(item, (Network, Secret, Config)):
         removed = {name_of(service) for service in reader.all(Service) if service.pending_delete}
         return _used_by(users_of(reader, item) - removed)

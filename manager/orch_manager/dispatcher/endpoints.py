@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from orch_manager.state import task_states
+from orch_manager.state.objects import joined_networks
 from orch_manager.store.tables import StoreReader
 from orch_model.network.addressing import by_family
 from orch_model.network.features import DIRECT_DRIVERS
@@ -49,9 +50,9 @@ def describe(reader: StoreReader, service: Service) -> ServiceEndpoints:
         addresses.setdefault(vip.network_id, []).append(vip.address)
     short = alias_in_stack(service, reader.get(Stack, service.stack_id))
     on_network: dict[str, ServiceOnNetwork] = {}
-    for requested in spec.task.networks:
+    for requested in joined_networks(reader, spec.task):
         network = reader.get(Network, requested.target)
-        if network is None:
+        if network is None or not _concerns_others(network, description):
             continue
         aliases = dict.fromkeys([short, *requested.aliases])
         aliases.pop("", None)
@@ -79,6 +80,11 @@ def describe(reader: StoreReader, service: Service) -> ServiceEndpoints:
     return description
 
 
+def _concerns_others(network: Network, description: ServiceEndpoints) -> bool:
+    """Returns whether other nodes need a service's tasks on a network. Ingress carries only published ports."""
+    return not network.spec.ingress or bool(description.ports)
+
+
 def _add_former_networks(
     reader: StoreReader, task: Task, description: ServiceEndpoints, on: dict[str, ServiceOnNetwork], short: str
 ) -> None:
@@ -87,7 +93,8 @@ def _add_former_networks(
     The service no longer has a virtual IP there, so its names resolve directly to the tasks.
     """
     for attachment in task.networks:
-        if attachment.network_id not in on and reader.get(Network, attachment.network_id) is not None:
+        network = None if attachment.network_id in on else reader.get(Network, attachment.network_id)
+        if network is not None and _concerns_others(network, description):
             on[attachment.network_id] = description.networks.add(
                 network_id=attachment.network_id, aliases=[short] if short else []
             )
@@ -97,12 +104,12 @@ def _ingress_network(reader: StoreReader, description: ServiceEndpoints) -> str:
     """Returns the network for published ports. An update may move tasks, so the one with the most tasks wins."""
     if not description.ports:
         return ""
-    candidates = []
+    ranks = {}
     for on in description.networks:
         network = reader.get(Network, on.network_id)
-        if network is not None and not network.spec.internal and network.spec.driver not in DIRECT_DRIVERS:
-            candidates.append(on)
-    return max(candidates, key=lambda on: len(on.endpoints)).network_id if candidates else ""
+        if network is not None and network.spec.driver not in DIRECT_DRIVERS:
+            ranks[network.id] = (len(on.endpoints), not network.spec.internal)
+    return max(ranks, key=ranks.__getitem__, default="")
 
 
 def routing_mesh_network(description: ServiceEndpoints) -> str:

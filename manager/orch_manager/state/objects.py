@@ -1,10 +1,13 @@
 """Helpers for reading stored objects: well-known labels, the cluster policy and references between objects."""
 
+from collections.abc import Sequence
 from typing import Final
 
 from orch_manager.store.tables import StoreReader
+from orch_model.network.ingress import INGRESS_NAME, uses_ingress
 from orch_proto.objects_pb2 import Cluster, Config, Network, Secret
 from orch_proto.specs_pb2 import PolicyRules, ServiceSpec, TaskSpec
+from orch_proto.types_pb2 import NetworkAttachmentConfig
 
 #: The stack that an object belongs to, as in Docker.
 NAMESPACE_LABEL: Final = "com.docker.stack.namespace"
@@ -20,6 +23,17 @@ def copy_spec(spec: ServiceSpec) -> ServiceSpec:
     copied = ServiceSpec()
     copied.CopyFrom(spec)
     return copied
+
+
+def find_ingress(reader: StoreReader) -> Network | None:
+    """Returns the ingress network, which exists only while it is in use."""
+    return next(iter(reader.find(Network, name=INGRESS_NAME)), None)
+
+
+def joined_networks(reader: StoreReader, spec: TaskSpec) -> Sequence[NetworkAttachmentConfig]:
+    """Returns the networks that the tasks of a template join: its own, or the ingress network."""
+    ingress = find_ingress(reader) if uses_ingress(spec) else None
+    return spec.networks if ingress is None else [NetworkAttachmentConfig(target=ingress.id)]
 
 
 def referenced_ids(spec: TaskSpec) -> set[str]:

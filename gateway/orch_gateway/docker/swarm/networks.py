@@ -133,7 +133,7 @@ async def create_network(request: ApiRequest) -> web.Response:
 async def remove_network(request: ApiRequest) -> web.Response:
     """Removes a network."""
     network = await find_network(request.backend, request.reference)
-    if network in _VIRTUAL:
+    if network in _VIRTUAL or network.spec.ingress:
         raise PermissionDenied(f"{network.spec.annotations.name} is a pre-defined network and cannot be removed")
     await request.backend.client.networks.remove(network.id)
     return web.Response(status=204)

@@ -21,10 +21,12 @@ from orch_manager.control_loops.allocator.planning import (
 )
 from orch_manager.control_loops.allocator.ports import PortAllocations
 from orch_manager.state import task_states
+from orch_manager.state.objects import find_ingress, joined_networks
 from orch_manager.store.schema import Kind, StoreObject, copy_of
 from orch_manager.store.tables import StoreReader
 from orch_manager.store.transaction import Transaction
 from orch_model.network import features
+from orch_model.network.ingress import INGRESS_NAME, ingress_network, uses_ingress
 from orch_model.network.routes import Subnet
 from orch_model.services.modes import is_current_run, is_standalone
 from orch_proto import defaults
@@ -101,7 +103,7 @@ class Allocator:
             self._allocate_service(transaction, service_id)
         for task_id in list(self._tasks):
             task = transaction.get(Task, task_id)
-            if task is not None and not self._grow_full_networks(transaction, task.spec.networks):
+            if task is not None and not self._prepare_networks(transaction, task):
                 return None
             if not transaction.can_stage(Task, task_id):
                 return None
@@ -207,6 +209,17 @@ class Allocator:
         taken = {other.vni for other in transaction.all(Network)}
         edited.vni = next(vni for vni in range(defaults.VNI_FIRST, defaults.VNI_DOCTOR) if vni not in taken)
         transaction.stage(edited)
+
+    def _prepare_networks(self, transaction: Transaction, task: Task) -> bool:
+        """Creates or grows the networks that a task needs. Returns False if that needs another transaction."""
+        if uses_ingress(task.spec) and find_ingress(transaction) is None:
+            if not transaction.has_room():
+                return False
+            # The ID is new each time, because a disconnected node may still have the last one with another subnet.
+            network = ingress_network(INGRESS_NAME + task.id[len(INGRESS_NAME) :])
+            transaction.stage(network)
+            self._allocate_network(transaction, network.id)
+        return self._grow_full_networks(transaction, joined_networks(transaction, task.spec))
 
     def _grow_full_networks(self, transaction: Transaction, attachments: Iterable[NetworkAttachmentConfig]) -> bool:
         """Adds a subnet to each of these networks that is full. Returns False if that needs another transaction."""
@@ -354,7 +367,7 @@ class Allocator:
                 )
             task.endpoint.CopyFrom(service.endpoint)
         del task.networks[:]
-        for requested in task.spec.networks:
+        for requested in joined_networks(transaction, task.spec):
             network = transaction.get(Network, requested.target)
             if network is None:
                 return f"waiting for network {requested.target}, which does not exist"

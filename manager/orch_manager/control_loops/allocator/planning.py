@@ -15,6 +15,7 @@ from typing import Final
 from orch_manager.control_loops.allocator.addresses import Address, AllocationError, check_subnet, choose_subnet
 from orch_manager.store.tables import StoreReader
 from orch_model.network import features
+from orch_model.network.ingress import ingress_network, uses_ingress
 from orch_model.network.published_ports import is_interface_name
 from orch_model.network.routes import Subnet, nodes_by_route
 from orch_model.services.modes import concurrent_tasks
@@ -207,6 +208,10 @@ def check_attachments(
     """
     check_fixed_addresses(reader, spec, networks, service_id)
     specs = [_network(reader, network.target, networks) for network in spec.task.networks]
+    if any(network.ingress for network in specs):
+        raise AllocationError("the network ingress is only for services without networks", "leave it out")
+    if uses_ingress(spec.task):
+        specs = [ingress_network().spec]
     check_node_support(reader, specs, "its networks")
     direct = [spec for spec in specs if spec.driver in features.DIRECT_DRIVERS]
     if spec.endpoint.ports and direct and len(direct) == len(specs):
@@ -215,9 +220,8 @@ def check_attachments(
             f"its ports cannot be published through network {name}, where tasks are reached directly: remove "
             "the ports, or add an overlay network"
         )
-    external = next((spec for spec in specs if not spec.internal and spec not in direct), None)
-    if external is not None:
-        _check_published(spec.endpoint.ports, external)
+    if routed := [spec for spec in specs if spec not in direct]:
+        _check_published(spec.endpoint.ports, min(routed, key=lambda network: network.internal))
 
 
 def _network(reader: StoreReader, network_id: str, planned: Mapping[str, NetworkSpec]) -> NetworkSpec:

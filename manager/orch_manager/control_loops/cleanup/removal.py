@@ -7,11 +7,12 @@ from typing import Any
 
 from orch_manager.control_loops.orchestrator.rolling_update import UNFINISHED
 from orch_manager.state import task_states
-from orch_manager.state.objects import referenced_ids
+from orch_manager.state.objects import find_ingress, referenced_ids
 from orch_manager.store.schema import Kind, StoreObject, copy_of
 from orch_manager.store.tables import StoreReader
 from orch_manager.store.transaction import Transaction
 from orch_model.labels import PRUNED_LABEL, is_obsolete
+from orch_model.network.ingress import uses_ingress
 from orch_proto.objects_pb2 import Config, Network, Secret, Service, Stack, Task, Volume
 
 
@@ -59,6 +60,7 @@ class RemovalLoop:
                 transaction.stage_delete(Service, service.id)
         self._drop_superseded(transaction)
         self._drop_networks(transaction)
+        self._drop_ingress(transaction)
         for stack in transaction.all(Stack):
             if not stack.pending_delete:
                 continue
@@ -94,6 +96,20 @@ class RemovalLoop:
                 transaction.stage_delete(Network, network.id)
             else:
                 self._dirty = True
+
+    def _drop_ingress(self, transaction: Transaction) -> None:
+        """Releases the subnet of the ingress network once no service or task uses it."""
+        network = find_ingress(transaction)
+        if (
+            network is None
+            or any(uses_ingress(service.spec.task) for service in transaction.all(Service))
+            or any(uses_ingress(task.spec) and not task_states.is_terminal(task) for task in transaction.all(Task))
+        ):
+            return
+        if transaction.can_stage(Network, network.id):
+            transaction.stage_delete(Network, network.id)
+        else:
+            self._dirty = True
 
     def _drop_superseded(self, transaction: Transaction) -> None:
         """Deletes replaced or pruned secrets and configs once unused, except those kept for a manual rollback."""

@@ -1,0 +1,26 @@
+"""The network of the services that name none. See decision 49.
+
+Its tasks answer on published ports and reach the outside, but not each other. The leader creates it for the first such
+task and removes it after the last one. No specification refers to it.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from orch_model.network.features import HOST, NONE
+from orch_proto.objects_pb2 import Network
+from orch_proto.specs_pb2 import NetworkSpec, TaskSpec
+from orch_proto.types_pb2 import Annotations
+
+INGRESS_NAME: Final = "ingress"
+
+
+def ingress_network(network_id: str = "") -> Network:
+    """Returns the network before it has a subnet."""
+    return Network(id=network_id, spec=NetworkSpec(annotations=Annotations(name=INGRESS_NAME), ingress=True))
+
+
+def uses_ingress(spec: TaskSpec) -> bool:
+    """Returns whether a task joins the network. A standalone container without networks has been disconnected."""
+    return not (spec.networks or spec.container.namespaces.network in (HOST, NONE) or spec.HasField("standalone"))
