@@ -43,6 +43,7 @@ from orch_rpc.callers import UserRole
 from orch_rpc.errors import (
     AlreadyExists,
     Cancelled,
+    Denial,
     FailedPrecondition,
     Internal,
     InvalidArgument,
@@ -76,6 +77,7 @@ __all__ = [
     "Daemon",
     "DataObjects",
     "DeliveryResult",
+    "Denial",
     "Deployment",
     "Examination",
     "ExecResult",

@@ -7,10 +7,9 @@ import time
 from pathlib import Path
 from typing import Final
 
-from orch import Client, Daemon, LocalSockets, OrchError, OutcomeUnknown, Principal, Unavailable
+from orch import Client, Daemon, Denial, LocalSockets, OrchError, OutcomeUnknown, Principal, Unavailable
 from orch_proto import defaults
 from orch_proto.daemon_pb2 import NodeInfoResponse
-from orch_rpc.errors import Denial
 from orch_rpc.rate_limit import RateLimit
 from orch_support import loggers
 

@@ -15,7 +15,7 @@ from typing import Any, Final
 from aiohttp import web
 from aiohttp.typedefs import Handler
 
-from orch import PermissionDenied
+from orch import Denial, PermissionDenied
 from orch_gateway.authentication import TlsContexts
 from orch_gateway.backend import Backend, Upstreams
 from orch_gateway.connections import ConnectionTable
@@ -24,7 +24,6 @@ from orch_gateway.docker.errors import error_response
 from orch_gateway.docker.polling import MIRRORS, Mirrors
 from orch_model.gateway_listeners import receive_listener
 from orch_proto import defaults
-from orch_rpc.errors import Denial
 
 _SWEEP_INTERVAL_S: Final = 1.0
 _SHUTDOWN_GRACE_S: Final = 0.5

@@ -8,7 +8,7 @@ from typing import Final
 
 from aiohttp import web
 
-from orch import Internal, InvalidArgument, NotFound, OrchError, PermissionDenied, UserRole
+from orch import Denial, Internal, InvalidArgument, NotFound, OrchError, PermissionDenied, UserRole
 from orch_docker.documents import InvalidDocumentError
 from orch_gateway.backend import Backend
 from orch_gateway.docker import events, system, unsupported
@@ -20,7 +20,6 @@ from orch_gateway.docker.routing import ApiRequest, ApiRoute
 from orch_gateway.docker.streams import allow_tcp_upgrades
 from orch_gateway.docker.swarm import cluster, networks, nodes, secrets_configs, services, tasks
 from orch_gateway.docker.versions import API_HEADERS, API_VERSION, negotiate
-from orch_rpc.errors import Denial
 from orch_support import loggers
 
 #: The endpoints for the objects of this node, most of which need no quorum.

@@ -16,7 +16,6 @@ from orch_cli.containers.archive import Unpacker, UnsafeArchiveError, is_local_d
 from orch_cli.errors import EXIT_OK, UsageError, note
 from orch_cli.handler import CommandHandler
 from orch_cli.output.units import format_size
-from orch_rpc.errors import Denial
 from orch_support.text import base_name
 
 _FRAME_BYTES = 128 * 1024
@@ -126,7 +125,7 @@ async def _report_refusal(cluster: orch.Client, source: CopyLocation) -> None:
     """Adds a refused copy to the audit log, or warns if that fails."""
     action = f"copy files from {source.target}"
     try:
-        await cluster.cluster.report_refusal(action, f"task {source.target}", Denial.UNSAFE_ARCHIVE)
+        await cluster.cluster.report_refusal(action, f"task {source.target}", orch.Denial.UNSAFE_ARCHIVE)
     except orch.OrchError as error:
         note(f"orch: warning: the refused copy may be missing from the audit log: {error.why or error.what}")
 
