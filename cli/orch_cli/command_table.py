@@ -41,6 +41,7 @@ class CommandGroup(NamedTuple):
         return {name: command for name, command in self.commands.items() if not command.hidden}
 
 
+#: A name of two words is a group within the group that precedes it.
 GROUPS: Final[Mapping[str, CommandGroup]] = {
     "stack": CommandGroup(
         "Manage stacks: services that are deployed together",
@@ -210,7 +211,6 @@ GROUPS: Final[Mapping[str, CommandGroup]] = {
                 "cluster.trust:TOKEN", "Show or rotate a join token (alias: join-token)", aliases=("join-token",)
             ),
             "ca": Subcommand("cluster.trust:CA", "Show or rotate the root certificate"),
-            "user": Subcommand("cluster.trust:USER", "Issue user certificates"),
             "backup": Subcommand("cluster.recovery:BACKUP", "Save the cluster state to a file"),
             "restore": Subcommand("cluster.recovery:RESTORE", "Restore a cluster from a backup"),
             "recover": Subcommand("cluster.recovery:RECOVER", "Recover from a permanent loss of quorum"),
@@ -219,6 +219,14 @@ GROUPS: Final[Mapping[str, CommandGroup]] = {
             "unlock": Subcommand("cluster.recovery:UNLOCK", "Unlock the manager on this node"),
         },
         aliases=("swarm",),
+    ),
+    "cluster user": CommandGroup(
+        "Manage the users who connect with a certificate",
+        {
+            "add": Subcommand("cluster.users:ADD", "Add a user, or issue another certificate to one"),
+            "ls": Subcommand("cluster.users:LS", "List users", aliases=("list",)),
+            "rm": Subcommand("cluster.users:RM", "Remove users and end their connections", aliases=("remove",)),
+        },
     ),
     "context": CommandGroup(
         "Manage connections to clusters",

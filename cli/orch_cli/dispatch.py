@@ -53,7 +53,9 @@ def dispatch(line: Sequence[str]) -> Invocation | int:
     first, *rest = [*shortcuts[words[0]], *words[1:]] if words[0] in shortcuts else words
     group_name = _canonical_name(first, GROUPS)
     if group_name is None:
-        raise _unknown(first, [*GROUPS, *shortcuts], "orch")
+        raise _unknown(first, [*_subgroups(), *shortcuts], "orch")
+    if rest and rest[0] in _subgroups(group_name):
+        group_name = f"{group_name} {rest.pop(0)}"
     group = GROUPS[group_name]
     if group.default and (not rest or rest[0].startswith("--format")):
         rest.insert(0, group.default)
@@ -62,8 +64,13 @@ def dispatch(line: Sequence[str]) -> Invocation | int:
         return EXIT_OK if rest else EXIT_ERROR
     name = _canonical_name(rest[0], group.commands)
     if name is None:
-        raise _unknown(rest[0], list(group.listed), f"orch {group_name}")
+        raise _unknown(rest[0], [*group.listed, *_subgroups(group_name)], f"orch {group_name}")
     return parse(group_name, name, rest[1:], options.host, stale=options.stale)
+
+
+def _subgroups(parent: str = "") -> dict[str, str]:
+    """Returns the names and help texts of the groups within a group, or of those at the top level."""
+    return {name.split()[-1]: group.help for name, group in GROUPS.items() if name.rpartition(" ")[0] == parent}
 
 
 def _canonical_name(word: str, table: Mapping[str, CommandGroup | Subcommand]) -> str | None:
@@ -102,9 +109,11 @@ def describe_commands(*, shortcuts: bool) -> tuple[Parser, list[tuple[str, str, 
     """
     root, leaves = global_parser(), []
     groups = root.add_subparsers(title="commands", metavar="COMMAND")
+    subparsers = {"": groups}
     for group_name, group in GROUPS.items():
-        parent = groups.add_parser(group_name, aliases=group.aliases, help=group.help)
-        commands = parent.add_subparsers(metavar="COMMAND")
+        outer, _, word = group_name.rpartition(" ")
+        parent = subparsers[outer].add_parser(word, aliases=group.aliases, help=group.help)
+        commands = subparsers[group_name] = parent.add_subparsers(metavar="COMMAND")
         for name, command in group.listed.items():
             parsers = [commands.add_parser(name, aliases=command.aliases, help=command.help)]
             parsers += [groups.add_parser(shortcut, help=command.help) for shortcut in command.shortcuts if shortcuts]
@@ -127,7 +136,7 @@ def print_help(group_name: str | None = None) -> None:
     """Prints the commands of a group, or the top-level help."""
     if group_name is not None:
         group = GROUPS[group_name]
-        commands = {name: command.help for name, command in group.listed.items()}
+        commands = {name: command.help for name, command in group.listed.items()} | _subgroups(group_name)
         lines = [f"Usage: orch {group_name} COMMAND", "", group.help, "", "Commands:", *_entries(commands)]
         lines += ["", f"Run `orch {group_name} COMMAND --help` for more."]
     else:
@@ -137,7 +146,7 @@ def print_help(group_name: str | None = None) -> None:
             for command in group.commands.values()
             if command.common
         }
-        groups = {name: group.help for name, group in GROUPS.items()}
+        groups = _subgroups()
         lines = ["Usage: orch [--host HOST|CONTEXT] [--stale] COMMAND", "", "A small cluster orchestrator.", ""]
         lines += ["Common commands:", *_entries(common), "", "Management commands:", *_entries(groups)]
         lines += ["", "Run `orch COMMAND --help` for more. ORCH_HOST selects a manager; ORCH_DEBUG=1 shows tracebacks."]

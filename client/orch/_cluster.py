@@ -13,12 +13,12 @@ from orch._objects import WriteResult, as_filters, repeat_if_out_of_date
 from orch_proto import ca_pb2 as ca
 from orch_proto import control_pb2 as control
 from orch_proto import defaults
-from orch_proto.objects_pb2 import Cluster
+from orch_proto.objects_pb2 import Cluster, User
 from orch_proto.specs_pb2 import ClusterSpec, PortRange, Quota
 from orch_proto.types_pb2 import OBJECT_KIND_CLUSTER
 from orch_rpc.backups import write_part
 from orch_rpc.callers import UserRole
-from orch_rpc.errors import InvalidArgument, NotFound, Unavailable, rpc_errors
+from orch_rpc.errors import InvalidArgument, NotFound, Unauthenticated, Unavailable, rpc_errors
 
 _POLL_S: Final = 0.5
 _BACKUP_TIMEOUT_S: Final = 180.0
@@ -140,8 +140,11 @@ class ClusterHandle:
     ) -> ca.RootStatusResponse:
         """Replaces the root CA without downtime. The join tokens change, and users need new certificates.
 
+        Nodes no longer trust the root in earlier backups, so take a new one.
+
         Args:
-            wait: return only when every node has dropped the old root. A node that is down delays this indefinitely.
+            wait: return only when every node has dropped the old root, or when the rotation has revoked this client's
+                certificate. A node that is down delays this indefinitely.
             on_progress: receives the status about twice a second while waiting.
         """
         with rpc_errors("rotate the root certificate"):
@@ -150,15 +153,20 @@ class ClusterHandle:
         while wait and status.phase != ca.ROOT_PHASE_STEADY:
             on_progress(status)
             await asyncio.sleep(_POLL_S)
-            status = await retrying(
-                self._connection, lambda: self._connection.ca.RootStatus(ca.RootStatusRequest()), action
-            )
+            try:
+                status = await retrying(
+                    self._connection, lambda: self._connection.ca.RootStatus(ca.RootStatusRequest()), action
+                )
+            except Unauthenticated:
+                return ca.RootStatusResponse(phase=ca.ROOT_PHASE_DROPPING, roots_pem=status.roots_pem)
         return status
 
     async def issue_user_certificate(
         self, csr_pem: bytes, user: str, role: UserRole, *, stack_prefix: str = "", lifetime_ms: int = 0
     ) -> ca.IssueUserCertificateResponse:
-        """Signs the certificate for a `Context`. It cannot be revoked, except by rotating the root CA.
+        """Signs the certificate for a `Context`, and adds the user if the name is new.
+
+        The user's earlier certificates stay valid, unless the role or the prefix differs.
 
         Args:
             csr_pem: a signing request (RFC 2986) for the user's key. Only its public key is used.
@@ -176,6 +184,20 @@ class ClusterHandle:
         )
         with rpc_errors(f"issue a certificate for {user}"):
             return await self._connection.ca.IssueUserCertificate(request)
+
+    async def users(self) -> list[User]:
+        """Returns the users who have a valid certificate, sorted by name."""
+        with rpc_errors("list the users"):
+            return list((await self._connection.ca.ListUsers(ca.ListUsersRequest())).users)
+
+    async def remove_user(self, user: str) -> list[str]:
+        """Revokes all certificates of a user, which ends the user's connections within seconds. Returns warnings.
+
+        Raises:
+            NotFound: there is no such user.
+        """
+        with rpc_errors(f"remove user {user}"):
+            return list((await self._connection.ca.RemoveUser(ca.RemoveUserRequest(user=user))).warnings)
 
     async def issue_server_certificate(self, *names: str) -> ca.IssueServerCertificateResponse:
         """Returns a key and a TLS certificate for DNS names and IP addresses. Only the manager's socket serves this."""

@@ -27,6 +27,8 @@ class Principal:
     stack_prefix: str = ""
     #: Where the user connected from, for the audit log.
     address: str = field(default="", compare=False)
+    #: The serial number of the user's certificate, in hexadecimal. Managers refuse calls once it is revoked.
+    serial: str = ""
 
 
 class LocalSockets:
@@ -65,4 +67,4 @@ class LocalSockets:
 
 
 def _metadata(user: Principal | None) -> Metadata:
-    return act_as(user.name, user.role, user.stack_prefix, user.address) if user else ()
+    return act_as(user.name, user.role, user.stack_prefix, user.address, user.serial) if user else ()

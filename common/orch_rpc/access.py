@@ -206,6 +206,8 @@ _CA: Final[Mapping[str, AccessRule]] = {
     "IssueNodeCertificate": _write(Callers.ANONYMOUS | Callers.NODES),
     "NodeCertificateStatus": _read(Callers.READERS | Callers.WORKER),
     "IssueUserCertificate": _write(Callers.ADMINS),
+    "ListUsers": _read(Callers.ADMINS),
+    "RemoveUser": _write(Callers.ADMINS),
     "IssueServerCertificate": _read(Callers.LOCAL),
     "JoinTokens": _write(Callers.ADMINS),
     "RotateRoot": _write(Callers.ADMINS),

@@ -285,6 +285,8 @@ ACTIONS: Final[Mapping[str, str | _Describer]] = {
     ),
     "CA/NodeCertificateStatus": "check a node's certificate",
     "CA/IssueUserCertificate": _add_user,
+    "CA/ListUsers": "list the users",
+    "CA/RemoveUser": "remove [user {0.user}]",
     "CA/IssueServerCertificate": "issue a server certificate",
     "CA/JoinTokens": _join_tokens,
     "CA/RotateRoot": "rotate the root CA",

@@ -105,6 +105,8 @@ def certificate_caller(certificate_pem: bytes) -> Caller:
         user_role=USER_ROLES.get(subject.role),
         stack_prefix=subject.stack_prefix,
         not_after_unix_ms=found.not_after_unix_ms,
+        serial=found.serial,
+        issuer_key_id=found.issuer_key_id,
     )
 
 
@@ -124,6 +126,8 @@ def _parse_caller(values: list[bytes], manager: Caller) -> Caller:
             stack_prefix=str(read["prefix"]),
             not_after_unix_ms=int(read["not_after"]),
             address=str(read["address"]),
+            serial=str(read["serial"]),
+            issuer_key_id=str(read["issuer"]),
         )
     except (ValueError, KeyError, TypeError) as error:
         raise refused from error

@@ -12,7 +12,7 @@ import asyncio
 import contextlib
 import inspect
 import time
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from contextvars import ContextVar
 from dataclasses import dataclass, replace
 from functools import partial
@@ -21,6 +21,7 @@ from typing import TYPE_CHECKING, Any, Final
 import grpc
 import grpc.aio
 
+from orch_proto import defaults
 from orch_proto.node_pb2 import RelayOutput
 from orch_rpc.access import RULES, AccessRule, Callers, category_of, describe_allowed_callers
 from orch_rpc.actions import Action, Finder, describe, find_nothing
@@ -81,6 +82,8 @@ class Call:
 _current: ContextVar[Call | None] = ContextVar("orch-call", default=None)
 #: How long to wait for the first request of a denied stream.
 _FIRST_REQUEST_TIMEOUT_S: Final = 2.0
+#: Nodes make these calls on long-lived connections, which keep the certificate that they were opened with.
+_LONG_LIVED: Final = ("Raft/Stream", "Raft/Snapshot", "Relay/")
 #: Callers of a server without the interceptor are treated as anonymous.
 _UNKNOWN: Final = ANONYMOUS
 
@@ -98,6 +101,10 @@ def calling_as(caller: Caller, method: str = "") -> None:
 def _no_node(_node_id: str) -> bool:
     """Matches no node. This is the default for servers that do not track nodes."""
     return False
+
+
+async def _no_revocations(_caller: Caller) -> None:
+    """Accepts every certificate."""
 
 
 def _no_scope(caller: Caller, method: str, _request: Any) -> None:
@@ -118,6 +125,10 @@ class ServerPolicy:
     #: Returns whether a node was demoted. Its old manager certificate then works only for Raft calls: Raft checks its
     #: own membership, and a follower may not know about a promotion yet.
     is_demoted: Callable[[str], bool] = _no_node
+    #: Raises Unauthenticated if the caller's certificate is revoked or its root is retired.
+    check_certificate: Callable[[Caller], None] = lambda _caller: None
+    #: Like `check_certificate`, but first brings the server's state up to date if the certificate is unknown.
+    admit_certificate: Callable[[Caller], Awaitable[None]] = _no_revocations
     #: Raises PermissionDenied if a request is outside a limited user's stacks. Takes the caller, the method
     #: ("Control/ApplyStack") and the request. Also called for reads and for every message of a stream.
     check_scope: Callable[[Caller, str, Any], None] = _no_scope
@@ -238,7 +249,8 @@ class _Guard:
         """Runs a handler that is a coroutine."""
         call, request = await self._admit(request, context)
         try:
-            response = await self._behaviour(*self._arguments(call, request, context))
+            with self._ending_on_revocation(call.caller):
+                response = await self._behaviour(*self._arguments(call, request, context))
             self._raise_denial()
         except BaseException as error:
             self._audit(call, error)
@@ -251,14 +263,15 @@ class _Guard:
         call, request = await self._admit(request, context)
         responses = self._behaviour(*self._arguments(call, request, context))
         try:
-            async for response in responses:
-                if self._denial is not None:
-                    break
-                if call.caller.kind is CallerKind.USER:
-                    self._check_caller(call.caller)  # a stream must not outlive the certificate
-                if isinstance(response, RelayOutput):
-                    self._observe(call, response)
-                yield response
+            with self._ending_on_revocation(call.caller):
+                async for response in responses:
+                    if self._denial is not None:
+                        break
+                    if call.caller.kind is CallerKind.USER:
+                        self._check_caller(call.caller)  # a stream must not outlive the certificate
+                    if isinstance(response, RelayOutput):
+                        self._observe(call, response)
+                    yield response
             self._raise_denial()
         except BaseException as error:
             self._audit(call, error)
@@ -266,6 +279,32 @@ class _Guard:
         finally:
             await responses.aclose()
         self._audit(call)
+
+    @contextlib.contextmanager
+    def _ending_on_revocation(self, caller: Caller) -> Iterator[None]:
+        """Interrupts the handler when a user's certificate expires or is revoked, even if no message flows."""
+        task = asyncio.current_task()
+        if task is None or caller.kind is not CallerKind.USER or not caller.serial:
+            yield
+            return
+
+        async def watch() -> None:
+            try:
+                while True:
+                    await asyncio.sleep(defaults.REVOCATION_CHECK_MS / 1000)
+                    self._check_caller(caller)
+            except OrchError as error:
+                self._denial = error
+                task.cancel()
+
+        watching = asyncio.create_task(watch(), name="revocation")
+        try:
+            yield
+        except asyncio.CancelledError:
+            self._raise_denial()
+            raise
+        finally:
+            watching.cancel()
 
     def _raise_denial(self) -> None:
         """Fails the call if one of its messages was denied, even if the handler has caught that error."""
@@ -298,8 +337,11 @@ class _Guard:
         call = Call(self._method, ANONYMOUS)
         _current.set(call)
         try:
-            call.caller = peer_of(context)  # named in the audit log if it tries to impersonate someone
+            call.caller = peer = peer_of(context)  # named in the audit log if it tries to impersonate someone
             call.caller = caller_of(context)
+            if not self._method.startswith(_LONG_LIVED):
+                await self._policy.admit_certificate(peer)
+                await self._policy.admit_certificate(call.caller)
             self._check_caller(call.caller)
             _require_member(call.caller, self._rule.callers, self._method)
         except OrchError as error:
@@ -342,6 +384,8 @@ class _Guard:
                 REJOIN if caller.is_node else "ask an admin for a new one: orch cluster user add",
                 denial=Denial.EXPIRED,
             )
+        if caller.kind is CallerKind.USER:
+            policy.check_certificate(caller)
         for node_id in filter(None, (caller.id if caller.is_node else "", caller.forwarded_by)):
             if policy.is_removed(node_id):
                 advice = "to add it again, run orch cluster leave on that host, then join with a token"

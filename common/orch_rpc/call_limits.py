@@ -68,6 +68,8 @@ class _Call:
 
     @property
     def owner(self) -> str:
+        if self.caller.kind is CallerKind.USER:  # A revoked certificate must not use up the limits of its successor.
+            return f"{self.caller} with certificate {self.caller.serial[:8]}"
         return str(self.caller) if self.caller.id else self.host
 
     def parse(self, data: bytes) -> Any:
@@ -82,10 +84,10 @@ class CallLimits(_Interceptor):
     """The first interceptor of a manager's servers.
 
     Args:
-        authenticated: called with the connection and the certificate holder for each authenticated call.
+        authenticated: called for each authenticated call with the connection, its owner and its peer.
     """
 
-    def __init__(self, authenticated: Callable[[Peer, str], None]) -> None:
+    def __init__(self, authenticated: Callable[[Peer, str, Caller], None]) -> None:
         self._authenticated = authenticated
         self._usage: dict[str, _Usage] = {}
         self._rate = RateLimit(defaults.PEER_CALLS_PER_SECOND, defaults.PEER_CALL_BURST)
@@ -130,7 +132,7 @@ class CallLimits(_Interceptor):
         call.caller, call.host = peer_of(context), peer[0]
         owner, streams = call.owner, call.handler.request_streaming
         if call.host and call.caller.id:
-            self._authenticated(peer, owner)
+            self._authenticated(peer, owner, call.caller)
         if call.caller.kind in (CallerKind.LOCAL, CallerKind.MANAGER):
             yield requests if streams else call.parse(await _read(call, context))
             return

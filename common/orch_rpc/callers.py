@@ -64,6 +64,10 @@ class Caller:
     forwarded_by: str = ""
     #: Where the original caller connected from: "10.0.0.7:41234", or "unix" for the local socket.
     address: str = field(default="", compare=False)
+    #: The serial number of the certificate. Empty without one.
+    serial: str = field(default="", repr=False)
+    #: The key that signed the certificate. Empty without one, and for the users of a local proxy.
+    issuer_key_id: str = field(default="", repr=False)
 
     def __str__(self) -> str:
         if self.user_role is not None:
@@ -91,6 +95,8 @@ class Caller:
             "prefix": self.stack_prefix,
             "not_after": self.not_after_unix_ms,
             "address": self.address,
+            "serial": self.serial,
+            "issuer": self.issuer_key_id,
         }
         return ((FORWARDED_CALLER_KEY, json.dumps(values).encode()),)
 
@@ -104,7 +110,9 @@ def share_of(user: str) -> str:
     return user.partition(".")[0] if user.startswith("task:") else user
 
 
-def act_as(name: str, role: UserRole, stack_prefix: str = "", address: str = "") -> tuple[tuple[str, bytes], ...]:
+def act_as(
+    name: str, role: UserRole, stack_prefix: str = "", address: str = "", serial: str = ""
+) -> tuple[tuple[str, bytes], ...]:
     """Returns metadata that makes a call over the Unix socket count as a user's, for authorization and auditing.
 
     Args:
@@ -112,6 +120,7 @@ def act_as(name: str, role: UserRole, stack_prefix: str = "", address: str = "")
         role: the user's role.
         stack_prefix: limits the deploy and read roles to the stacks with this prefix.
         address: where the user connected from, if the caller is a proxy.
+        serial: the serial number of the user's certificate, if any. The call then fails once that is revoked.
     """
-    user = Caller(CallerKind.USER, name, user_role=role, stack_prefix=stack_prefix, address=address)
+    user = Caller(CallerKind.USER, name, user_role=role, stack_prefix=stack_prefix, address=address, serial=serial)
     return ((ACT_AS_KEY, dict(user.to_metadata())[FORWARDED_CALLER_KEY]),)

@@ -63,6 +63,8 @@ class CertificateInfo:
     not_after_unix_ms: int
     #: The identifier of the signing key (RFC 5280, 4.2.1.1), in hexadecimal.
     issuer_key_id: str
+    #: The serial number, in hexadecimal.
+    serial: str
 
 
 # ---- keys and requests -----------------------------------------------------------------------------
@@ -391,6 +393,7 @@ def facts(certificate_pem: bytes) -> CertificateInfo:
         not_before_unix_ms=_unix_ms(certificate.not_valid_before_utc),
         not_after_unix_ms=_unix_ms(certificate.not_valid_after_utc),
         issuer_key_id=(issuer or b"").hex(),
+        serial=f"{certificate.serial_number:x}",
     )
 
 

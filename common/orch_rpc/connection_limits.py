@@ -13,7 +13,7 @@ import os
 import socket
 import stat
 from collections import Counter, deque
-from collections.abc import Container, Iterable, Iterator
+from collections.abc import Callable, Container, Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, replace
@@ -23,7 +23,7 @@ from urllib.parse import unquote
 from orch_proto import defaults
 from orch_rpc.actions import Action
 from orch_rpc.audit import record_refusal
-from orch_rpc.callers import ANONYMOUS
+from orch_rpc.callers import ANONYMOUS, Caller
 from orch_rpc.errors import Denial
 from orch_rpc.rate_limit import RateLimit
 
@@ -98,7 +98,7 @@ class ConnectionLimiter:
         self._loop = asyncio.get_running_loop()
         #: By inode, oldest first. None stands for a socket that is not a live connection to the port.
         self._sockets: dict[int, Connection | None] = {}
-        self._owners: dict[Peer, str] = {}
+        self._owners: dict[Peer, tuple[str, Caller]] = {}
         self._known_hosts: deque[str] = deque(maxlen=_KNOWN_HOSTS)
         self._sweeper: asyncio.Task[None] | None = None
         self._is_sweep_due = False
@@ -111,11 +111,23 @@ class ConnectionLimiter:
             with suppress(RuntimeError):  # The loop is closed.
                 self._loop.call_soon_threadsafe(self._wake)
 
-    def authenticated(self, peer: Peer, owner: str) -> None:
+    def authenticated(self, peer: Peer, owner: str, caller: Caller) -> None:
         """Notes that a call with a certificate has arrived on a connection."""
         if peer not in self._owners and peer[0] not in self._known_hosts:
             self._known_hosts.append(peer[0])
-        self._owners[peer] = owner
+        self._owners[peer] = owner, caller
+
+    async def close_revoked(self, is_revoked: Callable[[Caller], bool]) -> None:
+        """Closes the connections of revoked callers until cancelled. Their calls get time to end with the reason."""
+        earlier: set[Peer] = set()
+        while True:
+            await asyncio.sleep(defaults.REVOCATION_CHECK_MS / 1000)
+            revoked = {peer for peer, (_, caller) in self._owners.items() if is_revoked(caller)}
+            if due := revoked & earlier:
+                closing = [each for each in list(self._sockets.values()) if each and each.peer in due]
+                await self._loop.run_in_executor(_THREAD, self._close, closing)
+                self.accepted()  # The next sweep forgets them.
+            earlier = revoked
 
     def _wake(self) -> None:
         if self._sweeper is None or self._sweeper.done():
@@ -144,7 +156,7 @@ class ConnectionLimiter:
         for peer in earlier_peers - {connection.peer for connection in connections}:
             del self._owners[peer]
         for connection in connections:
-            connection.owner = self._owners.get(connection.peer, "")
+            connection.owner, _ = self._owners.get(connection.peer, ("", None))
         if closing := excess(connections, set(self._known_hosts), now_s):
             await self._loop.run_in_executor(_THREAD, self._close, closing)
         hosts = Counter(

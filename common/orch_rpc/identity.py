@@ -36,6 +36,10 @@ REJOIN: Final = (
     "join again with a token (orch cluster join --token TOKEN HOST:2377; print one on a manager with "
     "orch cluster token worker): the node keeps its ID and its volumes"
 )
+FORMER_MANAGER_ADVICE: Final = (
+    "a former manager may still have the cluster's CA key and join tokens; "
+    "unless you trust its host, rotate the root CA: orch cluster ca --rotate"
+)
 
 
 @dataclass(frozen=True, slots=True)

@@ -9,7 +9,7 @@ import ssl
 import struct
 import tempfile
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Any, Final
 
@@ -43,17 +43,17 @@ def certificate_principal(certificate: dict[str, Any], address: str) -> tuple[Pr
     if role is None:
         return Principal(f"node:{name}", UserRole.READ, address=address), "the certificate belongs to a node"
     uris = (value for kind, value in certificate.get("subjectAltName", ()) if kind == "URI")
-    return Principal(name, role, next(uris, "").removeprefix(STACK_PREFIX_URI), address), ""
+    serial = f"{int(certificate['serialNumber'], 16):x}"
+    return Principal(name, role, next(uris, "").removeprefix(STACK_PREFIX_URI), address, serial), ""
 
 
 class TlsContexts:
-    """Server certificates and trusted roots from this node's manager. They are cached for a few seconds only."""
+    """Server certificates and trusted roots from this node's manager. They are cached only briefly."""
 
     def __init__(self, manager_socket: Path, names: Sequence[str]) -> None:
         self._manager_socket = manager_socket
         self._names = names
         self._contexts: dict[str, ssl.SSLContext] = {}
-        self._roots: set[bytes] = set()
         self._expires_at = 0.0
         self._fetching = asyncio.Lock()
 
@@ -70,14 +70,8 @@ class TlsContexts:
             if local_address not in self._contexts:
                 async with connect(str(self._manager_socket.absolute())) as client:
                     issued = await client.cluster.issue_server_certificate(*self._names, local_address)
-                context = self._contexts[local_address] = _server_context(issued, self._manager_socket.parent)
-                self._roots = set(context.get_ca_certs(binary_form=True))
+                self._contexts[local_address] = _server_context(issued, self._manager_socket.parent)
             return self._contexts[local_address]
-
-    def validity(self, context: ssl.SSLContext, certificate: dict[str, Any]) -> Callable[[], bool]:
-        """Returns a check that fails once the certificate has expired or a root of its handshake has been dropped."""
-        roots, expiry = set(context.get_ca_certs(binary_form=True)), ssl.cert_time_to_seconds(certificate["notAfter"])
-        return lambda: time.time() < expiry and roots <= self._roots
 
 
 def _server_context(issued: IssueServerCertificateResponse, run_dir: Path) -> ssl.SSLContext:

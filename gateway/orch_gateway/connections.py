@@ -14,7 +14,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Final
 
-from orch import OrchError, Principal
+from orch import LocalSockets, OrchError, Principal, Unauthenticated
 from orch_gateway.authentication import TlsContexts, certificate_principal, unix_principal
 from orch_gateway.tls_stream import TlsStream
 from orch_model.gateway_listeners import GatewayListener
@@ -27,6 +27,7 @@ from orch_support import loggers
 log = loggers.get("gateway")
 _READ_TIMEOUT_S: Final = defaults.GATEWAY_READ_TIMEOUT_MS / 1000
 _ACCEPT_RETRY_S: Final = 0.1
+_CHECK_TIMEOUT_S: Final = 3.0
 
 
 @dataclass(slots=True)
@@ -39,8 +40,6 @@ class HttpConnection:
     socket: socket.socket
     #: Why all requests are refused, or an empty string.
     refusal: str = ""
-    #: Returns whether the client's certificate is still valid.
-    is_trusted: Callable[[], bool] = lambda: True
     #: The monotonic time at which the connection is closed unless a request has arrived.
     deadline: float = field(default_factory=lambda: time.monotonic() + _READ_TIMEOUT_S)
     transport: asyncio.Transport | None = None
@@ -64,7 +63,8 @@ class HttpConnection:
 class ConnectionTable:
     """The gateway's listeners and connections."""
 
-    def __init__(self, new_protocol: Callable[[], asyncio.Protocol], tls: TlsContexts) -> None:
+    def __init__(self, new_protocol: Callable[[], asyncio.Protocol], tls: TlsContexts, sockets: LocalSockets) -> None:
+        self._sockets = sockets
         self._tls = tls
         #: The addresses of the clients whose handshake is in progress.
         self._handshakes: list[str] = []
@@ -110,7 +110,7 @@ class ConnectionTable:
         for protocol, connection in list(self._connections.items()):
             if connection.socket.fileno() < 0:
                 del self._connections[protocol]
-            elif now > connection.deadline or connection.listener not in self._listeners or not connection.is_trusted():
+            elif now > connection.deadline or connection.listener not in self._listeners:
                 connection.abort()
         self._counts = Counter(share_of(each.principal.name) for each in self._connections.values())
         return now - self._last_used
@@ -162,14 +162,14 @@ class ConnectionTable:
             async with asyncio.timeout(_READ_TIMEOUT_S):
                 context = await self._tls.for_address(client.getsockname()[0].removeprefix("::ffff:"))
                 stream = TlsStream(client, context)
-                certificate = await stream.handshake()
+                principal, refusal = certificate_principal(await stream.handshake(), str(Address(host, port)))
+                refusal = refusal or await self._revocation_reason(principal)
         except (OSError, OrchError) as error:
             self._warn("handshake.failed", address=host, why=str(error) or type(error).__name__)
             return None
         finally:
             self._handshakes.remove(host)
-        principal, refusal = certificate_principal(certificate, str(Address(host, port)))
-        return HttpConnection(listener, principal, client, refusal, self._tls.validity(context, certificate)), stream
+        return HttpConnection(listener, principal, client, refusal), stream
 
     async def _start_http(self, connection: HttpConnection, plain: socket.socket) -> None:
         """Hands a socket to the HTTP server, or answers 429 and closes it."""
@@ -185,13 +185,34 @@ class ConnectionTable:
         self._counts[share_of(connection.principal.name)] += 1
         connection.transport, _ = await asyncio.get_running_loop().connect_accepted_socket(lambda: protocol, plain)
 
-    async def follow_roots(self) -> None:
-        """Reloads the trusted roots while there are TLS clients, so that root CA rotation disconnects them."""
+    async def close_revoked(self) -> None:
+        """Disconnects the users whose certificates the manager no longer confirms, until cancelled."""
         while True:
-            await asyncio.sleep(defaults.GATEWAY_TRUST_CACHE_MS / 1000)
-            if any(each.listener.kind == "tls" for each in self._connections.values()):
-                with contextlib.suppress(OrchError, OSError):
-                    await self._tls.for_address("127.0.0.1")
+            await asyncio.sleep(defaults.REVOCATION_CHECK_MS / 1000)
+            # A refused connection serves nothing, so it may stay open to say why.
+            users = {each.principal for each in self._connections.values() if not each.refusal}
+            await asyncio.gather(*(self._close_if_revoked(user) for user in users if user.serial))
+
+    async def _close_if_revoked(self, user: Principal) -> None:
+        with contextlib.suppress(OrchError):
+            if not await self._revocation_reason(user):
+                return
+        for connection in self._connections.values():
+            if connection.principal == user:
+                connection.refusal = "the certificate is no longer valid"  # for requests that have already arrived
+                connection.abort()
+
+    async def _revocation_reason(self, user: Principal) -> str:
+        """Returns why this node's manager refuses a user's certificate, or an empty string. It needs no quorum.
+
+        Raises:
+            OrchError: the manager does not answer.
+        """
+        try:
+            await self._sockets.client(user).cluster.get(stale=True, timeout_s=_CHECK_TIMEOUT_S)
+        except Unauthenticated as error:
+            return error.why
+        return ""
 
     def _warn(self, event: str, **fields: str) -> None:
         if not self._warnings.delay_s(event, now := time.monotonic()):

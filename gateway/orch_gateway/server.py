@@ -7,6 +7,7 @@ import contextlib
 import logging
 import signal
 import socket
+import time
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 from pathlib import Path
@@ -50,8 +51,8 @@ class GatewayServer:
         await runner.setup()
         assert runner.server is not None
         runner.server.request_handler = partial(self._handle, app[MIRRORS], runner.server.request_handler)
-        self._connections = ConnectionTable(runner.server, self._tls)
-        following = asyncio.create_task(self._connections.follow_roots())
+        self._connections = ConnectionTable(runner.server, self._tls, self._upstreams.sockets)
+        closing_revoked = asyncio.create_task(self._connections.close_revoked())
         loop = asyncio.get_running_loop()
         for number in (signal.SIGTERM, signal.SIGINT):
             loop.add_signal_handler(number, self._stopping.set)
@@ -64,7 +65,7 @@ class GatewayServer:
         # Nothing is awaited between the last sweep and here, so an idle exit cannot drop an accepted connection.
         loop.remove_reader(channel)
         self._connections.stop_accepting()
-        following.cancel()
+        closing_revoked.cancel()
         await runner.cleanup()
 
     def _receive(self, channel: socket.socket) -> None:
@@ -95,6 +96,7 @@ class GatewayServer:
     async def _track_request(self, request: web.Request, handler: Handler) -> web.StreamResponse:
         connection = self._connections[request.protocol]
         if connection.refusal:
+            connection.deadline = min(connection.deadline, time.monotonic() + _SWEEP_INTERVAL_S)
             error = PermissionDenied("access is denied", connection.refusal, "create a user: orch cluster user add")
             await self._authenticate(request).report_denial(request.method, request.path, Denial.IDENTITY)
             return error_response(error)

@@ -54,6 +54,16 @@ class CAStub:
                 request_serializer=orch__proto_dot_ca__pb2.IssueUserCertificateRequest.SerializeToString,
                 response_deserializer=orch__proto_dot_ca__pb2.IssueUserCertificateResponse.FromString,
                 _registered_method=True)
+        self.ListUsers = channel.unary_unary(
+                '/orch.v1.CA/ListUsers',
+                request_serializer=orch__proto_dot_ca__pb2.ListUsersRequest.SerializeToString,
+                response_deserializer=orch__proto_dot_ca__pb2.ListUsersResponse.FromString,
+                _registered_method=True)
+        self.RemoveUser = channel.unary_unary(
+                '/orch.v1.CA/RemoveUser',
+                request_serializer=orch__proto_dot_ca__pb2.RemoveUserRequest.SerializeToString,
+                response_deserializer=orch__proto_dot_ca__pb2.RemoveUserResponse.FromString,
+                _registered_method=True)
         self.IssueServerCertificate = channel.unary_unary(
                 '/orch.v1.CA/IssueServerCertificate',
                 request_serializer=orch__proto_dot_ca__pb2.IssueServerCertificateRequest.SerializeToString,
@@ -101,6 +111,19 @@ class CAServicer:
 
     def IssueUserCertificate(self, request, context):
         """Issues a user certificate with a role, for remote access.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def ListUsers(self, request, context):
+        """Missing associated documentation comment in .proto file."""
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def RemoveUser(self, request, context):
+        """Revokes all certificates of a user, which ends the user's calls and connections.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -155,6 +178,16 @@ def add_CAServicer_to_server(servicer, server):
                     servicer.IssueUserCertificate,
                     request_deserializer=orch__proto_dot_ca__pb2.IssueUserCertificateRequest.FromString,
                     response_serializer=orch__proto_dot_ca__pb2.IssueUserCertificateResponse.SerializeToString,
+            ),
+            'ListUsers': grpc.unary_unary_rpc_method_handler(
+                    servicer.ListUsers,
+                    request_deserializer=orch__proto_dot_ca__pb2.ListUsersRequest.FromString,
+                    response_serializer=orch__proto_dot_ca__pb2.ListUsersResponse.SerializeToString,
+            ),
+            'RemoveUser': grpc.unary_unary_rpc_method_handler(
+                    servicer.RemoveUser,
+                    request_deserializer=orch__proto_dot_ca__pb2.RemoveUserRequest.FromString,
+                    response_serializer=orch__proto_dot_ca__pb2.RemoveUserResponse.SerializeToString,
             ),
             'IssueServerCertificate': grpc.unary_unary_rpc_method_handler(
                     servicer.IssueServerCertificate,
@@ -285,6 +318,60 @@ class CA:
             '/orch.v1.CA/IssueUserCertificate',
             orch__proto_dot_ca__pb2.IssueUserCertificateRequest.SerializeToString,
             orch__proto_dot_ca__pb2.IssueUserCertificateResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ListUsers(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/orch.v1.CA/ListUsers',
+            orch__proto_dot_ca__pb2.ListUsersRequest.SerializeToString,
+            orch__proto_dot_ca__pb2.ListUsersResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def RemoveUser(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/orch.v1.CA/RemoveUser',
+            orch__proto_dot_ca__pb2.RemoveUserRequest.SerializeToString,
+            orch__proto_dot_ca__pb2.RemoveUserResponse.FromString,
             options,
             channel_credentials,
             insecure,

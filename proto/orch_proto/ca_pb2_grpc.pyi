@@ -38,6 +38,9 @@ class CAStub:
     NodeCertificateStatus: _grpc.UnaryUnaryMultiCallable[_ca_pb2.NodeCertificateStatusRequest, _ca_pb2.NodeCertificateStatusResponse]
     IssueUserCertificate: _grpc.UnaryUnaryMultiCallable[_ca_pb2.IssueUserCertificateRequest, _ca_pb2.IssueUserCertificateResponse]
     """Issues a user certificate with a role, for remote access."""
+    ListUsers: _grpc.UnaryUnaryMultiCallable[_ca_pb2.ListUsersRequest, _ca_pb2.ListUsersResponse]
+    RemoveUser: _grpc.UnaryUnaryMultiCallable[_ca_pb2.RemoveUserRequest, _ca_pb2.RemoveUserResponse]
+    """Revokes all certificates of a user, which ends the user's calls and connections."""
     IssueServerCertificate: _grpc.UnaryUnaryMultiCallable[_ca_pb2.IssueServerCertificateRequest, _ca_pb2.IssueServerCertificateResponse]
     """Issues a short-lived HTTPS certificate to the gateway on the same host. Needs no quorum."""
     JoinTokens: _grpc.UnaryUnaryMultiCallable[_ca_pb2.JoinTokensRequest, _ca_pb2.JoinTokensResponse]
@@ -56,6 +59,9 @@ class CAAsyncStub(CAStub):
     NodeCertificateStatus: _aio.UnaryUnaryMultiCallable[_ca_pb2.NodeCertificateStatusRequest, _ca_pb2.NodeCertificateStatusResponse]  # type: ignore[assignment]
     IssueUserCertificate: _aio.UnaryUnaryMultiCallable[_ca_pb2.IssueUserCertificateRequest, _ca_pb2.IssueUserCertificateResponse]  # type: ignore[assignment]
     """Issues a user certificate with a role, for remote access."""
+    ListUsers: _aio.UnaryUnaryMultiCallable[_ca_pb2.ListUsersRequest, _ca_pb2.ListUsersResponse]  # type: ignore[assignment]
+    RemoveUser: _aio.UnaryUnaryMultiCallable[_ca_pb2.RemoveUserRequest, _ca_pb2.RemoveUserResponse]  # type: ignore[assignment]
+    """Revokes all certificates of a user, which ends the user's calls and connections."""
     IssueServerCertificate: _aio.UnaryUnaryMultiCallable[_ca_pb2.IssueServerCertificateRequest, _ca_pb2.IssueServerCertificateResponse]  # type: ignore[assignment]
     """Issues a short-lived HTTPS certificate to the gateway on the same host. Needs no quorum."""
     JoinTokens: _aio.UnaryUnaryMultiCallable[_ca_pb2.JoinTokensRequest, _ca_pb2.JoinTokensResponse]  # type: ignore[assignment]
@@ -95,6 +101,21 @@ class CAServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_ca_pb2.IssueUserCertificateResponse, _abc.Awaitable[_ca_pb2.IssueUserCertificateResponse]]:
         """Issues a user certificate with a role, for remote access."""
+
+    @_abc_1.abstractmethod
+    def ListUsers(
+        self,
+        request: _ca_pb2.ListUsersRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_ca_pb2.ListUsersResponse, _abc.Awaitable[_ca_pb2.ListUsersResponse]]: ...
+
+    @_abc_1.abstractmethod
+    def RemoveUser(
+        self,
+        request: _ca_pb2.RemoveUserRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_ca_pb2.RemoveUserResponse, _abc.Awaitable[_ca_pb2.RemoveUserResponse]]:
+        """Revokes all certificates of a user, which ends the user's calls and connections."""
 
     @_abc_1.abstractmethod
     def IssueServerCertificate(

@@ -342,6 +342,68 @@ class RemovedNode(_message.Message):
 Global___RemovedNode: _TypeAlias = RemovedNode  # noqa: Y015
 
 @_typing.final
+class UserCertificate(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    SERIAL_FIELD_NUMBER: _builtins.int
+    ISSUER_KEY_ID_FIELD_NUMBER: _builtins.int
+    NOT_AFTER_UNIX_MS_FIELD_NUMBER: _builtins.int
+    serial: _builtins.str
+    """In hexadecimal."""
+    issuer_key_id: _builtins.str
+    not_after_unix_ms: _builtins.int
+    def __init__(
+        self,
+        *,
+        serial: _builtins.str = ...,
+        issuer_key_id: _builtins.str = ...,
+        not_after_unix_ms: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["issuer_key_id", b"issuer_key_id", "not_after_unix_ms", b"not_after_unix_ms", "serial", b"serial"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___UserCertificate: _TypeAlias = UserCertificate  # noqa: Y015
+
+@_typing.final
+class User(_message.Message):
+    """Someone who connects with a certificate. A user exists as long as one of its certificates is valid."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NAME_FIELD_NUMBER: _builtins.int
+    ROLE_FIELD_NUMBER: _builtins.int
+    STACK_PREFIX_FIELD_NUMBER: _builtins.int
+    ADDED_BY_FIELD_NUMBER: _builtins.int
+    CERTIFICATES_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
+    role: _builtins.str
+    """"admin", "deploy" or "read" """
+    stack_prefix: _builtins.str
+    added_by: _builtins.str
+    """Who issued the latest certificate: a user's name, or "local" for a manager's Unix socket."""
+    @_builtins.property
+    def certificates(self) -> _containers.RepeatedCompositeFieldContainer[Global___UserCertificate]: ...
+    def __init__(
+        self,
+        *,
+        name: _builtins.str = ...,
+        role: _builtins.str = ...,
+        stack_prefix: _builtins.str = ...,
+        added_by: _builtins.str = ...,
+        certificates: _abc.Iterable[Global___UserCertificate] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["added_by", b"added_by", "certificates", b"certificates", "name", b"name", "role", b"role", "stack_prefix", b"stack_prefix"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___User: _TypeAlias = User  # noqa: Y015
+
+@_typing.final
 class Cluster(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -354,6 +416,7 @@ class Cluster(_message.Message):
     REMOVED_MEMBERS_FIELD_NUMBER: _builtins.int
     REMOVED_NODES_FIELD_NUMBER: _builtins.int
     SCHEMA_VERSION_FIELD_NUMBER: _builtins.int
+    USERS_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     schema_version: _builtins.int
     """The version of the stored data. A manager rejects versions newer than its own."""
@@ -371,6 +434,10 @@ class Cluster(_message.Message):
     def removed_members(self) -> _containers.RepeatedCompositeFieldContainer[Global___RemovedMember]: ...
     @_builtins.property
     def removed_nodes(self) -> _containers.RepeatedCompositeFieldContainer[Global___RemovedNode]: ...
+    @_builtins.property
+    def users(self) -> _containers.RepeatedCompositeFieldContainer[Global___User]:
+        """Only `CA.ListUsers` returns these."""
+
     def __init__(
         self,
         *,
@@ -383,10 +450,11 @@ class Cluster(_message.Message):
         removed_members: _abc.Iterable[Global___RemovedMember] | None = ...,
         removed_nodes: _abc.Iterable[Global___RemovedNode] | None = ...,
         schema_version: _builtins.int = ...,
+        users: _abc.Iterable[Global___User] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["meta", b"meta", "root_ca", b"root_ca", "spec", b"spec"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["id", b"id", "meta", b"meta", "network_keys", b"network_keys", "removed_members", b"removed_members", "removed_nodes", b"removed_nodes", "root_ca", b"root_ca", "schema_version", b"schema_version", "spec", b"spec", "unlock_keys", b"unlock_keys"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["id", b"id", "meta", b"meta", "network_keys", b"network_keys", "removed_members", b"removed_members", "removed_nodes", b"removed_nodes", "root_ca", b"root_ca", "schema_version", b"schema_version", "spec", b"spec", "unlock_keys", b"unlock_keys", "users", b"users"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

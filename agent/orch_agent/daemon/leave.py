@@ -13,6 +13,7 @@ from orch_proto import types_pb2 as types
 from orch_proto.control_pb2_grpc import ControlStub
 from orch_rpc.channels import unix_channel
 from orch_rpc.errors import FailedPrecondition, OrchError, Unavailable, rpc_errors
+from orch_rpc.identity import FORMER_MANAGER_ADVICE
 from orch_support import loggers
 
 if TYPE_CHECKING:
@@ -71,7 +72,7 @@ async def step_down(socket: Path, membership: NodeMembership, *, force: bool) ->
                 "--force"
             )
         ]
-    return []
+    return [FORMER_MANAGER_ADVICE]
 
 
 async def _demote(stub: ControlAsyncStub, node_id: str) -> None:

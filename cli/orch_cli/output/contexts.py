@@ -11,21 +11,25 @@ from orch_cli.errors import UsageError, note
 from orch_support.state_files import write_file
 
 
-def write_context(context: Context, path: str) -> None:
-    """Writes a context to a new file, or to standard output for ``-``.
-
-    Raises:
-        UsageError: standard output is a terminal, or the file exists.
-    """
+def check_destination(path: str) -> None:
+    """Raises `UsageError` if the file exists or cannot be created, or if it is ``-`` and that is a terminal."""
     if path == "-":
         if sys.stdout.isatty():
             raise UsageError(
                 "refusing to print the context to a terminal", "it contains a private key", "specify a file"
             )
+    elif os.path.exists(path):
+        raise UsageError(f"cannot write {path}", "it already exists", "remove it, or choose another file")
+    elif not os.access(Path(path).parent, os.W_OK):
+        raise UsageError(f"cannot write {path}", "its directory is missing or not writable", "choose another file")
+
+
+def write_context(context: Context, path: str) -> None:
+    """Writes a context to a new file, or to standard output for ``-``. See `check_destination` for errors."""
+    check_destination(path)
+    if path == "-":
         sys.stdout.write(context.to_json())
         return
-    if os.path.exists(path):
-        raise UsageError(f"cannot write {path}", "it already exists", "remove it, or choose another file")
     write_file(Path(path), context.to_json().encode())
     print(path)
     note("this file contains a private key (mode 0600); anyone who has it can act as this user")

@@ -435,6 +435,7 @@ _MEMBERSHIP: Final[_Table] = {
         **_fields(NAME, "user stack_prefix"),
         "lifetime_ms": Number(0, defaults.USER_CERTIFICATE_MAX_LIFETIME_MS, as_duration),
     },
+    "RemoveUserRequest": {"user": NAME},
     "IssueServerCertificateRequest": {"names": Many(256, NAME)},
     "InitClusterRequest": _fields(REFERENCE, "advertise_address listen_address data_path_address"),
     "JoinClusterRequest": _fields(REFERENCE, "remote_address token advertise_address listen_address data_path_address"),

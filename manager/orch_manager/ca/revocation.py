@@ -1,15 +1,99 @@
-"""Revokes the certificates of removed nodes and demoted managers.
+"""Revokes the certificates of removed users and nodes, demoted managers, and retired roots.
 
-There is no certificate revocation list. Instead, managers keep the IDs of removed nodes until their certificates
-expire, and check the role in each node's latest certificate (`orch_rpc.authorization.ServerPolicy`).
+There is no certificate revocation list. Instead, managers list the valid certificates of users, keep the IDs of removed
+nodes until their certificates expire, and check the role in each node's latest certificate
+(`orch_rpc.authorization.ServerPolicy`).
 """
 
 from __future__ import annotations
 
+import asyncio
+from typing import Final
+
+from orch_manager.ca import roots
+from orch_manager.clock import Clock
+from orch_manager.store.store import Store
 from orch_manager.store.tables import StoreReader
 from orch_manager.store.transaction import Transaction
 from orch_proto.objects_pb2 import Cluster, Node, RemovedNode
 from orch_proto.specs_pb2 import NodeRole
+from orch_raft.errors import RaftError
+from orch_rpc.callers import Caller, CallerKind
+from orch_rpc.errors import Denial, Unauthenticated, Unavailable
+from orch_rpc.identity import REJOIN
+
+_CATCH_UP_S: Final = 2.0
+
+
+class CertificateCheck:
+    """A cached check of a certificate's issuer and, for a user, its serial number. It is fast enough for every message.
+
+    Args:
+        store: the cluster state.
+        clock: the time source.
+    """
+
+    def __init__(self, store: Store, clock: Clock) -> None:
+        self._store = store
+        self._clock = clock
+        self._cluster: Cluster | None = None
+        self._issuers: set[str] = set()
+        self._expiry_unix_ms: dict[tuple[str, str], int] = {}
+
+    def refusal_reason(self, caller: Caller) -> str:
+        """Returns why the caller's certificate is not valid, or an empty string."""
+        if not caller.serial:
+            return ""
+        cluster = self._refresh()
+        if caller.is_node and (cluster is None or cluster.root_ca.HasField("rotation")):
+            return ""  # A node that has missed the response to its renewal needs its old certificate to try again.
+        if caller.issuer_key_id and caller.issuer_key_id not in self._issuers:
+            return "its certificate was revoked by a root CA rotation"
+        if caller.is_node:
+            return ""
+        expiry_unix_ms = self._expiry_unix_ms.get((caller.id, caller.serial))
+        if expiry_unix_ms is None:
+            return "its certificate was revoked, has expired, or is newer than a restored backup"
+        return "its certificate has expired" if expiry_unix_ms < self._clock.unix_ms() else ""
+
+    def is_revoked_user(self, caller: Caller) -> bool:
+        """Returns whether the caller is a user whose certificate is not valid."""
+        return caller.kind is CallerKind.USER and bool(self.refusal_reason(caller))
+
+    def check(self, caller: Caller) -> None:
+        """Raises `Unauthenticated` if the caller's certificate is not valid."""
+        if reason := self.refusal_reason(caller):
+            advice = REJOIN if caller.is_node else "ask an admin for a new one: orch cluster user add"
+            raise Unauthenticated(f"cannot accept calls from {caller}", reason, advice, denial=Denial.REVOKED)
+
+    async def admit(self, caller: Caller) -> None:
+        """Checks a certificate that may be newer than this manager's copy of the state.
+
+        Raises:
+            Unauthenticated: the certificate is not valid.
+            Unavailable: this manager does not know the certificate, and has no quorum.
+        """
+        if not self.refusal_reason(caller):
+            return
+        try:
+            async with asyncio.timeout(_CATCH_UP_S):
+                await self._store.read_barrier()
+        except (TimeoutError, RaftError) as error:
+            reason = "this manager does not know its certificate, and cannot reach a leader"
+            raise Unavailable(f"cannot accept calls from {caller}", reason, "try another manager") from error
+        self.check(caller)
+
+    def _refresh(self) -> Cluster | None:
+        for cluster in self._store.all(Cluster)[:1]:
+            if cluster is not self._cluster:  # Stored objects are never changed in place.
+                self._cluster = cluster
+                self._issuers = roots.trusted_key_ids(cluster.root_ca)
+                self._expiry_unix_ms = {
+                    (user.name, each.serial): each.not_after_unix_ms
+                    for user in cluster.users
+                    for each in user.certificates
+                }
+        return self._cluster
 
 
 def revoke_node(transaction: Transaction, node: Node) -> None:

@@ -5,7 +5,7 @@ A rotation from root R to root N leaves the steady phase for two others. Each en
 - steady: RootCa holds R. Tokens name R, and nodes trust R.
 - renewing: RootCa.rotation holds N. N signs certificates and is cross-signed by R, so nodes that know only R accept
   them. Nodes renew and trust both roots.
-- dropping: RootCa holds N, and tokens name N. Nodes renew again and trust only N.
+- dropping: RootCa holds N, and new tokens name N. Users of R are revoked. Nodes renew again and trust only N.
 
 All nodes accept each other's certificates throughout, so they can reconnect at any time.
 """
@@ -63,6 +63,13 @@ def trusted_roots(root_ca: RootCa) -> bytes:
     return join_bundle([root_ca.certificate_pem])
 
 
+def trusted_key_ids(root_ca: RootCa) -> set[str]:
+    """Returns the IDs of the keys of `trusted_roots`, as in `CertificateInfo.issuer_key_id`."""
+    if not root_ca.key_pem:
+        return set()
+    return {Authority(root_ca.certificate_pem, root_ca.key_pem).key_id, signing_authority(root_ca).key_id}
+
+
 def start_rotation(root_ca: RootCa, cluster_id: str, now_unix_ms: int) -> RootRotation:
     """Creates a new root and returns the initial state of the rotation.
 
@@ -93,6 +100,8 @@ def next_phase(root_ca: RootCa) -> RootCa:
         after.key_pem = root_ca.rotation.new_key_pem
         after.certificate_digest = digest(after.certificate_pem)
         after.rotation.CopyFrom(RootRotation(started_at_unix_ms=root_ca.rotation.started_at_unix_ms, dropping=True))
+        # The digest in a token is public, so whoever knows an old token could otherwise derive the new one.
+        rotate_tokens(after, worker=True, manager=True)
     elif phase == RootPhase.ROOT_PHASE_DROPPING:
         after.ClearField("rotation")
     return after

@@ -3,7 +3,7 @@
 
 from __future__ import annotations
 
-from orch_manager.ca import roots
+from orch_manager.ca import roots, users
 from orch_manager.store.schema import Kind, StoreObject, copy_of
 from orch_manager.store.tables import StoreReader
 from orch_manager.store.transaction import Transaction
@@ -29,9 +29,14 @@ class CertificateRotation:
         self._dirty = True
 
     def observe(self, kind: Kind, object_id: str, old: StoreObject | None, new: StoreObject | None) -> None:
-        """Schedules a check when the CA, a role or a certificate changes."""
+        """Schedules a check when the CA, a user, a role or a certificate changes."""
         if kind is Cluster:
-            changed = not isinstance(old, Cluster) or not isinstance(new, Cluster) or old.root_ca != new.root_ca
+            changed = (
+                not isinstance(old, Cluster)
+                or not isinstance(new, Cluster)
+                or old.root_ca != new.root_ca
+                or old.users != new.users
+            )
             self._dirty = self._dirty or changed
         elif kind is Node:
             unchanged = (
@@ -47,13 +52,13 @@ class CertificateRotation:
         return self._dirty
 
     def step(self, transaction: Transaction) -> int | None:
-        """Marks outdated certificates, advances the rotation once none are left, and expires revocations."""
+        """Marks outdated certificates, advances the rotation once none are left, and forgets expired certificates."""
         was_dirty, self._dirty = self._dirty, False
         due_ms: int | None = None
         for cluster in transaction.all(Cluster):
             if was_dirty and cluster.root_ca.key_pem:
                 self._check_nodes(transaction, cluster)
-            due_ms = self._expire_revocations(transaction, transaction.get(Cluster, cluster.id) or cluster)
+            due_ms = self._forget_expired(transaction, transaction.get(Cluster, cluster.id) or cluster)
         return due_ms
 
     def _check_nodes(self, transaction: Transaction, cluster: Cluster) -> None:
@@ -79,21 +84,22 @@ class CertificateRotation:
         if transaction.can_stage(Cluster, cluster.id):
             edited_cluster = copy_of(cluster)
             edited_cluster.root_ca.CopyFrom(roots.next_phase(cluster.root_ca))
+            issuers = roots.trusted_key_ids(edited_cluster.root_ca)
+            users.retain_certificates(edited_cluster, lambda each: each.issuer_key_id in issuers)
             transaction.stage(edited_cluster)
             ended = enum_word(RootPhase, phase)
             _log.info("ca.rotation_advanced", cluster=cluster.id, ended=ended)
 
     @staticmethod
-    def _expire_revocations(transaction: Transaction, cluster: Cluster) -> int | None:
-        """Drops the revocations of expired certificates. Returns when the next one expires."""
-        retained = [
-            removed_node
-            for removed_node in cluster.removed_nodes
-            if removed_node.not_after_unix_ms > transaction.now_unix_ms
-        ]
-        if len(retained) != len(cluster.removed_nodes) and transaction.can_stage(Cluster, cluster.id):
+    def _forget_expired(transaction: Transaction, cluster: Cluster) -> int | None:
+        """Drops the expired certificates of users and removed nodes. Returns when the next one expires."""
+        now_ms = transaction.now_unix_ms
+        expiries_ms = [each.not_after_unix_ms for each in cluster.removed_nodes]
+        expiries_ms += [each.not_after_unix_ms for user in cluster.users for each in user.certificates]
+        if any(each <= now_ms for each in expiries_ms) and transaction.can_stage(Cluster, cluster.id):
             edited = copy_of(cluster)
             del edited.removed_nodes[:]
-            edited.removed_nodes.extend(retained)
+            edited.removed_nodes.extend(each for each in cluster.removed_nodes if each.not_after_unix_ms > now_ms)
+            users.retain_certificates(edited, lambda each: each.not_after_unix_ms > now_ms)
             transaction.stage(edited)
-        return min((item.not_after_unix_ms for item in retained), default=None)
+        return min((each for each in expiries_ms if each > now_ms), default=None)

@@ -6,7 +6,7 @@ from __future__ import annotations
 import re
 from typing import Any, Final
 
-from orch_manager.ca import roots
+from orch_manager.ca import roots, users
 from orch_manager.clock import Clock, IdSource
 from orch_manager.errors import translate_errors
 from orch_manager.state.node_names import check_node_name
@@ -16,11 +16,11 @@ from orch_manager.store.transaction import Transaction
 from orch_proto import ca_pb2 as ca
 from orch_proto import defaults
 from orch_proto.ca_pb2_grpc import CAServicer
-from orch_proto.objects_pb2 import Cluster, Node, NodeState
+from orch_proto.objects_pb2 import Cluster, Node, NodeState, User
 from orch_proto.specs_pb2 import NodeAvailability, NodeRole
 from orch_rpc.actions import node_action
 from orch_rpc.authorization import current_call
-from orch_rpc.callers import STACK_PREFIX, Caller, CallerKind
+from orch_rpc.callers import STACK_PREFIX, Caller, CallerKind, UserRole
 from orch_rpc.certificates import (
     CertificateRole,
     Subject,
@@ -291,7 +291,7 @@ class CAService(CAServicer):
     async def IssueUserCertificate(
         self, request: ca.IssueUserCertificateRequest, context: _Context
     ) -> ca.IssueUserCertificateResponse:
-        """Issues a client certificate for a user."""
+        """Issues a client certificate, and adds its user if the name is new."""
         del context
         what = f"cannot issue a certificate for user {request.user!r}"
         if not _USER_NAME.fullmatch(request.user):
@@ -304,18 +304,55 @@ class CAService(CAServicer):
         if request.stack_prefix and not STACK_PREFIX.fullmatch(request.stack_prefix):
             raise InvalidArgument(what, "the stack prefix is not valid", "use a-z, 0-9, _ and -")
         lifetime_ms = request.lifetime_ms or defaults.USER_CERTIFICATE_LIFETIME_MS
-        cluster = self._cluster(self._store)
-        issued = roots.signing_authority(cluster.root_ca).issue(
-            request.csr_pem,
-            Subject(request.user, role, cluster.id, request.stack_prefix),
-            lifetime_ms=lifetime_ms,
-            now_unix_ms=self._clock.unix_ms(),
+        caller = current_call().caller
+
+        def write(transaction: Transaction) -> ca.IssueUserCertificateResponse:
+            cluster = transaction.edit(Cluster, self._cluster(transaction).id)
+            if caller.serial and not any(
+                each.serial == caller.serial for user in cluster.users for each in user.certificates
+            ):
+                raise Unauthenticated(what, f"{caller} has just been removed")
+            issued = roots.signing_authority(cluster.root_ca).issue(
+                request.csr_pem,
+                Subject(request.user, role, cluster.id, request.stack_prefix),
+                lifetime_ms=lifetime_ms,
+                now_unix_ms=self._clock.unix_ms(),
+            )
+            details = facts(issued)
+            warnings = users.add_certificate(cluster, details, caller.id or caller.kind)
+            transaction.update(cluster)
+            return ca.IssueUserCertificateResponse(
+                certificate_pem=issued,
+                root_pem=roots.trusted_roots(cluster.root_ca),
+                not_after_unix_ms=details.not_after_unix_ms,
+                warnings=warnings,
+            )
+
+        with translate_errors(what):
+            return await self._store.update(write, reason="issue a user's certificate")
+
+    async def ListUsers(self, request: ca.ListUsersRequest, context: _Context) -> ca.ListUsersResponse:
+        """Returns the users who have a valid certificate."""
+        del request, context
+        return ca.ListUsersResponse(users=sorted(self._cluster(self._store).users, key=lambda user: user.name))
+
+    async def RemoveUser(self, request: ca.RemoveUserRequest, context: _Context) -> ca.RemoveUserResponse:
+        """Revokes all certificates of a user."""
+        del context
+
+        def write(transaction: Transaction) -> User:
+            cluster = transaction.edit(Cluster, self._cluster(transaction).id)
+            user = users.remove_user(cluster, request.user)
+            transaction.update(cluster)
+            return user
+
+        with translate_errors(f"cannot remove user {request.user}"):
+            user = await self._store.update(write, reason="remove a user")
+        warning = (
+            f"{user.name} was an admin, and may have added users or kept the join tokens and the CA key; "
+            "if you no longer trust them, rotate the root CA: orch cluster ca --rotate"
         )
-        return ca.IssueUserCertificateResponse(
-            certificate_pem=issued,
-            root_pem=roots.trusted_roots(cluster.root_ca),
-            not_after_unix_ms=facts(issued).not_after_unix_ms,
-        )
+        return ca.RemoveUserResponse(warnings=[warning] if user.role == UserRole.ADMIN else [])
 
 
 def _is_latest_certificate(node: Node, certificate_pem: bytes) -> bool:

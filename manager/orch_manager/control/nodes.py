@@ -14,6 +14,7 @@ from orch_proto.specs_pb2 import NodeRole
 from orch_raft.engine import MembershipAction
 from orch_raft.errors import MembershipError
 from orch_rpc.errors import FailedPrecondition, InvalidArgument
+from orch_rpc.identity import FORMER_MANAGER_ADVICE
 
 _QUORUM_ADVICE = "restore the unreachable managers or add new ones first (see orch cluster info)"
 
@@ -54,10 +55,10 @@ class NodeRules:
                 raise FailedPrecondition(what, reason, _QUORUM_ADVICE)
 
     def warnings(self, reader: StoreReader, before: Node | None, after: Node | None) -> list[str]:
-        """Returns warnings about the number of managers, if this change affected it."""
+        """Returns warnings about the number of managers and the CA key, if this change affected a manager."""
         if should_be_manager(before) == should_be_manager(after):
             return []
-        return self._roles.advice(reader)
+        return [*self._roles.advice(reader), *([FORMER_MANAGER_ADVICE] if should_be_manager(before) else [])]
 
     async def remove_from_raft(self, reader: StoreReader, node: Node, what: str, *, force: bool) -> None:
         """Removes a node from Raft, if it is a member, before the node itself is removed.

@@ -64,7 +64,13 @@ _HERE: Final = (
     "CA/IssueServerCertificate",
 )
 #: Read-only methods that the leader serves.
-_LEADER_READS: Final = ("Control/PlanStack", "Control/Logs", "CA/NodeCertificateStatus", "CA/RootStatus")
+_LEADER_READS: Final = (
+    "Control/PlanStack",
+    "Control/Logs",
+    "CA/NodeCertificateStatus",
+    "CA/RootStatus",
+    "CA/ListUsers",
+)
 _LEADER_WRITES: Final = (
     "Control/ApplyStack",
     "Control/RemoveStack",
@@ -79,6 +85,7 @@ _LEADER_WRITES: Final = (
     "Control/SendToNode",
     "CA/IssueNodeCertificate",
     "CA/IssueUserCertificate",
+    "CA/RemoveUser",
     "CA/JoinTokens",
     "CA/RotateRoot",
     "Raft/Join",

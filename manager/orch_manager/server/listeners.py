@@ -14,6 +14,7 @@ from orch_proto import defaults
 from orch_rpc import servers
 from orch_rpc.addresses import Address
 from orch_rpc.call_limits import CallLimits
+from orch_rpc.callers import Caller
 from orch_rpc.connection_limits import ConnectionLimiter
 from orch_rpc.identity import IdentitySource
 from orch_rpc.servers import CallObserver
@@ -92,6 +93,10 @@ class Listeners:
         # The socket comes last because its appearance signals that the manager is ready.
         await servers.start_on_unix_socket(self._main, self._options.socket, group=servers.SOCKET_GROUP)
         _log.info("manager.listening", socket=self._options.socket, address=address or "")
+
+    async def close_revoked(self, is_revoked: Callable[[Caller], bool]) -> None:
+        """Closes the TLS connections of revoked callers, until cancelled."""
+        await self._connections.close_revoked(is_revoked)
 
     async def stop(self) -> None:
         """Stops listening, with a short grace period for calls in progress."""

@@ -17,7 +17,7 @@ from orch_manager.audit.log import AuditLog
 from orch_manager.audit.reader import AuditReader
 from orch_manager.authorization.api_grants import check_api_grants
 from orch_manager.authorization.scope import StackScope
-from orch_manager.ca.revocation import DemotedManagers, RemovedNodes
+from orch_manager.ca.revocation import CertificateCheck, DemotedManagers, RemovedNodes
 from orch_manager.ca.service import CAService
 from orch_manager.clock import Clock, IdSource, SystemClock
 from orch_manager.control.autolock import UnlockKeys, current_key
@@ -175,6 +175,7 @@ class Manager:
             ),
             audit=AuditReader(self.store, audit_files, options.node_id, peers),
         )
+        self._certificates = CertificateCheck(self.store, self._clock)
         self._authority = CAService(self.store, clock=self._clock, ids=self._ids)
         self._dispatcher = DispatcherService(self.registry, self.leader, version=options.version)
         self._stop_metrics: Callable[[], None] | None = None
@@ -213,6 +214,8 @@ class Manager:
             cluster_id=identity.current().cluster_id if identity is not None else "",
             is_removed=RemovedNodes(self.store),
             is_demoted=DemotedManagers(self.store),
+            check_certificate=self._certificates.check,
+            admit_certificate=self._certificates.admit,
             check_scope=self._scope,
             find=partial(find_for_audit, self.store),
             check_grants=partial(check_api_grants, self.store),
@@ -261,6 +264,7 @@ class Manager:
             asyncio.create_task(self._keep_sealed(), name="autolock"),
             asyncio.create_task(self._health.follow(), name="health"),
             asyncio.create_task(self._audit.run(), name="audit"),
+            asyncio.create_task(listening.close_revoked(self._certificates.is_revoked_user), name="revoked"),
             asyncio.create_task(record_object_events(self.store, self.control.event_history), name="events"),
         ]
         try:

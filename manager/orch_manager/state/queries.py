@@ -195,6 +195,7 @@ def redacted(item: StoreObject) -> Object:
         copied.root_ca.ClearField("rotation")
         copied.ClearField("unlock_keys")
         copied.ClearField("network_keys")
+        copied.ClearField("users")
         prefix = current_call().caller.stack_prefix
         copied.spec.ClearField("quotas")
         copied.spec.quotas.extend(quota for quota in item.spec.quotas if prefixes_overlap(prefix, quota.prefix))

@@ -24,10 +24,16 @@ RENEWAL_LATEST: Final = _group.add(
     "latest renewal, as a fraction of the lifetime", 0.8, "ratio", "default", "as in Swarm: spreads out renewals"
 )
 USER_CERTIFICATE_LIFETIME_MS: Final = _group.add(
-    "user certificate lifetime", 2_592_000_000, "ms", "default", "30 days, because it cannot be revoked"
+    "user certificate lifetime", 2_592_000_000, "ms", "default", "30 days, so that unused access lapses"
 )
 USER_CERTIFICATE_MAX_LIFETIME_MS: Final = _group.add(
     "longest user certificate lifetime", 31_622_400_000, "ms", "limit", "a leap year"
+)
+USER_CERTIFICATES: Final = _group.add(
+    "valid user certificates", 1_000, "count", "limit", "the cluster stores each until it expires"
+)
+REVOCATION_CHECK_MS: Final = _group.add(
+    "interval between checks of a connected user's certificate", 1_000, "ms", "default", "ends idle streams too"
 )
 CONNECTIONS: Final = _group.add("connections to a gRPC port", 8192, "count", "limit", "enforced even during a burst")
 ANONYMOUS_CONNECTIONS: Final = _group.add(
@@ -113,7 +119,7 @@ GATEWAY_IDLE_MS: Final = _group.add(
 )
 DOCKER_TLS_PORT: Final = _group.add("TLS port of the Docker API", 2376, "count", "default", "only with --docker-tls")
 GATEWAY_TRUST_CACHE_MS: Final = _group.add(
-    "gateway root certificate reload interval", 2_000, "ms", "default", "while TLS is in use"
+    "gateway root certificate reload interval", 250, "ms", "default", "new users can connect right after a rotation"
 )
 GATEWAY_CERTIFICATE_MS: Final = _group.add(
     "gateway certificate lifetime", 3_600_000, "ms", "default", "tolerates clock skew"

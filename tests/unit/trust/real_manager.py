@@ -20,7 +20,7 @@ from orch_proto.control_pb2_grpc import ControlStub
 from orch_proto.objects_pb2 import ChangeAction, Cluster, Node, StoreChanges
 from orch_proto.specs_pb2 import NodeAvailability, NodeRole
 from orch_rpc.addresses import Address
-from orch_rpc.certificates import Authority
+from orch_rpc.certificates import Authority, new_key, new_request
 from orch_rpc.channels import unix_channel
 from orch_rpc.errors import rpc_errors
 from orch_rpc.identity import Identity, IdentityStore
@@ -107,6 +107,15 @@ class RealManager:
         async with manager_channel(self.address, identity) as channel:
             with rpc_errors("call"):
                 yield CAStub(channel), ControlStub(channel)
+
+    async def add_user(self, name: str, role: str, **fields: Any) -> Identity:
+        key = new_key()
+        request = ca.IssueUserCertificateRequest(
+            csr_pem=new_request(key), user=name, role=ca.UserRole.Value(f"USER_ROLE_{role.upper()}"), **fields
+        )
+        async with self.as_local() as (authority, _):
+            issued = await authority.IssueUserCertificate(request)
+        return Identity(issued.certificate_pem, key, issued.root_pem)
 
     async def tokens(self, **rotate: bool) -> ca.JoinTokensResponse:
         async with self.as_local() as (authority, _):

@@ -407,7 +407,8 @@ def test_root_rotation_causes_no_downtime(tmp_path: Path) -> None:
         with pytest.raises(OrchError, match="another cluster, or predates the current root"):
             await join(manager, old_tokens.worker)
         fresh = await manager.tokens()
-        assert parse_token(fresh.worker).secret == parse_token(old_tokens.worker).secret
+        assert parse_token(fresh.worker).secret != parse_token(old_tokens.worker).secret
+        assert parse_token(fresh.manager).secret != parse_token(old_tokens.manager).secret
         assert (await join(manager, fresh.worker, "new")).identity.role is CertificateRole.WORKER
         result = await nodes(manager)
         assert result[after.name].status.state != NodeState.NODE_STATE_DOWN

@@ -71,7 +71,7 @@ def test_a_host_may_be_an_address_or_the_name_of_a_context(tmp_path: Path, monke
     """ORCH_HOST accepts a context name, or tcp://HOST:PORT with the certificate of a matching context."""
 
     async def scenario(manager: RealManager) -> None:
-        admin = manager.cluster.user("anna", CertificateRole.USER_ADMIN)
+        admin = await manager.add_user("anna", "admin")
         # The context's first manager is unreachable, so the next one is tried.
         ContextStore().save(context_of("prod", admin, "127.0.0.1:1", str(manager.address)))
         for host in ("prod", f"tcp://{manager.address}"):

@@ -11,9 +11,10 @@ from typing import Final
 
 import orch
 from orch_cli.connection import connect
-from orch_cli.errors import EXIT_OK, CliError, UsageError
+from orch_cli.errors import EXIT_OK, CliError, UsageError, warn
 from orch_cli.handler import CommandHandler
 from orch_cli.options.nodes import add_addresses, addresses
+from orch_rpc.identity import FORMER_MANAGER_ADVICE
 from orch_support.state_files import replacing
 
 _UNLOCK_VARIABLE: Final = "ORCH_UNLOCK_KEY"
@@ -56,6 +57,7 @@ async def _run_recover(arguments: argparse.Namespace) -> int:
         response = await daemon.recover()
     print(f"Cluster {response.cluster_id} recovered with this node ({response.node_id}) as its only manager.")
     print("To reinstate a lost manager that returns, run orch node demote NODE, then orch node promote NODE.")
+    warn(FORMER_MANAGER_ADVICE)
     return EXIT_OK
 
 

@@ -2,6 +2,17 @@
 
 from typing import Final
 
-CLUSTER_KINDS: Final = ("config", "container", "network", "node", "secret", "service", "stack", "task", "volume")
+CLUSTER_KINDS: Final = (
+    "config",
+    "container",
+    "network",
+    "node",
+    "secret",
+    "service",
+    "stack",
+    "task",
+    "user",
+    "volume",
+)
 #: The kinds of objects whose names complete.
 KINDS: Final = (*CLUSTER_KINDS, "context")

@@ -20,7 +20,7 @@ from orch_support.errors import ExplainedError
 
 _TIMEOUT_S: Final = 2
 #: Bash inserts a name without quotes, so only names that mean nothing to a shell are offered.
-_PLAIN_NAME: Final = re.compile(r"\w[\w.-]*", re.ASCII)
+_PLAIN_NAME: Final = re.compile(r"\w[\w.@-]*", re.ASCII)
 
 
 def _configure(parser: argparse.ArgumentParser) -> None:
@@ -58,8 +58,8 @@ async def _names(cluster: orch.Client, kind: str) -> Iterable[str]:
             return [stack.annotations.name for stack in await cluster.stacks.list(brief=True)]
         case "node":
             return [node.spec.annotations.name or node.description.hostname for node in await cluster.nodes.list()]
-        case "volume":
-            return [volume.name for volume in await cluster.volumes.list()]
+        case "user" | "volume":
+            return [each.name for each in await (cluster.cluster.users() if kind == "user" else cluster.volumes.list())]
         case _:
             return [each.spec.annotations.name for each in await getattr(cluster, f"{kind}s").list(brief=True)]
 
