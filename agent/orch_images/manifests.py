@@ -21,6 +21,8 @@ MANIFEST_TYPES = (
     "application/vnd.oci.image.manifest.v1+json",
     "application/vnd.docker.distribution.manifest.v2+json",
 )
+#: The Accept header of a request for a manifest or index.
+ACCEPT = ", ".join((*INDEX_TYPES, *MANIFEST_TYPES))
 #: Types that say nothing about the content. Old Docker versions and static file servers use them.
 _GENERIC_TYPES = ("", "application/octet-stream", "binary/octet-stream", "application/json", "text/plain", "text/html")
 _CONFIG_TYPES = (

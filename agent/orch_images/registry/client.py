@@ -29,7 +29,6 @@ from orch_images.registry.session import RegistrySession
 from orch_images.registry.settings import RegistryEndpoint, Settings
 
 T = TypeVar("T")
-_ACCEPT = ", ".join((*manifests.INDEX_TYPES, *manifests.MANIFEST_TYPES))
 #: The specification requires 201, but some registries confirm an upload with one of the other codes.
 _HTTP_STORED = (200, 201, 202, 204)
 
@@ -94,7 +93,7 @@ class RegistryClient:
         """
         limit_bytes = DEFAULT_ARCHIVE_LIMITS.document_bytes
         raw, headers = self._with_retries(
-            lambda endpoint: self._read(endpoint, f"manifests/{target}", limit_bytes, {"Accept": _ACCEPT})
+            lambda endpoint: self._read(endpoint, f"manifests/{target}", limit_bytes, {"Accept": manifests.ACCEPT})
         )
         digest = digests.of_bytes(raw)
         if target.startswith("sha256:") and digest != target:

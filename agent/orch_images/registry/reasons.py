@@ -1,5 +1,6 @@
 """Turns connection errors into messages that explain the cause and the fix."""
 
+import socket
 import ssl
 
 import urllib3
@@ -25,7 +26,7 @@ def explain(url: str, error: BaseException) -> str:
         )
     if isinstance(inner, ssl.SSLError) and inner.reason in _PLAIN_TEXT:
         return f"{host} uses plain HTTP instead of TLS: if that is intended, allow it (insecure: true) in {SETTINGS}"
-    if isinstance(error, urllib3.exceptions.NameResolutionError):
+    if isinstance(error, socket.gaierror):
         return f"cannot resolve {host}: check the registry's name and the node's DNS settings"
     return f"{host}, {_summary(error)}: check its address and the node's network"
 

@@ -6,7 +6,6 @@ Source: Docker's token authentication (spec/auth/token.md and oauth.md in the di
 import json
 import threading
 from collections.abc import Callable, Collection, Mapping
-from dataclasses import replace
 from http import HTTPStatus
 from typing import BinaryIO
 from urllib.parse import urlencode, urlsplit
@@ -25,7 +24,6 @@ from orch_images.registry.pace import release_response
 from orch_images.registry.responses import access_error, read_body, response_error
 from orch_images.registry.settings import RegistryEndpoint
 from orch_images.registry.transport import REDIRECT_STATUSES, RegistryTransport, basic_authorization, is_same_origin
-from orch_proto.version import VERSION
 
 _TOKEN_BYTES = 1024 * 1024
 
@@ -42,7 +40,7 @@ class RegistrySession:
     def __init__(self, name: Reference, find_credentials: Callable[[str], Credentials | None], *, pushes: bool) -> None:
         self._name = name
         self._pushes = pushes
-        self._transport = RegistryTransport(name.registry)
+        self._transport = RegistryTransport(name)
         self._find_credentials = find_credentials
         #: The source repository of a blob mount. Tokens must also grant read access to it.
         self.mount_source = ""
@@ -93,7 +91,7 @@ class RegistrySession:
             # A vanity domain redirects to the real registry. Use an anonymous token there, and never forward the
             # credentials.
             release_response(response)
-            other = replace(endpoint, url=final_url)
+            other = endpoint.referring_to(final_url)
             try:
                 authorization = _authorization_header(f"Bearer {self._token(other, bearer.parameters, None)}")
             except NotInRegistry as error:
@@ -162,7 +160,7 @@ class RegistrySession:
             scopes += [scope for scope in challenge.get("scope", "").split() if scope not in scopes]
         fields = [("service", challenge["service"])] if challenge.get("service") else []
         fields += [("scope", scope) for scope in scopes]
-        headers = {"User-Agent": f"orch/{VERSION}"}
+        headers: dict[str, str] = {}
         if credentials is not None and credentials.identity_token:
             body = urlencode(
                 [
@@ -174,8 +172,8 @@ class RegistrySession:
                 ]
             )
             headers["Content-Type"] = "application/x-www-form-urlencoded"
-            response = self._transport.pool(endpoint, realm).request(
-                "POST", realm, body=body, headers=headers, preload_content=False, redirect=False, retries=False
+            response, _ = self._transport.send(
+                endpoint, "POST", realm, headers, body=body.encode(), allow_truncated=False
             )
         else:
             if credentials is not None:
@@ -183,7 +181,7 @@ class RegistrySession:
                 fields.append(("account", credentials.username))
             query = f"{realm}{'&' if '?' in realm else '?'}{urlencode(fields)}"
             response, _ = self._transport.send(
-                replace(endpoint, url=realm), "GET", query, headers, body=None, allow_truncated=False
+                endpoint.referring_to(realm), "GET", query, headers, body=None, allow_truncated=False
             )
         try:
             if response.status in REDIRECT_STATUSES:

@@ -8,12 +8,14 @@ It is read from the optional file `/etc/orch/registries.yml`, or from the path i
       ca: /etc/orch/example-ca.pem
     old.example.com:
       insecure: true      # skip certificate verification and allow plain HTTP
+    localhost:5000:
+      allow_local: true   # it may refer to addresses that only this node can reach
 """
 
 import ipaddress
 import os
 from collections.abc import Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from urllib.parse import urlsplit
 
@@ -26,7 +28,7 @@ from orch_kernel.private_root import outside
 DEFAULT_FILE = Path("/etc/orch/registries.yml")
 FILE_VARIABLE = "ORCH_REGISTRIES_FILE"
 _FILE_BYTES = 1024 * 1024
-_KEYS = {"mirrors", "insecure", "ca"}
+_KEYS = {"mirrors", "insecure", "ca", "allow_local"}
 #: Registries whose API host differs from their name.
 _HOSTS = {DEFAULT_REGISTRY: "registry-1.docker.io"}
 
@@ -43,6 +45,19 @@ class RegistryEndpoint:
     ca: str = ""
     #: The registry name under which its credentials are looked up.
     registry: str = ""
+    #: Whether it may refer to addresses that only this node can reach.
+    allow_local: bool = False
+    #: The URL of the registry or mirror, if `url` is one that it referred to.
+    referrer: str = ""
+
+    @property
+    def own_url(self) -> str:
+        """The URL that a user or an administrator chose."""
+        return self.referrer or self.url
+
+    def referring_to(self, url: str) -> "RegistryEndpoint":
+        """Returns the endpoint for a token service or another registry that this one names."""
+        return replace(self, url=url, referrer=self.own_url)
 
 
 @dataclass(frozen=True, slots=True)
@@ -52,6 +67,7 @@ class RegistrySettings:
     mirrors: tuple[str, ...] = ()
     insecure: bool = False
     ca: str = ""
+    allow_local: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -69,13 +85,13 @@ class Settings:
         found: list[RegistryEndpoint] = []
         for mirror in configured.mirrors if with_mirrors else ():
             host = urlsplit(mirror).netloc
-            mirror_settings = self.registries.get(host, RegistrySettings())
-            found.append(RegistryEndpoint(mirror.rstrip("/"), not mirror_settings.insecure, mirror_settings.ca, host))
+            own = self.registries.get(host, RegistrySettings())
+            found.append(RegistryEndpoint(mirror.rstrip("/"), not own.insecure, own.ca, host, own.allow_local))
         host = _HOSTS.get(registry, registry)
         insecure = configured.insecure or is_loopback(registry)
-        found.append(RegistryEndpoint(f"https://{host}", not insecure, configured.ca, registry))
+        found.append(RegistryEndpoint(f"https://{host}", not insecure, configured.ca, registry, configured.allow_local))
         if insecure:
-            found.append(RegistryEndpoint(f"http://{host}", registry=registry))
+            found.append(RegistryEndpoint(f"http://{host}", registry=registry, allow_local=configured.allow_local))
         return tuple(found)
 
 
@@ -118,9 +134,10 @@ def _registry(path: Path, name: str, value: object) -> RegistrySettings:
     )
     if not urls:
         raise _invalid(path, f"mirrors of {name} is not a list of https:// addresses")
-    if not isinstance(insecure, bool) or not isinstance(authority, str):
-        raise _invalid(path, f"{name}: insecure must be true or false, and ca must be a file name")
-    return RegistrySettings(tuple(mirrors), insecure, authority)
+    allow_local = value.get("allow_local", False)
+    if not isinstance(insecure, bool) or not isinstance(allow_local, bool) or not isinstance(authority, str):
+        raise _invalid(path, f"{name}: allow_local and insecure must be true or false, and ca must be a file name")
+    return RegistrySettings(tuple(mirrors), insecure, authority, allow_local)
 
 
 def _invalid(path: Path, reason: str) -> SettingsInvalid:

@@ -1,21 +1,35 @@
-"""HTTP connections to registries: pooling, TLS, proxies and redirects."""
+"""HTTP connections to registries: pooling, TLS, proxies and redirects.
+
+Users choose the registry, and the registry chooses further URLs. An address that only this node can reach is therefore
+used only for the registry's own origin, and only after the server there has shown that it is a registry. The transport
+resolves names itself and connects to the address that it has checked. See docs/decisions/0045.
+"""
 
 import base64
 import os
+import socket
 import ssl
 import threading
 from collections.abc import Mapping
+from contextlib import closing, suppress
+from http import HTTPStatus
 from typing import Any, BinaryIO
 from urllib.parse import urljoin, urlsplit
 
 import urllib3
+from urllib3 import exceptions
+from urllib3.util import parse_url
 
+from orch_images import manifests
+from orch_images.errors import ImageError
+from orch_images.limits import DEFAULT_ARCHIVE_LIMITS
+from orch_images.reference import DEFAULT_TAG, Reference
+from orch_images.registry import addresses, reasons
 from orch_images.registry.credentials import Credentials
-from orch_images.registry.errors import (
-    RegistryError,
-)
-from orch_images.registry.pace import release_response
+from orch_images.registry.errors import RegistryError
+from orch_images.registry.pace import TooSlow, release_response
 from orch_images.registry.proxies import HttpProxy, proxy_for
+from orch_images.registry.responses import read_body
 from orch_images.registry.settings import RegistryEndpoint
 from orch_kernel.private_root import outside
 from orch_proto.version import VERSION
@@ -25,17 +39,21 @@ CONNECT_TIMEOUT_S = 10.0
 READ_TIMEOUT_S = 30.0
 REDIRECT_STATUSES = (301, 302, 303, 307, 308)
 _REDIRECTS_MAX = 10
+_VERSION_HEADER = "Docker-Distribution-API-Version"
 
 
 class RegistryTransport:
     """Thread-safe connection pools for one registry and the hosts that it refers to.
 
     Args:
-        registry: the registry's name, for error messages.
+        name: the image reference that selects the registry and repository.
     """
 
-    def __init__(self, registry: str) -> None:
-        self._registry = registry
+    def __init__(self, name: Reference) -> None:
+        self._name = name
+        self._registry = name.registry
+        #: The address that last accepted a connection, by origin. For an origin on this node, a registry answers there.
+        self._reached: dict[tuple[str, str], str] = {}
         self._pools: dict[tuple[bool, str, HttpProxy | None], urllib3.PoolManager] = {}
         self._lock = threading.Lock()
 
@@ -61,22 +79,10 @@ class RegistryTransport:
         """
         own = urlsplit(url)
         for _ in range(_REDIRECTS_MAX):
-            sent = {"User-Agent": f"orch/{VERSION}", "Accept-Encoding": "identity", **headers}
+            sent = dict(headers)
             if not is_same_origin(url, endpoint.url):
                 sent.pop("Authorization", None)
-            if body is not None and not isinstance(body, bytes):
-                body.seek(0)
-            response = self.pool(endpoint, url).request(
-                method,
-                url,
-                body=body,
-                headers=sent,
-                preload_content=False,
-                decode_content=False,  # protects against compression bombs
-                redirect=False,
-                retries=False,
-                enforce_content_length=not allow_truncated,
-            )
+            response = self._request(endpoint, method, url, sent, body=body, allow_truncated=allow_truncated)
             if method not in ("GET", "HEAD") or response.status not in REDIRECT_STATUSES:
                 return response, url
             release_response(response)
@@ -88,9 +94,88 @@ class RegistryTransport:
                 )
         raise RegistryError(f"the registry {self._registry} sent too many redirects; check the registry")
 
-    def pool(self, endpoint: RegistryEndpoint, url: str) -> urllib3.PoolManager:
-        """Returns the connection pool with the endpoint's TLS settings and the proxy for `url`."""
-        proxy = proxy_for(url, os.environ)
+    def _request(
+        self,
+        endpoint: RegistryEndpoint,
+        method: str,
+        url: str,
+        headers: Mapping[str, str],
+        *,
+        body: bytes | BinaryIO | None,
+        allow_truncated: bool,
+    ) -> urllib3.BaseHTTPResponse:
+        """Sends one request to the first of the host's permitted addresses that accepts a connection."""
+        options: dict[str, Any] = {"body": body, "enforce_content_length": not allow_truncated}
+        if proxy := proxy_for(url, os.environ):
+            self._check_proxied(endpoint, url)
+            return _open(self._pools_for(endpoint, proxy), method, url, headers, **options)
+        target, origin = parse_url(url), _origin(url)
+        headers = {**headers, "Host": origin[1]}
+        reached = self._reached.get(origin)
+        failure: Exception = self._refusal(url)
+        for address in sorted(addresses.resolve(target.host or ""), key=lambda address: address != reached):
+            is_restricted = not endpoint.allow_local and addresses.is_node_only(address)
+            if is_restricted and not is_same_origin(url, endpoint.own_url):
+                continue
+            pool = self._pool_at(endpoint, url, address)
+            try:
+                if is_restricted and address != reached and not self._is_registry(pool, endpoint, origin[1]):
+                    raise RegistryError(
+                        f"{target.netloc} is on the node itself and does not answer like a registry; check the port, "
+                        f"or set allow_local: true for {endpoint.registry} in {reasons.SETTINGS}"
+                    )
+                response = _open(pool, method, target.request_uri, headers, **options)
+            except exceptions.ConnectTimeoutError as error:  # includes refused connections
+                failure = error
+                continue
+            self._reached[origin] = address
+            return response
+        raise failure
+
+    def _is_registry(self, pool: urllib3.HTTPConnectionPool, endpoint: RegistryEndpoint, host: str) -> bool:
+        """Returns whether a server implements the registry API. Nothing else about its answers leaves this method."""
+        base, limit_bytes = f"{urlsplit(endpoint.own_url).path}/v2/", DEFAULT_ARCHIVE_LIMITS.document_bytes
+        try:
+            with closing(_open(pool, "GET", base, {"Host": host})) as response:
+                if _VERSION_HEADER in response.headers:
+                    return True
+                if response.status == HTTPStatus.OK and read_body(response, limit_bytes, base).strip() in (b"", b"{}"):
+                    return True
+            # A registry made of static files has nothing at its base URL.
+            path = f"{base}{self._name.repository}/manifests/{self._name.digest or self._name.tag or DEFAULT_TAG}"
+            with closing(_open(pool, "GET", path, {"Host": host, "Accept": manifests.ACCEPT})) as response:
+                manifests.read(read_body(response, limit_bytes, path), response.headers.get("Content-Type", ""))
+        except (exceptions.TimeoutError, exceptions.SSLError):
+            raise  # their messages hold nothing that the server sent
+        except (exceptions.HTTPError, TooSlow, ImageError):
+            return False
+        return True
+
+    def _check_proxied(self, endpoint: RegistryEndpoint, url: str) -> None:
+        """Checks a URL whose host the proxy resolves. Only a verified certificate shows which server answers."""
+        if endpoint.allow_local or is_same_origin(url, endpoint.own_url):
+            return
+        target = parse_url(url)
+        with suppress(socket.gaierror):
+            if any(map(addresses.is_node_only, addresses.resolve(target.host or "", numeric_only=True))):
+                raise self._refusal(url)
+        if target.scheme != "https" or not endpoint.verify:
+            raise self._refusal(url, "which the proxy would reach without a verified certificate")
+
+    def _refusal(self, url: str, why: str = "which only the node can reach") -> RegistryError:
+        return RegistryError(
+            f"the registry {self._registry} refers to {parse_url(url).netloc!r}, {why}; if you trust the registry, "
+            f"set allow_local: true for it in {reasons.SETTINGS}"
+        )
+
+    def _pool_at(self, endpoint: RegistryEndpoint, url: str, address: str) -> urllib3.HTTPConnectionPool:
+        """Returns the connections to one address of a URL's host. TLS still checks the host's name."""
+        target = parse_url(url)
+        options = {"server_hostname": (target.host or "").strip("[]")} if target.scheme == "https" else {}
+        return self._pools_for(endpoint, None).connection_from_host(address, target.port, target.scheme, options)
+
+    def _pools_for(self, endpoint: RegistryEndpoint, proxy: HttpProxy | None) -> urllib3.PoolManager:
+        """Returns the connection pools with the endpoint's TLS settings."""
         key = (endpoint.verify, endpoint.ca, proxy)
         with self._lock:
             if key not in self._pools:
@@ -112,14 +197,38 @@ class RegistryTransport:
             return self._pools[key]
 
 
+def _open(
+    pool: urllib3.HTTPConnectionPool | urllib3.PoolManager,
+    method: str,
+    url: str,
+    headers: Mapping[str, str],
+    *,
+    body: bytes | BinaryIO | None = None,
+    enforce_content_length: bool = True,
+) -> urllib3.BaseHTTPResponse:
+    if body is not None and not isinstance(body, bytes):
+        body.seek(0)
+    return pool.request(
+        method,
+        url,
+        body=body,
+        headers={"User-Agent": f"orch/{VERSION}", "Accept-Encoding": "identity", **headers},
+        preload_content=False,
+        decode_content=False,  # protects against compression bombs
+        redirect=False,
+        retries=False,
+        enforce_content_length=enforce_content_length,
+    )
+
+
 def is_same_origin(url: str, other: str) -> bool:
     """Returns whether two URLs have the same scheme, host and port."""
     return _origin(url) == _origin(other)
 
 
 def _origin(url: str) -> tuple[str, str]:
-    parts = urlsplit(url)
-    return parts.scheme, parts.netloc.lower().removesuffix(":443" if parts.scheme == "https" else ":80")
+    parts = parse_url(url)  # the parser that also decides where the request goes
+    return parts.scheme or "", (parts.netloc or "").removesuffix(":443" if parts.scheme == "https" else ":80")
 
 
 def basic_authorization(credentials: Credentials) -> str:

@@ -7,6 +7,8 @@ import pytest
 from orch_images.registry.settings import is_loopback
 from orch_images.store import ImageStore
 
+_LOOPBACK_SPELLINGS = ("::1", "::ffff:127.0.0.1", "127.1", "2130706433", "0.0.0.0")
+
 
 @pytest.fixture(autouse=True)
 def without_proxy(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -22,7 +24,9 @@ def loopback_only(monkeypatch: pytest.MonkeyPatch) -> None:
     getaddrinfo = socket.getaddrinfo
 
     def resolve(host: str, *args: Any, **kwargs: Any) -> Any:
-        if host != "::1" and not is_loopback(host):
+        if kwargs.get("flags") == socket.AI_NUMERICHOST or host in _LOOPBACK_SPELLINGS:
+            return getaddrinfo(host, *args, **kwargs)
+        if not is_loopback(host):
             raise socket.gaierror(socket.EAI_NONAME, "Name or service not known")
         return getaddrinfo("127.0.0.1" if host == "localhost" else host, *args, **kwargs)
 

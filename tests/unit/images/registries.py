@@ -18,6 +18,7 @@ from typing import Any, Self
 import urllib3
 
 from free_ports import free_ports
+from orch_images.registry.settings import RegistrySettings, Settings
 from unit.images.archives import ARCHITECTURE, OCI_INDEX, OCI_MANIFEST, config_of, digest
 
 DOCKER_REGISTRY = shutil.which("docker-registry")
@@ -240,6 +241,8 @@ class FaultyRegistry:
         self._server = _QuietServer(("127.0.0.1", 0), Handler)
         self._server.daemon_threads = True
         self.host = f"127.0.0.1:{self._server.server_address[1]}"
+        #: Settings that let it refer to other servers on the loopback.
+        self.trusted = Settings({self.host: RegistrySettings(allow_local=True)})
         self._thread = threading.Thread(target=self._server.serve_forever, args=(0.01,), daemon=True)
 
     def __enter__(self) -> Self:
@@ -261,6 +264,9 @@ class FaultyRegistry:
     def serve(self, handler: BaseHTTPRequestHandler) -> None:
         """Handles one request."""
         path = handler.path
+        if path == "/v2/":
+            self._send(handler, 200, b"{}", {"Docker-Distribution-API-Version": "registry/2.0"})
+            return
         self.seen.append((path, dict(handler.headers.items())))
         if path.startswith("/token"):
             self._token(handler)

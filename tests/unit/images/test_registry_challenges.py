@@ -18,7 +18,7 @@ BLOB = b"content"
 
 
 def fetch_blob(registry: FaultyRegistry) -> bytes:
-    client = RegistryClient(reference.parse(f"{registry.host}/app"), Settings(), lambda _name: Credentials(*USER))
+    client = RegistryClient(reference.parse(f"{registry.host}/app"), registry.trusted, lambda _name: Credentials(*USER))
     try:
         return client.document(Descriptor(digest(BLOB), len(BLOB), ""))
     finally:

@@ -91,7 +91,7 @@ def test_infinite_response_is_aborted(
     store: ImageStore, faulty: FaultyRegistry, status: int, error: type[Exception]
 ) -> None:
     """The client reads only a limited amount of a manifest, error or redirect response."""
-    faulty.endless, faulty.headers = status, {"Location": "/v2/"}
+    faulty.endless, faulty.headers = status, {"Location": "/v2/web/manifests/1"}
     faulty.status = status if status != 200 else 0
     with pytest.raises(error):
         run_pull(store, f"{faulty.host}/web:1")

@@ -336,7 +336,7 @@ def test_redirect_drops_the_authorization_header(store: ImageStore, faulty: Faul
         other.blobs.update(content.blobs)
         faulty.put("1", content)
         faulty.user, faulty.anonymous, faulty.blobs_at = ("ann", "secret"), True, other.host
-        run_pull(store, f"{faulty.host}/web:1")
+        run_pull(store, f"{faulty.host}/web:1", faulty.trusted)
         assert other.seen
         assert all("Authorization" not in headers for _, headers in other.seen)
 
@@ -351,7 +351,7 @@ def test_redirect_target_cannot_request_credentials(store: ImageStore, faulty: F
         faulty.user, faulty.blobs_at = ("ann", "secret"), other.host
         write_login(no_login, faulty.host, "ann:secret")
         with pytest.raises(RegistryDenied):
-            run_pull(store, f"{faulty.host}/web:1")
+            run_pull(store, f"{faulty.host}/web:1", faulty.trusted)
         assert other.seen
         assert not any("account=" in path or "Authorization" in headers for path, headers in other.seen)
 
