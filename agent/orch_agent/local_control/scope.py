@@ -83,7 +83,7 @@ def require_confined(controller: TaskController) -> None:
     require_grantable(current_call().caller, container, f"cannot access {name}")
     if not current_call().caller.stack_prefix:
         return
-    for privilege in escalations(container):
+    for privilege in escalations(controller.task.spec):
         raise denial(name, f"it requests {privilege}")
     objects: list[Network | Secret | Config] = [*uses.networks.values(), *uses.secrets.values(), *uses.configs.values()]
     volumes = [mount for mount in container.mounts if mount.type == MOUNT_TYPE_VOLUME and mount.source]

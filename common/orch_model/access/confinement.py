@@ -1,56 +1,338 @@
-"""Detects containers with access beyond their own stack. Users with a stack prefix cannot deploy or enter them."""
+"""What a user with a stack prefix may send: every field is allowed, allowed within a range, or forbidden.
+
+A field that is not listed is forbidden, and a test fails for it. The user cannot deploy or enter a container that
+has anything forbidden. Whose objects a request may name is the business of the manager's scope check.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Iterable
-from typing import Final
+import re
+from collections.abc import Callable, Iterator, Mapping
+from enum import Enum, auto
+from typing import Any, Final, NamedTuple
+
+from google.protobuf.message import Message
 
 from orch_model.access.privileges import APPARMOR_PROFILE
 from orch_model.access.task_access import is_api_socket
 from orch_model.access.ulimits import excessive_ulimit
-from orch_model.volumes.drivers import file_system_of, is_local_driver
+from orch_model.network.features import CLOUD_METADATA
+from orch_model.volumes.drivers import LOCAL_OPTIONS, FileSystem, is_local_driver
 from orch_proto import defaults
-from orch_proto.specs_pb2 import ContainerSpec
-from orch_proto.types_pb2 import MountType
+from orch_proto.types_pb2 import Limits, Mount, MountType, Ulimit
+
+
+class Allowed(Enum):
+    """A field that may have any value within its bounds."""
+
+    #: If it holds messages, their own fields are classified too.
+    YES = auto()
+    #: It holds specs, which the scope check passes to `escalations` one by one.
+    AS_SPEC = auto()
+
+
+class Forbidden(NamedTuple):
+    """A field that must be empty."""
+
+    #: Completes "it requests ...".
+    what: str
+
+
+#: Takes the message that has the field. Returns what is outside the allowed range, or an empty string.
+Within = Callable[[Any], str]
+FieldClass = Allowed | Forbidden | Within
 
 _CONFINED_MOUNTS: Final = (MountType.MOUNT_TYPE_VOLUME, MountType.MOUNT_TYPE_TMPFS, MountType.MOUNT_TYPE_IMAGE)
+_TMPFS_OPTION: Final = re.compile(
+    r"r[ow]|(no)?(exec|suid|atime|diratime)|nodev|relatime|strictatime|(size|mode|uid|gid|nr_inodes)=[\w.% ]+", re.ASCII
+)
+#: These tune the container's own sockets and shared memory. Others forward packets, load kernel modules or raise
+#: the limits on kernel memory.
+_SYSCTL: Final = re.compile(
+    r"kernel\.(shm_rmid_forced|shmmax|shmall|domainname|hostname)|net\.core\.somaxconn"
+    r"|net\.ipv4\.(ip_local_port_range|ip_local_reserved_ports|ip_unprivileged_port_start|ping_group_range)"
+    r"|net\.ipv4\.tcp_(keepalive_(time|intvl|probes)|fin_timeout|syncookies|max_syn_backlog|tw_reuse|[rw]mem)"
+    r"|net\.ipv4\.tcp_(syn_retries|synack_retries|retries2|slow_start_after_idle)"
+    r"|net\.ipv6\.conf\.(all|default|lo)\.disable_ipv6"
+)
+#: The options of Docker's json-file driver. The node limits the total size of a log.
+_LOG_OPTION: Final = re.compile(r"max-size|max-file|compress|tag|mode|max-buffer-size|(labels|env)(-regex)?")
+#: The weight of a container that sets none.
+_CPU_SHARES: Final = 1024
 
 
-def _unconfined_mounts(container: ContainerSpec) -> Iterable[str]:
-    """Yields the mounts that can reach data outside the stack."""
-    if any(mount.type not in _CONFINED_MOUNTS and not is_api_socket(mount) for mount in container.mounts):
-        yield "a bind mount of the node's files"
-    for file_system in filter(None, map(file_system_of, container.mounts)):
-        if file_system.type != "tmpfs":  # a file server trusts the node's address, regardless of which stack mounts it
-            yield f"a volume of type {file_system.type}"
-    for driver in (mount.volume.driver for mount in container.mounts):
-        if driver.options and not is_local_driver(driver.name):
-            yield f"options for the volume plugin {driver.name}"
+def _allowed(names: str) -> dict[str, FieldClass]:
+    return dict.fromkeys(names.split(), Allowed.YES)
 
 
-def _excessive_resources(container: ContainerSpec) -> Iterable[str]:
-    """Yields the settings that would let a container starve others of resources."""
-    if container.oom_score_adj < 0:
-        yield "a negative oom_score_adj"
-    yield from filter(None, (excessive_ulimit(limit.name, limit.soft, limit.hard) for limit in container.ulimits))
-    if container.storage_size_bytes > defaults.STORAGE_SIZE_BYTES:
-        yield f"a storage_opt.size above {defaults.STORAGE_SIZE_BYTES >> 30} GiB"
+def _forbidden(names: str, what: str = "") -> dict[str, FieldClass]:
+    return {name: Forbidden(what or name) for name in names.split()}
 
 
-def escalations(container: ContainerSpec) -> Iterable[str]:
-    """Yields the privileges that would give a service access beyond its own stack."""
-    yield from _unconfined_mounts(container)
-    if container.cap_add:
-        yield "additional capabilities"
-    if any(hook.privileged for hook in (*container.post_start, *container.pre_stop)):
-        yield "a privileged hook"
-    yield from _excessive_resources(container)
-    if container.devices or container.device_cgroup_rules:
-        yield "devices of the node"
-    for field, value in container.privileges.ListFields():
-        # A setuid program gains nothing that `user: root` would not give.
-        if value and field.name != "allow_new_privileges" and (field.name, value) != ("apparmor", APPARMOR_PROFILE):
-            yield f"the privilege {field.name}"
-    for field, value in container.namespaces.ListFields():
-        if value not in ("private", "none"):
-            yield f"the {field.name} namespace of the node or of another task"
+def _unless(is_allowed: Callable[[Any], object], what: str) -> Within:
+    return lambda message: "" if is_allowed(message) else what
+
+
+def _only(name: str, pattern: re.Pattern[str], what: str) -> Within:
+    """Allows the entries of a list, or the keys of a map, that match a pattern."""
+    return lambda message: next(
+        (f"{what} {word}" for word in sorted(getattr(message, name)) if not pattern.fullmatch(word)), ""
+    )
+
+
+def _namespace(name: str) -> Within:
+    what = f"the {name} namespace of the node or of another task"
+    return _unless(lambda modes: getattr(modes, name) in ("private", "none"), what)
+
+
+def _probe_period(name: str) -> Within:
+    least_ms = defaults.LIMITED_USER_PROBE_MS
+    what = f"a healthcheck {name.removesuffix('_ms')} below {least_ms} ms"
+    return _unless(lambda health: not 0 < getattr(health, name) < least_ms, what)
+
+
+def _is_confined(mount: Mount) -> bool:
+    return mount.type in _CONFINED_MOUNTS or is_api_socket(mount)
+
+
+def _has_default_swap(limits: Limits) -> bool:
+    return 0 <= limits.memory_swap_bytes <= 2 * limits.memory_bytes
+
+
+def _ulimit(limit: Ulimit) -> str:
+    return excessive_ulimit(limit.name, limit.soft, limit.hard)
+
+
+def _volume_options(driver: str, options: Mapping[str, str]) -> str:
+    """Allows only a tmpfs. A file server trusts the node's address, regardless of which stack mounts it."""
+    if not is_local_driver(driver):
+        return f"options for the volume plugin {driver}"
+    file_system = FileSystem.parse(options)
+    if file_system.type != "tmpfs":
+        return f"a volume of type {file_system.type or 'none'}"
+    unknown = [name for name in options if name not in LOCAL_OPTIONS]
+    unknown += [option for option in file_system.options if not _TMPFS_OPTION.fullmatch(option)]
+    return f"the tmpfs option {unknown[0]}" if unknown else ""
+
+
+_Table = Mapping[str, Mapping[str, FieldClass]]
+
+_CONTAINERS: Final[_Table] = {
+    "ContainerSpec": {
+        **_allowed("image image_digest pull_policy labels oci_annotations entrypoint entrypoint_set args args_set env"),
+        **_allowed("working_dir user groups hostname domainname tty open_stdin read_only_root init dns hosts"),
+        **_allowed("stop_signal stop_grace_ms stop_delay_ms healthcheck post_start pre_stop shm_size_bytes"),
+        **_allowed("secrets configs cap_drop ulimits privileges namespaces"),
+        **_allowed("docker_api docker_api_prefix"),  # see `require_grantable`
+        **_forbidden("cap_add", "additional capabilities"),
+        **_forbidden("devices device_cgroup_rules", "devices of the node"),
+        **_forbidden("mac_address", "a mac_address"),
+        "mounts": _unless(lambda spec: all(map(_is_confined, spec.mounts)), "a bind mount of the node's files"),
+        "sysctls": _only("sysctls", _SYSCTL, "the sysctl"),
+        "oom_score_adj": _unless(lambda spec: spec.oom_score_adj >= 0, "a negative oom_score_adj"),
+        "storage_size_bytes": _unless(
+            lambda spec: spec.storage_size_bytes <= defaults.STORAGE_SIZE_BYTES,
+            f"a storage_opt.size above {defaults.STORAGE_SIZE_BYTES >> 30} GiB",
+        ),
+    },
+    "Privileges": {
+        **{name: Forbidden(f"the privilege {name}") for name in ("privileged", "seccomp", "selinux_label")},
+        **_allowed("allow_new_privileges"),  # a setuid program gains nothing that `user: root` would not give
+        "apparmor": _unless(lambda privileges: privileges.apparmor == APPARMOR_PROFILE, "the privilege apparmor"),
+    },
+    "NamespaceModes": {name: _namespace(name) for name in ("network", "pid", "ipc", "uts", "cgroup", "user")},
+    "Ulimit": dict.fromkeys(("name", "soft", "hard"), _ulimit),
+    "Hook": {
+        **_allowed("command user working_dir env image per_replica"),
+        "privileged": Forbidden("a privileged hook"),
+    },
+    "HealthConfig": {
+        **_allowed("test timeout_ms retries start_period_ms"),
+        **{name: _probe_period(name) for name in ("interval_ms", "start_interval_ms")},
+    },
+    "Mount": _allowed("type source target read_only bind volume tmpfs image"),
+    "BindOptions": {
+        **_allowed("non_recursive create_host_path"),
+        "propagation": _unless(lambda bind: bind.propagation in ("private", "rprivate"), "mount propagation"),
+    },
+    "VolumeOptions": _allowed("no_copy labels driver subpath"),
+    "VolumeDriverConfig": {"name": Allowed.YES, "options": lambda driver: _volume_options(driver.name, driver.options)},
+    "TmpfsOptions": {**_allowed("size_bytes mode"), "options": _only("options", _TMPFS_OPTION, "the tmpfs option")},
+    "ImageMountOptions": _allowed("subpath digest"),
+    "SecretReference": _allowed("secret_id secret_name file"),
+    "ConfigReference": _allowed("config_id config_name file"),
+    "FileTarget": _allowed("path uid gid mode"),
+    "DnsConfig": _allowed("nameservers search options"),
+    "HostEntry": _allowed("hostname address"),
+}
+_SERVICES: Final[_Table] = {
+    "Annotations": _allowed("name labels"),
+    "ServiceSpec": {
+        **_allowed("annotations mode update rollback endpoint depends_on standalone_state"),
+        "task": Allowed.AS_SPEC,
+        **_allowed("ordered rebalance singleton_strict"),
+        **_forbidden("pre_start autoscale schedule canary"),
+    },
+    "Dependency": _allowed("service condition required restart"),
+    "ServiceMode": _allowed("replicated global replicated_job global_job"),
+    "ReplicatedMode": _allowed("replicas"),
+    "ReplicatedJobMode": _allowed("max_concurrent total_completions"),
+    "UpdateConfig": {
+        **_allowed("parallelism delay_ms delay_remainder_ns order"),
+        **_allowed("failure_action monitor_ms max_failure_ratio progress_deadline_ms"),
+    },
+    "EndpointSpec": _allowed("mode ports proxy_protocol"),
+    "PortConfig": _allowed("name protocol target_port published_port mode host_ip app_protocol"),  # see `port_ranges`
+    "TaskSpec": {
+        **_allowed("container resources restart placement log_driver networks"),
+        **_allowed("force_update disconnect_grace_ms standalone"),
+    },
+    "StandaloneConfig": _allowed("auto_remove stdin_once stop_grace_ms stop_signal rows columns"),
+    "RestartPolicy": {
+        **_allowed("condition delay_ms delay_remainder_ns max_attempts window_ms"),
+        "max_delay_ms": _unless(
+            lambda policy: policy.max_delay_ms >= defaults.LIMITED_USER_BACKOFF_MS,
+            f"a maximum restart delay below {defaults.LIMITED_USER_BACKOFF_MS} ms",
+        ),
+    },
+    "Placement": {
+        **_allowed("constraints preferences max_replicas_per_node strategy ignore_volume_location"),
+        **_allowed("platforms platforms_from_image image_architecture"),
+    },
+    "PlacementPreference": _allowed("spread_descriptor"),
+    "Platform": _allowed("os architecture variant"),
+    "ResourceRequirements": _allowed("limits reservations"),
+    "Resources": _allowed("nano_cpus memory_bytes generic"),
+    "GenericResource": _allowed("kind discrete named"),
+    "Limits": {
+        **_allowed("nano_cpus memory_bytes cpu_quota_us cpu_period_us"),
+        **_forbidden("cpuset", "a cpuset"),
+        **_forbidden("blkio_weight blkio_devices", "a blkio_config"),
+        "pids": _unless(
+            lambda limits: 0 < limits.pids <= defaults.PIDS_LIMIT, f"more than {defaults.PIDS_LIMIT} processes"
+        ),
+        "memory_swap_bytes": _unless(_has_default_swap, "a memswap_limit above twice the memory limit"),
+        "cpu_shares": _unless(lambda limits: limits.cpu_shares <= _CPU_SHARES, f"cpu_shares above {_CPU_SHARES}"),
+    },
+    "LogDriver": {"name": Allowed.YES, "options": _only("options", _LOG_OPTION, "the log option")},
+    "NetworkAttachmentConfig": {
+        **_allowed("target aliases ipv4_address ipv6_address interface_name priority"),
+        **_forbidden("driver_options", "driver_opts for a network attachment"),
+    },
+}
+_OTHER_SPECS: Final[_Table] = {
+    "NetworkSpec": {
+        **_allowed("annotations internal attachable enable_ipv6 disable_ipv4 ipam encrypted mtu"),
+        **_forbidden("ingress", "an ingress network"),
+        "driver": _unless(
+            lambda spec: spec.driver in ("overlay", "bridge"),
+            "a driver other than overlay or bridge, which reaches the nodes' LAN",
+        ),
+        "driver_options": _unless(
+            lambda spec: dict(spec.driver_options) == {CLOUD_METADATA: "false"},
+            f"driver_opts such as {CLOUD_METADATA}, which exposes the node's credentials",
+        ),
+    },
+    "Ipam": {
+        "pools": Allowed.YES,
+        "driver": _unless(lambda ipam: ipam.driver == "default", "an IPAM driver"),
+        "options": Forbidden("IPAM options"),
+    },
+    "IpamPool": _allowed("subnet gateway ip_range auxiliary_addresses"),
+    "SecretSpec": _allowed("annotations data registry templated"),
+    "ConfigSpec": _allowed("annotations data templated"),
+    "VolumeSpec": {
+        **_allowed("annotations driver"),
+        **_forbidden("node_id", "a node for a volume"),
+        "driver_options": lambda spec: _volume_options(spec.driver, spec.driver_options),
+    },
+}
+_REQUESTS: Final[_Table] = {
+    "ApplyStackRequest": _allowed("spec source author prune if_version resolve_image images_to_build request_id"),
+    "StackSpec": {
+        **_allowed("name external_networks external_secrets external_configs"),
+        **dict.fromkeys(("services", "networks", "secrets", "configs", "volumes"), Allowed.AS_SPEC),
+    },
+    "Spec": {
+        **dict.fromkeys(("service", "network", "secret", "config", "volume"), Allowed.AS_SPEC),
+        **_forbidden("node cluster", "a change to nodes or the cluster"),
+    },
+    "RemoveStackRequest": _allowed("name"),
+    "CreateRequest": _allowed("spec credentials"),
+    "UpdateRequest": _allowed("kind id version_index spec rollback restart credentials force"),
+    "RemoveRequest": _allowed("kind reference force container_only"),
+    "ScaleServicesRequest": _allowed("scales"),
+    "ServiceScale": _allowed("service replicas"),
+    "GetRequest": _allowed("kind reference stale"),
+    "ListRequest": _allowed("kind filters stale paged page_token brief changed_since"),
+    "Filter": _allowed("key values"),
+    "WatchRequest": _allowed("brief kinds filters"),
+    "EventsRequest": _allowed("since_unix_ms since_index filters"),
+    "ObjectEventsRequest": _allowed("since_unix_ns follow"),
+    "ReportRefusalRequest": _allowed("object reason action"),
+    "LogsRequest": _allowed("targets stack options"),
+    "LogsOptions": _allowed("follow since_unix_ms until_unix_ms tail_lines stdout stderr"),
+    "GetRootCertificateRequest": _allowed("digest"),
+    "NodeCertificateStatusRequest": _allowed("node_id"),
+    "NodeInfoRequest": _allowed("with_host"),
+    "HealthCheckRequest": _allowed("service"),
+}
+_CALLS: Final[_Table] = {
+    "CallNodesRequest": _allowed("node call"),
+    "ExecRequest": _allowed("start input"),
+    "ExecStart": _allowed("target call task_call"),
+    "SendToNodeRequest": _allowed("start input"),
+    "SendToNodeStart": _allowed("node call"),
+    "NodeCall": {
+        **_allowed("call_id client"),  # the server overwrites these
+        **_allowed("image_list image_inspect image_resolve image_transfers"),
+        **_allowed("volume_list volume_create task_stats disk_usage"),
+        **_forbidden("image_remove image_tag volume_remove volume_prune network_examine ports_try"),
+    },
+    "RelayCall": {
+        **_allowed("client stack_prefix reserved_images"),  # the server overwrites these
+        **_allowed("exec attach copy_in copy_out path_stat changes kill pause processes"),
+        **_allowed("image_build image_fetch image_import image_load image_pull registry_check"),
+        **_forbidden("logs image_push image_save image_prune"),
+    },
+    "RelayInput": _allowed("data end_of_data resize signal cancel detach"),
+    "TerminalSize": _allowed("rows columns"),
+    "RegistryLogin": _allowed("registry username password identity_token"),
+    "RegistryCheckCall": _allowed("login"),
+    "ImageInspectCall": _allowed("reference"),
+    "ImageResolveCall": _allowed("reference login describe"),
+    "ImagePullCall": _allowed("reference login platform"),
+    "ImageFetchCall": _allowed("reference image_id tagged_at_unix_ms"),
+    "ImageImportCall": _allowed("reference changes platform"),
+    "ImageBuildCall": _allowed("registries name"),
+    "VolumeCreateCall": {**_allowed("name labels"), "options": lambda call: _volume_options("", call.options)},
+    "TaskStatsCall": _allowed("task_ids"),
+    "DiskUsageCall": _allowed("only_containers"),
+    "ExecCall": _allowed("task_id command env user working_dir tty interactive rows columns outlives_caller exec_id"),
+    "AttachCall": _allowed("task_id rows columns no_stdin"),
+    "CopyOutCall": _allowed("task_id path follow_link contents_only"),
+    "CopyInCall": _allowed("task_id path source_name contents_only source_is_directory keep_owners"),
+    "PathStatCall": _allowed("task_id path"),
+    "KillCall": _allowed("task_id signal stop grace_ms"),
+    "PauseCall": _allowed("task_id paused"),
+    "ProcessesCall": _allowed("task_id"),
+    "ChangesCall": _allowed("task_id"),
+}
+
+FIELD_CLASSES: Final[_Table] = {**_CONTAINERS, **_SERVICES, **_OTHER_SPECS, **_REQUESTS, **_CALLS}
+
+
+def escalations(message: Message) -> Iterator[str]:
+    """Yields what a spec, a part of one or a request has that a user with a stack prefix may not request."""
+    classes = FIELD_CLASSES.get(message.DESCRIPTOR.name, {})
+    for field, value in message.ListFields():
+        field_class = classes.get(field.name, Forbidden(field.name))
+        if isinstance(field_class, Forbidden):
+            yield field_class.what
+        elif callable(field_class) and (what := field_class(message)):
+            yield what
+        elif (
+            field_class is not Allowed.AS_SPEC and field.message_type and not field.message_type.GetOptions().map_entry
+        ):
+            for item in value if field.is_repeated else [value]:
+                yield from escalations(item)

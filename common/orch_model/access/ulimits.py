@@ -1,4 +1,4 @@
-"""The highest ulimits that a user with a stack prefix may set for tasks and build steps."""
+"""The ulimits that a user with a stack prefix may set for tasks and build steps."""
 
 from __future__ import annotations
 
@@ -6,18 +6,29 @@ from typing import Final
 
 from orch_proto import defaults
 
+#: These bind only the container's own processes, or its cgroup limits the same resource.
+_ANY_VALUE: Final = frozenset(
+    {"as", "core", "cpu", "data", "fsize", "locks", "nproc", "rss", "rttime", "sigpending", "stack"}
+)
 #: Higher values let a process pin the node's memory or take priority over others; see getrlimit(2).
 _CEILINGS: Final = {
     "memlock": defaults.LIMITED_USER_LOCKED_BYTES,
     "msgqueue": defaults.LIMITED_USER_LOCKED_BYTES,
     "nice": 20,  # the lowest nice value is 20 minus the limit
+    "nofile": 1 << 20,  # Linux's default for fs.nr_open
     "rtprio": 0,
 }
 
 
 def excessive_ulimit(name: str, soft: int, hard: int) -> str:
-    """Describes a ulimit that is above its ceiling, or returns an empty string. Negative values mean unlimited."""
-    ceiling = _CEILINGS.get(name.lower())
-    if ceiling is None or all(0 <= value <= ceiling for value in (soft, hard)):
+    """Describes a ulimit that is not allowed, or returns an empty string. Negative values mean unlimited."""
+    name = name.lower() if name.isascii() else name
+    if name in _ANY_VALUE:
         return ""
-    return f"a ulimit {name.lower()} above {ceiling}"
+    if name not in _CEILINGS:
+        return f"the unknown ulimit {name!r}"
+    return (
+        ""
+        if all(0 <= value <= _CEILINGS[name] for value in (soft, hard))
+        else f"a ulimit {name} above {_CEILINGS[name]}"
+    )

@@ -131,7 +131,7 @@ def _process_problems(container: ContainerSpec) -> Iterator[str]:
         if name.upper() != "ALL" and capability_name(name) not in CAPABILITIES:
             yield f"capability {name} does not exist; see capabilities(7) for the names"
     for ulimit in container.ulimits:
-        if ulimit.name.lower() not in ULIMITS:
+        if not ulimit.name.isascii() or ulimit.name.lower() not in ULIMITS:
             yield f"ulimit {ulimit.name!r} does not exist; use a name such as nofile"
         elif ulimit.hard >= 0 and not 0 <= ulimit.soft <= ulimit.hard:
             yield f"ulimit {ulimit.name}: the soft limit is above the hard one"

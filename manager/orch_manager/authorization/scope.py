@@ -1,8 +1,8 @@
 """Authorises requests from users whose `deploy` role is limited to a stack prefix.
 
 A request may refer only to objects that the user owns (see `ownership`). This includes the objects that a service uses,
-because mounting a secret reveals it. Services must also stay isolated from the host: no bind mounts, host namespaces,
-capabilities, devices or privileges. Methods without a check here are denied.
+because mounting a secret reveals it. It may have only the settings that `orch_model.access.confinement` allows.
+Methods without a check here are denied.
 
 Each check resolves references exactly as its handler does. Handlers that wait before resolving them use `rechecked`.
 """
@@ -12,6 +12,8 @@ from __future__ import annotations
 import ipaddress
 from collections.abc import Callable, Collection, Iterable, Mapping
 from typing import Any, Final, TypeVar
+
+from google.protobuf.message import Message
 
 from orch_manager.authorization.api_grants import check_api_grants
 from orch_manager.authorization.ownership import out_of_scope, owns, owns_name
@@ -26,9 +28,9 @@ from orch_manager.store.transaction import Transaction
 from orch_model.access.confinement import escalations
 from orch_model.access.port_ranges import port_refusal_reason
 from orch_model.access.stack_prefix import prefix_covers
-from orch_model.network.features import CLOUD_METADATA, DIRECT_DRIVERS, allows_cloud_metadata
+from orch_model.network.features import DIRECT_DRIVERS
 from orch_model.network.published_ports import PortIndex, host_port_of
-from orch_model.volumes.drivers import ANONYMOUS_PREFIX, is_local_driver
+from orch_model.volumes.drivers import ANONYMOUS_PREFIX
 from orch_proto import control_pb2 as control
 from orch_proto import defaults
 from orch_proto.objects_pb2 import Config, Network, Secret, Service, Stack, Task, Volume
@@ -115,6 +117,7 @@ class StackScope:
         if check is None:
             raise PermissionDenied(f"cannot serve {method}", f"{caller} is limited to stacks", "ask an admin")
         check(caller.stack_prefix, request)
+        _require_confined(caller.stack_prefix, request, f"cannot serve {method}")
 
     # ---- requests ------------------------------------------------------------------------------------
 
@@ -127,9 +130,7 @@ class StackScope:
         self._require_names(prefix, Secret, spec.external_secrets)
         self._require_names(prefix, Config, spec.external_configs)
         self._require_names(prefix, Network, spec.external_networks)
-        self._check_networks(prefix, spec.networks)
-        for volume in spec.volumes:
-            _check_volume(prefix, volume)
+        self._check_subnets(prefix, spec.networks)
         self._services(prefix, spec.services)
 
     def _create(self, prefix: str, request: control.CreateRequest) -> None:
@@ -138,8 +139,7 @@ class StackScope:
         field = request.spec.WhichOneof("spec") or ""
         spec = getattr(request.spec, field)
         self._definition(prefix, spec)
-        _check_volume(prefix, request.spec.volume)
-        self._check_networks(prefix, [request.spec.network])
+        self._check_subnets(prefix, [request.spec.network])
         if isinstance(spec, ServiceSpec):
             self._services(prefix, [spec])
 
@@ -154,8 +154,7 @@ class StackScope:
         if request.rollback and isinstance(current, Service):
             # An admin may have deployed the previous version with privileges that have since been removed.
             self._services(prefix, [current.previous_spec])
-        _check_volume(prefix, request.spec.volume)
-        self._check_networks(prefix, [request.spec.network])
+        self._check_subnets(prefix, [request.spec.network])
         if request.spec.WhichOneof("spec") == "service":
             self._services(prefix, [request.spec.service])
 
@@ -172,7 +171,6 @@ class StackScope:
             call = request.call.volume_create
             spec = VolumeSpec(annotations=Annotations(name=call.name, labels=call.labels), driver_options=call.options)
             self._definition(prefix, spec)
-            _check_volume(prefix, spec)
 
     def _logs(self, prefix: str, request: control.LogsRequest) -> None:
         if request.stack:
@@ -209,7 +207,7 @@ class StackScope:
                 raise out_of_scope(prefix, f"{label_of(kind)} {name}")
 
     def _definition(self, prefix: str, spec: Any, *, present_name: str | None = None) -> None:
-        """Checks the name and labels that a spec gives to an object."""
+        """Checks an object's name, labels and settings. `_task` checks a service's task."""
         kind, name = _KINDS.get(type(spec)), spec.annotations.name
         if kind is None:
             raise out_of_scope(prefix, "nodes or the cluster")
@@ -217,6 +215,7 @@ class StackScope:
             _require(prefix, f"{label_of(kind)} {name}", name)
             self._require_names(prefix, kind, [name])
         _check_labels(prefix, spec.annotations.labels)
+        _require_confined(prefix, spec, f"cannot define {label_of(kind)} {name}")
 
     def _references(self, prefix: str, kind: Kind, references: Iterable[str]) -> None:
         """Checks what a service refers to by ID, name or ID prefix."""
@@ -235,19 +234,6 @@ class StackScope:
             known = (ANONYMOUS_PREFIX, *map(name_of, self._reader.all(Volume)))
             names += [name for name in known if name.startswith(start)]
         self._require_names(prefix, Volume, names)
-
-    def _check_networks(self, prefix: str, networks: Collection[NetworkSpec]) -> None:
-        """Refuses networks that affect more than the user's own stacks."""
-        for spec in networks:
-            is_direct = spec.driver in DIRECT_DRIVERS
-            if is_direct or allows_cloud_metadata(spec):
-                risk = f"{spec.driver} reaches the nodes' LAN" if is_direct else f"{CLOUD_METADATA} exposes credentials"
-                raise PermissionDenied(
-                    f"cannot define network {spec.annotations.name}",
-                    f"{risk}, and you are limited to stacks with the prefix {prefix!r}",
-                    "ask an admin to create it under that name, and declare it as external",
-                )
-        self._check_subnets(prefix, networks)
 
     def _check_subnets(self, prefix: str, networks: Iterable[NetworkSpec]) -> None:
         """Refuses new subnets that would cut off other stacks from addresses outside the cluster."""
@@ -325,13 +311,7 @@ class StackScope:
             _check_labels(prefix, mount.volume.labels)
             if mount.type == MountType.MOUNT_TYPE_VOLUME and mount.source:
                 self._volume_source(prefix, mount.source)
-        for what in escalations(container):
-            raise PermissionDenied(
-                failure,
-                f"it requests {what}, and you are limited to stacks with the prefix {prefix!r}",
-                "ask an admin to do it, or leave that out",
-                denial=Denial.PRIVILEGES,
-            )
+        _require_confined(prefix, spec, failure)
 
 
 def _blocked_subnets(networks: Iterable[NetworkSpec]) -> set[tuple[str, str]]:
@@ -346,13 +326,13 @@ def _check_labels(prefix: str, labels: Mapping[str, str]) -> None:
         _require(prefix, f"stack {labels[NAMESPACE_LABEL]} (label {NAMESPACE_LABEL})", labels[NAMESPACE_LABEL])
 
 
-def _check_volume(prefix: str, spec: VolumeSpec) -> None:
-    """Applies the file system restrictions to volume objects too, because mounts inherit their options."""
-    if spec.driver_options and not (is_local_driver(spec.driver) and spec.driver_options.get("type") == "tmpfs"):
+def _require_confined(prefix: str, message: Message, failure: str) -> None:
+    for what in escalations(message):
         raise PermissionDenied(
-            f"cannot define volume {spec.annotations.name}",
-            f"it has driver options, and you are limited to stacks with the prefix {prefix!r}",
-            "ask an admin to deploy it, or leave out driver_opts",
+            failure,
+            f"it requests {what}, and you are limited to stacks with the prefix {prefix!r}",
+            "ask an admin to do it, or leave that out",
+            denial=Denial.PRIVILEGES,
         )
 
 
