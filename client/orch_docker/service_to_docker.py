@@ -49,6 +49,9 @@ def service_document(service: Service, networks: Mapping[str, Network], *, inser
                 "Message": f"waiting for {service.waits_for}" if service.waits_for else status.message,
             }
         )
+    if service.fault:
+        # Docker's client stops waiting for a paused update, and prints its message.
+        document["UpdateStatus"] = {"State": "paused", "Message": service.fault}
     if is_job(service):
         started_ms = service.job_status.last_execution_unix_ms or service.meta.updated_at_unix_ms
         document["JobStatus"] = {

@@ -417,9 +417,12 @@ class Cluster(_message.Message):
     REMOVED_NODES_FIELD_NUMBER: _builtins.int
     SCHEMA_VERSION_FIELD_NUMBER: _builtins.int
     USERS_FIELD_NUMBER: _builtins.int
+    FAULT_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     schema_version: _builtins.int
     """The version of the stored data. A manager rejects versions newer than its own."""
+    fault: _builtins.str
+    """Why the leader cannot process this object; empty if it can. See "Faults" in docs/manager.md."""
     @_builtins.property
     def meta(self) -> _types_pb2.Meta: ...
     @_builtins.property
@@ -451,10 +454,11 @@ class Cluster(_message.Message):
         removed_nodes: _abc.Iterable[Global___RemovedNode] | None = ...,
         schema_version: _builtins.int = ...,
         users: _abc.Iterable[Global___User] | None = ...,
+        fault: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["meta", b"meta", "root_ca", b"root_ca", "spec", b"spec"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["id", b"id", "meta", b"meta", "network_keys", b"network_keys", "removed_members", b"removed_members", "removed_nodes", b"removed_nodes", "root_ca", b"root_ca", "schema_version", b"schema_version", "spec", b"spec", "unlock_keys", b"unlock_keys", "users", b"users"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["fault", b"fault", "id", b"id", "meta", b"meta", "network_keys", b"network_keys", "removed_members", b"removed_members", "removed_nodes", b"removed_nodes", "root_ca", b"root_ca", "schema_version", b"schema_version", "spec", b"spec", "unlock_keys", b"unlock_keys", "users", b"users"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -710,9 +714,12 @@ class Node(_message.Message):
     ROLE_FIELD_NUMBER: _builtins.int
     VOLUME_CLAIMS_FIELD_NUMBER: _builtins.int
     IMAGE_SOURCES_FIELD_NUMBER: _builtins.int
+    FAULT_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     role: _specs_pb2.NodeRole.ValueType
     """The current role, which converges to spec.desired_role."""
+    fault: _builtins.str
+    """Why the leader cannot process this object; empty if it can. See "Faults" in docs/manager.md."""
     @_builtins.property
     def meta(self) -> _types_pb2.Meta: ...
     @_builtins.property
@@ -746,10 +753,11 @@ class Node(_message.Message):
         role: _specs_pb2.NodeRole.ValueType = ...,
         volume_claims: _abc.Iterable[Global___VolumeClaim] | None = ...,
         image_sources: _abc.Iterable[_builtins.str] | None = ...,
+        fault: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["certificate", b"certificate", "description", b"description", "manager", b"manager", "meta", b"meta", "spec", b"spec", "status", b"status"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["certificate", b"certificate", "description", b"description", "id", b"id", "image_sources", b"image_sources", "manager", b"manager", "meta", b"meta", "role", b"role", "spec", b"spec", "status", b"status", "volume_claims", b"volume_claims"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["certificate", b"certificate", "description", b"description", "fault", b"fault", "id", b"id", "image_sources", b"image_sources", "manager", b"manager", "meta", b"meta", "role", b"role", "spec", b"spec", "status", b"status", "volume_claims", b"volume_claims"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -830,6 +838,7 @@ class Service(_message.Message):
     WAITS_SINCE_UNIX_MS_FIELD_NUMBER: _builtins.int
     HIGHEST_SPEC_VERSION_FIELD_NUMBER: _builtins.int
     DEPLOY_REQUEST_ID_FIELD_NUMBER: _builtins.int
+    FAULT_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     spec_version: _builtins.int
     """Increases when a spec change requires new tasks. Each task records the version that it was created from. A rollback
@@ -851,6 +860,8 @@ class Service(_message.Message):
     """The highest spec_version so far, so that no number is used for two templates. 0 before the first update."""
     deploy_request_id: _builtins.str
     """Jobs only: the ApplyStackRequest.request_id of the last deploy that started a run."""
+    fault: _builtins.str
+    """Why the leader cannot process this object; empty if it can. See "Faults" in docs/manager.md."""
     @_builtins.property
     def meta(self) -> _types_pb2.Meta: ...
     @_builtins.property
@@ -882,10 +893,11 @@ class Service(_message.Message):
         waits_since_unix_ms: _builtins.int = ...,
         highest_spec_version: _builtins.int = ...,
         deploy_request_id: _builtins.str = ...,
+        fault: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_global_nodes", b"_global_nodes", "endpoint", b"endpoint", "global_nodes", b"global_nodes", "job_status", b"job_status", "meta", b"meta", "previous_spec", b"previous_spec", "spec", b"spec", "update_status", b"update_status"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_global_nodes", b"_global_nodes", "deploy_request_id", b"deploy_request_id", "endpoint", b"endpoint", "global_nodes", b"global_nodes", "highest_spec_version", b"highest_spec_version", "id", b"id", "job_status", b"job_status", "meta", b"meta", "pending_delete", b"pending_delete", "previous_spec", b"previous_spec", "previous_spec_version", b"previous_spec_version", "spec", b"spec", "spec_version", b"spec_version", "stack_id", b"stack_id", "update_status", b"update_status", "waits_for", b"waits_for", "waits_since_unix_ms", b"waits_since_unix_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_global_nodes", b"_global_nodes", "deploy_request_id", b"deploy_request_id", "endpoint", b"endpoint", "fault", b"fault", "global_nodes", b"global_nodes", "highest_spec_version", b"highest_spec_version", "id", b"id", "job_status", b"job_status", "meta", b"meta", "pending_delete", b"pending_delete", "previous_spec", b"previous_spec", "previous_spec_version", b"previous_spec_version", "spec", b"spec", "spec_version", b"spec_version", "stack_id", b"stack_id", "update_status", b"update_status", "waits_for", b"waits_for", "waits_since_unix_ms", b"waits_since_unix_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__global_nodes: _TypeAlias = _typing.Literal["global_nodes"]  # noqa: Y015
     _WhichOneofArgType__global_nodes: _TypeAlias = _typing.Literal["_global_nodes", b"_global_nodes"]  # noqa: Y015
@@ -1066,9 +1078,12 @@ class Stack(_message.Message):
     CURRENT_FIELD_NUMBER: _builtins.int
     HISTORY_FIELD_NUMBER: _builtins.int
     PENDING_DELETE_FIELD_NUMBER: _builtins.int
+    FAULT_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     pending_delete: _builtins.bool
     """The stack is being removed: first services, then networks, secrets and configs. Its name stays taken until then."""
+    fault: _builtins.str
+    """Why the leader cannot process this object; empty if it can. See "Faults" in docs/manager.md."""
     @_builtins.property
     def meta(self) -> _types_pb2.Meta: ...
     @_builtins.property
@@ -1088,10 +1103,11 @@ class Stack(_message.Message):
         current: Global___StackVersion | None = ...,
         history: _abc.Iterable[Global___StackVersion] | None = ...,
         pending_delete: _builtins.bool = ...,
+        fault: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["annotations", b"annotations", "current", b"current", "meta", b"meta"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["annotations", b"annotations", "current", b"current", "history", b"history", "id", b"id", "meta", b"meta", "pending_delete", b"pending_delete"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["annotations", b"annotations", "current", b"current", "fault", b"fault", "history", b"history", "id", b"id", "meta", b"meta", "pending_delete", b"pending_delete"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1111,6 +1127,7 @@ class Network(_message.Message):
     STACK_ID_FIELD_NUMBER: _builtins.int
     PENDING_DELETE_FIELD_NUMBER: _builtins.int
     DATA_PATH_PORT_FIELD_NUMBER: _builtins.int
+    FAULT_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     vni: _builtins.int
     """VXLAN network identifier."""
@@ -1118,6 +1135,8 @@ class Network(_message.Message):
     pending_delete: _builtins.bool
     data_path_port: _builtins.int
     """The cluster's VXLAN port, or 0 for the default."""
+    fault: _builtins.str
+    """Why the leader cannot process this object; empty if it can. See "Faults" in docs/manager.md."""
     @_builtins.property
     def meta(self) -> _types_pb2.Meta: ...
     @_builtins.property
@@ -1137,10 +1156,11 @@ class Network(_message.Message):
         stack_id: _builtins.str = ...,
         pending_delete: _builtins.bool = ...,
         data_path_port: _builtins.int = ...,
+        fault: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["ipam", b"ipam", "meta", b"meta", "spec", b"spec"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["data_path_port", b"data_path_port", "id", b"id", "ipam", b"ipam", "meta", b"meta", "pending_delete", b"pending_delete", "spec", b"spec", "stack_id", b"stack_id", "vni", b"vni"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["data_path_port", b"data_path_port", "fault", b"fault", "id", b"id", "ipam", b"ipam", "meta", b"meta", "pending_delete", b"pending_delete", "spec", b"spec", "stack_id", b"stack_id", "vni", b"vni"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -94,6 +94,7 @@ def test_any_manager_shows_all_denials(healthy_cluster: Playground, tmp_path: Pa
     assert ": deploy stack shop: denied, it exceeds a quota" in partial.stdout
 
 
+@pytest.mark.long
 def test_records_say_what_happened_without_output(playground: Playground) -> None:
     """Records name actions as people do. Neither they nor the logs of the node hold a hook's command or output."""
     hook = "post_start: [{command: [sh, -c, 'echo CANARY; exit 1']}]"

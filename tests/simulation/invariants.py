@@ -19,6 +19,8 @@ class Invariants:
 
     def __init__(self) -> None:
         self.broken: list[str] = []
+        #: A fault hides an exception, so a test must say that it expects one.
+        self.allows_faults = False
 
     def follow(self, watch: Watch, reader: StoreReader) -> None:
         """Checks the current state and every change since the last call."""
@@ -33,6 +35,8 @@ class Invariants:
 
     def _change(self, event: Event) -> None:
         old, new = event.old, event.new
+        if (fault := getattr(new, "fault", "")) and not self.allows_faults:
+            self.broken.append(f"{event.object_id}: {fault}")
         if not isinstance(old, Task) or not isinstance(new, Task):
             return
         if new.status.state < old.status.state:

@@ -14,6 +14,7 @@ from dataclasses import replace
 
 from orch_agent.assignments import AssignedObjects, AssignmentDelta
 from orch_agent.errors import LinkLost, LinkRefused
+from orch_agent.faults import Confined
 from orch_agent.network.desired_state import (
     LocalNode,
     desired_network,
@@ -178,7 +179,9 @@ class NetworkSync:
         return True
 
     def _desired_network(self, network: objects.Network) -> protocol.Network | None:
-        return desired_network(network, self._local_node)
+        with Confined(network.id):
+            return desired_network(network, self._local_node)
+        return None
 
     def _spanning(self) -> set[str]:
         return {
@@ -219,7 +222,9 @@ class NetworkSync:
         direct = {
             network.id for network in self._assigned_objects.networks.values() if network.spec.driver in DIRECT_DRIVERS
         }
-        return services_on_networks(service, self._local_node, self._spanning(), direct)
+        with Confined(service.service_id):
+            return services_on_networks(service, self._local_node, self._spanning(), direct)
+        return {}
 
     def apply(
         self, assigned: AssignedObjects, delta: AssignmentDelta, *, confirm: str = ""
@@ -374,9 +379,11 @@ class NetworkSync:
         service = self._assigned_objects.services.get(service_id)
         if self._ports_closed or service is None or service.ingress_network_id not in self._assigned_objects.networks:
             return {}
-        ports = published_ports(service, self._local_node, self._spanning())
-        at_addresses = (replace(port, host_ip=address) for port in ports for address in addresses_at(port.host_ip))
-        return {port.key: port for port in at_addresses}
+        with Confined(service_id):
+            ports = published_ports(service, self._local_node, self._spanning())
+            at_addresses = (replace(port, host_ip=address) for port in ports for address in addresses_at(port.host_ip))
+            return {port.key: port for port in at_addresses}
+        return {}
 
     async def follow_interfaces(self) -> None:
         """Republishes ports that are bound to an interface whenever its addresses change. Runs until cancelled."""

@@ -16,6 +16,7 @@ from pathlib import Path
 from typing import Any, TypeVar
 
 from orch_agent.errors import LinkLost, LinkRefused, TaskFailure
+from orch_agent.faults import Confined
 from orch_agent.network.port_conflicts import ports_in_host_mode
 from orch_agent.runtime import ContainerExit, ContainerView, Runtime
 from orch_agent.task.connection_draining import ConnectionDrain
@@ -182,6 +183,20 @@ class TaskController:
             self.output_closed.set()
             self.start_gate.open()
         await self._clean_up()
+
+    async def give_up(self, error: Exception) -> None:
+        """Fails the task and removes its container after `run` itself has raised."""
+        self._log.exception("task.controller_failed", error)
+        self.output_closed.set()
+        self.start_gate.open()
+        if not self.is_finished:
+            self.status.error, self.status.reason = f"the agent failed: {error!r}", types.FAILURE_REASON_START
+            self.tracker.advance(types.TASK_STATE_FAILED, "failed")
+            self._context.records.try_write_status(self.task.id, self.status)
+        with Confined(self.task.id):
+            await self._context.runtime.delete(self.task.id)
+        await self._context.preparer.release(self.task)
+        self.is_cleaned_up = True
 
     async def _run_life_cycle(self) -> None:
         if self.task.HasField("job_iteration") and self.task.id in self._context.finished_jobs:

@@ -9,6 +9,7 @@ from collections.abc import Callable, Collection, Iterable, Mapping
 
 from orch_agent.assignments import AssignedObjects, Assignments
 from orch_agent.errors import LinkLost, LinkRefused
+from orch_agent.faults import Confined
 from orch_agent.network.sync import NetworkSync
 from orch_agent.packet_client import JsonObject
 from orch_agent.runtime import ContainerView, exit_from_event
@@ -165,6 +166,9 @@ class Worker:
         try:
             await self._wait_for_abandoned(controller)
             await controller.run()
+        except Exception as error:
+            with Confined(controller.task.id):
+                await controller.give_up(error)
         finally:
             self._run_finished.set()
 
@@ -197,11 +201,13 @@ class Worker:
         if task_id in self.assigned.tasks:
             return  # The task was assigned again in the meantime.
         if (controller := self.controllers.pop(task_id, None)) is not None:
-            self.on_removed(controller.task)
+            with Confined(task_id):
+                self.on_removed(controller.task)
         self._runs.pop(task_id, None)
         self._acknowledged.discard(task_id)
         self._reporter.forget(task_id)
-        await asyncio.to_thread(self._remove_files, task_id)
+        with Confined(task_id):
+            await asyncio.to_thread(self._remove_files, task_id)
 
     def _remove_files(self, task_id: str) -> None:
         self._records.forget(task_id)
@@ -230,14 +236,19 @@ class Worker:
                 was_offline = self.is_offline
                 log.warning("worker.offline" if was_offline else "worker.online", tasks=len(self.controllers))
             if was_offline:
-                self._replace_finished()
-                self._start_due_tasks()
+                for service_id in dict.fromkeys(each.task.service_id for each in self.controllers.values()):
+                    with Confined(service_id):
+                        self._replace_finished(service_id)
+                        self._start_due_tasks(service_id)
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(OFFLINE_POLL_S):
                     await self._run_finished.wait()
 
-    def _replace_finished(self) -> None:
-        tasks = [controller.snapshot() for controller in self.controllers.values()]
+    def _snapshots(self, service_id: str) -> list[objects.Task]:
+        return [each.snapshot() for each in self.controllers.values() if each.task.service_id == service_id]
+
+    def _replace_finished(self, service_id: str) -> None:
+        tasks = self._snapshots(service_id)
         created = offline_restarts.replacements(tasks, self._acknowledged, now_ms=self._clock_ms(), new_id=new_id)
         for task in created:
             old = self.controllers[task.replaces]
@@ -263,10 +274,10 @@ class Worker:
                 self._track_local(controller.task)
         self._abandon(task_id)
 
-    def _start_due_tasks(self) -> None:
+    def _start_due_tasks(self, service_id: str) -> None:
         assert self._lost_at_s is not None
         lost_for_ms = int((asyncio.get_running_loop().time() - self._lost_at_s) * 1000)
-        tasks = [controller.snapshot() for controller in self.controllers.values()]
+        tasks = self._snapshots(service_id)
         now = self._clock_ms()
         for waiting in tasks:
             if waiting.not_before_unix_ms:
@@ -334,7 +345,8 @@ class Worker:
         """
         for record in sorted(self._records.load(), key=lambda record: record.task.meta.created_at_unix_ms):
             if record.task.id not in self.controllers:
-                self._adopt(record, containers.get(record.task.id))
+                with Confined(record.task.id):
+                    self._adopt(record, containers.get(record.task.id))
         await self._remove_leftovers(containers)
         self._adopted.set()
         if self._assignments.result:

@@ -50,7 +50,7 @@ async def _run_ps(arguments: argparse.Namespace) -> int:
             listed = await cluster.tasks.list(*filters, brief=True, service=values)
             tasks = [task for task in listed if task.service_id in identifiers]
         nodes = await cluster.nodes.by_id()
-    print_tasks(tasks, nodes, arguments)
+    print_tasks(tasks, nodes, arguments, services=found)
     return status
 
 

@@ -40,6 +40,7 @@ def replicas_text(service: Service, tasks: Sequence[Task]) -> str:
     limit = service.spec.task.placement.max_replicas_per_node
     suffix = f" (max {limit} per node)" if limit else ""
     suffix += f" ({service.waits_for})" if service.waits_for else ""
+    suffix += f" (faulted: {service.fault})" if service.fault else ""
     if is_job(service):
         counts = count_slots(service, tasks)
         failed = f", {counts[SlotState.FAILED]} failed" if counts[SlotState.FAILED] else ""

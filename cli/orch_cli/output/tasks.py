@@ -11,7 +11,7 @@ from orch_cli.output.units import format_ago
 from orch_model.enums import enum_word
 from orch_model.services.modes import Slot, slot_of
 from orch_model.templates.placeholders import slot_name
-from orch_proto.objects_pb2 import Node, NodeState, Task
+from orch_proto.objects_pb2 import Node, NodeState, Service, Task
 from orch_proto.types_pb2 import PUBLISH_MODE_HOST, PortConfig, PortProtocol, TaskState
 from orch_support.clock import now_unix_ms
 from orch_support.text import format_duration
@@ -180,8 +180,23 @@ def add_task_list_options(parser: argparse.ArgumentParser) -> None:
 
 
 def print_tasks(
-    tasks: Iterable[Task], nodes: Mapping[str, Node], arguments: argparse.Namespace, earlier: Iterable[Task] = ()
+    tasks: Iterable[Task],
+    nodes: Mapping[str, Node],
+    arguments: argparse.Namespace,
+    earlier: Iterable[Task] = (),
+    services: Iterable[Service] = (),
 ) -> None:
-    """Prints the `task_rows`."""
+    """Prints the `task_rows`, after a row for each of the `services` that is faulted, since it may have no tasks."""
     rows = task_rows(tasks, nodes, no_trunc=arguments.no_trunc, resolve=not arguments.no_resolve, earlier=earlier)
-    print_listing(TASKS, rows, arguments)
+    faulted = [
+        dict.fromkeys((key for key, _ in TASKS.columns), "")
+        | {
+            "Name": service.spec.annotations.name,
+            "Image": service.spec.task.container.image,
+            "CurrentState": "Faulted",
+            "Error": f'"{service.fault}"',
+        }
+        for service in services
+        if service.fault and not arguments.quiet
+    ]
+    print_listing(TASKS, faulted + rows, arguments)

@@ -232,10 +232,13 @@ class Container:
             status = self.task.status
             return status.unschedulable or (status.state == types.TASK_STATE_NEW and bool(status.notice))
 
-        await self.wait_until(lambda: self.task.id or self.service.spec.standalone_state == types.TASK_STATE_SHUTDOWN)
+        def has_task() -> object:
+            return self.task.id or self.service.spec.standalone_state == types.TASK_STATE_SHUTDOWN
+
+        await self.wait_until(lambda: has_task() or self.service.fault)
         with suppress(TimeoutError):
             async with asyncio.timeout(defaults.RPC_TIMEOUT_MS / 1000):
-                await self.wait_until(lambda: self.task.node_id or is_stuck())
+                await self.wait_until(lambda: self.task.node_id or is_stuck() or self.service.fault)
         await self.wait_until(lambda: not self.task.node_id or self.task.status.state >= types.TASK_STATE_READY)
         if not self.task.node_id or has_ended(self.task) or self.is_removed:
             raise self._failure(self.task)
@@ -244,7 +247,9 @@ class Container:
         def task() -> Task:
             return self._tasks.get(task_id, Task())
 
-        await self.wait_until(lambda: task().status.container.started_at_unix_ms or has_ended(task()))
+        await self.wait_until(
+            lambda: task().status.container.started_at_unix_ms or has_ended(task()) or self.service.fault
+        )
         if not task().status.container.started_at_unix_ms:
             await self._kill()  # keeps the restart policy from retrying
             await self.wait_for_auto_removal()
@@ -255,7 +260,8 @@ class Container:
             await self._set_state(types.TASK_STATE_SHUTDOWN, "KILL", 0)
 
     def _failure(self, task: Task) -> ContainerNotStartedError:
-        reason = task.status.error.rpartition(" did not start: ")[2] or task.status.message or "it was removed"
+        reason = task.status.error.rpartition(" did not start: ")[2] or self.service.fault
+        reason = reason or task.status.message or "it was removed"
         error = ContainerNotStartedError(f"cannot start container {self.name}", reason)
         error.exit_code = _exit_code_of(task)
         return error

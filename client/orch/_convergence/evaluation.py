@@ -54,7 +54,7 @@ class ServiceConvergence(enum.Enum):
     PAUSED = "paused"
     #: It runs with its previous spec again.
     ROLLED_BACK = "rolled back"
-    #: The missing tasks keep crashing or will not be restarted.
+    #: The missing tasks keep crashing or will not be restarted, or the service is faulted.
     FAILED = "failed"
 
 
@@ -128,8 +128,13 @@ def may_be_one_shot(service: Service) -> bool:
 
 def evaluate_service(service: Service, tasks: Iterable[Task]) -> ServiceProgress:
     """Returns the progress of a service, given all its tasks, including old ones."""
-    if is_job(service):
-        return _evaluate_job(service, tasks)
+    progress = _evaluate_job(service, tasks) if is_job(service) else _evaluate_replicas(service, tasks)
+    if service.fault:
+        return replace(progress, verdict=ServiceConvergence.FAILED, reason=service.fault, failing_task="")
+    return progress
+
+
+def _evaluate_replicas(service: Service, tasks: Iterable[Task]) -> ServiceProgress:
     live: list[Task] = []
     ended: list[Task] = []
     for task in tasks:

@@ -16,6 +16,13 @@ groups:
         annotations:
           summary: "The managers have no leader, so deploys and rescheduling are blocked"
           action: "Check which managers are running: orch --stale node ls. A majority of them must be up."
+      - alert: OrchObjectFaulted
+        expr: max by (kind, name) (orch_object_faulted) == 1
+        for: 2m
+        labels: {severity: ticket}
+        annotations:
+          summary: "The leader cannot process {{ $labels.kind }} {{ $labels.name }}"
+          action: "orch cluster info shows the error. Update or remove the object, and report the traceback in the leader's log."
       - alert: OrchNodeDown
         expr: max by (node) (orch_node_state{state="down"}) == 1
         for: 2m

@@ -61,6 +61,11 @@ def _covers(reader: StoreReader, prefix: str, kind: Kind, name: str) -> bool:
     return prefix_covers(prefix, name) and not any(reader.find(Stack, name=item) for item in enclosing)
 
 
+def is_visible(reader: StoreReader, item: StoreObject) -> bool:
+    """Returns whether the current caller may read an object."""
+    return _is_visible(reader, current_call().caller.stack_prefix, item)
+
+
 def _is_visible(reader: StoreReader, prefix: str, item: StoreObject) -> bool:
     if isinstance(item, Network) and item.spec.ingress:
         return True

@@ -4,6 +4,7 @@
 from __future__ import annotations
 
 from orch_manager.ca import roots, users
+from orch_manager.state.faults import attempt, tolerate
 from orch_manager.store.schema import Kind, StoreObject, copy_of
 from orch_manager.store.tables import StoreReader
 from orch_manager.store.transaction import Transaction
@@ -65,7 +66,7 @@ class CertificateRotation:
         desired = roots.certificate_target(cluster.root_ca)
         complete = True
         for node in transaction.all(Node):
-            if desired.is_met_by(node):
+            if tolerate(node, desired.is_met_by, node):
                 continue
             complete = False
             if node.certificate.state == IssuanceState.ISSUANCE_STATE_ROTATE:
@@ -75,7 +76,7 @@ class CertificateRotation:
                 return
             edited = copy_of(node)
             edited.certificate.state = IssuanceState.ISSUANCE_STATE_ROTATE
-            transaction.stage(edited)
+            attempt(node, transaction.stage, edited)
             _log.info("certificate.renewal_requested", node=node.id)
         phase = roots.phase_of(cluster.root_ca)
         if not complete or phase == RootPhase.ROOT_PHASE_STEADY:

@@ -11,6 +11,7 @@ from dataclasses import replace
 from typing import Final
 
 from orch_manager.admission.quotas import quota_usage
+from orch_manager.authorization.ownership import is_visible
 from orch_manager.clock import Clock
 from orch_manager.control.autolock import UnlockKeys
 from orch_manager.forwarding.leader import LeaderTracker
@@ -18,7 +19,8 @@ from orch_manager.members import quorum
 from orch_manager.members.peers import Peers
 from orch_manager.members.view import MemberView, members_of
 from orch_manager.state import task_states
-from orch_manager.state.queries import redacted
+from orch_manager.state.faults import faulted_objects
+from orch_manager.state.queries import label_of, name_of, redacted
 from orch_manager.store.store import Store
 from orch_model.nodes import node_problems, node_status
 from orch_model.services.modes import is_standalone
@@ -32,6 +34,7 @@ from orch_support import loggers
 _log = loggers.get("control")
 _PART_BYTES: Final = 1024 * 1024
 BACKUP_FORMAT: Final = 1
+_FAULT_WARNINGS = 10
 
 
 class ClusterApi:
@@ -129,6 +132,10 @@ class ClusterApi:
             response.no_leader_for_ms = max(1, int(self._leader.missing_for_s() * 1000))
             response.tolerates = 0
         response.warnings.extend(self._warnings(response))
+        faulted = [item for item in faulted_objects(self._store) if is_visible(self._store, item)]
+        response.warnings.extend(
+            f"{label_of(type(item))} {name_of(item)} is faulted: {item.fault}" for item in faulted[:_FAULT_WARNINGS]
+        )
         response.warnings.extend(
             f"{node.description.hostname} cannot start tasks: {problems}"
             for node in nodes.values()

@@ -47,15 +47,15 @@ def _action(event: Event) -> tuple[str, str]:
     old, new = event.old, event.new
     if isinstance(new, Task):
         return _task_action(old if isinstance(old, Task) else None, new)
+    if new is not None and (fault := getattr(new, "fault", "")) != getattr(old, "fault", ""):
+        return "faulted" if fault else "fault cleared", fault
     if isinstance(new, Node) and isinstance(old, Node) and node_status(old) != node_status(new):
         return node_status(new), node_problems(new) or new.status.message
     if isinstance(new, Service) and isinstance(old, Service):
         if old.update_status.state != new.update_status.state:
             return "update", new.update_status.message
         return ("updated", "") if old.spec != new.spec or new.pending_delete != old.pending_delete else ("", "")
-    if event.action is Action.UPDATED:
-        return "updated", ""
-    return {Action.CREATED: "created", Action.DELETED: "removed"}[event.action], ""
+    return {Action.CREATED: "created", Action.UPDATED: "updated", Action.DELETED: "removed"}[event.action], ""
 
 
 async def cluster_events(store: Store, request: EventsRequest) -> AsyncIterator[ClusterEvent]:

@@ -5,22 +5,28 @@ data-flow order (orchestrate, allocate, schedule, clean up) within one transacti
 creating, allocating and scheduling its replacement therefore takes one log sync instead of four.
 
 A loop's own state is only a cache. It is rebuilt from the store whenever a write fails or is retried.
+
+A loop wraps its work on each object as `state/faults.py` describes. If it raises anywhere else, the whole loop pauses.
 """
 
 from __future__ import annotations
 
 import asyncio
+import re
 import time
 from collections.abc import Callable, Sequence
+from functools import partial
 from typing import Final, Protocol
 
 from orch_manager.clock import Clock
-from orch_manager.store.errors import StoreBusy, TransactionError
+from orch_manager.state.faults import Faults, Work, attempt
+from orch_manager.store.errors import StoreBusy, TransactionError, TransactionTooLarge
 from orch_manager.store.schema import Kind, StoreObject
 from orch_manager.store.store import Store
 from orch_manager.store.tables import StoreReader
 from orch_manager.store.transaction import Transaction
 from orch_manager.store.watch import Resync, Watch
+from orch_proto.objects_pb2 import Service
 from orch_raft.errors import ProposalOutcomeUnknown, ProposalQueueFull
 from orch_support import loggers
 
@@ -33,6 +39,7 @@ _LONGEST_RETRY_S: Final = 2.0
 #: The minimum interval between steps. During a deploy, every status batch would otherwise rescan all tasks of the same
 #: services. The first change after an idle period is handled immediately.
 _STEP_INTERVAL_S: Final = 0.02
+_WRITE_ERRORS: Final = (TransactionError, StoreBusy, ProposalOutcomeUnknown, ProposalQueueFull)
 
 
 class ControlLoop(Protocol):
@@ -59,6 +66,10 @@ class ControlLoop(Protocol):
         ...
 
 
+class _StepDiscardedError(Exception):
+    """Raised to roll back a step in which the work on some object has failed."""
+
+
 class LoopRunner:
     """The runner that steps the control loops while this manager is the leader.
 
@@ -66,6 +77,7 @@ class LoopRunner:
         store: the cluster state.
         loops: the loops, in execution order.
         clock: the time source.
+        faults: records the objects that the loops cannot process.
         on_step: called with the duration of each step in seconds, for metrics.
     """
 
@@ -75,16 +87,22 @@ class LoopRunner:
         loops: Sequence[ControlLoop],
         *,
         clock: Clock,
+        faults: Faults,
         on_step: Callable[[float], None] = lambda _seconds: None,
     ) -> None:
         self._store = store
-        self._loops = loops
+        #: By stage: the words of the class name, such as "task reaper".
+        self._loops = [(re.sub(r"\B(?=[A-Z])", " ", type(loop).__name__).lower(), loop) for loop in loops]
+        self._faults = faults
+        #: For each object of the current step, the work that first wrote it and the version that it wrote.
+        self._writers: dict[tuple[Kind, str], tuple[Work, StoreObject | None]] = {}
         self._clock = clock
         self._on_step = on_step
         self._retry_s = _RETRY_S
         self._deadline_ms: int | None = None
         self._own: set[tuple[Kind, str]] = set()
         self._attempted = False
+        self._signal = store.signal()
 
     async def run(self) -> None:
         """Steps the loops until cancelled or until the store stops accepting writes.
@@ -92,36 +110,55 @@ class LoopRunner:
         Raises:
             NotLeader, EngineStopped, FatalError: leadership was lost, or the engine stopped.
         """
-        signal = self._store.signal()
         loop = asyncio.get_running_loop()
         try:
             with self._store.watch() as watch:
+                self._faults.load()
                 self._reset(self._store)
                 while True:
                     started_s = loop.time()
                     stepped = await self._step_if_due(watch)
-                    more = any(loop.has_work() for loop in self._loops)
-                    await signal.wait(self._wait_s())
+                    await self._write_marks()
+                    more = self._has_work()
+                    await self._signal.wait(self._wait_s())
                     if stepped and not more:
                         await asyncio.sleep(max(0.0, started_s + _STEP_INTERVAL_S - loop.time()))
         finally:
-            signal.close()
+            self._signal.close()
+
+    def wake(self) -> None:
+        """Ends the current wait, so that a fault outside the loops is stored at once."""
+        self._signal.notify([Service])
+
+    def _has_work(self) -> bool:
+        return any(loop.has_work() and not self._faults.is_skipped((stage, None)) for stage, loop in self._loops)
 
     def _wait_s(self) -> float:
-        if any(loop.has_work() for loop in self._loops):
+        if self._has_work():
             return 0.0
-        if self._deadline_ms is None:
-            return _LONGEST_WAIT_S
-        return min(_LONGEST_WAIT_S, max(0.0, (self._deadline_ms - self._clock.unix_ms()) / 1000))
+        wait_s = _LONGEST_WAIT_S
+        if self._deadline_ms is not None:
+            wait_s = min(wait_s, (self._deadline_ms - self._clock.unix_ms()) / 1000)
+        if (due_s := self._faults.due_s) is not None:
+            wait_s = min(wait_s, max(_STEP_INTERVAL_S, due_s - self._clock.monotonic_s()))
+        return max(0.0, wait_s)
 
     def _reset(self, reader: StoreReader) -> None:
         self._own.clear()
-        for loop in self._loops:
-            loop.reset(reader)
+        for stage, loop in self._loops:
+            with self._faults.active(stage):
+                attempt(None, loop.reset, reader)
 
     def _notify(self, kind: Kind, object_id: str, old: StoreObject | None, new: StoreObject | None) -> None:
-        for loop in self._loops:
-            loop.observe(kind, object_id, old, new)
+        for stage, loop in self._loops:
+            try:
+                loop.observe(kind, object_id, old, new)
+            except Exception as error:
+                self._faults.record((stage, new or old), error)
+
+    def _on_stage(self, kind: Kind, object_id: str, old: StoreObject | None, new: StoreObject | None) -> None:
+        self._writers.setdefault((kind, object_id), (self._faults.work, new))
+        self._notify(kind, object_id, old, new)
 
     def _catch_up(self, watch: Watch) -> None:
         """Delivers committed changes to the loops, skipping their own writes from the last step."""
@@ -138,35 +175,73 @@ class LoopRunner:
     async def _step_if_due(self, watch: Watch) -> bool:
         """Runs a step if one is due, and returns whether it did."""
         self._catch_up(watch)
+        if self._faults.review(is_idle=not self._has_work()):
+            self._start_over(watch)
         due = self._deadline_ms is not None and self._deadline_ms <= self._clock.unix_ms()
-        if not due and not any(loop.has_work() for loop in self._loops):
+        if not due and not self._has_work():
             return False
         self._attempted = False
         try:
             await self._store.update(lambda transaction: self._step(transaction, watch), reason="control loops")
-        except (TransactionError, StoreBusy, ProposalOutcomeUnknown, ProposalQueueFull) as error:
+        except _StepDiscardedError:
+            self._start_over(watch)
+        except TransactionTooLarge as error:
+            work, _ = max(self._writers.values(), key=lambda writer: writer[1].ByteSize() if writer[1] else 0)
+            self._faults.skip(work, error)
+            self._start_over(watch)
+        except _WRITE_ERRORS as error:
             _log.warning("control_loops.step_failed", error=error)
             await asyncio.sleep(self._retry_s)
             self._retry_s = min(2 * self._retry_s, _LONGEST_RETRY_S)
-            watch.drain()
-            self._reset(self._store)
-            self._deadline_ms = self._clock.unix_ms()
+            self._start_over(watch)
         else:
             self._retry_s = _RETRY_S
         return True
 
+    def _start_over(self, watch: Watch) -> None:
+        watch.drain()
+        self._reset(self._store)
+        self._deadline_ms = self._clock.unix_ms()
+
+    async def _write_marks(self) -> None:
+        """Stores each changed mark in its own transaction, in case some object cannot be written."""
+
+        async def write(key: tuple[Kind, str]) -> None:
+            try:
+                await self._store.update(partial(self._faults.write_mark, key=key), reason="fault")
+            except _WRITE_ERRORS as error:
+                _log.warning("control_loops.mark_failed", id=key[1], error=error)
+                if not isinstance(error, TransactionTooLarge):
+                    self._faults.write_later(key)
+
+        if keys := self._faults.take_unwritten():
+            await asyncio.gather(*map(write, keys))
+
     def _step(self, transaction: Transaction, watch: Watch) -> None:
-        """Steps every loop in one transaction. The store may discard the writes and call this again."""
+        """Steps every loop in one transaction. The store may discard the writes and call this again.
+
+        Raises:
+            _StepDiscardedError: some work has failed. The step goes on first, to find all failing objects in one pass.
+        """
         started = time.perf_counter()
         if self._attempted:
             self._own.clear()  # The first run was undone, so these objects were changed by another writer.
         self._catch_up(watch)
         if self._attempted:
             self._reset(transaction)
-        self._attempted = True
-        transaction.term, transaction.on_stage = self._store.term, self._notify
-        deadlines = [loop.step(transaction) for loop in self._loops]
+        self._attempted, self._writers, self._faults.has_failed_writes = True, {}, False
+        transaction.term, transaction.on_stage = self._store.term, self._on_stage
+        deadlines = []
+        for stage, loop in self._loops:
+            with self._faults.active(stage):
+                deadlines.append(attempt(None, loop.step, transaction))
         self._deadline_ms = min((deadline for deadline in deadlines if deadline is not None), default=None)
-        transaction.flush()
+        transaction.flush(self._flush_failed)
+        if self._faults.has_failed_writes:
+            raise _StepDiscardedError
         self._own = set(transaction.staged)
         self._on_step(time.perf_counter() - started)
+
+    def _flush_failed(self, kind: Kind, object_id: str, error: Exception) -> None:
+        if (kind, object_id) in self._writers:  # otherwise staging it has failed, and that is recorded
+            self._faults.skip(self._writers[kind, object_id][0], error)

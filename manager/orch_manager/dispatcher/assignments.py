@@ -190,8 +190,10 @@ class NodeAssignments:
     def _task_change(self, task_id: str, touched: dict[Key, None]) -> AssignmentChange | None:
         task = self._reader.get(Task, task_id)
         own = task is not None and task.node_id == self._node_id and task.status.state >= task_states.ASSIGNED
-        needs = _needs(self._reader, task) if task is not None and own else frozenset()
+        needs = self._endpoints.tolerate(task, _needs, self._reader, task) if own else frozenset()
         before = self._needs.pop(task_id, frozenset())
+        if needs is None:
+            needs = before  # the task is still sent, because its node would otherwise stop it
         if needs:
             self._needs[task_id] = needs
         for key in needs - before:

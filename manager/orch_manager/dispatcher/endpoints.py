@@ -2,13 +2,18 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
+from typing import Any
+
 from orch_manager.state import task_states
+from orch_manager.state.faults import tolerate
 from orch_manager.state.objects import joined_networks
 from orch_manager.store.tables import StoreReader
 from orch_model.network.addressing import by_family
 from orch_model.network.features import DIRECT_DRIVERS
 from orch_model.services.modes import is_standalone, slot_of
 from orch_model.templates.placeholders import NodeFacts, expand, hostname_problem, short_id
+from orch_proto import defaults
 from orch_proto.dispatcher_pb2 import ClusterSubnets, DataPathKey, ServiceEndpoints, ServiceOnNetwork, TaskEndpoint
 from orch_proto.objects_pb2 import Network, Node, Service, Stack, Task
 from orch_proto.types_pb2 import EndpointMode, HealthState, PublishMode
@@ -77,6 +82,8 @@ def describe(reader: StoreReader, service: Service) -> ServiceEndpoints:
             for node in sorted(reader.all(Node), key=lambda node: node.id)
             if node.description.data_path_key
         )
+    if description.ByteSize() > defaults.MESSAGE_BYTES // 2:
+        raise ValueError("its endpoints are too large to send to the nodes")
     return description
 
 
@@ -143,9 +150,15 @@ def _add_task(task: Task, node: Node, on: dict[str, ServiceOnNetwork]) -> None:
 
 
 class EndpointCache:
-    """A lazily filled cache of service endpoints, shared by all sessions."""
+    """A lazily filled cache of service endpoints, shared by all sessions.
 
-    def __init__(self, reader: StoreReader) -> None:
+    Args:
+        reader: the cluster state.
+        tolerate: runs the dispatcher's work on one object, and returns None if it fails.
+    """
+
+    def __init__(self, reader: StoreReader, tolerate: Callable[..., Any] = tolerate) -> None:
+        self.tolerate = tolerate
         self._reader = reader
         self._described: dict[str, ServiceEndpoints | None] = {}
         self._subnets: ClusterSubnets | None = None
@@ -158,10 +171,10 @@ class EndpointCache:
         return self._subnets
 
     def get(self, service_id: str) -> ServiceEndpoints | None:
-        """Returns a service's endpoints, or None if it does not exist."""
+        """Returns a service's endpoints, or None if it does not exist or they cannot be built."""
         if service_id not in self._described:
             service = self._reader.get(Service, service_id)
-            self._described[service_id] = describe(self._reader, service) if service is not None else None
+            self._described[service_id] = service and self.tolerate(service, describe, self._reader, service)
         return self._described[service_id]
 
     def forget(self, service_id: str) -> None:

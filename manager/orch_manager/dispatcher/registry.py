@@ -6,6 +6,7 @@ import asyncio
 from collections import Counter
 from collections.abc import Sequence
 from contextlib import suppress
+from functools import partial
 
 from orch_manager.clock import Clock, IdSource
 from orch_manager.dispatcher.assignments import NodeAssignments
@@ -17,6 +18,7 @@ from orch_manager.dispatcher.liveness import Liveness
 from orch_manager.dispatcher.session import AgentSession
 from orch_manager.dispatcher.write_budget import WriteBudget
 from orch_manager.state import task_states
+from orch_manager.state.faults import Faults
 from orch_manager.state.node_names import check_node_name, rename_notice
 from orch_manager.store.changes import Event
 from orch_manager.store.errors import StoreError
@@ -67,7 +69,9 @@ class SessionRegistry:
         self.clock = clock
         self.ids = ids
         self.liveness = Liveness(ids)
-        self.endpoints = EndpointCache(store)
+        self.faults = Faults(store, clock)
+        self.faults.on_retry = self._resync
+        self.endpoints = EndpointCache(store, partial(self.faults.tolerate, "dispatcher"))
         self.budget = WriteBudget(store, clock)
         self.drains = DrainTracker()
         self.sessions: dict[str, AgentSession] = {}
@@ -108,10 +112,10 @@ class SessionRegistry:
                 if isinstance(queued, Resync):
                     self._resync()
                 else:
-                    self._observe(queued)
+                    self.endpoints.tolerate(queued.new or queued.old, self._observe, queued)
 
     def _resync(self) -> None:
-        """Catches up after lost events. Tasks that began to stop meanwhile wait for their full stop delay."""
+        """Catches up after lost events or a fault. Tasks that began to stop meanwhile get their full stop delay."""
         self.endpoints.clear()
         self._cluster_changed()
         for node_id in {*self.sessions, *self.liveness.awaited}:

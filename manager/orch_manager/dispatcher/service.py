@@ -15,6 +15,7 @@ from orch_manager.dispatcher.registry import SessionRegistry
 from orch_manager.dispatcher.session import END_OF_STREAM, AgentSession, ended_error
 from orch_manager.errors import translate_errors
 from orch_manager.forwarding.leader import LeaderTracker
+from orch_manager.store.errors import StoreBusy
 from orch_proto import defaults
 from orch_proto.dispatcher_pb2 import (
     AssignmentChange,
@@ -28,7 +29,8 @@ from orch_proto.dispatcher_pb2 import (
     TaskStatusUpdate,
 )
 from orch_proto.dispatcher_pb2_grpc import DispatcherServicer
-from orch_proto.objects_pb2 import Cluster, Node
+from orch_proto.objects_pb2 import Cluster, Node, Task
+from orch_raft.errors import RaftError
 from orch_rpc.authorization import current_call
 from orch_rpc.connection_limits import parse_peer
 from orch_rpc.errors import Cancelled, InvalidArgument
@@ -156,18 +158,39 @@ class _Stream:
         node_id, store = self._session.node_id, self._registry.store
         await self._registry.budget.admit_statuses(node_id, replacements, updates)
         with translate_errors("cannot write the node's statuses"):
-            result = await store.update(
-                partial(
-                    statuses.apply_report, node_id=node_id, replacements=replacements, updates=updates, term=store.term
-                ),
-                reason="task statuses",
+            write = partial(
+                statuses.apply_report, node_id=node_id, replacements=replacements, updates=updates, term=store.term
             )
+            try:
+                result = await store.update(write, reason="task statuses")
+            except (StoreBusy, RaftError):
+                raise
+            except Exception as error:
+                await self._commit_separately(replacements, updates, error)
+                return
         if result.dropped:
             self._registry.dropped_statuses.update(result.dropped)
             _log.debug("task.statuses_dropped", node=node_id, reasons=dict(result.dropped))
         if replacements:
             _log.info("task.replacements_reported", node=node_id, count=len(replacements), refused=len(result.refused))
             self._session.refuse_tasks(result.refused)
+
+    async def _commit_separately(
+        self, replacements: list[Replacement], updates: list[TaskStatusUpdate], error: Exception
+    ) -> None:
+        """Finds the task whose report cannot be written, so that it does not cut off its whole node."""
+        if len(replacements) + len(updates) == 1:
+            task = self._registry.store.get(Task, updates[0].task_id if updates else replacements[0].replaces)
+            self._registry.faults.record(("dispatcher", task), error)
+            self._session.refuse_tasks([replacement.task_id for replacement in replacements])
+            return
+        latest = {update.task_id: update for update in updates}
+        for replacement in replacements:
+            if replacement.replaces in latest:
+                await self._commit_statuses([], [latest.pop(replacement.replaces)])
+            await self._commit_statuses([replacement], [])
+        for update in latest.values():
+            await self._commit_statuses([], [update])
 
     # ---- manager to agent ----------------------------------------------------------------------------
 

@@ -17,6 +17,8 @@ from orch_manager.clock import Clock
 from orch_manager.members import quorum
 from orch_manager.members.view import members_of
 from orch_manager.state import task_states
+from orch_manager.state.faults import faulted_objects
+from orch_manager.state.queries import name_of
 from orch_manager.store.schema import SCHEMA
 from orch_manager.store.store import Store
 from orch_manager.store.tables import StoreReader
@@ -42,6 +44,9 @@ class ManagerMetrics:
             "orch_raft_commit_duration_seconds", "Time to commit and apply a proposal."
         )
         self.fsync_duration = self._histogram("orch_raft_wal_fsync_duration_seconds", "Time to write and sync the log.")
+        self.faults = CounterMetric(
+            "orch_faults_total", "Failed attempts to process an object.", ["stage"], registry=self.registry
+        )
         self.filtered = CounterMetric(
             "orch_scheduler_filtered_total", "Nodes rejected by each filter.", ["filter"], registry=self.registry
         )
@@ -201,6 +206,7 @@ class StateCollector:
         yield from self._tasks()
         yield from self._services()
         yield self._task_failures()
+        yield self._faulted()
         yield from self._raft()
         objects = GaugeMetricFamily("orch_store_objects", "Objects in the store.", labels=["kind"])
         for kind, count in self._store.counts().items():
@@ -263,7 +269,7 @@ class StateCollector:
             if is_job(service):
                 # A finished job has no running tasks; that must not look like missing replicas.
                 required.add_metric(named, desired_tasks(service) or 0)
-                counts = count_slots(service, reader.find(Task, service_id=service.id))
+                counts = Counter() if service.fault else count_slots(service, reader.find(Task, service_id=service.id))
                 for slot_state in SlotState:
                     slots.add_metric([*named, slot_state.value], counts[slot_state])
                 continue
@@ -282,6 +288,14 @@ class StateCollector:
         yield updating
         yield required
         yield slots
+
+    def _faulted(self) -> Metric:
+        family = GaugeMetricFamily(
+            "orch_object_faulted", "1 for each object that the leader cannot process.", labels=["kind", "name"]
+        )
+        for labels in sorted({(SCHEMA[type(item)].label, name_of(item)) for item in faulted_objects(self._store)}):
+            family.add_metric(labels, 1)
+        return family
 
     def _labels_of(self, service: Service) -> list[str]:
         stack = self._store.get(Stack, service.stack_id)

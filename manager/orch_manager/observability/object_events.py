@@ -22,7 +22,9 @@ from orch_proto.control_pb2 import ObjectEvent
 from orch_proto.objects_pb2 import Config, Network, Node, Secret, Service
 from orch_proto.types_pb2 import UpdateState
 from orch_rpc.errors import OrchError
+from orch_support import loggers
 
+_log = loggers.get("manager")
 _RETRY_S: Final = 0.1
 
 
@@ -32,8 +34,11 @@ async def record_object_events(store: Store, history: EventHistory) -> None:
         await _catch_up(store)
         with store.watch(Service, Node, Network, Secret, Config) as watch:
             async for change in watch:
-                if not isinstance(change, Resync) and (event := _event_of(change)):
-                    history.add(event)
+                try:
+                    if not isinstance(change, Resync) and (event := _event_of(change)):
+                        history.add(event)
+                except Exception as error:  # every manager would fail on the same object
+                    _log.exception("event.dropped", error)
 
 
 async def _catch_up(store: Store) -> None:
@@ -82,4 +87,6 @@ def _tracked_values(item: StoreObject) -> dict[str, str]:
         values = {"image": item.spec.task.container.image, "replicas": str(item.spec.mode.replicated.replicas)}
         if item.update_status.state:
             values["updatestate"] = enum_word(UpdateState, item.update_status.state)
+    if fault := getattr(item, "fault", ""):
+        values["fault"] = fault
     return values

@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Final
 
 from orch_manager.state import task_states
+from orch_manager.state.faults import Faults
 from orch_manager.state.queries import name_of
 from orch_manager.store.changes import Event
 from orch_manager.store.store import Store
@@ -69,15 +70,15 @@ def _node_line(old: Node | None, new: Node | None) -> None:
         _log.info("node.removed", node=old.id, hostname=old.description.hostname)
 
 
-async def run(store: Store) -> None:
+async def run(store: Store, faults: Faults) -> None:
     """Logs transitions until cancelled."""
     with store.watch(Task, Node) as watch:
         async for event in watch:
             if isinstance(event, Resync):
                 _log.warning("transitions.missed", index=event.index)
-            else:
-                _log_event(event)
-                _audit_rejection(store, event)
+            elif (item := event.new or event.old) is not None:
+                faults.tolerate("transition log", item, _log_event, event)
+                faults.tolerate("audit log", item, _audit_rejection, store, event)
 
 
 def _audit_rejection(store: Store, event: Event) -> None:

@@ -113,12 +113,21 @@ class LeaderServices:
             RemovalLoop(),
             CertificateRotation(),
         )
-        runner = LoopRunner(self._store, loops, clock=self._clock, on_step=self._metrics.step_duration.observe)
+        faults = self._registry.faults
+        runner = LoopRunner(
+            self._store, loops, clock=self._clock, faults=faults, on_step=self._metrics.step_duration.observe
+        )
+
+        def on_failure(stage: str) -> None:
+            self._metrics.faults.labels(stage).inc()
+            runner.wake()
+
+        faults.on_failure = on_failure
         try:
             async with asyncio.TaskGroup() as group:
                 group.create_task(self._registry.run(), name="dispatcher")
                 group.create_task(runner.run(), name="control-loops")
-                group.create_task(transitions.run(self._store), name="transitions")
+                group.create_task(transitions.run(self._store, faults), name="transitions")
                 for name, service in self._extra_services.items():
                     group.create_task(service(), name=name)
         except* (NotLeader, EngineStopped):

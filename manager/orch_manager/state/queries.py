@@ -219,6 +219,8 @@ def redacted(item: StoreObject) -> Object:
 # ---- filters -----------------------------------------------------------------------------------------
 
 Predicate = Callable[[StoreObject], bool]
+#: The filters that take true or false, and their fields.
+_FLAGS: Final = {"removing": "pending_delete", "faulted": "fault"}
 
 
 def _label_matches(labels: dict[str, str], desired: str) -> bool:
@@ -280,8 +282,8 @@ def _matches(reader: StoreReader, key: str, value: str, item: StoreObject) -> bo
         return value in _service_mode(item)
     if key == "role":
         return value in _role(item)
-    if key == "removing":
-        return value == ("true" if getattr(item, "pending_delete", False) else "false")
+    if key in _FLAGS:
+        return value == ("true" if getattr(item, _FLAGS[key], False) else "false")
     if key == "membership":
         return isinstance(item, Node) and value == "accepted"
     return isinstance(item, Network) and value == (item.spec.driver or "overlay")
@@ -295,14 +297,14 @@ def _on_node(reader: StoreReader, task: Task, value: str) -> bool:
 
 _KEYS: Final = (
     "id", "name", "label", "node.label", "stack", "service", "node", "desired-state", "mode", "role",
-    "membership", "driver", "removing",
+    "membership", "driver", "removing", "faulted",
 )  # fmt: skip
 
 
 def predicate(reader: StoreReader, filters: Iterable[Filter]) -> Predicate:
     """Builds a predicate from filters. Values of one key are ORed, and keys are ANDed.
 
-    The service that stores a standalone container matches only if the filter ``service`` names it.
+    The service that stores a standalone container matches only if the filter ``service`` or ``faulted`` selects it.
 
     Raises:
         InvalidArgument: a key is unknown.
@@ -316,7 +318,7 @@ def predicate(reader: StoreReader, filters: Iterable[Filter]) -> Predicate:
         desired.setdefault(condition.key, []).extend(condition.values)
 
     def matches(item: StoreObject) -> bool:
-        if isinstance(item, Service) and is_standalone(item) and "service" not in desired:
+        if isinstance(item, Service) and is_standalone(item) and desired.keys().isdisjoint(("service", "faulted")):
             return False
         return all(any(_matches(reader, key, value, item) for value in values) for key, values in desired.items())
 

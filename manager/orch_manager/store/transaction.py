@@ -17,6 +17,7 @@ from orch_proto.objects_pb2 import (
     CHANGE_ACTION_DELETE,
     CHANGE_ACTION_UPDATE,
     ChangeAction,
+    Service,
     StoreChange,
     StoreChanges,
 )
@@ -163,6 +164,8 @@ class Transaction(PendingState):
         current = self.get(kind, item.id)
         if current is None:
             raise ObjectNotFound(label(kind), item.id)
+        if isinstance(item, Service) and item.fault and item.spec != cast("Service", current).spec:
+            item.fault = ""  # a client that waits for the new spec must not see the fault of the old one
         self._record_update(current, item)
 
     def delete(self, kind: type[T], object_id: str) -> None:
@@ -196,22 +199,30 @@ class Transaction(PendingState):
         """Deletes an existing object."""
         self._stage(kind, object_id, None)
 
-    def flush(self) -> None:
+    def flush(self, on_error: Callable[[Kind, str, Exception], None] | None = None) -> None:
         """Records the final version of each staged object. Call it once, after the last staged write.
 
+        Args:
+            on_error: receives the kind and ID of each object that cannot be recorded, with the error.
+
         Raises:
-            TransactionError: in the same cases as `create` and `update`.
+            TransactionError: in the same cases as `create` and `update`, unless `on_error` is given.
         """
         for (kind, object_id), original in self.staged.items():
             item = self.get(kind, object_id)
-            if item is None:
-                if original is not None:
-                    self._record_delete(kind, object_id)
-            elif original is None:
-                self._record_create(item)
-            else:
-                # A control loop may have corrected the creation time after a clock step.
-                self._record_update(original, item, item.meta.created_at_unix_ms)
+            try:
+                if item is None:
+                    if original is not None:
+                        self._record_delete(kind, object_id)
+                elif original is None:
+                    self._record_create(item)
+                else:
+                    # A control loop may have corrected the creation time after a clock step.
+                    self._record_update(original, item, item.meta.created_at_unix_ms)
+            except Exception as error:
+                if on_error is None:
+                    raise
+                on_error(kind, object_id, error)
 
     def roll_back(self) -> None:
         """Reverts every write. Called by the store."""

@@ -33,6 +33,8 @@ HEARTBEAT_GRACE_PERIODS_UNKNOWN: Final = _group.add(
 ORPHANED_AFTER_MS: Final = _group.add(
     "node down until its tasks are ORPHANED", 86_400_000, "ms", "default", "as in Swarm"
 )
+FAULT_RETRY_MS: Final = _group.add("first retry of a faulted object", 1_000, "ms", "default", "doubles each time")
+FAULT_RETRY_MAX_MS: Final = _group.add("longest delay between its retries", 256_000, "ms", "limit", "about 4 minutes")
 EVENT_HISTORY: Final = _group.add("past events per manager and node", 1024, "count", "limit", "Docker keeps 256")
 AGENT_BACKOFF_FIRST_MS: Final = _group.add("agent's first backoff", 100, "ms", "default", "as in Swarm")
 AGENT_BACKOFF_LAST_MS: Final = _group.add("agent's longest backoff", 8_000, "ms", "default", "as in Swarm")

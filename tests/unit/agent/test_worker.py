@@ -263,3 +263,52 @@ def test_a_new_task_waits_for_an_abandoned_task_of_its_slot(tmp_path: Path) -> N
             cancel_controllers(node.worker)
 
     play(scenario)
+
+
+def test_a_task_that_raises_fails_alone(tmp_path: Path) -> None:
+    """An exception outside a task's life cycle fails that task and leaves the agent running."""
+
+    def release_network(task: objects.Task) -> None:
+        if task.id == "t1":
+            raise ValueError("a bug")
+
+    async def scenario() -> None:
+        runtime = ScriptedNode()
+        async with asyncio.TaskGroup() as group:
+            node = make_node(tmp_path, group, runtime)
+            node.preparer.release_network = release_network  # type: ignore[method-assign,assignment]
+            await node.worker.runtime_connected()
+            node.worker.apply_assignments(assigned(make_task(), make_task("t2", slot=2)))
+            await node.until("t1", types.TASK_STATE_RUNNING)
+            node.worker.controllers["t1"].container_vanished()
+            await node.until("t1", types.TASK_STATE_FAILED)
+            await node.until("t2", types.TASK_STATE_RUNNING)
+            assert "a bug" in node.worker.controllers["t1"].status.error
+            cancel_controllers(node.worker)
+
+    play(scenario)
+
+
+def test_offline_restarts_skip_a_task_that_raises(tmp_path: Path) -> None:
+    """A restart delay that overflows does not keep an offline node from restarting other services."""
+
+    async def scenario() -> None:
+        bad, good = make_task(), make_task("t2")
+        bad.service_id, good.service_id = "bad", "good"
+        bad.spec.restart.delay_ms = bad.spec.restart.max_delay_ms = 2**63 - 1
+        for task in (bad, good):
+            write_record(tmp_path, task, types.TASK_STATE_FAILED)
+        async with asyncio.TaskGroup() as group:
+            node = make_node(tmp_path, group, ScriptedNode())
+            await node.worker.runtime_connected()
+            restarting = group.create_task(node.worker.restart_while_offline())
+            await asyncio.sleep(0)
+            node.worker._lost_at_s = -1e6
+            async with asyncio.timeout(20):
+                while len(node.worker.controllers) < 3:  # noqa: ASYNC110 -- no event to wait for
+                    await asyncio.sleep(0.001)
+            assert [each.task.replaces for each in node.worker.controllers.values()] == ["", "", "t2"]
+            restarting.cancel()
+            cancel_controllers(node.worker)
+
+    play(scenario)

@@ -5,6 +5,7 @@ import asyncio
 from orch_manager.clock import SystemClock
 from orch_manager.control_loops.orchestrator.loop import Orchestrator
 from orch_manager.control_loops.runner import LoopRunner
+from orch_manager.state.faults import Faults
 from orch_manager.store.schema import copy_of
 from orch_manager.store.store import Store
 from orch_manager.store.transaction import Transaction
@@ -38,7 +39,9 @@ def test_a_repeated_step_observes_the_other_write(bench: StoreBench) -> None:
 
     async def play(store: Store) -> None:
         await store.update(create(task("t1")), reason="test")
-        driver = LoopRunner(store, [StopEverything(failures.append)], clock=SystemClock())
+        driver = LoopRunner(
+            store, [StopEverything(failures.append)], clock=SystemClock(), faults=Faults(store, SystemClock())
+        )
         with store.watch() as watch:
             await asyncio.gather(store.update(report_failure, reason="test"), driver._step_if_due(watch))
             await driver._step_if_due(watch)

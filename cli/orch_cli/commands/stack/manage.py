@@ -85,8 +85,9 @@ async def _run_ps(arguments: argparse.Namespace) -> int:
                 f"nothing found in stack: {arguments.stack}", "there is no such stack", "`orch stack ls` lists them"
             )
         tasks = await cluster.tasks.list(*filters, brief=True, stack=[stack.id, stack.annotations.name])
+        faulted = await cluster.services.list(*filters, faulted="true", stack=stack.id)
         nodes = await cluster.nodes.by_id()
-    print_tasks([task for task in tasks if task.stack_id in ("", stack.id)], nodes, arguments)
+    print_tasks([task for task in tasks if task.stack_id in ("", stack.id)], nodes, arguments, services=faulted)
     return EXIT_OK
 
 

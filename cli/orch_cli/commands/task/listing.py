@@ -22,10 +22,11 @@ async def _run_ls(arguments: argparse.Namespace) -> int:
     filters = parse_filters(arguments.filter, (*TASK_FILTERS, "stack"))
     async with connect(arguments) as cluster:
         tasks = await cluster.tasks.list(*filters, brief=True)
+        faulted = await cluster.services.list(*filters, faulted="true")
         nodes = await cluster.nodes.by_id()
     active_only = not arguments.all and not any(item.key == "desired-state" for item in filters)
     shown = [task for task in tasks if not active_only or task.desired_state <= TaskState.TASK_STATE_RUNNING]
-    print_tasks(shown, nodes, arguments, earlier=tasks if active_only else ())
+    print_tasks(shown, nodes, arguments, earlier=tasks if active_only else (), services=faulted)
     return EXIT_OK
 
 

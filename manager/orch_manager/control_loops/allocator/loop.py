@@ -8,7 +8,7 @@ allocator retries when a resource is released.
 from __future__ import annotations
 
 import ipaddress
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 
 from orch_manager.control_loops.allocator.addresses import AllocationError, NetworkAllocations, check_subnet
 from orch_manager.control_loops.allocator.planning import (
@@ -21,6 +21,7 @@ from orch_manager.control_loops.allocator.planning import (
 )
 from orch_manager.control_loops.allocator.ports import PortAllocations
 from orch_manager.state import task_states
+from orch_manager.state.faults import attempt, replay
 from orch_manager.state.objects import find_ingress, joined_networks
 from orch_manager.store.schema import Kind, StoreObject, copy_of
 from orch_manager.store.tables import StoreReader
@@ -58,14 +59,8 @@ class Allocator:
     def reset(self, reader: StoreReader) -> None:
         """Rebuilds the allocations from the store."""
         self.__init__()  # type: ignore[misc]  # reinitialises every field
-        for cluster in reader.all(Cluster):
-            self.observe(Cluster, cluster.id, None, cluster)
-        for network in reader.all(Network):
-            self.observe(Network, network.id, None, network)
-        for service in reader.all(Service):
-            self.observe(Service, service.id, None, service)
-        for task in sorted(reader.all(Task), key=lambda task: task.meta.created_at_unix_ms):
-            self.observe(Task, task.id, None, task)
+        replay(self.observe, [*reader.all(Cluster), *reader.all(Network), *reader.all(Service)])
+        replay(self.observe, sorted(reader.all(Task), key=lambda task: task.meta.created_at_unix_ms))
 
     def observe(self, kind: Kind, object_id: str, old: StoreObject | None, new: StoreObject | None) -> None:
         """Updates the allocations and queues the objects that need resources."""
@@ -92,23 +87,24 @@ class Allocator:
             if not transaction.can_stage(Network, network_id):
                 return None
             self._networks.discard(network_id)
-            self._allocate_network(transaction, network_id)
+            if (network := transaction.get(Network, network_id)) is not None:
+                attempt(network, self._allocate_network, transaction, network_id)
         for service_id in sorted(self._services):
             service = transaction.get(Service, service_id)
-            if service is not None and not self._grow_full_networks(transaction, service.spec.task.networks):
-                return None
-            if not transaction.can_stage(Service, service_id):
+            if service is not None and _must_wait(
+                transaction, service, self._grow_full_networks, service.spec.task.networks
+            ):
                 return None
             self._services.discard(service_id)
-            self._allocate_service(transaction, service_id)
+            if service is not None:
+                attempt(service, self._allocate_service, transaction, service_id)
         for task_id in list(self._tasks):
             task = transaction.get(Task, task_id)
-            if task is not None and not self._prepare_networks(transaction, task):
-                return None
-            if not transaction.can_stage(Task, task_id):
+            if task is not None and _must_wait(transaction, task, self._prepare_networks, task):
                 return None
             del self._tasks[task_id]
-            self._allocate_task(transaction, task_id)
+            if task is not None:
+                attempt(task, self._allocate_task, transaction, task_id)
         return None
 
     # ---- change tracking -----------------------------------------------------------------------------
@@ -315,7 +311,7 @@ class Allocator:
         new: list[VirtualIp] = []
         for network_id, name in desired.items():
             if network_id not in self._allocations:
-                return _no_subnet(name)
+                return _no_subnet(transaction.get(Network, network_id) or Network())
             try:
                 addresses = self._allocations[network_id].allocate(owner)
             except AllocationError as error:
@@ -377,7 +373,7 @@ class Allocator:
             attachment.needs.extend(features.required_features(network.spec))
             allocations = self._allocations.get(network.id)
             if allocations is None:
-                return _no_subnet(network.spec.annotations.name)
+                return _no_subnet(network)
             if network.spec.driver in features.DIRECT_DRIVERS:
                 allocations.reserve(host_addresses(transaction))
             reason = _take_addresses(allocations, task.id, requested, attachment)
@@ -387,8 +383,17 @@ class Allocator:
         return ""
 
 
-def _no_subnet(network_name: str) -> str:
-    return f"waiting for a subnet of network {network_name}: the address pools are exhausted"
+def _must_wait(transaction: Transaction, item: Service | Task, prepare: Callable[..., bool], argument: object) -> bool:
+    """Prepares the networks of a service or task. Returns whether it must wait for the next step."""
+    return attempt(item, prepare, transaction, argument) is False or not transaction.can_stage(type(item), item.id)
+
+
+def _no_subnet(network: Network) -> str:
+    """Returns why a service or task must wait. If the network is faulted, raises so that the service is marked too."""
+    name = network.spec.annotations.name
+    if network.fault:
+        raise AllocationError(f"network {name} is faulted: {network.fault}")
+    return f"waiting for a subnet of network {name}: the address pools are exhausted"
 
 
 def _take_addresses(

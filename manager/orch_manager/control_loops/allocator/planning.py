@@ -13,6 +13,7 @@ from contextlib import suppress
 from typing import Final
 
 from orch_manager.control_loops.allocator.addresses import Address, AllocationError, check_subnet, choose_subnet
+from orch_manager.state.faults import tolerate
 from orch_manager.store.tables import StoreReader
 from orch_model.network import features
 from orch_model.network.ingress import ingress_network, uses_ingress
@@ -100,7 +101,11 @@ def cluster_range_check(reader: StoreReader) -> Callable[[Subnet], bool]:
 
 def taken_subnets(reader: StoreReader) -> list[Subnet]:
     """Returns the subnets that are allocated to networks or requested by them."""
-    pools = (pool for network in reader.all(Network) for pool in network.ipam.pools or network.spec.ipam.pools)
+    return [subnet for network in reader.all(Network) for subnet in tolerate(network, _subnets_of, network) or ()]
+
+
+def _subnets_of(network: Network) -> list[Subnet]:
+    pools = network.ipam.pools or network.spec.ipam.pools
     return [ipaddress.ip_network(pool.subnet, strict=False) for pool in pools if pool.subnet]
 
 

@@ -4,6 +4,7 @@
 from __future__ import annotations
 
 from orch_manager.state import task_states
+from orch_manager.state.faults import attempt, replay
 from orch_manager.store.schema import Kind, StoreObject, copy_of
 from orch_manager.store.tables import StoreReader
 from orch_manager.store.transaction import Transaction
@@ -22,8 +23,7 @@ class OrphanMarker:
         """Finds the nodes that are down or have been removed."""
         self._due_ms.clear()
         self._lost.clear()
-        for node in reader.all(Node):
-            self.observe(Node, node.id, None, node)
+        replay(self.observe, reader.all(Node))
         self._lost = {
             task.node_id for task in reader.all(Task) if task.node_id and reader.get(Node, task.node_id) is None
         }
@@ -55,14 +55,16 @@ class OrphanMarker:
                 if not transaction.can_stage(Task, task.id):
                     return transaction.now_unix_ms
                 if is_forgotten:
-                    transaction.stage_delete(Task, task.id)
+                    attempt(task, transaction.stage_delete, Task, task.id)
                     continue
-                edited = copy_of(task)
                 reason = "its node was removed" if node_id in self._lost else "its node has been down for a day"
-                task_states.set_status(
-                    edited, task_states.ORPHANED, reason, now_ms=transaction.now_unix_ms, term=transaction.term
-                )
-                transaction.stage(edited)
+                attempt(task, _orphan, transaction, task, reason)
             self._lost.discard(node_id)
             self._due_ms.pop(node_id, None)
         return min(self._due_ms.values(), default=None)
+
+
+def _orphan(transaction: Transaction, task: Task, reason: str) -> None:
+    edited = copy_of(task)
+    task_states.set_status(edited, task_states.ORPHANED, reason, now_ms=transaction.now_unix_ms, term=transaction.term)
+    transaction.stage(edited)

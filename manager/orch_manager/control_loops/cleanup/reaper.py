@@ -6,6 +6,7 @@ See SwarmKit: manager/orchestrator/taskreaper/task_reaper.go.
 from __future__ import annotations
 
 from orch_manager.state import task_states
+from orch_manager.state.faults import attempt, replay
 from orch_manager.store.schema import Kind, StoreObject
 from orch_manager.store.tables import StoreReader
 from orch_manager.store.transaction import Transaction
@@ -25,8 +26,7 @@ class TaskReaper:
     def reset(self, reader: StoreReader) -> None:
         """Scans all tasks."""
         self.__init__()  # type: ignore[misc]  # reinitialises every field
-        for task in reader.all(Task):
-            self.observe(Task, task.id, None, task)
+        replay(self.observe, reader.all(Task))
 
     def observe(self, kind: Kind, object_id: str, old: StoreObject | None, new: StoreObject | None) -> None:
         """Queues tasks that may be deletable and slots whose history has grown."""
@@ -57,18 +57,21 @@ class TaskReaper:
                 return None
             del self._candidates[task_id]
             task = transaction.get(Task, task_id)
-            if task is None or task_states.should_run(task):
-                continue
-            if _deletable(transaction, task):
-                transaction.stage_delete(Task, task_id)
-            elif task_states.is_terminal(task):
-                self._slots[(task.service_id, task.slot)] = None
+            if task is not None and not task_states.should_run(task):
+                attempt(task, self._reap, transaction, task)
         for slot in list(self._slots):
             if not transaction.has_room(16):
                 return None
             del self._slots[slot]
-            _trim(transaction, slot)
+            if (service := transaction.get(Service, slot[0])) is not None:
+                attempt(service, _trim, transaction, slot)
         return None
+
+    def _reap(self, transaction: Transaction, task: Task) -> None:
+        if _deletable(transaction, task):
+            transaction.stage_delete(Task, task.id)
+        elif task_states.is_terminal(task):
+            self._slots[(task.service_id, task.slot)] = None
 
 
 def _deletable(transaction: Transaction, task: Task) -> bool:

@@ -7,6 +7,7 @@ from typing import Any
 
 from orch_manager.control_loops.orchestrator.rolling_update import UNFINISHED
 from orch_manager.state import task_states
+from orch_manager.state.faults import attempt, tolerate
 from orch_manager.state.objects import find_ingress, referenced_ids
 from orch_manager.store.schema import Kind, StoreObject, copy_of
 from orch_manager.store.tables import StoreReader
@@ -14,6 +15,7 @@ from orch_manager.store.transaction import Transaction
 from orch_model.labels import PRUNED_LABEL, is_obsolete
 from orch_model.network.ingress import uses_ingress
 from orch_proto.objects_pb2 import Config, Network, Secret, Service, Stack, Task, Volume
+from orch_proto.specs_pb2 import TaskSpec
 
 
 class RemovalLoop:
@@ -57,7 +59,7 @@ class RemovalLoop:
                 if not transaction.can_stage(Service, service.id):
                     self._dirty = True
                     return None
-                transaction.stage_delete(Service, service.id)
+                attempt(service, transaction.stage_delete, Service, service.id)
         self._drop_superseded(transaction)
         self._drop_networks(transaction)
         self._drop_ingress(transaction)
@@ -65,9 +67,9 @@ class RemovalLoop:
             if not stack.pending_delete:
                 continue
             if services := transaction.find(Service, stack_id=stack.id):
-                self._mark_services(transaction, services)
+                attempt(stack, self._mark_services, transaction, services)
             else:
-                self._remove_rest(transaction, stack)
+                attempt(stack, self._remove_rest, transaction, stack)
         return None
 
     def _mark_services(self, transaction: Transaction, services: list[Service]) -> None:
@@ -93,7 +95,7 @@ class RemovalLoop:
             if network.id in users:
                 self._emptying = True
             elif transaction.can_stage(Network, network.id):
-                transaction.stage_delete(Network, network.id)
+                attempt(network, transaction.stage_delete, Network, network.id)
             else:
                 self._dirty = True
 
@@ -161,9 +163,11 @@ def _ids_in_use(transaction: Transaction) -> set[str]:
     """Returns the IDs of the networks, secrets and configs that tasks, services or possible rollbacks need."""
     services = transaction.all(Service)
     tasks = [task for task in transaction.all(Task) if not task_states.is_terminal(task)]
-    specs = [service.spec.task for service in services] + [task.spec for task in tasks]
-    specs += [service.previous_spec.task for service in services if service.update_status.state in UNFINISHED]
-    return set().union(*map(referenced_ids, specs), *map(task_states.networks_of, tasks))
+    specs: list[tuple[StoreObject, TaskSpec]] = [(service, service.spec.task) for service in services]
+    specs += [(task, task.spec) for task in tasks]
+    specs += [(each, each.previous_spec.task) for each in services if each.update_status.state in UNFINISHED]
+    used = (tolerate(owner, referenced_ids, spec) or () for owner, spec in specs)
+    return set().union(*used, *map(task_states.networks_of, tasks))
 
 
 def _networks_in_use(transaction: Transaction) -> set[str]:

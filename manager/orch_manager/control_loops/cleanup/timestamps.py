@@ -15,6 +15,7 @@ from operator import attrgetter
 from typing import Final
 
 from orch_manager.clock import Clock
+from orch_manager.state.faults import attempt
 from orch_manager.store.schema import Kind, StoreObject, copy_of
 from orch_manager.store.tables import StoreReader
 from orch_manager.store.transaction import Transaction
@@ -84,7 +85,8 @@ class TimestampCorrector:
         if self._done == len(self._originals):
             self._plan(transaction)
         while self._done < len(self._originals) and transaction.has_room(1):
-            self._rewrite(transaction, self._originals[self._done])
+            original = self._originals[self._done]
+            attempt(original, self._rewrite, transaction, original)
             self._done += 1
         return None
 

@@ -8,6 +8,7 @@ from typing import Final
 
 from orch_manager.control_loops.scheduler.volumes import local_volumes
 from orch_manager.state import task_states
+from orch_manager.state.faults import attempt, replay
 from orch_manager.state.quotas import all_quotas
 from orch_manager.store.schema import Kind, StoreObject, copy_of
 from orch_manager.store.tables import StoreReader
@@ -40,8 +41,7 @@ class VolumeClaimRecorder:
         """Looks at all tasks, because the previous leader may not have recorded their claims."""
         self._pending.clear()
         self._jobs.clear()
-        for task in sorted(reader.all(Task), key=lambda task: task.meta.created_at_unix_ms):
-            self.observe(Task, task.id, None, task)
+        replay(self.observe, sorted(reader.all(Task), key=lambda task: task.meta.created_at_unix_ms))
 
     def observe(self, kind: Kind, object_id: str, old: StoreObject | None, new: StoreObject | None) -> None:
         """Notes the volumes of a task that has just started."""
@@ -72,15 +72,15 @@ class VolumeClaimRecorder:
             by_node.setdefault(node_id, []).append(key)
         prefixes = [quota.prefix for quota in all_quotas(transaction)]
         for node in nodes:
-            if not self._is_affected(node, in_use, by_node.get(node.id, ())):
+            if not attempt(node, self._is_affected, node, in_use, by_node.get(node.id, ())):
                 continue
-            claims = self._updated_claims(node, in_use, by_node.get(node.id, ()), prefixes)
-            if claims != list(node.volume_claims):
+            claims = attempt(node, self._updated_claims, node, in_use, by_node.get(node.id, ()), prefixes)
+            if claims is not None and claims != list(node.volume_claims):
                 if not transaction.can_stage(Node, node.id):
                     return transaction.now_unix_ms
                 edited = copy_of(node)
                 set_claims(edited, claims)
-                transaction.stage(edited)
+                attempt(node, transaction.stage, edited)
         self._pending.clear()
         self._jobs.clear()
         return None

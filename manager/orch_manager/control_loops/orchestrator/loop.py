@@ -15,6 +15,7 @@ from orch_manager.control_loops.orchestrator.decisions import (
     SetPlacement,
 )
 from orch_manager.state import task_states
+from orch_manager.state.faults import attempt
 from orch_manager.state.quotas import has_memory_quota
 from orch_manager.store.schema import Kind, StoreObject, copy_of
 from orch_manager.store.tables import StoreReader
@@ -123,7 +124,7 @@ class Orchestrator:
             if service is None:
                 self._remove_orphans(transaction, service_id)
             else:
-                self._reconcile(transaction, service)
+                attempt(service, self._reconcile, transaction, service)
         return min(self._wake_ms.values(), default=None)
 
     def _context(self, transaction: Transaction, service_id: str) -> ServiceContext | None:
@@ -215,7 +216,7 @@ class Orchestrator:
         """Removes tasks whose service no longer exists, for example after a leader failed during a removal."""
         for task in transaction.find(Task, service_id=service_id):
             if task.desired_state < task_states.REMOVE and transaction.can_stage(Task, task.id):
-                _set_desired(transaction, SetDesired(task, task_states.REMOVE, "its service is gone"))
+                attempt(task, _set_desired, transaction, SetDesired(task, task_states.REMOVE, "its service is gone"))
 
 
 def _affects_decisions(old: Task | None, new: Task | None) -> bool:

@@ -8,9 +8,10 @@ from collections import Counter
 from collections.abc import Callable
 
 from orch_manager.control_loops.scheduler.nodes import NodeSet
-from orch_manager.control_loops.scheduler.placement import place
+from orch_manager.control_loops.scheduler.placement import Placement, place
 from orch_manager.control_loops.scheduler.quotas import within_quotas
 from orch_manager.state import task_states
+from orch_manager.state.faults import attempt, replay
 from orch_manager.state.objects import cluster_rules
 from orch_manager.store.schema import Kind, StoreObject, copy_of
 from orch_manager.store.tables import StoreReader
@@ -42,10 +43,7 @@ class Scheduler:
         self._nodes = NodeSet(cluster_rules(reader))
         self._pending.clear()
         self._unplaced.clear()
-        for node in reader.all(Node):
-            self._nodes.put_node(node)
-        for task in reader.all(Task):
-            self._observe_task(task.id, None, task)
+        replay(self.observe, [*reader.all(Node), *reader.all(Task)])
 
     def observe(self, kind: Kind, object_id: str, old: StoreObject | None, new: StoreObject | None) -> None:
         """Updates resource usage, and retries unplaced tasks when capacity may have become available."""
@@ -111,28 +109,31 @@ class Scheduler:
         admitted, over_quota = within_quotas(transaction, chosen)
         outcome = place(admitted, self._nodes, transaction.now_unix_ms)
         for placement in [*outcome.placements, *over_quota]:
-            if placement.node_id:
-                edited = copy_of(placement.task)
-                edited.node_id = placement.node_id
-                edited.assigned_resources.extend(placement.resources)
-                task_states.set_status(
-                    edited,
-                    task_states.ASSIGNED,
-                    placement.reason,
-                    now_ms=transaction.now_unix_ms,
-                    term=transaction.term,
-                )
-                transaction.stage(edited)
-                continue
-            self._unplaced[placement.task.id] = None
-            status, unschedulable = placement.task.status, not placement.awaits_stop
-            # Only a new reason resets the flag, or every stop in a full cluster would rewrite all pending tasks.
-            if status.message != placement.reason or (unschedulable and not status.unschedulable):
-                edited = copy_of(placement.task)
-                task_states.set_status(
-                    edited, task_states.PENDING, placement.reason, now_ms=transaction.now_unix_ms, term=transaction.term
-                )
-                edited.status.unschedulable = unschedulable
-                transaction.stage(edited)
+            attempt(placement.task, self._apply, transaction, placement)
         self._on_round(time.perf_counter() - started, outcome.filtered)
         return None
+
+    def _apply(self, transaction: Transaction, placement: Placement) -> None:
+        if placement.node_id:
+            edited = copy_of(placement.task)
+            edited.node_id = placement.node_id
+            edited.assigned_resources.extend(placement.resources)
+            task_states.set_status(
+                edited,
+                task_states.ASSIGNED,
+                placement.reason,
+                now_ms=transaction.now_unix_ms,
+                term=transaction.term,
+            )
+            transaction.stage(edited)
+            return
+        self._unplaced[placement.task.id] = None
+        status, unschedulable = placement.task.status, not placement.awaits_stop
+        # Only a new reason resets the flag, or every stop in a full cluster would rewrite all pending tasks.
+        if status.message != placement.reason or (unschedulable and not status.unschedulable):
+            edited = copy_of(placement.task)
+            task_states.set_status(
+                edited, task_states.PENDING, placement.reason, now_ms=transaction.now_unix_ms, term=transaction.term
+            )
+            edited.status.unschedulable = unschedulable
+            transaction.stage(edited)

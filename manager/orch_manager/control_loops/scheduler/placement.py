@@ -24,6 +24,7 @@ from orch_manager.control_loops.scheduler.filters import (
 )
 from orch_manager.control_loops.scheduler.nodes import NodeInfo, NodeSet
 from orch_manager.control_loops.scheduler.volumes import local_volumes, stays_with_volumes
+from orch_manager.state.faults import attempt
 from orch_proto.objects_pb2 import Task
 from orch_proto.types_pb2 import GenericResource, TaskState
 
@@ -171,10 +172,10 @@ def _place_near_data(tasks: Sequence[Task], nodes: NodeSet, now_ms: int, outcome
             outcome.filtered["volume"] += len(affinity.node_ids)
             outcome.placements += [Placement(task, "", reason, awaits_stop=awaits_stop) for task in batch]
             continue
-        attempt = PlacementResult(filtered=outcome.filtered)
-        _place_group(batch, nodes, now_ms, attempt, affinity.node_ids)  # places at least one
-        outcome.placements += [placement for placement in attempt.placements if placement.node_id]
-        queue.extend(placement.task for placement in attempt.placements if not placement.node_id)
+        trial = PlacementResult(filtered=outcome.filtered)
+        _place_group(batch, nodes, now_ms, trial, affinity.node_ids)  # places at least one
+        outcome.placements += [placement for placement in trial.placements if placement.node_id]
+        queue.extend(placement.task for placement in trial.placements if not placement.node_id)
     return queue
 
 
@@ -206,9 +207,9 @@ def place(tasks: Iterable[Task], nodes: NodeSet, now_ms: int) -> PlacementResult
     outcome = PlacementResult()
     # Tasks with volumes have the least choice, so they go first. Those with constraints decide where a new shared
     # volume is created.
-    stateful = [key for key, group in groups.items() if stays_with_volumes(group[0].spec)]
+    stateful = [key for key, group in groups.items() if attempt(group[0], stays_with_volumes, group[0].spec)]
     for key in sorted(stateful, key=lambda key: not groups[key][0].spec.placement.constraints):
-        _place_with_volumes(groups.pop(key), nodes, now_ms, outcome)
+        attempt(groups[key][0], _place_with_volumes, groups.pop(key), nodes, now_ms, outcome)
     for group in groups.values():
-        _place_group(group, nodes, now_ms, outcome)
+        attempt(group[0], _place_group, group, nodes, now_ms, outcome)
     return outcome

@@ -10,6 +10,7 @@ from collections.abc import Sequence
 
 from orch_manager.control_loops.scheduler.placement import Placement
 from orch_manager.state import task_states
+from orch_manager.state.faults import attempt, tolerate
 from orch_manager.state.quotas import (
     Usage,
     all_quotas,
@@ -74,17 +75,22 @@ def within_quotas(reader: StoreReader, pending: Sequence[Task]) -> tuple[Sequenc
         name = owner_name(reader, task)
         return [account for account in accounts if prefix_covers(account.quota.prefix, name)]
 
+    def charge(task: Task) -> None:
+        for account in accounts_of(task):
+            account.add(task)
+
+    def admit(task: Task) -> None:
+        if full := next((account for account in accounts_of(task) if account.refusal_reason(task)), None):
+            waiting.append(Placement(task, "", full.refusal_reason(task), awaits_stop=full.has_stopping_tasks))
+        else:
+            charge(task)
+            admitted.append(task)
+
     for task in reader.all(Task) if accounts else ():
         if task_states.holds_resources(task) and task_states.node_is_up(reader.get(Node, task.node_id)):
-            for account in accounts_of(task):
-                account.add(task)
-    admitted, waiting = [], []
+            tolerate(task, charge, task)
+    admitted: list[Task] = []
+    waiting: list[Placement] = []
     for task in pending:
-        covering = accounts_of(task)
-        if full := next((account for account in covering if account.refusal_reason(task)), None):
-            waiting.append(Placement(task, "", full.refusal_reason(task), awaits_stop=full.has_stopping_tasks))
-            continue
-        admitted.append(task)
-        for account in covering:
-            account.add(task)
+        attempt(task, admit, task)
     return admitted, waiting

@@ -1,0 +1,33 @@
+"""Keeps an unexpected exception in the work on one task, service or network from stopping the agent."""
+
+from __future__ import annotations
+
+import time
+from dataclasses import dataclass
+from typing import Final
+
+from orch_rpc.rate_limit import RateLimit
+from orch_support import loggers
+
+_log = loggers.get("worker")
+#: Periodic work fails each time, so an object is logged about once a minute.
+_LOGGED: Final = RateLimit(1 / 60, 1)
+
+
+@dataclass(frozen=True, slots=True)
+class Confined:
+    """A context manager that logs an exception in its block, and goes on after the block."""
+
+    #: The task, service or network that the block works on.
+    object_id: str
+
+    def __enter__(self) -> None:
+        pass
+
+    def __exit__(self, _kind: object, error: BaseException | None, _traceback: object) -> bool:
+        if not isinstance(error, Exception):
+            return False
+        if not _LOGGED.delay_s(self.object_id, now_s := time.monotonic()):
+            _LOGGED.charge(self.object_id, now_s)
+            _log.exception("object.faulted", error, id=self.object_id)
+        return True

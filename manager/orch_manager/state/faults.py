@@ -1,0 +1,239 @@
+"""Confines an unexpected exception on the leader to the object that caused it. See "Faults" in docs/manager.md.
+
+Code that works through many objects wraps the work on each one in `attempt` if it writes, or else in `tolerate`. A
+failure marks the object, or a task's service. After a failed `attempt`, the runner discards the whole step and repeats
+it without that work. Outside `Faults.active`, as in a plan, both functions simply call the work.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager
+from contextvars import ContextVar
+from dataclasses import dataclass, field
+from typing import Any, Final, TypeVar
+
+from orch_manager.clock import Clock
+from orch_manager.store.schema import Kind, StoreObject, label
+from orch_manager.store.tables import StoreReader
+from orch_manager.store.transaction import Transaction
+from orch_proto import defaults
+from orch_proto.objects_pb2 import Cluster, Network, Node, Service, Stack, Task
+from orch_support import loggers
+
+_log = loggers.get("loops")
+_Result = TypeVar("_Result")
+#: The kinds that have the field `fault`.
+_MARKED_KINDS: Final = (Cluster, Node, Stack, Service, Network)
+_MESSAGE_CHARACTERS: Final = 200
+#: A stage, such as "scheduler", and the object that it works on. None stands for all the work of the stage.
+Work = tuple[str, StoreObject | None]
+
+
+@dataclass(slots=True)
+class _Fault:
+    #: The marked object as it was when the work failed.
+    owner: Any
+    reason: str = ""
+    failures: int = 0
+    #: When to retry or, during a retry, when to count it as a success. On the monotonic clock.
+    due_s: float = 0.0
+    is_retrying: bool = False
+    #: The keys of the work that is skipped until the next retry.
+    skipped: set[tuple[object, ...]] = field(default_factory=set)
+
+
+class Faults:
+    """The objects that this leader has failed to process.
+
+    Args:
+        store: the committed state.
+        clock: the time source.
+    """
+
+    def __init__(self, store: StoreReader, clock: Clock) -> None:
+        self._store = store
+        self._clock = clock
+        self._faults: dict[tuple[Kind, str], _Fault] = {}
+        self._skipped: set[tuple[object, ...]] = set()
+        #: The objects whose stored marks may be out of date.
+        self._unwritten: set[tuple[Kind, str]] = set()
+        #: The work in progress.
+        self.work: Work = ("", None)
+        #: Whether the current step must be discarded.
+        self.has_failed_writes = False
+        #: Called with the stage after each new failure.
+        self.on_failure: Callable[[str], None] = lambda _stage: None
+        #: Called when a retry begins.
+        self.on_retry: Callable[[], None] = lambda: None
+
+    def load(self) -> None:
+        """Starts a term by retrying the objects that earlier leaders have marked."""
+        self._faults = {(type(item), item.id): _Fault(item, item.fault) for item in faulted_objects(self._store)}
+        self._skipped.clear()
+        for fault in self._faults.values():
+            self._begin_retry(fault)
+
+    @contextmanager
+    def active(self, stage: str) -> Iterator[None]:
+        """Records the failures of `attempt` and `tolerate` in the block as those of a stage."""
+        token, self.work = _active.set(self), (stage, None)
+        try:
+            yield
+        finally:
+            _active.reset(token)
+
+    def is_skipped(self, work: Work) -> bool:
+        """Returns whether work has failed and is waiting for its retry."""
+        return bool(self._skipped) and _key(work) in self._skipped
+
+    def skip(self, work: Work, error: Exception) -> None:
+        """Records that work which writes has failed."""
+        self.record(work, error).skipped.add(_key(work))
+        self._skipped.add(_key(work))
+        self.has_failed_writes = True
+
+    def record(self, work: Work, error: Exception) -> _Fault:
+        """Marks the object of work that has failed, and schedules a retry."""
+        stage, owner = work[0], self._owner(work[1])
+        key = (type(owner), owner.id)
+        fault = self._faults.setdefault(key, _Fault(owner, is_retrying=True))
+        if fault.is_retrying:
+            # Retries happen at multiples of the delay, so that many faults share one rebuild of the loops' caches.
+            delay_s = min(defaults.FAULT_RETRY_MS << fault.failures, defaults.FAULT_RETRY_MAX_MS) / 1000
+            fault.due_s = (self._clock.monotonic_s() // delay_s + 1) * delay_s
+            fault.owner, fault.is_retrying, fault.failures = owner, False, fault.failures + 1
+            message = " ".join(str(error)[:_MESSAGE_CHARACTERS].encode(errors="replace").decode().split())
+            fault.reason = f"the {stage} failed: {type(error).__name__}: {message}"
+            self._unwritten.add(key)
+            _log.exception("object.faulted", error, kind=label(key[0]), id=owner.id, stage=stage)
+            self.on_failure(stage)
+        return fault
+
+    def tolerate(self, stage: str, item: StoreObject, work: Callable[..., _Result], *arguments: Any) -> _Result | None:
+        """Returns the result of work that writes nothing, or marks `item` and returns None if it raises."""
+        try:
+            return work(*arguments)
+        except Exception as error:
+            self.record((stage, item), error)
+            return None
+
+    def _owner(self, item: StoreObject | None) -> StoreObject:
+        if item is None:
+            return next(iter(self._store.all(Cluster)), Cluster())
+        service = self._store.get(Service, item.service_id) if isinstance(item, Task) else None
+        return service or self._store.get(type(item), item.id) or item
+
+    # ---- retries and marks ---------------------------------------------------------------------------
+
+    @property
+    def due_s(self) -> float | None:
+        """When `review` next has something to do, on the monotonic clock."""
+        return min((fault.due_s for fault in self._faults.values()), default=None)
+
+    def review(self, *, is_idle: bool) -> bool:
+        """Retries the faults that are due or whose object was updated, and forgets those whose retry has succeeded.
+
+        Args:
+            is_idle: whether the loops have done all their work, including that of earlier retries.
+
+        Returns:
+            Whether a retry has begun. The loops must then queue all their work again.
+        """
+        has_retries = False
+        for key, fault in list(self._faults.items()):
+            current, is_due = self._store.get(*key), fault.due_s <= self._clock.monotonic_s()
+            if current is not None and _was_updated(fault.owner, current):
+                fault.failures, fault.is_retrying, is_due = 0, False, True
+            if (current is None and key[0] is not Cluster) or (fault.is_retrying and is_due and is_idle):
+                self._skipped -= self._faults.pop(key).skipped
+                self._unwritten.add(key)
+                continue
+            fault.owner = current or fault.owner
+            if is_due and not fault.is_retrying:
+                self._begin_retry(fault)
+                has_retries = True
+        if has_retries:
+            self.on_retry()
+        return has_retries
+
+    def _begin_retry(self, fault: _Fault) -> None:
+        self._skipped -= fault.skipped
+        fault.skipped.clear()
+        fault.is_retrying, fault.due_s = True, self._clock.monotonic_s() + defaults.FAULT_RETRY_MS / 1000
+
+    def take_unwritten(self) -> list[tuple[Kind, str]]:
+        """Returns the objects that need `write_mark`."""
+        keys, self._unwritten = sorted(self._unwritten, key=lambda key: key[1]), set()
+        return [key for key in keys if key[0] in _MARKED_KINDS]
+
+    def write_later(self, key: tuple[Kind, str]) -> None:
+        """Keeps an object for the next `take_unwritten`, because its write has failed."""
+        self._unwritten.add(key)
+
+    def write_mark(self, transaction: Transaction, key: tuple[Kind, str]) -> None:
+        """Stores or clears an object's mark. A service that fails even during its removal is deleted instead."""
+        item: Any = transaction.get(*key)
+        fault = self._faults.get(key)
+        if item is None or (fault is not None and _was_updated(fault.owner, item)):
+            return
+        if fault is not None and isinstance(item, Service) and item.pending_delete:
+            # Nodes stop the tasks that are no longer assigned to them.
+            for task in transaction.find(Task, service_id=item.id):
+                transaction.delete(Task, task.id)
+            transaction.delete(Service, item.id)
+        elif item.fault != (reason := fault.reason if fault is not None else ""):
+            edited: Any = transaction.edit(*key)
+            edited.fault = reason
+            transaction.update(edited)
+
+
+_active: ContextVar[Faults | None] = ContextVar("orch-faults", default=None)
+
+
+def attempt(item: StoreObject | None, work: Callable[..., _Result], *arguments: Any) -> _Result | None:
+    """Returns the result of work that writes on behalf of `item`, or None if it fails or is waiting for a retry."""
+    faults = _active.get()
+    if faults is None:
+        return work(*arguments)
+    outer = faults.work
+    own = faults.work = (outer[0], item)
+    try:
+        return None if faults.is_skipped(own) else work(*arguments)
+    except Exception as error:
+        faults.skip(own, error)
+        return None
+    finally:
+        faults.work = outer
+
+
+def tolerate(item: StoreObject, work: Callable[..., _Result], *arguments: Any) -> _Result | None:
+    """Returns the result of work that only reads `item`, or None if it fails."""
+    faults = _active.get()
+    return work(*arguments) if faults is None else faults.tolerate(faults.work[0], item, work, *arguments)
+
+
+def replay(observe: Callable[..., None], items: Iterable[StoreObject]) -> None:
+    """Shows stored objects to a control loop as if they were new."""
+    for item in items:
+        tolerate(item, observe, type(item), item.id, None, item)
+
+
+def faulted_objects(reader: StoreReader) -> list[Cluster | Node | Stack | Service | Network]:
+    """Returns the objects that have a stored mark."""
+    items: list[Any] = [item for kind in _MARKED_KINDS for item in reader.all(kind)]
+    return [item for item in items if item.fault]
+
+
+def _key(work: Work) -> tuple[object, ...]:
+    stage, item = work
+    if isinstance(item, Task):
+        # A repeated step gives new tasks other IDs. Tasks of other versions go ahead, so that an update can succeed.
+        return stage, item.service_id, item.spec_version
+    return stage, item and item.id
+
+
+def _was_updated(old: StoreObject, new: StoreObject) -> bool:
+    return old is not new and any(
+        getattr(old, name, None) != getattr(new, name, None) for name in ("spec", "pending_delete")
+    )
