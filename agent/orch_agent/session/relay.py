@@ -33,6 +33,7 @@ from orch_images.registry.credentials import decode_login, encode_login
 from orch_images.registry.errors import RegistryDenied
 from orch_images.registry.pull import check_login
 from orch_images.store import ImageStore
+from orch_model.access.paths import is_task_id
 from orch_model.prune_filters import is_selected
 from orch_model.templates.placeholders import NodeFacts
 from orch_proto import defaults, dispatcher_pb2_grpc
@@ -179,6 +180,8 @@ class RelayServer:
     # ---- logs --------------------------------------------------------------------------------------
 
     async def _serve_logs(self, call: calls.LogsCall, stream: Stream) -> None:
+        if not all(map(is_task_id, call.task_ids)):
+            raise RelayFailed("INVALID_ARGUMENT", "cannot read logs: a task ID is not valid; list tasks with orch ps")
         client = ClientStream(stream)
         listening = asyncio.create_task(_until_cancelled(stream), name="logs-caller")
         forwarding = asyncio.create_task(self._forward_logs(call, client), name="logs-lines")

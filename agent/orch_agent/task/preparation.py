@@ -39,6 +39,7 @@ from orch_images.model import ImageInfo
 from orch_images.selection import select
 from orch_images.store import ImageStore
 from orch_model.access.node_policy import Policy
+from orch_model.access.paths import path_problems
 from orch_model.images.image_mounts import image_mounts, mounted_image
 from orch_model.images.platforms import ImagePlatform, can_run
 from orch_model.network.addressing import by_family
@@ -151,6 +152,8 @@ class TaskPreparer:
         Raises:
             TaskFailure: something that the task needs is missing or not valid.
         """
+        if problem := next(path_problems(task, self._node), ""):
+            raise TaskFailure(problem, types.FAILURE_REASON_START)
         attaching = asyncio.get_running_loop().create_task(self._attach(task, dependencies))
         try:
             image = await self._ensure_image(task)

@@ -6,15 +6,13 @@ the disk. Anything left in the trash after a crash is deleted on the next start.
 
 import contextlib
 import os
-import re
 import secrets
 import threading
 from collections.abc import Collection
 from pathlib import Path
 
 from orch_images import files
-
-_TASK_ID = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.-]{0,127}\Z")
+from orch_model.access.paths import is_task_id
 
 
 class Snapshots:
@@ -89,7 +87,7 @@ class Snapshots:
         self._worker.join()
 
     def _directory(self, task_id: str) -> Path:
-        if not _TASK_ID.match(task_id):
+        if not is_task_id(task_id):
             raise ValueError(
                 f"{task_id[:100]!r} is not a valid task ID: use letters, digits, dots, dashes and underscores"
             )

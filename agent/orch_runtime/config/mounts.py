@@ -22,6 +22,7 @@ _FLAGS: dict[str, tuple[int, int, bool]] = {
     "noexec": (8, 8, True),
     "exec": (8, 8, False),
     "noatime": (1024, 0x10, True),
+    "nodiratime": (2048, 0x80, True),
     "strictatime": (1 << 24, 0x20, True),
     "relatime": (1 << 21, 0, True),
     "rro": (1, 1, True),
@@ -29,7 +30,10 @@ _FLAGS: dict[str, tuple[int, int, bool]] = {
 #: Shifts the owners in a bind mount to the ids of the container's user namespace.
 IDMAP_OPTION = "ridmap"
 _PROPAGATION = {"private": 1 << 18, "rprivate": 1 << 18, "slave": 1 << 19, "rslave": 1 << 19}
-_IGNORED_OPTIONS = {"defaults", "newinstance", "async", "diratime", "nolazytime", "tmpcopyup-off", IDMAP_OPTION}
+_IGNORED_OPTIONS = {
+    "defaults", "newinstance", "async", "atime", "diratime", "norelatime", "nostrictatime", "nolazytime",
+    "tmpcopyup-off", IDMAP_OPTION,
+}  # fmt: skip
 #: An orch extension: `x-orch.subpath=a/b` bind-mounts a path within the source, which may contain symlinks.
 SUBPATH_OPTION = "x-orch.subpath="
 #: An orch extension: the container gets a private copy of the source, which must be a small regular file.
@@ -80,6 +84,8 @@ def read_mount(reader: ConfigReader) -> MountPlan:
             data.append(option)
     reader.ignore("options")
     reader.finish()
+    if bind and kind in FILESYSTEMS:
+        raise reader.fail("options", f"cannot turn a mount of type {kind} into a bind mount")
     if bind:
         if data:
             raise reader.fail("options", f"{data[0]!r} is not an option of a bind mount")
@@ -87,8 +93,7 @@ def read_mount(reader: ConfigReader) -> MountPlan:
         kind = "bind"
     elif kind not in FILESYSTEMS:
         raise reader.fail("type", f"{kind!r} is not supported; use one of bind, {', '.join(sorted(FILESYSTEMS))}")
-    if kind == "cgroup2":
-        kind = "cgroup"
+    kind = "cgroup" if kind == "cgroup2" else kind
     return {
         "kind": kind,
         "source": source or kind,

@@ -5,12 +5,11 @@ from __future__ import annotations
 import posixpath
 import re
 from collections.abc import Mapping
-from typing import Final
 
 from orch_compose.project import Definition, Project
 from orch_compose.syntax.nodes import MapNode, Node, ScalarNode
 from orch_compose.syntax.view import MappingView, variable_hint
-from orch_model.services.container_settings import SECRETS_DIRECTORY, tmpfs_option
+from orch_model.services.container_settings import SECRETS_DIRECTORY, TMPFS_FLAGS, TMPFS_VALUES, tmpfs_option
 from orch_model.volumes.short_syntax import PROPAGATIONS, parse_volume
 from orch_proto.types_pb2 import (
     MOUNT_TYPE_BIND,
@@ -30,30 +29,6 @@ from orch_support.text import did_you_mean
 from orch_support.units import parse_size_bytes
 
 _VOLUME_NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.-]*")
-_TMPFS_FLAGS: Final = frozenset(
-    [
-        "ro",
-        "rw",
-        "noexec",
-        "exec",
-        "nosuid",
-        "suid",
-        "nodev",
-        "dev",
-        "sync",
-        "async",
-        "dirsync",
-        "noatime",
-        "atime",
-        "nodiratime",
-        "diratime",
-        "relatime",
-        "norelatime",
-        "strictatime",
-        "nostrictatime",
-    ]
-)
-_TMPFS_VALUES: Final = frozenset({"size", "mode", "uid", "gid", "nr_inodes", "nr_blocks", "huge"})
 
 
 def read_mounts(service: MappingView, project: Project) -> list[Mount]:
@@ -241,10 +216,10 @@ def _tmpfs(node: ScalarNode, path: str, project: Project) -> Mount | None:
                 options.mode = int(value, 8)
             elif word in ("ro", "rw"):
                 read_only = word == "ro"
-            elif word in _TMPFS_FLAGS or (equals and name in _TMPFS_VALUES):
-                options.options.append(word)
+            elif word in TMPFS_FLAGS or (equals and name in TMPFS_VALUES):
+                options.options.append(tmpfs_option(word))
             else:
-                hint = did_you_mean(name, _TMPFS_FLAGS | _TMPFS_VALUES)
+                hint = did_you_mean(name, {*TMPFS_FLAGS, *TMPFS_VALUES})
                 project.report.warn(node.mark, path, f"the option {word!r} is unknown", "it is ignored", hint)
         except ValueError as error:
             project.report.error(node.mark, path, f"the option {word!r} is not valid", str(error))

@@ -15,10 +15,9 @@ from typing import Final
 from orch_model.images.references import image_reference_problem
 from orch_model.limits import ULIMITS
 from orch_model.templates.placeholders import first_unknown_placeholder
-from orch_model.volumes.short_syntax import PROPAGATIONS
 from orch_proto import defaults
 from orch_proto.specs_pb2 import ContainerSpec, TaskSpec
-from orch_proto.types_pb2 import Limits, LogDriver, Mount
+from orch_proto.types_pb2 import Limits, LogDriver
 from orch_support.text import is_decimal
 from orch_support.units import parse_size_bytes
 
@@ -36,7 +35,28 @@ CAPABILITIES: Final = frozenset(
 #: A rule of the device cgroup, such as ``c 189:* rwm``.
 DEVICE_RULE: Final = re.compile(r"[abc] (?:\d{1,7}|\*):(?:\d{1,7}|\*) [rwm]{1,3}")
 #: The sysctls that affect only the container's own namespaces.
-NAMESPACED_SYSCTL: Final = re.compile(r"net\..+|kernel\.(?:shm\w+|msg\w+|sem|domainname|hostname)|fs\.mqueue\..+")
+NAMESPACED_SYSCTL: Final = re.compile(
+    r"(?:net|fs\.mqueue)(?:\.[A-Za-z0-9_-]+)+"
+    r"|kernel\.(?:shm(?:all|max|mni|_rmid_forced)|msg(?:max|mnb|mni)|sem|domainname|hostname)"
+)
+#: The options of a tmpfs without a value. Others, such as ``bind``, would make it a different kind of mount.
+TMPFS_FLAGS: Final = frozenset(
+    [
+        "ro", "rw", "noexec", "exec", "nosuid", "suid", "nodev", "dev", "sync", "async", "dirsync", "noatime", "atime",
+        "nodiratime", "diratime", "relatime", "norelatime", "strictatime", "nostrictatime", "defaults", "noswap",
+        "private", "rprivate",
+    ]
+)  # fmt: skip
+#: The other options of a tmpfs, with the forms of their values (tmpfs(5)). A size may also have a unit.
+TMPFS_VALUES: Final = {
+    "size": "[0-9]{1,3}%",
+    "mode": "0?[0-7]{1,4}",
+    "uid": "[0-9]{1,10}",
+    "gid": "[0-9]{1,10}",
+    "nr_inodes": "[0-9]{1,18}[kmgKMG]?",
+    "nr_blocks": "[0-9]{1,18}[kmgKMG]?",
+    "huge": "never|always|within_size|advise",
+}
 HOSTNAME: Final = re.compile(r"[!-~]+")
 #: Numbers and ranges of CPUs, such as ``0-3,7``.
 CPUSET: Final = re.compile(r"[0-9]{1,4}(-[0-9]{1,4})?(,[0-9]{1,4}(-[0-9]{1,4})?)*")
@@ -95,11 +115,14 @@ def tmpfs_option(option: str) -> str:
     """Returns an option of a tmpfs mount in the kernel's notation, which lacks sizes such as ``10mb`` and ``1.5g``.
 
     Raises:
-        ValueError: the option has an invalid size.
+        ValueError: a tmpfs has no such option, or its value is not valid.
     """
-    if not option.startswith("size=") or re.fullmatch(r"size=[0-9]{1,3}%", option):
+    name, _, value = option.partition("=")
+    if option in TMPFS_FLAGS or (name in TMPFS_VALUES and re.fullmatch(TMPFS_VALUES[name], value)):
         return option
-    return f"size={parse_size_bytes(option.removeprefix('size='))}"
+    if name == "size":
+        return f"size={parse_size_bytes(value)}"
+    raise ValueError("a tmpfs takes options such as noexec, size=64m, mode=1777 and uid=1000")
 
 
 def setting_problems(task: TaskSpec) -> Iterator[str]:
@@ -113,15 +136,9 @@ def setting_problems(task: TaskSpec) -> Iterator[str]:
         yield f"{container.image!r} is not a valid image reference: {reason}"
     yield from _process_problems(container)
     yield from _command_problems(container)
-    yield from _name_problems(container)
+    yield from _address_problems(container)
     yield from _isolation_problems(task)
     yield from _limit_problems(task.resources.limits)
-    for mount in container.mounts:
-        yield from (f"mount at {mount.target}: {problem}" for problem in _mount_problems(mount))
-    for file in (*(item.file for item in container.secrets), *(item.file for item in container.configs)):
-        for what, text in (("uid", file.uid), ("gid", file.gid)):
-            if text and not is_decimal(text):
-                yield f"{what} {text!r} of a secret or config is not a number; use a numeric ID"
 
 
 def _process_problems(container: ContainerSpec) -> Iterator[str]:
@@ -135,9 +152,6 @@ def _process_problems(container: ContainerSpec) -> Iterator[str]:
             yield f"ulimit {ulimit.name!r} does not exist; use a name such as nofile"
         elif ulimit.hard >= 0 and not 0 <= ulimit.soft <= ulimit.hard:
             yield f"ulimit {ulimit.name}: the soft limit is above the hard one"
-    for name in container.sysctls:
-        if not NAMESPACED_SYSCTL.fullmatch(name):
-            yield f"sysctl {name} is not namespaced, so it cannot be set for one container"
     for rule in container.device_cgroup_rules:
         if not DEVICE_RULE.fullmatch(rule):
             yield f"{rule!r} is not a valid device rule; write c 189:* rwm"
@@ -155,12 +169,7 @@ def _command_problems(container: ContainerSpec) -> Iterator[str]:
         yield f"{unknown[:60]} is not a valid placeholder"
 
 
-def _name_problems(container: ContainerSpec) -> Iterator[str]:
-    """Checks what goes into /etc/hosts and /etc/resolv.conf, where white space would start another entry."""
-    names = [container.domainname, *(entry.hostname for entry in container.hosts), *container.dns.search]
-    for name in names if "{{" in container.hostname else [container.hostname, *names]:
-        if name and not HOSTNAME.fullmatch(name):
-            yield f"{name!r} is not a valid hostname: use ASCII characters without spaces"
+def _address_problems(container: ContainerSpec) -> Iterator[str]:
     addresses = (entry.address for entry in container.hosts if entry.address != HOST_GATEWAY)
     for what, texts in (("name server", container.dns.nameservers), ("extra host", addresses)):
         for text in texts:
@@ -206,13 +215,3 @@ def _limit_problems(limits: Limits) -> Iterator[str]:
         yield "a swap limit requires a memory limit"
     elif 0 < limits.memory_swap_bytes < limits.memory_bytes:
         yield "memswap_limit is below the memory limit: it is memory plus swap"
-
-
-def _mount_problems(mount: Mount) -> Iterator[str]:
-    if mount.bind.propagation and mount.bind.propagation not in PROPAGATIONS:
-        yield f"{mount.bind.propagation!r} is not a valid propagation; use rprivate or rslave"
-    for option in mount.tmpfs.options:
-        try:
-            tmpfs_option(option)
-        except ValueError as error:
-            yield f"{option} is not valid: {error}"

@@ -15,6 +15,7 @@ from orch_proto.specs_pb2 import ServiceSpec
 from orch_rpc.errors import InvalidArgument
 
 _SAMPLE_ID = "x" * ID_LENGTH
+SAMPLE_NODE = NodeFacts(_SAMPLE_ID, "x", "linux", "x")
 
 
 def check_hostname(reader: StoreReader, spec: ServiceSpec, what: str, previous: ServiceSpec | None = None) -> None:
@@ -36,8 +37,10 @@ def check_hostname(reader: StoreReader, spec: ServiceSpec, what: str, previous: 
         raise InvalidArgument(what, f"service {spec.annotations.name}: {problem}", "give it a shorter hostname")
 
 
-def _first_problem(reader: StoreReader, spec: ServiceSpec) -> str:
+def sample_task(spec: ServiceSpec) -> Task:
+    """Returns a task of the service's highest slot, with which its placeholders can be filled in."""
     task = Task(
+        spec=spec.task,
         id=_SAMPLE_ID,
         service_id=_SAMPLE_ID,
         node_id=_SAMPLE_ID,
@@ -46,8 +49,13 @@ def _first_problem(reader: StoreReader, spec: ServiceSpec) -> str:
     )
     if spec.mode.WhichOneof("mode") not in ("global", "global_job"):
         task.slot = max(1, spec.mode.replicated.replicas, spec.mode.replicated_job.total_completions)
+    return task
+
+
+def _first_problem(reader: StoreReader, spec: ServiceSpec) -> str:
+    task = sample_task(spec)
     constraints = tuple(spec.task.placement.constraints)
     nodes = [NodeFacts.of(node) for node in reader.all(Node) if not first_violated(constraints, node)]
-    names = (expand(spec.task.container.hostname, task, node) for node in nodes or [NodeFacts(_SAMPLE_ID, "x")])
+    names = (expand(spec.task.container.hostname, task, node) for node in nodes or [SAMPLE_NODE])
     problems = [hostname_problem(name) for name in names]
     return problems[0] if all(problems) else ""

@@ -16,9 +16,11 @@ from typing import Any, Final, TypeVar
 from google.protobuf.message import DecodeError
 
 from orch_manager.admission import network_drivers
+from orch_manager.admission.hostnames import SAMPLE_NODE, sample_task
 from orch_manager.control_loops.allocator.addresses import AllocationError, check_subnet
 from orch_manager.control_loops.scheduler.constraints import ConstraintSyntaxError, parse, preference_problem
 from orch_model.access import privileges
+from orch_model.access.paths import path_problems
 from orch_model.access.task_access import API_ROLES, api_grant
 from orch_model.generic_resources import reservation_problems
 from orch_model.images.registries import login_name, stack_of
@@ -31,7 +33,7 @@ from orch_model.services.container_settings import SECRETS_DIRECTORY, setting_pr
 from orch_model.services.modes import JOB_MODES
 from orch_model.templates.files import template_problem
 from orch_model.templates.placeholders import inserted_label_bytes
-from orch_model.volumes.drivers import VOLUME_NAME, file_system_of, options_problem
+from orch_model.volumes.drivers import VOLUME_NAME
 from orch_proto import defaults
 from orch_proto.node_pb2 import RegistryLogin
 from orch_proto.specs_pb2 import (
@@ -126,6 +128,8 @@ def service(spec: ServiceSpec) -> Problems:
     yield from _task(spec.task)
     if inserted_label_bytes(spec) > defaults.TEMPLATE_INSERTED_BYTES:
         yield f"templates may insert more than {defaults.TEMPLATE_INSERTED_BYTES} bytes: shorten the longest label"
+    else:
+        yield from path_problems(sample_task(spec), SAMPLE_NODE)
     unsupported = {
         "autoscale": spec.HasField("autoscale"),
         "schedule": spec.HasField("schedule"),
@@ -218,16 +222,8 @@ def _container(container: ContainerSpec) -> Problems:
             yield f"environment: '{entry.partition('=')[0]}' is not a valid variable name"
     targets = [posixpath.normpath(mount.target) for mount in container.mounts]
     for mount in container.mounts:
-        if not mount.target.startswith("/"):
-            yield f"mount target '{mount.target}' must be absolute"
-        if posixpath.normpath(mount.target) == "/":
-            yield "nothing can be mounted over /"
-        if mount.type == MountType.MOUNT_TYPE_BIND and not mount.source.startswith("/"):
-            yield f"bind mount source '{mount.source}' must be absolute"
         if mount.type == MountType.MOUNT_TYPE_IMAGE and not mount.source:
             yield f"the image mount at {mount.target} names no image"
-        if file_system_of(mount) and (problem := options_problem(mount.volume.driver.options)):
-            yield f"driver_opts of volume {mount.source}: {problem}"
     yield from (f"two mounts have the target {target}" for target in dict.fromkeys(_duplicates(targets)))
     files = [posixpath.join(SECRETS_DIRECTORY, item.file.path or item.secret_name) for item in container.secrets]
     files += [posixpath.join("/", item.file.path or item.config_name) for item in container.configs]

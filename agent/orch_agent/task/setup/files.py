@@ -119,19 +119,19 @@ def write_task_files(
         path.chmod(0o644)
         binds.append(BindFile(path, f"/etc/{name}", read_only=len(text.encode()) > COPIED_FILES_BYTES // 4))
     contents = FileRenderer(task, node, secrets, configs)
-    for reference in task.spec.container.secrets:
+    for position, reference in enumerate(task.spec.container.secrets):
         secret = secrets.get(reference.secret_id)
         if secret is None:
             raise _missing("secret", reference.secret_name)
         target = _target(reference.file.path or reference.secret_name, SECRETS_DIRECTORY)
-        source = _write_data(directory / "secrets", reference.secret_id, reference.file, contents.render(secret))
+        source = _write_data(directory / "secrets", position, reference.file, contents.render(secret))
         binds.append(BindFile(source, target, read_only=True))
-    for use in task.spec.container.configs:
+    for position, use in enumerate(task.spec.container.configs):
         config = configs.get(use.config_id)
         if config is None:
             raise _missing("config", use.config_name)
         target = _target(use.file.path or use.config_name, "/")
-        source = _write_data(directory / "configs", use.config_id, use.file, contents.render(config))
+        source = _write_data(directory / "configs", position, use.file, contents.render(config))
         binds.append(BindFile(source, target, read_only=True))
     return binds
 
@@ -165,27 +165,16 @@ def _target(path: str, directory: str) -> str:
     return str(PurePosixPath(directory, path))
 
 
-def _write_data(directory: Path, name: str, file: types.FileTarget, data: bytes) -> Path:
+def _write_data(directory: Path, position: int, file: types.FileTarget, data: bytes) -> Path:
+    """Writes a secret or config. Its file is named after its position, so that no input becomes part of the path."""
     directory.mkdir(mode=0o700, exist_ok=True)
-    # An object may be mounted twice with different owners or modes, so both are part of the file name.
-    mode = file.mode if file.HasField("mode") else _DEFAULT_FILE_MODE
-    path = directory / f"{name}-{file.uid or 0}-{file.gid or 0}-{mode:o}"
-    descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, 0o600)
+    path = directory / str(position)
+    descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_NOFOLLOW | os.O_CLOEXEC, 0o600)
     with os.fdopen(descriptor, "wb") as handle:
         handle.write(data)
-        os.fchown(handle.fileno(), _number(file.uid, "uid"), _number(file.gid, "gid"))
-        os.fchmod(handle.fileno(), mode)
+        os.fchown(descriptor, int(file.uid or 0), int(file.gid or 0))
+        os.fchmod(descriptor, file.mode if file.HasField("mode") else _DEFAULT_FILE_MODE)
     return path
-
-
-def _number(text: str, what: str) -> int:
-    if text == "":
-        return 0
-    if not text.isdecimal():
-        raise TaskFailure(
-            f"{what} {text!r} of a secret or config is not a number; use a numeric ID", types.FAILURE_REASON_DEPENDENCY
-        )
-    return int(text)
 
 
 def write_init_files(upper: str, lower: Sequence[str]) -> None:
