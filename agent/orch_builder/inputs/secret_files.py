@@ -78,13 +78,13 @@ def open_secrets(contents: Mapping[str, bytes], parent: Path | None, *, sockets:
 
 @contextlib.contextmanager
 def private_directory(parent: Path) -> Iterator[Path]:
-    """Yields a new, locked directory under `parent`, and removes it afterwards."""
+    """Yields a new, locked directory under `parent`, and removes it afterwards. It may be the parent of another."""
     sweep(parent)
     directory = parent / f"{_PREFIX}{secrets.token_hex(4)}"
     with contextlib.ExitStack() as exit_stack:
         with _locked(parent, fcntl.LOCK_SH):  # keeps `sweep` away until the new directory is locked
             directory.mkdir(mode=0o700)
-            exit_stack.enter_context(_locked(directory, fcntl.LOCK_EX))
+            exit_stack.enter_context(_locked(directory, fcntl.LOCK_SH))
         try:
             yield directory
         finally:
@@ -95,7 +95,7 @@ def sweep(parent: Path) -> None:
     """Removes the secret directories that killed builds left under `parent`."""
     for directory in parent.glob(f"{_PREFIX}*"):
         # An error means that it is still locked, or being removed by its build.
-        with contextlib.suppress(OSError), _locked(parent, fcntl.LOCK_EX), _locked(directory, _TRY_LOCK):
+        with contextlib.suppress(OSError), _locked(parent, _TRY_LOCK), _locked(directory, _TRY_LOCK):
             files.remove_tree(directory)
 
 

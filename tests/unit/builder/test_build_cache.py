@@ -99,3 +99,12 @@ def test_container_id_identifies_its_build_process() -> None:
         assert step_containers.is_abandoned(other)
     assert not step_containers.is_in_use("a-task")
     assert not step_containers.is_abandoned("a-task")
+
+
+def test_secrets_fit_into_the_private_directory_of_a_build(tmp_path: Path) -> None:
+    """A confined build keeps its secrets below the one directory that it sees, without waiting for its own lock."""
+    with secret_files.private_directory(tmp_path) as own, secret_files.open_secrets({"s": b"x"}, own) as secrets:
+        secret_files.sweep(tmp_path)
+        secret_files.sweep(own)
+        assert list(own.iterdir()) == [secrets.directory]
+    assert list(tmp_path.iterdir()) == []
