@@ -65,6 +65,8 @@ GROUPS: Final[Mapping[str, CommandGroup]] = {
             "config": Subcommand("stack.manage:CONFIG", "Print the merged and interpolated stack file"),
             "inspect": Subcommand("inspect:STACK", "Show details of stacks"),
             "history": Subcommand("stack.manage:HISTORY", "List the stored versions of a stack"),
+            "grant": Subcommand("stack.grants:GRANT", "Let a stack's deployers use privileges"),
+            "revoke": Subcommand("stack.grants:REVOKE", "Take back privileges from a stack's deployers"),
         },
     ),
     "service": CommandGroup(

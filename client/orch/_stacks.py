@@ -6,11 +6,12 @@ import asyncio
 import getpass
 import os
 import time
-from collections.abc import AsyncGenerator, Callable, Sequence
+from collections.abc import AsyncGenerator, Callable, Iterable, Sequence
 from contextlib import aclosing, suppress
 from dataclasses import dataclass
 from typing import Final, Literal
 
+from orch._cluster import ClusterHandle
 from orch._connection.notices import Notice
 from orch._convergence.removal import RELEASE_TIMEOUT_S, wait_for_release, wait_until_gone
 from orch._convergence.wait import WAIT_TIMEOUT_S, Progress, follow_progress, require_converged
@@ -22,6 +23,7 @@ from orch._registries import credentials_for
 from orch._services import APPLY_TIMEOUT_S
 from orch._stack_files import load_stack
 from orch_compose.loader import LoadedStack
+from orch_model.access.privileges import normalize
 from orch_model.builds.events import BuildEvent
 from orch_model.limits import stack_size_problems
 from orch_proto import defaults
@@ -29,12 +31,22 @@ from orch_proto.control_pb2 import (
     CHANGE_KIND_REMOVE,
     ApplyStackRequest,
     ApplyStackResponse,
+    Grant,
     ObjectChange,
     PlanStackResponse,
     RemoveStackRequest,
 )
 from orch_proto.objects_pb2 import Stack
-from orch_rpc.errors import InvalidArgument, NotFound, OrchError, OutcomeUnknown, Unavailable, rpc_errors
+from orch_proto.specs_pb2 import ClusterSpec
+from orch_rpc.errors import (
+    FailedPrecondition,
+    InvalidArgument,
+    NotFound,
+    OrchError,
+    OutcomeUnknown,
+    Unavailable,
+    rpc_errors,
+)
 from orch_support.clock import now_unix_ms
 
 _SOURCE_BYTES: Final = 256 * 1024  # larger stack files are not stored in the history
@@ -60,6 +72,8 @@ class Deployment:
     changes: Sequence[ObjectChange] = ()
     #: The manager's warnings about the stack, as sentences for the user.
     warnings: tuple[str, ...] = ()
+    #: The privileges beyond the default policy that its services have because an administrator deployed them.
+    grants: Sequence[Grant] = ()
 
 
 @dataclass(frozen=True)
@@ -95,6 +109,7 @@ class Stacks(Objects[Stack]):
         registry_auth: bool = False,
         timeout_s: float = RELEASE_TIMEOUT_S,
         on_build: Callable[[BuildStatus | BuildEvent | TransferProgress], object] | None = None,
+        confirm: Callable[[Sequence[Grant]], bool] | None = None,
     ) -> Deployment:
         """Builds a stack's missing images, then creates or updates the stack in one transaction.
 
@@ -110,6 +125,8 @@ class Stacks(Objects[Stack]):
             timeout_s: how long to wait for removed services (at most 120 s) and to retry while no manager answers (at
                 most 30 s), in seconds. Builds are not interrupted, but their time counts.
             on_build: receives the progress of builds, as in `Images.build_and_deliver`.
+            confirm: decides whether new privileges that amount to root on a node are granted. It is called only if
+                there are any. Without it, an administrator's deploy grants them.
 
         Raises:
             StackFileError: the file is not valid.
@@ -123,7 +140,14 @@ class Stacks(Objects[Stack]):
         spec = request.spec
         with suppress(Unavailable):  # applying retries and reports this
             await wait_for_release(self._connection, spec.services, deadline_s - time.monotonic(), spec.name)
+        request.confirm_grants = confirm is not None
         response = await self._apply(request, deadline_s)
+        if confirm is not None and (risky := [grant for grant in response.grants if grant.needs_confirmation]):
+            left_s = deadline_s - time.monotonic()
+            if not confirm(risky):
+                raise FailedPrecondition(f"cannot deploy stack {spec.name}", "its privileges were not granted")
+            request.confirm_grants = False
+            response = await self._apply(request, time.monotonic() + left_s)
         return Deployment(
             name=spec.name,
             id=response.stack_id,
@@ -132,6 +156,7 @@ class Stacks(Objects[Stack]):
             started_at_unix_ms=started_at_unix_ms,
             changes=response.changes,
             warnings=tuple(response.warnings),
+            grants=response.grants,
         )
 
     async def plan(
@@ -198,6 +223,45 @@ class Stacks(Objects[Stack]):
         """
         pruned = [change for change in deployment.changes if change.change == CHANGE_KIND_REMOVE]
         return await wait_until_gone(self._connection, pruned, min(timeout_s, _PRUNE_TIMEOUT_S))
+
+    async def grant(self, name: str, privileges: Iterable[str]) -> None:
+        """Lets everyone who may deploy a stack use privileges in it, and change or enter the services that have them.
+
+        It needs the admin role. The stack need not exist, and keeps the privileges until `revoke` takes them back.
+
+        Raises:
+            InvalidArgument: the name or a privilege is not valid.
+        """
+        added = set(map(normalize, privileges))
+        await self._edit_grants(name, lambda granted: granted | added)
+
+    async def revoke(self, name: str, privileges: Iterable[str] = ()) -> None:
+        """Takes back privileges that `grant` gave, or all of them if none is named. Running tasks keep them.
+
+        Raises:
+            NotFound: the stack does not have one of them.
+        """
+        removed = set(map(normalize, privileges))
+
+        def without(granted: set[str]) -> set[str]:
+            if not granted or not removed <= granted:
+                why = f"it has been granted {', '.join(sorted(granted)) or 'nothing'}"
+                raise NotFound(
+                    f"cannot revoke {', '.join(sorted(removed - granted)) or 'anything'} from stack {name}", why
+                )
+            return granted - removed if removed else set()
+
+        await self._edit_grants(name, without)
+
+    async def _edit_grants(self, name: str, change: Callable[[set[str]], set[str]]) -> None:
+        def edit(spec: ClusterSpec) -> None:
+            granted = {entry.stack: set(entry.privileges) for entry in spec.policy.stack_grants}
+            granted[name] = change(granted.get(name, set()))
+            del spec.policy.stack_grants[:]
+            for stack in sorted(filter(granted.get, granted)):
+                spec.policy.stack_grants.add(stack=stack, privileges=sorted(granted[stack]))
+
+        await ClusterHandle(self._connection).edit(edit)
 
     async def remove(self, name: str, *, wait: bool = True) -> StackRemoval:
         """Removes a stack with its services, networks, secrets and configs. Volumes are kept.

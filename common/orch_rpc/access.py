@@ -64,6 +64,11 @@ def category_of(caller: Caller) -> Callers:
     return _KINDS[caller.kind] if caller.user_role is None else _USERS[caller.user_role]
 
 
+def is_admin(caller: Caller) -> bool:
+    """Returns whether the caller is an administrator."""
+    return bool(category_of(caller) & Callers.ADMINS)
+
+
 @dataclass(frozen=True, slots=True)
 class Variants:
     """The kinds of request that one method carries. A kind that is not listed is denied."""

@@ -181,7 +181,23 @@ def _update(request: control.UpdateRequest, find: Finder) -> Action:
     elif isinstance(item, Cluster) and request.spec.HasField("cluster"):
         settings = _setting_names(_changed_fields(item.spec, request.spec.cluster))
         text = f"change the cluster's {settings}" if settings else "update the cluster"
+        if settings == _setting_names(["policy"]):
+            text = _grant_change(item.spec.policy, request.spec.cluster.policy) or text
     return Action(text or plain.text, plain.subject, plain.object_id)
+
+
+def _grant_change(old: specs.PolicyRules, new: specs.PolicyRules) -> str:
+    before, after = (
+        {(entry.stack, privilege) for entry in rules.stack_grants for privilege in entry.privileges}
+        for rules in (old, new)
+    )
+    parts = [f"grant {privilege} to stack {stack}" for stack, privilege in sorted(after - before)]
+    parts += [f"revoke {privilege} from stack {stack}" for stack, privilege in sorted(before - after)]
+    if old.strict != new.strict:
+        parts.append(f"turn the strict policy {'on' if new.strict else 'off'}")
+    if parts and (old.allow != new.allow or old.deny != new.deny):
+        parts.insert(0, "change the policy's rules")
+    return ", ".join(parts)
 
 
 def _changed_fields(old: Any, new: Any) -> list[str]:

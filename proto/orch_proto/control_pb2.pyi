@@ -120,6 +120,7 @@ class ApplyStackRequest(_message.Message):
     RESOLVE_IMAGE_FIELD_NUMBER: _builtins.int
     IMAGES_TO_BUILD_FIELD_NUMBER: _builtins.int
     REQUEST_ID_FIELD_NUMBER: _builtins.int
+    CONFIRM_GRANTS_FIELD_NUMBER: _builtins.int
     source: _builtins.str
     author: _builtins.str
     prune: _builtins.bool
@@ -130,6 +131,8 @@ class ApplyStackRequest(_message.Message):
     """When to resolve tags to digests: "always", "changed" (only if the image reference changed) or "never"."""
     request_id: _builtins.str
     """Optional and random. A retry has the same ID, so that it does not run the stack's jobs again."""
+    confirm_grants: _builtins.bool
+    """If a grant needs confirmation, change nothing and return only the grants."""
     @_builtins.property
     def spec(self) -> _specs_pb2.StackSpec: ...
     @_builtins.property
@@ -147,14 +150,50 @@ class ApplyStackRequest(_message.Message):
         resolve_image: _builtins.str = ...,
         images_to_build: _abc.Iterable[_builtins.str] | None = ...,
         request_id: _builtins.str = ...,
+        confirm_grants: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["spec", b"spec"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["author", b"author", "if_version", b"if_version", "images_to_build", b"images_to_build", "prune", b"prune", "request_id", b"request_id", "resolve_image", b"resolve_image", "source", b"source", "spec", b"spec"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["author", b"author", "confirm_grants", b"confirm_grants", "if_version", b"if_version", "images_to_build", b"images_to_build", "prune", b"prune", "request_id", b"request_id", "resolve_image", b"resolve_image", "source", b"source", "spec", b"spec"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___ApplyStackRequest: _TypeAlias = ApplyStackRequest  # noqa: Y015
+
+@_typing.final
+class Grant(_message.Message):
+    """A privilege beyond the default policy that a service has because an administrator wrote it."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    SERVICE_FIELD_NUMBER: _builtins.int
+    PRIVILEGE_FIELD_NUMBER: _builtins.int
+    IS_NEW_FIELD_NUMBER: _builtins.int
+    AMOUNTS_TO_ROOT_FIELD_NUMBER: _builtins.int
+    NEEDS_CONFIRMATION_FIELD_NUMBER: _builtins.int
+    service: _builtins.str
+    privilege: _builtins.str
+    is_new: _builtins.bool
+    """The stored service does not have it."""
+    amounts_to_root: _builtins.bool
+    needs_confirmation: _builtins.bool
+    """It is new, amounts to root, and the policy does not allow it on every node."""
+    def __init__(
+        self,
+        *,
+        service: _builtins.str = ...,
+        privilege: _builtins.str = ...,
+        is_new: _builtins.bool = ...,
+        amounts_to_root: _builtins.bool = ...,
+        needs_confirmation: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["amounts_to_root", b"amounts_to_root", "is_new", b"is_new", "needs_confirmation", b"needs_confirmation", "privilege", b"privilege", "service", b"service"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Grant: _TypeAlias = Grant  # noqa: Y015
 
 @_typing.final
 class FieldChange(_message.Message):
@@ -293,6 +332,7 @@ class ApplyStackResponse(_message.Message):
     CHANGES_FIELD_NUMBER: _builtins.int
     WARNINGS_FIELD_NUMBER: _builtins.int
     APPLIED_INDEX_FIELD_NUMBER: _builtins.int
+    GRANTS_FIELD_NUMBER: _builtins.int
     stack_id: _builtins.str
     version: _builtins.int
     applied_index: _builtins.int
@@ -301,6 +341,8 @@ class ApplyStackResponse(_message.Message):
     def changes(self) -> _containers.RepeatedCompositeFieldContainer[Global___ObjectChange]: ...
     @_builtins.property
     def warnings(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
+    @_builtins.property
+    def grants(self) -> _containers.RepeatedCompositeFieldContainer[Global___Grant]: ...
     def __init__(
         self,
         *,
@@ -309,10 +351,11 @@ class ApplyStackResponse(_message.Message):
         changes: _abc.Iterable[Global___ObjectChange] | None = ...,
         warnings: _abc.Iterable[_builtins.str] | None = ...,
         applied_index: _builtins.int = ...,
+        grants: _abc.Iterable[Global___Grant] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["applied_index", b"applied_index", "changes", b"changes", "stack_id", b"stack_id", "version", b"version", "warnings", b"warnings"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["applied_index", b"applied_index", "changes", b"changes", "grants", b"grants", "stack_id", b"stack_id", "version", b"version", "warnings", b"warnings"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -326,6 +369,7 @@ class PlanStackResponse(_message.Message):
     PLACEMENTS_FIELD_NUMBER: _builtins.int
     WARNINGS_FIELD_NUMBER: _builtins.int
     BASE_VERSION_FIELD_NUMBER: _builtins.int
+    GRANTS_FIELD_NUMBER: _builtins.int
     base_version: _builtins.int
     @_builtins.property
     def changes(self) -> _containers.RepeatedCompositeFieldContainer[Global___ObjectChange]: ...
@@ -333,6 +377,8 @@ class PlanStackResponse(_message.Message):
     def placements(self) -> _containers.RepeatedCompositeFieldContainer[Global___PlacementPlan]: ...
     @_builtins.property
     def warnings(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
+    @_builtins.property
+    def grants(self) -> _containers.RepeatedCompositeFieldContainer[Global___Grant]: ...
     def __init__(
         self,
         *,
@@ -340,10 +386,11 @@ class PlanStackResponse(_message.Message):
         placements: _abc.Iterable[Global___PlacementPlan] | None = ...,
         warnings: _abc.Iterable[_builtins.str] | None = ...,
         base_version: _builtins.int = ...,
+        grants: _abc.Iterable[Global___Grant] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["base_version", b"base_version", "changes", b"changes", "placements", b"placements", "warnings", b"warnings"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["base_version", b"base_version", "changes", b"changes", "grants", b"grants", "placements", b"placements", "warnings", b"warnings"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -644,6 +644,7 @@ class TaskSpec(_message.Message):
     FORCE_UPDATE_FIELD_NUMBER: _builtins.int
     DISCONNECT_GRACE_MS_FIELD_NUMBER: _builtins.int
     STANDALONE_FIELD_NUMBER: _builtins.int
+    GRANTS_FIELD_NUMBER: _builtins.int
     force_update: _builtins.int
     """Increment to replace all tasks."""
     disconnect_grace_ms: _builtins.int
@@ -666,6 +667,12 @@ class TaskSpec(_message.Message):
         Raising force_update begins a new run.
         """
 
+    @_builtins.property
+    def grants(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The privileges that this spec has because an administrator wrote it. The manager sets them, and ignores those in a
+        request.
+        """
+
     def __init__(
         self,
         *,
@@ -678,10 +685,11 @@ class TaskSpec(_message.Message):
         force_update: _builtins.int = ...,
         disconnect_grace_ms: _builtins.int = ...,
         standalone: Global___StandaloneConfig | None = ...,
+        grants: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["container", b"container", "log_driver", b"log_driver", "placement", b"placement", "resources", b"resources", "restart", b"restart", "standalone", b"standalone"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["container", b"container", "disconnect_grace_ms", b"disconnect_grace_ms", "force_update", b"force_update", "log_driver", b"log_driver", "networks", b"networks", "placement", b"placement", "resources", b"resources", "restart", b"restart", "standalone", b"standalone"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["container", b"container", "disconnect_grace_ms", b"disconnect_grace_ms", "force_update", b"force_update", "grants", b"grants", "log_driver", b"log_driver", "networks", b"networks", "placement", b"placement", "resources", b"resources", "restart", b"restart", "standalone", b"standalone"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1222,20 +1230,55 @@ class PolicyRules(_message.Message):
 
     ALLOW_FIELD_NUMBER: _builtins.int
     DENY_FIELD_NUMBER: _builtins.int
+    STRICT_FIELD_NUMBER: _builtins.int
+    STACK_GRANTS_FIELD_NUMBER: _builtins.int
+    strict: _builtins.bool
+    """Cluster only: ignore all grants, so that administrators need rules too."""
     @_builtins.property
     def allow(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     @_builtins.property
     def deny(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
+    @_builtins.property
+    def stack_grants(self) -> _containers.RepeatedCompositeFieldContainer[Global___StackGrant]:
+        """Cluster only."""
+
     def __init__(
         self,
         *,
         allow: _abc.Iterable[_builtins.str] | None = ...,
         deny: _abc.Iterable[_builtins.str] | None = ...,
+        strict: _builtins.bool = ...,
+        stack_grants: _abc.Iterable[Global___StackGrant] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["allow", b"allow", "deny", b"deny"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["allow", b"allow", "deny", b"deny", "stack_grants", b"stack_grants", "strict", b"strict"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___PolicyRules: _TypeAlias = PolicyRules  # noqa: Y015
+
+@_typing.final
+class StackGrant(_message.Message):
+    """Privileges that everyone who may deploy a stack can use in it. The stack need not exist."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    STACK_FIELD_NUMBER: _builtins.int
+    PRIVILEGES_FIELD_NUMBER: _builtins.int
+    stack: _builtins.str
+    @_builtins.property
+    def privileges(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
+    def __init__(
+        self,
+        *,
+        stack: _builtins.str = ...,
+        privileges: _abc.Iterable[_builtins.str] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["privileges", b"privileges", "stack", b"stack"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___StackGrant: _TypeAlias = StackGrant  # noqa: Y015

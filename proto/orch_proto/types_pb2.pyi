@@ -1615,20 +1615,24 @@ class BindOptions(_message.Message):
     PROPAGATION_FIELD_NUMBER: _builtins.int
     NON_RECURSIVE_FIELD_NUMBER: _builtins.int
     CREATE_HOST_PATH_FIELD_NUMBER: _builtins.int
+    CREATE_ON_ONLY_NODE_FIELD_NUMBER: _builtins.int
     propagation: _builtins.str
     """private, rprivate, shared, rshared, slave, rslave; empty: rprivate."""
     non_recursive: _builtins.bool
     create_host_path: _builtins.bool
+    create_on_only_node: _builtins.bool
+    """Compose's short syntax: like create_host_path, but only if the service cannot run on any other node."""
     def __init__(
         self,
         *,
         propagation: _builtins.str = ...,
         non_recursive: _builtins.bool = ...,
         create_host_path: _builtins.bool = ...,
+        create_on_only_node: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["create_host_path", b"create_host_path", "non_recursive", b"non_recursive", "propagation", b"propagation"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["create_host_path", b"create_host_path", "create_on_only_node", b"create_on_only_node", "non_recursive", b"non_recursive", "propagation", b"propagation"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -165,6 +165,15 @@ class Playground:
     ) -> Result:
         return self.orch("deploy", "--name", stack, *options, self.file(text), ok=ok, limit_s=limit_s)
 
+    @contextmanager
+    def strict_policy(self) -> Iterator[None]:
+        """Makes the node policy bind administrators too, within a block."""
+        self.orch("cluster", "update", "--strict-policy")
+        try:
+            yield
+        finally:
+            self.orch("cluster", "update", "--no-strict-policy")
+
     # ---- the control API -------------------------------------------------------------------------
 
     def objects(self, kind: types_pb2.ObjectKind.ValueType) -> list[objects_pb2.Object]:

@@ -13,9 +13,10 @@ networks:
 
 
 def test_the_option_needs_the_node_policy(clean: Playground, tmp_path: Path) -> None:
-    """A stack with the option is refused until an administrator follows the advice in the refusal."""
+    """Under a strict policy, the option is refused until an administrator follows the advice in the refusal."""
     (tmp_path / "stack.yml").write_text(STACK)
-    refused = clean.orch("stack", "deploy", "-c", str(tmp_path / "stack.yml"), "cloud", ok=False)
+    with clean.strict_policy():
+        refused = clean.orch("stack", "deploy", "-c", str(tmp_path / "stack.yml"), "cloud", ok=False)
     assert refused.status != 0
     assert "--allow cloud-metadata" in refused.stderr
     clean.orch("cluster", "update", "--allow", "cloud-metadata")

@@ -41,7 +41,7 @@ BASE = "services:\n  web:\n    image: test:1\n"
     [
         pytest.param(BASE + "    replcas: 3\n", ("stack.yml:4", "replcas"), id="an unknown key"),
         pytest.param(BASE + "    hostname: ${NAME:?say who}\n", ("stack.yml:4", "NAME", "say who"), id="a variable"),
-        pytest.param(BASE + "    privileged: true\n", ("privileged", "--allow"), id="against the policy"),
+        pytest.param(BASE + "    privileged: true\n", ("privileged", "--grant"), id="root without confirmation"),
         pytest.param(
             "services:\n  web:\n    image: localhost:1/nosuch:9\n", ("nosuch:9", "orch image"), id="an unknown image"
         ),

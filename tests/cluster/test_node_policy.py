@@ -20,7 +20,8 @@ services:
 def test_one_read_only_rule_serves_monitoring(playground: Playground) -> None:
     """The rule applies without a restart. Every submount is read-only, and orch's own files are hidden."""
     stack = STACK % '"/:/host/root:ro,rslave", "/proc:/host/proc:ro", "/sys:/host/sys:ro"'
-    assert "--allow bind-ro:/" in playground.deploy("watch", stack, ok=False).stderr
+    with playground.strict_policy():
+        assert "--allow bind-ro:/" in playground.deploy("watch", stack, ok=False).stderr
     playground.orch("cluster", "update", "--allow", "bind-ro:/")
     try:
         assert "cluster allow bind-ro:/ " in " ".join(playground.orch("cluster", "policy").stdout.split())

@@ -223,7 +223,8 @@ def test_macvlan_tasks_join_the_node_subnet(three: Playground) -> None:
     subnet = three.layout.subnet
     upper = next(each for each in subnet.subnets(prefixlen_diff=1) if each.network_address != subnet.network_address)
     stack = LAN.replace("SUBNET", str(subnet)).replace("RANGE", str(upper))
-    assert "--allow macvlan" in three.deploy("lan", stack, ok=False).stderr
+    with three.strict_policy():
+        assert "--allow macvlan" in three.deploy("lan", stack, ok=False).stderr
     three.orch("cluster", "update", "--allow", "macvlan")
     three.deploy("lan", stack)
     tasks = by_node(three, "lan_lan")

@@ -27,7 +27,8 @@ def test_mounted_volumes_and_images(clean: Playground) -> None:
     clean.orch("exec", "mnt_writer", "touch", "/shared/file")
     script = "test -e /shared/file && grep '/shared tmpfs ro' /proc/mounts && ls /tools/busybox && ! touch /tools/x"
     clean.orch("exec", "mnt_reader", "sh", "-c", script)
-    refusal = clean.deploy("bad", STACK.replace("type: tmpfs", "type: proc"), ok=False).stderr
+    with clean.strict_policy():
+        refusal = clean.deploy("bad", STACK.replace("type: tmpfs", "type: proc"), ok=False).stderr
     assert "privileged (to mount volume bad_memory of type proc)" in refusal
     assert "data of mnt_writer (volume mnt_disk), which" in clean.orch("node", "drain", "self", ok=False).stderr
     clean.orch("stack", "rm", "mnt")

@@ -98,11 +98,13 @@ def test_volume_prune_spares_named_volumes(docker: DockerCli, api: ApiClient) ->
     assert api.request("DELETE", "/volumes/kept").status == 404
 
 
-def test_driver_options_are_checked(docker: DockerCli, api: ApiClient) -> None:
-    """Options obey the node's policy, never show a password, go with their volume and cannot hide existing data."""
+def test_driver_options_are_checked(playground: Playground, docker: DockerCli, api: ApiClient) -> None:
+    """Options obey a strict policy, never show a password, go with their volume and cannot hide existing data."""
     create = ("volume", "create", "opts", "-o", "device=/x", "-o")
-    for options, reason in (("type=nfs", "network-volumes"), ("type=proc", "privileged"), ("size=1", "not an option")):
-        assert reason in docker(*create, options, ok=False).stderr
+    refusals = (("type=nfs", "network-volumes"), ("type=proc", "privileged"), ("size=1", "not an option"))
+    with playground.strict_policy():
+        for options, reason in refusals:
+            assert reason in docker(*create, options, ok=False).stderr
     assert "bind mount" in docker(*create, "type=tmpfs", "-o", "o=bind", ok=False).stderr
     docker(*create, "type=tmpfs", "-o", "o=password=x")
     assert api.get("/volumes/opts")["Options"] == {"type": "tmpfs", "device": "/x", "o": "password=(hidden)"}

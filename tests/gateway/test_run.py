@@ -37,11 +37,12 @@ def test_attached_run(client: Client, playground: Playground) -> None:
 
 
 @pytest.mark.long
-def test_exit_codes_of_failures(client: Client) -> None:
+def test_exit_codes_of_failures(client: Client, playground: Playground) -> None:
     """A missing command is 127, one that cannot be executed 126, and a refusal by the node policy 125."""
     assert client("run", "--rm", "test:1", "missing", ok=False).status == 127
     assert client("run", "--rm", "test:1", "/bin", ok=False).status == 126
-    refused = client("run", "--rm", "-v", "/root:/host", "test:1", "true", ok=False)
+    with playground.strict_policy():
+        refused = client("run", "--rm", "-v", "/root:/host", "test:1", "true", ok=False)
     assert (refused.status, "policy" in refused.stderr) == (125, True), refused
 
 

@@ -35,7 +35,8 @@ def deployed(playground: Playground) -> Iterator[Playground]:
     binds = {client: "/client"} | {path: str(path) for path in Path("/").glob("lib*")}
     stack = STACK.replace("CLIENT", ", ".join(f"{source}:{target}:ro" for source, target in binds.items()))
     rules = (*(f"bind-ro:{source}" for source in binds), "docker-api:deploy", "docker-api:admin")
-    assert "--allow docker-api:" in playground.deploy("api", stack, ok=False).stderr
+    with playground.strict_policy():
+        assert "--allow docker-api:" in playground.deploy("api", stack, ok=False).stderr
     playground.orch("cluster", "update", *(f"--allow={rule}" for rule in rules))
     playground.deploy("api", stack)
     yield playground

@@ -116,7 +116,7 @@ def check_sandbox(manager: Host, worker: Host) -> None:
     """The daemon is confined, but a privileged container is as unconfined as root on the host."""
     worker.run(f"systemd-analyze security --threshold={MAX_EXPOSURE} orchd")
     manager.write("admin.yml", PRIVILEGED)
-    manager.run("orch deploy --name admin admin.yml")
+    manager.run("orch deploy --grant --name admin admin.yml")
     status = 'grep -E "^(CapBnd|NoNewPrivs|Seccomp):" /proc/self/status'
     actions = "mount -t tmpfs none /data && unshare -U true && head -c1 /dev/ubda >/data/x && chmod u+s /data/x"
     assert manager.run(f"orch exec admin_tool sh -c '{actions} && {status}'") == worker.run(status)

@@ -277,6 +277,7 @@ class Agent:
             self._calls,
             self._relay,
             ContainerEventRecorder(),
+            self._preparer.policy,
             self._group.create_task,
         )
         self._worker.on_removed = self.local_view.events.task_removed

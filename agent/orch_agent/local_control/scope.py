@@ -1,4 +1,4 @@
-"""Access checks on this node for users with a stack prefix.
+"""Access checks on this node for deployers and for users with a stack prefix.
 
 A node has no list of the cluster's stacks, so it denies access unless it can prove that the object belongs to the user.
 """
@@ -10,6 +10,9 @@ from typing import Any, Final
 
 from orch_agent.task.controller import TaskController
 from orch_model.access.confinement import escalations
+from orch_model.access.node_policy import Policy, how_to_grant
+from orch_model.access.privileges import required_by_task
+from orch_model.access.shared_data import SharedData
 from orch_model.access.stack_prefix import covered_stacks, is_surely_owned
 from orch_model.labels import NAMESPACE_LABEL
 from orch_model.nodes import READ_ONLY_CALLS
@@ -17,7 +20,7 @@ from orch_model.volumes.drivers import ANONYMOUS_PREFIX
 from orch_proto.node_pb2 import NodeCallResult
 from orch_proto.objects_pb2 import Config, Network, Node, Secret, Task
 from orch_proto.types_pb2 import MOUNT_TYPE_VOLUME
-from orch_rpc.access import require_grantable
+from orch_rpc.access import is_admin, require_grantable
 from orch_rpc.authorization import current_call
 from orch_rpc.callers import Caller
 from orch_rpc.errors import Denial, PermissionDenied
@@ -35,6 +38,7 @@ _SCOPED_METHODS: Final = frozenset(
         "Control/ReportRefusal",
     }
 )
+_NAME_CHANGES: Final = frozenset({"image_import", "image_load", "image_remove", "image_tag", "volume_remove"})
 
 
 def check_local_scope(caller: Caller, method: str, request: Any) -> None:
@@ -91,6 +95,44 @@ def require_confined(controller: TaskController) -> None:
         _owns_volume(mount.source, mount.volume.labels) for mount in volumes
     ):
         raise denial(name, "it uses networks, secrets, configs or volumes of other stacks")
+
+
+def require_unprotected(task: Task, tasks: Iterable[Task], policy: Policy) -> None:
+    """Keeps a deployer out of a task with privileges beyond the policy, and of tasks that share its data.
+
+    Args:
+        task: the task to enter.
+        tasks: all tasks on this node.
+        policy: this node's policy.
+
+    Raises:
+        PermissionDenied: the caller is not an administrator, and the task is one of those.
+    """
+    if is_admin(current_call().caller):
+        return
+    what, data = f"cannot access {task.service_name}", SharedData()
+    for other in tasks:
+        stack = other.service_labels.get(NAMESPACE_LABEL, "")
+        refused = policy.with_grants(stack).refused(required_by_task(other))
+        if refused and other.id == task.id:
+            why = f"it has {', '.join(refused)}, which this node does not allow deployers"
+            raise PermissionDenied(what, why, how_to_grant(refused, stack), denial=Denial.PRIVILEGES)
+        if refused and other.spec.grants:
+            data.add(other.service_name, other.spec.container)
+    if shared := data.first_shared(task.spec.container):
+        why = f"it shares {shared[0]} with service {shared[1]}, which has privileges that only an admin may use"
+        raise PermissionDenied(what, why, "ask an admin", denial=Denial.PRIVILEGES)
+
+
+def require_admin_for_names(kind: str) -> None:
+    """Refuses a deployer's call that replaces or removes an image or a volume. Only managers know who needs those.
+
+    Raises:
+        PermissionDenied: the call is of that kind, and the caller is not an administrator.
+    """
+    if kind in _NAME_CHANGES and not is_admin(current_call().caller):
+        what = f"cannot run {kind.replace('_', ' ')} on a worker"
+        raise PermissionDenied(what, "only a manager can check that no admin's service depends on it", "use a manager")
 
 
 def hide_other_stacks(result: NodeCallResult, tasks: Iterable[Task]) -> None:

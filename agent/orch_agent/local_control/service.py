@@ -16,7 +16,12 @@ from typing import Any, Final, NoReturn, cast
 import grpc.aio
 
 from orch_agent.local_control.relay import relay_locally
-from orch_agent.local_control.scope import hide_other_stacks, require_confined
+from orch_agent.local_control.scope import (
+    hide_other_stacks,
+    require_admin_for_names,
+    require_confined,
+    require_unprotected,
+)
 from orch_agent.local_control.view import LOCAL_KINDS, LocalView, needs_manager, public_object
 from orch_model.nodes import READ_ONLY_CALLS
 from orch_proto import control_pb2 as control
@@ -88,6 +93,7 @@ class LocalControlService:
         view, kind = self._view(request.node), request.call.WhichOneof("call") or ""
         if kind not in _NODE_CALLS:
             raise needs_manager(f"run {kind.replace('_', ' ')}")
+        require_admin_for_names(kind)
         if request.call.volume_create.options:
             raise needs_manager("create a volume with driver options")
         request.call.client = current_call().caller.share
@@ -130,6 +136,7 @@ class LocalControlService:
         kind, task = call.WhichOneof("call") or "exec", controller.task
         current_call().action = task_action(start, task, view.node.description.hostname)
         require_confined(controller)
+        require_unprotected(task, (other.task for other in view.controllers.values()), view.policy())
         getattr(call, kind).task_id = task.id
         async with aclosing(relay_locally(view, call, requests)) as outputs:
             async for output in outputs:
@@ -142,6 +149,7 @@ class LocalControlService:
         start: control.SendToNodeStart = await _start_of(requests)
         if (kind := start.call.WhichOneof("call") or "") not in _NODE_RELAYS:
             raise needs_manager(f"run {kind.replace('_', ' ')}")
+        require_admin_for_names(kind)
         async with aclosing(relay_locally(self._view(start.node), start.call, requests)) as outputs:
             async for output in outputs:
                 yield output

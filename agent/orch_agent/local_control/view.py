@@ -11,6 +11,7 @@ from orch_agent.local_control.scope import denial, is_visible
 from orch_agent.session.calls import NodeCallHandler
 from orch_agent.session.relay import RelayServer
 from orch_agent.task.controller import TaskController
+from orch_model.access.node_policy import Policy
 from orch_model.templates.placeholders import slot_name
 from orch_model.volumes.drivers import redact
 from orch_proto import types_pb2 as types
@@ -41,6 +42,8 @@ class LocalView:
     calls: NodeCallHandler
     relay: RelayServer
     events: ContainerEventRecorder
+    #: Returns the node's current policy.
+    policy: Callable[[], Policy]
     #: Runs a coroutine until it ends or the agent stops.
     spawn: Callable[[Any], object]
 

@@ -302,9 +302,13 @@ class TaskPreparer:
             upper = self._mount_points.layer_point(task.id) / upper.name
         return upper, self._images.lower_dirs(self._resolve(task))
 
-    def _check_policy(self, task: objects.Task) -> dict[int, BindSource]:
+    def policy(self) -> Policy:
+        """Returns this node's current policy."""
         rules = self._records.policy
-        return check_policy(task, Policy.of(self._policies, rules.cluster, rules.node), self._node, self._daemon_dirs)
+        return Policy.of(self._policies, rules.cluster, rules.node)
+
+    def _check_policy(self, task: objects.Task) -> dict[int, BindSource]:
+        return check_policy(task, self.policy(), self._node, self._daemon_dirs)
 
     def _resolve(self, task: objects.Task) -> ImageInfo:
         spec = task.spec.container

@@ -9,10 +9,14 @@ from typing import Final
 
 import orch
 from orch_cli.connection import connect
-from orch_cli.errors import UsageError, warn
+from orch_cli.errors import UsageError, note, warn
 from orch_cli.handler import CommandHandler
+from orch_cli.output.plan import grant_lines
 from orch_cli.output.waiting import Waiter, add_wait_options
 from orch_cli.service_flags.editing import add_spec_flags, build_spec, given_flags
+from orch_model.access.grants import amounts_to_root
+from orch_model.access.node_policy import DEFAULT_RULES
+from orch_proto.control_pb2 import Grant
 from orch_proto.objects_pb2 import Service
 from orch_proto.specs_pb2 import ServiceSpec
 
@@ -46,6 +50,7 @@ async def _run_create(arguments: argparse.Namespace) -> int:
         created = await cluster.services.create(
             spec, registry_auth=arguments.with_registry_auth, timeout_s=waiter.left_s
         )
+        _print_grants(created.value, ())
         _print_result(created.value.id, [*warnings, *created.warnings], arguments)
         return await waiter.wait_for_services(cluster, [created.value])
 
@@ -55,10 +60,12 @@ async def _run_update(arguments: argparse.Namespace) -> int:
     if arguments.rollback and (given_flags(arguments) or arguments.force or arguments.no_healthcheck):
         raise UsageError("--rollback cannot be combined with other changes", "", "roll back first, then update")
     async with connect(arguments, waiter.on_notice) as cluster:
+        before = (await cluster.services.get(arguments.reference)).spec.task.grants
         if arguments.rollback:
             updated = await cluster.services.rollback(arguments.reference, registry_auth=arguments.with_registry_auth)
         else:
             updated = await _apply_flags(cluster, arguments, waiter.left_s)
+        _print_grants(updated.value, before)
         _print_result(updated.value.spec.annotations.name, updated.warnings, arguments)
         return await waiter.wait_for_services(cluster, [updated.value], rolling_back=arguments.rollback)
 
@@ -77,6 +84,14 @@ async def _apply_flags(
         arguments.reference, edit, registry_auth=arguments.with_registry_auth, timeout_s=timeout_s
     )
     return orch.WriteResult(updated.value, (*updated.warnings, *warnings))
+
+
+def _print_grants(service: Service, before: Sequence[str]) -> None:
+    added = [item for item in service.spec.task.grants if item not in before and not DEFAULT_RULES.verdict(item)]
+    name = service.spec.annotations.name
+    grants = [Grant(service=name, privilege=item, amounts_to_root=amounts_to_root(item)) for item in added]
+    if grants:
+        note("\n".join(["Granted:", *grant_lines(grants)]))
 
 
 def _print_result(result: str, warnings: Sequence[str], arguments: argparse.Namespace) -> None:

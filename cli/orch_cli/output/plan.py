@@ -13,6 +13,7 @@ from orch_proto.control_pb2 import (
     CHANGE_KIND_REMOVE,
     CHANGE_KIND_REPLACE,
     CHANGE_KIND_UPDATE,
+    Grant,
     ObjectChange,
     PlacementPlan,
     PlanStackResponse,
@@ -48,6 +49,14 @@ def change_lines(changes: Iterable[ObjectChange]) -> list[str]:
     return lines
 
 
+def grant_lines(grants: Iterable[Grant]) -> list[str]:
+    """Returns a line for each service that lists its grants."""
+    by_service: dict[str, list[str]] = {}
+    for grant in grants:
+        by_service.setdefault(grant.service, []).append(grant.privilege + " (root on the node)" * grant.amounts_to_root)
+    return [f"  {service}: {', '.join(privileges)}" for service, privileges in sorted(by_service.items())]
+
+
 def _order(change: ObjectChange) -> tuple[int, str]:
     kind = enum_word(ObjectKind, change.kind)
     return _ORDER.index(kind) if kind in _ORDER else len(_ORDER), change.name
@@ -72,6 +81,11 @@ def format_plan(name: str, response: PlanStackResponse) -> list[str]:
             lines.append(
                 "    start-first needs room for an extra task: add room, or set update_config.order: stop-first"
             )
+    for title, is_new in (("Would grant:", True), ("Already granted:", False)):
+        if listed := grant_lines(grant for grant in response.grants if grant.is_new == is_new):
+            lines += [title, *listed]
+    if any(grant.needs_confirmation for grant in response.grants):
+        lines.append("The deploy asks before it grants root on a node, unless you add --grant")
     return lines
 
 

@@ -77,6 +77,19 @@ class Waiter:
         """The time until ``--timeout``."""
         return self.timeout_s - self.elapsed_s
 
+    def confirm(self, question: str) -> bool:
+        """Asks a question on the terminal. The time until the answer does not count."""
+        asked_s = time.monotonic()
+        print(f"{question} [y/N] ", end="", file=sys.stderr, flush=True)
+        # The event loop's handler would act on Ctrl-C only after the answer.
+        handler = signal.signal(signal.SIGINT, signal.default_int_handler)
+        try:
+            answer = sys.stdin.readline()
+        finally:
+            signal.signal(signal.SIGINT, handler)
+        self._started_s += time.monotonic() - asked_s
+        return answer.strip().lower() in ("y", "yes")
+
     def on_notice(self, notice: orch.Notice) -> None:
         """Prints a notice of the client, through the progress display if there is one."""
         if self._display is None:

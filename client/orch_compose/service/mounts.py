@@ -97,7 +97,7 @@ def _read_short_syntax(node: ScalarNode, path: str, project: Project) -> Mount |
             source=project.path(form.source),
             target=form.target,
             read_only=form.read_only,
-            bind=BindOptions(propagation=form.propagation),
+            bind=BindOptions(propagation=form.propagation, create_on_only_node=True),
         )
     return _named_volume(node, path, form.source, form.target, project, read_only=form.read_only, no_copy=form.no_copy)
 

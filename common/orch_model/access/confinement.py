@@ -152,7 +152,7 @@ _CONTAINERS: Final[_Table] = {
     },
     "Mount": _allowed("type source target read_only bind volume tmpfs image"),
     "BindOptions": {
-        **_allowed("non_recursive create_host_path"),
+        **_allowed("non_recursive create_host_path create_on_only_node"),
         "propagation": _unless(lambda bind: bind.propagation in ("private", "rprivate"), "mount propagation"),
     },
     "VolumeOptions": _allowed("no_copy labels driver subpath"),
@@ -186,6 +186,7 @@ _SERVICES: Final[_Table] = {
     "TaskSpec": {
         **_allowed("container resources restart placement log_driver networks"),
         **_allowed("force_update disconnect_grace_ms standalone"),
+        **_allowed("grants"),  # the manager overwrites them
     },
     "StandaloneConfig": _allowed("auto_remove stdin_once stop_grace_ms stop_signal rows columns"),
     "RestartPolicy": {
@@ -248,7 +249,10 @@ _OTHER_SPECS: Final[_Table] = {
     },
 }
 _REQUESTS: Final[_Table] = {
-    "ApplyStackRequest": _allowed("spec source author prune if_version resolve_image images_to_build request_id"),
+    "ApplyStackRequest": {
+        **_allowed("spec source author prune if_version resolve_image images_to_build request_id"),
+        **_allowed("confirm_grants"),
+    },
     "StackSpec": {
         **_allowed("name external_networks external_secrets external_configs"),
         **dict.fromkeys(("services", "networks", "secrets", "configs", "volumes"), Allowed.AS_SPEC),

@@ -1,4 +1,4 @@
-"""Which image names a user with a stack prefix may assign. Managers and nodes apply the same rule."""
+"""Which image names a deployer may assign. Managers and nodes apply the same rule."""
 
 from __future__ import annotations
 
@@ -18,6 +18,12 @@ def repository_of(reference: str) -> str:
     return name.removeprefix("library/") if name.count("/") == 1 else name
 
 
+def tagged_name(reference: str) -> str:
+    """Returns the short form of a reference with its tag: `web:latest` for `docker.io/library/web`."""
+    tag = reference.partition("@")[0].rpartition("/")[2].partition(":")[2]
+    return f"{repository_of(reference)}:{tag or 'latest'}"
+
+
 @dataclass(frozen=True, slots=True)
 class ImageScope:
     """The image names that a caller may assign.
@@ -29,14 +35,18 @@ class ImageScope:
 
     #: The caller's stack prefix; empty for a caller without limits.
     prefix: str = ""
-    #: Repositories within the prefix that other stacks use.
+    #: Repositories within the prefix that other stacks use, and the tags of services that the caller may not change.
     reserved: tuple[str, ...] = ()
 
     def refusal(self, reference: str) -> tuple[str, str, str] | None:
         """Returns what failed, why, and what to do if the caller may not assign a name; None if they may."""
+        what, name, stack = f"cannot name an image {reference}", repository_of(reference), self.prefix.rstrip("_")
+        is_pin = "@" in reference and any(entry.startswith(f"{name}:") for entry in self.reserved)
+        if is_pin or tagged_name(reference) in self.reserved:
+            why = "a service with privileges that only an admin may use depends on that image"
+            return what, why, "choose another name, or ask an admin"
         if not self.prefix:
             return None
-        what, name, stack = f"cannot name an image {reference}", repository_of(reference), self.prefix.rstrip("_")
         if "@" in reference:
             return what, "only a registry can assign a digest", "leave out the @ part"
         if "/" in name or not prefix_covers(self.prefix, name) or "_" not in name[len(stack) :]:

@@ -33,6 +33,8 @@ DEVICE: Final = "device:"
 BIND: Final = "bind:"
 BIND_READ_ONLY: Final = "bind-ro:"
 DOCKER_API: Final = "docker-api:"
+#: Deployers cannot use it, whatever the policy says.
+ADMIN_SOCKET: Final = f"{DOCKER_API}admin"
 NETWORK_VOLUMES: Final = "network-volumes"
 #: The privilege for each host namespace, by its field in NamespaceModes.
 _HOST_NAMESPACES: Final = {

@@ -18,6 +18,7 @@ WORD: Final = Text(128)  # IDs, keywords and addresses
 NAME: Final = Text(255)
 REFERENCE: Final = Text(1024)  # to an object or an image
 PATH: Final = Text(4096)  # PATH_MAX
+PRIVILEGE: Final = Text(4096 + 16)  # a kind and a path
 VALUE: Final = Text(defaults.SPEC_BYTES)
 PEM: Final = Data(defaults.SMALL_REQUEST_BYTES)
 LABELS: Final = Many(defaults.LIST_ENTRIES, Data(defaults.SPEC_BYTES), PATH)
@@ -88,7 +89,12 @@ _SERVICES: Final[_Table] = {
         **_fields(PORT, "target_port published_port"),
         "host_ip": WORD,
     },
-    "TaskSpec": {"networks": Many(256), "force_update": SERIAL, "disconnect_grace_ms": DURATION},
+    "TaskSpec": {
+        "grants": Many(1024, PRIVILEGE),
+        "networks": Many(256),
+        "force_update": SERIAL,
+        "disconnect_grace_ms": DURATION,
+    },
     "StandaloneConfig": {"stop_grace_ms": DURATION, "stop_signal": SIGNAL, **_fields(CELLS, "rows columns")},
     "RestartPolicy": {
         **_fields(DURATION, "delay_ms window_ms max_delay_ms"),
@@ -195,7 +201,8 @@ _OTHER_SPECS: Final[_Table] = {
     "SecretSpec": {"data": Data(defaults.SECRET_BYTES - 1), "registry": REFERENCE},
     "ConfigSpec": {"data": Data(defaults.CONFIG_BYTES - 1)},
     "VolumeSpec": {"driver": NAME, "driver_options": OPTIONS, "node_id": WORD},
-    "PolicyRules": _fields(Many(1000, PATH), "allow deny"),
+    "StackGrant": {"stack": NAME, "privileges": Many(256, PRIVILEGE)},
+    "PolicyRules": {**_fields(Many(1000, PATH), "allow deny"), "stack_grants": Many(1000)},
     "ClusterSpec": {"quotas": Many(1000)},
     "Quota": {"prefix": WORD, "tasks": COUNT, "memory_bytes": SIZE, "ports": Many(64)},
     "PortRange": _fields(PORT, "first last"),

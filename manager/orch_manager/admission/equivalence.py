@@ -93,6 +93,7 @@ def _normalise_container(container: ContainerSpec) -> None:
     container.hosts.sort(key=attrgetter("hostname"))
     for mount in container.mounts:
         mount.target = mount.target.rstrip("/")
+        mount.bind.ClearField("create_on_only_node")  # Docker's client does not say which syntax the file used
         if not mount.source:
             mount.volume.labels.pop(NAMESPACE_LABEL, None)
         if is_local_driver(mount.volume.driver.name):

@@ -1,60 +1,172 @@
-"""Checks the privileges that a service requests against the node policies."""
+"""Decides the grants of services, and checks their privileges against the node policies."""
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Iterator, Mapping
 
+from orch_manager.authorization.protection import NodePolicies, Protection, stack_label
 from orch_manager.state.objects import cluster_rules
 from orch_manager.store.tables import StoreReader
 from orch_model.access import privileges
-from orch_model.access.node_policy import Policy, how_to_allow
+from orch_model.access.grants import amounts_to_root, fewest_rules, rule_for
+from orch_model.access.node_policy import DEFAULT_RULES, how_to_allow, how_to_grant
+from orch_model.images.image_mounts import image_mounts
 from orch_model.network.features import required_features
 from orch_model.volumes.drivers import file_system_of
-from orch_proto.objects_pb2 import Network, Node
-from orch_proto.specs_pb2 import NetworkSpec, ServiceSpec
+from orch_proto.control_pb2 import Grant
+from orch_proto.objects_pb2 import Network, Service
+from orch_proto.specs_pb2 import NetworkSpec, ServiceSpec, TaskSpec
+from orch_rpc.access import is_admin
 from orch_rpc.authorization import current_call
 from orch_rpc.errors import PolicyRefusal
 
 
-def check_policies(
-    reader: StoreReader, spec: ServiceSpec, what: str, new_networks: Mapping[str, NetworkSpec] | None = None
-) -> None:
-    """Rejects a service that no node's policy allows, because its tasks would stay pending forever.
+class PolicyCheck:
+    """The policy decisions of one request by the current caller.
 
     Args:
-        reader: the cluster state.
-        spec: the service.
-        what: the first part of the error message.
+        reader: the state before the request.
         new_networks: the networks that the same request creates, by ID.
-
-    Raises:
-        PolicyRefusal: no node grants all the required privileges.
     """
-    networks = (
-        network.spec
-        if (network := reader.get(Network, item.target))
-        else (new_networks or {}).get(item.target, NetworkSpec())
-        for item in spec.task.networks
-    )
-    requested = privileges.required_by_container(
-        spec.task.container, (need for network in networks for need in required_features(network))
-    )
-    if not requested:
+
+    def __init__(self, reader: StoreReader, new_networks: Mapping[str, NetworkSpec]) -> None:
+        self._reader = reader
+        self._new_networks = new_networks
+        self._caller = current_call().caller
+        self._policies = NodePolicies(reader)
+        self._protection = Protection(reader, self._caller)
+        self._is_strict = cluster_rules(reader).strict
+
+    def set_grants(self, spec: ServiceSpec, current: Service | None, *, from_file: bool) -> None:
+        """Replaces the grants in a spec with those that it gets. What the client sent does not count.
+
+        Args:
+            spec: edited in place.
+            current: the service that it replaces, if any.
+            from_file: the caller wrote the whole spec, instead of editing the stored one.
+        """
+        spec.task.grants[:] = self._grants(spec, current or Service(), from_file=from_file)
+
+    def _grants(self, spec: ServiceSpec, current: Service, *, from_file: bool) -> list[str]:
+        stored = list(current.spec.task.grants)
+        if self._protection.missing_grants(current.spec.annotations.name):
+            return stored  # `Protection.check_writes` refuses any change, once the images have been pinned
+        is_unchanged = _comparable(spec.task) == _comparable(current.spec.task)
+        if self._is_strict or not is_admin(self._caller):
+            is_same_stack = stack_label(spec) == stack_label(current.spec)
+            is_same_place = spec.task.placement == current.spec.task.placement
+            return stored if is_unchanged and is_same_stack and is_same_place else []
+        required = self._required(spec)
+        if from_file:
+            # A change of grants replaces the tasks, so make none that is not needed.
+            policies = (policy.with_grants(stack_label(spec), stored) for policy in self._policies.nodes)
+            is_enough = is_unchanged and not any(policy.first_refused(required) for policy in policies)
+            return stored if is_enough else sorted(set(map(rule_for, required)))
+        # Editing, restarting or rolling back what a deployer wrote does not adopt it.
+        is_rollback = not is_unchanged and _comparable(spec.task) == _comparable(current.previous_spec.task)
+        base = current.previous_spec if is_rollback else current.spec
+        ungranted = set(map(rule_for, self._required(base))) - set(base.task.grants)
+        return sorted(set(map(rule_for, required)) - ungranted)
+
+    def check(self, services: Iterable[tuple[ServiceSpec, Service | None]], what: str) -> None:
+        """Rejects services that no node allows, because their tasks would stay pending forever.
+
+        Args:
+            services: each new spec with its grants, and the service that it replaces.
+            what: the first part of the error message.
+
+        Raises:
+            PolicyRefusal: it names everything that is missing.
+        """
+        missing: list[tuple[ServiceSpec, list[str]]] = []
+        protected: list[tuple[ServiceSpec, list[str]]] = []
+        for spec, current in services:
+            if current is None or not (grants := self._protection.missing_grants(spec.annotations.name)):
+                if refused := self._refused(spec, spec.task.grants):
+                    missing.append((spec, refused))
+            elif _comparable(spec.task, pins=False) != _comparable(current.spec.task, pins=False):
+                protected.append((spec, sorted({*grants, *self._refused(spec, ())})))
+        if not missing:
+            return
+        missing += protected
+        needs = "; ".join(
+            f"service {spec.annotations.name} asks for {', '.join(fewest_rules(names))}{_causes(spec, names)}"
+            for spec, names in missing
+        )
+        refused = [name for _, names in missing for name in names]
+        granted = (policy.with_grants("", refused) for policy in self._policies.nodes)
+        if self._is_strict:
+            why, advice = "which no node's policy allows, and the policy is strict", how_to_allow(refused)
+        elif all(policy.first_refused(refused) for policy in granted):
+            why, advice = "and a --deny rule forbids that (see orch cluster policy)", how_to_allow(refused)
+        else:
+            why, advice = "which no node's policy allows", how_to_grant(refused, stack_label(missing[0][0]))
+        current_call().privileges = tuple(fewest_rules(refused))
+        raise PolicyRefusal(what, f"{needs}, {why}", advice)
+
+    def _refused(self, spec: ServiceSpec, grants: Iterable[str]) -> list[str]:
+        """Returns what is missing on the node that lacks the least."""
+        if not (required := self._required(spec)):
+            return []
+        policies = (policy.with_grants(stack_label(spec), grants) for policy in self._policies.nodes)
+        return min((policy.refused(required) for policy in policies), key=len, default=[])
+
+    def _required(self, spec: ServiceSpec) -> tuple[str, ...]:
+        networks = (
+            network.spec
+            if (network := self._reader.get(Network, item.target))
+            else self._new_networks.get(item.target, NetworkSpec())
+            for item in spec.task.networks
+        )
+        return privileges.required_by_container(
+            spec.task.container, (need for network in networks for need in required_features(network))
+        )
+
+
+def describe_grants(reader: StoreReader, services: Iterable[tuple[ServiceSpec, Service | None]]) -> Iterator[Grant]:
+    """Yields the grants of admitted specs that go beyond the default policy, compared with the stored services."""
+    if cluster_rules(reader).strict:
         return
-    rules = cluster_rules(reader)
-    policies = [Policy.of_node(node, rules) for node in reader.all(Node)]
-    refused = [policy.first_refused(requested) for policy in policies]
-    if refused and all(refused):
-        denied = [privilege for privilege in requested if not any(policy.allows(privilege) for policy in policies)]
-        names = denied or [refused[0]]
-        causes = "".join(
-            f" (to mount volume {mount.source} of type {file_system.type})"
-            for mount in spec.task.container.mounts
-            if (file_system := file_system_of(mount)) and set(privileges.required_to_mount(file_system)) & set(names)
-        )
-        current_call().privileges = tuple(map(str, names))
-        raise PolicyRefusal(
-            what,
-            f"service {spec.annotations.name} asks for {', '.join(names)}{causes}, which no node's policy allows",
-            how_to_allow(names),
-        )
+    policies = NodePolicies(reader)
+    for spec, current in services:
+        stored = set(current.spec.task.grants if current else ())
+        for privilege in spec.task.grants:
+            if DEFAULT_RULES.verdict(privilege):
+                continue
+            is_new, is_root = privilege not in stored, amounts_to_root(privilege)
+            without = (policy.with_grants(stack_label(spec)) for policy in policies.nodes)
+            yield Grant(
+                service=spec.annotations.name,
+                privilege=privilege,
+                is_new=is_new,
+                amounts_to_root=is_root,
+                needs_confirmation=is_new and is_root and not all(policy.allows(privilege) for policy in without),
+            )
+
+
+def audit_grants(grants: Iterable[Grant]) -> None:
+    """Adds the new ones among the grants of a stored write to the current call's audit record."""
+    current_call().privileges = tuple(f"{grant.privilege} for {grant.service}" for grant in grants if grant.is_new)
+
+
+def _comparable(task: TaskSpec, *, pins: bool = True) -> TaskSpec:
+    """Returns a copy without the fields that the manager sets."""
+    copied = TaskSpec()
+    copied.CopyFrom(task)
+    copied.ClearField("grants")
+    copied.ClearField("force_update")
+    if not pins:
+        copied.container.ClearField("image_digest")
+        copied.ClearField("placement")
+        for mount in image_mounts(copied.container):
+            mount.image.digest = ""
+    return copied
+
+
+def _causes(spec: ServiceSpec, names: Iterable[str]) -> str:
+    refused = set(names)
+    return "".join(
+        f" (to mount volume {mount.source} of type {file_system.type})"
+        for mount in spec.task.container.mounts
+        if (file_system := file_system_of(mount)) and refused.intersection(privileges.required_to_mount(file_system))
+    )

@@ -17,7 +17,7 @@ from typing import Any
 
 from orch_manager.admission.equivalence import with_current_spelling
 from orch_manager.admission.hostnames import check_hostname
-from orch_manager.admission.policies import check_policies
+from orch_manager.admission.policies import PolicyCheck
 from orch_manager.admission.ports import PortCheck
 from orch_manager.admission.reservations import check_reservations
 from orch_manager.admission.standalone import check_standalone
@@ -45,6 +45,8 @@ class ServiceWrite:
     spec: ServiceSpec
     #: The stored service, or None if it is new.
     current: Service | None = None
+    #: The caller wrote the whole spec, instead of editing the stored one.
+    from_file: bool = False
 
     @property
     def name(self) -> str:
@@ -114,7 +116,7 @@ def admit_services(
 
     Args:
         reader: the state before the request.
-        writes: the services.
+        writes: the services. Their specs receive their grants.
         what: the first part of error messages.
         new_networks: the networks that the same request creates, by ID.
 
@@ -132,10 +134,11 @@ def admit_services(
         check_hostname(reader, write.spec, what, previous)
     _check_networks(reader, writes, networks, what)
     _check_dependencies(reader, writes, what)
+    policies = PolicyCheck(reader, networks)
     for write in writes:
-        # A service must be able to shrink after its privileges have been withdrawn.
-        if not write.only_scales:
-            check_policies(reader, write.spec, what, networks)
+        policies.set_grants(write.spec, write.current, from_file=write.from_file)
+    # A service must be able to shrink after its privileges have been withdrawn.
+    policies.check(((write.spec, write.current) for write in writes if not write.only_scales), what)
     return [
         f"service {write.name}: the placement preference {descriptor!r} has no effect: spread over node.labels.NAME"
         for write in writes

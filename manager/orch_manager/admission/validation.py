@@ -70,6 +70,8 @@ NO_CONTENT: Final = "it has no content"
 _SERVICE_NAME: Final = re.compile(r"[a-zA-Z0-9]([-_a-zA-Z0-9]*[a-zA-Z0-9])?")
 _OBJECT_NAME: Final = re.compile(r"[a-zA-Z0-9](?:[a-zA-Z0-9._-]*[a-zA-Z0-9])?")
 _HEALTH_FORMS: Final = ("NONE", "CMD", "CMD-SHELL")
+#: The name of a stack in its label. Unlike ``orch deploy``, Docker accepts capital letters.
+STACK_LABEL: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9_-]*")
 
 
 def stack(spec: StackSpec) -> Problems:
@@ -332,6 +334,12 @@ def policy(rules: PolicyRules) -> Problems:
     yield from filter(None, map(privileges.privilege_problem, (*rules.allow, *rules.deny)))
     for word in sorted(set(map(privileges.normalize, rules.allow)) & set(map(privileges.normalize, rules.deny))):
         yield f"{word!r} is both allowed and denied"
+    for entry in rules.stack_grants:
+        if not STACK_LABEL.fullmatch(entry.stack):
+            yield f"{entry.stack!r} is not a valid stack name"
+        yield from filter(None, map(privileges.privilege_problem, entry.privileges))
+        if privileges.ADMIN_SOCKET in entry.privileges:
+            yield f"{privileges.ADMIN_SOCKET} cannot be granted to a stack: it would make its deployers admins"
 
 
 def cluster(spec: ClusterSpec) -> Problems:

@@ -5,9 +5,11 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Any
 
+from orch_manager.authorization.protection import Protection
 from orch_manager.state import task_states
 from orch_manager.state.queries import find_target, kind_of, name_of, resolve
 from orch_manager.store.tables import StoreReader
+from orch_model.access.task_access import api_grant
 from orch_proto import control_pb2 as control
 from orch_proto.objects_pb2 import Service
 from orch_proto.specs_pb2 import ServiceSpec
@@ -21,8 +23,14 @@ def check_api_grants(reader: StoreReader, caller: Caller, request: Any) -> None:
     Raises:
         PermissionDenied: one of them has a higher role or a wider prefix than the caller.
     """
-    for spec in _deployed_services(reader, request):
-        require_grantable(caller, spec.task.container, f"cannot deploy service {spec.annotations.name}")
+    if specs := [spec for spec in _deployed_services(reader, request) if api_grant(spec.task.container)]:
+        protection = Protection(reader, caller)
+        for spec in specs:
+            # A deploy can only leave a protected service as it is.
+            if not (
+                isinstance(request, control.ApplyStackRequest) and protection.missing_grants(spec.annotations.name)
+            ):
+                require_grantable(caller, spec.task.container, f"cannot deploy service {spec.annotations.name}")
     if isinstance(request, control.ExecRequest) and request.HasField("start"):
         for task in find_target(reader, request.start.target)[1]:
             if task.status.state <= task_states.RUNNING or task_states.should_run(task):

@@ -9,6 +9,7 @@ Each check resolves references exactly as its handler does. Handlers that wait b
 
 from __future__ import annotations
 
+import contextvars
 import ipaddress
 from collections.abc import Callable, Collection, Iterable, Mapping
 from typing import Any, Final, TypeVar
@@ -17,16 +18,20 @@ from google.protobuf.message import Message
 
 from orch_manager.authorization.api_grants import check_api_grants
 from orch_manager.authorization.ownership import out_of_scope, owns, owns_name
+from orch_manager.authorization.protection import Protection, stack_label
 from orch_manager.control_loops.allocator.planning import cluster_range_check
 from orch_manager.state import task_states
-from orch_manager.state.objects import NAMESPACE_LABEL
+from orch_manager.state.objects import NAMESPACE_LABEL, cluster_rules
 from orch_manager.state.queries import find_target, kind_of, label_of, name_of, resolve
 from orch_manager.state.quotas import all_quotas
 from orch_manager.store.schema import Kind, StoreObject
 from orch_manager.store.tables import StoreReader
 from orch_manager.store.transaction import Transaction
 from orch_model.access.confinement import escalations
+from orch_model.access.granted_settings import without_granted
+from orch_model.access.node_policy import Rules, how_to_grant, stack_privileges
 from orch_model.access.port_ranges import port_refusal_reason
+from orch_model.access.privileges import DOCKER_API, required_by_container
 from orch_model.access.stack_prefix import prefix_covers
 from orch_model.network.features import DIRECT_DRIVERS
 from orch_model.network.published_ports import PortIndex, host_port_of
@@ -73,19 +78,24 @@ _UNSCOPED: Final = (
 
 
 def rechecked(request: Any, write: Callable[[Transaction], _Result]) -> Callable[[Transaction], _Result]:
-    """Wraps a write so that it repeats the current call's scope check inside its transaction.
+    """Wraps a write so that it runs as the current call, and is authorised again inside its transaction.
 
     While a write is queued, a name can be reassigned to another object or start to match another object's ID prefix.
     """
-    call = current_call()
+    call, context = current_call(), contextvars.copy_context()
 
     def checked(transaction: Transaction) -> _Result:
         if call.caller.stack_prefix:
             StackScope(transaction)(call.caller, call.method, request)
         check_api_grants(transaction, call.caller, request)
-        return write(transaction)
+        protection = Protection(transaction, call.caller)
+        result = write(transaction)
+        written: Iterable[tuple[Any, str]] = transaction.written
+        protection.check_writes((key, transaction.get(kind, key)) for kind, key in written)
+        return result
 
-    return checked if call.caller.user_role is UserRole.DEPLOY else write
+    chosen = checked if call.caller.user_role is UserRole.DEPLOY else write
+    return lambda transaction: context.run(chosen, transaction)
 
 
 class StackScope:
@@ -184,7 +194,8 @@ class StackScope:
         # A command inherits all the privileges of its task, which an admin may have deployed.
         for task in self._target(prefix, request.start.target):
             if task_states.should_run(task) or task.id == request.start.target:
-                self._task(prefix, task.spec, f"cannot access task {name_of(task)}")
+                stack = task.service_labels.get(NAMESPACE_LABEL, "")
+                self._task(prefix, task.spec, f"cannot access task {name_of(task)}", stack, [task.spec])
 
     # ---- objects -------------------------------------------------------------------------------------
 
@@ -255,9 +266,15 @@ class StackScope:
                 )
 
     def _services(self, prefix: str, specs: Collection[ServiceSpec]) -> None:
+        protection = Protection(self._reader, current_call().caller)
+        tasks = [spec.task for spec in specs if not protection.missing_grants(spec.annotations.name)]
         for spec in specs:
             self._require_names(prefix, Service, (item.service for item in spec.depends_on))
-            self._task(prefix, spec.task, f"cannot deploy service {spec.annotations.name}")
+            # A request can only leave a protected service as it is.
+            if not protection.missing_grants(spec.annotations.name):
+                self._task(
+                    prefix, spec.task, f"cannot deploy service {spec.annotations.name}", stack_label(spec), tasks
+                )
         if any(spec.endpoint.ports for spec in specs):
             self._check_port_count(prefix, specs)
             self._check_ports(prefix, specs)
@@ -301,7 +318,8 @@ class StackScope:
                     reason = f"port {port.published_port} is published by a service outside your stacks"
                     raise PermissionDenied(what, reason, "publish another port")
 
-    def _task(self, prefix: str, spec: TaskSpec, failure: str) -> None:
+    def _task(self, prefix: str, spec: TaskSpec, failure: str, stack: str, all_specs: Iterable[TaskSpec]) -> None:
+        """Checks a task of a stack. The advice covers `all_specs`, so that one grant is enough for the request."""
         container = spec.container
         self._references(prefix, Secret, (secret.secret_id or secret.secret_name for secret in container.secrets))
         self._references(prefix, Config, (config.config_id or config.config_name for config in container.configs))
@@ -311,7 +329,11 @@ class StackScope:
             _check_labels(prefix, mount.volume.labels)
             if mount.type == MountType.MOUNT_TYPE_VOLUME and mount.source:
                 self._volume_source(prefix, mount.source)
-        _require_confined(prefix, spec, failure)
+        granted = Rules(tuple(stack_privileges(cluster_rules(self._reader), stack)))
+        if any(escalations(rest := without_granted(spec, granted))):
+            required = (privilege for item in all_specs for privilege in required_by_container(item.container))
+            missing = [item for item in required if not granted.verdict(item) and not item.startswith(DOCKER_API)]
+            _require_confined(prefix, rest, failure, how_to_grant(missing, stack) if missing and stack else "")
 
 
 def _blocked_subnets(networks: Iterable[NetworkSpec]) -> set[tuple[str, str]]:
@@ -326,12 +348,12 @@ def _check_labels(prefix: str, labels: Mapping[str, str]) -> None:
         _require(prefix, f"stack {labels[NAMESPACE_LABEL]} (label {NAMESPACE_LABEL})", labels[NAMESPACE_LABEL])
 
 
-def _require_confined(prefix: str, message: Message, failure: str) -> None:
+def _require_confined(prefix: str, message: Message, failure: str, advice: str = "") -> None:
     for what in escalations(message):
         raise PermissionDenied(
             failure,
             f"it requests {what}, and you are limited to stacks with the prefix {prefix!r}",
-            "ask an admin to do it, or leave that out",
+            advice or "ask an admin to do it, or leave that out",
             denial=Denial.PRIVILEGES,
         )
 

@@ -9,9 +9,11 @@ from typing import Any, Final
 
 from orch_manager.admission import validation
 from orch_manager.admission.network_drivers import check_data_path_port
+from orch_manager.admission.policies import audit_grants, describe_grants
 from orch_manager.admission.ports import check_host_ports, ports_to_try
 from orch_manager.admission.quotas import check_new_quotas, check_quotas
 from orch_manager.admission.services import ServiceWrite, admit_services, completed_spec, respelled
+from orch_manager.authorization.protection import Protection
 from orch_manager.authorization.scope import rechecked
 from orch_manager.ca.revocation import revoke_node
 from orch_manager.clock import Clock, IdSource
@@ -54,6 +56,7 @@ from orch_proto.objects_pb2 import (
 )
 from orch_proto.specs_pb2 import SecretSpec, ServiceSpec
 from orch_proto.types_pb2 import UpdateState
+from orch_rpc.authorization import current_call
 from orch_rpc.errors import AlreadyExists, FailedPrecondition, InvalidArgument, OutOfDate
 from orch_support import loggers
 
@@ -129,6 +132,7 @@ class ObjectApi:
 
         with translate_errors(what):
             written = await self._store.update(rechecked(request, write), reason=f"create {label}")
+        self._audit_grants(written, None)
         _log.info("object.created", kind=label, name=spec.annotations.name, id=object_id)
         return self._stored_version(written), warnings
 
@@ -166,6 +170,12 @@ class ObjectApi:
         elif stored.spec != spec:
             self._write_update(transaction, UpdateRequest(), transaction.edit(Secret, stored.id), spec=spec, what=what)
 
+    def _audit_grants(self, written: StoreObject, before: StoreObject | None) -> None:
+        if isinstance(written, Service):
+            audit_grants(
+                describe_grants(self._store, [(written.spec, before if isinstance(before, Service) else None)])
+            )
+
     def _stored_version(self, written: StoreObject) -> StoreObject:
         """Returns the stored version of an object that was just written. It may have changed again since."""
         item = self._store.get(type(written), written.id)
@@ -182,6 +192,9 @@ class ObjectApi:
         spec = completed_spec(self._store, desired, current, partial(self._find_stored, what))
         if current is None:
             _check_name_is_free(self._store, spec, what)
+        Protection(self._store, current_call().caller).check_pins(
+            spec.task.container, (current or Service()).spec.task.container
+        )
         # Fail early on errors that do not depend on images.
         warnings = admit_services(self._store, [ServiceWrite(copy_spec(respelled(spec, current)), current)], what)
         # If the service already runs this tag from a registry, sending it without a pin requests the newest image.
@@ -247,6 +260,7 @@ class ObjectApi:
 
         with translate_errors(what):
             written, warnings = await self._store.update(rechecked(request, write), reason=f"update {label_of(kind)}")
+        self._audit_grants(written, current)
         _log.info("object.updated", kind=label_of(kind), name=name_of(current), id=current.id)
         updated = self._stored_version(written)
         if isinstance(current, Node) and isinstance(updated, Node):

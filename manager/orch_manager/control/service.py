@@ -9,6 +9,7 @@ from typing import Any, Final
 
 from orch_manager.audit.reader import AuditReader
 from orch_manager.authorization.ownership import hide_other_stacks, require_visible
+from orch_manager.authorization.protection import Protection
 from orch_manager.control.cluster import ClusterApi
 from orch_manager.control.events import cluster_events
 from orch_manager.control.listing import list_objects
@@ -23,6 +24,7 @@ from orch_manager.state.queries import kind_of, redacted, resolve
 from orch_manager.state.registry_credentials import add_credentials
 from orch_manager.store.store import Store
 from orch_model.event_history import EventHistory
+from orch_model.nodes import READ_ONLY_CALLS
 from orch_proto import control_pb2 as control
 from orch_proto import defaults
 from orch_proto.control_pb2_grpc import ControlServicer
@@ -215,6 +217,8 @@ class ControlService(ControlServicer):
         nodes = [resolve(self._store, Node, request.node)] if request.node else self._calls.ready_nodes()
         if request.call.HasField("image_resolve"):
             add_credentials(self._store, request.call.image_resolve)
+        if request.call.WhichOneof("call") not in READ_ONLY_CALLS:
+            Protection(self._store, current_call().caller).check_node_call(request.call)
         await self._volumes.prepare(request.call, nodes)
         responses = await self._calls.call_all(nodes, request.call)
         await self._volumes.complete(request.call, responses)

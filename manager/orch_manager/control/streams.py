@@ -9,6 +9,7 @@ from contextlib import suppress
 from typing import Any, Final
 
 from orch_manager.authorization.image_scope import confine_image_call
+from orch_manager.authorization.protection import Protection
 from orch_manager.control.log_targets import LogTargets
 from orch_manager.dispatcher.session import END_OF_STREAM
 from orch_manager.relay.broker import Relay, RelayBroker
@@ -163,6 +164,7 @@ class StreamApi:
         kind = first.start.task_call.WhichOneof("call")
         task = self._running_task(first.start.target, exactly_one=kind in ("pause", "kill", "copy_in"))
         current_call().action = task_action(first.start, task, self._hostname(task.node_id))
+        Protection(self._store, current_call().caller).check_entry(task)
         call = RelayCall(exec=first.start.call)
         if kind is not None:
             call = first.start.task_call
@@ -200,7 +202,7 @@ class StreamApi:
         own_id = call.caller.forwarded_by or self._node_id
         node_id = resolve(self._store, Node, reference).id if reference else own_id
         call.action = node_call_action(first.start.call, self._hostname(node_id), node_id)
-        confine_image_call(self._store, call.caller.stack_prefix, first.start.call)
+        confine_image_call(self._store, call.caller, first.start.call)
         await record_source(self._store, node_id, first.start.call)
         if (kind := first.start.call.WhichOneof("call") or "") in ("image_pull", "image_push"):
             add_credentials(self._store, getattr(first.start.call, kind))

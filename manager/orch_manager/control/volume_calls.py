@@ -23,6 +23,8 @@ from orch_proto.node_pb2 import NodeCall, NodeCallResult, VolumeCreateCall, Volu
 from orch_proto.objects_pb2 import Node, Service, Volume
 from orch_proto.specs_pb2 import VolumeSpec
 from orch_proto.types_pb2 import MOUNT_TYPE_VOLUME, Annotations
+from orch_rpc.access import is_admin
+from orch_rpc.authorization import current_call
 from orch_rpc.batching import by_size
 from orch_rpc.errors import AlreadyExists, InvalidArgument, PolicyRefusal
 
@@ -86,8 +88,10 @@ class VolumeCalls:
         if problem := next(iter(validation.volume(spec)), "") or options_problem(options):
             raise InvalidArgument(what, problem)
         required = tuple(privileges.required_to_mount(FileSystem.parse(options)))
+        grants = required if is_admin(current_call().caller) else ()
         for node in nodes:
-            if refused := Policy.of_node(node, cluster_rules(self._store)).first_refused(required):
+            policy = Policy.of_node(node, cluster_rules(self._store))
+            if refused := policy.with_grants("", grants).first_refused(required):
                 why = f"it needs {refused}, which the policy of node {node.description.hostname} does not allow"
                 raise PolicyRefusal(what, why, how_to_allow([refused]))
 

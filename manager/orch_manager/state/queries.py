@@ -10,7 +10,7 @@ from orch_manager.state.objects import NAMESPACE_LABEL
 from orch_manager.state.volume_options import hide_passwords
 from orch_manager.store.schema import SCHEMA, Kind, StoreObject, copy_of, kind_of_number
 from orch_manager.store.tables import StoreReader
-from orch_model.access.stack_prefix import prefixes_overlap
+from orch_model.access.stack_prefix import prefix_covers, prefixes_overlap
 from orch_model.services.modes import is_standalone, slot_of
 from orch_model.templates.placeholders import container_id, slot_name, task_name
 from orch_proto.control_pb2 import Filter
@@ -199,6 +199,11 @@ def redacted(item: StoreObject) -> Object:
         prefix = current_call().caller.stack_prefix
         copied.spec.ClearField("quotas")
         copied.spec.quotas.extend(quota for quota in item.spec.quotas if prefixes_overlap(prefix, quota.prefix))
+        copied.spec.policy.ClearField("stack_grants")
+        visible = (entry for entry in item.spec.policy.stack_grants if prefix_covers(prefix, entry.stack))
+        copied.spec.policy.stack_grants.extend(visible)
+        if not item.spec.HasField("policy"):
+            copied.spec.ClearField("policy")
         view = copied
     elif isinstance(item, Stack):
         copied_stack = copy_of(item)

@@ -10,14 +10,15 @@ import os
 import site
 import sys
 from collections.abc import Collection
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any, Final
 
 from orch_agent.errors import TaskFailure
 from orch_kernel import KernelError
 from orch_kernel.mounts import open_target
-from orch_model.access.node_policy import Policy, Rules, how_to_allow
+from orch_model.access.grants import amounts_to_root
+from orch_model.access.node_policy import DEFAULT_RULES, Policy, Rules, how_to_allow
 from orch_model.access.privileges import BIND, bind_privilege, is_below, normal_path, split_path
 from orch_model.volumes.short_syntax import PROPAGATIONS
 from orch_proto import types_pb2 as types
@@ -40,10 +41,21 @@ class BindSource:
     may_write: bool
     #: The daemon's directories under `path`, as relative paths. They appear empty in the container.
     hidden: tuple[str, ...] = ()
+    #: Whether an administrator's grant covers it. It may then be created even for a read-only mount.
+    is_granted: bool = False
 
 
-def check_source(source: str, policy: Policy, daemon_dirs: Collection[str], *, read_only: bool) -> BindSource:
-    """Resolves the source of a bind mount. `daemon_dirs` hold the daemon's state, keys and sockets.
+def check_source(
+    source: str, policy: Policy, daemon_dirs: Collection[str], *, read_only: bool, grants: Collection[str] = ()
+) -> BindSource:
+    """Resolves the source of a bind mount.
+
+    Args:
+        source: the path in the spec, with placeholders expanded.
+        policy: the node's policy for the task's stack.
+        daemon_dirs: the directories that hold the daemon's state, keys and sockets.
+        read_only: whether the mount is read-only.
+        grants: those of the task. They count only if the policy does not allow the source.
 
     Raises:
         BindRefused: the source is not allowed. The message explains why, and how to allow it.
@@ -51,30 +63,47 @@ def check_source(source: str, policy: Policy, daemon_dirs: Collection[str], *, r
     if not source.startswith("/") or "\0" in source:
         raise BindRefused(f"the bind source {source!r}; use an absolute path")
     source = normal_path(source)
+    requested, base = bind_privilege(source, read_only=read_only), policy
+    is_granted = not policy.is_strict and bool(Rules(tuple(grants)).verdict(requested))
+    is_granted = is_granted and not DEFAULT_RULES.verdict(requested)
+    if needs_grant := is_granted and not policy.allows(requested):
+        policy = policy.with_grants("", grants)
     directories = [path for level in policy.levels for kind, path in map(split_path, level.allow) if kind == BIND]
     try:
         path = os.path.realpath(source)
         shared = {os.path.realpath(directory) for directory in directories} - {"/"}
-        policy = Policy(tuple(_resolve_rules(level, shared) for level in policy.levels))
+        policy, base = (_resolve_policy(each, shared) for each in (policy, base))
         named = _follow_trusted_links(source, shared)
         roots = (_follow_trusted_links(directory, shared) for directory in directories)
         enclosing = [root for root in roots if root != "/" and is_below(named, root)]
+        if not policy.is_strict:
+            # Otherwise a link would reach the files of a protected service next to it.
+            parents = (os.path.realpath(parent) for parent in Path(source).parents)
+            passed = (parent for parent in parents if any(is_below(parent, directory) for directory in shared))
+            enclosing = [parent for parent in passed if not is_below(path, parent)][-1:] or enclosing
     except OSError as error:
         raise BindRefused(f"the bind source {source}, which changed while it was checked") from error
     if enclosing and not any(is_below(path, directory) for directory in enclosing):
         raise BindRefused(f"{source}: a symbolic link leads out of {enclosing[0]} to {path}; mount the target directly")
     if not policy.allows(privilege := bind_privilege(path, read_only=read_only)):
         raise BindRefused(f"{privilege}; {how_to_allow([privilege])}")
+    if needs_grant and amounts_to_root(privilege) and not amounts_to_root(BIND + source):
+        raise BindRefused(f"{source}: a symbolic link leads to {path}, a system path; mount the target directly")
+    # Only a grant that is known to amount to root reaches orch's own files.
+    is_root = needs_grant and amounts_to_root(requested)
+    if is_root and not read_only:
+        return BindSource(path, may_write=True, is_granted=True)
+    explicit = policy if is_root else base
 
     own = [os.path.realpath(directory) for directory in daemon_dirs]
     code = [sys.prefix, site.getusersitepackages()] if site.ENABLE_USER_SITE else [sys.prefix]
-    unwritable = _protected(path, policy, [*own, *map(os.path.realpath, code)], read_only=False)
-    protected = _protected(path, policy, own, read_only=True) if read_only else unwritable
+    unwritable = _protected(path, explicit, [*own, *map(os.path.realpath, code)], read_only=False)
+    protected = _protected(path, explicit, own, read_only=True) if read_only else unwritable
     if protected and (not read_only or path in protected):
         advice = how_to_allow(bind_privilege(protected_path, read_only=read_only) for protected_path in protected)
         raise BindRefused(f"{privilege}, which exposes orch's own files; {advice}")
     hidden = tuple(os.path.relpath(protected_path, path) for protected_path in protected)
-    return BindSource(path, policy.allows(BIND + path) and not unwritable, hidden)
+    return BindSource(path, policy.allows(BIND + path) and not unwritable, hidden, is_granted)
 
 
 def _protected(path: str, policy: Policy, directories: Collection[str], *, read_only: bool) -> list[str]:
@@ -92,6 +121,10 @@ def _protected(path: str, policy: Policy, directories: Collection[str], *, read_
             if not explicit.verdict(bind_privilege(part, read_only=read_only)):
                 parts.append(part)
     return parts
+
+
+def _resolve_policy(policy: Policy, shared: Collection[str]) -> Policy:
+    return replace(policy, levels=tuple(_resolve_rules(level, shared) for level in policy.levels))
 
 
 def _resolve_rules(rules: Rules, shared: Collection[str]) -> Rules:
@@ -118,7 +151,7 @@ def _follow_trusted_links(path: str, shared: Collection[str]) -> str:
     return str(done)
 
 
-def bind_mount(mount: types.Mount, source: BindSource, target: str) -> dict[str, Any]:
+def bind_mount(mount: types.Mount, source: BindSource, target: str, *, is_on_only_node: bool = False) -> dict[str, Any]:
     """Returns the OCI mount for a checked source, and creates the source if the mount asks for that.
 
     Raises:
@@ -132,7 +165,8 @@ def bind_mount(mount: types.Mount, source: BindSource, target: str) -> dict[str,
     if propagation not in PROPAGATIONS:  # any other mount option, such as "rw", would take effect
         raise failure(f"{propagation!r} is not a valid propagation; use rprivate or rslave")
     if not os.path.lexists(source.path):
-        if not (mount.bind.create_host_path and source.may_write):
+        is_wanted = mount.bind.create_host_path or (mount.bind.create_on_only_node and is_on_only_node)
+        if not (is_wanted and (source.may_write or source.is_granted)):
             raise failure(f"{source.path} does not exist on this node; create it, or use a named volume")
         root = os.open("/", os.O_PATH | os.O_CLOEXEC)
         try:

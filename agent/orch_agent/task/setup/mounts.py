@@ -128,7 +128,7 @@ def build_mounts(
             case types.MOUNT_TYPE_BIND if is_api_socket(mount):
                 pass  # `TaskSockets` provides it.
             case types.MOUNT_TYPE_BIND:
-                mounts[target] = bind_mount(mount, binds[position], target)
+                mounts[target] = bind_mount(mount, binds[position], target, is_on_only_node=task.is_on_only_node)
             case types.MOUNT_TYPE_TMPFS:
                 mounts[target] = _tmpfs(mount, target)
             case types.MOUNT_TYPE_IMAGE:

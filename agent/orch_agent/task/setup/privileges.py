@@ -13,6 +13,7 @@ from orch_model.access import privileges
 from orch_model.access.node_policy import Policy, how_to_allow
 from orch_model.access.task_access import is_api_socket
 from orch_model.compatibility import has_unknown_fields
+from orch_model.labels import NAMESPACE_LABEL
 from orch_model.templates.placeholders import NodeFacts, expand
 from orch_proto import objects_pb2 as objects
 from orch_proto import types_pb2 as types
@@ -50,11 +51,14 @@ def check_policy(
             "the task uses settings that this node's version of orch does not support; upgrade the node",
             types.FAILURE_REASON_START,
         )
-    if refused := policy.first_refused(required):
+    policy, grants = policy.with_grants(task.service_labels.get(NAMESPACE_LABEL, "")), task.spec.grants
+    if refused := policy.with_grants("", grants).first_refused(required):
         raise _refusal(f"{refused}; {how_to_allow([refused])}")
     try:
         return {
-            position: check_source(expand(mount.source, task, node), policy, daemon_dirs, read_only=mount.read_only)
+            position: check_source(
+                expand(mount.source, task, node), policy, daemon_dirs, read_only=mount.read_only, grants=grants
+            )
             for position, mount in enumerate(spec.mounts)
             if mount.type == types.MOUNT_TYPE_BIND and not is_api_socket(mount)
         }

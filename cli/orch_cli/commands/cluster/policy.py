@@ -6,7 +6,7 @@ import argparse
 from typing import Final
 
 from orch_cli.connection import connect
-from orch_cli.errors import EXIT_OK
+from orch_cli.errors import EXIT_OK, note
 from orch_cli.handler import CommandHandler
 from orch_cli.output.listing import table_lines
 from orch_model.access.node_policy import DEFAULT_RULES
@@ -28,7 +28,14 @@ async def _run(arguments: argparse.Namespace) -> int:
         for effect, privileges in (("allow", rules.allow), ("deny", rules.deny))
         for privilege in privileges
     ]
+    rows += [
+        (f"stack {entry.stack}", "ignored" if settings.policy.strict else "grant", privilege)
+        for entry in settings.policy.stack_grants
+        for privilege in entry.privileges
+    ]
     print("\n".join(table_lines(("LEVEL", "RULE", "PRIVILEGE"), rows)))
+    if settings.policy.strict:
+        note("the policy is strict: these rules bind administrators too")
     return EXIT_OK
 
 

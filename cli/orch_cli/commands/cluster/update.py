@@ -5,10 +5,13 @@ from __future__ import annotations
 import argparse
 from typing import Final
 
+import orch
 from orch_cli.connection import connect
-from orch_cli.errors import EXIT_OK, UsageError
+from orch_cli.errors import EXIT_OK, UsageError, warn
 from orch_cli.handler import CommandHandler
 from orch_cli.options.nodes import add_policy_flags, apply_policy_flags, has_policy_flags
+from orch_model.access.node_policy import Policy
+from orch_model.access.privileges import required_by_container
 from orch_proto.specs_pb2 import ClusterSpec
 from orch_support.units import parse_duration_ms
 
@@ -22,6 +25,11 @@ def _duration_ms(text: str) -> int:
 
 def _configure_update(parser: argparse.ArgumentParser) -> None:
     add_policy_flags(parser)
+    parser.add_argument(
+        "--strict-policy",
+        action=argparse.BooleanOptionalAction,
+        help="ignore all grants, so that the node policy binds administrators too",
+    )
     parser.add_argument(
         "--cert-expiry",
         type=_duration_ms,
@@ -48,8 +56,19 @@ def _configure_update(parser: argparse.ArgumentParser) -> None:
     )
 
 
+async def _warn_about_lost_grants(cluster: orch.Client) -> None:
+    rules = (await cluster.cluster.get()).spec.policy
+    policies = {Policy.of_node(node, rules) for node in await cluster.nodes.list()}
+    for service in await cluster.services.list():
+        required = {*service.spec.task.grants, *required_by_container(service.spec.task.container)}
+        if refused := min((policy.refused(sorted(required)) for policy in policies), key=len, default=[]):
+            name = service.spec.annotations.name
+            warn(f"service {name} keeps its tasks, but no node starts new ones until you allow {', '.join(refused)}")
+
+
 async def _run_update(arguments: argparse.Namespace) -> int:
     settings = (
+        arguments.strict_policy,
         arguments.cert_expiry,
         arguments.dispatcher_heartbeat,
         arguments.task_history_limit,
@@ -60,6 +79,8 @@ async def _run_update(arguments: argparse.Namespace) -> int:
 
     def edit(spec: ClusterSpec) -> None:
         apply_policy_flags(arguments, spec.policy)
+        if arguments.strict_policy is not None:
+            spec.policy.strict = arguments.strict_policy
         if arguments.cert_expiry is not None:
             spec.ca.node_certificate_lifetime_ms = arguments.cert_expiry
         if arguments.dispatcher_heartbeat is not None:
@@ -71,6 +92,8 @@ async def _run_update(arguments: argparse.Namespace) -> int:
 
     async with connect(arguments) as cluster:
         await cluster.cluster.edit(edit)
+        if arguments.strict_policy:
+            await _warn_about_lost_grants(cluster)
     print("Cluster updated.")
     return EXIT_OK
 

@@ -6,6 +6,8 @@ import argparse
 import json
 import os
 import sys
+from collections.abc import Sequence
+from functools import partial
 from typing import Any, Final
 
 import orch
@@ -17,13 +19,13 @@ from orch_cli.output.builds import StackBuildDisplay
 from orch_cli.output.convergence import STYLES
 from orch_cli.output.listing import table_lines
 from orch_cli.output.objects import to_json
-from orch_cli.output.plan import change_lines, format_plan
+from orch_cli.output.plan import change_lines, format_plan, grant_lines
 from orch_cli.output.publishing import publishing_lines
 from orch_cli.output.units import format_elapsed
 from orch_cli.output.waiting import EXIT_STATUS, Waiter, add_wait_options, print_details
 from orch_model.services.modes import JOB_MODES
 from orch_proto import defaults
-from orch_proto.control_pb2 import CHANGE_KIND_NONE
+from orch_proto.control_pb2 import CHANGE_KIND_NONE, Grant
 from orch_support.units import parse_duration_ms
 
 
@@ -52,6 +54,7 @@ def _configure_deploy(parser: argparse.ArgumentParser) -> None:
         "--prune", action="store_true", help="remove services, networks, secrets and configs that are not in the file"
     )
     parser.add_argument("--build", action="store_true", help="build images even if they already exist")
+    parser.add_argument("--grant", action="store_true", help="grant privileges that amount to root without asking")
     parser.add_argument("--progress", choices=STYLES, default="auto", help="progress style")
 
 
@@ -59,6 +62,7 @@ def _configure_plan(parser: argparse.ArgumentParser) -> None:
     _add_shared_options(parser)
     parser.add_argument("--prune", action="store_true", help="as if deployed with --prune")
     parser.add_argument("--build", action="store_true", help="as if deployed with --build")
+    parser.add_argument("--grant", action="store_true", help="accepted for deploy's sake; a plan never asks")
     parser.add_argument("--format", choices=("text", "json"), default="text", help="output format")
 
 
@@ -106,11 +110,14 @@ async def run_deploy(arguments: argparse.Namespace) -> int:
         if stack.name_source is not orch.NameSource.COMMAND_LINE and not arguments.quiet:
             print(f"Deploying stack {name} (from {stack.name_source})", flush=True)
         on_build = None if arguments.quiet else StackBuildDisplay().show
+        confirm = None if arguments.grant else partial(_confirm, name, waiter)
         deployment = await cluster.stacks.deploy(
-            stack, timeout_s=waiter.left_s, on_build=on_build, **_options(arguments)
+            stack, timeout_s=waiter.left_s, on_build=on_build, confirm=confirm, **_options(arguments)
         )
         warn(*deployment.warnings)
         print("\n".join(change_lines(deployment.changes)) or f"Nothing to change in stack {name}", flush=True)
+        if granted := grant_lines(grant for grant in deployment.grants if grant.is_new):
+            print("Granted:", *granted, sep="\n", flush=True)
         if arguments.detach:
             return EXIT_OK
         progress = await waiter.follow(
@@ -127,6 +134,16 @@ async def run_deploy(arguments: argparse.Namespace) -> int:
         elif arguments.prune and (left := await cluster.stacks.wait_pruned(deployment, timeout_s=waiter.left_s)):
             warn(f"still in use, and will be removed later: {', '.join(left)}")
         return EXIT_STATUS[progress.outcome]
+
+
+def _confirm(stack: str, waiter: Waiter, grants: Sequence[Grant]) -> bool:
+    """Asks whether to grant privileges that amount to root on a node."""
+    if not (sys.stdin and sys.stdin.isatty() and sys.stderr.isatty()):
+        listed = ", ".join(f"{grant.privilege} for {grant.service}" for grant in grants)
+        why = f"it asks for privileges that amount to root on a node: {listed}"
+        raise CliError(f"cannot deploy stack {stack}", why, "if you trust the file and its images, add --grant")
+    note("\n".join([f"Stack {stack} asks for privileges with which it can take over a node:", *grant_lines(grants)]))
+    return waiter.confirm("Grant them?")
 
 
 def _print_summary(progress: orch.Progress, stack: str, elapsed_s: float) -> None:

@@ -12,7 +12,9 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, Final
 
+from orch_manager.admission.policies import describe_grants
 from orch_manager.admission.services import ServiceWrite, admit_services, completed_spec, respelled
+from orch_manager.authorization.protection import Protection
 from orch_manager.clock import IdSource
 from orch_manager.control.stacks import pruning
 from orch_manager.control.stacks.changes import field_changes
@@ -36,9 +38,10 @@ from orch_manager.store.schema import SCHEMA, Kind, StoreObject, copy_of
 from orch_manager.store.tables import StoreReader
 from orch_model.labels import SUPERSEDED_LABEL
 from orch_model.services.modes import is_job
-from orch_proto.control_pb2 import ApplyStackRequest, ChangeKind, FieldChange, ObjectChange
+from orch_proto.control_pb2 import ApplyStackRequest, ChangeKind, FieldChange, Grant, ObjectChange
 from orch_proto.objects_pb2 import Config, Network, Node, Secret, Service, Stack, StackVersion, Task, Volume
 from orch_proto.specs_pb2 import ConfigSpec, NetworkSpec, SecretSpec, ServiceSpec
+from orch_rpc.authorization import current_call
 from orch_rpc.errors import AlreadyExists, FailedPrecondition, InvalidArgument, NotFound, OutOfDate
 
 #: The size limit of the source text stored with a stack version.
@@ -56,6 +59,7 @@ class Deployment:
     deletes: list[tuple[Kind, str]] = field(default_factory=list)
     changes: list[ObjectChange] = field(default_factory=list)
     warnings: list[str] = field(default_factory=list)
+    grants: list[Grant] = field(default_factory=list)
 
     @property
     def changed(self) -> bool:
@@ -84,6 +88,7 @@ class Deployer:
         self, reader: StoreReader, request: ApplyStackRequest, pins: Mapping[str, Pin], *, ids: IdSource, now_ms: int
     ) -> None:
         self._reader = reader
+        self._protection = Protection(reader, current_call().caller)
         self._request = request
         self._spec = request.spec
         self._pins = pins
@@ -123,6 +128,7 @@ class Deployer:
             self._volume(volume)
         writes = [self._service_write(spec) for spec in in_dependency_order(self._spec.services)]
         self._result.warnings += admit_services(self._reader, writes, self._what, self._new_networks)
+        self._result.grants += describe_grants(self._reader, ((write.spec, write.current) for write in writes))
         for write in writes:
             self._service(write.spec, write.current)
         self._handle_undeclared()
@@ -287,7 +293,7 @@ class Deployer:
         find = partial(self._find_declared, name)
         spec = completed_spec(self._reader, desired, current, find, defined_volumes=self._volume_names)
         apply_pins(self._pins, spec.task)
-        return ServiceWrite(respelled(spec, current), current)
+        return ServiceWrite(respelled(spec, current), current, from_file=True)
 
     def _find_declared(self, service: str, kind: Any, _object_id: str, name: str) -> tuple[str, str]:
         """Resolves a reference by name. A stack's services may use only what the stack declares."""
@@ -306,6 +312,8 @@ class Deployer:
             start_waiting(new, self._now_ms)
             self._result.creates.append(new)
             self._result.note(ChangeKind.CHANGE_KIND_CREATE, new)
+        elif current.spec == spec and self._protection.is_frozen(current):
+            self._result.note(ChangeKind.CHANGE_KIND_NONE, current)
         elif current.spec == spec and self._needs_new_run(current):
             edited = jobs.with_new_run(current, spec, self._now_ms)
             self._resumed.append(edited)

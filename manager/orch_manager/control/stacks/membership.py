@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-import re
 from typing import Any, Final
 
+from orch_manager.admission.validation import STACK_LABEL
 from orch_manager.clock import Clock, IdSource
 from orch_manager.control.stacks.history import DeployStep, SeriesTracker, push_version
 from orch_manager.state.objects import NAMESPACE_LABEL, copy_spec
@@ -28,8 +28,6 @@ _STEPS: Final[dict[type[_Member], DeployStep]] = {
     Config: DeployStep.CONFIGS,
     Service: DeployStep.SERVICES,
 }
-#: Unlike ``orch deploy``, Docker accepts capital letters.
-_STACK_NAME: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9_-]*")
 _MESSAGE: Final = "changed object by object"
 
 
@@ -69,7 +67,7 @@ class StackMembership:
     def _open_stack(self, transaction: Transaction, name: str, what: str) -> str:
         stack = next(iter(transaction.find(Stack, name=name)), None)
         if stack is None:
-            if len(name) > defaults.SERVICE_NAME_LENGTH or not _STACK_NAME.fullmatch(name):
+            if len(name) > defaults.SERVICE_NAME_LENGTH or not STACK_LABEL.fullmatch(name):
                 reason = f"its label {NAMESPACE_LABEL} is not a valid stack name"
                 raise InvalidArgument(what, reason, "use letters, digits, - and _")
             stack = Stack(id=self._ids.new(), annotations=Annotations(name=name))

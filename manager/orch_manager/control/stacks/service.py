@@ -7,8 +7,10 @@ from collections.abc import Sequence
 from itertools import islice
 
 from orch_manager.admission import validation
+from orch_manager.admission.policies import audit_grants
 from orch_manager.admission.ports import check_host_ports, ports_to_try
 from orch_manager.admission.quotas import check_quotas
+from orch_manager.authorization.protection import Protection
 from orch_manager.authorization.scope import rechecked
 from orch_manager.clock import Clock, IdSource
 from orch_manager.control.stacks.deploy import Deployer, Deployment
@@ -71,6 +73,8 @@ class StackApi:
 
         def write(transaction: Transaction) -> Deployment:
             deployment = self._compute(transaction, request, facts)
+            if request.confirm_grants and any(grant.needs_confirmation for grant in deployment.grants):
+                return Deployment("", 0, grants=deployment.grants)
             for kind, object_id in deployment.deletes:
                 transaction.delete(kind, object_id)
             for item in deployment.updates:
@@ -82,6 +86,7 @@ class StackApi:
         with translate_errors(what):
             deployment = await self._store.update(rechecked(request, write), reason=f"deploy {request.spec.name}")
         if deployment.changed:
+            audit_grants(deployment.grants)
             _log.info("stack.deployed", stack=request.spec.name, version=deployment.version, author=request.author)
         return ApplyStackResponse(
             stack_id=deployment.stack_id,
@@ -89,6 +94,7 @@ class StackApi:
             changes=deployment.changes,
             warnings=[*facts.warnings, *deployment.warnings],
             applied_index=self._store.index if deployment.changed else 0,
+            grants=deployment.grants,
         )
 
     async def plan(self, request: ApplyStackRequest, *, read_only: bool = False) -> PlanStackResponse:
@@ -107,12 +113,16 @@ class StackApi:
             await self._store.read_barrier()
         state, request = masked(self._store, request) if read_only else (self._store, request)
         deployment = self._compute(state, request, facts)
+        if not read_only:
+            written = (*deployment.updates, *deployment.creates)
+            Protection(state, current_call().caller).check_writes((item.id, item) for item in written)
         stack = next(iter(self._store.find(Stack, name=request.spec.name)), None)
         return PlanStackResponse(
             changes=deployment.changes,
             placements=await self._dry_run(state, deployment),
             warnings=[*facts.warnings, *deployment.warnings],
             base_version=stack.current.number if stack is not None else 0,
+            grants=deployment.grants,
         )
 
     async def remove(self, request: RemoveStackRequest) -> RemoveStackResponse:
@@ -150,7 +160,7 @@ class StackApi:
             return response
 
         with translate_errors(what):
-            response = await self._store.update(write, reason=f"remove stack {request.name}")
+            response = await self._store.update(rechecked(request, write), reason=f"remove stack {request.name}")
         _log.info("stack.removing", stack=request.name)
         return response
 

@@ -14,6 +14,7 @@ from orch_model.access import privileges
 from orch_model.compatibility import is_older_than, required_protocol
 from orch_model.generic_resources import demands
 from orch_model.images.platforms import can_run, normal_architecture
+from orch_model.labels import NAMESPACE_LABEL
 from orch_model.network import features
 from orch_model.network.published_ports import HostPort
 from orch_model.volumes.drivers import missing_plugin
@@ -37,6 +38,8 @@ class Requirements:
     #: Kind, count and required names of each generic resource.
     generic: tuple[tuple[str, int, frozenset[str]], ...] = ()
     privileges: tuple[str, ...] = ()
+    grants: tuple[str, ...] = ()
+    stack: str = ""
     networks: tuple[str, ...] = ()
     volume_plugin: str = ""
     #: The lowest agent protocol version, and the feature that requires it.
@@ -61,6 +64,8 @@ class Requirements:
             max_replicas_per_node=placement.max_replicas_per_node,
             image_architecture=normal_architecture(placement.image_architecture),
             privileges=privileges.required_by_task(task),
+            grants=tuple(task.spec.grants),
+            stack=task.service_labels.get(NAMESPACE_LABEL, ""),
             protocol=required_protocol(task),
             volume_plugin=missing_plugin(task.spec.container),
             networks=tuple(dict.fromkeys(need for attachment in task.networks for need in attachment.needs)),
@@ -115,7 +120,9 @@ def _version(requirements: Requirements, info: NodeInfo) -> str:
 
 
 def _policy(requirements: Requirements, info: NodeInfo) -> str:
-    refused = info.policy.first_refused(requirements.privileges) if requirements.privileges else ""
+    if not requirements.privileges:
+        return ""
+    refused = info.policy.with_grants(requirements.stack, requirements.grants).first_refused(requirements.privileges)
     return f"{refused} not allowed" if refused else ""
 
 

@@ -7,6 +7,7 @@ import time
 from collections import Counter
 from collections.abc import Callable
 
+from orch_manager.control_loops.scheduler.constraints import first_violated
 from orch_manager.control_loops.scheduler.nodes import NodeSet
 from orch_manager.control_loops.scheduler.placement import Placement, place
 from orch_manager.control_loops.scheduler.quotas import within_quotas
@@ -83,6 +84,16 @@ class Scheduler:
             self._pending.update(self._unplaced)
             self._unplaced.clear()
 
+    def _needs_and_has_one_node(self, task: Task) -> bool:
+        """Returns whether a task may create bind sources. Nodes that are down or drained count: they may have them."""
+        if not any(mount.bind.create_on_only_node for mount in task.spec.container.mounts):
+            return False
+        constraints = tuple(task.spec.placement.constraints)
+        return all(
+            info.node.id == task.node_id or first_violated(constraints, info.node)
+            for info in self._nodes.infos.values()
+        )
+
     def has_work(self) -> bool:
         """Returns whether any task is queued for placement."""
         return bool(self._pending)
@@ -117,6 +128,7 @@ class Scheduler:
         if placement.node_id:
             edited = copy_of(placement.task)
             edited.node_id = placement.node_id
+            edited.is_on_only_node = self._needs_and_has_one_node(edited)
             edited.assigned_resources.extend(placement.resources)
             task_states.set_status(
                 edited,

@@ -1,0 +1,124 @@
+"""Grants: the privileges that a service has because an administrator wrote it, or that a stack was given.
+
+This module judges and describes them. docs/guides/node-policy.md explains the rules.
+"""
+
+from __future__ import annotations
+
+import posixpath
+from collections.abc import Iterable
+from itertools import accumulate
+from typing import Final
+
+from orch_model.access.privileges import (
+    ADMIN_SOCKET,
+    BIND,
+    BIND_READ_ONLY,
+    CAPABILITY,
+    DEVICE,
+    DEVICE_RULES,
+    PRIVILEGED,
+    is_below,
+    split_path,
+)
+
+_ROOT: Final = frozenset({PRIVILEGED, "host-pid", DEVICE_RULES, ADMIN_SOCKET})
+#: Devices that give no access to disks or memory, by the start of their path.
+_PERIPHERALS: Final = tuple(
+    f"/dev/{name}"
+    for name in (
+        "accel", "apex_", "dri", "dvb", "fuse", "gpio", "i2c-", "kfd", "kvm", "net/tun", "null", "nvidia", "random",
+        "serial/", "snd", "spidev", "ttyACM", "ttyAMA", "ttyUSB", "urandom", "vchiq", "video", "zero",
+    )
+)  # fmt: skip
+#: Reading these reveals credentials, other containers or the sockets of system services.
+_SECRET_PATHS: Final = (
+    "/dev", "/etc", "/proc", "/run", "/var/backups", "/var/lib/cloud", "/var/lib/containerd", "/var/lib/containers",
+    "/var/lib/docker", "/var/lib/kubelet", "/var/lib/orch", "/var/lib/private", "/var/run",
+)  # fmt: skip
+#: The node runs or trusts what is written to these.
+_SYSTEM_PATHS: Final = (
+    *_SECRET_PATHS, "/bin", "/boot", "/lib", "/lib32", "/lib64", "/nix", "/opt/orch", "/sbin", "/snap", "/sys", "/usr",
+    "/var/cache/apt", "/var/cache/dnf", "/var/lib/apt", "/var/lib/dpkg", "/var/lib/rpm", "/var/lib/snapd",
+    "/var/lib/systemd", "/var/spool",
+)  # fmt: skip
+#: Exceptions to both lists, and those that hold only for reading.
+_DATA_PATHS: Final = ("/var/lib/orch/binds",)
+_PUBLIC_PATHS: Final = (
+    *_DATA_PATHS, "/etc/group", "/etc/hostname", "/etc/hosts", "/etc/localtime", "/etc/machine-id", "/etc/os-release",
+    "/etc/passwd", "/etc/resolv.conf", "/etc/ssl/certs", "/etc/timezone",
+)  # fmt: skip
+#: Deeper paths are compared by this many leading names, so that the work stays linear.
+_DEPTH: Final = 16
+
+
+def amounts_to_root(privilege: str) -> bool:
+    """Returns whether a task could take over its node with a privilege in normal form."""
+    kind, path = split_path(privilege)
+    if kind == DEVICE:
+        return not path.startswith(_PERIPHERALS)
+    if not path:
+        return privilege in _ROOT or privilege.startswith(CAPABILITY)
+    guarded, exempt = (_SYSTEM_PATHS, _DATA_PATHS) if kind == BIND else (_SECRET_PATHS, _PUBLIC_PATHS)
+    if any(is_below(path, directory) for directory in exempt):
+        return False
+    return (
+        path.endswith((".sock", ".socket"))
+        or _exposes_home(path)
+        or any(is_below(path, directory) or is_below(directory, path) for directory in guarded)
+    )
+
+
+def _exposes_home(path: str) -> bool:
+    """Returns whether a path holds a user's keys or start-up files. Other folders in a home directory do not."""
+    names = path.split("/", 4)[1:]
+    depth = {"root": 1, "home": 2}.get(names[0])
+    return depth is not None and (len(names) <= depth or names[depth].startswith(".") or names[depth] == "bin")
+
+
+def rule_for(privilege: str) -> str:
+    """Returns the rule that covers a privilege: a path with a placeholder needs the folder that contains it."""
+    kind, path = split_path(privilege)
+    start, placeholder, _ = path.partition("{{")
+    return kind + (posixpath.dirname(start) or "/") if placeholder else privilege
+
+
+def lineage(path: str) -> list[str]:
+    """Returns the folders that lead to an absolute path, from the top one to the path itself. It omits ``/``."""
+    return list(accumulate(f"/{name}" for name in path.split("/", _DEPTH + 1)[1 : _DEPTH + 1] if name))
+
+
+def fewest_rules(privileges: Iterable[str]) -> list[str]:
+    """Returns a short, sorted list of rules that covers the privileges.
+
+    Bind mounts are merged into their common folder, unless that is a top-level one or amounts to root.
+    """
+    groups: dict[str, list[str]] = {}
+    for rule in set(map(rule_for, privileges)):
+        kind, path = split_path(rule)
+        is_mergeable = kind in (BIND, BIND_READ_ONLY) and not amounts_to_root(rule)
+        folders = (kind + folder for folder in lineage(path)[1:] if is_mergeable)
+        groups.setdefault(next((item for item in folders if not amounts_to_root(item)), rule), []).append(path)
+    rules = {
+        split_path(key)[0] + (posixpath.commonpath(paths) if len(paths) > 1 else paths[0])
+        for key, paths in groups.items()
+    }
+    return sorted(rule for rule in rules if rules.isdisjoint(_wider_rules(rule)))
+
+
+def _wider_rules(rule: str) -> set[str]:
+    kind, path = split_path(rule)
+    kinds = (kind, BIND) if kind == BIND_READ_ONLY else (kind,)
+    return {each + folder for each in kinds for folder in ("/", *lineage(path)) if path} - {rule}
+
+
+def risk_of(rules: Iterable[str]) -> str:
+    """Returns what a user who has these rules could do, as a clause that starts with a verb."""
+    rules = list(rules)
+    if dangerous := [rule for rule in rules if amounts_to_root(rule)]:
+        return f"become root on the nodes (through {', '.join(dangerous)})"
+    if any(rule.startswith(BIND) for rule in rules):
+        return "read and change all files in those folders, and leave setuid programs there"
+    if any(rule.startswith(BIND_READ_ONLY) for rule in rules):
+        return "read all files in those folders"
+    return "use those privileges in any container"

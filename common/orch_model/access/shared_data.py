@@ -1,0 +1,74 @@
+"""Finds the volumes and bind sources that a container shares with others. Writing to them is a way into those."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from orch_model.access.grants import amounts_to_root, lineage, rule_for
+from orch_model.access.privileges import BIND, bind_privilege, split_path
+from orch_model.access.task_access import is_api_socket
+from orch_proto.specs_pb2 import ContainerSpec
+from orch_proto.types_pb2 import MOUNT_TYPE_BIND, MOUNT_TYPE_VOLUME
+
+
+class SharedData:
+    """An index of the volumes and bind sources of some containers, each with the name of its owner."""
+
+    def __init__(self) -> None:
+        self._volumes: dict[str, str] = {}
+        #: The starts of volume names that end with a placeholder.
+        self._patterns: dict[str, str] = {}
+        #: By path and whether it is mounted read-only.
+        self._sources: dict[tuple[str, bool], str] = {}
+        self._parents: dict[tuple[str, bool], str] = {}
+
+    def add(self, owner: str, container: ContainerSpec) -> None:
+        """Adds the mounts of a container."""
+        for name in _volume_names(container):
+            self.add_volume(owner, name)
+        for path, read_only in _bind_sources(container):
+            folders = lineage(path)
+            self._parents.update({(folder, read_only): owner for folder in folders})
+            if folders and not amounts_to_root(BIND + path):  # a view of the whole system claims nothing inside it
+                self._sources[folders[-1], read_only] = owner
+
+    def add_volume(self, owner: str, name: str) -> None:
+        """Adds a volume. Its name may contain a placeholder."""
+        start, placeholder, _ = name.partition("{{")
+        (self._patterns if placeholder else self._volumes)[start] = owner
+
+    def volume_owner(self, name: str) -> str:
+        """Returns who uses a volume, or an empty string. A placeholder can expand to anything."""
+        start, placeholder, _ = name.partition("{{")
+        owners = [owner for pattern, owner in self._patterns.items() if start.startswith(pattern)]
+        if placeholder:
+            owners += [owner for known, owner in (self._volumes | self._patterns).items() if known.startswith(start)]
+        return self._volumes.get(name) or next(iter(owners), "")
+
+    def first_shared(self, container: ContainerSpec) -> tuple[str, str] | None:
+        """Returns the first thing that a container shares, such as "volume db", and its owner.
+
+        A folder that both sides only read is not shared.
+        """
+        for name in _volume_names(container):
+            if owner := self.volume_owner(name):
+                return f"volume {name}", owner
+        for path, read_only in _bind_sources(container):
+            if amounts_to_root(bind_privilege(path, read_only=read_only)):
+                continue  # a policy that allows it trusts deployers with the node
+            folders = lineage(path)
+            for mode in (False,) if read_only else (False, True):
+                owners = (self._parents.get((folders[-1], mode)), *(self._sources.get((f, mode)) for f in folders))
+                if owner := next(filter(None, owners), ""):
+                    return f"the files in {path}", owner
+        return None
+
+
+def _volume_names(container: ContainerSpec) -> Iterator[str]:
+    return (mount.source for mount in container.mounts if mount.type == MOUNT_TYPE_VOLUME and mount.source)
+
+
+def _bind_sources(container: ContainerSpec) -> Iterator[tuple[str, bool]]:
+    for mount in container.mounts:
+        if mount.type == MOUNT_TYPE_BIND and not is_api_socket(mount):
+            yield split_path(rule_for(bind_privilege(mount.source, read_only=False)))[1], mount.read_only

@@ -1,0 +1,288 @@
+"""What an administrator deploys is allowed, and no deployer gains anything from it."""
+
+from __future__ import annotations
+
+import asyncio
+import copy
+from collections.abc import Awaitable, Callable
+from typing import Any
+
+import pytest
+
+from orch_manager.authorization.protection import Protection
+from orch_manager.state.queries import resolve
+from orch_model.labels import NAMESPACE_LABEL
+from orch_proto import control_pb2 as control
+from orch_proto import types_pb2 as types
+from orch_proto.node_pb2 import NodeCall
+from orch_proto.objects_pb2 import Service, Task
+from orch_proto.specs_pb2 import ServiceSpec, StackSpec
+from orch_rpc.authorization import calling_as, current_call
+from orch_rpc.callers import LOCAL, Caller, CallerKind, UserRole
+from orch_rpc.errors import PermissionDenied, PolicyRefusal
+from simulation.cluster import SimulatedCluster, service, stack
+from simulation.virtual_time import run
+
+DEPLOYER = Caller(CallerKind.USER, "dave", user_role=UserRole.DEPLOY)
+LIMITED = Caller(CallerKind.USER, "lim", user_role=UserRole.DEPLOY, stack_prefix="shop")
+SERVICE = types.OBJECT_KIND_SERVICE
+
+
+def mounting(name: str, *sources: str, stack_name: str = "shop") -> ServiceSpec:
+    spec = service(name, 1, stack=stack_name)
+    spec.annotations.labels[NAMESPACE_LABEL] = stack_name
+    for number, source in enumerate(sources):
+        kind = types.MOUNT_TYPE_BIND if source.startswith("/") else types.MOUNT_TYPE_VOLUME
+        spec.task.container.mounts.add(type=kind, source=source, target=f"/mount{number}")
+    return spec
+
+
+def shop() -> StackSpec:
+    """Returns a stack with a privileged service, one that shares its volume, and an ordinary one."""
+    agent = mounting("agent", "shop_data", "/srv/agent/conf")
+    agent.task.container.privileges.privileged = True
+    agent.task.container.secrets.add(secret_name="shop_key").file.path = "/run/secrets/key"
+    spec = stack(agent, mounting("backup", "shop_data"), mounting("web"))
+    spec.secrets.add(data=b"one").annotations.name = "shop_key"
+    spec.volumes.add().annotations.name = "shop_data"
+    return spec
+
+
+class GrantCluster(SimulatedCluster):
+    async def call(self, caller: Caller, method: str, request: Any) -> Any:
+        calling_as(caller, f"Control/{method}")
+        return await getattr(self.manager.control, method)(request, None)
+
+    async def deploy(self, caller: Caller, spec: StackSpec, **fields: Any) -> Any:
+        return await self.call(caller, "ApplyStack", control.ApplyStackRequest(spec=spec, **fields))
+
+    async def set_policy(self, **rules: Any) -> None:
+        spec: Any = {"cluster": {"policy": rules}}
+        await self.call(LOCAL, "Update", control.UpdateRequest(kind=types.OBJECT_KIND_CLUSTER, id="cluster", spec=spec))
+
+    async def update(self, caller: Caller, name: str, **fields: Any) -> None:
+        await self.call(caller, "Update", control.UpdateRequest(kind=SERVICE, id=name, **fields))
+
+    def stored(self, name: str) -> ServiceSpec:
+        spec: ServiceSpec = copy.deepcopy(resolve(self.store, Service, name).spec)
+        return spec
+
+    def task(self, name: str) -> Task:
+        return [task for task in self.store.all(Task) if task.service_name == name][-1]
+
+
+def simulated(scenario: Callable[[GrantCluster], Awaitable[None]]) -> Callable[[], None]:
+    async def main() -> None:
+        cluster = GrantCluster(1, nodes=2)
+        await cluster.start()
+        try:
+            await asyncio.sleep(1)
+            await scenario(cluster)
+        finally:
+            await cluster.finish()
+
+    return lambda: run(main())
+
+
+@simulated
+async def test_root_is_confirmed_once(cluster: GrantCluster) -> None:
+    """Only new privileges that amount to root need confirmation, and nothing is stored before it."""
+    spec = stack(mounting("web", "/home/ann/shop/data"))
+    (grant,) = (await cluster.deploy(LOCAL, spec, confirm_grants=True)).grants
+    assert (grant.privilege, grant.is_new, grant.needs_confirmation) == ("bind:/home/ann/shop/data", True, False)
+    assert current_call().privileges == ("bind:/home/ann/shop/data for shop_web",)
+    spec.services[0].task.container.namespaces.pid = "host"
+    asked = await cluster.deploy(LOCAL, spec, confirm_grants=True)
+    assert [grant.privilege for grant in asked.grants if grant.needs_confirmation] == ["host-pid"]
+    assert "host-pid" not in cluster.stored("shop_web").task.grants
+    await cluster.deploy(LOCAL, spec)
+    spec.services[0].task.container.image = "web:2"
+    again = await cluster.deploy(LOCAL, spec, confirm_grants=True)
+    assert again.version == 3
+    assert [grant.is_new for grant in again.grants] == [False, False]
+    await cluster.converge()
+
+
+@simulated
+async def test_deny_and_strict_policy_win(cluster: GrantCluster) -> None:
+    """Both refuse an administrator's deploy, and keep new tasks of granted services from being scheduled."""
+    await cluster.deploy(LOCAL, shop())
+    await cluster.converge()
+    rules: dict[str, Any]
+    for replicas, rules in enumerate(({"deny": ["privileged"]}, {"strict": True}), 2):
+        await cluster.set_policy(**rules)
+        with pytest.raises(PolicyRefusal, match="--allow privileged"):
+            await cluster.deploy(LOCAL, shop())
+        await cluster.scale("shop_agent", replicas)
+        await asyncio.sleep(5)
+        assert any("privileged not allowed on 2 nodes" in task.status.message for task in cluster.store.all(Task))
+        await cluster.set_policy()
+        await cluster.converge()
+
+
+@simulated
+async def test_grants_in_a_request_are_ignored(cluster: GrantCluster) -> None:
+    """A deployer gains nothing from copying an inspected spec."""
+    spec = mounting("web", "/opt/web")
+    await cluster.deploy(LOCAL, stack(spec))
+    copied = cluster.stored("shop_web")
+    copied.annotations.name = "shop_copy"
+    copied.task.container.mounts[0].source = copied.task.grants[0][5:] + "2"
+    copied.task.grants.append("bind:/opt")
+    with pytest.raises(PolicyRefusal):
+        await cluster.call(DEPLOYER, "Create", control.CreateRequest(spec={"service": copied}))
+    del copied.task.container.mounts[:]
+    await cluster.call(DEPLOYER, "Create", control.CreateRequest(spec={"service": copied}))
+    assert not cluster.stored("shop_copy").task.grants
+
+
+def _edited(edit: Callable[[StackSpec], object]) -> control.ApplyStackRequest:
+    spec = shop()
+    edit(spec)
+    return control.ApplyStackRequest(spec=spec, prune=True)
+
+
+def _writes(cluster: GrantCluster) -> list[tuple[str, Any]]:
+    changed, repinned, disarmed = (cluster.stored("shop_agent") for _ in range(3))
+    changed.task.container.args.append("evil")
+    repinned.task.container.image_digest = "sha256:" + "e" * 64
+    disarmed.task.container.ClearField("privileges")
+    renamer = mounting("other")
+    renamer.task.container.image, renamer.task.container.image_digest = "agent:1", "sha256:" + "e" * 64
+    sharing = [
+        mounting("other", source) for source in ("shop_data", "shop_{{.Task.Slot}}", "/srv", "/srv/agent/conf/x")
+    ]
+    sharing.append(mounting("other", f"anon-{cluster.task('shop_agent').id}-0"))
+    stack_edits: list[Callable[[StackSpec], object]] = [
+        lambda spec: spec.services[0].task.container.args.append("evil"),
+        lambda spec: spec.services[0].annotations.labels.update({"a": "b"}),
+        lambda spec: spec.services[1].task.container.args.append("evil"),
+        lambda spec: spec.services.pop(0),
+        lambda spec: setattr(spec.secrets[0], "data", b"two"),
+        lambda spec: spec.volumes[0].driver_options.update({"type": "tmpfs", "device": "tmpfs"}),
+    ]
+    secret_only = StackSpec(name="shop", secrets=[{"annotations": {"name": "shop_key"}, "data": b"two"}])
+    return [
+        *(("ApplyStack", _edited(edit)) for edit in stack_edits),
+        *(("PlanStack", _edited(edit)) for edit in stack_edits),
+        ("ApplyStack", control.ApplyStackRequest(spec=secret_only)),
+        *(
+            ("Update", control.UpdateRequest(kind=SERVICE, id="shop_agent", spec={"service": spec}))
+            for spec in (changed, repinned, disarmed)
+        ),
+        ("Update", control.UpdateRequest(kind=SERVICE, id="shop_agent", restart=True)),
+        ("Update", control.UpdateRequest(kind=SERVICE, id="shop_agent", rollback=True)),
+        ("ScaleServices", control.ScaleServicesRequest(scales=[{"service": "shop_agent", "replicas": 0}])),
+        ("Remove", control.RemoveRequest(kind=SERVICE, reference="shop_agent")),
+        ("RemoveStack", control.RemoveStackRequest(name="shop")),
+        *(("Create", control.CreateRequest(spec={"service": spec})) for spec in (*sharing, renamer)),
+    ]
+
+
+@simulated
+async def test_no_write_reaches_a_protected_service(cluster: GrantCluster) -> None:
+    """Every route is denied and changes nothing, but the stack's other services can be deployed."""
+    first = shop()
+    first.services[0].task.container.args.append("old")
+    for spec in (first, shop()):
+        await cluster.deploy(LOCAL, spec)
+        await cluster.converge()
+    await asyncio.sleep(5)
+    before = cluster.store.all(Service)
+    for caller in (DEPLOYER, LIMITED):
+        for method, request in _writes(cluster):
+            with pytest.raises(PermissionDenied):
+                await cluster.call(caller, method, request)
+    assert cluster.store.all(Service) == before
+    agent = cluster.stored("shop_agent")
+    for caller in (DEPLOYER, LIMITED):
+        spec = shop()
+        spec.services[2].task.container.args.append(caller.id)
+        await cluster.deploy(caller, spec)
+        await cluster.update(caller, "shop_agent", spec={"service": agent})
+    assert cluster.stored("shop_agent") == agent
+
+
+@simulated
+async def test_containers_images_and_volumes_are_protected(cluster: GrantCluster) -> None:
+    """Calls to nodes are denied until the policy allows the privileges everywhere, or the stack has them."""
+    await cluster.deploy(LOCAL, shop())
+    await cluster.converge()
+    calls = [
+        NodeCall(image_tag={"source": "evil", "target": "docker.io/library/agent:1"}),
+        NodeCall(image_tag={"source": "evil", "target": "backup:1"}),
+        NodeCall(image_remove={"reference": "agent:1"}),
+        NodeCall(volume_remove={"name": "shop_data"}),
+        NodeCall(volume_create={"name": "shop_data", "options": {"type": "tmpfs"}}),
+    ]
+    node: Any = {"node": {"availability": "NODE_AVAILABILITY_ACTIVE", "policy": {"allow": ["privileged"]}}}
+    await cluster.call(LOCAL, "Update", control.UpdateRequest(kind=types.OBJECT_KIND_NODE, id="node1", spec=node))
+    protection = Protection(cluster.store, DEPLOYER)
+    for call in calls:
+        with pytest.raises(PermissionDenied, match="orch stack grant shop privileged"):
+            protection.check_node_call(call)
+    for name in ("shop_agent", "shop_backup"):
+        with pytest.raises(PermissionDenied):
+            protection.check_entry(cluster.task(name))
+    protection.check_entry(cluster.task("shop_web"))
+    protection.check_node_call(NodeCall(image_tag={"source": "new", "target": "agent:2"}))
+    rules: dict[str, Any]
+    for rules in ({"allow": ["privileged"]}, {"stack_grants": [{"stack": "shop", "privileges": ["privileged"]}]}):
+        await cluster.set_policy(**rules)
+        protection = Protection(cluster.store, DEPLOYER)
+        protection.check_entry(cluster.task("shop_agent"))
+        for call in calls:
+            protection.check_node_call(call)
+
+
+@simulated
+async def test_a_stack_grant_serves_its_deployers(cluster: GrantCluster) -> None:
+    """The refusal names one command for the whole stack. Its grant works for that stack only, until it is revoked."""
+    spec = stack(mounting("a", "/opt/shop/a/1", "/opt/shop/a/2"), mounting("b", "/opt/shop/b"))
+    spec.services[1].task.container.namespaces.network = "host"
+    del spec.services[1].task.networks[:]
+    for caller in (DEPLOYER, LIMITED):
+        with pytest.raises(
+            (PolicyRefusal, PermissionDenied), match="`orch stack grant shop bind:/opt/shop host-network`"
+        ):
+            await cluster.deploy(caller, spec)
+    await cluster.set_policy(stack_grants=[{"stack": "shop", "privileges": ["bind:/opt/shop", "host-network"]}])
+    await cluster.deploy(LIMITED, spec)
+    await cluster.converge()
+    with pytest.raises(PolicyRefusal):
+        await cluster.deploy(DEPLOYER, stack(mounting("a", "/opt/shop/a", stack_name="blog"), name="blog"))
+    await cluster.update(LOCAL, "shop_a", restart=True)
+    assert not cluster.stored("shop_a").task.grants, "an administrator's restart adopted what a deployer wrote"
+    await cluster.set_policy()
+    with pytest.raises(PermissionDenied):
+        Protection(cluster.store, DEPLOYER).check_entry(cluster.task("shop_b"))
+    with pytest.raises(PolicyRefusal):
+        await cluster.update(DEPLOYER, "shop_a", restart=True)
+
+
+@simulated
+async def test_a_deployer_cannot_restore_or_rerun_a_grant(cluster: GrantCluster) -> None:
+    """A rollback does not bring back a grant, and a redeploy does not run a protected job again."""
+    job = mounting("job", "/opt/job")
+    job.mode.replicated_job.total_completions = 1
+    job.ClearField("update")
+    for web in (mounting("web", "/opt/web"), mounting("web")):
+        await cluster.deploy(LOCAL, stack(web, job))
+        await asyncio.sleep(30)
+    with pytest.raises(PolicyRefusal, match="bind:/opt/web"):
+        await cluster.update(DEPLOYER, "shop_web", rollback=True)
+    assert not (await cluster.deploy(DEPLOYER, stack(mounting("web"), job))).applied_index
+    await cluster.update(LOCAL, "shop_web", rollback=True)
+    assert cluster.stored("shop_web").task.grants == ["bind:/opt/web"]
+
+
+@simulated
+async def test_sources_are_created_only_on_the_only_node(cluster: GrantCluster) -> None:
+    """A task may create the source of a short-syntax bind mount only if no other node meets its constraints."""
+    anywhere, pinned = mounting("anywhere", "/srv/a"), mounting("pinned", "/srv/b")
+    pinned.task.placement.constraints.append("node.id == node1")
+    for spec in (anywhere, pinned):
+        spec.task.container.mounts[0].bind.create_on_only_node = True
+    await cluster.deploy(DEPLOYER, stack(anywhere, pinned))
+    await cluster.converge()
+    assert [cluster.task(name).is_on_only_node for name in ("shop_anywhere", "shop_pinned")] == [False, True]
