@@ -139,7 +139,9 @@ MOUNT: Final[Table] = {
         Shape.TABLE,
         children={
             "propagation": supported(note="rprivate, private, rshared, shared, rslave, slave"),
-            "create_host_path": supported(note="default false, as in Swarm: a missing path fails the task"),
+            "create_host_path": supported(
+                note="default false; the short syntax creates the path if only one node qualifies"
+            ),
             "recursive": supported(note="enabled, or disabled to exclude submounts; other values are rejected"),
             "selinux": accept("no SELinux labels are set", SCALAR),
         },
@@ -267,10 +269,10 @@ SERVICE: Final[Table] = {
     ),
     "cap_add": supported(
         Shape.LIST,
-        "with or without CAP_; ALL; dangerous ones need permission, such as `orchd --allow cap:SYS_ADMIN`",
+        "with or without CAP_; ALL; dangerous ones need a privilege, such as `cap:SYS_ADMIN`",
     ),
     "cap_drop": supported(Shape.LIST, "with or without CAP_; ALL"),
-    "cgroup": supported(note="private, host; host requires `orchd --allow host-cgroup`"),
+    "cgroup": supported(note="private, host; host needs the privilege `host-cgroup`"),
     "cgroup_parent": warn("the node manages the cgroup hierarchy"),
     "cgroupns_mode": warn("obsolete; tasks have their own cgroup namespace"),
     "command": supported(
@@ -295,10 +297,10 @@ SERVICE: Final[Table] = {
     ),
     "deploy": supported(Shape.TABLE, children=DEPLOY),
     "develop": accept("only used by docker compose watch"),
-    "device_cgroup_rules": supported(Shape.LIST, "requires `orchd --allow device-rules`"),
+    "device_cgroup_rules": supported(Shape.LIST, "needs the privilege `device-rules`"),
     "devices": supported(
         Shape.LIST | Shape.ENTRIES,
-        "host[:container[:rwm]], or a directory of devices; requires `orchd --allow device:PATH`",
+        "host[:container[:rwm]], or a directory of devices; needs the privilege `device:PATH`",
         {"source": supported(), "target": supported(), "permissions": supported(note="any combination of r, w and m")},
     ),
     "dns": supported(STRING_OR_LIST, "replaces the node's name servers for names outside the cluster"),
@@ -322,7 +324,7 @@ SERVICE: Final[Table] = {
     "hostname": supported(),
     "image": supported(note="the default tag is latest"),
     "init": supported(),
-    "ipc": supported(note="private, shareable, host; host requires `orchd --allow host-ipc`"),
+    "ipc": supported(note="private, shareable, host; host needs the privilege `host-ipc`"),
     "isolation": warn("Windows only"),
     "label_file": supported(STRING_OR_LIST),
     "labels": supported(LABELS, "container labels; use deploy.labels for service labels"),
@@ -336,7 +338,7 @@ SERVICE: Final[Table] = {
     "models": reject("models are not part of orch"),
     "network_mode": supported(
         note=(
-            "bridge and default select the stack's default network; host requires `orchd --allow host-network`; "
+            "bridge and default select the stack's default network; host needs the privilege `host-network`; "
             "none is loopback only; a network defined in the file is joined; service:, container: and other "
             "names are ignored with a warning, as in Swarm"
         )
@@ -344,7 +346,7 @@ SERVICE: Final[Table] = {
     "networks": supported(Shape.LIST | Shape.NAMED, children=SERVICE_NETWORK),
     "oom_kill_disable": warn("does not exist in cgroup v2"),
     "oom_score_adj": supported(),
-    "pid": supported(note="host; requires `orchd --allow host-pid`"),
+    "pid": supported(note="host; needs the privilege `host-pid`"),
     "pids_limit": supported(note="same as deploy.resources.limits.pids"),
     "platform": supported(
         note="os/architecture[/variant]; selects the image and restricts placement to compatible nodes"
@@ -356,7 +358,7 @@ SERVICE: Final[Table] = {
         "and condition: service_completed_successfully"
     ),
     "pre_stop": supported(Shape.ENTRIES, "run before the stop signal, within stop_grace_period", HOOK),
-    "privileged": supported(note="requires `orchd --allow privileged`"),
+    "privileged": supported(note="needs the privilege `privileged`"),
     "profiles": supported(Shape.LIST, "the service is skipped with a warning unless --profile activates it"),
     "provider": reject("providers are not part of orch"),
     "pull_policy": supported(
@@ -374,8 +376,8 @@ SERVICE: Final[Table] = {
     "secrets": supported(Shape.LIST | Shape.ENTRIES, children=FILE_REFERENCE, merge=Merge.BY_TARGET),
     "security_opt": supported(
         Shape.LIST,
-        "no-new-privileges; seccomp=unconfined or seccomp=FILE in Docker's format, on nodes that allow "
-        "it: `orchd --allow seccomp`; apparmor=unconfined or apparmor=PROFILE, on nodes that allow `apparmor`; "
+        "no-new-privileges; seccomp=unconfined or seccomp=FILE in Docker's format, with the privilege "
+        "`seccomp`; apparmor=unconfined or apparmor=PROFILE, with the privilege `apparmor`; "
         "label: a warning",
     ),
     "shm_size": supported(),
@@ -395,7 +397,7 @@ SERVICE: Final[Table] = {
         note="orch extension; true makes the task's root unprivileged on the node; defaults to the node's setting"
     ),
     "userns_mode": supported(note="host means `userns: false`; private and auto mean `userns: true`"),
-    "uts": supported(note="host; requires `orchd --allow host-uts`"),
+    "uts": supported(note="host; needs the privilege `host-uts`"),
     "volumes": supported(Shape.LIST | Shape.ENTRIES, children=MOUNT, merge=Merge.BY_TARGET),
     "volumes_from": reject(
         "docker stack deploy rejects it too, as tasks may run on different nodes; share a named volume"

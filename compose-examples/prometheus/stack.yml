@@ -1,4 +1,4 @@
-# Prometheus discovers a node exporter on every node. First run: orch cluster update --allow bind-ro:/
+# Prometheus discovers a node exporter on every node. Deploy it as an administrator.
 name: monitoring
 
 services:

@@ -1,4 +1,4 @@
-# swarm-cronjob runs a service every minute. First run: orch cluster update --allow docker-api:deploy
+# swarm-cronjob runs a service every minute. Deploy it as an administrator.
 name: cron
 
 services:

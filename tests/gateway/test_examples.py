@@ -37,12 +37,11 @@ TASK_ADDRESSES = {
 
 @pytest.fixture(scope="module")
 def pair(tmp_path_factory: pytest.TempPathFactory, busybox: str) -> Iterator[Playground]:
-    """A manager and a worker, with the policy that the examples ask for."""
+    """A manager and a worker with the default policy."""
     playground = Playground(f"examples-{os.getpid()}", unique_subnet(5), tmp_path_factory.mktemp("pair"), workers=1)
     with running_playground(playground):
         build_test_image(playground, Path(busybox))
         playground.prioritize_containers()
-        playground.orch("cluster", "update", "--allow=bind-ro:/", "--allow=docker-api:deploy")
         yield playground
 
 
@@ -58,7 +57,7 @@ def host_program(path: Path) -> dict[str, object]:
 def deployed(playground: Playground, example: str, stack: str, overrides: dict[str, Any]) -> Iterator[None]:
     files = (str(EXAMPLES / example / "stack.yml"), playground.file(json.dumps({"services": overrides})))
     try:
-        playground.orch("deploy", *(f"--compose-file={file}" for file in files), limit_s=120)
+        playground.orch("deploy", "--grant", *(f"--compose-file={file}" for file in files), limit_s=120)
         yield
     finally:
         for service in overrides:
