@@ -45,6 +45,7 @@ from orch_proto import specs_pb2 as specs
 from orch_rpc import servers
 from orch_rpc.addresses import parse_address
 from orch_rpc.authorization import Authorization, ServerPolicy
+from orch_rpc.certificates import CertificateRole
 from orch_rpc.errors import FailedPrecondition, InvalidArgument, Unavailable
 from orch_rpc.identity import IdentityStore
 from orch_support import loggers
@@ -160,7 +161,7 @@ class Orchd:
     async def join_cluster(self, request: daemon.JoinClusterRequest) -> daemon.JoinClusterResponse:
         """Joins a cluster in the role that the token grants.
 
-        A node that rejoins its own cluster (see `ClusterNode.may_rejoin`) keeps its ID, tasks and volumes.
+        A node that rejoins its own cluster (see `ClusterNode.identity_for_rejoining`) keeps its ID, tasks and volumes.
 
         Raises:
             FailedPrecondition: the node is in another cluster.
@@ -177,14 +178,15 @@ class Orchd:
                 )
             remote = parse_address(request.remote_address, "the address of the cluster's manager")
             previous = self._member
-            if previous is None or not previous.may_rejoin(request.token):
+            proof = await previous.identity_for_rejoining(remote, request.token) if previous is not None else None
+            if proof is None:
                 self._require_no_cluster("cannot join a cluster")
             addresses = self._addresses(request)
             joined = await certificate_renewal.join(
                 remote,
                 request.token,
                 hostname=self.hostname,
-                previous=previous.identity if previous is not None else None,
+                previous=proof,
                 availability=request.availability,
             )
             identity = joined.identity
@@ -194,6 +196,9 @@ class Orchd:
                     previous.membership, node_id=identity.name, cluster_id=identity.cluster_id, managers=joined.managers
                 )
                 await previous.stop()
+                if identity.role is CertificateRole.WORKER or identity.name != previous.membership.node_id:
+                    for note in self._state.archive_manager_state():
+                        log.info("manager.state_archived", note=note)
             else:
                 initial = addresses.membership(identity.name, identity.cluster_id)
                 membership = replace(initial, managers=joined.managers)

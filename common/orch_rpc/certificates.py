@@ -397,6 +397,12 @@ def facts(certificate_pem: bytes) -> CertificateInfo:
     )
 
 
+def cluster_of_root(root_pem: bytes) -> str:
+    """Returns the ID of the cluster that a root certificate names, or an empty string."""
+    attributes = parse(root_pem).subject.get_attributes_for_oid(NameOID.ORGANIZATION_NAME)
+    return str(attributes[0].value) if attributes else ""
+
+
 def _attribute(certificate: x509.Certificate, kind: x509.ObjectIdentifier) -> str:
     values = [str(attribute.value) for attribute in certificate.subject.get_attributes_for_oid(kind)]
     if len(values) != 1 or not values[0]:
@@ -422,11 +428,6 @@ def _stack_prefix(certificate: x509.Certificate) -> str:
 def digest(certificate_pem: bytes) -> str:
     """Returns the hexadecimal SHA-256 fingerprint of the first certificate, as pinned by join tokens."""
     return parse(certificate_pem).fingerprint(hashes.SHA256()).hex()
-
-
-def digests(bundle_pem: bytes) -> set[str]:
-    """Returns the `digest` of every certificate in a bundle."""
-    return {digest(_to_pem(certificate)) for certificate in parse_all(bundle_pem)}
 
 
 def bundle_digest(bundle_pem: bytes) -> str:

@@ -2,10 +2,14 @@
 
 The three files are replaced atomically. `certificates` is a symbolic link to an immutable directory; saving writes a
 new directory and then swaps the link. A reader never sees a mismatched certificate and key, even after a crash.
+
+The node also keeps its last certificate from each retired root. It never connects with one. It only proves the node's
+ID when an admin joins the node to a cluster that was restored from a backup older than the rotation.
 """
 
 from __future__ import annotations
 
+import json
 import secrets
 import shutil
 import threading
@@ -25,6 +29,8 @@ DIRECTORY_NAME: Final = "certificates"
 _CERTIFICATE: Final = "node.crt"
 _KEY: Final = "node.key"
 _ROOTS: Final = "root.crt"
+_RETIRED: Final = "retired-certificates.json"
+_RETIRED_ROOTS: Final = 16
 _READ_ATTEMPTS: Final = 5  # a read is retried if the identity was replaced in the meantime
 _MAX_FILE_BYTES: Final = 64 * 1024
 
@@ -166,6 +172,7 @@ class IdentityStore:
             OSError: the write failed. The previous identity is kept.
         """
         self.generation()  # raises if the path is not a symbolic link
+        self._retire_for(identity)
         parent = self._link.parent
         directory = parent / f"{DIRECTORY_NAME}-{secrets.token_hex(8)}"
         new_link = parent / f"{directory.name}.link"
@@ -186,7 +193,28 @@ class IdentityStore:
     def forget(self) -> None:
         """Removes the identity when the node leaves its cluster."""
         remove_file(self._link)
+        remove_file(self._link.with_name(_RETIRED))
         self._remove_others(keep="")
+
+    def retired(self) -> list[Identity]:
+        """Returns the last identity from each earlier root, newest first. A damaged file counts as empty."""
+        try:
+            stored = json.loads(self._link.with_name(_RETIRED).read_bytes())
+            return [Identity(*map(str.encode, parts)) for parts in stored]
+        except (FileNotFoundError, ValueError, TypeError, InvalidArgument):
+            return []
+
+    def _retire_for(self, successor: Identity) -> None:
+        """Keeps the stored identity if its successor comes from another root."""
+        try:
+            current = self.load()
+        except FailedPrecondition:
+            return
+        if current is None or current.facts.issuer_key_id == successor.facts.issuer_key_id:
+            return
+        kept = [current, *(each for each in self.retired() if each.facts.issuer_key_id != current.facts.issuer_key_id)]
+        parts = [[each.certificate_pem.decode(), each.key_pem.decode(), each.roots_pem.decode()] for each in kept]
+        write_file(self._link.with_name(_RETIRED), json.dumps(parts[:_RETIRED_ROOTS]).encode())
 
     def _remove_others(self, *, keep: str) -> None:
         """Removes old identities and the leftovers of interrupted writes."""

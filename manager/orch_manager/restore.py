@@ -1,8 +1,8 @@
 """Restores a manager's state and identity from a backup. orchd runs `python -m orch_manager.restore ...`.
 
 The restored cluster has one manager, with the node ID of the manager that created the backup. The CA, tokens, services,
-secrets and all IDs are preserved, so nodes with valid certificates reconnect automatically. The other former managers
-become workers until they are promoted again.
+secrets and all IDs are preserved, so nodes with certificates from that CA reconnect automatically. The other former
+managers become workers until they are promoted again.
 
 On success, the program prints `{"node_id": ..., "cluster_id": ...}`. On failure, it exits with status 1 and the last
 line of standard error gives the reason.

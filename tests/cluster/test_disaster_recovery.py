@@ -8,9 +8,9 @@ from pathlib import Path
 
 import pytest
 
-from cluster.playground_driver import Playground, unique_subnet, wait_for
-from cluster.shared_playgrounds import running_playground
-from orch_proto.objects_pb2 import NODE_STATE_READY
+from cluster.playground_driver import Playground, task_processes, unique_subnet, wait_for
+from cluster.shared_playgrounds import build_test_image, running_playground
+from orch_proto.objects_pb2 import NODE_STATE_DOWN, NODE_STATE_READY
 from orch_proto.types_pb2 import OBJECT_KIND_NODE
 
 pytestmark = pytest.mark.timeout(300)
@@ -61,3 +61,52 @@ def test_nodes_join_after_a_restore_on_another_host(tmp_path: Path) -> None:
         after = ready_nodes()
         assert after.keys() == {"node-2", "node-3", "node-4"}
         assert after["node-4"] == before["node-4"]
+
+
+@pytest.mark.long
+def test_nodes_rejoin_a_backup_from_before_a_rotation(tmp_path: Path, busybox: str) -> None:
+    """Nodes distrust the retired root until they join again, with their tasks. Users are those of the backup."""
+    playground = Playground(f"retired-{os.getpid()}", unique_subnet(7), tmp_path, managers=2, workers=1)
+    env = {"ORCH_CONFIG": str(tmp_path / "config")}
+
+    def add_user(name: str) -> None:
+        context = playground.orch("cluster", "user", "add", name, "--role", "read", "-o", "-").stdout
+        playground.orch("context", "import", name, "-", stdin=context, env=env)
+
+    def down_nodes() -> int:
+        return sum(item.node.status.state == NODE_STATE_DOWN for item in playground.objects(OBJECT_KIND_NODE))
+
+    with running_playground(playground):
+        build_test_image(playground, Path(busybox))
+        playground.orch("cluster", "update", "--dispatcher-heartbeat", "1s")
+        placement = "{constraints: [node.hostname != node-1], max_replicas_per_node: 1}"
+        playground.deploy(
+            "kept", f"services: {{web: {{image: test:1, deploy: {{replicas: 2, placement: {placement}}}}}}}"
+        )
+        before, backup = task_processes(playground.running("kept_web")), str(tmp_path / "backup")
+        add_user("removed")
+        playground.orch("cluster", "backup", backup)
+        add_user("late")
+        playground.orch("cluster", "user", "rm", "removed")
+        for _ in range(2):
+            assert "Take a new backup" in playground.orch("cluster", "ca", "--rotate").stderr
+        playground.partition("node-1|node-2")
+        playground.orch("cluster", "leave", "--force")
+        playground.heal()
+
+        advice = playground.orch("cluster", "restore", backup).stdout
+        assert "removed after the backup are valid again" in advice
+        playground.orch("-H", "removed", "node", "ls", env=env)
+        assert "restored backup" in playground.orch("-H", "late", "node", "ls", env=env, ok=False).stderr
+        wait_for(lambda: down_nodes() == 2, "nodes that distrust the retired root", 60)
+        (token_command,) = re.findall(r"from: orch (.*)", advice)
+        (join_command,) = re.findall(r"orch (cluster join .*)", playground.orch(*token_command.split()).stdout)
+        for node in (2, 3):
+            playground.orch(*join_command.split(), node=node)
+        assert (down_nodes(), len(playground.objects(OBJECT_KIND_NODE))) == (0, 3)
+        playground.orch("cluster", "ca", "--rotate")
+        playground.orch("node", "promote", "node-2")
+        wait_for(lambda: len(playground.info().members) == 2, "the promotion", 60)
+        for task in playground.running("kept_web"):
+            playground.orch("exec", task.id, "true")
+        assert task_processes(playground.running("kept_web")) == before

@@ -25,11 +25,12 @@ from orch_kernel import KernelError
 from orch_network.limits import NETWORK_PROCESS, PROXY_PROCESS
 from orch_proto import objects_pb2 as objects
 from orch_proto import specs_pb2 as specs
-from orch_rpc.certificates import CertificateRole, digests
+from orch_rpc.addresses import Address
+from orch_rpc.certificates import CertificateRole, cluster_of_root, is_issued_by
 from orch_rpc.channels import is_listening
 from orch_rpc.errors import Unavailable
 from orch_rpc.identity import Identity, IdentityStore
-from orch_rpc.tls import ManagerChannels
+from orch_rpc.tls import ManagerChannels, fetch_root
 from orch_rpc.tokens import parse_token
 from orch_runtime.daemon import ensure_keeper, is_keeper_running
 from orch_runtime.errors import RuntimeFailure
@@ -90,6 +91,7 @@ class ClusterNode:
         self._options = options
         self._state = state
         self._group = group
+        self._identities = identities
         self._certificates = CertificateRenewer(identities, lambda: self.membership.managers)
         self._channels = ManagerChannels(self._certificates.source)
         self.manager: ManagerRunner | None = None
@@ -198,17 +200,22 @@ class ClusterNode:
         self.manager.mark_started()
         self.agent.reconnect_now()
 
-    def may_rejoin(self, token: str) -> bool:
-        """Returns whether the node may join without leaving first.
+    async def identity_for_rejoining(self, manager: Address, token: str) -> Identity | None:
+        """Returns the identity that proves this node's ID to a manager, or None if the node must leave first.
 
-        This is allowed if its certificate has expired. It is also allowed for a disconnected worker with a token for
-        its own cluster, for example after the cluster was restored at another address.
+        A node may join without leaving if its certificate has expired, or if it is disconnected and the token is for
+        its own cluster. That cluster may have been restored at another address, or with an earlier root CA.
+
+        Raises:
+            OrchError: the manager is unreachable or does not match the token.
         """
-        if self.has_expired:
-            return True
-        if self.is_manager or self.agent.session_connected:
-            return False
-        return parse_token(token).root_digest in digests(self.identity.roots_pem)
+        if self.agent.session_connected and not self.has_expired:
+            return None
+        root = await fetch_root(manager, parse_token(token).root_digest)
+        if cluster_of_root(root) != self.membership.cluster_id and not self.has_expired:
+            return None
+        held = (self.identity, *self._identities.retired())
+        return next((each for each in held if is_issued_by(each.certificate_pem, [root])), self.identity)
 
     async def wait_for_demotion(self) -> bool:
         """Waits for a pending demotion to take effect, and returns whether the node is now a worker."""

@@ -239,9 +239,15 @@ class CAService(CAServicer):
             return None
         node_before = transaction.get(Node, subject.name)
         # The root may have been rotated while the node was offline, so also accept its stored certificate.
-        if node_before is None or not (ours or _is_latest_certificate(node_before, request.previous_certificate_pem)):
-            return None
-        return node_before
+        if node_before is None or _is_latest_certificate(node_before, request.previous_certificate_pem):
+            return node_before
+        if ours and node_before.HasField("manager"):
+            raise FailedPrecondition(
+                "cannot let the node join",
+                "the manager that was restored from its backup has taken its place",
+                "run orch cluster leave --force, which stops its tasks, and join again as a new node",
+            )
+        return node_before if ours else None
 
     @staticmethod
     def _renewing_node(transaction: Transaction, caller: Caller) -> Node:

@@ -23,6 +23,9 @@ HEARTBEAT_PERIOD_MAX_MS: Final = _group.add(
 HEARTBEAT_PERIOD_MS: Final = _group.add("heartbeat", 5_000, "ms", "default", "as in Swarm")
 HEARTBEAT_JITTER_MS: Final = _group.add("heartbeat jitter", 500, "ms", "default", "as in Swarm")
 HEARTBEAT_GRACE_PERIODS: Final = _group.add("heartbeats missed until DOWN", 3, "count", "default", "as in Swarm")
+RESTORED_NODE_GRACE_MS: Final = _group.add(
+    "wait for a node after a restore", 600_000, "ms", "default", "time to rejoin it before its tasks are replaced"
+)
 HEARTBEAT_GRACE_PERIODS_UNKNOWN: Final = _group.add(
     "heartbeats missed after a change of leader",
     6,

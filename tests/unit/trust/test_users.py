@@ -9,7 +9,7 @@ from typing import Any
 import grpc
 import pytest
 
-from orch_agent.daemon.certificate_renewal import renew
+from orch_agent.daemon.certificate_renewal import join, renew
 from orch_manager.ca import users
 from orch_proto import ca_pb2 as ca
 from orch_proto import control_pb2 as control
@@ -20,12 +20,12 @@ from orch_proto.objects_pb2 import Cluster
 from orch_proto.types_pb2 import OBJECT_KIND_CLUSTER
 from orch_rpc.callers import LOCAL, UserRole, act_as
 from orch_rpc.certificates import CertificateRole
-from orch_rpc.errors import ResourceExhausted, Unauthenticated, rpc_errors
+from orch_rpc.errors import FailedPrecondition, ResourceExhausted, Unauthenticated, rpc_errors
 from orch_rpc.identity import Identity
 from orch_rpc.tls import manager_channel
 from polling import until
 from unit.cli.fake_control import orch
-from unit.trust.real_manager import RealManager, with_manager
+from unit.trust.real_manager import FIRST_MANAGER, RealManager, with_manager
 from unit.trust.servers import TestCluster
 
 pytestmark = pytest.mark.slow
@@ -139,7 +139,20 @@ def test_rotation_revokes_old_certificates_on_open_connections(tmp_path: Path) -
                 with pytest.raises(Unauthenticated, match="root CA rotation"), rpc_errors("call"):
                     await call()
         assert await is_accepted(manager, new)
+        assert manager.identities.retired() == [manager.trust.identity]
         assert (await user_command(manager, "ls", "-q")).out == "new\n"
         assert "orch cluster ca --rotate" in (await user_command(manager, "rm", "new")).err
+
+    with_manager(tmp_path, scenario)
+
+
+@pytest.mark.long
+def test_a_replaced_manager_cannot_rejoin_under_its_id(tmp_path: Path) -> None:
+    """After a restore on another host, the host that made the backup has a certificate for the same node."""
+
+    async def scenario(manager: RealManager) -> None:
+        twin, token = manager.cluster.manager(FIRST_MANAGER), (await manager.tokens()).worker
+        with pytest.raises(FailedPrecondition, match="has taken its place"):
+            await join(manager.address, token, hostname="one", previous=twin)
 
     with_manager(tmp_path, scenario)

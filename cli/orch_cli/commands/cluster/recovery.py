@@ -14,10 +14,20 @@ from orch_cli.connection import connect
 from orch_cli.errors import EXIT_OK, CliError, UsageError, warn
 from orch_cli.handler import CommandHandler
 from orch_cli.options.nodes import add_addresses, addresses
+from orch_proto import defaults
 from orch_rpc.identity import FORMER_MANAGER_ADVICE
 from orch_support.state_files import replacing
 
 _UNLOCK_VARIABLE: Final = "ORCH_UNLOCK_KEY"
+_AFTER_RESTORE: Final = f"""\
+Nodes that know this address reconnect automatically, unless the root CA was rotated after the backup.
+On each node that does not, and on new hosts, run the command from: orch cluster token worker
+Do not leave first: tasks keep running if a node rejoins within {defaults.RESTORED_NODE_GRACE_MS // 60_000} minutes.
+Remove the nodes that are gone, to replace their tasks now and free their names: orch node rm --force ID
+Former managers are workers until promoted.
+Users who were removed after the backup are valid again. Remove them again: orch cluster user ls, orch cluster user rm
+Certificates that users got after the backup are not valid. Issue new ones: orch cluster user add
+If the root CA was rotated after the backup, rotate it again when all nodes are back: orch cluster ca --rotate"""
 
 
 # ---- unlock and recover ----------------------------------------------------------------------------
@@ -100,9 +110,7 @@ async def _run_restore(arguments: argparse.Namespace) -> int:
         async with orch.connect_daemon(arguments.host) as daemon:
             response = await daemon.restore(stream, **addresses(arguments))
     print(f"Cluster {response.cluster_id} is restored; this node ({response.node_id}) is its only manager.")
-    print("Nodes that know this address reconnect automatically. Former managers are workers until promoted.")
-    print("Remove the nodes that are gone, to free their names: orch node rm --force ID")
-    print("On new hosts, and on workers that know another address, run the command from: orch cluster token worker")
+    print(_AFTER_RESTORE)
     return EXIT_OK
 
 
