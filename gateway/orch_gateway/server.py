@@ -97,7 +97,9 @@ class GatewayServer:
         connection = self._connections[request.protocol]
         if connection.refusal:
             connection.deadline = min(connection.deadline, time.monotonic() + _SWEEP_INTERVAL_S)
-            error = PermissionDenied("access is denied", connection.refusal, "create a user: orch cluster user add")
+            error = PermissionDenied(
+                "access is denied", connection.refusal, "ask an admin for a user certificate: orch cluster user add"
+            )
             await self._authenticate(request).report_denial(request.method, request.path, Denial.IDENTITY)
             return error_response(error)
         connection.begin_request()

@@ -46,7 +46,8 @@ def test_idle_streams_end_on_every_manager(tmp_path: Path, busybox: str) -> None
                 of_orch += [start([ORCH, "-H", f"tcp://{node.address}:2377", *each], env) for each in _ORCH_STREAMS]
                 env = docker.env | variables | {"DOCKER_HOST": f"tcp://{node.address}:2376"}
                 streams = [("events",), ("service", "logs", "-f", "idle_web")]
-                streams += [("exec", "-i", task.id, "sh")] if node.hostname == host else []
+                # This shell ignores the end of its input, and Docker's shells outlive their clients.
+                streams += [("exec", "-i", task.id, "sh", "-c", "sleep 300; :")] if node.hostname == host else []
                 of_docker += [start([docker.program, *each], env) for each in streams]
             wait_for(lambda: shells() == before + 3, "the user's shells", 60)
             return of_orch, of_docker

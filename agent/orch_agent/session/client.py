@@ -26,6 +26,7 @@ from orch_proto import dispatcher_pb2 as dispatcher
 from orch_proto import node_pb2 as node_calls
 from orch_proto import objects_pb2 as objects
 from orch_rpc.errors import OrchError
+from orch_rpc.identity import REJOIN
 from orch_support import loggers
 
 log = loggers.get("session")
@@ -373,6 +374,11 @@ def _reason(errors: BaseExceptionGroup) -> str:
     for error in errors.exceptions:
         if isinstance(error, BaseExceptionGroup):
             reasons.append(_reason(error))
+        elif isinstance(error, grpc.aio.AioRpcError) and "CERTIFICATE_VERIFY_FAILED" in (error.details() or ""):
+            reasons.append(
+                f"this node does not trust the manager's certificate ({error.details()}); if the cluster was "
+                f"restored from a backup that is older than a root CA rotation, {REJOIN}"
+            )
         elif isinstance(error, grpc.aio.AioRpcError):
             lines = (error.details() or error.code().name).splitlines()
             reasons.append("; ".join(line.strip() for line in lines))

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator
+import signal
+from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from typing import Any, Final, TypeVar
 
@@ -16,6 +17,7 @@ from orch_proto.dispatcher_pb2 import ManagerMessage, RelayDirective, RelayDown
 from orch_proto.node_pb2 import CallError, RelayCall, RelayInput, RelayOutput
 from orch_proto.objects_pb2 import NODE_STATE_READY, Node
 from orch_rpc.authorization import current_call
+from orch_rpc.callers import Caller
 from orch_rpc.errors import InvalidArgument, NotFound, ResourceExhausted, Unavailable
 from orch_support import loggers
 from orch_support.fair_share import FairSlots
@@ -39,6 +41,8 @@ class Relay:
         self.call = call
         self.opened = asyncio.Event()
         self.done = asyncio.Event()
+        #: Whether the command is killed when the caller is gone, even if it was meant to outlive the caller.
+        self.kills_command = False
         self._down: asyncio.Queue[RelayDown] = asyncio.Queue(maxsize=_QUEUE_FRAMES)
         self._up: asyncio.Queue[RelayOutput | None] = asyncio.Queue(maxsize=_QUEUE_FRAMES)
 
@@ -88,9 +92,15 @@ async def _put_unless(queue: asyncio.Queue[_Frame], item: _Frame, over: asyncio.
 
 
 class RelayBroker:
-    """The broker that requests relays over agent sessions and serves `Relay.Open`."""
+    """The broker that requests relays over agent sessions and serves `Relay.Open`.
 
-    def __init__(self, registry: SessionRegistry) -> None:
+    Args:
+        registry: the agents' sessions.
+        is_revoked: returns whether a caller's certificate is no longer valid.
+    """
+
+    def __init__(self, registry: SessionRegistry, is_revoked: Callable[[Caller], bool] = lambda _: False) -> None:
+        self._is_revoked = is_revoked
         self._registry = registry
         self._relays: dict[str, Relay] = {}
         self._slots = FairSlots(_MAX_RELAYS)
@@ -112,7 +122,8 @@ class RelayBroker:
         if session is None:
             advice = "check that orchd is running there: orch node ls"
             raise Unavailable(f"cannot reach node {node_id}", "its agent is not attached", advice)
-        call.client = current_call().caller.share
+        caller = current_call().caller
+        call.client = caller.share
         refusal = ResourceExhausted(f"cannot reach node {node_id}", "too many streams are open", "close some")
         with self._slots.hold(call.client, refusal):
             relay = Relay(self._registry.ids.new(), node_id, call)
@@ -127,6 +138,7 @@ class RelayBroker:
                     raise Unavailable(f"cannot reach node {node_id}", reason, "check the node and try again") from error
                 yield relay
             finally:
+                relay.kills_command = (call.exec.interactive or call.exec.tty) and self._is_revoked(caller)
                 relay.done.set()
                 self._relays.pop(relay.relay_id, None)
 
@@ -156,6 +168,8 @@ class RelayBroker:
         try:
             await asyncio.wait((pumps[0], pumps[2]), return_when=asyncio.FIRST_COMPLETED)
             if relay.done.is_set() and not pumps[0].done():
+                if relay.kills_command:
+                    await context.write(RelayDown(input=RelayInput(signal=signal.SIGKILL)))
                 await context.write(RelayDown(input=RelayInput(cancel=True)))
         except (grpc.aio.UsageError, grpc.aio.InternalError):  # the latter if an input frame is still being written
             _log.debug("relay.stream_closed", node=relay.node_id)

@@ -150,7 +150,8 @@ class Manager:
         audit_files = AuditFiles(options.audit_dir)
         self._audit = AuditLog(audit_files, options.node_id, self._clock.unix_ms)
         calls = NodeCallClient(self.registry)
-        broker = RelayBroker(self.registry)
+        self._certificates = CertificateCheck(self.store, self._clock)
+        broker = RelayBroker(self.registry, self._certificates.is_revoked_user)
         grants = NodeGrants()
         delivery = ImageDelivery(self.store, broker, calls, grants)
         self._relays = RelayService(self.store, broker, delivery, grants)
@@ -175,7 +176,6 @@ class Manager:
             ),
             audit=AuditReader(self.store, audit_files, options.node_id, peers),
         )
-        self._certificates = CertificateCheck(self.store, self._clock)
         self._authority = CAService(self.store, clock=self._clock, ids=self._ids)
         self._dispatcher = DispatcherService(self.registry, self.leader, version=options.version)
         self._stop_metrics: Callable[[], None] | None = None

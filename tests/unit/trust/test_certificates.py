@@ -146,8 +146,9 @@ def test_an_expired_certificate_error_gives_advice() -> None:
 
 def test_a_saved_identity_round_trips_and_is_private(tmp_path: Path) -> None:
     """A saved identity loads unchanged, is readable only by its owner, and leaves no other files behind."""
-    identity = TestCluster().worker()
-    store = store_with(tmp_path, TestCluster().worker())
+    cluster = TestCluster()
+    identity = cluster.worker()
+    store = store_with(tmp_path, cluster.worker())
     store.save(identity)
     assert store.load() == identity
     directory = store.directory.resolve()
@@ -160,6 +161,19 @@ def test_a_saved_identity_round_trips_and_is_private(tmp_path: Path) -> None:
     assert sorted(path.name for path in tmp_path.iterdir()) == sorted(["certificates", directory.name])
     store.forget()
     assert store.load() is None
+    assert list(tmp_path.iterdir()) == []
+
+
+def test_the_last_identity_from_each_earlier_root_is_kept(tmp_path: Path) -> None:
+    """Renewals from one root keep nothing. The kept keys are private, few, and deleted when the node leaves."""
+    store, last = IdentityStore(tmp_path), []
+    for cluster in (TestCluster() for _ in range(18)):
+        store.save(cluster.worker())
+        last.insert(0, cluster.worker())
+        store.save(last[0])
+    assert store.retired() == last[1:17]
+    assert (tmp_path / "retired-certificates.json").stat().st_mode & 0o777 == 0o600
+    store.forget()
     assert list(tmp_path.iterdir()) == []
 
 
