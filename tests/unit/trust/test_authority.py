@@ -92,7 +92,7 @@ def test_the_token_determines_the_role(tmp_path: Path) -> None:
         log = manager.log.read_text()
         for token in (tokens.worker, tokens.manager):
             assert parse_token(token).secret not in log
-        assert f'caller=anonymous method=CA/IssueNodeCertificate object="node {worker.identity.name}' in log
+        assert 'caller=anonymous action="join two with a token" method=CA/IssueNodeCertificate' in log
 
     with_manager(tmp_path, scenario)
 
