@@ -249,6 +249,8 @@ class Service:
     ports: tuple[NamedPort, ...] = ()
     avoided: tuple[str, ...] = ()
     stack_id: str = ""
+    #: Whether the network is only shared with the service's stack, which limits its names (see `dns.zone`).
+    guest: bool = False
 
 
 class _CachingParser(Generic[T]):
@@ -344,6 +346,7 @@ def read_service(value: object, where: str = "service") -> Service:
         vip6=fields.text("vip6", ""),
         avoided=fields.objects("avoided", limits.MAX_ENDPOINTS, _read_endpoint_address, ()),
         stack_id=fields.optional_identifier("stack_id"),
+        guest=fields.boolean("guest", default=False),
     )
     fields.done()
     if service.vip or service.vip6:

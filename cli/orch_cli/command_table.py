@@ -163,6 +163,8 @@ GROUPS: Final[Mapping[str, CommandGroup]] = {
             "inspect": Subcommand("inspect:NETWORK", "Show details of networks"),
             "prune": Subcommand("network:PRUNE", "Remove unused networks"),
             "rm": Subcommand("network:RM", "Remove networks", aliases=("remove",)),
+            "share": Subcommand("network:SHARE", "Let the users of a stack prefix attach to a network"),
+            "unshare": Subcommand("network:UNSHARE", "Stop sharing a network with a stack prefix"),
         },
     ),
     "secret": CommandGroup(

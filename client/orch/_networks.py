@@ -10,11 +10,11 @@ from orch._objects import Objects, WriteResult
 from orch._services import Services
 from orch_model.network.features import PREDEFINED
 from orch_model.prune_filters import is_selected
-from orch_proto.control_pb2 import CreateRequest, Spec
+from orch_proto.control_pb2 import CreateRequest, ShareNetworkRequest, Spec
 from orch_proto.node_pb2 import PruneFilter
 from orch_proto.objects_pb2 import Network
 from orch_proto.specs_pb2 import NetworkSpec
-from orch_rpc.errors import FailedPrecondition, InvalidArgument, NotFound
+from orch_rpc.errors import FailedPrecondition, InvalidArgument, NotFound, rpc_errors
 
 
 class Networks(Objects[Network]):
@@ -51,8 +51,33 @@ class Networks(Objects[Network]):
         _refuse_predefined("remove", reference)
         await self._remove(reference)
 
+    async def share(self, reference: str, stack_prefix: str) -> WriteResult[Network]:
+        """Lets the users of a stack prefix attach services to a network. Needs the admin role.
+
+        Other stacks resolve those services only by their full names, such as ``shop_web``.
+
+        Raises:
+            FailedPrecondition: the prefix owns the network, or networks of its kind cannot be shared.
+        """
+        return await self._share("share", ShareNetworkRequest(network=reference, stack_prefix=stack_prefix))
+
+    async def unshare(self, reference: str, stack_prefix: str) -> WriteResult[Network]:
+        """Undoes `share`. Attached services keep running, and a warning names them.
+
+        Raises:
+            NotFound: the network is not shared with exactly this prefix.
+        """
+        request = ShareNetworkRequest(network=reference, stack_prefix=stack_prefix, unshare=True)
+        return await self._share("unshare", request)
+
+    async def _share(self, verb: str, request: ShareNetworkRequest) -> WriteResult[Network]:
+        _refuse_predefined(verb, request.network)
+        with rpc_errors(f"{verb} the network {request.network}"):
+            response = await self._connection.control.ShareNetwork(request)
+        return WriteResult(response.object.network, tuple(response.warnings))
+
     async def unused(self, *, only: PruneFilter | None = None) -> builtins.list[Network]:
-        """Returns the networks that no service needs. `only` selects among them by labels and age."""
+        """Returns the networks that no service needs and that are not shared. `only` selects by labels and age."""
         networks, services = await self.list(), await Services(self._connection).list()
         used = {item.target for each in services if not each.pending_delete for item in each.spec.task.networks}
         conditions = only or PruneFilter()
@@ -60,7 +85,7 @@ class Networks(Objects[Network]):
             network
             for network in networks
             if network.id not in used
-            and not (network.pending_delete or network.spec.ingress)
+            and not (network.pending_delete or network.spec.ingress or network.shared_with)
             and is_selected(conditions, network.spec.annotations.labels, network.meta.created_at_unix_ms)
         ]
 

@@ -182,6 +182,7 @@ _CONTROL: Final[Mapping[str, AccessRule]] = {
         variants=Variants(_removed_kind, {**_OBJECT_KINDS, "container": Callers.DEPLOYERS}),
     ),
     "ScaleServices": _write(Callers.DEPLOYERS),
+    "ShareNetwork": _write(Callers.ADMINS),
     "Watch": _read(),
     "Events": _read(),
     "ObjectEvents": _read(),

@@ -240,6 +240,12 @@ def _scale(request: control.ScaleServicesRequest, find: Finder) -> Action:
     return Action(f"scale {', '.join(parts) or 'services'}", ", ".join(f"service {name}" for name in names), object_id)
 
 
+def _share(request: control.ShareNetworkRequest, find: Finder) -> Action:
+    kind = types.OBJECT_KIND_NETWORK
+    plain = _on_object("unshare" if request.unshare else "share", kind, request.network, find(kind, request.network))
+    return Action(f"{plain.text} with {request.stack_prefix}", plain.subject, plain.object_id)
+
+
 def _logs(request: control.LogsRequest, _find: Finder) -> Action:
     subject = f"stack {request.stack}" if request.stack else ", ".join(request.targets[:_MOST_NAMES])
     return Action(f"read the logs of {subject or 'tasks'}", subject)
@@ -283,6 +289,7 @@ ACTIONS: Final[Mapping[str, str | _Describer]] = {
     "Control/Update": _update,
     "Control/Remove": _remove,
     "Control/ScaleServices": _scale,
+    "Control/ShareNetwork": _share,
     "Control/Watch": "watch for changes",
     "Control/Events": "read the events",
     "Control/ObjectEvents": "read the events",

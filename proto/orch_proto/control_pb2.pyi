@@ -831,6 +831,32 @@ class RemoveResponse(_message.Message):
 Global___RemoveResponse: _TypeAlias = RemoveResponse  # noqa: Y015
 
 @_typing.final
+class ShareNetworkRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NETWORK_FIELD_NUMBER: _builtins.int
+    STACK_PREFIX_FIELD_NUMBER: _builtins.int
+    UNSHARE_FIELD_NUMBER: _builtins.int
+    network: _builtins.str
+    """A name, ID or ID prefix."""
+    stack_prefix: _builtins.str
+    unshare: _builtins.bool
+    def __init__(
+        self,
+        *,
+        network: _builtins.str = ...,
+        stack_prefix: _builtins.str = ...,
+        unshare: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["network", b"network", "stack_prefix", b"stack_prefix", "unshare", b"unshare"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ShareNetworkRequest: _TypeAlias = ShareNetworkRequest  # noqa: Y015
+
+@_typing.final
 class ServiceScale(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 

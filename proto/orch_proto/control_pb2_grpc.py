@@ -80,6 +80,11 @@ class ControlStub:
                 request_serializer=orch__proto_dot_control__pb2.ScaleServicesRequest.SerializeToString,
                 response_deserializer=orch__proto_dot_control__pb2.ScaleServicesResponse.FromString,
                 _registered_method=True)
+        self.ShareNetwork = channel.unary_unary(
+                '/orch.v1.Control/ShareNetwork',
+                request_serializer=orch__proto_dot_control__pb2.ShareNetworkRequest.SerializeToString,
+                response_deserializer=orch__proto_dot_control__pb2.UpdateResponse.FromString,
+                _registered_method=True)
         self.Watch = channel.unary_stream(
                 '/orch.v1.Control/Watch',
                 request_serializer=orch__proto_dot_control__pb2.WatchRequest.SerializeToString,
@@ -197,6 +202,13 @@ class ControlServicer:
 
     def ScaleServices(self, request, context):
         """Missing associated documentation comment in .proto file."""
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def ShareNetwork(self, request, context):
+        """Lets the users of a stack prefix attach services to a network that is not theirs, or ends that.
+        """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
@@ -329,6 +341,11 @@ def add_ControlServicer_to_server(servicer, server):
                     servicer.ScaleServices,
                     request_deserializer=orch__proto_dot_control__pb2.ScaleServicesRequest.FromString,
                     response_serializer=orch__proto_dot_control__pb2.ScaleServicesResponse.SerializeToString,
+            ),
+            'ShareNetwork': grpc.unary_unary_rpc_method_handler(
+                    servicer.ShareNetwork,
+                    request_deserializer=orch__proto_dot_control__pb2.ShareNetworkRequest.FromString,
+                    response_serializer=orch__proto_dot_control__pb2.UpdateResponse.SerializeToString,
             ),
             'Watch': grpc.unary_stream_rpc_method_handler(
                     servicer.Watch,
@@ -634,6 +651,33 @@ class Control:
             '/orch.v1.Control/ScaleServices',
             orch__proto_dot_control__pb2.ScaleServicesRequest.SerializeToString,
             orch__proto_dot_control__pb2.ScaleServicesResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ShareNetwork(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/orch.v1.Control/ShareNetwork',
+            orch__proto_dot_control__pb2.ShareNetworkRequest.SerializeToString,
+            orch__proto_dot_control__pb2.UpdateResponse.FromString,
             options,
             channel_credentials,
             insecure,

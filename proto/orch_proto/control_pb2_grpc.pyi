@@ -47,6 +47,8 @@ class ControlStub:
     Update: _grpc.UnaryUnaryMultiCallable[_control_pb2.UpdateRequest, _control_pb2.UpdateResponse]
     Remove: _grpc.UnaryUnaryMultiCallable[_control_pb2.RemoveRequest, _control_pb2.RemoveResponse]
     ScaleServices: _grpc.UnaryUnaryMultiCallable[_control_pb2.ScaleServicesRequest, _control_pb2.ScaleServicesResponse]
+    ShareNetwork: _grpc.UnaryUnaryMultiCallable[_control_pb2.ShareNetworkRequest, _control_pb2.UpdateResponse]
+    """Lets the users of a stack prefix attach services to a network that is not theirs, or ends that."""
     Watch: _grpc.UnaryStreamMultiCallable[_control_pb2.WatchRequest, _control_pb2.WatchEvent]
     """Streams the current objects, an end-of-snapshot marker, and then every change."""
     Events: _grpc.UnaryStreamMultiCallable[_control_pb2.EventsRequest, _control_pb2.ClusterEvent]
@@ -83,6 +85,8 @@ class ControlAsyncStub(ControlStub):
     Update: _aio.UnaryUnaryMultiCallable[_control_pb2.UpdateRequest, _control_pb2.UpdateResponse]  # type: ignore[assignment]
     Remove: _aio.UnaryUnaryMultiCallable[_control_pb2.RemoveRequest, _control_pb2.RemoveResponse]  # type: ignore[assignment]
     ScaleServices: _aio.UnaryUnaryMultiCallable[_control_pb2.ScaleServicesRequest, _control_pb2.ScaleServicesResponse]  # type: ignore[assignment]
+    ShareNetwork: _aio.UnaryUnaryMultiCallable[_control_pb2.ShareNetworkRequest, _control_pb2.UpdateResponse]  # type: ignore[assignment]
+    """Lets the users of a stack prefix attach services to a network that is not theirs, or ends that."""
     Watch: _aio.UnaryStreamMultiCallable[_control_pb2.WatchRequest, _control_pb2.WatchEvent]  # type: ignore[assignment]
     """Streams the current objects, an end-of-snapshot marker, and then every change."""
     Events: _aio.UnaryStreamMultiCallable[_control_pb2.EventsRequest, _control_pb2.ClusterEvent]  # type: ignore[assignment]
@@ -170,6 +174,14 @@ class ControlServicer(metaclass=_abc_1.ABCMeta):
         request: _control_pb2.ScaleServicesRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_control_pb2.ScaleServicesResponse, _abc.Awaitable[_control_pb2.ScaleServicesResponse]]: ...
+
+    @_abc_1.abstractmethod
+    def ShareNetwork(
+        self,
+        request: _control_pb2.ShareNetworkRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_control_pb2.UpdateResponse, _abc.Awaitable[_control_pb2.UpdateResponse]]:
+        """Lets the users of a stack prefix attach services to a network that is not theirs, or ends that."""
 
     @_abc_1.abstractmethod
     def Watch(

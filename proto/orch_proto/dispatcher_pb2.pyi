@@ -1032,11 +1032,14 @@ class ServiceOnNetwork(_message.Message):
     ENDPOINTS_FIELD_NUMBER: _builtins.int
     SILENT_FIELD_NUMBER: _builtins.int
     VIRTUAL_IP6_FIELD_NUMBER: _builtins.int
+    GUEST_FIELD_NUMBER: _builtins.int
     network_id: _builtins.str
     virtual_ip: _builtins.str
     """Empty for dnsrr, and on a network without IPv4."""
     virtual_ip6: _builtins.str
     """Empty for dnsrr, and on a network without IPv6."""
+    guest: _builtins.bool
+    """The network is shared with the service's stack prefix. Other stacks resolve only the service's full name."""
     @_builtins.property
     def aliases(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """Additional DNS names, such as "web"."""
@@ -1056,10 +1059,11 @@ class ServiceOnNetwork(_message.Message):
         endpoints: _abc.Iterable[Global___TaskEndpoint] | None = ...,
         silent: _abc.Iterable[Global___TaskEndpoint] | None = ...,
         virtual_ip6: _builtins.str = ...,
+        guest: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["aliases", b"aliases", "endpoints", b"endpoints", "network_id", b"network_id", "silent", b"silent", "virtual_ip", b"virtual_ip", "virtual_ip6", b"virtual_ip6"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["aliases", b"aliases", "endpoints", b"endpoints", "guest", b"guest", "network_id", b"network_id", "silent", b"silent", "virtual_ip", b"virtual_ip", "virtual_ip6", b"virtual_ip6"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -1132,6 +1132,8 @@ class Network(_message.Message):
     PENDING_DELETE_FIELD_NUMBER: _builtins.int
     DATA_PATH_PORT_FIELD_NUMBER: _builtins.int
     FAULT_FIELD_NUMBER: _builtins.int
+    SHARED_WITH_FIELD_NUMBER: _builtins.int
+    FORMERLY_SHARED_WITH_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     vni: _builtins.int
     """VXLAN network identifier."""
@@ -1149,6 +1151,14 @@ class Network(_message.Message):
     def ipam(self) -> _types_pb2.Ipam:
         """The allocated subnets and gateways."""
 
+    @_builtins.property
+    def shared_with(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The stack prefixes whose users may attach services. They are not in the spec, so that a redeploy keeps them."""
+
+    @_builtins.property
+    def formerly_shared_with(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Prefixes that were unshared while they had services here. The names of those services stay confined."""
+
     def __init__(
         self,
         *,
@@ -1161,10 +1171,12 @@ class Network(_message.Message):
         pending_delete: _builtins.bool = ...,
         data_path_port: _builtins.int = ...,
         fault: _builtins.str = ...,
+        shared_with: _abc.Iterable[_builtins.str] | None = ...,
+        formerly_shared_with: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["ipam", b"ipam", "meta", b"meta", "spec", b"spec"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["data_path_port", b"data_path_port", "fault", b"fault", "id", b"id", "ipam", b"ipam", "meta", b"meta", "pending_delete", b"pending_delete", "spec", b"spec", "stack_id", b"stack_id", "vni", b"vni"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["data_path_port", b"data_path_port", "fault", b"fault", "formerly_shared_with", b"formerly_shared_with", "id", b"id", "ipam", b"ipam", "meta", b"meta", "pending_delete", b"pending_delete", "shared_with", b"shared_with", "spec", b"spec", "stack_id", b"stack_id", "vni", b"vni"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -145,6 +145,7 @@ def services_on_networks(
             id=service.service_id,
             name=service.name,
             stack_id=service.stack_id,
+            guest=attachment.guest,
             aliases=tuple(dict.fromkeys(attachment.aliases)),
             vip=attachment.virtual_ip if service.mode != types.ENDPOINT_MODE_DNSRR else "",
             vip6=attachment.virtual_ip6 if service.mode != types.ENDPOINT_MODE_DNSRR else "",

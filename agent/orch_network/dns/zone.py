@@ -9,18 +9,22 @@ A service called ``web`` has these names::
     NAME.NETWORK            any of the above on a specific network
     _80._tcp.web            an SRV record per endpoint; also _http._tcp.web if the port has that name
 
-If a name exists in the task's own stack, services of other stacks are omitted from the answer.
+If a name exists in the task's own stack, services of other stacks are omitted from the answer. A guest, which is
+a service on a network that is only shared with it, answers other stacks last and only for its `guest_names`.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
-from typing import NamedTuple, TypeVar
+from typing import Final, NamedTuple, TypeVar
 
 from orch_network.addresses import IPV4, IPV6, parse_address
 from orch_network.protocol import Endpoint, Service
 
 _T = TypeVar("_T")
+#: A search covers one scope: a stack, given by its ID, or one of these.
+_MEMBERS: Final = ""
+_GUESTS: Final = "(guests)"
 
 
 class Addresses(NamedTuple):
@@ -67,6 +71,8 @@ class Zone:
         self._services: dict[str, dict[str, Service]] = {}
         #: By service ID.
         self._stack_ids: dict[str, str] = {}
+        #: The `guest_names` of each guest, by service ID.
+        self._guests: dict[str, frozenset[str]] = {}
         #: Incremented on every change.
         self.version = 0
 
@@ -74,6 +80,8 @@ class Zone:
         """Adds or replaces the records of a service."""
         self.remove(service.id)
         self._stack_ids[service.id] = service.stack_id
+        if service.guest:
+            self._guests[service.id] = guest_names(service, self._suffix)
         names = service_names(service)
         for name, addresses in names.items():
             self._names.setdefault(name, {})[service.id] = addresses
@@ -88,6 +96,7 @@ class Zone:
         """Removes the records of a service, if any."""
         self.version += 1
         self._stack_ids.pop(service_id, None)
+        self._guests.pop(service_id, None)
         names, addresses, aliases = self._owned.pop(service_id, ((), (), ()))
         for service_name in aliases:
             named = self._services[service_name]
@@ -105,29 +114,39 @@ class Zone:
             if not reverse_owners:
                 del self._reverse[address]
 
-    def _find(self, table: dict[str, dict[str, _T]], name: str, stack_id: str) -> list[_T]:
-        owners = table.get(name) or table.get(name.removesuffix(self._suffix), {})
-        return [value for owner, value in owners.items() if not stack_id or self._stack_ids[owner] == stack_id]
+    def _find(self, table: dict[str, dict[str, _T]], name: str, scope: str) -> list[_T]:
+        for key in (name, name.removesuffix(self._suffix)):
+            owners = table.get(key)
+            if owners and (found := [value for owner, value in owners.items() if self._answers(owner, name, scope)]):
+                return found
+        return []
 
-    def belongs_to(self, name: str, stack_id: str) -> bool:
-        """Returns whether a name belongs to a stack. This includes any ``SLOT.NAME`` of its services, even if empty."""
+    def _answers(self, service_id: str, name: str, scope: str) -> bool:
+        if scope == _MEMBERS:
+            return service_id not in self._guests
+        if scope == _GUESTS:
+            return name in self._guests.get(service_id, ())
+        return self._stack_ids[service_id] == scope
+
+    def belongs_to(self, name: str, scope: str) -> bool:
+        """Returns whether a name belongs to a scope. This includes any ``SLOT.NAME`` of its services, even if empty."""
         slot, _, service_name = name.partition(".")
         return bool(
-            self._find(self._names, name, stack_id)
-            or (slot.isdecimal() and self._find(self._services, service_name, stack_id))
+            self._find(self._names, name, scope)
+            or (slot.isdecimal() and self._find(self._services, service_name, scope))
         )
 
-    def lookup(self, name: str, stack_id: str = "") -> Addresses | None:
-        """Returns the addresses of a lower-case name, or None. ``stack_id`` limits the search to one stack."""
-        matches = self._find(self._names, name, stack_id)
+    def lookup(self, name: str, scope: str = _MEMBERS) -> Addresses | None:
+        """Returns the addresses of a lower-case name in a scope, or None."""
+        matches = self._find(self._names, name, scope)
         if not matches:
             return None
         return matches[0] if len(matches) == 1 else _merge(matches)
 
-    def srv_targets(self, name: str, stack_id: str = "") -> tuple[SrvTarget, ...] | None:
-        """Returns the targets of ``_PORT._PROTOCOL.SERVICE``, or None. ``stack_id`` limits the search to one stack."""
+    def srv_targets(self, name: str, scope: str = _MEMBERS) -> tuple[SrvTarget, ...] | None:
+        """Returns the targets of ``_PORT._PROTOCOL.SERVICE`` in a scope, or None."""
         port, protocol, service_name = (*name.split(".", 2), "", "")[:3]
-        services = self._find(self._services, service_name, stack_id)
+        services = self._find(self._services, service_name, scope)
         if not services or port[:1] != "_" or protocol[:1] != "_":
             return None
         return tuple(
@@ -196,6 +215,24 @@ def service_names(service: Service) -> dict[str, Addresses]:
     return names
 
 
+def guest_names(service: Service, suffix: str) -> frozenset[str]:
+    """Returns the names by which other stacks resolve a guest. ``suffix`` is a dot and the network's name.
+
+    They derive from the service's name, which its owner's stack prefix covers. None of them can be a public host name:
+    it is a single label, or it has an underscore.
+    """
+    name = service.name.lower()
+    if "." in name:
+        return frozenset()
+    if "_" not in name:
+        return frozenset({name})
+    names = {name, f"tasks.{name}"}
+    for endpoint in service.endpoints:
+        names.add(f"{endpoint.slot}.{name}")
+        names.update(alias.lower() for alias in endpoint.aliases if alias.endswith(f".{endpoint.task_id}"))
+    return frozenset({*names, *(each + suffix for each in names)})
+
+
 def service_reverse(service: Service) -> dict[bytes, str]:
     """Returns the PTR name of each address of a service, without the network suffix."""
     reverse: dict[bytes, str] = {}
@@ -209,8 +246,11 @@ def service_reverse(service: Service) -> dict[bytes, str]:
 
 
 def _scope(zones: Sequence[Zone], name: str, stack_id: str) -> str:
-    """Returns the stack to search: the task's own if it has the name, otherwise "" for all stacks."""
-    return stack_id if stack_id and any(zone.belongs_to(name, stack_id) for zone in zones) else ""
+    """Returns the first scope that has a name: the task's own stack, all services but guests, or the guests."""
+    for scope in dict.fromkeys((stack_id, _MEMBERS)):
+        if any(zone.belongs_to(name, scope) for zone in zones):
+            return scope
+    return _GUESTS
 
 
 def lookup(zones: Sequence[Zone], name: str, stack_id: str = "") -> Addresses | None:

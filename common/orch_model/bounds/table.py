@@ -243,6 +243,7 @@ _CONTROL: Final[_Table] = {
     "Filter": {"key": WORD, "values": Many(defaults.LIST_ENTRIES, PATH)},
     "UpdateRequest": {"id": REFERENCE, "version_index": UINT64},
     "RemoveRequest": {"reference": REFERENCE},
+    "ShareNetworkRequest": {"network": REFERENCE, "stack_prefix": WORD},
     "ScaleServicesRequest": {"scales": Many(1000)},
     "ServiceScale": {"service": REFERENCE, "replicas": REPLICAS},
     "WatchRequest": {"kinds": Many(16), "filters": Many(64)},

@@ -66,8 +66,22 @@ def is_visible(reader: StoreReader, item: StoreObject) -> bool:
     return _is_visible(reader, current_call().caller.stack_prefix, item)
 
 
+def is_shared(network: Network, prefix: str) -> bool:
+    """Returns whether an admin has shared a network with all stacks of a prefix."""
+    return any(prefix_covers(shared, prefix) for shared in network.shared_with)
+
+
+def not_shared(prefix: str, name: str) -> PermissionDenied:
+    """Returns the error for a network that is neither within a prefix nor shared with it."""
+    return PermissionDenied(
+        f"cannot access network {name}",
+        "it is not part of your stacks, and it is not shared with them",
+        f"use one of your own, or ask an admin to run: orch network share {name} {prefix}",
+    )
+
+
 def _is_visible(reader: StoreReader, prefix: str, item: StoreObject) -> bool:
-    if isinstance(item, Network) and item.spec.ingress:
+    if isinstance(item, Network) and (item.spec.ingress or is_shared(item, prefix)):
         return True
     return not prefix or isinstance(item, Cluster | Node) or owns(reader, prefix, item)
 
@@ -80,7 +94,7 @@ def require_visible(reader: StoreReader, item: StoreObject) -> None:
     """
     prefix = current_call().caller.stack_prefix
     if not _is_visible(reader, prefix, item):
-        raise out_of_scope(prefix, name_of(item))
+        raise (not_shared if isinstance(item, Network) else out_of_scope)(prefix, name_of(item))
 
 
 def visible_matches(reader: StoreReader, filters: Iterable[Filter]) -> Predicate:

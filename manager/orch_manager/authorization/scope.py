@@ -11,13 +11,13 @@ from __future__ import annotations
 
 import contextvars
 import ipaddress
-from collections.abc import Callable, Collection, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from typing import Any, Final, TypeVar
 
 from google.protobuf.message import Message
 
 from orch_manager.authorization.api_grants import check_api_grants
-from orch_manager.authorization.ownership import out_of_scope, owns, owns_name
+from orch_manager.authorization.ownership import is_shared, not_shared, out_of_scope, owns, owns_name
 from orch_manager.authorization.protection import Protection, stack_label
 from orch_manager.control_loops.allocator.planning import cluster_range_check
 from orch_manager.state import task_states
@@ -48,7 +48,7 @@ from orch_proto.specs_pb2 import (
     TaskSpec,
     VolumeSpec,
 )
-from orch_proto.types_pb2 import Annotations, MountType
+from orch_proto.types_pb2 import Annotations, MountType, NetworkAttachmentConfig
 from orch_rpc.authorization import current_call
 from orch_rpc.callers import Caller, UserRole
 from orch_rpc.errors import Denial, NotFound, PermissionDenied
@@ -139,7 +139,10 @@ class StackScope:
             self._definition(prefix, item)
         self._require_names(prefix, Secret, spec.external_secrets)
         self._require_names(prefix, Config, spec.external_configs)
-        self._require_names(prefix, Network, spec.external_networks)
+        for name in spec.external_networks:
+            shared = any(is_shared(network, prefix) for network in self._reader.find(Network, name=name))
+            if not shared and not owns_name(self._reader, prefix, Network, name):
+                raise not_shared(prefix, name)
         self._check_subnets(prefix, spec.networks)
         self._services(prefix, spec.services)
 
@@ -209,8 +212,12 @@ class StackScope:
         return tasks
 
     def _require_object(self, prefix: str, item: StoreObject) -> None:
-        if not owns(self._reader, prefix, item):
-            raise out_of_scope(prefix, name_of(item))
+        if owns(self._reader, prefix, item):
+            return
+        if isinstance(item, Network) and is_shared(item, prefix):
+            reason = "it is shared with your stacks, but does not belong to them"
+            raise PermissionDenied(f"cannot change network {name_of(item)}", reason, "ask an admin")
+        raise out_of_scope(prefix, name_of(item))
 
     def _require_names(self, prefix: str, kind: Kind, names: Iterable[str]) -> None:
         for name in names:
@@ -236,6 +243,33 @@ class StackScope:
             except NotFound:
                 continue  # the same request defines it, or the handler refuses it
             self._require_object(prefix, item)
+
+    def _foreign_networks(self, prefix: str, spec: TaskSpec) -> Iterator[tuple[NetworkAttachmentConfig, Network]]:
+        """Yields the attachments to networks outside the prefix."""
+        for attachment in spec.networks:
+            try:
+                network: Network = resolve(self._reader, Network, attachment.target)
+            except NotFound:
+                continue  # the same request defines it, or the handler refuses it
+            if not owns(self._reader, prefix, network):
+                yield attachment, network
+
+    def _check_addresses(self, prefix: str, spec: ServiceSpec) -> None:
+        """Refuses new static addresses on a shared network, where other stacks may rely on them."""
+        assigned = {
+            (attachment.target, address)
+            for service in self._reader.find(Service, name=spec.annotations.name)
+            for attachment in service.spec.task.networks
+            for address in (attachment.ipv4_address, attachment.ipv6_address)
+        }
+        for attachment, network in self._foreign_networks(prefix, spec.task):
+            for address in filter(None, (attachment.ipv4_address, attachment.ipv6_address)):
+                if (network.id, address) not in assigned:
+                    raise PermissionDenied(
+                        f"cannot give service {spec.annotations.name} the address {address}",
+                        f"network {name_of(network)} is shared with other stacks",
+                        "leave out the address, or ask an admin to deploy it",
+                    )
 
     def _volume_source(self, prefix: str, source: str) -> None:
         """Checks a mount's volume. A placeholder can expand to anything, so all possible matches are checked."""
@@ -275,6 +309,7 @@ class StackScope:
                 self._task(
                     prefix, spec.task, f"cannot deploy service {spec.annotations.name}", stack_label(spec), tasks
                 )
+            self._check_addresses(prefix, spec)
         if any(spec.endpoint.ports for spec in specs):
             self._check_port_count(prefix, specs)
             self._check_ports(prefix, specs)
@@ -323,7 +358,9 @@ class StackScope:
         container = spec.container
         self._references(prefix, Secret, (secret.secret_id or secret.secret_name for secret in container.secrets))
         self._references(prefix, Config, (config.config_id or config.config_name for config in container.configs))
-        self._references(prefix, Network, (network.target for network in spec.networks))
+        for _, network in self._foreign_networks(prefix, spec):
+            if not is_shared(network, prefix):
+                raise not_shared(prefix, name_of(network))
         _check_labels(prefix, container.labels)
         for mount in container.mounts:
             _check_labels(prefix, mount.volume.labels)

@@ -14,6 +14,7 @@ from orch_manager.control.cluster import ClusterApi
 from orch_manager.control.events import cluster_events
 from orch_manager.control.listing import list_objects
 from orch_manager.control.objects import ObjectApi
+from orch_manager.control.sharing import share_network
 from orch_manager.control.stacks.service import StackApi
 from orch_manager.control.streams import StreamApi
 from orch_manager.control.volume_calls import VolumeCalls
@@ -153,6 +154,12 @@ class ControlService(ControlServicer):
         return control.ScaleServicesResponse(
             services=[redacted(item).service for item in await self._objects.scale(request)]
         )
+
+    async def ShareNetwork(self, request: control.ShareNetworkRequest, context: _Context) -> control.UpdateResponse:
+        """Shares or unshares a network."""
+        del context
+        network, warnings = await share_network(self._store, request)
+        return control.UpdateResponse(object=redacted(network), warnings=warnings)
 
     async def Watch(self, request: control.WatchRequest, context: _Context) -> AsyncIterator[control.WatchEvent]:
         """Streams changes."""

@@ -159,7 +159,8 @@ class NodeAssignments:
             with_services: if False, service changes are deferred unless the node's networks have changed. A task must
                 be able to find its peers when it starts.
         """
-        touched: dict[Key, None] = {}
+        # Sharing a network changes the names of its services.
+        touched: dict[Key, None] = {key: None for key in self._dirty_objects if key[0] is Network}
         tasks = [change for task_id in self._dirty_tasks if (change := self._task_change(task_id, touched))]
         self._dirty_tasks.clear()
         with_services = with_services or any(kind is Network for kind, _ in touched)

@@ -7,7 +7,7 @@ from typing import Any
 
 from orch_manager.state import task_states
 from orch_manager.state.faults import tolerate
-from orch_manager.state.objects import joined_networks
+from orch_manager.state.objects import is_guest, joined_networks
 from orch_manager.store.tables import StoreReader
 from orch_model.network.addressing import by_family
 from orch_model.network.features import DIRECT_DRIVERS
@@ -72,6 +72,8 @@ def describe(reader: StoreReader, service: Service) -> ServiceEndpoints:
         if _is_on_network(task) and node is not None and task_states.node_is_up(node):
             _add_former_networks(reader, task, description, on_network, short)
             _add_task(task, node, on_network)
+    for on in description.networks:
+        on.guest = is_guest(reader, service, reader.get(Network, on.network_id) or Network())
     description.ingress_network_id = _ingress_network(reader, description)
     if routing_mesh_network(description):
         nodes = (node.description.data_path_address for node in reader.all(Node))

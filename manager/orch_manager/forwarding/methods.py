@@ -78,6 +78,7 @@ _LEADER_WRITES: Final = (
     "Control/Update",
     "Control/Remove",
     "Control/ScaleServices",
+    "Control/ShareNetwork",
     "Control/UnlockKey",
     # These need the leader's agent sessions, and some of them remove images or volumes.
     "Control/CallNodes",

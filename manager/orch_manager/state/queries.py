@@ -182,7 +182,7 @@ def _summarize(root: RootCa) -> None:
 
 
 def redacted(item: StoreObject) -> Object:
-    """Returns a copy of an object without secret data, keys, tokens, passwords or other users' quotas."""
+    """Returns a copy of an object without secret data, keys, tokens, passwords or other users' quotas and shares."""
     view = item
     if isinstance(item, Secret):
         view = copy_of(item)
@@ -211,6 +211,11 @@ def redacted(item: StoreObject) -> Object:
             for secret in version.spec.secrets:
                 secret.ClearField("data")
         view = copied_stack
+    elif isinstance(item, Network) and (item.shared_with or item.formerly_shared_with):
+        view = copied_network = copy_of(item)
+        prefix = current_call().caller.stack_prefix
+        for prefixes in (copied_network.shared_with, copied_network.formerly_shared_with):
+            prefixes[:] = [shared for shared in prefixes if prefixes_overlap(prefix, shared)]
     elif isinstance(item, Node):
         copied_node = copy_of(item)
         copied_node.certificate.ClearField("csr_pem")

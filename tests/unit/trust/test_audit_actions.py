@@ -12,7 +12,7 @@ from grpc_health.v1.health_pb2 import HealthCheckRequest
 from orch_gateway.backend import describe_request
 from orch_proto import control_pb2 as control
 from orch_proto import types_pb2 as types
-from orch_proto.objects_pb2 import Cluster, Node, Secret, Service
+from orch_proto.objects_pb2 import Cluster, Network, Node, Secret, Service
 from orch_rpc.access import RULES
 from orch_rpc.actions import ACTIONS, describe
 from orch_rpc.errors import Denial
@@ -24,6 +24,7 @@ STORED = {
     types.OBJECT_KIND_NODE: ParseDict({"id": "n", "spec": NODE}, Node()),
     types.OBJECT_KIND_SERVICE: ParseDict({"id": "s", "spec": WEB}, Service()),
     types.OBJECT_KIND_SECRET: ParseDict({"id": "x", "spec": {"annotations": {"name": "db"}}}, Secret()),
+    types.OBJECT_KIND_NETWORK: ParseDict({"id": "p", "spec": {"annotations": {"name": "public"}}}, Network()),
     types.OBJECT_KIND_CLUSTER: Cluster(id="c"),
 }
 
@@ -42,6 +43,7 @@ def update(kind: str, spec: dict[str, Any], **fields: Any) -> dict[str, Any]:
         ("Update", update("service", WEB | {"task": {"container": {"env": ["A=b"]}}}), "update service shop_web"),
         ("Update", update("service", {}, rollback=True), "roll back service shop_web"),
         ("Update", update("cluster", {"quotas": [{"prefix": "a"}]}), "change the cluster's quotas"),
+        ("ShareNetwork", {"network": "public", "stack_prefix": "shop"}, "share network public with shop"),
         ("ScaleServices", {"scales": [{"service": "web", "replicas": 3}]}, "scale shop_web to 3"),
         ("ApplyStack", {"spec": {"name": "shop"}}, "deploy stack shop"),
         ("Remove", {"kind": "OBJECT_KIND_SECRET", "reference": "x"}, "remove secret db"),

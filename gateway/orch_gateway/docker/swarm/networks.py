@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from ipaddress import ip_interface
 from typing import Final
 
 from aiohttp import web
 
-from orch import AlreadyExists, NotFound, PermissionDenied, UserRole
+from orch import AlreadyExists, InvalidArgument, NotFound, PermissionDenied, UserRole
 from orch_docker.documents import Json
 from orch_docker.networks import INGRESS, LOCAL_NETWORKS, network_document, read_network_spec
 from orch_gateway.backend import Backend
@@ -36,11 +37,18 @@ async def find_network(backend: Backend, reference: str) -> Network:
     """Returns a stored or predefined network by ID, name or ID prefix.
 
     Raises:
-        NotFound: The client can see no such network.
+        NotFound: There is no such network.
+        PermissionDenied: It is not shared with the client.
         InvalidArgument: The prefix is ambiguous.
     """
     networks = {network.id: network for network in await _all_networks(backend)}
-    return find("network", networks, reference, lambda network: network.spec.annotations.name)
+    try:
+        return find("network", networks, reference, lambda network: network.spec.annotations.name)
+    except NotFound:
+        if backend.is_manager:
+            with suppress(NotFound, InvalidArgument):
+                await backend.client.networks.get(reference)  # the manager's refusal says what to ask for
+        raise
 
 
 def _matches(filters: Filters, network: Json, unused: set[str]) -> bool:

@@ -137,8 +137,8 @@ class SubnetAllocations:
             if isinstance(number := ipaddress.ip_address(address), self._address):
                 self._owner.setdefault(int(number), "network")
 
-    def allocate(self, owner: str) -> str:
-        """Returns the owner's address without a prefix length, allocating one if necessary.
+    def allocate(self, owner: str, static: Collection[Address] = ()) -> str:
+        """Returns the owner's address without a prefix length. If it has none, allocates one that is not `static`.
 
         Raises:
             AllocationError: the subnet is exhausted.
@@ -146,9 +146,9 @@ class SubnetAllocations:
         if owner in self._held:
             return str(self._address(self._held[owner]))
         span = self._range.last - self._range.first + 1
-        for offset in range(min(span, len(self._owner) + 1)):
+        for offset in range(min(span, len(self._owner) + len(static) + 1)):
             number = self._range.first + (self._cursor - self._range.first + offset) % span
-            if number not in self._owner:
+            if number not in self._owner and self._address(number) not in static:
                 self._owner[number] = owner
                 self._held[owner] = number
                 self._cursor = number + 1
@@ -202,8 +202,8 @@ class NetworkAllocations:
         for allocations in self._allocations:
             allocations.release(owner)
 
-    def allocate(self, owner: str) -> list[str]:
-        """Returns the owner's address in each family, IPv4 first, allocating them if necessary.
+    def allocate(self, owner: str, static: Collection[Address] = ()) -> list[str]:
+        """Returns the owner's address in each family, IPv4 first. Missing ones are allocated, but not from `static`.
 
         Raises:
             AllocationError: one of the families is exhausted.
@@ -212,7 +212,7 @@ class NetworkAllocations:
         return [
             max(
                 reversed(subnets), key=lambda allocations: (allocations.has_owner(owner), not allocations.is_full)
-            ).allocate(owner)
+            ).allocate(owner, static)
             for version in (4, 6)
             if (subnets := self._of_version(version))
         ]

@@ -10,7 +10,7 @@ from __future__ import annotations
 import ipaddress
 from collections.abc import Callable, Iterable
 
-from orch_manager.control_loops.allocator.addresses import AllocationError, NetworkAllocations, check_subnet
+from orch_manager.control_loops.allocator.addresses import Address, AllocationError, NetworkAllocations, check_subnet
 from orch_manager.control_loops.allocator.planning import (
     additional_pool,
     automatic_subnet,
@@ -52,6 +52,8 @@ class Allocator:
         self._vip_failures: dict[str, str] = {}
         #: Full networks that cannot grow until a network or route is removed.
         self._cannot_grow: set[str] = set()
+        #: The static addresses of services, by network ID and service ID. They stay reserved while no task holds them.
+        self._static: dict[str, dict[str, set[Address]]] = {}
         self._data_path_port = 0
 
     # ---- ControlLoop interface -----------------------------------------------------------------------
@@ -112,6 +114,7 @@ class Allocator:
     def _observe_network(self, network_id: str, network: Network | None) -> None:
         if network is None:
             self._allocations.pop(network_id, None)
+            self._static.pop(network_id, None)
             self._networks.discard(network_id)
             self._starved_networks.discard(network_id)
             self._retry_subnets()
@@ -131,6 +134,8 @@ class Allocator:
         self._retry_starved()
 
     def _observe_service(self, service_id: str, old: StoreObject | None, new: StoreObject | None) -> None:
+        for by_service in self._static.values():
+            by_service.pop(service_id, None)
         if not isinstance(new, Service):
             self._ports.release(service_id)
             for allocations in self._allocations.values():
@@ -141,11 +146,17 @@ class Allocator:
             self._retry_starved()
             return
         self._ports.hold(service_id, new.endpoint.ports)
+        for attachment in new.spec.task.networks:
+            if addresses := set(map(ipaddress.ip_address, _static_addresses(attachment))):
+                self._static.setdefault(attachment.target, {})[service_id] = addresses
         for vip in new.endpoint.virtual_ips:
             if vip.network_id in self._allocations:
                 self._allocations[vip.network_id].claim(f"service {service_id}", vip.address)
         if not isinstance(old, Service) or old.spec != new.spec or old.spec_version != new.spec_version:
             self._services.add(service_id)
+
+    def _static_on(self, network_id: str) -> set[Address]:
+        return {address for addresses in self._static.get(network_id, {}).values() for address in addresses}
 
     def _observe_task(self, task_id: str, task: Task | None) -> None:
         if task is None or task_states.is_terminal(task):
@@ -313,7 +324,7 @@ class Allocator:
             if network_id not in self._allocations:
                 return _no_subnet(transaction.get(Network, network_id) or Network())
             try:
-                addresses = self._allocations[network_id].allocate(owner)
+                addresses = self._allocations[network_id].allocate(owner, self._static_on(network_id))
             except AllocationError as error:
                 return f"{error} (network {name})"
             new += (VirtualIp(network_id=network_id, address=address) for address in addresses)
@@ -376,7 +387,7 @@ class Allocator:
                 return _no_subnet(network)
             if network.spec.driver in features.DIRECT_DRIVERS:
                 allocations.reserve(host_addresses(transaction))
-            reason = _take_addresses(allocations, task.id, requested, attachment)
+            reason = _take_addresses(allocations, task.id, requested, attachment, self._static_on(network.id))
             if reason:
                 return f"{reason} (network {network.spec.annotations.name})"
             task.networks.append(attachment)
@@ -396,16 +407,24 @@ def _no_subnet(network: Network) -> str:
     return f"waiting for a subnet of network {name}: the address pools are exhausted"
 
 
+def _static_addresses(attachment: NetworkAttachmentConfig) -> Iterable[str]:
+    return filter(None, (attachment.ipv4_address, attachment.ipv6_address))
+
+
 def _take_addresses(
-    allocations: NetworkAllocations, task_id: str, requested: NetworkAttachmentConfig, attachment: NetworkAttachment
+    allocations: NetworkAllocations,
+    task_id: str,
+    requested: NetworkAttachmentConfig,
+    attachment: NetworkAttachment,
+    static: set[Address],
 ) -> str:
     """Allocates an address in each of the network's families. Returns why that failed, or an empty string."""
     owner = f"task {task_id}"
-    for desired in filter(None, (requested.ipv4_address, requested.ipv6_address)):
+    for desired in _static_addresses(requested):
         if not allocations.claim(owner, desired):
             return f"waiting for address {desired}, which is in use or not in {allocations}"
     try:
-        attachment.addresses.extend(map(allocations.with_prefix, allocations.allocate(owner)))
+        attachment.addresses.extend(map(allocations.with_prefix, allocations.allocate(owner, static)))
     except AllocationError as error:
         return str(error)
     return ""

@@ -1,0 +1,62 @@
+"""A limited user deploys behind a common proxy."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from cluster.playground_driver import Playground
+from gateway.clients import DockerCli
+from gateway.test_tls import user_env
+
+pytestmark = pytest.mark.long
+
+PROXY = """
+services:
+  web: {image: "test:1", stop_signal: KILL, networks: [public]}
+networks: {public: {name: public}}
+"""
+GUEST = """
+services:
+  web:
+    image: test:1
+    stop_signal: KILL
+    hostname: edge_web
+    networks: {public: {aliases: [later]}}
+networks: {public: {external: true}}
+"""
+
+
+def test_a_guest_is_reachable_and_captures_no_name(playground: Playground, docker: DockerCli, tmp_path: Path) -> None:
+    """The refusal names the command. After it, the proxy resolves the guest by its full name only."""
+    env = user_env(playground, tmp_path, "gus", "--role=deploy", "--stack-prefix=guest")
+    deploy = ("stack", "deploy", "--detach", "-c", playground.file(GUEST), "guest")
+
+    def resolve(name: str) -> list[str]:
+        command = ("nslookup", "-type=a", "-timeout=1", "-retry=1", f"{name}.")
+        lines = playground.orch("exec", "edge_web", *command, ok=False).stdout.splitlines()
+        return [line for line in lines if line.startswith("Address: ")]
+
+    playground.deploy("edge", PROXY)
+    try:
+        own = resolve("web")
+        assert "orch network share public guest" in docker(*deploy, env=env, ok=False).stderr
+        playground.orch("network", "share", "public", "guest")
+        playground.orch("network", "share", "public", "rival")
+        docker(*deploy, env=env)
+        playground.wait_running("guest_web", 1)
+        assert len(resolve("guest_web")) == len(own) == 1
+        assert (resolve("web"), resolve("edge_web"), resolve("later")) == (own, own, [])
+        assert "edge_web." not in docker("network", "inspect", "--verbose", "public", env=env).stdout
+        seen = playground.orch("--host=gus", "network", "inspect", "public", env={"XDG_CONFIG_HOME": str(tmp_path)})
+        assert "guest_web" in seen.stdout
+        assert "rival" not in seen.stdout
+        assert "cannot change network" in docker("network", "rm", "public", env=env, ok=False).stderr
+
+        assert "guest_web" in playground.orch("network", "unshare", "public", "guest").stderr
+        assert "public" not in docker("network", "ls", env=env).stdout
+        assert (resolve("web"), resolve("later")) == (own, [])
+    finally:
+        playground.orch("stack", "rm", "guest", ok=False)
+        playground.orch("stack", "rm", "edge")
