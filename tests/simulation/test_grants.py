@@ -9,8 +9,8 @@ from typing import Any
 
 import pytest
 
+from orch_manager.authorization.lookup import resolve
 from orch_manager.authorization.protection import Protection
-from orch_manager.state.queries import resolve
 from orch_model.labels import NAMESPACE_LABEL
 from orch_proto import control_pb2 as control
 from orch_proto import types_pb2 as types

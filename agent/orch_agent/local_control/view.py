@@ -7,17 +7,19 @@ from dataclasses import dataclass
 from typing import Any, Final
 
 from orch_agent.local_control.events import ContainerEventRecorder
-from orch_agent.local_control.scope import denial, is_visible
+from orch_agent.local_control.scope import is_visible
 from orch_agent.session.calls import NodeCallHandler
 from orch_agent.session.relay import RelayServer
 from orch_agent.task.controller import TaskController
 from orch_model.access.node_policy import Policy
+from orch_model.references import Names, best_matches, current_tasks, task_names
 from orch_model.templates.placeholders import slot_name
 from orch_model.volumes.drivers import redact
 from orch_proto import types_pb2 as types
 from orch_proto.control_pb2 import Filter
 from orch_proto.objects_pb2 import Network, Node, Object, Task
-from orch_rpc.errors import InvalidArgument, NotFound, Unavailable
+from orch_rpc.authorization import current_call
+from orch_rpc.errors import Denial, InvalidArgument, NotFound, Unavailable
 
 LocalObject = Node | Network | Task
 LOCAL_KINDS: Final = {
@@ -60,28 +62,26 @@ class LocalView:
         return sorted(items, key=lambda item: (item.meta.created_at_unix_ms, item.id))
 
     def resolve(self, kind: types.ObjectKind.ValueType, reference: str) -> LocalObject:
-        """Returns an object by ID, name or unique ID prefix. A slot name resolves to the slot's newest task.
+        """Returns a visible object by ID, name or ID prefix. A slot name resolves to the slot's current task.
 
         Raises:
-            NotFound: the object is not on this node.
+            NotFound: the object is not on this node, or belongs to a stack outside the caller's prefix.
             InvalidArgument: the reference is ambiguous.
-            PermissionDenied: the object belongs to a stack outside the caller's prefix.
         """
         what = f"cannot find '{reference}'"
-        items = self._all(kind) if reference and kind in LOCAL_KINDS else ()
-        newest_first = sorted(items, key=lambda item: -item.meta.created_at_unix_ms)
-        found = (
-            [item for item in newest_first if item.id == reference]
-            or [item for item in newest_first if _name_of(item) == reference][:1]
-            or [item for item in newest_first if item.id.startswith(reference)]
-        )
+        items = self._all(kind) if kind in LOCAL_KINDS else ()
+        found: list[Any] = best_matches(reference, filter(is_visible, items), _names_of)
+        if kind == types.OBJECT_KIND_TASK:
+            found = current_tasks(reference, found)
         if not found:
-            raise NotFound(what, "it is not on this node", "run the command on a manager")
+            why = "it is not on this node"
+            why += ", or it is not part of your stacks" if current_call().caller.stack_prefix else ""
+            denial = Denial.SCOPE if best_matches(reference, items, _names_of) else None
+            raise NotFound(what, why, "run the command on a manager", denial=denial)
         if len(found) > 1:
-            raise InvalidArgument(what, f"{len(found)} {LOCAL_KINDS[kind]}s match", "use a longer ID prefix")
-        if not is_visible(found[0]):
-            raise denial(reference, "it is not part of your stacks")
-        return found[0]
+            raise InvalidArgument(what, f"it is ambiguous: {len(found)} {LOCAL_KINDS[kind]}s match", "use the full ID")
+        item: LocalObject = found[0]
+        return item
 
     def _all(self, kind: types.ObjectKind.ValueType) -> Iterable[LocalObject]:
         controllers = self.controllers.values()
@@ -114,6 +114,10 @@ def public_object(item: LocalObject) -> Object:
     for mount in wrapper.task.spec.container.mounts:
         redact(mount.volume.driver.options)
     return wrapper
+
+
+def _names_of(item: LocalObject) -> Names:
+    return task_names(item) if isinstance(item, Task) else Names((item.id,), (_name_of(item),))
 
 
 def _name_of(item: LocalObject) -> str:

@@ -25,6 +25,7 @@ from orch_docker.nodes import node_document
 from orch_docker.secrets_configs import data_document
 from orch_docker.service_to_docker import service_document, task_document
 from orch_docker.volumes import volume_document
+from orch_model.references import SHORTEST_PREFIX
 from orch_model.templates.placeholders import NodeFacts, container_id, slot_name, task_name
 from orch_proto.objects_pb2 import Config, Node, Secret, Service, Task
 
@@ -64,8 +65,8 @@ class ObjectInspector:
         self._lists: dict[str, dict[str, Any]] = {}
 
     async def search(self, kinds: Sequence[str], reference: str) -> list[InspectedObject]:
-        """Returns the first exact match among the kinds, or else the first other match. Raises `OrchError` if none."""
-        inexact: list[InspectedObject] = []
+        """Returns the first exact match among the kinds, or else the only other match. Raises `OrchError` if none."""
+        inexact: dict[str, tuple[str, list[InspectedObject]]] = {}
         failure: OrchError | None = None
         for kind in kinds:
             try:
@@ -78,9 +79,13 @@ class ObjectInspector:
                 continue
             if found[0].is_exact:
                 return found
-            inexact = inexact or found
-        if inexact:
-            return inexact
+            # A container is also found as a service.
+            inexact.setdefault(found[0].value.get("service_id") or found[0].value["id"], (kind, found))
+        if len(inexact) > 1 and len(reference) >= SHORTEST_PREFIX:
+            why = f"it is ambiguous: it matches a {' and a '.join(kind for kind, _ in inexact.values())}"
+            raise InvalidArgument(f"cannot find '{reference}'", why, "use the full name or ID, or --type")
+        if inexact and not failure:
+            return next(iter(inexact.values()))[1]
         advice = "list them with orch ps -a, orch service ls or orch images"
         raise failure or NotFound(f"cannot find '{reference}'", "no object has this name or ID", advice)
 

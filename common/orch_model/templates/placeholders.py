@@ -30,6 +30,7 @@ FACTS: Final = frozenset(
         "Task.Slot",
     }
 )
+SHORT_ID_LENGTH: Final = 12
 #: RFC 1035, section 2.3.4.
 _DNS_LABEL_BYTES: Final = 63
 _ANY = re.compile(r"\{\{.*?\}\}")
@@ -105,7 +106,7 @@ def inserted_label_bytes(spec: ServiceSpec) -> int:
 
 def short_id(task_id: str) -> str:
     """Returns the abbreviated task ID that users see."""
-    return task_id[:12]
+    return task_id[:SHORT_ID_LENGTH]
 
 
 def container_id(task: objects.Task) -> str:

@@ -15,6 +15,7 @@ from orch_gateway.backend import Backend
 from orch_gateway.docker.routing import ApiRequest, Handler
 from orch_gateway.docker.versions import API_HEADERS
 from orch_gateway.mirror import Mirror, MirroredState
+from orch_model.references import Names, best_matches
 from orch_proto import defaults
 
 T = TypeVar("T")
@@ -92,10 +93,9 @@ def find(kind: str, items: Mapping[str, T], reference: str, name_of: Callable[[T
     """
     if reference in items:
         return items[reference]
-    found = [item for item in items.values() if name_of(item) == reference]
-    found = found or [item for key, item in items.items() if reference and key.startswith(reference)]
+    found = best_matches(reference, items, lambda key: Names((key,), (name_of(items[key]),)))
     if not found:
         raise NotFound(f"{kind} {reference} not found")
     if len(found) > 1:
         raise InvalidArgument(f"{kind} {reference} is ambiguous", f"{len(found)} {kind}s match", "use the full ID")
-    return found[0]
+    return items[found[0]]

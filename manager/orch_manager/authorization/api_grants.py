@@ -5,9 +5,10 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Any
 
+from orch_manager.authorization.lookup import find_target, resolve
 from orch_manager.authorization.protection import Protection
 from orch_manager.state import task_states
-from orch_manager.state.queries import find_target, kind_of, name_of, resolve
+from orch_manager.state.queries import kind_of, name_of
 from orch_manager.store.tables import StoreReader
 from orch_model.access.task_access import api_grant
 from orch_proto import control_pb2 as control

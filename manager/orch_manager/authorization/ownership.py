@@ -77,6 +77,7 @@ def not_shared(prefix: str, name: str) -> PermissionDenied:
         f"cannot access network {name}",
         "it is not part of your stacks, and it is not shared with them",
         f"use one of your own, or ask an admin to run: orch network share {name} {prefix}",
+        denial=Denial.SCOPE,
     )
 
 
@@ -84,17 +85,6 @@ def _is_visible(reader: StoreReader, prefix: str, item: StoreObject) -> bool:
     if isinstance(item, Network) and (item.spec.ingress or is_shared(item, prefix)):
         return True
     return not prefix or isinstance(item, Cluster | Node) or owns(reader, prefix, item)
-
-
-def require_visible(reader: StoreReader, item: StoreObject) -> None:
-    """Checks that the current caller may read an object.
-
-    Raises:
-        PermissionDenied: it belongs to a stack outside the caller's prefix.
-    """
-    prefix = current_call().caller.stack_prefix
-    if not _is_visible(reader, prefix, item):
-        raise (not_shared if isinstance(item, Network) else out_of_scope)(prefix, name_of(item))
 
 
 def visible_matches(reader: StoreReader, filters: Iterable[Filter]) -> Predicate:

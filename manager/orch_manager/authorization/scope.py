@@ -17,12 +17,13 @@ from typing import Any, Final, TypeVar
 from google.protobuf.message import Message
 
 from orch_manager.authorization.api_grants import check_api_grants
+from orch_manager.authorization.lookup import find_target, resolve
 from orch_manager.authorization.ownership import is_shared, not_shared, out_of_scope, owns, owns_name
 from orch_manager.authorization.protection import Protection, stack_label
 from orch_manager.control_loops.allocator.planning import cluster_range_check
 from orch_manager.state import task_states
 from orch_manager.state.objects import NAMESPACE_LABEL, cluster_rules
-from orch_manager.state.queries import find_target, kind_of, label_of, name_of, resolve
+from orch_manager.state.queries import kind_of, label_of, name_of
 from orch_manager.state.quotas import all_quotas
 from orch_manager.store.schema import Kind, StoreObject
 from orch_manager.store.tables import StoreReader
@@ -33,6 +34,7 @@ from orch_model.access.node_policy import Rules, how_to_grant, stack_privileges
 from orch_model.access.port_ranges import port_refusal_reason
 from orch_model.access.privileges import DOCKER_API, required_by_container
 from orch_model.access.stack_prefix import prefix_covers
+from orch_model.ids import ID_LENGTH
 from orch_model.network.features import DIRECT_DRIVERS
 from orch_model.network.published_ports import PortIndex, host_port_of
 from orch_model.volumes.drivers import ANONYMOUS_PREFIX
@@ -235,23 +237,30 @@ class StackScope:
         _check_labels(prefix, spec.annotations.labels)
         _require_confined(prefix, spec, f"cannot define {label_of(kind)} {name}")
 
+    def _referenced(self, prefix: str, kind: Kind, reference: str) -> Any:
+        """Returns what a service refers to, or None if the same request defines it or the handler will refuse it."""
+        try:
+            return resolve(self._reader, kind, reference)
+        except NotFound as error:
+            # The answer to a name outside the prefix must not depend on whether it exists.
+            is_id = reference.isalnum() and len(reference) == ID_LENGTH
+            if not error.denial and (is_id or prefix_covers(prefix, reference)):
+                return None
+        if kind is Network:
+            raise not_shared(prefix, reference)
+        raise out_of_scope(prefix, f"{label_of(kind)} {reference}")
+
     def _references(self, prefix: str, kind: Kind, references: Iterable[str]) -> None:
         """Checks what a service refers to by ID, name or ID prefix."""
         for reference in references:
-            try:
-                item = resolve(self._reader, kind, reference)
-            except NotFound:
-                continue  # the same request defines it, or the handler refuses it
-            self._require_object(prefix, item)
+            if (item := self._referenced(prefix, kind, reference)) is not None:
+                self._require_object(prefix, item)
 
     def _foreign_networks(self, prefix: str, spec: TaskSpec) -> Iterator[tuple[NetworkAttachmentConfig, Network]]:
         """Yields the attachments to networks outside the prefix."""
         for attachment in spec.networks:
-            try:
-                network: Network = resolve(self._reader, Network, attachment.target)
-            except NotFound:
-                continue  # the same request defines it, or the handler refuses it
-            if not owns(self._reader, prefix, network):
+            network = self._referenced(prefix, Network, attachment.target)
+            if network is not None and not owns(self._reader, prefix, network):
                 yield attachment, network
 
     def _check_addresses(self, prefix: str, spec: ServiceSpec) -> None:

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
+from orch_manager.authorization.lookup import find_target, resolve
 from orch_manager.state import task_states
-from orch_manager.state.queries import find_target, resolve
 from orch_manager.store.tables import StoreReader
 from orch_proto.control_pb2 import LogsRequest
 from orch_proto.objects_pb2 import Service, Stack, Task

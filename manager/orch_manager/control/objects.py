@@ -13,6 +13,7 @@ from orch_manager.admission.policies import audit_grants, describe_grants
 from orch_manager.admission.ports import check_host_ports, ports_to_try
 from orch_manager.admission.quotas import check_new_quotas, check_quotas
 from orch_manager.admission.services import ServiceWrite, admit_services, completed_spec, respelled
+from orch_manager.authorization.lookup import resolve
 from orch_manager.authorization.protection import Protection
 from orch_manager.authorization.scope import rechecked
 from orch_manager.ca.revocation import revoke_node
@@ -33,7 +34,7 @@ from orch_manager.dispatcher.calls import NodeCallClient
 from orch_manager.errors import translate_errors
 from orch_manager.state import task_states
 from orch_manager.state.objects import copy_spec, missing_references
-from orch_manager.state.queries import kind_of, label_of, name_of, resolve
+from orch_manager.state.queries import kind_of, label_of, name_of
 from orch_manager.state.registry_credentials import check_mountable, credentials_for, credentials_owner, own_credentials
 from orch_manager.store.schema import Kind, StoreObject
 from orch_manager.store.store import Store

@@ -8,7 +8,8 @@ from collections.abc import AsyncIterator
 from typing import Any, Final
 
 from orch_manager.audit.reader import AuditReader
-from orch_manager.authorization.ownership import hide_other_stacks, require_visible
+from orch_manager.authorization.lookup import resolve
+from orch_manager.authorization.ownership import hide_other_stacks
 from orch_manager.authorization.protection import Protection
 from orch_manager.control.cluster import ClusterApi
 from orch_manager.control.events import cluster_events
@@ -21,7 +22,7 @@ from orch_manager.control.volume_calls import VolumeCalls
 from orch_manager.control.watching import watch
 from orch_manager.dispatcher.calls import NodeCallClient
 from orch_manager.errors import translate_errors
-from orch_manager.state.queries import kind_of, redacted, resolve
+from orch_manager.state.queries import kind_of, redacted
 from orch_manager.state.registry_credentials import add_credentials
 from orch_manager.store.store import Store
 from orch_model.event_history import EventHistory
@@ -120,7 +121,6 @@ class ControlService(ControlServicer):
         """Returns one object."""
         await self._barrier(stale=request.stale or is_stale(context))
         item = resolve(self._store, kind_of(request.kind), request.reference)
-        require_visible(self._store, item)
         return control.GetResponse(object=redacted(item))
 
     async def List(self, request: control.ListRequest, context: _Context) -> control.ListResponse:

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+from orch_manager.authorization.lookup import resolve
 from orch_manager.authorization.ownership import owns
 from orch_manager.errors import translate_errors
 from orch_manager.state import task_states
 from orch_manager.state.objects import is_under, referenced_ids
-from orch_manager.state.queries import name_of, resolve
+from orch_manager.state.queries import name_of
 from orch_manager.store.store import Store
 from orch_manager.store.tables import StoreReader
 from orch_manager.store.transaction import Transaction

@@ -9,6 +9,7 @@ from contextlib import suppress
 from typing import Any, Final
 
 from orch_manager.authorization.image_scope import confine_image_call
+from orch_manager.authorization.lookup import find_target, resolve
 from orch_manager.authorization.protection import Protection
 from orch_manager.control.log_targets import LogTargets
 from orch_manager.dispatcher.session import END_OF_STREAM
@@ -17,7 +18,7 @@ from orch_manager.relay.grants import NodeGrants
 from orch_manager.relay.merge import LineMerger
 from orch_manager.state import task_states
 from orch_manager.state.image_sources import record_source
-from orch_manager.state.queries import find_target, name_of, resolve
+from orch_manager.state.queries import name_of
 from orch_manager.state.registry_credentials import add_credentials
 from orch_manager.store.store import Store
 from orch_model.services.modes import is_standalone

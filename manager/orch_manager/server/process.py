@@ -16,6 +16,7 @@ from orch_manager.audit.files import AuditFiles
 from orch_manager.audit.log import AuditLog
 from orch_manager.audit.reader import AuditReader
 from orch_manager.authorization.api_grants import check_api_grants
+from orch_manager.authorization.lookup import find_for_audit
 from orch_manager.authorization.scope import StackScope
 from orch_manager.ca.revocation import CertificateCheck, DemotedManagers, RemovedNodes
 from orch_manager.ca.service import CAService
@@ -52,7 +53,6 @@ from orch_manager.relay.service import RelayService
 from orch_manager.server.bootstrap import write_initial_objects
 from orch_manager.server.leader_services import LeaderServices
 from orch_manager.server.listeners import SOCKET_NAME, Listeners, ListenOptions
-from orch_manager.state.queries import find_for_audit
 from orch_manager.store.store import Store
 from orch_proto.ca_pb2_grpc import add_CAServicer_to_server
 from orch_proto.control_pb2_grpc import add_ControlServicer_to_server

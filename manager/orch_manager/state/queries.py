@@ -1,9 +1,9 @@
-"""Finds objects by ID, ID prefix, name or filter, and redacts them for clients."""
+"""Names objects, selects them by filters, and redacts them for clients."""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
-from typing import Any, Final
+from typing import Final
 
 from orch_manager.state import task_states
 from orch_manager.state.objects import NAMESPACE_LABEL
@@ -11,18 +11,15 @@ from orch_manager.state.volume_options import hide_passwords
 from orch_manager.store.schema import SCHEMA, Kind, StoreObject, copy_of, kind_of_number
 from orch_manager.store.tables import StoreReader
 from orch_model.access.stack_prefix import prefix_covers, prefixes_overlap
-from orch_model.services.modes import is_standalone, slot_of
-from orch_model.templates.placeholders import container_id, slot_name, task_name
+from orch_model.services.modes import is_standalone
+from orch_model.templates.placeholders import slot_name
 from orch_proto.control_pb2 import Filter
 from orch_proto.objects_pb2 import Cluster, Network, Node, Object, RootCa, Secret, Service, Stack, Task
 from orch_proto.specs_pb2 import NodeRole
 from orch_proto.types_pb2 import ObjectKind
 from orch_rpc.authorization import current_call
 from orch_rpc.certificates import bundle_digest, subject_and_key
-from orch_rpc.errors import InvalidArgument, NotFound
-
-#: The list commands that do not follow the pattern `orch KIND ls`.
-_LIST_COMMANDS: Final = {"task": "orch ps", "stack": "orch stack ls", "cluster": "orch cluster info"}
+from orch_rpc.errors import InvalidArgument
 
 
 def kind_of(number: ObjectKind.ValueType) -> Kind:
@@ -60,118 +57,6 @@ def labels_of(item: StoreObject) -> dict[str, str]:
     if isinstance(item, Stack):
         return dict(item.annotations.labels)
     return dict(item.spec.annotations.labels)
-
-
-def resolve(reader: StoreReader, kind: Kind, reference: str) -> Any:
-    """Resolves an ID, name or unique ID prefix to an object.
-
-    Raises:
-        NotFound: nothing matches.
-        InvalidArgument: the reference is ambiguous.
-    """
-    label = label_of(kind)
-    what = f"cannot find {label} '{reference}'"
-    advice = f"list them with {_LIST_COMMANDS.get(label, f'orch {label} ls')}"
-    if not reference:
-        if kind is Cluster and (clusters := reader.all(Cluster)):
-            return clusters[0]
-        raise InvalidArgument(what, "no reference was given", advice)
-    exact = reader.get(kind, reference)
-    if exact is not None:
-        return exact
-    candidates = reader.all(kind)
-    named = [item for item in candidates if name_of(item) == reference]
-    if isinstance(next(iter(candidates), None), Node):
-        named = named or [item for item in candidates if item.description.hostname == reference]  # type: ignore[union-attr]
-    if kind is Service and not named:
-        named = [*services_by_short_name(reader, reference)]
-    if kind is Task and not named:
-        service_name, _, host_name = reference.partition(".")
-        named = [
-            task
-            for task in reader.all(Task)
-            if (
-                task.service_name == service_name
-                and (host_name in _host_names(reader, task) or task_name(task) == reference)
-            )
-        ]
-        named = named or [*_runs_of_container(reader, reference)]
-    if kind is Task and named:
-        # Old tasks share the slot's name. Prefer the live task, then the newest.
-        newest = max(named, key=lambda item: item.meta.created_at_unix_ms)
-        named = [item for item in named if task_states.should_run(item)] or [newest]  # type: ignore[arg-type]
-    found = named or [item for item in candidates if item.id.startswith(reference)]
-    if not found:
-        raise NotFound(what, f"no {label} has this name or ID", advice)
-    if len(found) > 1:
-        raise InvalidArgument(what, f"{len(found)} {label}s match", f"use a longer ID prefix; {advice}")
-    return found[0]
-
-
-def find_for_audit(reader: StoreReader, kind: ObjectKind.ValueType, reference: str) -> StoreObject | None:
-    """Returns the object that a request refers to, or None, so that its audit record can name it."""
-    try:
-        found: StoreObject = reader.get(kind_of(kind), reference) or resolve(reader, kind_of(kind), reference)
-    except (NotFound, InvalidArgument):
-        return None
-    return found
-
-
-def _runs_of_container(reader: StoreReader, prefix: str) -> list[Task]:
-    """Returns the tasks of the standalone container that an ID prefix identifies, unless it is ambiguous."""
-    tasks = [task for task in reader.all(Task) if task.id.startswith(prefix) or container_id(task).startswith(prefix)]
-    identifiers = {container_id(task) for task in tasks}
-    return tasks if len(identifiers) == 1 and identifiers.pop().startswith(prefix) else []
-
-
-def _host_names(reader: StoreReader, task: Task) -> list[str]:
-    """Returns the host name that also identifies a global task's slot. Other tasks have none."""
-    node = reader.get(Node, task.node_id) if not task.slot else None
-    return [node.description.hostname] if node is not None else []
-
-
-def services_by_short_name(reader: StoreReader, name: str) -> list[Service]:
-    """Returns the service with a short name such as ``web``, as a list of at most one.
-
-    Raises:
-        InvalidArgument: the name matches services in several stacks.
-    """
-    services = [
-        service
-        for service in reader.all(Service)
-        if f"{labels_of(service).get(NAMESPACE_LABEL)}_{name}" == name_of(service)
-    ]
-    if len(services) > 1:
-        raise InvalidArgument(
-            f"cannot find '{name}'", f"{len(services)} stacks have a service {name}", f"write STACK_{name}"
-        )
-    return services
-
-
-def tasks_by_short_name(reader: StoreReader, target: str) -> list[Task]:
-    """Returns the tasks that match a short name such as ``web`` or ``web.1``.
-
-    Raises:
-        InvalidArgument: the name matches services in several stacks.
-    """
-    name, _, slot = target.partition(".")
-    services = services_by_short_name(reader, name)
-    found = [task for service in services for task in reader.find(Task, service_id=service.id)]
-    return [task for task in found if slot in ("", str(slot_of(task)), *_host_names(reader, task))]
-
-
-def find_target(reader: StoreReader, target: str) -> tuple[str, list[Task]]:
-    """Resolves a name, ID or ID prefix to a service ID and tasks. The ID is empty if the target is a task.
-
-    Raises:
-        NotFound: nothing matches.
-        InvalidArgument: the target is ambiguous.
-    """
-    try:
-        service: Service = resolve(reader, Service, target)
-    except NotFound:
-        return "", tasks_by_short_name(reader, target) or [resolve(reader, Task, target)]
-    return service.id, reader.find(Task, service_id=service.id)
 
 
 def _summarize(root: RootCa) -> None:
@@ -279,11 +164,9 @@ def _matches(reader: StoreReader, key: str, value: str, item: StoreObject) -> bo
     if key in ("label", "node.label"):
         return _label_matches(labels_of(item), value)
     if key == "stack":
-        return value in _stack_names(reader, item)
+        return _of_stack(reader, item, value)
     if key == "service":
-        if isinstance(item, Service):
-            return item.id.startswith(value) or item.spec.annotations.name == value
-        return isinstance(item, Task) and (item.service_id.startswith(value) or item.service_name == value)
+        return _of_service(reader, item, value)
     if key == "node":
         return isinstance(item, Task) and _on_node(reader, item, value)
     if key == "desired-state":
@@ -297,6 +180,18 @@ def _matches(reader: StoreReader, key: str, value: str, item: StoreObject) -> bo
     if key == "membership":
         return isinstance(item, Node) and value == "accepted"
     return isinstance(item, Network) and value == (item.spec.driver or "overlay")
+
+
+def _of_stack(reader: StoreReader, item: StoreObject, value: str) -> bool:
+    stack_id = item.id if isinstance(item, Stack) else getattr(item, "stack_id", "")
+    return value in _stack_names(reader, item) and (value == stack_id or reader.get(Stack, value) is None)
+
+
+def _of_service(reader: StoreReader, item: StoreObject, value: str) -> bool:
+    if not isinstance(item, Service | Task):
+        return False
+    service_id, name = (item.id, name_of(item)) if isinstance(item, Service) else (item.service_id, item.service_name)
+    return service_id.startswith(value) or (name == value and reader.get(Service, value) is None)
 
 
 def _on_node(reader: StoreReader, task: Task, value: str) -> bool:

@@ -16,7 +16,7 @@ from orch_proto import types_pb2 as types
 from orch_proto.objects_pb2 import Cluster
 from orch_rpc.authorization import calling_as
 from orch_rpc.callers import Caller, CallerKind, UserRole, act_as
-from orch_rpc.errors import PermissionDenied, rpc_errors
+from orch_rpc.errors import NotFound, PermissionDenied, rpc_errors
 from simulation.wire_agent import ManagerProcess, web_stack
 from unit.manager.test_manager_process import attached, with_manager
 
@@ -60,15 +60,17 @@ def test_a_limited_user_cannot_read_or_enter_another_stack(tmp_path: Path) -> No
             for kind in (types.OBJECT_KIND_STACK, types.OBJECT_KIND_SERVICE, types.OBJECT_KIND_TASK):
                 assert (await stub.List(control.ListRequest(kind=kind), metadata=OWNER)).objects
                 assert not (await stub.List(control.ListRequest(kind=kind), metadata=OUTSIDER)).objects
-            with pytest.raises(PermissionDenied), rpc_errors():
+            with pytest.raises(NotFound), rpc_errors():
                 await stub.Get(control.GetRequest(kind=types.OBJECT_KIND_TASK, reference=task.id), metadata=OUTSIDER)
             for target in ("shop_web", "web", "web.1", "shop_web.1", task.id, task.id[:-1]):
                 assert await drain(stub.Logs(control.LogsRequest(targets=[target]), metadata=OWNER))
-                with pytest.raises(PermissionDenied):
+                with pytest.raises(NotFound, match="not part of your stacks"):
                     await drain(stub.Logs(control.LogsRequest(targets=[target]), metadata=OUTSIDER))
                 start = control.ExecRequest(start=control.ExecStart(target=target))
-                with pytest.raises(PermissionDenied):
+                with pytest.raises(NotFound, match="not part of your stacks"):
                     await drain(stub.Exec(iter([start]), metadata=OUTSIDER))
+            records = (await stub.AuditLog(control.AuditLogRequest())).records
+            assert "run a command in shop_web.1" in [item.action for item in records if item.decision == "denied"]
             relayed = control.SendToNodeRequest()
             relayed.start.call.exec.task_id = task.id
             with pytest.raises(PermissionDenied):

@@ -118,7 +118,7 @@ def tmpfs_volume(options: str) -> dict[str, Any]:
         (limits(memory_bytes=1 << 30, memory_swap_bytes=3 << 30), "a memswap_limit above"),
         ({"service": {"task": {"restart": {"max_delay_ms": 0}}}}, "a maximum restart delay below"),
         ({"service": {"task": {"log_driver": {"options": {"path": "/"}}}}}, "the log option path"),
-        ({"service": {"task": {"networks": [{"target": "a", "driver_options": {"a": "b"}}]}}}, "driver_opts"),
+        ({"service": {"task": {"networks": [{"target": "shop_a", "driver_options": {"a": "b"}}]}}}, "driver_opts"),
         ({"service": {"pre_start": [{}]}}, "pre_start"),
         ({"network": {"ingress": True}}, "an ingress network"),
         ({"network": {"ipam": {"options": {"a": "b"}}}}, "IPAM options"),

@@ -23,7 +23,7 @@ from orch_proto.specs_pb2 import ServiceSpec, StackSpec
 from orch_proto.types_pb2 import Annotations, MountType, ObjectKind
 from orch_rpc.authorization import calling_as
 from orch_rpc.callers import Caller, CallerKind, UserRole
-from orch_rpc.errors import PermissionDenied
+from orch_rpc.errors import Denial, NotFound, PermissionDenied
 
 LIMITED = Caller(CallerKind.USER, "dave", "cluster1", UserRole.DEPLOY, "shop")
 
@@ -282,8 +282,10 @@ def test_a_reference_is_checked_again_when_it_is_written() -> None:
     write = context.run(lambda: rechecked(request, lambda _transaction: "written"))
     assert write(Transaction(state, 0)) == "written"
     state.set(Secret, "id-id", None)
-    with pytest.raises(PermissionDenied, match="bank_key"):
-        write(Transaction(state, 0))
+    with pytest.raises(NotFound) as refusal:
+        context.run(write, Transaction(state, 0))
+    assert refusal.value.denial is Denial.SCOPE
+    assert "bank_key" not in str(refusal.value)
 
 
 def test_node_responses_omit_other_stacks() -> None:

@@ -14,6 +14,7 @@ from orch_cli.handler import CommandHandler
 from orch_cli.output.escaping import write_control
 from orch_cli.output.listing import Listing, add_list_options, natural_key, print_listing, short_id
 from orch_cli.output.units import format_memory, format_size
+from orch_model.references import Names, best_matches
 from orch_model.templates.placeholders import slot_name
 from orch_proto.node_pb2 import TaskStats
 from orch_proto.objects_pb2 import Node, Task
@@ -60,7 +61,7 @@ def select_tasks(tasks: Iterable[Task], targets: Iterable[str]) -> list[Task]:
     """Returns the tasks that match the targets, or all tasks if there are no targets.
 
     Raises:
-        UsageError: a target matches no task.
+        UsageError: a target matches no task, or is ambiguous.
     """
     all_tasks = sorted(tasks, key=lambda task: natural_key(slot_name(task)))
     references = list(targets)
@@ -68,11 +69,11 @@ def select_tasks(tasks: Iterable[Task], targets: Iterable[str]) -> list[Task]:
         return all_tasks
     found: dict[str, Task] = {}
     for target in references:
-        matching = [
-            task
-            for task in all_tasks
-            if target in (task.service_name, slot_name(task), task.service_id) or task.id.startswith(target)
-        ]
+        matching = best_matches(
+            target, all_tasks, lambda task: Names((task.id, task.service_id), (task.service_name, slot_name(task)))
+        )
+        if len({task.service_id for task in matching}) > 1:
+            raise UsageError(f"{target!r} is ambiguous", "it matches tasks of several services", "use the full ID")
         if not matching:
             raise UsageError(f"there is no service or task {target!r}", "", "`orch ps` lists the tasks")
         found.update({task.id: task for task in matching})

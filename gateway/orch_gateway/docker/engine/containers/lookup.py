@@ -7,13 +7,14 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Final
 
-from orch import InvalidArgument, NotFound, PermissionDenied
+from orch import InvalidArgument, NotFound
 from orch_docker.container_state import is_running
 from orch_gateway.backend import Backend
 from orch_gateway.docker.errors import ApiError
 from orch_gateway.docker.routing import ApiRequest
+from orch_model.references import Names, best_matches, may_be_id
 from orch_model.services.modes import is_standalone
-from orch_model.templates.placeholders import container_id, short_id, task_name
+from orch_model.templates.placeholders import container_id, task_name
 from orch_proto.objects_pb2 import Task
 
 _FIRST_POLL_S: Final = 0.02
@@ -41,25 +42,27 @@ async def find_container(backend: Backend, reference: str) -> Task:
 
     Raises:
         NotFound: the client can see no such container.
-        InvalidArgument: the prefix is ambiguous.
+        InvalidArgument: the reference is ambiguous.
     """
     reference = reference.removeprefix("/")
-    tasks = await local_containers(backend)
-    found = [task for task in tasks if task_name(task) == reference]
-    found = found or [task for task in tasks if reference and container_id(task).startswith(reference)]
+    found = best_matches(reference, await local_containers(backend), _names_of)
+    # A local container may be named like the ID, or the full name, of a task on another node.
+    has_id = may_be_id(reference.rpartition(".")[2])
+    if backend.is_manager and (has_id or not found) and reference not in map(container_id, found):
+        with suppress(NotFound, *(() if has_id else (InvalidArgument,))):
+            task = await backend.client.tasks.get(reference)
+            is_new = container_id(task) not in map(container_id, found)
+            if is_new and has_container(task) and (has_id or reference == task_name(task)):
+                found = best_matches(reference, [*found, task], _names_of)
     if len(found) > 1:
-        raise InvalidArgument(f"several containers have the ID prefix {reference}", "", "use a longer prefix")
-    if found:
-        return found[0]
-    if backend.is_manager:
-        with suppress(NotFound, InvalidArgument, PermissionDenied):
-            standalone_id = await backend.client.containers.find_id(reference)
-            runs = await backend.client.tasks.list(service=standalone_id) if standalone_id else []
-            task = runs[-1] if runs else await backend.client.tasks.get(reference.rpartition(".")[2])
-            is_id = container_id(task).startswith(reference) and reference.startswith(short_id(container_id(task)))
-            if has_container(task) and (is_id or reference == task_name(task)):
-                return task
-    raise NotFound(f"No such container: {reference}")
+        raise InvalidArgument(f"several containers have the name or ID prefix {reference}", "", "use the full ID")
+    if not found:
+        raise NotFound(f"No such container: {reference}")
+    return found[0]
+
+
+def _names_of(task: Task) -> Names:
+    return Names((container_id(task),), (task_name(task),))
 
 
 async def running_container(request: ApiRequest, *, allow_paused: bool = True) -> Task:

@@ -1,0 +1,154 @@
+"""Finds the object that a caller means, among those that the caller may see. `orch_model.references` has the rule."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from functools import partial
+from typing import Any, Final
+
+from orch_manager.authorization.ownership import is_visible
+from orch_manager.state.objects import NAMESPACE_LABEL
+from orch_manager.state.queries import kind_of, label_of, name_of
+from orch_manager.store.schema import Kind, StoreObject
+from orch_manager.store.tables import StoreReader
+from orch_model.access.stack_prefix import covered_stacks
+from orch_model.references import SHORTEST_PREFIX, Names, best_matches, current_tasks, may_be_id
+from orch_model.services.modes import is_standalone, slot_of
+from orch_model.templates.placeholders import short_id, task_name
+from orch_proto.objects_pb2 import Cluster, Network, Node, Service, Task
+from orch_proto.types_pb2 import ObjectKind
+from orch_rpc.authorization import current_call
+from orch_rpc.errors import Denial, InvalidArgument, NotFound
+
+#: The list commands that do not follow the pattern `orch KIND ls`.
+_LIST_COMMANDS: Final = {"task": "orch ps", "stack": "orch stack ls", "cluster": "orch cluster info"}
+#: How many matches the error for an ambiguous reference names.
+_NAMED_MATCHES: Final = 5
+_Filter = Callable[[StoreObject], bool]
+
+
+def resolve(reader: StoreReader, kind: Kind, reference: str) -> Any:
+    """Returns the object of a kind with an ID, a name, a short name or an ID prefix.
+
+    Raises:
+        NotFound: nothing that the caller may see matches.
+        InvalidArgument: the reference is ambiguous.
+    """
+    if not reference and kind is Cluster and (clusters := reader.all(Cluster)):
+        return clusters[0]
+    found = _one(reader, kind, reference)
+    if kind is Task and isinstance(found, Service) and is_standalone(found):
+        found = next(iter(current_tasks(found.id, reader.find(Task, service_id=found.id))), found)
+    if not isinstance(found, kind):
+        raise _not_found(kind, reference)
+    return found
+
+
+def find_target(reader: StoreReader, target: str) -> tuple[str, list[Task]]:
+    """Returns the ID and the tasks of the service that a target names, or an empty ID and the task that it names.
+
+    A short name such as ``web.1`` also returns the earlier tasks of its slot.
+
+    Raises:
+        NotFound: nothing that the caller may see matches.
+        InvalidArgument: the target is ambiguous.
+    """
+    found = _one(reader, Task, target)
+    if isinstance(found, Service):
+        return found.id, reader.find(Task, service_id=found.id)
+    assert isinstance(found, Task)
+    if found.id.startswith(target) or target.startswith(f"{found.service_name}."):
+        return "", [found]
+    return "", [
+        task for task in reader.find(Task, slot=(found.service_id, found.slot)) if slot_of(task) == slot_of(found)
+    ]
+
+
+def find_for_audit(reader: StoreReader, kind: ObjectKind.ValueType, reference: str) -> StoreObject | None:
+    """Returns the object that a request refers to, or None, so that its audit record can name it."""
+    try:
+        found: StoreObject = reader.get(kind_of(kind), reference) or resolve(reader, kind_of(kind), reference)
+    except (NotFound, InvalidArgument):
+        return None
+    return found
+
+
+def _one(reader: StoreReader, kind: Kind, reference: str) -> StoreObject:
+    """Returns the only match. Services and tasks are searched together, so that neither can shadow the other."""
+    what = f"cannot find {label_of(kind)} '{reference}'"
+    if not reference:
+        raise InvalidArgument(what, "no reference was given", _advice(kind))
+    search = partial(_workloads if kind in (Service, Task) else partial(_objects, kind=kind), reader, reference)
+    found = search(partial(is_visible, reader))
+    if not found:
+        is_hidden = current_call().caller.stack_prefix and search(lambda _item: True)
+        raise _not_found(kind, reference, Denial.SCOPE if is_hidden else None)
+    if len(found) > 1:
+        names = sorted(f"{label_of(type(item))} {name_of(item)} ({short_id(item.id)})" for item in found)
+        shown = ", ".join(names[:_NAMED_MATCHES]) + (", ..." if len(names) > _NAMED_MATCHES else "")
+        raise InvalidArgument(what, f"it is ambiguous: {shown}", "use the full name or the full ID")
+    return found[0]
+
+
+def _objects(reader: StoreReader, reference: str, may_see: _Filter, *, kind: Kind) -> Sequence[StoreObject]:
+    if (exact := reader.get(kind, reference)) is not None and may_see(exact):
+        return [exact]
+
+    def names_of(item: StoreObject) -> Names:
+        return Names((item.id,), (name_of(item), item.description.hostname if isinstance(item, Node) else ""))
+
+    return best_matches(reference, filter(may_see, reader.all(kind)), names_of)
+
+
+def _workloads(reader: StoreReader, reference: str, may_see: _Filter) -> Sequence[StoreObject]:
+    if (exact := reader.get(Service, reference) or reader.get(Task, reference)) is not None and may_see(exact):
+        return [exact]
+    head, dot, _ = reference.partition(".")
+    services = [each for name in {head, reference} for each in reader.find(Service, name=name) if may_see(each)]
+    # `bank_db.2` means a task of the service bank_db even while there is none, never one with that short name.
+    short_names = {} if services else _by_short_name(reader, head, may_see)
+    services += short_names.values()
+    items: dict[str, Service | Task] = {service.id: service for service in services}
+    for service in services if dot else ():
+        items.update((task.id, task) for task in reader.find(Task, service_id=service.id))
+    if len(reference) >= SHORTEST_PREFIX and not dot and (may_be_id(reference) or short_names or not services):
+        everything: list[Service | Task] = [*reader.all(Service), *reader.all(Task)]
+        items.update((item.id, item) for item in everything if item.id.startswith(reference) and may_see(item))
+
+    def names_of(item: Service | Task) -> Names:
+        if isinstance(item, Service):
+            return Names((item.id,), (name_of(item),), (head,) if item.id in short_names else ())
+        if is_standalone(item):
+            return Names((item.id,))
+        node = None if item.slot else reader.get(Node, item.node_id)
+        slots = [slot_of(item), *([node.description.hostname] if node is not None else [])]
+        full = (task_name(item), *(f"{item.service_name}.{slot}" for slot in slots))
+        return Names((item.id,), full, tuple(f"{head}.{slot}" for slot in slots if item.service_id in short_names))
+
+    found = best_matches(reference, items.values(), names_of, shortest_prefix=SHORTEST_PREFIX)
+    tasks = current_tasks(reference, (item for item in found if isinstance(item, Task)))
+    return [*(item for item in found if isinstance(item, Service)), *tasks]
+
+
+def _by_short_name(reader: StoreReader, name: str, may_see: _Filter) -> dict[str, Service]:
+    suffix = f"_{name}"
+    return {
+        service.id: service
+        for service in reader.all(Service)
+        if (annotations := service.spec.annotations).name.endswith(suffix)
+        and annotations.labels.get(NAMESPACE_LABEL) == annotations.name.removesuffix(suffix)
+        and may_see(service)
+    }
+
+
+def _advice(kind: Kind) -> str:
+    return f"list them with {_LIST_COMMANDS.get(label_of(kind), f'orch {label_of(kind)} ls')}"
+
+
+def _not_found(kind: Kind, reference: str, denial: Denial | None = None) -> NotFound:
+    """Returns the same error whether an object is missing or hidden. Only the audit log can tell."""
+    why, advice = f"no {label_of(kind)} has this name or ID", _advice(kind)
+    if (prefix := current_call().caller.stack_prefix) and kind not in (Node, Cluster):
+        why += f", or it is not part of your stacks ({covered_stacks(prefix)})"
+        advice += f", or ask an admin to run: orch network share {reference} {prefix}" if kind is Network else ""
+    return NotFound(f"cannot find {label_of(kind)} '{reference}'", why, advice, denial=denial)

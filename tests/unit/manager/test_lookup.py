@@ -1,0 +1,104 @@
+"""Names, short names and IDs find the object that the caller means, and no user's names capture another's."""
+
+from __future__ import annotations
+
+from contextvars import copy_context
+
+import pytest
+
+from orch_manager.authorization.lookup import find_target, resolve
+from orch_manager.state.objects import NAMESPACE_LABEL
+from orch_manager.state.queries import predicate
+from orch_manager.store.tables import State
+from orch_proto.control_pb2 import Filter
+from orch_proto.objects_pb2 import Service, Task
+from orch_rpc.authorization import calling_as
+from orch_rpc.callers import Caller, CallerKind, UserRole
+from orch_rpc.errors import Denial, InvalidArgument, NotFound
+
+#: The IDs of the service bank_db and of its task.
+SERVICE_ID, TASK_ID = "s" * 25, "t" * 25
+
+
+def put(state: State, stack: str, name: str, replicas: int = 1) -> None:
+    """Stores a service with its tasks. Without a stack, it is a standalone container."""
+    full_name = f"{stack}_{name}" if stack else name
+    service = Service(id=SERVICE_ID if full_name == "bank_db" else f"id-{full_name}")
+    service.spec.annotations.name = full_name
+    service.spec.annotations.labels[NAMESPACE_LABEL] = stack
+    if not stack:
+        service.spec.task.standalone.SetInParent()
+    state.put(service)
+    for slot in range(1, replicas + 1):
+        task_id = TASK_ID if full_name == "bank_db" else f"{full_name}-{slot}"
+        state.put(Task(id=task_id, service_id=service.id, service_name=full_name, slot=slot, spec=service.spec.task))
+
+
+@pytest.fixture
+def state() -> State:
+    """Returns a state with the service bank_db."""
+    created = State()
+    put(created, "bank", "db")
+    return created
+
+
+def found(state: State, target: str) -> list[str]:
+    return sorted(task.id for task in find_target(state, target)[1])
+
+
+def test_names_without_their_stack(state: State) -> None:
+    """`web` matches all tasks of the service and `web.2` one. A name used by several stacks is rejected."""
+    put(state, "shop", "web", 2)
+    put(state, "shop", "db")
+    assert found(state, "web") == ["shop_web-1", "shop_web-2"]
+    assert found(state, "web.2") == found(state, "shop_web.2") == ["shop_web-2"]
+    for target in ("web.3", "nothing"):
+        with pytest.raises(NotFound):
+            found(state, target)
+    with pytest.raises(InvalidArgument, match=r"ambiguous: task bank_db\.1 .*, task shop_db\.1"):
+        found(state, "db.1")
+
+
+@pytest.mark.parametrize("target", ["bank_db", "bank_db.1", TASK_ID, TASK_ID[:12], SERVICE_ID, SERVICE_ID[:12]])
+def test_a_short_name_captures_nothing(state: State, target: str) -> None:
+    """Full names and IDs win over another stack's service with that short name."""
+    put(state, "shop", target.partition(".")[0], 2)
+    assert found(state, target) == [TASK_ID]
+    with pytest.raises(NotFound):
+        found(state, "bank_db.2")
+
+
+@pytest.mark.parametrize(("stack", "name"), [("shop", TASK_ID[:5]), ("", TASK_ID[:12]), ("", "bank_db.1")])
+def test_equally_good_matches_are_refused(state: State, stack: str, name: str) -> None:
+    """A short name does not win over an ID prefix, nor a container's name over a short ID or a task's name."""
+    put(state, stack, name)
+    for kind in (Service, Task):
+        with pytest.raises(InvalidArgument, match="ambiguous"):
+            resolve(state, kind, name)
+
+
+def test_a_full_id_wins_over_a_name(state: State) -> None:
+    """Look-ups and filters ignore a container that is named like an ID."""
+    put(state, "", TASK_ID)
+    put(state, "", SERVICE_ID)
+    assert found(state, TASK_ID) == found(state, SERVICE_ID) == [TASK_ID]
+    matches = predicate(state, [Filter(key="service", values=[SERVICE_ID])])
+    assert [task.id for task in state.all(Task) if matches(task)] == [TASK_ID]
+
+
+def test_a_limited_user_finds_only_what_they_may_see(state: State) -> None:
+    """Other stacks cause no ambiguity, and look like missing objects to all but the audit log."""
+    put(state, "shop", "db")
+
+    def scenario() -> None:
+        calling_as(Caller(CallerKind.USER, "lim", user_role=UserRole.DEPLOY, stack_prefix="shop"))
+        assert found(state, "db.1") == ["shop_db-1"]
+        for target in ("bank_db", "bank_db.1", TASK_ID, TASK_ID[:4]):
+            with pytest.raises(NotFound) as hidden:
+                found(state, target)
+            with pytest.raises(NotFound) as missing:
+                found(State(), target)
+            assert str(hidden.value) == str(missing.value)
+            assert (hidden.value.denial, missing.value.denial) == (Denial.SCOPE, None)
+
+    copy_context().run(scenario)
