@@ -13,6 +13,8 @@ from orch_proto import defaults
 from orch_proto.specs_pb2 import ConfigSpec, SecretSpec, StackSpec
 
 STACK_NAME: Final = re.compile(r"[a-z0-9][a-z0-9_-]*")
+#: The name of a stack in its label. Unlike ``orch deploy``, Docker accepts capital letters.
+STACK_LABEL: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9_-]*")
 #: The resource limits of setrlimit(2), named as in Compose files.
 ULIMITS: Final = frozenset(
     [

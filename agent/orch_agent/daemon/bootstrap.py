@@ -7,6 +7,7 @@ from dataclasses import dataclass
 
 from orch_agent.host.description import describe_node
 from orch_agent.host.membership import NodeMembership
+from orch_model.cluster_settings import cluster_problems
 from orch_model.compatibility import SCHEMA_VERSION
 from orch_proto import daemon_pb2 as daemon
 from orch_proto import defaults
@@ -44,8 +45,10 @@ def initial_objects(
     """Returns a cluster's first transaction: the Cluster object with defaults applied, and the first Node.
 
     Raises:
-        InvalidArgument: an address pool is not usable.
+        InvalidArgument: a setting is not valid, or an address pool is not usable.
     """
+    if problem := next(cluster_problems(request.spec), ""):
+        raise InvalidArgument("cannot create a cluster", problem)
     _check_pools(request.spec.network)
     spec = specs.ClusterSpec()
     spec.CopyFrom(request.spec)

@@ -19,13 +19,11 @@ from orch_manager.admission import network_drivers
 from orch_manager.admission.hostnames import SAMPLE_NODE, sample_task
 from orch_manager.control_loops.allocator.addresses import AllocationError, check_subnet
 from orch_manager.control_loops.scheduler.constraints import ConstraintSyntaxError, parse, preference_problem
-from orch_model.access import privileges
 from orch_model.access.paths import path_problems
 from orch_model.access.task_access import API_ROLES, api_grant
 from orch_model.generic_resources import reservation_problems
 from orch_model.images.registries import login_name, stack_of
 from orch_model.limits import STACK_NAME, spec_size_problems, stack_size_problems
-from orch_model.network.addressing import port_problem
 from orch_model.network.published_ports import ClusterPorts, PortIndex, host_port_of, is_interface_name
 from orch_model.network.routes import Subnet
 from orch_model.nodes import NODE_ATTRIBUTES
@@ -37,11 +35,9 @@ from orch_model.volumes.drivers import VOLUME_NAME
 from orch_proto import defaults
 from orch_proto.node_pb2 import RegistryLogin
 from orch_proto.specs_pb2 import (
-    ClusterSpec,
     ConfigSpec,
     ContainerSpec,
     NetworkSpec,
-    PolicyRules,
     SecretSpec,
     ServiceSpec,
     StackSpec,
@@ -70,8 +66,6 @@ NO_CONTENT: Final = "it has no content"
 _SERVICE_NAME: Final = re.compile(r"[a-zA-Z0-9]([-_a-zA-Z0-9]*[a-zA-Z0-9])?")
 _OBJECT_NAME: Final = re.compile(r"[a-zA-Z0-9](?:[a-zA-Z0-9._-]*[a-zA-Z0-9])?")
 _HEALTH_FORMS: Final = ("NONE", "CMD", "CMD-SHELL")
-#: The name of a stack in its label. Unlike ``orch deploy``, Docker accepts capital letters.
-STACK_LABEL: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9_-]*")
 
 
 def stack(spec: StackSpec) -> Problems:
@@ -327,26 +321,6 @@ def volume(spec: VolumeSpec) -> Problems:
     """Yields the problems with a volume."""
     if not VOLUME_NAME.match(name := spec.annotations.name):
         yield f"'{name}' is not a valid volume name: use up to 255 letters, digits and . - _, a letter or digit first"
-
-
-def policy(rules: PolicyRules) -> Problems:
-    """Yields the problems with the policy rules of the cluster or a node."""
-    yield from filter(None, map(privileges.privilege_problem, (*rules.allow, *rules.deny)))
-    for word in sorted(set(map(privileges.normalize, rules.allow)) & set(map(privileges.normalize, rules.deny))):
-        yield f"{word!r} is both allowed and denied"
-    for entry in rules.stack_grants:
-        if not STACK_LABEL.fullmatch(entry.stack):
-            yield f"{entry.stack!r} is not a valid stack name"
-        yield from filter(None, map(privileges.privilege_problem, entry.privileges))
-        if privileges.ADMIN_SOCKET in entry.privileges:
-            yield f"{privileges.ADMIN_SOCKET} cannot be granted to a stack: it would make its deployers admins"
-
-
-def cluster(spec: ClusterSpec) -> Problems:
-    """Yields the problems with the cluster settings. A value of 0 selects the default."""
-    yield from policy(spec.policy)
-    if problem := port_problem(spec.network.data_path_port):
-        yield problem
 
 
 def _port_conflicts(services: Iterable[ServiceSpec]) -> Problems:

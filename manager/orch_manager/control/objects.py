@@ -40,6 +40,7 @@ from orch_manager.store.schema import Kind, StoreObject
 from orch_manager.store.store import Store
 from orch_manager.store.tables import StoreReader
 from orch_manager.store.transaction import Transaction
+from orch_model.cluster_settings import cluster_problems, policy_problems
 from orch_model.images.image_mounts import all_images
 from orch_model.images.registries import login_name
 from orch_model.limits import spec_size_problems
@@ -77,8 +78,8 @@ _CHECKS: Final[dict[str, Any]] = {
     "secret": validation.secret,
     "config": validation.config,
     "volume": validation.volume,
-    "cluster": validation.cluster,
-    "node": lambda spec: validation.policy(spec.policy),
+    "cluster": cluster_problems,
+    "node": lambda spec: policy_problems(spec.policy),
 }
 _USER_CREATABLE: Final = frozenset(_CHECKS) - {"cluster", "node"}
 

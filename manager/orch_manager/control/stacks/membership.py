@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from typing import Any, Final
 
-from orch_manager.admission.validation import STACK_LABEL
 from orch_manager.clock import Clock, IdSource
 from orch_manager.control.stacks.history import DeployStep, SeriesTracker, push_version
 from orch_manager.state.objects import NAMESPACE_LABEL, copy_spec
@@ -13,7 +12,7 @@ from orch_manager.store.schema import StoreObject, copy_of
 from orch_manager.store.tables import StoreReader
 from orch_manager.store.transaction import Transaction
 from orch_model.labels import is_listed
-from orch_model.limits import stack_size_problems
+from orch_model.limits import STACK_LABEL, stack_size_problems
 from orch_proto import defaults
 from orch_proto.objects_pb2 import Config, Network, Secret, Service, Stack, StackVersion
 from orch_proto.specs_pb2 import StackSpec
