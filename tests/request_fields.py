@@ -51,13 +51,3 @@ def holder_of(message: Any, path: FieldPath) -> Any:
             message = value
             message.SetInParent()
     return message
-
-
-def put(holder: Any, field: Any, value: Any) -> None:
-    """Sets a field, or adds an entry to a list or map."""
-    if is_map(field):
-        getattr(holder, field.name)["key"] = value
-    elif field.is_repeated:
-        getattr(holder, field.name).append(value)
-    else:
-        setattr(holder, field.name, value)

@@ -107,6 +107,10 @@ async def _no_revocations(_caller: Caller) -> None:
     """Accepts every certificate."""
 
 
+async def _run_at_once(function: Callable[[], None]) -> None:
+    function()
+
+
 def _no_scope(caller: Caller, method: str, _request: Any) -> None:
     """Denies limited users on a server that cannot check their scope."""
     raise PermissionDenied(
@@ -137,6 +141,8 @@ class ServerPolicy:
     check_grants: Callable[[Caller, Any], None] = lambda _caller, _request: None
     #: Looks up the objects that requests refer to, so that audit entries can name them.
     find: Finder = find_nothing
+    #: Runs the three functions above for the current call. A manager does so in another thread.
+    run_lookups: Callable[[Callable[[], None]], Awaitable[None]] = _run_at_once
     #: Receives the audit entries.
     audit: Callable[[AuditEntry], None] = record
     #: Returns the current time.
@@ -320,10 +326,12 @@ class _Guard:
             try:
                 message = await self._parse(data)
                 if self._rule.variants is not None or call.caller.kind is CallerKind.USER:
-                    if not self._has_request:
+                    if self._has_request:
+                        self._check_request(call.caller, message)
+                    else:
                         self._request, self._has_request = message, True
+                        await self._policy.run_lookups(partial(self._check_request, call.caller, message))
                     self._check_caller(call.caller)
-                    self._check_request(call.caller, message)
             except OrchError as error:
                 self._denial = error
                 raise
@@ -350,6 +358,7 @@ class _Guard:
                 with contextlib.suppress(InvalidArgument):
                     first = await _wait_for_first_request(data) if self._many_requests else data
                     self._request = await self._parse(first or b"")
+                    await self._policy.run_lookups(partial(self._describe, call))
             finally:
                 self._audit(call, error)
             raise
@@ -357,15 +366,25 @@ class _Guard:
             return call, data
         try:
             self._request = request = await self._parse(data)
-            self._check_request(call.caller, request)
+            if self._rule.is_write is not None:
+                self._writes = self._rule.is_write(request)
+            if self._writes or call.caller.user_role is UserRole.DEPLOY:
+                await self._policy.run_lookups(partial(self._describe_and_check, call))
+                self._check_caller(call.caller)  # it may have been removed while the call waited for its turn
+            else:
+                self._check_request(call.caller, request)
         except OrchError as error:
             self._audit(call, error)
             raise
-        if self._rule.is_write is not None:
-            self._writes = self._rule.is_write(request)
-        if self._writes:
-            call.action = self._action(call)  # before the handler changes or removes the object
         return call, request
+
+    def _describe(self, call: Call) -> None:
+        call.action = self._action(call)
+
+    def _describe_and_check(self, call: Call) -> None:
+        if self._writes:
+            self._describe(call)  # before the handler changes or removes the object
+        self._check_request(call.caller, self._request)
 
     def _check_caller(self, caller: Caller) -> None:
         """Rejects foreign, expired and revoked certificates, and those of demoted managers."""

@@ -42,6 +42,8 @@ EXIT_REMOVED = 5
 _PR_SET_PDEATHSIG = 1  # include/uapi/linux/prctl.h
 # Allocations between garbage collections. A deploy creates thousands of objects that reference counting frees.
 _GC_THRESHOLD = 10_000
+#: While a thread works on a request, the event loop waits this long for the GIL after each system call.
+_SWITCH_INTERVAL_S = 0.0005
 
 
 def _parser() -> argparse.ArgumentParser:
@@ -135,6 +137,7 @@ def main() -> None:
     gc.collect()
     gc.freeze()
     gc.set_threshold(_GC_THRESHOLD)
+    sys.setswitchinterval(_SWITCH_INTERVAL_S)
     try:
         with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
             runner.run(_run(arguments))

@@ -40,7 +40,7 @@ _ACTIONS: Final = {
 }
 _ORDERS: Final = {"stop-first": UPDATE_ORDER_STOP_FIRST, "start-first": UPDATE_ORDER_START_FIRST}
 _SPREAD = re.compile(r"(?:node|engine)\.labels\..+|node\.(?:id|hostname)")
-_CONSTRAINT = re.compile(r"\s*([A-Za-z][A-Za-z0-9_.\-/]*)\s*(==|!=)\s*(\S.*?)\s*")
+_CONSTRAINT = re.compile(r"([A-Za-z][A-Za-z0-9_.\-/]*)\s*(==|!=)\s*(\S.*)")
 _CONSTRAINT_KEYS: Final = (
     "node.id",
     "node.hostname",
@@ -204,7 +204,7 @@ def read_placement(service: MappingView, deploy: MappingView) -> Placement | Non
 
 def check_constraint(text: str) -> tuple[tuple[str, str] | None, str]:
     """Returns the problem as (reason, hint), or None if there is none, and the normalised constraint."""
-    match = _CONSTRAINT.fullmatch(text)
+    match = _CONSTRAINT.fullmatch(text.strip())
     if match is None:
         return ("expected key==value or key!=value", "for example node.role==manager"), text
     key, operator, value = match.groups()

@@ -55,7 +55,8 @@ class Text(NamedTuple):
     def refusal_reason(self, value: str) -> str:
         """Returns why a value is refused, or an empty string."""
         if len(value) > self.most:
-            return f"has {len(value)} characters, but the limit is {self.most}"
+            limit = self.most if self.most % (1 << 20) else as_size(self.most)
+            return f"has {len(value)} characters, but the limit is {limit}"
         return "contains a NUL character" if "\0" in value else ""
 
 

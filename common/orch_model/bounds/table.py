@@ -19,11 +19,10 @@ NAME: Final = Text(255)
 REFERENCE: Final = Text(1024)  # to an object or an image
 PATH: Final = Text(4096)  # PATH_MAX
 PRIVILEGE: Final = Text(4096 + 16)  # a kind and a path
-VALUE: Final = Text(defaults.SPEC_BYTES)
 PEM: Final = Data(defaults.SMALL_REQUEST_BYTES)
 LABELS: Final = Many(defaults.LIST_ENTRIES, Data(defaults.SPEC_BYTES), PATH)
 OPTIONS: Final = Many(256, Text(16 * KIB), NAME)
-VALUES: Final = Many(defaults.LIST_ENTRIES, VALUE)  # arguments and environment variables
+VALUES: Final = Many(defaults.LIST_ENTRIES, Text(defaults.SPEC_BYTES))  # arguments and environment variables
 
 COUNT: Final = Number(0, 10**12)
 #: Leaves room to count on in an unsigned field.
@@ -240,7 +239,7 @@ _CONTROL: Final[_Table] = {
     "RemoveStackRequest": {"name": REFERENCE},
     "GetRequest": {"reference": REFERENCE},
     "ListRequest": {"filters": Many(64), **_fields(NAME, "page_token changed_since")},
-    "Filter": {"key": WORD, "values": Many(defaults.LIST_ENTRIES, PATH)},
+    "Filter": {"key": WORD, "values": Many(1000, PATH)},
     "UpdateRequest": {"id": REFERENCE, "version_index": UINT64},
     "RemoveRequest": {"reference": REFERENCE},
     "ShareNetworkRequest": {"network": REFERENCE, "stack_prefix": WORD},

@@ -33,7 +33,8 @@ FACTS: Final = frozenset(
 SHORT_ID_LENGTH: Final = 12
 #: RFC 1035, section 2.3.4.
 _DNS_LABEL_BYTES: Final = 63
-_ANY = re.compile(r"\{\{.*?\}\}")
+#: Stopping at the next brace keeps the search linear.
+_ANY = re.compile(r"\{\{[^{}\n]*+\}\}")
 _ORCH_FIELD = re.compile(r"[{\s(]\.(?:Node|Service|Task)\b")
 _PLACEHOLDER = re.compile(r"\{\{\s*\.([A-Za-z.]+)\s*\}\}")
 _LABEL = re.compile(r"""\{\{\s*index\s+\.Service\.Labels\s+["']([^"']+)["']\s*\}\}""")

@@ -91,6 +91,8 @@ def stack(spec: StackSpec) -> Problems:
             yield from (f"{label} {item.annotations.name}: {problem}" for problem in problems)
     if any(item.task.HasField("standalone") for item in spec.services):
         yield "a stack cannot contain standalone containers"
+    if len(spec.services) > 1:
+        yield from _task_totals(spec.services)
     yield from _port_conflicts(spec.services)
     yield from _dependencies(spec)
 
@@ -120,6 +122,7 @@ def service(spec: ServiceSpec) -> Problems:
         )
     if spec.task.HasField("standalone") and spec.mode.replicated.replicas != 1:
         yield "a standalone container has exactly one replica: create a service instead"
+    yield from _task_totals([spec])
     yield from _endpoint(spec.endpoint)
     yield from _task(spec.task)
     if inserted_label_bytes(spec) > defaults.TEMPLATE_INSERTED_BYTES:
@@ -133,6 +136,18 @@ def service(spec: ServiceSpec) -> Problems:
         "canary": bool(spec.canary),
     }
     yield from (f"{key} is not supported yet" for key, used in unsupported.items() if used)
+
+
+def _task_totals(services: Iterable[ServiceSpec]) -> Problems:
+    """Limits the memory that tasks take on the managers, in a plan too. Each task has a copy of its service's spec."""
+    counts = [(item.mode.replicated.replicas or item.mode.replicated_job.total_completions, item) for item in services]
+    if (total := sum(count for count, _ in counts)) > defaults.STACK_TASKS:
+        yield f"the services have {total} replicas in total and the limit is {defaults.STACK_TASKS}: split the stack"
+    elif (size_bytes := sum(count * item.ByteSize() for count, item in counts)) > defaults.TASK_COPIES_BYTES:
+        yield (
+            f"the {total} tasks would hold {size_bytes // defaults.MIB} MiB of specifications and the limit is "
+            f"{defaults.TASK_COPIES_BYTES // defaults.MIB} MiB: move large values into configs"
+        )
 
 
 def _would_block_itself(spec: ServiceSpec) -> bool:

@@ -25,6 +25,7 @@ from orch_manager.control.stacks.images import apply_pins, pins_of, resolve_imag
 from orch_manager.control.stacks.membership import StackMembership, current_author
 from orch_manager.control.stacks.specs import without_labels, without_tunables
 from orch_manager.control.stacks.versions import rollback_spec, with_new_spec
+from orch_manager.control.threads import in_thread
 from orch_manager.control.volume_claims import apply_availability, check_node_removal
 from orch_manager.control_loops.allocator.addresses import AllocationError
 from orch_manager.control_loops.allocator.planning import SubnetPlan
@@ -119,8 +120,8 @@ class ObjectApi:
         spec = getattr(request.spec, label)
         noun = "container" if request.spec.service.task.HasField("standalone") else label
         what = f"cannot create {noun} {spec.annotations.name}"
-        _check(label, spec, what)
-        _check_credentials(request, spec, what)
+        await in_thread(self._store, partial(_check, label, spec, what))
+        await in_thread(self._store, partial(_check_credentials, request, spec, what))
         warnings: list[str] = []
         if label == "service":
             spec, warnings = await self._prepare_service(spec, None, request.credentials, what)
@@ -133,7 +134,7 @@ class ObjectApi:
             return item
 
         with translate_errors(what):
-            written = await self._store.update(rechecked(request, write), reason=f"create {label}")
+            written = await self._store.update(rechecked(request, write), reason=f"create {label}", in_thread=True)
         self._audit_grants(written, None)
         _log.info("object.created", kind=label, name=spec.annotations.name, id=object_id)
         return self._stored_version(written), warnings
@@ -191,14 +192,18 @@ class ObjectApi:
         self, desired: ServiceSpec, current: Service | None, credentials: SecretSpec, what: str
     ) -> tuple[ServiceSpec, list[str]]:
         """Returns the completed spec with its images pinned, and any warnings."""
-        spec = completed_spec(self._store, desired, current, partial(self._find_stored, what))
-        if current is None:
-            _check_name_is_free(self._store, spec, what)
-        Protection(self._store, current_call().caller).check_pins(
-            spec.task.container, (current or Service()).spec.task.container
-        )
+
+        def check() -> tuple[ServiceSpec, list[str]]:
+            spec = completed_spec(self._store, desired, current, partial(self._find_stored, what))
+            if current is None:
+                _check_name_is_free(self._store, spec, what)
+            Protection(self._store, current_call().caller).check_pins(
+                spec.task.container, (current or Service()).spec.task.container
+            )
+            return spec, admit_services(self._store, [ServiceWrite(copy_spec(respelled(spec, current)), current)], what)
+
         # Fail early on errors that do not depend on images.
-        warnings = admit_services(self._store, [ServiceWrite(copy_spec(respelled(spec, current)), current)], what)
+        spec, warnings = await in_thread(self._store, check)
         # If the service already runs this tag from a registry, sending it without a pin requests the newest image.
         pulled = {image: pin for image, pin in pins_of((current or Service()).spec.task).items() if "@" in pin.digest}
         facts = await resolve_images(
@@ -236,9 +241,8 @@ class ObjectApi:
         kind = kind_of(request.kind)
         current = resolve(self._store, kind, request.id)
         what = f"cannot update {label_of(kind)} {name_of(current)}"
-        _check_credentials(
-            request, request.spec.service if request.spec.HasField("service") else getattr(current, "spec", None), what
-        )
+        owner = request.spec.service if request.spec.HasField("service") else getattr(current, "spec", None)
+        await in_thread(self._store, partial(_check_credentials, request, owner, what))
         spec: Any = None
         image_warnings: list[str] = []
         if request.rollback or request.restart:
@@ -246,7 +250,7 @@ class ObjectApi:
             self._restart_or_rollback_spec(current, request, what)
         else:
             spec = self._new_spec(request.spec, kind, what)
-            _check(label_of(kind), spec, what, is_update=True)
+            await in_thread(self._store, partial(_check, label_of(kind), spec, what, is_update=True))
             if kind is Service:
                 spec, image_warnings = await self._prepare_service(spec, current, request.credentials, what)
         author = current_author()
@@ -261,7 +265,9 @@ class ObjectApi:
             return new, warnings
 
         with translate_errors(what):
-            written, warnings = await self._store.update(rechecked(request, write), reason=f"update {label_of(kind)}")
+            written, warnings = await self._store.update(
+                rechecked(request, write), reason=f"update {label_of(kind)}", in_thread=True
+            )
         self._audit_grants(written, current)
         _log.info("object.updated", kind=label_of(kind), name=name_of(current), id=current.id)
         updated = self._stored_version(written)
@@ -391,7 +397,7 @@ class ObjectApi:
             return list(scaled)
 
         with translate_errors(what):
-            ids = await self._store.update(rechecked(request, write), reason="scale")
+            ids = await self._store.update(rechecked(request, write), reason="scale", in_thread=True)
         for scale in request.scales:
             _log.info("service.scaled", service=scale.service, replicas=scale.replicas)
         return [service for item in ids if (service := self._store.get(Service, item)) is not None]
@@ -439,7 +445,9 @@ class ObjectApi:
         with translate_errors(what):
             if node is not None:
                 await self._nodes.remove_from_raft(self._store, node, what, force=request.force)
-            object_id, name = await self._store.update(rechecked(request, write), reason=f"remove {label_of(kind)}")
+            object_id, name = await self._store.update(
+                rechecked(request, write), reason=f"remove {label_of(kind)}", in_thread=True
+            )
         _log.info("object.removed", kind=label_of(kind), name=name, id=object_id)
         return object_id, name, warnings + self._nodes.warnings(self._store, node, None)
 

@@ -18,6 +18,7 @@ from orch_manager.control.objects import ObjectApi
 from orch_manager.control.sharing import share_network
 from orch_manager.control.stacks.service import StackApi
 from orch_manager.control.streams import StreamApi
+from orch_manager.control.threads import in_thread
 from orch_manager.control.volume_calls import VolumeCalls
 from orch_manager.control.watching import watch
 from orch_manager.dispatcher.calls import NodeCallClient
@@ -126,7 +127,7 @@ class ControlService(ControlServicer):
     async def List(self, request: control.ListRequest, context: _Context) -> control.ListResponse:
         """Lists the objects of one kind."""
         await self._barrier(stale=request.stale or is_stale(context))
-        return list_objects(self._store, request)
+        return await in_thread(self._store, lambda: list_objects(self._store, request))
 
     async def Create(self, request: control.CreateRequest, context: _Context) -> control.CreateResponse:
         """Creates one object."""

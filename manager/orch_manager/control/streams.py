@@ -12,6 +12,7 @@ from orch_manager.authorization.image_scope import confine_image_call
 from orch_manager.authorization.lookup import find_target, resolve
 from orch_manager.authorization.protection import Protection
 from orch_manager.control.log_targets import LogTargets
+from orch_manager.control.threads import in_thread
 from orch_manager.dispatcher.session import END_OF_STREAM
 from orch_manager.relay.broker import Relay, RelayBroker
 from orch_manager.relay.grants import NodeGrants
@@ -60,7 +61,7 @@ class StreamApi:
 
         Following a service or stack includes tasks created later, until it is removed.
         """
-        targets = LogTargets(self._store, request)
+        targets = await in_thread(self._store, lambda: LogTargets(self._store, request))
         term = self._store.engine.status().term
         options = LogsOptions()
         options.CopyFrom(request.options)

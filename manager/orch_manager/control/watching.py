@@ -7,6 +7,7 @@ from typing import Final
 
 from orch_manager.authorization.ownership import visible_matches
 from orch_manager.control.listing import view_of
+from orch_manager.control.threads import in_thread
 from orch_manager.state.queries import kind_of
 from orch_manager.store.changes import Action
 from orch_manager.store.schema import KINDS, Kind, StoreObject
@@ -33,12 +34,12 @@ async def watch(store: Store, request: WatchRequest) -> AsyncIterator[WatchEvent
     matches = visible_matches(store, request.filters)
 
     def view(reader: StoreReader) -> list[StoreObject]:
-        return [item for kind in kinds for item in reader.all(kind) if matches(item)]
+        return [item for kind in kinds for item in reader.all(kind)]
 
     current, events = store.view_and_watch(view, *kinds)
     with events:
         index = store.index
-        for item in current:
+        for item in await in_thread(store, lambda: [*filter(matches, current)]):
             yield WatchEvent(
                 action=WatchAction.WATCH_ACTION_SNAPSHOT, object=view_of(item, brief=request.brief), index=index
             )

@@ -28,6 +28,7 @@ from orch_manager.control.objects import ObjectApi
 from orch_manager.control.service import ControlService
 from orch_manager.control.stacks.service import StackApi
 from orch_manager.control.streams import StreamApi
+from orch_manager.control.threads import in_thread
 from orch_manager.control.volume_calls import VolumeCalls
 from orch_manager.dispatcher.calls import NodeCallClient
 from orch_manager.dispatcher.registry import SessionRegistry
@@ -208,9 +209,10 @@ class Manager:
 
     # ---- serving -------------------------------------------------------------------------------------
 
-    def _servers(self) -> Listeners:
+    def policy(self) -> ServerPolicy:
+        """Returns what this manager adds to the access table."""
         identity = self._options.identity
-        policy = ServerPolicy(
+        return ServerPolicy(
             cluster_id=identity.current().cluster_id if identity is not None else "",
             is_removed=RemovedNodes(self.store),
             is_demoted=DemotedManagers(self.store),
@@ -219,8 +221,12 @@ class Manager:
             check_scope=self._scope,
             find=partial(find_for_audit, self.store),
             check_grants=partial(check_api_grants, self.store),
+            run_lookups=partial(in_thread, self.store),
         )
-        interceptors: list[object] = [Authorization(policy)]
+
+    def _servers(self) -> Listeners:
+        identity = self._options.identity
+        interceptors: list[object] = [Authorization(self.policy())]
         if self._channels is not None:
             forwarder = Forwarder(self.leader, self._channels, on_call=self.metrics.call_forwarded)
             leader_check = LeaderCheck(self.store.engine.status, self.store.read_barrier)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping
 from typing import Final
 
 from orch_manager.state import task_states
@@ -13,6 +13,7 @@ from orch_manager.store.tables import StoreReader
 from orch_model.access.stack_prefix import prefix_covers, prefixes_overlap
 from orch_model.services.modes import is_standalone
 from orch_model.templates.placeholders import slot_name
+from orch_proto import defaults
 from orch_proto.control_pb2 import Filter
 from orch_proto.objects_pb2 import Cluster, Network, Node, Object, RootCa, Secret, Service, Stack, Task
 from orch_proto.specs_pb2 import NodeRole
@@ -50,13 +51,11 @@ def name_of(item: StoreObject) -> str:
     return item.spec.annotations.name
 
 
-def labels_of(item: StoreObject) -> dict[str, str]:
+def labels_of(item: StoreObject) -> Mapping[str, str]:
     """Returns an object's labels. A task has the labels of its service."""
     if isinstance(item, Task):
-        return dict(item.service_labels)
-    if isinstance(item, Stack):
-        return dict(item.annotations.labels)
-    return dict(item.spec.annotations.labels)
+        return item.service_labels
+    return item.annotations.labels if isinstance(item, Stack) else item.spec.annotations.labels
 
 
 def _summarize(root: RootCa) -> None:
@@ -118,7 +117,7 @@ Predicate = Callable[[StoreObject], bool]
 _FLAGS: Final = {"removing": "pending_delete", "faulted": "fault"}
 
 
-def _label_matches(labels: dict[str, str], desired: str) -> bool:
+def _label_matches(labels: Mapping[str, str], desired: str) -> bool:
     key, equals, value = desired.partition("=")
     return key in labels and (not equals or labels[key] == value)
 
@@ -155,51 +154,56 @@ def _role(item: StoreObject) -> set[str]:
     return {"manager" if item.role == NodeRole.NODE_ROLE_MANAGER else "worker"}
 
 
-def _matches(reader: StoreReader, key: str, value: str, item: StoreObject) -> bool:  # noqa: PLR0911 - one return per key
-    """Returns whether an object matches one filter value."""
+def _prefixes(object_id: str) -> set[str]:
+    return {object_id[:length] for length in range(len(object_id) + 1)}
+
+
+def _selectors(reader: StoreReader, key: str, item: StoreObject) -> set[str]:  # noqa: PLR0911 - one return per key
+    """Returns the values of a filter that select an object. A watch then costs the same however many it has."""
     if key == "id":
-        return item.id.startswith(value)
-    if key == "name":
-        return value in name_of(item) or (isinstance(item, Task) and item.service_name.startswith(value))
-    if key in ("label", "node.label"):
-        return _label_matches(labels_of(item), value)
+        return _prefixes(item.id)
     if key == "stack":
-        return _of_stack(reader, item, value)
+        stack_id = item.id if isinstance(item, Stack) else getattr(item, "stack_id", "")
+        return {name for name in _stack_names(reader, item) if name == stack_id or reader.get(Stack, name) is None}
     if key == "service":
-        return _of_service(reader, item, value)
+        return _service_names(reader, item) if isinstance(item, Service | Task) else set()
     if key == "node":
-        return isinstance(item, Task) and _on_node(reader, item, value)
+        return _node_names(reader, item) if isinstance(item, Task) and item.node_id else set()
     if key == "desired-state":
-        return value in _desired(item)
+        return _desired(item)
     if key == "mode":
-        return value in _service_mode(item)
+        return _service_mode(item)
     if key == "role":
-        return value in _role(item)
+        return _role(item)
     if key in _FLAGS:
-        return value == ("true" if getattr(item, _FLAGS[key], False) else "false")
+        return {"true" if getattr(item, _FLAGS[key], False) else "false"}
     if key == "membership":
-        return isinstance(item, Node) and value == "accepted"
-    return isinstance(item, Network) and value == (item.spec.driver or "overlay")
+        return {"accepted"} if isinstance(item, Node) else set()
+    return {item.spec.driver or "overlay"} if isinstance(item, Network) else set()
 
 
-def _of_stack(reader: StoreReader, item: StoreObject, value: str) -> bool:
-    stack_id = item.id if isinstance(item, Stack) else getattr(item, "stack_id", "")
-    return value in _stack_names(reader, item) and (value == stack_id or reader.get(Stack, value) is None)
-
-
-def _of_service(reader: StoreReader, item: StoreObject, value: str) -> bool:
-    if not isinstance(item, Service | Task):
-        return False
+def _service_names(reader: StoreReader, item: Service | Task) -> set[str]:
     service_id, name = (item.id, name_of(item)) if isinstance(item, Service) else (item.service_id, item.service_name)
-    return service_id.startswith(value) or (name == value and reader.get(Service, value) is None)
+    return _prefixes(service_id).union([name] if reader.get(Service, name) is None else ())
 
 
-def _on_node(reader: StoreReader, task: Task, value: str) -> bool:
+def _node_names(reader: StoreReader, task: Task) -> set[str]:
     node = reader.get(Node, task.node_id)
-    names = (node.spec.annotations.name, node.description.hostname) if node is not None else ()
-    return task.node_id.startswith(value) if task.node_id and value not in names else bool(value in names)
+    return _prefixes(task.node_id).union((node.spec.annotations.name, node.description.hostname) if node else ())
 
 
+def _matches(reader: StoreReader, key: str, values: set[str], item: StoreObject) -> bool:
+    """Returns whether an object matches any of the values of a filter."""
+    if key == "name":
+        name = name_of(item)
+        return any(value in name for value in values)
+    if key in _SEARCHES:
+        return any(_label_matches(labels_of(item), value) for value in values)
+    return not values.isdisjoint(_selectors(reader, key, item))
+
+
+#: The filters whose values are tried one by one.
+_SEARCHES: Final = ("name", "label", "node.label")
 _KEYS: Final = (
     "id", "name", "label", "node.label", "stack", "service", "node", "desired-state", "mode", "role",
     "membership", "driver", "removing", "faulted",
@@ -212,19 +216,21 @@ def predicate(reader: StoreReader, filters: Iterable[Filter]) -> Predicate:
     The service that stores a standalone container matches only if the filter ``service`` or ``faulted`` selects it.
 
     Raises:
-        InvalidArgument: a key is unknown.
+        InvalidArgument: a key is unknown, or there are too many names and labels.
     """
-    desired: dict[str, list[str]] = {}
+    desired: dict[str, set[str]] = {}
     for condition in filters:
         if condition.key not in _KEYS:
             raise InvalidArgument(
                 "cannot filter", f"there is no filter '{condition.key}'", f"the filters are {', '.join(_KEYS)}"
             )
-        desired.setdefault(condition.key, []).extend(condition.values)
+        desired.setdefault(condition.key, set()).update(condition.values)
+    if sum(len(desired.get(key, ())) for key in _SEARCHES) > defaults.FILTER_SEARCHES:
+        raise InvalidArgument("cannot filter", f"the limit is {defaults.FILTER_SEARCHES} names and labels")
 
     def matches(item: StoreObject) -> bool:
         if isinstance(item, Service) and is_standalone(item) and desired.keys().isdisjoint(("service", "faulted")):
             return False
-        return all(any(_matches(reader, key, value, item) for value in values) for key, values in desired.items())
+        return all(_matches(reader, key, values, item) for key, values in desired.items())
 
     return matches

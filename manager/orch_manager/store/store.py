@@ -6,11 +6,15 @@ object's version is the entry's index, so a second write to the same object wait
 """
 
 import asyncio
+import contextvars
 import inspect
+import threading
 import time
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass, field
+from functools import partial
 from typing import Any, BinaryIO, TypeVar
 
 from orch_manager.store import fragments
@@ -19,6 +23,7 @@ from orch_manager.store.errors import StoreBusy, TransactionError, TransactionTo
 from orch_manager.store.schema import AnyKind, Kind, T
 from orch_manager.store.snapshot import read_snapshot, snapshot_writer
 from orch_manager.store.tables import State, StoreReader
+from orch_manager.store.threads import FrozenState, Workers
 from orch_manager.store.transaction import PendingState, Transaction
 from orch_manager.store.watch import ChangeFeed, ChangeSignal, Watch
 from orch_manager.store.writes import record_write
@@ -52,6 +57,7 @@ class _Update:
     function: Callable[[Transaction], Any]
     reason: str
     done: asyncio.Future[Any]
+    in_thread: bool
     result: Any = None
     wrote: bool = False
 
@@ -81,6 +87,13 @@ class _Batch:
             _resolve(update, result, error)
 
 
+class _ThreadView(threading.local):
+    """What the store shows to the current thread."""
+
+    #: None on the event loop, which reads the live state.
+    frozen: FrozenState | None = None
+
+
 class Store:
     """The replicated store of all cluster objects. It must be used from a single event loop.
 
@@ -107,6 +120,11 @@ class Store:
         self._work = asyncio.Event()
         self._stopping = False
         self._writer: asyncio.Task[None] | None = None
+        self._workers = Workers()
+        self._view = _ThreadView()
+        self._frozen: set[FrozenState] = set()
+        #: Guards the state, its index and `_frozen` against other threads.
+        self._lock = threading.Lock()
         self.engine = make_engine(self)
 
     # ---- lifecycle -----------------------------------------------------------------------------------
@@ -137,7 +155,7 @@ class Store:
     @property
     def index(self) -> int:
         """The index of the last entry applied to the store."""
-        return self._index
+        return self._index if self._view.frozen is None else self._view.frozen.index
 
     @property
     def term(self) -> int:
@@ -146,7 +164,7 @@ class Store:
 
     def get(self, kind: type[T], object_id: str) -> T | None:
         """Returns an object by ID. It is shared and must not be modified."""
-        return self._state.get(kind, object_id)
+        return (self._view.frozen or self._state).get(kind, object_id)
 
     def find(self, kind: type[T], **keys: object) -> list[T]:
         """Returns the objects that match every key, as in `find(Task, service_id=..., desired_state=...)`.
@@ -154,15 +172,15 @@ class Store:
         Raises:
             UnknownIndex: `schema.py` declares no such index for the kind.
         """
-        return self._state.find(kind, **keys)
+        return (self._view.frozen or self._state).find(kind, **keys)
 
     def all(self, kind: type[T]) -> list[T]:
         """Returns all objects of a kind. They are shared and must not be modified."""
-        return self._state.all(kind)
+        return (self._view.frozen or self._state).all(kind)
 
     def size_of(self, kind: type[T], object_id: str) -> int:
         """Returns an object's serialised size in bytes, or 0 if it does not exist."""
-        item = self._state.get(kind, object_id)
+        item = self.get(kind, object_id)
         return 0 if item is None else item.ByteSize()
 
     def counts(self) -> dict[Kind, int]:
@@ -172,6 +190,41 @@ class Store:
     async def read_barrier(self) -> int:
         """Waits until reads are linearizable. Raises ProposalError if that cannot be confirmed."""
         return await self.engine.read_barrier()
+
+    async def read_in_thread(self, owner: str, function: Callable[[], R]) -> R:
+        """Runs a function in another thread, where `get`, `find`, `all` and `index` show a state that does not change.
+
+        Use it for work that grows with a request. The function sees the caller's context variables, and must not touch
+        anything else that the event loop uses.
+
+        Args:
+            owner: whom the work is for. One owner's functions run in turn, so that nobody can occupy all threads.
+                Empty for trusted callers.
+            function: the work.
+        """
+
+        def read() -> R:
+            with self._frozen_state() as state:
+                return self._seeing(state, function)
+
+        return await self._workers.run(owner, partial(contextvars.copy_context().run, read))
+
+    @contextmanager
+    def _frozen_state(self) -> Iterator[FrozenState]:
+        with self._lock:
+            self._frozen.add(state := FrozenState(self._state, self._index, self._lock))
+        try:
+            yield state
+        finally:
+            with self._lock:
+                self._frozen.discard(state)
+
+    def _seeing(self, state: FrozenState, function: Callable[[], R]) -> R:
+        self._view.frozen = state
+        try:
+            return function()
+        finally:
+            self._view.frozen = None
 
     def check_unmodified(self) -> None:
         """Raises ObjectMutated if `verify` is set and any object was modified in place."""
@@ -211,16 +264,18 @@ class Store:
         *,
         reason: str,
         timeout_s: float = PROPOSAL_TIMEOUT_MS / 1000,
+        in_thread: bool = False,
     ) -> R:
         """Runs a function against the latest state and commits its changes atomically.
 
-        The function runs on the event loop and may run more than once, so it must not block or have side effects.
+        The function may run more than once, so it must not block or have side effects.
         Objects that it writes do not have their final version yet; read them from the store afterwards.
 
         Args:
             function: reads and writes through the transaction.
             reason: a short description for the log and the audit trail.
             timeout_s: the limit for queueing and committing together.
+            in_thread: run the function as `read_in_thread` would. Other writes wait, but the event loop does not.
 
         Raises:
             TransactionError: the transaction was rejected.
@@ -233,7 +288,7 @@ class Store:
         if len(self._waiting) >= MAX_WAITING_UPDATES:
             raise StoreBusy(f"{len(self._waiting)} writes are already queued")
         loop = asyncio.get_running_loop()
-        update = _Update(function, reason, loop.create_future())
+        update = _Update(function, reason, loop.create_future(), in_thread)
         self._waiting.append(update)
         self._work.set()
         timer = loop.call_later(timeout_s, self._expire, update, timeout_s)
@@ -257,48 +312,48 @@ class Store:
             await self._work.wait()
             self._work.clear()
             while self._waiting and not self._stopping:
-                batch = self._run_waiting()
+                # A follower, or a leader that is being replaced, applies entries while a function runs in a thread.
+                with self._frozen_state() if self._waiting[0].in_thread else nullcontext() as frozen:
+                    batch = await self._run_waiting(frozen)
                 if batch.transactions:
                     await self._commit(batch)
                 else:
                     await asyncio.sleep(0)
 
-    def _run_waiting(self) -> _Batch:
-        """Runs queued updates until they fill a log entry."""
-        overlay = PendingState(self._state)
+    async def _run_waiting(self, frozen: FrozenState | None) -> _Batch:
+        """Runs queued updates until they fill a log entry. Without a frozen state, none of them can use a thread."""
+        overlay = PendingState(frozen or self._state)
         now_unix_ms = self._clock_unix_ms()
         batch = _Batch()
         until_s = time.monotonic() + _BATCH_BUDGET_S
         while self._waiting and batch.changes < TRANSACTION_CHANGES and time.monotonic() < until_s:
             update = self._waiting[0]
-            if not update.done.done() and not self._run(update, batch, Transaction(overlay, now_unix_ms)):
+            if update.in_thread and frozen is None:
+                break
+            if not update.done.done() and not await self._run(update, batch, Transaction(overlay, now_unix_ms), frozen):
                 break
             self._waiting.popleft()
             if batch.size_bytes >= ENTRY_BYTES:
                 break
         return batch
 
-    def _run(self, update: _Update, batch: _Batch, transaction: Transaction) -> bool:
+    async def _run(self, update: _Update, batch: _Batch, transaction: Transaction, frozen: FrozenState | None) -> bool:
         """Runs one update. Returns False if it does not fit into this batch and must run again in the next."""
+        work = partial(_encoded_changes, update, transaction)
         try:
-            result = update.function(transaction)
-            if inspect.iscoroutine(result):
-                result.close()
-                raise TypeError("a function given to the store must not be async")  # noqa: TRY301  # rolled back below
-            changes = transaction.changes
-            if not changes.changes:
-                batch.answer(update, result)
-                return True
-            changes.reason = update.reason
-            changes.proposed_at_unix_ms = transaction.now_unix_ms
-            data = changes.SerializeToString()
-            size_bytes = FRAME_BYTES + len(data)
-            if size_bytes > TRANSACTION_BYTES:
-                raise TransactionTooLarge(size_bytes, TRANSACTION_BYTES)  # noqa: TRY301  # rolled back below
+            if update.in_thread and frozen is not None:
+                result, data = await self._workers.run("", partial(self._seeing, frozen, work))
+            else:
+                result, data = work()
         except Exception as error:
             transaction.roll_back()
             batch.answer(update, None, error)
             return True
+        if not data or update.done.done():  # a caller that has timed out was told that nothing is written
+            transaction.roll_back()
+            batch.answer(update, result)
+            return True
+        size_bytes = FRAME_BYTES + len(data)
         if batch.transactions and batch.size_bytes + size_bytes > ENTRY_BYTES:
             return False  # the pending state is discarded with the batch, so no rollback is needed
         written = transaction.written
@@ -309,7 +364,7 @@ class Store:
         batch.updates.append(update)
         batch.transactions.append(data)
         batch.size_bytes += size_bytes
-        batch.changes += len(changes.changes)
+        batch.changes += len(transaction.changes.changes)
         return True
 
     async def _commit(self, batch: _Batch) -> None:
@@ -366,14 +421,18 @@ class Store:
         del term
         outcomes: list[TransactionError | None] = []
         events: list[Event] = []
-        for changes in decode_entry(self._reassembler.add(data, self._index)):
-            outcome = apply_transaction(self._state, changes, index)
-            if isinstance(outcome, TransactionError):
-                outcomes.append(outcome)
-            else:
-                outcomes.append(None)
-                events += outcome
-        self._index = index
+        transactions = decode_entry(self._reassembler.add(data, self._index))
+        with self._lock:
+            for changes in transactions:
+                outcome = apply_transaction(self._state, changes, index)
+                if isinstance(outcome, TransactionError):
+                    outcomes.append(outcome)
+                else:
+                    outcomes.append(None)
+                    events += outcome
+            self._index = index
+            for frozen in self._frozen:
+                frozen.hide(events)
         self._feed.publish(events)
         return tuple(outcomes)
 
@@ -390,12 +449,30 @@ class Store:
             state.put(item)
 
         def install() -> None:
-            self._state = state
+            with self._lock:
+                self._state, self._index = state, index
+                self._frozen.clear()  # they keep the old state, which no longer changes
             self._reassembler = fragments.Reassembler(header.fragments)
-            self._index = index
             self._feed.resync(index)
 
         return install
+
+
+def _encoded_changes(update: _Update, transaction: Transaction) -> tuple[Any, bytes]:
+    """Runs an update's function. Returns its result and its serialised changes, which are empty if it only reads."""
+    result = update.function(transaction)
+    if inspect.iscoroutine(result):
+        result.close()
+        raise TypeError("a function given to the store must not be async")
+    changes = transaction.changes
+    if not changes.changes:
+        return result, b""
+    changes.reason = update.reason
+    changes.proposed_at_unix_ms = transaction.now_unix_ms
+    data = changes.SerializeToString()
+    if FRAME_BYTES + len(data) > TRANSACTION_BYTES:
+        raise TransactionTooLarge(FRAME_BYTES + len(data), TRANSACTION_BYTES)
+    return result, data
 
 
 def _resolve(update: _Update, result: Any, error: BaseException | None) -> None:

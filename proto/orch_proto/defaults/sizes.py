@@ -41,6 +41,13 @@ STACK_OBJECTS: Final = _group.add(
     "services of a stack", 5_000, "count", "limit", "likewise its networks, secrets, configs and volumes"
 )
 SERVICE_PORTS: Final = _group.add("ports of a service", 16_384, "count", "limit", "the dynamic range (RFC 6335)")
+FILTER_SEARCHES: Final = _group.add(
+    "names and labels in a filter", 100, "count", "limit", "each is compared with every object and event"
+)
+STACK_TASKS: Final = _group.add("replicas of a stack", 50_000, "count", "limit", "a plan simulates each of them")
+TASK_COPIES_BYTES: Final = _group.add(
+    "specifications in the tasks of a stack", 256 * MIB, "bytes", "limit", "the size of each service times its replicas"
+)
 DURATION_MAX_MS: Final = _group.add(
     "longest duration", 36_525 * 86_400_000, "ms", "limit", "100 years; a date that far ahead still fits every field"
 )

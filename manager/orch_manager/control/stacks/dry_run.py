@@ -6,7 +6,7 @@ It assumes that every task starts once it has a node.
 from __future__ import annotations
 
 from collections import Counter, deque
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 
 from orch_manager.control_loops.orchestrator import jobs, rolling_update, slots
 from orch_manager.control_loops.orchestrator.decisions import Create, ServiceContext, SetDesired
@@ -183,8 +183,7 @@ class DryRun:
                 rollout = _JobRollout if is_job(service) else _Rollout
                 self._rollouts[service.id] = rollout(context, nodes, networks)
 
-    def steps(self) -> Iterator[None]:
-        """Runs the simulation, and yields after each batch so that the caller can keep its event loop responsive."""
+    def _run(self) -> None:
         active = list(self._rollouts)
         while True:
             pending = [task for service_id in active for task in self._rollouts[service_id].start_batch()]
@@ -196,9 +195,9 @@ class DryRun:
                 return
             # Retry stalled services after the others finish, because resources may have been freed.
             active = [service_id for service_id in active if service_id in moving] or list(self._rollouts)
-            yield
 
     def plans(self) -> list[PlacementPlan]:
-        """Returns the outcome of `steps` for each service whose tasks change or lack a node."""
+        """Runs the simulation. Returns the outcome for each service whose tasks change or lack a node."""
+        self._run()
         plans = [rollout.result() for rollout in self._rollouts.values()]
         return [plan for plan in plans if plan.placed or plan.stopped or plan.explanation]

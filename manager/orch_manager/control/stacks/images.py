@@ -7,9 +7,9 @@ pinned by digest. Images that were built or loaded are pinned by ID.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Final
+from typing import Any, Final
 
 from orch_manager.dispatcher.calls import NodeCallClient
 from orch_model.images.image_mounts import image_mounts
@@ -25,6 +25,7 @@ _POLL_S: Final = 0.02
 #: The timeout of a registry lookup, and how many nodes try it in turn.
 _REGISTRY_WAIT_S: Final = 15.0
 _REGISTRY_NODES: Final = 2
+_CONCURRENT_LOOKUPS: Final = 64
 
 
 @dataclass(frozen=True, slots=True)
@@ -105,7 +106,7 @@ async def resolve_images(
     while True:
         # Nodes that are still connecting to a new leader may have images that the others lack.
         all_attached = not calls.unattached_nodes()
-        found = await asyncio.gather(*(_find(calls, reference, running or {}) for reference in desired))
+        found = await _in_batches(lambda reference: _find(calls, reference, running or {}), desired)
         missing = [reference for reference, images in zip(desired, found, strict=True) if not images]
         waited_s = asyncio.get_running_loop().time() - started_s
         if all_attached or waited_s >= (_ATTACH_WAIT_S if missing else _NEWER_WAIT_S):
@@ -116,18 +117,18 @@ async def resolve_images(
             what, f"image {never[0]} is on no node, and its pull_policy is never", _advice(never[0])
         )
     # An image found only on untrusted workers must not shadow the one in the registry.
-    unconfirmed = [
+    unconfirmed = {
         reference
         for reference, images in zip(desired, found, strict=True)
         if images and images[0].unconfirmed and policies[reference] not in ("never", "always")
-    ]
-    requested = [
-        reference for reference in desired if reference in missing + unconfirmed or policies[reference] == "always"
-    ]
+    }
+    doubtful = {*missing, *unconfirmed}
+    requested = [reference for reference in desired if reference in doubtful or policies[reference] == "always"]
     remote, unresolved = ([], requested) if offline else (requested, [])
     facts.pins.update({item: (running or {}).get(item, Pin("(not resolved)")) for item in unresolved})
-    responses = await asyncio.gather(
-        *(_resolve_in_registry(calls, reference, what, credentials_for(reference)) for reference in remote),
+    responses = await _in_batches(
+        lambda reference: _resolve_in_registry(calls, reference, what, credentials_for(reference)),
+        remote,
         return_exceptions=True,
     )
     for reference, response in zip(remote, responses, strict=True):
@@ -146,6 +147,17 @@ async def resolve_images(
     if not all_attached and len(requested) < len(desired):
         facts.warnings.append("some nodes are not connected, so newer images on them were not considered")
     return facts
+
+
+async def _in_batches(
+    look_up: Callable[[str], Awaitable[Any]], references: Sequence[str], *, return_exceptions: bool = False
+) -> list[Any]:
+    """Looks up images concurrently, but not so many that starting the calls would stall the event loop."""
+    results: list[Any] = []
+    for start in range(0, len(references), _CONCURRENT_LOOKUPS):
+        batch = references[start : start + _CONCURRENT_LOOKUPS]
+        results += await asyncio.gather(*map(look_up, batch), return_exceptions=return_exceptions)
+    return results
 
 
 def _pin_latest(facts: ResolvedImages, reference: str, images: list[ImageSummary]) -> None:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Sequence
 from itertools import islice
 
@@ -17,6 +16,7 @@ from orch_manager.control.stacks.deploy import Deployer, Deployment
 from orch_manager.control.stacks.dry_run import DryRun
 from orch_manager.control.stacks.images import Pin, ResolvedImages, pins_of, resolve_images
 from orch_manager.control.stacks.masking import masked
+from orch_manager.control.threads import in_thread
 from orch_manager.dispatcher.calls import NodeCallClient
 from orch_manager.errors import translate_errors
 from orch_manager.state.registry_credentials import credentials_for
@@ -84,7 +84,9 @@ class StackApi:
             return deployment
 
         with translate_errors(what):
-            deployment = await self._store.update(rechecked(request, write), reason=f"deploy {request.spec.name}")
+            deployment = await self._store.update(
+                rechecked(request, write), reason=f"deploy {request.spec.name}", in_thread=True
+            )
         if deployment.changed:
             audit_grants(deployment.grants)
             _log.info("stack.deployed", stack=request.spec.name, version=deployment.version, author=request.author)
@@ -111,6 +113,9 @@ class StackApi:
         facts = await self._prepare(request, what, unbuilt=request.images_to_build, read_only=read_only)
         with translate_errors(what):
             await self._store.read_barrier()
+        return await in_thread(self._store, lambda: self._plan(request, facts, read_only=read_only))
+
+    def _plan(self, request: ApplyStackRequest, facts: ResolvedImages, *, read_only: bool) -> PlanStackResponse:
         state, request = masked(self._store, request) if read_only else (self._store, request)
         deployment = self._compute(state, request, facts)
         if not read_only:
@@ -119,7 +124,7 @@ class StackApi:
         stack = next(iter(self._store.find(Stack, name=request.spec.name)), None)
         return PlanStackResponse(
             changes=deployment.changes,
-            placements=await self._dry_run(state, deployment),
+            placements=self._dry_run(state, deployment),
             warnings=[*facts.warnings, *deployment.warnings],
             base_version=stack.current.number if stack is not None else 0,
             grants=deployment.grants,
@@ -160,7 +165,9 @@ class StackApi:
             return response
 
         with translate_errors(what):
-            response = await self._store.update(rechecked(request, write), reason=f"remove stack {request.name}")
+            response = await self._store.update(
+                rechecked(request, write), reason=f"remove stack {request.name}", in_thread=True
+            )
         _log.info("stack.removing", stack=request.name)
         return response
 
@@ -170,6 +177,37 @@ class StackApi:
         self, request: ApplyStackRequest, what: str, *, unbuilt: Sequence[str] = (), read_only: bool = False
     ) -> ResolvedImages:
         """Validates the stack, checks it against the current state, and queries the nodes for images and ports."""
+        images, running, retained = await in_thread(
+            self._store, lambda: self._check(request, what, unbuilt, read_only=read_only)
+        )
+        facts = await resolve_images(
+            self._calls,
+            images,
+            what=what,
+            existing=retained,
+            running=running,
+            offline=read_only,
+            credentials_for=lambda image: credentials_for(
+                self._store, image, stack=request.spec.name, pending_secrets=request.spec.secrets
+            ),
+        )
+        ports = await in_thread(self._store, lambda: ports_to_try(self._store, request.spec.services))
+        if read_only:
+            if ports:
+                numbers = ", ".join(str(port.published_port) for _, port in ports)
+                action = Action(f"test ports for stack {request.spec.name}: {numbers}", f"stack {request.spec.name}")
+                record_refusal("Control/PlanStack", current_call().caller, action, Denial.ROLE)
+            facts.warnings.append(
+                "with the read role, a plan does not compare secrets or passwords, query registries, or test ports"
+            )
+            return facts
+        facts.warnings += await check_host_ports(self._calls, ports, what)
+        return facts
+
+    def _check(
+        self, request: ApplyStackRequest, what: str, unbuilt: Sequence[str], *, read_only: bool
+    ) -> tuple[dict[str, str], dict[str, Pin], dict[str, Pin]]:
+        """Checks a stack. Returns the pull policy of each image, the running pins, and the pins to keep."""
         if problems := [*islice(validation.stack(request.spec), validation.MAX_PROBLEMS)]:
             raise InvalidArgument(what, "; ".join(problems), "fix the stack file and try again")
         if request.resolve_image not in ("", "always", "changed", "never"):
@@ -183,30 +221,7 @@ class StackApi:
         containers = [source for service in request.spec.services for source in all_images(service.task.container)]
         # If services share an image, the most eager pull policy wins.
         containers.sort(key=lambda item: (item.pull_policy == "always", item.pull_policy != "never"))
-        images = {container.image: container.pull_policy for container in containers}
-        facts = await resolve_images(
-            self._calls,
-            images,
-            what=what,
-            existing=retained,
-            running=running,
-            offline=read_only,
-            credentials_for=lambda image: credentials_for(
-                self._store, image, stack=request.spec.name, pending_secrets=request.spec.secrets
-            ),
-        )
-        ports = ports_to_try(self._store, request.spec.services)
-        if read_only:
-            if ports:
-                numbers = ", ".join(str(port.published_port) for _, port in ports)
-                action = Action(f"test ports for stack {request.spec.name}: {numbers}", f"stack {request.spec.name}")
-                record_refusal("Control/PlanStack", current_call().caller, action, Denial.ROLE)
-            facts.warnings.append(
-                "with the read role, a plan does not compare secrets or passwords, query registries, or test ports"
-            )
-            return facts
-        facts.warnings += await check_host_ports(self._calls, ports, what)
-        return facts
+        return {container.image: container.pull_policy for container in containers}, running, retained
 
     def _running_pins(self, request: ApplyStackRequest) -> dict[str, Pin]:
         """Returns the current pins of the image references that this deploy leaves unchanged."""
@@ -228,9 +243,7 @@ class StackApi:
         check_quotas(reader, [*deployment.updates, *deployment.creates], f"cannot deploy stack {name}", stack=name)
         return deployment
 
-    async def _dry_run(self, reader: StoreReader, deployment: Deployment) -> list[PlacementPlan]:
+    def _dry_run(self, reader: StoreReader, deployment: Deployment) -> list[PlacementPlan]:
         services = [change.id for change in deployment.changes if change.kind == ObjectKind.OBJECT_KIND_SERVICE]
         run = DryRun(reader, [*deployment.creates, *deployment.updates], services, self._clock.unix_ms())
-        for _ in run.steps():
-            await asyncio.sleep(0)
         return run.plans()

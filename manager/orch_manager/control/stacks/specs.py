@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from typing import Any
 
 from orch_proto.specs_pb2 import ClusterSpec, ServiceSpec, StackSpec
@@ -13,15 +13,13 @@ def in_dependency_order(services: Iterable[ServiceSpec]) -> list[ServiceSpec]:
     left = {item.annotations.name: item for item in sorted(services, key=lambda item: item.annotations.name)}
     ordered: list[ServiceSpec] = []
 
-    def take(name: str) -> None:
-        spec = left.pop(name, None)
-        if spec is not None:
-            for dependency in spec.depends_on:
-                take(dependency.service)
-            ordered.append(spec)
-
-    for name in list(left):
-        take(name)
+    # The path is a list because a chain of dependencies can be longer than Python's stack.
+    path: list[tuple[ServiceSpec | None, Iterator[str]]] = [(None, iter(list(left)))]
+    while path:
+        if (name := next(path[-1][1], None)) is None:
+            ordered += filter(None, [path.pop()[0]])
+        elif (spec := left.pop(name, None)) is not None:
+            path.append((spec, (dependency.service for dependency in spec.depends_on)))
     return ordered
 
 

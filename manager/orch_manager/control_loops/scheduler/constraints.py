@@ -15,7 +15,7 @@ from orch_model.images.platforms import normal_architecture
 from orch_proto.objects_pb2 import Node
 from orch_proto.specs_pb2 import NodeRole
 
-_SYNTAX = re.compile(r"^\s*(?P<key>[A-Za-z0-9_.\-/]+)\s*(?P<operator>==|!=)\s*(?P<value>.+?)\s*$")
+_SYNTAX = re.compile(r"(?P<key>[A-Za-z0-9_.\-/]+)\s*(?P<operator>==|!=)\s*+(?P<value>.+)")
 _VALUE = re.compile(r"^[A-Za-z0-9:\-_\s.*()?+\[\]\\^$|/]+$")
 _PLAIN_KEYS = ("node.id", "node.hostname", "node.ip", "node.role", "node.platform.os", "node.platform.arch")
 _LABEL_PREFIXES = ("node.labels.", "engine.labels.")
@@ -82,7 +82,7 @@ def parse(text: str) -> Constraint:
     Raises:
         ConstraintSyntaxError: the operator is missing, the key is unknown, or the value is invalid.
     """
-    match = _SYNTAX.match(text)
+    match = _SYNTAX.fullmatch(text.strip())
     if match is None:
         raise ConstraintSyntaxError(
             f"'{text}' is not a valid constraint: write KEY==VALUE or KEY!=VALUE, for example node.role==manager"

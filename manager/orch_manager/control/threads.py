@@ -1,0 +1,19 @@
+"""Keeps the work on a request off the event loop."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import TypeVar
+
+from orch_manager.store.store import Store
+from orch_rpc.access import Callers, category_of
+from orch_rpc.authorization import current_call
+
+_Result = TypeVar("_Result")
+
+
+async def in_thread(store: Store, function: Callable[[], _Result]) -> _Result:
+    """Runs a function that reads the store, in the current caller's turn. See `Store.read_in_thread`."""
+    caller = current_call().caller
+    is_trusted = category_of(caller) & (Callers.ADMINS | Callers.MANAGER)
+    return await store.read_in_thread("" if is_trusted else caller.share or str(caller), function)

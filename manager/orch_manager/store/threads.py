@@ -1,0 +1,66 @@
+"""Runs work on the store's state in other threads, so that the event loop keeps serving Raft and the agents."""
+
+import asyncio
+import threading
+from collections.abc import Callable, Iterable
+from concurrent.futures import ThreadPoolExecutor
+from typing import TypeVar
+from weakref import WeakValueDictionary
+
+from orch_manager.store.changes import Event
+from orch_manager.store.schema import T
+from orch_manager.store.tables import State
+from orch_manager.store.transaction import PendingState
+
+R = TypeVar("R")
+#: The threads share one core. Several of them only keep a slow request from delaying the others for its whole length.
+_THREADS = 8
+
+
+class FrozenState(PendingState):
+    """The state at one index. Nothing is copied: an overlay keeps the old version of whatever changes afterwards.
+
+    Args:
+        state: the live state.
+        index: its log index.
+        lock: held while the live state changes.
+    """
+
+    def __init__(self, state: State, index: int, lock: threading.Lock) -> None:
+        super().__init__(state)
+        self.index = index
+        self._lock = lock
+
+    def get(self, kind: type[T], object_id: str) -> T | None:
+        """Returns an object by ID, or None."""
+        with self._lock:
+            return super().get(kind, object_id)
+
+    def find(self, kind: type[T], **keys: object) -> list[T]:
+        """Returns the objects that match every key."""
+        with self._lock:
+            return super().find(kind, **keys)
+
+    def hide(self, events: Iterable[Event]) -> None:
+        """Hides changes to the live state. The caller holds the lock."""
+        for event in events:
+            if event.object_id not in self._covered[event.kind]:
+                self.set(event.kind, event.object_id, event.old)
+
+
+class Workers:
+    """Threads of which each owner uses one at a time. Work without an owner has its own threads and does not wait."""
+
+    def __init__(self) -> None:
+        self._pool, self._reserved = ThreadPoolExecutor(_THREADS, "store"), ThreadPoolExecutor(_THREADS, "store")
+        self._turns: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
+
+    async def run(self, owner: str, function: Callable[[], R]) -> R:
+        """Runs a function after the owner's earlier ones. Cancelling the caller does not end the turn early."""
+        if not owner:
+            return await asyncio.get_running_loop().run_in_executor(self._reserved, function)
+        turn = self._turns.setdefault(owner, asyncio.Lock())
+        await turn.acquire()
+        result = asyncio.get_running_loop().run_in_executor(self._pool, function)
+        result.add_done_callback(lambda _: turn.release())
+        return await asyncio.shield(result)
