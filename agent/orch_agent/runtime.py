@@ -8,7 +8,7 @@ from typing import Any
 
 from orch_agent.errors import LinkRefused
 from orch_agent.packet_client import PacketLink
-from orch_runtime import protocol
+from orch_runtime import names, protocol
 from orch_runtime.config import compile_config
 from orch_runtime.errors import ContainerNotFound
 from orch_runtime.plan import LimitsPlan, LogOptions, OverlayRootfs
@@ -56,6 +56,7 @@ class ContainerRequest:
     stdin: bool = False
     stdin_closable: bool = False
     groups: tuple[str, ...] = ()
+    quota_group: str = ""
 
 
 #: Receives a task ID, and the action and attributes of a container event.
@@ -91,6 +92,8 @@ class Runtime:
             groups=request.groups,
         )
         plan["stdin_closable"] = request.stdin_closable
+        if request.quota_group:
+            plan["group"] = request.quota_group
         plan["attachable"] = not start
         operation = protocol.OP_RUN if start else protocol.OP_CREATE
         return view_from_state(protocol.parse_state(await self.link.call(operation, {"plan": plan}, retry=True)))
@@ -112,6 +115,14 @@ class Runtime:
     async def update(self, container_id: str, limits: LimitsPlan) -> None:
         """Changes the limits of a running container atomically."""
         await self.link.call(protocol.OP_UPDATE, {"id": container_id, "limits": limits}, retry=True)
+
+    async def set_quota_groups(self, memory_bytes: Mapping[str, int]) -> None:
+        """Replaces the limits of all quota groups, without waiting for the link to become ready."""
+        await self.link.call_now(names.OP_SET_GROUPS, {"memory_bytes": memory_bytes})
+
+    async def helper_cgroups(self, quota_group: str) -> list[str]:
+        """Returns the cgroups in which a process's memory is charged to a quota group."""
+        return list((await self.link.call(names.OP_HELPER_CGROUPS, {"group": quota_group}, retry=True))["paths"])
 
     async def delete(self, container_id: str) -> None:
         """Removes a container, killing it first if necessary. Does nothing if it does not exist."""

@@ -41,6 +41,8 @@ class BuildEnvironment:
     scope: ImageScope = UNLIMITED
     #: The client's user ID on the local socket. Empty for a relayed build, which the manager audits.
     local_uid: str = ""
+    #: The runtime's quota group for the steps, if a quota covers the caller's prefix.
+    quota_group: str = ""
 
 
 def serve(session: BuildSession, environment: BuildEnvironment, secrets_dir: Path, cancel: Callable[[], None]) -> None:
@@ -130,7 +132,7 @@ def _build(
 
     builder = Builder(
         store,
-        RuntimeStepRunner(str(environment.runtime_socket)),
+        RuntimeStepRunner(str(environment.runtime_socket), quota_group=environment.quota_group),
         secrets_dir=inputs.secrets_dir,
         fetch_image=fetch,
     )

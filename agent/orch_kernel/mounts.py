@@ -23,6 +23,8 @@ from orch_kernel.calls import (
     syscall,
 )
 
+TMPFS_MAGIC = 0x01021994  # include/uapi/linux/magic.h
+
 MS_RDONLY = 1
 MS_NOSUID = 2
 MS_NODEV = 4

@@ -5,6 +5,8 @@ from __future__ import annotations
 MAX_MESSAGE_BYTES = 4 << 20
 MAX_EXEC_OUTPUT_BYTES = 1 << 20
 DEFAULT_PIDS_LIMIT = 4096
+#: Starts the name of each quota's cgroup.
+GROUP_PREFIX = "q-"
 
 OP_CREATE = "create"
 OP_START = "start"
@@ -21,6 +23,8 @@ OP_EXEC_LEAVE = "exec-leave"
 OP_PROCESSES = "processes"
 OP_STATS = "stats"
 OP_UPDATE = "update"
+OP_SET_GROUPS = "set-groups"
+OP_HELPER_CGROUPS = "helper-cgroups"
 OP_PAUSE = "pause"
 OP_RESUME = "resume"
 OP_SUBSCRIBE = "subscribe"

@@ -203,4 +203,6 @@ class Plan(TypedDict):
     #: Whether clients can attach to the output even if it is not logged.
     attachable: bool
     limits: LimitsPlan
+    #: The quota group that holds the container's cgroup.
+    group: NotRequired[str]
     log: LogPlan | None

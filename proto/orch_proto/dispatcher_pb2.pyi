@@ -828,22 +828,28 @@ class AssignedPolicy(_message.Message):
     CLUSTER_FIELD_NUMBER: _builtins.int
     NODE_FIELD_NUMBER: _builtins.int
     DATA_PATH_PORT_FIELD_NUMBER: _builtins.int
+    QUOTAS_FIELD_NUMBER: _builtins.int
     data_path_port: _builtins.int
     """The overlay's UDP port, which builds must not reach; 0 for the default."""
     @_builtins.property
     def cluster(self) -> _specs_pb2.PolicyRules: ...
     @_builtins.property
     def node(self) -> _specs_pb2.PolicyRules: ...
+    @_builtins.property
+    def quotas(self) -> _containers.RepeatedCompositeFieldContainer[_specs_pb2.Quota]:
+        """All quotas. The node holds the tasks and builds of each in one cgroup."""
+
     def __init__(
         self,
         *,
         cluster: _specs_pb2.PolicyRules | None = ...,
         node: _specs_pb2.PolicyRules | None = ...,
         data_path_port: _builtins.int = ...,
+        quotas: _abc.Iterable[_specs_pb2.Quota] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["cluster", b"cluster", "node", b"node"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster", b"cluster", "data_path_port", b"data_path_port", "node", b"node"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster", b"cluster", "data_path_port", b"data_path_port", "node", b"node", "quotas", b"quotas"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -1,8 +1,9 @@
 """A helper process that creates or extracts a tar archive inside a container's root.
 
 It takes one JSON argument. ``{"root": fd, "work": "out", "path", "follow_link"}`` writes an archive to standard output.
-``{"root": fd, "work": "in", "path", "source_name", "contents_only", "source_is_directory", "keep_owners"}`` reads one
-from standard input. On failure it prints ``{"error": …, "code": …}`` to standard error and exits with status 1.
+``{"root": fd, "work": "in", "path", "source_name", "contents_only", "source_is_directory", "keep_owners", "cgroups"}``
+joins the cgroups and reads one from standard input. On failure it prints ``{"error": …, "code": …}`` to standard error
+and exits with status 1.
 
 The container keeps running and may change its files at any time. The kernel therefore resolves every path inside the
 root (openat2, RESOLVE_IN_ROOT, no magic links), and each file is checked and accessed through the same descriptor.
@@ -21,10 +22,11 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import IO, Any, BinaryIO
 
+from orch_agent.charging import charge_to
 from orch_agent.containers import attributes
 from orch_agent.id_ranges import IdShift
 from orch_kernel import KernelError
-from orch_kernel.mounts import filesystem_magic, open_in_root
+from orch_kernel.mounts import TMPFS_MAGIC, filesystem_magic, open_in_root
 from orch_support.text import base_name
 
 MAX_DEPTH = 400
@@ -286,7 +288,13 @@ class ContainerUnpacker:
         parent, name = self._parent(path)
         try:
             _remove(parent, name, path)
-            if info.isreg():
+            if info.isreg() and filesystem_magic(f"/proc/self/fd/{parent}") == TMPFS_MAGIC:
+                # The file gets its name last. If it does not fit, it must not stay and fill the task's memory.
+                with os.fdopen(os.open(".", os.O_WRONLY | os.O_TMPFILE, 0o600, dir_fd=parent), "wb") as file:
+                    descriptor = os.dup(file.fileno())
+                    _write_file(descriptor, tar.extractfile(info), self._shift, owner=self._owner(info), info=info)
+                    os.link(f"/proc/self/fd/{file.fileno()}", name, dst_dir_fd=parent, follow_symlinks=True)
+            elif info.isreg():
                 descriptor = os.open(
                     name, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_NOFOLLOW | os.O_CLOEXEC, 0o600, dir_fd=parent
                 )
@@ -398,6 +406,7 @@ def main() -> None:
         if request["work"] == "out":
             copy_out(request["root"], request, sys.stdout.buffer)
         else:
+            charge_to(request["cgroups"])
             copy_in(request["root"], request, sys.stdin.buffer)
         sys.stdout.flush()
     except (CopyFailedError, KernelError, OSError) as error:

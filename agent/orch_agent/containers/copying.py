@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 import os
+import signal
 from contextlib import suppress
 from typing import Self
 
@@ -130,6 +131,12 @@ class Copy:
         code = await self._process.wait()
         if code == 0:
             return
+        if code == -signal.SIGKILL:
+            raise RelayFailed(
+                "RESOURCE_EXHAUSTED",
+                "the copy was killed because the task ran out of memory or exited; files in /dev/shm or a tmpfs "
+                "count against the task's memory limit and its quota: copy less, or raise them",
+            )
         try:
             failure = json.loads(stderr)
         except ValueError as error:

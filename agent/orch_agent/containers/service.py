@@ -123,6 +123,7 @@ class ContainerCalls:
             "contents_only": call.contents_only,
             "source_is_directory": call.source_is_directory,
             "keep_owners": call.keep_owners,
+            "cgroups": (await supervisor.call(names.OP_HELPER_CGROUPS, {"id": call.task_id}))["paths"],
         }
         async with Copy(await open_root(call.task_id, supervisor), request) as copy:
             await client.send(calls.RelayOutput(ready=True))

@@ -49,6 +49,7 @@ from orch_agent.session.relay import RelayServer
 from orch_agent.task.controller import TaskContext
 from orch_agent.task.finished_jobs import FinishedJobs
 from orch_agent.task.preparation import TaskPreparer
+from orch_agent.task.quota_groups import group_of
 from orch_agent.task.record import TaskRecords
 from orch_agent.task.setup.mounts import mounts_volume
 from orch_agent.volumes.mount_points import MountPoints
@@ -201,6 +202,7 @@ class Agent:
             host_gateway=membership.host,
             pull=pulls.pull,
             fetch=peers.fetch,
+            helper_cgroups=self._runtime.helper_cgroups,
             policies=paths.policies,
             daemon_dirs=(str(paths.state_dir), str(paths.run_dir)),
         )
@@ -235,6 +237,7 @@ class Agent:
             callback_socket=callback_socket,
             policy=lambda: Policy.of(paths.policies, self._records.policy.cluster, self._records.policy.node),
             overlay_port=lambda: self._records.policy.data_path_port,
+            quota_group=lambda prefix: group_of(self._records.policy.quotas, prefix),
         )
         self._collection = ImageGarbageCollector(
             membership.node_id,

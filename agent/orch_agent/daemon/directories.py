@@ -5,11 +5,10 @@ import os
 import time
 from pathlib import Path
 
-from orch_kernel.mounts import MS_NODEV, MS_NOSUID, filesystem_magic, mount
+from orch_kernel.mounts import MS_NODEV, MS_NOSUID, TMPFS_MAGIC, filesystem_magic, mount
 from orch_support import loggers
 
 log = loggers.get("orchd")
-TMPFS_MAGIC = 0x01021994  # include/uapi/linux/magic.h
 LOCK_WAIT_S = 5.0
 LOCK_POLL_S = 0.02
 

@@ -41,6 +41,7 @@ class BuildServer:
         callback_socket: the socket of `BuildCallbacks`.
         policy: returns the node's current policy.
         overlay_port: returns the overlay's current UDP port, or 0 for the default.
+        quota_group: returns the quota group for the steps of a user with a stack prefix.
     """
 
     def __init__(
@@ -55,9 +56,11 @@ class BuildServer:
         callback_socket: Path,
         policy: Callable[[], Policy],
         overlay_port: Callable[[], int],
+        quota_group: Callable[[str], str],
     ) -> None:
         self._workers = workers
         self._policy = policy
+        self._quota_group = quota_group
         self._overlay_port = overlay_port
         self._static_settings = {
             "images": str(images),
@@ -100,7 +103,8 @@ class BuildServer:
 
     async def serve(self, stream: Stream, scope: Mapping[str, str]) -> None:
         """Forwards a build session between a relay and a build process."""
-        async with self._workers.worker({**self._build_settings, **scope}) as worker:
+        settings = {**self._build_settings, **scope, "quota_group": self._quota_group(scope["stack_prefix"])}
+        async with self._workers.worker(settings) as worker:
 
             async def forward_input() -> None:
                 while isinstance(message := await stream.read(), dispatcher.RelayDown):

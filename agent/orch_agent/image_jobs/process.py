@@ -274,6 +274,7 @@ def _child(settings: dict[str, str], connection: socket.socket, *, is_overloaded
                 ),
                 scope=_parse_scope(settings),
                 local_uid=settings.get("local_uid", ""),
+                quota_group=settings.get("quota_group", ""),
             )
             build(connection, environment, is_overloaded=is_overloaded, confine=partial(sandbox.enter, daemon_dirs))
         else:

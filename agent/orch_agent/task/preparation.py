@@ -23,6 +23,7 @@ from orch_agent.runtime import ContainerRequest
 from orch_agent.single_flight import SingleFlight
 from orch_agent.task.dependencies import TaskDependencies, select_dependencies
 from orch_agent.task.health import HealthPlan, plan_health
+from orch_agent.task.quota_groups import group_of
 from orch_agent.task.record import TaskRecords
 from orch_agent.task.setup import files, mounts, process, userns
 from orch_agent.task.setup.apparmor import AppArmor
@@ -96,6 +97,7 @@ class TaskPreparer:
         host_gateway: the address that replaces ``host-gateway``.
         pull: pulls an image from its registry, with the cluster's credentials if there are any.
         fetch: fetches an image from another node by name and ID.
+        helper_cgroups: returns the cgroups in which a process's memory is charged to a quota group.
         policies: the privileges that this node allows.
         daemon_dirs: the directories that hold the daemon's state, keys and sockets.
     """
@@ -116,6 +118,7 @@ class TaskPreparer:
         host_gateway: str,
         pull: Callable[[str, calls.RegistryLogin | None, str], Awaitable[None]],
         fetch: Callable[[str, str], Awaitable[None]],
+        helper_cgroups: Callable[[str], Awaitable[list[str]]],
         policies: Collection[str] = (),
         daemon_dirs: Collection[str] = (),
     ) -> None:
@@ -132,6 +135,7 @@ class TaskPreparer:
         self._host_gateway = host_gateway
         self._pull = pull
         self._fetch = fetch
+        self._helper_cgroups = helper_cgroups
         self._apparmor = AppArmor()
         self._policies = policies
         self._daemon_dirs = daemon_dirs
@@ -278,7 +282,14 @@ class TaskPreparer:
             return {}
         await asyncio.to_thread(self._check_policy, task)
         layers = await asyncio.to_thread(self._use_image, image)
-        return await mounts.mount_volumes(task, layers, node=self._node, points=self._mount_points)
+        try:
+            cgroups = await self._helper_cgroups(self._quota_group(task))
+        except (LinkRefused, LinkLost) as error:
+            raise TaskFailure(f"cannot mount volumes: {error}", types.FAILURE_REASON_MOUNT) from error
+        return await mounts.mount_volumes(task, layers, node=self._node, points=self._mount_points, cgroups=cgroups)
+
+    def _quota_group(self, task: objects.Task) -> str:
+        return group_of(self._records.policy.quotas, task.owner_name)
 
     async def _mount_layer(self, task: objects.Task) -> dict[str, Path]:
         """Mounts a file system of size `storage_opt.size` for the writable layer, which has the target "/".
@@ -455,6 +466,7 @@ class TaskPreparer:
                 stdin=spec.open_stdin,
                 stdin_closable=task.spec.standalone.stdin_once,
                 groups=tuple(group for group in spec.groups if not group.isdecimal()),
+                quota_group=self._quota_group(task),
             ),
             health=plan_health(spec.healthcheck, image.healthcheck, image.shell),
             stop_signal=stop_signal(task, image),

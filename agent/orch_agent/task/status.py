@@ -29,7 +29,7 @@ def exit_failure(exit_status: ContainerExit) -> TaskFailure | None:
     """
     if exit_status.oom_killed and exit_status.code in (None, 128 + signal.SIGKILL):
         return TaskFailure(
-            "out of memory: the container reached its memory limit and was killed; raise "
+            "out of memory: the container reached its memory limit or its quota and was killed; raise "
             "deploy.resources.limits.memory or use less",
             types.FAILURE_REASON_OOM,
         )

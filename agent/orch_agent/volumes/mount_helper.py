@@ -17,6 +17,7 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Final
 
+from orch_agent.charging import charge_to
 from orch_images.layers.merged import PathProblem, copy_from_image
 from orch_kernel import KernelError, mounts
 from orch_kernel.user_namespace import in_user_namespace
@@ -110,10 +111,11 @@ def _mount_layer(point: str, backing_file: str, size_bytes: int) -> None:
             raise OSError(" ".join(result.stderr.split()))
 
 
-def _populate(point: str, layers: Sequence[str], path: str) -> None:
+def _populate(point: str, layers: Sequence[str], path: str, cgroups: Sequence[str]) -> None:
     if os.statvfs(point).f_flag & os.ST_RDONLY or any(Path(point).iterdir()):
         return
     try:
+        charge_to(cgroups)
         copy_from_image(layers, path, Path(point))
     except (OSError, PathProblem) as error:
         raise OSError(f"copying {path} from the image failed ({error}); set volume.nocopy to skip it") from error

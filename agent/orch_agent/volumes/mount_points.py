@@ -12,6 +12,7 @@ import contextlib
 import hashlib
 import json
 import re
+import signal
 from collections import defaultdict
 from collections.abc import Callable, Sequence
 from pathlib import Path
@@ -69,14 +70,16 @@ class MountPoints:
         """Returns the mount point that `mount_layer` uses."""
         return self._root / f"layer-{task_id}" / "data"
 
-    async def populate(self, point: Path, layers: Sequence[str], path: str) -> None:
+    async def populate(self, point: Path, layers: Sequence[str], path: str, cgroups: Sequence[str] = ()) -> None:
         """Copies the directory `path` of an image into a mounted volume that is empty and writable.
+
+        The memory that this fills is charged to `cgroups`.
 
         Raises:
             VolumeError: the copy failed or timed out.
         """
         async with self._locks[point.parent.name]:
-            await _run_helper("populate", (str(point), layers, path), defaults.VOLUME_COPY_TIMEOUT_MS / 1000)
+            await _run_helper("populate", (str(point), layers, path, cgroups), defaults.VOLUME_COPY_TIMEOUT_MS / 1000)
 
     async def check_subpath(self, point: Path, subpath: str) -> None:
         """Checks that a path exists in a mounted file system.
@@ -148,6 +151,8 @@ async def _run_helper(operation: str, arguments: Sequence[object], timeout_s: fl
             with contextlib.suppress(ProcessLookupError, TimeoutError):
                 helper.kill()
                 await asyncio.wait_for(helper.wait(), _KILL_WAIT_S)
+    if helper.returncode == -signal.SIGKILL:
+        raise VolumeError("out of memory; set volume.nocopy to skip the image's files, or raise the quota")
     if helper.returncode:
         last_line = reason.decode(errors="replace").strip().rpartition("\n")[2]
         raise VolumeError(last_line or f"the mount helper exited with status {helper.returncode}")

@@ -15,6 +15,7 @@ from orch_agent.packet_client import JsonObject
 from orch_agent.runtime import ContainerView, exit_from_event
 from orch_agent.task.controller import TaskContext, TaskController
 from orch_agent.task.preparation import TaskPreparer
+from orch_agent.task.quota_groups import group_limits
 from orch_agent.task.record import TaskRecord, TaskRecords
 from orch_agent.worker import offline_restarts
 from orch_agent.worker.reporter import StatusReporter
@@ -102,7 +103,10 @@ class Worker:
         if delta is None:
             return
         if received.HasField("policy"):
+            quotas_changed = received.policy.quotas != self._records.policy.quotas
             self._records.set_policy(received.policy)
+            if quotas_changed:
+                self._group.create_task(self._send_quotas())
         if delta.complete:
             self._lost_at_s = None
         confirm = received.results_in if received.confirm else ""
@@ -326,6 +330,7 @@ class Worker:
             LinkLost: the connection was lost again.
         """
         await self._context.runtime.subscribe()
+        await self._send_quotas()
         containers = await self._context.runtime.containers()
         if not self._adopted.is_set():
             await self._adopt_existing(containers)
@@ -336,6 +341,14 @@ class Worker:
         for task_id, controller in self.controllers.items():
             if task_id not in containers:
                 controller.container_vanished()
+
+    async def _send_quotas(self) -> None:
+        try:
+            await self._context.runtime.set_quota_groups(group_limits(self._records.policy.quotas))
+        except LinkRefused as error:
+            log.warning("quota.limit_failed", why=str(error))
+        except LinkLost:
+            return  # they are sent again on the next connection
 
     async def _adopt_existing(self, containers: dict[str, ContainerView]) -> None:
         """Adopts the previous agent's tasks, then applies the assignments that have arrived since.

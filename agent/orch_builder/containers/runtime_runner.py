@@ -42,15 +42,25 @@ _HOST_FILES = ("/etc/resolv.conf", "/etc/hosts")
 _UNLIMITED = (1 << 64) - 1
 _POLL_S = (0.001, 0.1)
 _STOP_POLL_S = 0.25
+_OOM_SCORE_MAX = 1000
 
 
 class RuntimeStepRunner:
     """A `StepRunner` backed by the runtime's supervisor. Several builds may share one instance."""
 
     def __init__(
-        self, socket_path: str, *, timeout_s: float = RUN_TIMEOUT_S, layer_bytes: int = defaults.BUILD_STEP_BYTES
+        self,
+        socket_path: str,
+        *,
+        timeout_s: float = RUN_TIMEOUT_S,
+        layer_bytes: int = defaults.BUILD_STEP_BYTES,
+        quota_group: str = "",
     ) -> None:
-        """Uses the runtime at `socket_path`. Each command may run for `timeout_s` and write `layer_bytes`."""
+        """Uses the runtime at `socket_path`. Each command may run for `timeout_s` and write `layer_bytes`.
+
+        Commands share the memory of `quota_group` with its tasks.
+        """
+        self._quota_group = quota_group
         self._socket_path = socket_path
         self._timeout_s = timeout_s
         self._layer_bytes = layer_bytes
@@ -67,7 +77,10 @@ class RuntimeStepRunner:
         try:
             with self._connect() as client, open(os.devnull, "rb") as null:  # noqa: PTH123
                 try:
-                    started = client.run(_plan(command, container_id), descriptors=(null.fileno(), write_fd, write_fd))
+                    plan = _plan(command, container_id)
+                    if self._quota_group:  # when it is full, the kernel kills the step rather than a task
+                        plan["group"], plan["oom_score_adj"] = self._quota_group, _OOM_SCORE_MAX
+                    started = client.run(plan, descriptors=(null.fileno(), write_fd, write_fd))
                 finally:
                     os.close(write_fd)
             limit = LayerLimit(command.upper_dir, started.pid, self._layer_bytes)
@@ -77,7 +90,7 @@ class RuntimeStepRunner:
                 raise BuildError("the command was cancelled because another build step failed")
             if not exit_state:
                 raise BuildError(f"the command was stopped after {self._timeout_s:g} s; split it into shorter steps")
-            return _exit_code(exit_state)
+            return _exit_code(exit_state, has_quota=bool(self._quota_group))
         except (RuntimeFailure, KernelError) as error:
             raise BuildError(f"the command could not be run: {error}") from error
         finally:
@@ -226,13 +239,14 @@ def _mount_entry(mount: StepMount) -> dict[str, object]:
     return {"destination": mount.target, "type": "bind", "source": mount.source, "options": options}
 
 
-def _exit_code(state: ContainerState) -> int:
+def _exit_code(state: ContainerState, *, has_quota: bool) -> int:
     if not state.exit_known:
         raise BuildError("the command's exit code was lost because the runtime crashed; build again")
     if state.oom_killed and state.exit_code != 0:
-        raise BuildError(
-            "the command ran out of memory and was killed; add memory to the node, or make the step use less"
+        remedy = (
+            "ask an admin to raise your quota, which builds share with tasks" if has_quota else "add memory to the node"
         )
+        raise BuildError(f"the command ran out of memory and was killed; {remedy}, or make the step use less")
     return state.exit_code
 
 

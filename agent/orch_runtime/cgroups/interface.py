@@ -115,6 +115,10 @@ class CgroupBackend(ABC):
     def create(self, name: str) -> None:
         """Creates a cgroup if it does not exist."""
 
+    def create_parent(self, name: str) -> None:
+        """Creates a cgroup that holds other cgroups, if it does not exist."""
+        self.create(name)
+
     def adopt(self, name: str, pid: int) -> None:  # noqa: B027 -- only NoCgroups overrides this
         """Records the container's init process."""
 
@@ -129,6 +133,10 @@ class CgroupBackend(ABC):
     def exec_paths(self, name: str) -> list[str]:
         """Returns the cgroup directories that an exec process must join."""
         return self.join_paths(name)
+
+    def memory_paths(self, name: str) -> list[str]:
+        """Returns the fewest directories that a process must join to have its memory charged to the cgroup."""
+        return self.exec_paths(name)
 
     @abstractmethod
     def container_mounts(self) -> list[tuple[str, str]]:
@@ -176,8 +184,8 @@ class CgroupBackend(ABC):
         """Removes the cgroup. Returns False if it is still busy."""
 
     @abstractmethod
-    def names(self) -> list[str]:
-        """Returns the names of all cgroups under the parent."""
+    def names(self, below: str = "") -> list[str]:
+        """Returns the names of the cgroups directly under the parent, or under its descendant `below`."""
 
     @abstractmethod
     def remove_parent(self) -> bool:

@@ -128,7 +128,7 @@ class NoCgroups(CgroupBackend):
             os.close(pidfd)
         return True
 
-    def names(self) -> list[str]:
+    def names(self, below: str = "") -> list[str]:  # noqa: ARG002
         """Returns the registered names. After a restart, these are the adopted containers."""
         return list(self._first)
 

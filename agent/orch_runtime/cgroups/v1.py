@@ -84,6 +84,10 @@ class CgroupV1(CgroupBackend):
         paths = self.join_paths(name)
         return [*paths, own] if self._cpuset and os.path.exists(own) else paths
 
+    def memory_paths(self, name: str) -> list[str]:
+        """Returns the directory in the memory hierarchy."""
+        return [self._path("memory", name)] if "memory" in self._roots else []
+
     def container_mounts(self) -> list[tuple[str, str]]:
         """Returns one mount per hierarchy."""
         return list(self._mounts.items())
@@ -276,9 +280,9 @@ class CgroupV1(CgroupBackend):
             done = remove_tree(f"{directory}/{name}") and done
         return done
 
-    def names(self) -> list[str]:
+    def names(self, below: str = "") -> list[str]:
         """Returns names found in any hierarchy."""
-        return list(dict.fromkeys(name for directory in self._directories for name in list_cgroups(directory)))
+        return list(dict.fromkeys(name for root in self._directories for name in list_cgroups(f"{root}/{below}")))
 
     def remove_parent(self) -> bool:
         """Removes the parent cgroup and any empty ancestors."""

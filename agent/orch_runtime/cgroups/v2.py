@@ -79,6 +79,12 @@ class CgroupV2(CgroupBackend):
         except OSError as error:
             raise KernelError("mkdir", error.errno or 0, f"{self._directory}/{name}") from error
 
+    def create_parent(self, name: str) -> None:
+        """Creates the cgroup and enables the controllers for its children."""
+        self.create(name)
+        enabled = " ".join(f"+{controller}" for controller in self.controllers)
+        write_file(f"{self._directory}/{name}/cgroup.subtree_control", enabled)
+
     def open_for_clone(self, name: str) -> int:
         """Opens the cgroup's directory."""
         return os.open(f"{self._directory}/{name}", os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
@@ -243,9 +249,9 @@ class CgroupV2(CgroupBackend):
         """Removes the cgroup and its descendants."""
         return remove_tree(f"{self._directory}/{name}")
 
-    def names(self) -> list[str]:
+    def names(self, below: str = "") -> list[str]:
         """Returns the names of the cgroups under the parent."""
-        return list_cgroups(self._directory)
+        return list_cgroups(f"{self._directory}/{below}")
 
     def remove_parent(self) -> bool:
         """Removes the parent cgroup and any empty ancestors."""

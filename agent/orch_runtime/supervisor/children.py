@@ -20,6 +20,7 @@ from orch_runtime.log import WARNING, log
 from orch_runtime.supervisor.failures import log_failure
 from orch_runtime.supervisor.files import close_all
 from orch_runtime.supervisor.pool_size import StartRate
+from orch_runtime.supervisor.quota_groups import QuotaGroups
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -36,6 +37,8 @@ _NAMESPACES = {
 }
 _FAILURES_BEFORE_PAUSE = 3
 PAUSE_S = 30.0
+#: A cgroup that stays busy holds a copy in progress, which does not end with the container's PID namespace.
+_KILL_AT_ATTEMPT = 4
 _RECEIVE_FLAGS = socket.MSG_DONTWAIT | socket.MSG_CMSG_CLOEXEC
 
 
@@ -99,6 +102,7 @@ class ChildPool:
     def __init__(self, loop: Loop, cgroups: CgroupBackend, base: str, size: int) -> None:
         self._loop = loop
         self._cgroups = cgroups
+        self.groups = QuotaGroups(cgroups)
         self._base = base
         self._start_rate = StartRate(size, os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE"))
         self._is_closed = False
@@ -117,13 +121,16 @@ class ChildPool:
         self.hits = 0
         self.misses = 0
 
-    def spawn(self, stages: list[StagePlan], stage_key: str, *, netns: bool, shared: Sequence[str] = ()) -> Child:
+    def spawn(
+        self, stages: list[StagePlan], stage_key: str, *, netns: bool, shared: Sequence[str] = (), group: str = ""
+    ) -> Child:
         """Forks a child, which immediately starts its set-up. `shared` lists namespaces to share with the host.
 
         Raises:
             KernelError: The cgroup or the process cannot be created.
+            SupervisorRefused: The quota group is full.
         """
-        cgroup = f"c-{os.urandom(6).hex()}"
+        cgroup = f"{self.groups.prepare(group)}c-{os.urandom(6).hex()}"
         self._cgroups.create(cgroup)
         try:
             return self._fork(cgroup, stages, stage_key, netns=netns, shared=shared)
@@ -197,8 +204,10 @@ class ChildPool:
 
     def take(self, plan: Plan) -> Child:
         """Returns a pooled child that matches the plan, or forks a new one."""
-        if plan["shared"]:
-            return self.spawn(plan["stage"], plan["stage_key"], netns=plan["network"] == "new", shared=plan["shared"])
+        group = plan.get("group", "")
+        if plan["shared"] or group:  # a cgroup cannot be moved into a group
+            netns = plan["network"] == "new"
+            return self.spawn(plan["stage"], plan["stage_key"], netns=netns, shared=plan["shared"], group=group)
         self._start_rate.record_start(time.monotonic())
         self._stages, self._stage_key = plan["stage"], plan["stage_key"]
         self._wants_netns = plan["network"] == "new"
@@ -266,16 +275,23 @@ class ChildPool:
         for fd in (child.pidfd, child.oom_fd, child.terminal):
             if fd >= 0:
                 os.close(fd)
-        try:
-            self._cgroups.kill(child.cgroup)
-        except Exception as error:
-            log(WARNING, "cgroup.kill_failed", cgroup=child.cgroup, error=error)
+        self._kill(child.cgroup)
         self.remove_cgroup(child.cgroup)
+
+    def _kill(self, cgroup: str) -> None:
+        try:
+            self._cgroups.kill(cgroup)
+        except Exception as error:
+            log(WARNING, "cgroup.kill_failed", cgroup=cgroup, error=error)
 
     def remove_cgroup(self, cgroup: str, attempt: int = 0) -> None:
         """Removes a cgroup, retrying with backoff while it is busy."""
         if self._cgroups.remove(cgroup):
+            if "/" in cgroup:
+                self.groups.prune()
             return
+        if attempt == _KILL_AT_ATTEMPT:
+            self._kill(cgroup)
         if attempt == 12:
             log(WARNING, "cgroup.removal_failed", cgroup=cgroup, retry="at the next restart")
             return

@@ -44,6 +44,7 @@ if TYPE_CHECKING:
 MAX_CONTAINERS = 4096
 MAX_IN_FLIGHT = 6
 MAX_QUEUED = 4096
+_OOM_VICTIM_S = 0.2
 
 
 def unix_ms() -> int:
@@ -400,9 +401,26 @@ class Supervisor:
         if fd < 0:
             return
 
-        def on_oom(_events: int) -> None:
-            if self.cgroups.ran_out_of_memory(fd) and container.status != names.STATUS_EXITED:
+        kills = 0
+
+        def publish() -> None:
+            if container.status != names.STATUS_EXITED:
                 self.publish({"event": names.EVENT_OOM, "id": container.id})
+
+        def publish_if_killed() -> None:
+            nonlocal kills
+            before, kills = kills, self.cgroups.oom_kills(container.cgroup)
+            if kills > before:
+                publish()
+
+        def on_oom(_events: int) -> None:
+            if not self.cgroups.ran_out_of_memory(fd):
+                return
+            if self.cgroups.version == 1 and "/" in container.cgroup:
+                # Cgroup v1 notifies every container of a full quota group, before it chooses a victim.
+                self.loop.after(_OOM_VICTIM_S, publish_if_killed)
+            else:
+                publish()
 
         self.loop.watch(fd, on_oom, self.cgroups.oom_events)
 

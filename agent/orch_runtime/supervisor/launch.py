@@ -12,6 +12,7 @@ from orch_runtime.errors import InvalidConfig, SupervisorRefused
 from orch_runtime.id_maps import IdMap, open_mapped_namespace
 from orch_runtime.supervisor.children import send_plan
 from orch_runtime.supervisor.files import close_all
+from orch_runtime.supervisor.quota_groups import check_group
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -48,6 +49,7 @@ def check_plan(plan: object, descriptors: list[int]) -> str:
         raise InvalidConfig("plan", f"lacks {', '.join(sorted(missing))}; create plans with compile_config")
     if descriptors and plan["terminal"] is not None:
         raise InvalidConfig("process.terminal", "cannot be combined with client-supplied streams; omit one of them")
+    check_group(plan.get("group", ""))
     container_id = plan["id"]
     if not isinstance(container_id, str) or not container_id or "/" in container_id or container_id.startswith("."):
         raise InvalidConfig("plan.id", f"{container_id!r} is not a valid container ID")

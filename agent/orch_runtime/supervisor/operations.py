@@ -7,9 +7,10 @@ import os
 from orch_kernel import KernelError, fdstore
 from orch_runtime import names
 from orch_runtime.code_version import code_version
-from orch_runtime.errors import ContainerNotFound, InvalidConfig, RuntimeFailure, SupervisorRefused
+from orch_runtime.errors import ContainerNotFound, InvalidConfig, RuntimeFailure, SupervisorRefused, WrongState
 from orch_runtime.supervisor.attach import attach, close_input
 from orch_runtime.supervisor.files import close_all
+from orch_runtime.supervisor.quota_groups import check_group
 from orch_runtime.supervisor.usage import container_usage
 
 TYPE_CHECKING = False
@@ -62,6 +63,8 @@ class Operations:
             names.OP_PROCESSES: self._processes,
             names.OP_STATS: self._stats,
             names.OP_UPDATE: self._update,
+            names.OP_SET_GROUPS: self._set_groups,
+            names.OP_HELPER_CGROUPS: self._helper_cgroups,
             names.OP_PAUSE: self._pause,
             names.OP_RESUME: self._pause,
             names.OP_SUBSCRIBE: self._subscribe,
@@ -228,6 +231,31 @@ class Operations:
         self._respond(
             connection, seq, {"warnings": self.supervisor.update(self.supervisor.get(message.get("id")), checked)}
         )
+
+    def _set_groups(
+        self, connection: SupervisorPeer, seq: int, message: dict[str, object], _raw: bytes, _fds: list[int]
+    ) -> None:
+        limits = message.get("memory_bytes")
+        if not isinstance(limits, dict) or not all(isinstance(limit, int) for limit in limits.values()):
+            raise InvalidConfig("memory_bytes", "must be an object with a number for each group")
+        self.supervisor.pool.groups.set_limits({check_group(group): limit for group, limit in limits.items()})
+        self._respond(connection, seq, {})
+
+    def _helper_cgroups(
+        self, connection: SupervisorPeer, seq: int, message: dict[str, object], _raw: bytes, _fds: list[int]
+    ) -> None:
+        """Returns the directories in which a process's memory is charged to the container `id` or to a `group`."""
+        cgroups, groups = self.supervisor.cgroups, self.supervisor.pool.groups
+        container = self.supervisor.get(message["id"]) if "id" in message else None
+        if container is None:
+            paths = groups.helper_paths(check_group(message.get("group")))
+        elif not container.cgroup:
+            raise WrongState(f"container {container.id} has not started yet; try again")
+        elif container.status == names.STATUS_PAUSED and cgroups.version == 2:
+            paths = groups.helper_paths(os.path.dirname(container.cgroup))  # it would freeze in the container's cgroup
+        else:
+            paths = cgroups.memory_paths(container.cgroup)
+        self._respond(connection, seq, {"paths": paths})
 
     def _pause(
         self, connection: SupervisorPeer, seq: int, message: dict[str, object], _raw: bytes, _fds: list[int]

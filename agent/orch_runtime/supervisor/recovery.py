@@ -217,7 +217,7 @@ def _drop_stale(supervisor: Supervisor) -> None:
 
 def _remove_stale_cgroups(supervisor: Supervisor) -> None:
     known = {container.cgroup for container in supervisor.alive()}
-    for name in supervisor.cgroups.names():
+    for name in supervisor.pool.groups.leaves():
         if name not in known:
             supervisor.cgroups.kill(name)
             supervisor.pool.remove_cgroup(name)

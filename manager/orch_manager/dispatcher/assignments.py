@@ -13,6 +13,7 @@ from typing import Final
 from orch_manager.dispatcher.endpoints import EndpointCache, routing_mesh_network
 from orch_manager.state import task_states
 from orch_manager.state.objects import cluster_rules
+from orch_manager.state.quotas import all_quotas, owner_name
 from orch_manager.state.registry_credentials import credentials_secret, stack_name
 from orch_manager.store.schema import Kind, StoreObject
 from orch_manager.store.tables import StoreReader
@@ -112,6 +113,7 @@ class NodeAssignments:
         node = self._reader.get(Node, self._node_id) or Node()
         port = next((cluster.spec.network.data_path_port for cluster in self._reader.all(Cluster)), 0)
         policy = AssignedPolicy(cluster=cluster_rules(self._reader), node=node.spec.policy, data_path_port=port)
+        policy.quotas.extend(all_quotas(self._reader))
         before, self._policy = self._policy, policy
         return None if before == self._policy else self._policy
 
@@ -210,7 +212,9 @@ class NodeAssignments:
         if self._tasks.get(task_id) == (task.desired_state, task.limits_version):
             return None
         self._tasks[task_id] = (task.desired_state, task.limits_version)
-        return AssignmentChange(action=_UPDATE, assignment=Assignment(task=task))
+        change = AssignmentChange(action=_UPDATE, assignment=Assignment(task=task))
+        change.assignment.task.owner_name = owner_name(self._reader, task)
+        return change
 
     def _object_changes(self, touched: dict[Key, None]) -> tuple[list[AssignmentChange], list[AssignmentChange]]:
         updated_objects, removed_objects = [], []

@@ -37,6 +37,9 @@ class ScriptedNode:
     async def subscribe(self) -> None:
         """Does nothing."""
 
+    async def set_quota_groups(self, _memory_bytes: object) -> None:
+        """Does nothing."""
+
     async def containers(self) -> dict[str, ContainerView]:
         """Returns the containers."""
         return dict(self.there)

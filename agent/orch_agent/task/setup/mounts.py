@@ -76,9 +76,11 @@ def expanded_file_system(mount: types.Mount, task: objects.Task, node: NodeFacts
 
 
 async def mount_volumes(
-    task: objects.Task, lower_dirs: Sequence[str], *, node: NodeFacts, points: MountPoints
+    task: objects.Task, lower_dirs: Sequence[str], *, node: NodeFacts, points: MountPoints, cgroups: Sequence[str]
 ) -> dict[str, Path]:
     """Mounts the volumes of a task that have driver options, and returns their mount points by target.
+
+    Files that are copied from the image are charged to `cgroups`.
 
     Raises:
         TaskFailure: a volume cannot be mounted.
@@ -95,7 +97,7 @@ async def mount_volumes(
             if mount.volume.subpath:
                 await points.check_subpath(point, mount.volume.subpath)
             elif not mount.volume.no_copy:
-                await points.populate(point, lower_dirs, target)
+                await points.populate(point, lower_dirs, target, cgroups)
         except (VolumeError, OSError) as error:
             what = f"cannot mount volume {name} ({file_system.type} {file_system.device})"
             raise TaskFailure(f"{what}: {error}", types.FAILURE_REASON_MOUNT) from error

@@ -1,0 +1,130 @@
+"""The cgroups that hold all containers of a quota. See docs/decisions/0045.
+
+A group is named by its path below the runtime's cgroup parent, such as `q-shop/q-shop-eu`. It is created on first use
+and stays for as long as its quota does: the pages of a tmpfs outlive their writers and remain charged to it.
+"""
+
+from __future__ import annotations
+
+import errno
+import os
+
+from orch_kernel import KernelError
+from orch_runtime.cgroups.interface import read_number
+from orch_runtime.errors import InvalidConfig, SupervisorRefused
+from orch_runtime.log import WARNING, log
+from orch_runtime.names import GROUP_PREFIX
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from orch_runtime.cgroups import CgroupBackend
+
+#: The cgroup in each group for the agent's helper processes. Cgroup v2 allows processes only in leaves.
+_HELPERS = "helpers"
+_MEMORY_BYTES_MAX = 1 << 60
+
+
+def check_group(group: object) -> str:
+    """Returns a valid path of a group, or "" for no group."""
+    if not isinstance(group, str) or (group and not all(part.startswith(GROUP_PREFIX) for part in group.split("/"))):
+        raise InvalidConfig("group", f"must be a path whose parts start with {GROUP_PREFIX}")
+    return group
+
+
+class QuotaGroups:
+    """The groups on this node, and their limits. Methods raise KernelError."""
+
+    def __init__(self, cgroups: CgroupBackend) -> None:
+        self._cgroups = cgroups
+        #: The memory limit in bytes, or -1, by path. None until the agent connects; groups keep their limits meanwhile.
+        self._limits: dict[str, int] | None = None
+
+    def set_limits(self, limits: dict[str, int]) -> None:
+        """Replaces the set of quotas. Groups that it omits lose their limits, and are removed once they are empty."""
+        self._limits = limits
+        self.prune()
+        for name in self._walk(""):
+            if _is_group(name):
+                try:
+                    self._limit(name)
+                except (KernelError, SupervisorRefused) as error:
+                    log(WARNING, "quota.limit_failed", group=name, error=error, retry="at the next start")
+
+    def prepare(self, group: str) -> str:
+        """Creates a group with its limits, and returns the prefix for the names of cgroups in it.
+
+        Raises:
+            SupervisorRefused: The group holds more memory than its quota allows.
+        """
+        if not group or not self._cgroups.version:
+            return ""
+        path = ""
+        for part in group.split("/"):
+            self._cgroups.create_parent(path + part)
+            self._limit(path + part)
+            path += f"{part}/"
+        return path
+
+    def helper_paths(self, group: str) -> list[str]:
+        """Returns the directories that a process joins to have its memory charged to a group."""
+        if not (path := self.prepare(group)):
+            return []
+        self._cgroups.create(path + _HELPERS)
+        return self._cgroups.memory_paths(path + _HELPERS)
+
+    def leaves(self) -> list[str]:
+        """Returns the cgroups of all containers and pooled children."""
+        return [name for name in self._walk("") if _is_container(name)]
+
+    def prune(self) -> None:
+        """Removes the groups that have neither a quota nor a container."""
+        if self._limits is None:
+            return
+        found = self._walk("")
+        for name in found:
+            if _is_group(name) and name not in self._limits:
+                inside = (other for other in found if other.startswith(f"{name}/"))
+                if not any(map(_is_container, inside)):
+                    self._cgroups.remove(name)
+
+    def _walk(self, below: str) -> list[str]:
+        found = []
+        for child in self._cgroups.names(below):
+            found.append(below + child)
+            if _is_group(child):
+                found += self._walk(f"{below}{child}/")
+        return found
+
+    def _limit(self, group: str) -> None:
+        if self._limits is None:
+            return
+        # A group's path changes when an enclosing quota is added or removed. Its older containers stay limited.
+        name = os.path.basename(group)
+        limits = [limit for path, limit in self._limits.items() if os.path.basename(path) == name]
+        memory_bytes = min(limits[0], _MEMORY_BYTES_MAX) if limits else -1
+        pids = min(read_number(f"/proc/sys/kernel/{file}") for file in ("pid_max", "threads-max")) // 2
+        try:
+            self._cgroups.set_limits(
+                group,
+                {
+                    "memory_bytes": memory_bytes,
+                    "memory_swap_bytes": max(2 * memory_bytes, -1),
+                    "pids_max": pids if limits else -1,
+                },
+            )
+        except KernelError as error:
+            if error.number != errno.EBUSY:
+                raise
+            # Only cgroup v1 refuses a limit below the usage. Version 2 kills processes instead.
+            raise SupervisorRefused(
+                f"the tasks of the quota for {name.removeprefix(GROUP_PREFIX)}* hold more memory on this node than it "
+                "allows; delete files from their tmpfs volumes, or raise the quota"
+            ) from error
+
+
+def _is_group(name: str) -> bool:
+    return os.path.basename(name).startswith(GROUP_PREFIX)
+
+
+def _is_container(name: str) -> bool:
+    return not _is_group(name) and os.path.basename(name) != _HELPERS
