@@ -13,7 +13,9 @@ pytestmark = [pytest.mark.long, pytest.mark.timeout(700)]
 
 def test_containers_on_cgroup_v2(tmp_path: Path) -> None:
     """Limits, usage, device rules, pausing and out-of-memory kills work."""
-    tests = [f"tests/runtime/test_{name}.py" for name in ("runtime_cgroup_v2", "runtime_limits")]
+    tests = [
+        f"tests/runtime/test_{name}.py" for name in ("runtime_cgroup_v2", "runtime_limits", "runtime_quota_groups")
+    ]
     # The guest has one CPU and no disk. Unit tests cover the values that are written.
     unsupported = [
         f"--deselect=tests/runtime/test_runtime_limits.py::test_{name}" for name in ("processors", "block_io")
