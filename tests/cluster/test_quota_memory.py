@@ -25,31 +25,33 @@ volumes:
 
 
 @pytest.fixture
-def quota(cluster: Playground) -> Iterator[None]:
-    cluster.orch("quota", "set", "cart", "--memory", "32M")
+def quota(clean: Playground) -> Iterator[None]:
+    clean.orch("quota", "set", "cart", "--memory", "32M")
     yield
-    cluster.orch("stack", "rm", "cart", ok=False)
-    cluster.orch("quota", "rm", "cart")
+    clean.orch("stack", "rm", "cart", ok=False)
+    clean.orch("quota", "rm", "cart")
 
 
 @pytest.mark.parametrize("directory", ["/dev/shm", "/scratch"])
-def test_copy_is_charged_to_the_task(cluster: Playground, tmp_path: Path, directory: str) -> None:
+def test_copy_is_charged_to_the_task(clean: Playground, tmp_path: Path, directory: str) -> None:
     """Without a quota too, a file above the memory limit fails and leaves nothing behind. It fits on the disk."""
     (tmp_path / "large").write_bytes(bytes(48 * MIB))
-    cluster.deploy("plain", STACK.replace("IMAGE", "test:1"))
-    (task,) = cluster.wait_running("plain_web", 1)
-    assert "memory limit" in cluster.orch("cp", str(tmp_path / "large"), f"plain_web:{directory}", ok=False).stderr
-    assert cluster.orch("exec", "plain_web", "ls", directory).stdout == ""
-    cluster.orch("cp", str(tmp_path / "large"), "plain_web:/")
-    assert [each.id for each in cluster.running("plain_web")] == [task.id]
-    cluster.orch("stack", "rm", "plain")
+    clean.deploy("plain", STACK.replace("IMAGE", "test:1"))
+    (task,) = clean.wait_running("plain_web", 1)
+    assert "memory limit" in clean.orch("cp", str(tmp_path / "large"), f"plain_web:{directory}", ok=False).stderr
+    assert clean.orch("exec", "plain_web", "ls", directory).stdout == ""
+    clean.orch("cp", str(tmp_path / "large"), "plain_web:/")
+    assert [each.id for each in clean.running("plain_web")] == [task.id]
+    clean.orch("stack", "rm", "plain")
 
 
 @pytest.mark.usefixtures("quota")
-def test_volume_filled_by_jobs(cluster: Playground) -> None:
+def test_volume_filled_by_jobs(clean: Playground) -> None:
     """Jobs cannot fill a tmpfs volume beyond the quota, even after the agent has restarted."""
-    cluster.deploy("cart", STACK.replace("IMAGE", "test:1"))
-    cluster.restart_daemon()
+    clean.deploy("cart", STACK.replace("IMAGE", "test:1"))
+    clean.kill("orchd")
+    clean.restart_daemon()
+    clean.recover()
     job = """
   fill:
     image: test:1
@@ -58,23 +60,21 @@ def test_volume_filled_by_jobs(cluster: Playground) -> None:
     x-orch: {max_concurrent: 1}
     deploy: {mode: replicated-job, replicas: 5, resources: {limits: {memory: 16M}}}
 volumes:"""
-    cluster.orch(
-        "deploy", "-d", "-c", cluster.file(STACK.replace("IMAGE", "test:1").replace("\nvolumes:", job)), "cart"
-    )
-    wait_for(lambda: any("quota" in task.status.error for task in cluster.tasks("cart_fill")), "a job to be killed", 60)
+    clean.orch("deploy", "-d", "-c", clean.file(STACK.replace("IMAGE", "test:1").replace("\nvolumes:", job)), "cart")
+    wait_for(lambda: any("quota" in task.status.error for task in clean.tasks("cart_fill")), "a job to be killed", 60)
 
 
 @pytest.mark.usefixtures("quota")
-def test_builds_and_files_from_images(cluster: Playground, tmp_path: Path) -> None:
+def test_builds_and_files_from_images(clean: Playground, tmp_path: Path) -> None:
     """The quota covers a limited user's build steps, and the files that an image puts into a tmpfs volume."""
     env, context = {"ORCH_CONFIG": str(tmp_path / "config"), "ORCH_HOST": ""}, str(tmp_path / "context")
-    cluster.orch("cluster", "user", "add", "carter", "--role", "deploy", "--stack-prefix", "cart", "-o", context)
-    cluster.orch("context", "import", "carter", context, env=env)
+    clean.orch("cluster", "user", "add", "carter", "--role", "deploy", "--stack-prefix", "cart", "-o", context)
+    clean.orch("context", "import", "carter", context, env=env)
     build = ("image", "build", "-t", "cart_web:1", str(tmp_path))
     (tmp_path / "Dockerfile").write_text("FROM test:1\nRUN dd if=/dev/zero of=/dev/shm/a bs=1M count=60\n")
-    assert "quota" in cluster.orch("--host", "carter", *build, env=env, ok=False).stderr
-    cluster.orch(*build)
+    assert "quota" in clean.orch("--host", "carter", *build, env=env, ok=False).stderr
+    clean.orch(*build)
     (tmp_path / "Dockerfile").write_text("FROM test:1\nRUN mkdir /scratch && yes | head -c 70000000 >/scratch/a\n")
-    cluster.orch(*build)
-    cluster.orch("deploy", "-d", "-c", cluster.file(STACK.replace("IMAGE", "cart_web:1")), "cart")
-    wait_for(lambda: any("volume.nocopy" in task.status.error for task in cluster.tasks("cart_web")), "the rejection")
+    clean.orch(*build)
+    clean.orch("deploy", "-d", "-c", clean.file(STACK.replace("IMAGE", "cart_web:1")), "cart")
+    wait_for(lambda: any("volume.nocopy" in task.status.error for task in clean.tasks("cart_web")), "the rejection")
