@@ -62,7 +62,14 @@ def test_any_manager_shows_all_denials(healthy_cluster: Playground, tmp_path: Pa
     healthy_cluster.orch("context", "import", "dave", file, env=config)
     healthy_cluster.orch("quota", "set", "shop", "--tasks", "1", "--memory", "1G")
     healthy_cluster.orch("quota", "set", "shop", "--memory", "unlimited")
-    assert healthy_cluster.orch("quota", "ls").stdout.splitlines()[1].split() == ["shop", "0", "1", "0B", "unlimited"]
+    assert healthy_cluster.orch("quota", "ls").stdout.splitlines()[1].split() == [
+        "shop",
+        "0",
+        "1",
+        "0B",
+        "unlimited",
+        "default",
+    ]
 
     def refusal(*words: str) -> str:
         return healthy_cluster.orch(

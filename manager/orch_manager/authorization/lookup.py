@@ -6,19 +6,19 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any, Final
 
-from orch_manager.authorization.ownership import is_visible
+from orch_manager.authorization.ownership import is_visible, not_shared
 from orch_manager.state.objects import NAMESPACE_LABEL
 from orch_manager.state.queries import kind_of, label_of, name_of
 from orch_manager.store.schema import Kind, StoreObject
 from orch_manager.store.tables import StoreReader
-from orch_model.access.stack_prefix import covered_stacks
+from orch_model.access.stack_prefix import covered_stacks, prefix_covers
 from orch_model.references import SHORTEST_PREFIX, Names, best_matches, current_tasks, may_be_id
 from orch_model.services.modes import is_standalone, slot_of
 from orch_model.templates.placeholders import short_id, task_name
 from orch_proto.objects_pb2 import Cluster, Network, Node, Service, Task
 from orch_proto.types_pb2 import ObjectKind
 from orch_rpc.authorization import current_call
-from orch_rpc.errors import Denial, InvalidArgument, NotFound
+from orch_rpc.errors import Denial, InvalidArgument, NotFound, OrchError
 
 #: The list commands that do not follow the pattern `orch KIND ls`.
 _LIST_COMMANDS: Final = {"task": "orch ps", "stack": "orch stack ls", "cluster": "orch cluster info"}
@@ -32,6 +32,7 @@ def resolve(reader: StoreReader, kind: Kind, reference: str) -> Any:
 
     Raises:
         NotFound: nothing that the caller may see matches.
+        PermissionDenied: likewise, for a network name outside the caller's prefix.
         InvalidArgument: the reference is ambiguous.
     """
     if not reference and kind is Cluster and (clusters := reader.all(Cluster)):
@@ -68,7 +69,7 @@ def find_for_audit(reader: StoreReader, kind: ObjectKind.ValueType, reference: s
     """Returns the object that a request refers to, or None, so that its audit record can name it."""
     try:
         found: StoreObject = reader.get(kind_of(kind), reference) or resolve(reader, kind_of(kind), reference)
-    except (NotFound, InvalidArgument):
+    except OrchError:
         return None
     return found
 
@@ -145,10 +146,11 @@ def _advice(kind: Kind) -> str:
     return f"list them with {_LIST_COMMANDS.get(label_of(kind), f'orch {label_of(kind)} ls')}"
 
 
-def _not_found(kind: Kind, reference: str, denial: Denial | None = None) -> NotFound:
+def _not_found(kind: Kind, reference: str, denial: Denial | None = None) -> OrchError:
     """Returns the same error whether an object is missing or hidden. Only the audit log can tell."""
-    why, advice = f"no {label_of(kind)} has this name or ID", _advice(kind)
+    why = f"no {label_of(kind)} has this name or ID"
     if (prefix := current_call().caller.stack_prefix) and kind not in (Node, Cluster):
+        if kind is Network and not prefix_covers(prefix, reference) and not may_be_id(reference):
+            return not_shared(prefix, reference)  # Docker's client would replace the advice of a NotFound
         why += f", or it is not part of your stacks ({covered_stacks(prefix)})"
-        advice += f", or ask an admin to run: orch network share {reference} {prefix}" if kind is Network else ""
-    return NotFound(f"cannot find {label_of(kind)} '{reference}'", why, advice, denial=denial)
+    return NotFound(f"cannot find {label_of(kind)} '{reference}'", why, _advice(kind), denial=denial)
