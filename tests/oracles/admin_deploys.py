@@ -4,7 +4,7 @@ Usage: tests/isolated.sh python tests/oracles/admin_deploys.py DIRECTORY [NAME..
 
 Each folder in DIRECTORY holds one application with a compose.yml. Images and commands are replaced by a stand-in that
 sleeps; everything else stays. What Compose also expects to exist is created first: external networks, and bind sources
-in the long syntax. The cluster has default settings.
+in the long syntax. The cluster has default settings. Variables come from the environment.
 
 The files may mount or create any path, so the script runs on a throw-away overlay of the root file system. It needs
 root and a static /bin/busybox. The exit status is 1 if the policy refused a file.
@@ -66,11 +66,9 @@ def with_stand_ins(path: Path) -> list[str]:
             service.pop(key, None)
         service["image"] = "stand-in:1"
         for mount in service.get("volumes") or ():
-            if isinstance(mount, dict) and mount.get("type") == "bind" and "$" not in mount["source"]:
-                if mount["source"].endswith(".sock"):
-                    continue
+            if isinstance(mount, dict) and mount.get("type") == "bind" and not mount["source"].endswith(".sock"):
                 with suppress(FileExistsError):
-                    (path.parent / mount["source"]).mkdir(parents=True)
+                    (path.parent / os.path.expandvars(mount["source"])).mkdir(parents=True)
         if isinstance(service.get("depends_on"), dict):
             service["depends_on"] = list(service["depends_on"])  # the stand-in has no health check and never exits
     path.write_text(yaml.safe_dump(document))
@@ -91,7 +89,7 @@ def deploy(folder: Path) -> tuple[str, bool, str]:
     orch("stack", "rm", name, check=False)
     if result.returncode == 0:
         return "converged", needs_grant, granted
-    error = " ".join(result.stderr.rpartition("error:")[2].split())
+    error = " ".join(result.stderr.rpartition("orch: ")[2].split())
     return "refused by the policy" if _REFUSAL.search(error) else "failed otherwise", needs_grant, error
 
 
