@@ -54,12 +54,12 @@ class SharedData:
             if owner := self.volume_owner(name):
                 return f"volume {name}", owner
         for path, read_only in _bind_sources(container):
-            if amounts_to_root(bind_privilege(path, read_only=read_only)):
-                continue  # a policy that allows it trusts deployers with the node
-            folders = lineage(path)
+            folders = lineage(path) or ["/"]
             for mode in (False,) if read_only else (False, True):
                 owners = (self._parents.get((folders[-1], mode)), *(self._sources.get((f, mode)) for f in folders))
-                if owner := next(filter(None, owners), ""):
+                owner = next(filter(None, owners), "")
+                # A policy that allows such a mount trusts deployers with the node.
+                if owner and not amounts_to_root(bind_privilege(path, read_only=read_only)):
                     return f"the files in {path}", owner
         return None
 

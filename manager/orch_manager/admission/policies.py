@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping
 
-from orch_manager.authorization.protection import NodePolicies, Protection, stack_label
+from orch_manager.authorization.protection import NodePolicies, stack_label
 from orch_manager.state.objects import cluster_rules
 from orch_manager.store.tables import StoreReader
 from orch_model.access import privileges
@@ -34,7 +34,6 @@ class PolicyCheck:
         self._new_networks = new_networks
         self._caller = current_call().caller
         self._policies = NodePolicies(reader)
-        self._protection = Protection(reader, self._caller)
         self._is_strict = cluster_rules(reader).strict
 
     def set_grants(self, spec: ServiceSpec, current: Service | None, *, from_file: bool) -> None:
@@ -49,7 +48,7 @@ class PolicyCheck:
 
     def _grants(self, spec: ServiceSpec, current: Service, *, from_file: bool) -> list[str]:
         stored = list(current.spec.task.grants)
-        if self._protection.missing_grants(current.spec.annotations.name):
+        if self._policies.missing_grants(self._caller, current.spec.annotations.name):
             return stored  # `Protection.check_writes` refuses any change, once the images have been pinned
         is_unchanged = _comparable(spec.task) == _comparable(current.spec.task)
         if self._is_strict or not is_admin(self._caller):
@@ -81,7 +80,7 @@ class PolicyCheck:
         missing: list[tuple[ServiceSpec, list[str]]] = []
         protected: list[tuple[ServiceSpec, list[str]]] = []
         for spec, current in services:
-            if current is None or not (grants := self._protection.missing_grants(spec.annotations.name)):
+            if current is None or not (grants := self._policies.missing_grants(self._caller, spec.annotations.name)):
                 if refused := self._refused(spec, spec.task.grants):
                     missing.append((spec, refused))
             elif _comparable(spec.task, pins=False) != _comparable(current.spec.task, pins=False):

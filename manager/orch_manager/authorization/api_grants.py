@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from typing import Any
 
 from orch_manager.authorization.lookup import find_target, resolve
-from orch_manager.authorization.protection import Protection
+from orch_manager.authorization.protection import NodePolicies
 from orch_manager.state import task_states
 from orch_manager.state.queries import kind_of, name_of
 from orch_manager.store.tables import StoreReader
@@ -25,11 +25,12 @@ def check_api_grants(reader: StoreReader, caller: Caller, request: Any) -> None:
         PermissionDenied: one of them has a higher role or a wider prefix than the caller.
     """
     if specs := [spec for spec in _deployed_services(reader, request) if api_grant(spec.task.container)]:
-        protection = Protection(reader, caller)
+        policies = NodePolicies(reader)
         for spec in specs:
             # A deploy can only leave a protected service as it is.
             if not (
-                isinstance(request, control.ApplyStackRequest) and protection.missing_grants(spec.annotations.name)
+                isinstance(request, control.ApplyStackRequest)
+                and policies.missing_grants(caller, spec.annotations.name)
             ):
                 require_grantable(caller, spec.task.container, f"cannot deploy service {spec.annotations.name}")
     if isinstance(request, control.ExecRequest) and request.HasField("start"):

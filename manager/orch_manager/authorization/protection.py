@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from functools import cached_property
-from typing import Any
+from typing import Any, Final
 
 from orch_manager.control_loops.orchestrator.rolling_update import UNFINISHED
 from orch_manager.control_loops.scheduler.constraints import first_violated
@@ -29,6 +29,8 @@ from orch_proto.specs_pb2 import ContainerSpec, ServiceSpec
 from orch_rpc.callers import Caller, UserRole
 from orch_rpc.errors import Denial, PermissionDenied
 
+_CONFINED_ROLES: Final = (UserRole.READ, UserRole.DEPLOY)
+
 
 def stack_label(spec: ServiceSpec) -> str:
     """Returns the stack whose grants apply to a service. Only users who may deploy that stack can set the label."""
@@ -36,7 +38,7 @@ def stack_label(spec: ServiceSpec) -> str:
 
 
 class NodePolicies:
-    """The policies of all nodes. Most nodes have the same one, which is evaluated once."""
+    """The policies of all nodes, and which services they protect. Most nodes have the same policy."""
 
     def __init__(self, reader: StoreReader) -> None:
         self._reader = reader
@@ -50,7 +52,19 @@ class NodePolicies:
             grouped.setdefault(Policy.of_node(node, rules), []).append(node)
         return grouped
 
-    def beyond_deployers(self, spec: ServiceSpec) -> set[str]:
+    def protected_specs(self, service: Service) -> list[tuple[ServiceSpec, set[str]]]:
+        """Returns each version of a service that protects it, with the grants that deployers lack."""
+        # Until an update has finished, the previous version still runs and can return by an automatic rollback.
+        is_updating = service.update_status.state in UNFINISHED or service.waits_for
+        specs = (service.spec, service.previous_spec) if is_updating else (service.spec,)
+        return [(spec, grants) for spec in specs if (grants := self._beyond_deployers(spec))]
+
+    def missing_grants(self, caller: Caller, name: str) -> set[str]:
+        """Returns the grants that protect the service with this name from a caller. There may be none."""
+        services = self._reader.find(Service, name=name) if caller.user_role in _CONFINED_ROLES and name else ()
+        return {grant for service in services for _, grants in self.protected_specs(service) for grant in grants}
+
+    def _beyond_deployers(self, spec: ServiceSpec) -> set[str]:
         """Returns the grants of a service that deployers lack on one of the nodes where it can run."""
         if not spec.task.grants:
             return set()
@@ -74,7 +88,7 @@ class Protection:
 
     def __init__(self, reader: StoreReader, caller: Caller) -> None:
         self._reader = reader
-        self._applies = caller.user_role in (UserRole.READ, UserRole.DEPLOY)
+        self._applies = caller.user_role in _CONFINED_ROLES
         #: The stack of each protected service and the grants that deployers lack, by the service's name.
         self._services: dict[str, tuple[str, set[str]]] = {}
         #: The protected services, secrets and configs by ID, each with the name of the service.
@@ -90,35 +104,31 @@ class Protection:
     def _collect(self) -> None:
         policies, services = NodePolicies(self._reader), self._reader.all(Service)
         for service in services:
-            # Until an update has finished, the previous version still runs and can return by an automatic rollback.
-            is_updating = service.update_status.state in UNFINISHED or service.waits_for
-            for spec in (service.spec, service.previous_spec) if is_updating else (service.spec,):
-                if grants := policies.beyond_deployers(spec):
-                    self._protect(service, spec, grants)
+            for spec, grants in policies.protected_specs(service):
+                self._protect(service, spec, grants)
         if not self._services:
             return
         for service in services:
             container = service.spec.task.container
             if service.id not in self._objects and (shared := self._data.first_shared(container)):
                 self._related[service.id] = service
-                self._images += [(image, shared[1]) for image in all_images(container)]
+                self._protect_inputs(service.spec, shared[1])
         self._related |= {item.id: item for item in self._reader.all(Volume) if self._data.volume_owner(name_of(item))}
 
     def _protect(self, service: Service, spec: ServiceSpec, grants: set[str]) -> None:
         name, container = name_of(service), spec.task.container
         self._services.setdefault(name, (stack_label(spec), set()))[1].update(grants)
         self._objects[service.id] = (service, name)
-        for object_id in referenced_ids(spec.task):
-            if item := self._reader.get(Secret, object_id) or self._reader.get(Config, object_id):
-                self._objects[object_id] = (item, name)
-        self._images += [(image, name) for image in all_images(container)]
+        self._protect_inputs(spec, name)
         self._data.add(name, container)
         for task in self._reader.find(Task, service_id=service.id):
             self._data.add_volume(name, f"{ANONYMOUS_PREFIX}{task.id}{{{{")
 
-    def missing_grants(self, name: str) -> set[str]:
-        """Returns the grants that protect the service with this name. There are none if it is not protected."""
-        return self._services.get(name, ("", set()))[1]
+    def _protect_inputs(self, spec: ServiceSpec, owner: str) -> None:
+        for object_id in referenced_ids(spec.task):
+            if item := self._reader.get(Secret, object_id) or self._reader.get(Config, object_id):
+                self._objects[object_id] = (item, owner)
+        self._images += [(image, owner) for image in all_images(spec.task.container)]
 
     def is_frozen(self, service: Service) -> bool:
         """Returns whether the caller may not even run a service again as it is."""
@@ -207,7 +217,7 @@ class Protection:
 
     def _denial(self, what: str, owner: str, hint: str = "") -> PermissionDenied:
         stack, grants = self._services[owner]
-        subject = f"service {owner}" if what.endswith(f"service {owner}") else f"it belongs to service {owner}, which"
+        subject = "it" if what.endswith(f"service {owner}") else f"it belongs to service {owner}, which"
         why = f"{subject} has privileges that only an admin may use: {', '.join(sorted(grants))}"
         in_stack = (item for other, more in self._services.values() if stack and other == stack for item in more)
         advice = hint + how_to_grant({*grants, *in_stack}, stack)

@@ -19,7 +19,7 @@ from google.protobuf.message import Message
 from orch_manager.authorization.api_grants import check_api_grants
 from orch_manager.authorization.lookup import find_target, resolve
 from orch_manager.authorization.ownership import is_shared, not_shared, out_of_scope, owns, owns_name
-from orch_manager.authorization.protection import Protection, stack_label
+from orch_manager.authorization.protection import NodePolicies, Protection, stack_label
 from orch_manager.control_loops.allocator.planning import cluster_range_check
 from orch_manager.state import task_states
 from orch_manager.state.objects import NAMESPACE_LABEL, cluster_rules
@@ -309,12 +309,13 @@ class StackScope:
                 )
 
     def _services(self, prefix: str, specs: Collection[ServiceSpec]) -> None:
-        protection = Protection(self._reader, current_call().caller)
-        tasks = [spec.task for spec in specs if not protection.missing_grants(spec.annotations.name)]
+        policies, caller = NodePolicies(self._reader), current_call().caller
+        protected = {name for spec in specs if policies.missing_grants(caller, name := spec.annotations.name)}
+        tasks = [spec.task for spec in specs if spec.annotations.name not in protected]
         for spec in specs:
             self._require_names(prefix, Service, (item.service for item in spec.depends_on))
             # A request can only leave a protected service as it is.
-            if not protection.missing_grants(spec.annotations.name):
+            if spec.annotations.name not in protected:
                 self._task(
                     prefix, spec.task, f"cannot deploy service {spec.annotations.name}", stack_label(spec), tasks
                 )

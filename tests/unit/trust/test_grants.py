@@ -79,6 +79,16 @@ def test_a_link_does_not_turn_a_grant_into_root(tmp_path: Path) -> None:
             check(name)
 
 
+def test_another_stacks_link_does_not_extend_a_grant(tmp_path: Path) -> None:
+    """A link is not trusted in a directory that the deployers of another stack can write to."""
+    (tmp_path / "apps").mkdir()
+    (tmp_path / "apps/blog").symlink_to("../secret")
+    granted = {"shop": f"bind:{tmp_path}/apps", "blog": f"bind:{tmp_path}/apps/blog"}
+    rules = PolicyRules(stack_grants=[{"stack": stack, "privileges": [rule]} for stack, rule in granted.items()])
+    with pytest.raises(BindRefused):
+        check_source(f"{tmp_path}/apps/blog", Policy.of(cluster=rules).with_grants("blog"), (), read_only=False)
+
+
 def test_a_link_does_not_reach_a_neighbour(tmp_path: Path) -> None:
     """In a shared directory, a link may point only into the folder that holds it."""
     (tmp_path / "mine").mkdir()

@@ -71,7 +71,7 @@ def check_source(
     directories = [path for level in policy.levels for kind, path in map(split_path, level.allow) if kind == BIND]
     try:
         path = os.path.realpath(source)
-        shared = {os.path.realpath(directory) for directory in directories} - {"/"}
+        shared = {os.path.realpath(directory) for directory in (*directories, *_granted_to_stacks(policy))} - {"/"}
         policy, base = (_resolve_policy(each, shared) for each in (policy, base))
         named = _follow_trusted_links(source, shared)
         roots = (_follow_trusted_links(directory, shared) for directory in directories)
@@ -121,6 +121,12 @@ def _protected(path: str, policy: Policy, directories: Collection[str], *, read_
             if not explicit.verdict(bind_privilege(part, read_only=read_only)):
                 parts.append(part)
     return parts
+
+
+def _granted_to_stacks(policy: Policy) -> list[str]:
+    """Returns the directories that the deployers of any stack can write to."""
+    rules = (rule for entry in policy.cluster.stack_grants for rule in entry.privileges)
+    return [path for kind, path in map(split_path, rules) if kind == BIND]
 
 
 def _resolve_policy(policy: Policy, shared: Collection[str]) -> Policy:

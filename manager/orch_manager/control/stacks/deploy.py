@@ -9,7 +9,7 @@ import hashlib
 import hmac
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
-from functools import partial
+from functools import cached_property, partial
 from typing import Any, Final
 
 from orch_manager.admission.policies import describe_grants
@@ -88,7 +88,6 @@ class Deployer:
         self, reader: StoreReader, request: ApplyStackRequest, pins: Mapping[str, Pin], *, ids: IdSource, now_ms: int
     ) -> None:
         self._reader = reader
-        self._protection = Protection(reader, current_call().caller)
         self._request = request
         self._spec = request.spec
         self._pins = pins
@@ -312,7 +311,7 @@ class Deployer:
             start_waiting(new, self._now_ms)
             self._result.creates.append(new)
             self._result.note(ChangeKind.CHANGE_KIND_CREATE, new)
-        elif current.spec == spec and self._protection.is_frozen(current):
+        elif current.spec == spec and self._is_frozen(current):
             self._result.note(ChangeKind.CHANGE_KIND_NONE, current)
         elif current.spec == spec and self._needs_new_run(current):
             edited = jobs.with_new_run(current, spec, self._now_ms)
@@ -349,6 +348,15 @@ class Deployer:
         if replaces:
             self._replaced.add(spec.annotations.name)
         self._result.note(ChangeKind.CHANGE_KIND_REPLACE if replaces else ChangeKind.CHANGE_KIND_UPDATE, edited, fields)
+
+    def _is_frozen(self, service: Service) -> bool:
+        """Returns whether an unchanged service would run again or resume, and the caller may not make it."""
+        would_act = is_job(service) or service.update_status.state in PAUSED or service.waits_for
+        return bool(would_act) and self._protection.is_frozen(service)
+
+    @cached_property
+    def _protection(self) -> Protection:
+        return Protection(self._reader, current_call().caller)
 
     def _needs_new_run(self, service: Service) -> bool:
         """Returns whether an unchanged service is an idle job that no earlier attempt of this request has run."""

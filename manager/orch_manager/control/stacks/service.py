@@ -69,11 +69,13 @@ class StackApi:
             OrchError: the stack is invalid or could not be written.
         """
         what = f"cannot deploy stack {request.spec.name}"
-        facts = await self._prepare(request, what)
+        facts, call = await self._prepare(request, what), current_call()
 
         def write(transaction: Transaction) -> Deployment:
             deployment = self._compute(transaction, request, facts)
             if request.confirm_grants and any(grant.needs_confirmation for grant in deployment.grants):
+                name = request.spec.name
+                call.action = Action(f"check the privileges of stack {name}", f"stack {name}")
                 return Deployment("", 0, grants=deployment.grants)
             for kind, object_id in deployment.deletes:
                 transaction.delete(kind, object_id)
