@@ -102,6 +102,13 @@ def test_builds_have_their_own_network(
     build(trio.orch, tmp_path, loopback, "--network=host")
 
 
+def test_confined_build_gets_its_secrets(limited: Orch, tmp_path: Path) -> None:
+    """The runtime can mount a secret that the build wrote from inside its own mount namespace."""
+    (tmp_path / "token").write_text("canary\n")
+    step = "RUN --mount=type=secret,id=token tr a-z A-Z </run/secrets/token"
+    assert "CANARY" in build(limited, tmp_path, step, "--secret", f"id=token,src={tmp_path}/token")
+
+
 def test_git_cannot_reach_the_nodes_loopback(trio: Playground, tmp_path: Path, servers: list[str]) -> None:
     """The node runs git inside the build's network."""
     assert "connect" in build(trio.orch, tmp_path, f"ADD {servers[0]}.git /r", ok=False)

@@ -14,7 +14,6 @@ from typing import Final
 
 from orch_model.images.references import image_reference_problem
 from orch_model.limits import ULIMITS
-from orch_model.templates.placeholders import first_unknown_placeholder
 from orch_proto import defaults
 from orch_proto.specs_pb2 import ContainerSpec, TaskSpec
 from orch_proto.types_pb2 import Limits, LogDriver
@@ -164,9 +163,6 @@ def _command_problems(container: ContainerSpec) -> Iterator[str]:
     for directory in (container.working_dir, *(hook.working_dir for hook in hooks)):
         if directory and not directory.startswith("/"):
             yield f"working directory {directory!r} is not an absolute path"
-    paths = (path for mount in container.mounts for path in (mount.source, mount.target))
-    for unknown in filter(None, map(first_unknown_placeholder, (container.hostname, *container.env, *paths))):
-        yield f"{unknown[:60]} is not a valid placeholder"
 
 
 def _address_problems(container: ContainerSpec) -> Iterator[str]:

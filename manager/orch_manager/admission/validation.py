@@ -30,7 +30,7 @@ from orch_model.nodes import NODE_ATTRIBUTES
 from orch_model.services.container_settings import SECRETS_DIRECTORY, setting_problems
 from orch_model.services.modes import JOB_MODES
 from orch_model.templates.files import template_problem
-from orch_model.templates.placeholders import inserted_label_bytes
+from orch_model.templates.placeholders import first_unknown_placeholder, inserted_label_bytes
 from orch_model.volumes.drivers import VOLUME_NAME
 from orch_proto import defaults
 from orch_proto.node_pb2 import RegistryLogin
@@ -231,6 +231,9 @@ def _container(container: ContainerSpec) -> Problems:
     for entry in container.env:
         if not entry or entry.startswith("="):
             yield f"environment: '{entry.partition('=')[0]}' is not a valid variable name"
+    paths = (path for mount in container.mounts for path in (mount.source, mount.target))
+    for unknown in filter(None, map(first_unknown_placeholder, (container.hostname, *container.env, *paths))):
+        yield f"{unknown[:60]} is not a valid placeholder"
     targets = [posixpath.normpath(mount.target) for mount in container.mounts]
     for mount in container.mounts:
         if mount.type == MountType.MOUNT_TYPE_IMAGE and not mount.source:

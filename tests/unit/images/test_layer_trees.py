@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from orch_images.errors import StoreCorrupt
+from orch_images.errors import ArchiveRefused, StoreCorrupt
 from orch_images.layers.merged import Attributes, LayerWriter, MergedTree, PathProblem
 from orch_images.layers.pack import write_layer
 from orch_images.layers.safe_path import OPAQUE_XATTR
@@ -182,3 +182,36 @@ def test_writer_follows_links_and_copies_up(layers: tuple[Path, Path], tmp_path:
         writer.write_file("/usr", b"", Attributes())
     with pytest.raises(PathProblem, match="is a file"):
         writer.make_directory("/etc/passwd", Attributes())
+
+
+@pytest.mark.parametrize("operation", ["copy", "hard_link", "write_file", "symlink", "read"])
+def test_link_that_appears_after_a_lookup_is_not_followed(tmp_path: Path, operation: str) -> None:
+    """Reads and writes do not rely on an earlier lookup having found a real directory."""
+    for name in ("upper", "outside"):
+        (tmp_path / name).mkdir()
+    (tmp_path / "outside/file").write_text("canary")
+    writer = LayerWriter(str(tmp_path / "upper"), ())
+    writer.write_file("/source", b"", Attributes())
+    writer.write_file("/d/file", b"", Attributes())
+    source, file = writer.tree.lookup("/source"), writer.tree.lookup("/d/file")
+    assert source is not None
+    assert file is not None
+    (tmp_path / "upper/d").rename(tmp_path / "moved")
+    (tmp_path / "upper/d").symlink_to(tmp_path / "outside")
+    operations = {
+        "copy": lambda: writer.copy(source, "/d/new", Attributes()),
+        "hard_link": lambda: writer.hard_link(source, "/d/new"),
+        "write_file": lambda: writer.write_file("/d/new", b"", Attributes()),
+        "symlink": lambda: writer.symlink("/d/new", "target"),
+        "read": file.open,
+    }
+    with pytest.raises(ArchiveRefused, match="'d' is not a directory"):
+        operations[operation]()
+    assert [path.name for path in (tmp_path / "outside").iterdir()] == ["file"]
+
+
+@pytest.mark.parametrize("name", ["..", "a\0b", "\ud800"])
+def test_impossible_names_are_refused(tmp_path: Path, name: str) -> None:
+    """A name that no file can have gives an error that names it."""
+    with pytest.raises(PathProblem, match="is not a valid file name"):
+        LayerWriter(str(tmp_path), ()).write_file(f"/{name}", b"", Attributes())
