@@ -14,10 +14,12 @@ from orch_manager.control_loops.cleanup import reaper, removal, volume_claims
 from orch_manager.control_loops.orchestrator import slots
 from orch_manager.control_loops.scheduler import placement
 from orch_manager.control_loops.scheduler.nodes import NodeSet
-from orch_manager.dispatcher import assignments, endpoints
+from orch_manager.dispatcher import assignments, endpoints, statuses
+from orch_manager.dispatcher.service import _Stream
 from orch_manager.state import task_states
 from orch_manager.store.transaction import Transaction
 from orch_proto import defaults
+from orch_proto.dispatcher_pb2 import TaskStatusUpdate
 from orch_proto.objects_pb2 import Cluster, Network, Service, Task
 from simulation.cluster import SimulatedCluster, service, stack
 from simulation.virtual_time import run
@@ -222,6 +224,30 @@ def test_an_exception_without_an_object_pauses_one_loop(monkeypatch: pytest.Monk
         await cluster.apply(stack(service("web", 1)))
         await cluster.converge()
         assert cluster.store.all(Cluster)[0].fault == "the removal loop failed: ValueError: a bug"
+        await cluster.finish()
+
+    run(scenario())
+
+
+def test_a_status_that_cannot_be_written_spares_the_rest_of_its_report(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The node keeps its session, and its other statuses are stored."""
+
+    async def scenario() -> None:
+        cluster = await started()
+        await cluster.apply(stack(service("bad", 2), service("web", 2)))
+        await cluster.converge()
+        break_function(monkeypatch, statuses, "drop_reason", is_bad_work)
+        tasks = cluster.store.find(Task, node_id="node0")
+        updates = [TaskStatusUpdate(task_id=task.id, status=task.status) for task in tasks]
+        for update in updates:
+            update.status.message = "reported"
+        registry = cluster.manager.registry
+        await _Stream(registry, registry.sessions["node0"], None, cluster.manager.leader)._commit_statuses([], updates)
+        await settle(cluster, 0.1)
+        assert [task.service_name for task in cluster.store.all(Task) if task.status.message == "reported"] == [
+            "shop_web"
+        ]
+        assert named(cluster, "shop_bad").fault == "the dispatcher failed: ValueError: a bug"
         await cluster.finish()
 
     run(scenario())
