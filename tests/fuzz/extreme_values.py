@@ -16,6 +16,8 @@ from request_fields import is_map, value_field
 Change = Callable[[Any], None]
 #: A longer text would only exceed the limit of a whole spec or message.
 _LONGEST = 1_000_000
+#: The length of lists that only the size of a message limits.
+_MOST_FOUND = 50_000
 #: Each is repeated up to a field's limit, after the value that the field had.
 _FILLERS = ("9", " ", "{", "{{.Task.Slot}}", "/..", "[", "\u0131")
 _ODD_TEXTS = ("", "\0", "\n", "-1", "..", "/", ":", "\u0663", "{{.Service.Labels.a}}")
@@ -30,7 +32,8 @@ def changes(field: Any) -> Iterator[tuple[str, bool, Change]]:
         yield "no entries", True, lambda holder: holder.ClearField(field.name)
         if many.most < defaults.REQUEST_VALUES:
             yield "too many entries", False, partial(_fill, field, many, many.most + 1)
-        yield "most entries", True, partial(_fill, field, many, min(many.most, 100_000))
+        count = many.most if many.most < defaults.REQUEST_VALUES else _MOST_FOUND
+        yield "most entries", True, partial(_fill, field, many, count)
         if many.key is not None:
             for label, is_valid, make in _texts(many.key):
                 yield f"key {label}", is_valid, partial(_put_key, field, make)

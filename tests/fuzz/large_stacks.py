@@ -41,8 +41,8 @@ def most_bytes(stack: StackSpec) -> None:
 
 
 def most_ports(stack: StackSpec) -> None:
-    for service in _add(stack, 7, 1):
-        for number in range(defaults.SERVICE_PORTS):
+    for service in _add(stack, 3, 1):
+        for number in range(defaults.SERVICE_PORTS - 2):
             service.endpoint.ports.add(target_port=80, published_port=10_000 + number, mode=PUBLISH_MODE_HOST)
 
 
@@ -52,9 +52,9 @@ def most_replicas(stack: StackSpec) -> None:
 
 def replicas_with_templates(stack: StackSpec) -> None:
     (service,) = _add(stack, 3, 250)
-    service.task.container.hostname = "{{if .Task.ID}}{{end}}" * 45 + "web"
+    service.task.container.hostname = "{{if .Task.ID}}{{end}}" * 11 + "web"
     service.task.placement.constraints.extend(f"node.labels.l{number} != a" for number in range(256))
-    for number in range(100):
+    for number in range(20):
         source = f"shop_{number}{'{{if .Task.Slot}}{{end}}' * 20}"
         service.task.container.mounts.add(type=MOUNT_TYPE_VOLUME, source=source, target=f"/{number}")
 

@@ -67,7 +67,7 @@ def all_cases() -> Iterator[Case]:
     spec = control.ApplyStackRequest.DESCRIPTOR.fields_by_name["spec"]
     for method in ("Control/PlanStack", "Control/ApplyStack"):
         for grow in LARGE_STACKS:
-            yield Case(method, (spec,), grow.__name__, True, partial(_grow, grow))
+            yield Case(method, (spec,), grow.__name__, is_within_bounds=True, change=partial(_grow, grow))
 
 
 def _grow(grow: Change, request: control.ApplyStackRequest) -> None:
@@ -158,11 +158,17 @@ async def _reply_as_worker(world: World, message: Any, kind: str) -> None:
         getattr(query, answered).SetInParent()
         for role in (Callers.LIMITED, Callers.ADMIN):
             await world.call(role, "Control/CallNodes", control.CallNodesRequest(call=query))
-        await world.call(Callers.ADMIN, "Control/Create", control.CreateRequest(spec={"service": request_seeds.service("a", 81)}))  # type: ignore[arg-type]
+        await world.call(
+            Callers.ADMIN, "Control/Create", control.CreateRequest(spec={"service": request_seeds.service("a", 81)})
+        )  # type: ignore[arg-type]
     elif kind == "output":
         world.output = message
         for method in ("Control/Logs", "Control/Exec", "Control/SendToNode"):
-            await world.call(Callers.ADMIN, method, request_seeds.seed(method, (request_types()[method].DESCRIPTOR.fields[0],), world))
+            await world.call(
+                Callers.ADMIN,
+                method,
+                request_seeds.seed(method, (request_types()[method].DESCRIPTOR.fields[0],), world),
+            )
     else:
         world.session.send(message)
 

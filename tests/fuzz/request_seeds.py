@@ -58,7 +58,11 @@ _MOUNTS: dict[str, Any] = {
 def service(name: str, port: int) -> ServiceSpec:
     """Returns a service that a limited user may deploy."""
     container = {"image": "web:1", "env": ["A=b"], "args_set": True, "entrypoint_set": True, "entrypoint": ["web"]}
-    task = {"container": container, "networks": [{"target": "shop_net"}], "resources": {"limits": {"memory_bytes": 1 << 26}}}
+    task = {
+        "container": container,
+        "networks": [{"target": "shop_net"}],
+        "resources": {"limits": {"memory_bytes": 1 << 26}},
+    }
     spec = {"annotations": {"name": name, "labels": {"a": "b"}}, "task": task}
     return ParseDict({**spec, "endpoint": {"ports": [{"target_port": 80, "published_port": port}]}}, ServiceSpec())
 

@@ -7,7 +7,7 @@ import inspect
 import random
 import re
 import tempfile
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncIterator, Callable
 from contextlib import suppress
 from pathlib import Path
 from types import SimpleNamespace
@@ -26,6 +26,7 @@ from orch_agent.task.setup.container_config import container_config, log_options
 from orch_agent.task.setup.privileges import apply_privileges
 from orch_images.model import ImageConfig
 from orch_manager.clock import IdSource
+from orch_manager.dispatcher.session import END_OF_STREAM
 from orch_manager.observability.object_events import record_object_events
 from orch_manager.server.process import Manager, ManagerOptions
 from orch_manager.store.schema import KINDS, unwrap
@@ -51,7 +52,6 @@ from simulation.memory_engine import MemoryEngine, SharedLog
 from simulation.virtual_time import LoopClock
 from unit.trust import contract
 from unit.trust.servers import TestCluster
-from orch_manager.dispatcher.session import END_OF_STREAM
 
 _TRUST = create_trust("cluster1", "manager1")
 _AUTHORITY = TestCluster("cluster1", Authority(_TRUST.root_ca.certificate_pem, _TRUST.root_ca.key_pem))
@@ -70,7 +70,9 @@ _USERS = {
 ROLES = (*_USERS, *_CERTIFICATES)
 _NODE = NodeFacts(WORKER, WORKER, "linux", "amd64")
 #: Failures that depend on what a node has, which no manager can know.
-_NODE_LACKS = re.compile(r"^blkio_config: |does not exist on this node|cannot mount|has no .*create it first", re.DOTALL)
+_NODE_LACKS = re.compile(
+    r"^blkio_config: |does not exist on this node|cannot mount|has no .*create it first", re.DOTALL
+)
 
 
 class Context:

@@ -290,7 +290,7 @@ TARGETS = {
     "dns-answer": Target(dns_answer, (), [ANSWER]),
     "seccomp-profile": Target(text(seccomp), InvalidConfig, [SECCOMP]),
     "template": Target(
-        text(lambda source: go_template.Templates(["A"], ["env"]).render(source, lambda *_: "a")),
+        text(lambda source: go_template.Templates(frozenset("A"), ("env",)).render(source, lambda *_: "a")),
         TemplateError,
         [b'a {{- if .A }}{{ env "b" }}{{ else }}{{.A}}{{ end -}} b'],
     ),

@@ -107,7 +107,7 @@ def _check_placeholders(service: MappingView, spec: ContainerSpec) -> None:
 def _commands(service: MappingView, spec: ContainerSpec) -> None:
     entrypoint = read_command(service, "entrypoint")
     if entrypoint is not None:
-        spec.entrypoint.extend(entrypoint)
+        spec.entrypoint.extend([] if entrypoint == [""] else entrypoint)  # as in Docker
         spec.entrypoint_set = True
     args = read_command(service, "command")
     if args is not None:

@@ -158,6 +158,8 @@ def _process_problems(container: ContainerSpec) -> Iterator[str]:
 
 def _command_problems(container: ContainerSpec) -> Iterator[str]:
     hooks = (*container.post_start, *container.pre_stop)
+    if container.entrypoint_set and [*container.entrypoint[:1], *container.args[:1]][:1] == [""]:
+        yield "the name of the program is empty: to clear the image's entrypoint, use an empty list"
     if not all(hook.command for hook in hooks):
         yield "a hook needs a command to run"
     for directory in (container.working_dir, *(hook.working_dir for hook in hooks)):

@@ -6,26 +6,27 @@ Supported: fields, string literals, ``index .Service.Labels``, ``if``, ``else if
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection
-from functools import partial
+from collections.abc import Callable
+from functools import lru_cache, partial
 from typing import Final, NamedTuple
 
 from orch_model.templates.evaluation import LOGIC, TemplateRenderer
-from orch_model.templates.syntax import FieldPath, Operand, Pipeline, TemplateAction, parse_template
+from orch_model.templates.syntax import FieldPath, Operand, Pipeline, TemplateAction, TemplateBody, parse_template
 
 #: Takes a kind ("fact", "label" or the name of a function) and a name, and returns the value.
 Lookup = Callable[[str, str], str]
 
 _LABELS: Final = FieldPath(".", ["Service", "Labels"])
+_CACHED_CHARACTERS: Final = 1024
 
 
 class Templates(NamedTuple):
     """Renders templates that may use the given names."""
 
     #: The fields, without their leading dot.
-    facts: Collection[str]
+    facts: frozenset[str]
     #: Further functions. Each takes one string.
-    functions: Collection[str] = ()
+    functions: tuple[str, ...] = ()
 
     def render(self, text: str, lookup: Lookup) -> str:
         """Renders ``text``. Branches that are not taken are validated but not evaluated.
@@ -44,9 +45,11 @@ class Templates(NamedTuple):
 
         functions = {**LOGIC, "index": lambda _labels, name: call("label", name)}
         functions.update({name: partial(call, name) for name in self.functions})
-        return TemplateRenderer(functions, follow).render(parse_template(text, self._check), None)
+        parse = _parse_short if len(text) <= _CACHED_CHARACTERS else _parse
+        return TemplateRenderer(functions, follow).render(parse(self, text), None)
 
-    def _check(self, action: TemplateAction) -> None:
+    def check(self, action: TemplateAction) -> None:
+        """Raises ValueError if services cannot use an action."""
         if action.keyword not in ("", "if") or action.variables or not self._allows(action.pipeline):
             raise ValueError("it is not supported in services")
 
@@ -72,3 +75,11 @@ class Templates(NamedTuple):
             case FieldPath(list() as pipeline, []):
                 return self._allows(pipeline)
         return isinstance(operand, str)
+
+
+def _parse(templates: Templates, text: str) -> TemplateBody:
+    return parse_template(text, templates.check)
+
+
+#: The leader renders the same host name and volume names for every task of a service.
+_parse_short: Final = lru_cache(maxsize=256)(_parse)

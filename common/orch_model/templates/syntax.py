@@ -13,6 +13,8 @@ _CONSTANTS: Final = {"true": True, "false": False, "nil": None}
 #: The limit on nested blocks, and on parentheses per action. Relying on Python's recursion limit would make the result
 #: depend on the caller's stack depth.
 _NESTING_MAX: Final = 64
+#: The limit on the text in all actions of a template. Each word becomes several objects.
+_ACTION_CHARACTERS: Final = 128 * 1024
 
 
 class TemplateError(ValueError):
@@ -66,7 +68,10 @@ def parse_template(text: str, check: Callable[[TemplateAction], None]) -> Templa
     """
     root: TemplateBody = []
     blocks: list[list[TemplateAction]] = []
+    characters = 0
     for literal, source in _split(text):
+        if (characters := characters + len(source) + 4) > _ACTION_CHARACTERS:
+            raise TemplateError(source, f"the actions have more than {_ACTION_CHARACTERS} characters in total")
         body = blocks[-1][-1].body if blocks else root
         body.append(literal)
         tokens = _TOKEN.findall(source)

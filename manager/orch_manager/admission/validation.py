@@ -93,6 +93,8 @@ def stack(spec: StackSpec) -> Problems:
         yield "a stack cannot contain standalone containers"
     if len(spec.services) > 1:
         yield from _task_totals(spec.services)
+    if (ports := sum(len(item.endpoint.ports) for item in spec.services)) > defaults.SERVICE_PORTS:
+        yield f"the services have {ports} ports in total and the limit is {defaults.SERVICE_PORTS}"
     yield from _port_conflicts(spec.services)
     yield from _dependencies(spec)
 

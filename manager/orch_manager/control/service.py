@@ -5,6 +5,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator
+from functools import partial
 from typing import Any, Final
 
 from orch_manager.audit.reader import AuditReader
@@ -230,8 +231,8 @@ class ControlService(ControlServicer):
         await self._volumes.prepare(request.call, nodes)
         responses = await self._calls.call_all(nodes, request.call)
         await self._volumes.complete(request.call, responses)
-        for response in responses:
-            hide_other_stacks(self._store, response.result)
+        for response in responses if current_call().caller.stack_prefix else ():
+            await in_thread(self._store, partial(hide_other_stacks, self._store, response.result))
         return control.CallNodesResponse(answers=responses)
 
     async def Logs(self, request: control.LogsRequest, context: _Context) -> AsyncIterator[LogLines]:

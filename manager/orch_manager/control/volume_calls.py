@@ -9,6 +9,7 @@ from functools import partial
 
 from orch_manager.admission import validation
 from orch_manager.clock import IdSource
+from orch_manager.control.threads import in_thread
 from orch_manager.control.volume_claims import drop_claims
 from orch_manager.dispatcher.calls import NodeCallClient
 from orch_manager.errors import translate_errors
@@ -51,14 +52,16 @@ class VolumeCalls:
 
     async def complete(self, call: NodeCall, responses: Sequence[NodeResponse]) -> None:
         """Adds driver options to the responses, and drops the claims and options of removed volumes."""
+        if call.WhichOneof("call") in ("volume_list", "volume_create"):
+            for response in responses:
+                await in_thread(self._store, partial(self._add_options, response.result))
+        if call.WhichOneof("call") not in ("volume_remove", "volume_prune"):
+            return
         removed_from: dict[str, list[str]] = {}
         for response in responses:
             result = response.result
-            self._add_options(result)
             for name in [call.volume_remove.name] if result.HasField("volume_remove") else result.volume_prune.deleted:
                 removed_from.setdefault(name, []).append(response.node_id)
-        if call.WhichOneof("call") not in ("volume_remove", "volume_prune"):
-            return
         for name, node_ids in removed_from.items():
             with translate_errors(f"cannot record the removal of volume {name}"):
                 for batch in by_size(node_ids, partial(self._store.size_of, Node)):

@@ -4,6 +4,8 @@ Each `ControlLoop` loads the state in `reset`, receives every change in `observe
 data-flow order (orchestrate, allocate, schedule, clean up) within one transaction. Shutting down a failed task and
 creating, allocating and scheduling its replacement therefore takes one log sync instead of four.
 
+A step runs in another thread while the runner waits, because its cost grows with the services that it visits.
+
 A loop's own state is only a cache. It is rebuilt from the store whenever a write fails or is retried.
 
 A loop wraps its work on each object as `state/faults.py` describes. If it raises anywhere else, the whole loop pauses.
@@ -25,7 +27,7 @@ from orch_manager.store.schema import Kind, StoreObject
 from orch_manager.store.store import Store
 from orch_manager.store.tables import StoreReader
 from orch_manager.store.transaction import Transaction
-from orch_manager.store.watch import Resync, Watch
+from orch_manager.store.watch import EVENTS_PER_TURN, Resync, Watch
 from orch_proto.objects_pb2 import Service
 from orch_raft.errors import ProposalOutcomeUnknown, ProposalQueueFull
 from orch_support import loggers
@@ -103,6 +105,7 @@ class LoopRunner:
         self._own: set[tuple[Kind, str]] = set()
         self._attempted = False
         self._signal = store.signal()
+        self._event_loop = asyncio.get_running_loop()
 
     async def run(self) -> None:
         """Steps the loops until cancelled or until the store stops accepting writes.
@@ -128,7 +131,7 @@ class LoopRunner:
 
     def wake(self) -> None:
         """Ends the current wait, so that a fault outside the loops is stored at once."""
-        self._signal.notify([Service])
+        self._event_loop.call_soon_threadsafe(self._signal.notify, [Service])  # a step may be the caller
 
     def _has_work(self) -> bool:
         return any(loop.has_work() and not self._faults.is_skipped((stage, None)) for stage, loop in self._loops)
@@ -160,10 +163,11 @@ class LoopRunner:
         self._writers.setdefault((kind, object_id), (self._faults.work, new))
         self._notify(kind, object_id, old, new)
 
-    def _catch_up(self, watch: Watch) -> None:
+    def _catch_up(self, watch: Watch, limit: int | None = None) -> None:
         """Delivers committed changes to the loops, skipping their own writes from the last step."""
-        for event in watch.drain():
+        for event in watch.drain(limit):
             if isinstance(event, Resync):
+                watch.drain()
                 self._reset(self._store)
                 return
             key = (event.kind, event.object_id)
@@ -174,6 +178,9 @@ class LoopRunner:
 
     async def _step_if_due(self, watch: Watch) -> bool:
         """Runs a step if one is due, and returns whether it did."""
+        while watch.queued > EVENTS_PER_TURN:
+            self._catch_up(watch, EVENTS_PER_TURN)
+            await asyncio.sleep(0)
         self._catch_up(watch)
         if self._faults.review(is_idle=not self._has_work()):
             self._start_over(watch)
@@ -182,7 +189,9 @@ class LoopRunner:
             return False
         self._attempted = False
         try:
-            await self._store.update(lambda transaction: self._step(transaction, watch), reason="control loops")
+            await self._store.update(
+                lambda transaction: self._step(transaction, watch), reason="control loops", in_thread=True
+            )
         except _StepDiscardedError:
             self._start_over(watch)
         except TransactionTooLarge as error:

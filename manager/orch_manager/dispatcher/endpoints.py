@@ -7,7 +7,7 @@ from typing import Any
 
 from orch_manager.state import task_states
 from orch_manager.state.faults import tolerate
-from orch_manager.state.objects import is_guest, joined_networks
+from orch_manager.state.objects import find_ingress, is_guest, joined_networks
 from orch_manager.store.tables import StoreReader
 from orch_model.network.addressing import by_family
 from orch_model.network.features import DIRECT_DRIVERS
@@ -66,7 +66,11 @@ def describe(reader: StoreReader, service: Service) -> ServiceEndpoints:
         on_network[network.id] = description.networks.add(
             network_id=network.id, virtual_ip=ipv4, virtual_ip6=ipv6, aliases=list(aliases)
         )
-    for task in sorted(reader.find(Task, service_id=service.id), key=lambda task: (task.slot, task.id)):
+    ingress = find_ingress(reader)
+    unpublished = ingress.id if ingress is not None and not _concerns_others(ingress, description) else ""
+    tasks = reader.find(Task, service_id=service.id)
+    tasks = [task for task in tasks if any(attachment.network_id != unpublished for attachment in task.networks)]
+    for task in sorted(tasks, key=lambda task: (task.slot, task.id)):
         node = reader.get(Node, task.node_id)
         # Tasks on an unreachable node may still be running, but traffic sent to them would be lost.
         if _is_on_network(task) and node is not None and task_states.node_is_up(node):

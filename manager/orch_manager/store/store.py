@@ -60,6 +60,8 @@ class _Update:
     in_thread: bool
     result: Any = None
     wrote: bool = False
+    timer: asyncio.TimerHandle | None = None
+    is_running: bool = False
 
 
 @dataclass(slots=True)
@@ -276,6 +278,7 @@ class Store:
             reason: a short description for the log and the audit trail.
             timeout_s: the limit for queueing and committing together.
             in_thread: run the function as `read_in_thread` would. Other writes wait, but the event loop does not.
+                The call does not time out while the function runs.
 
         Raises:
             TransactionError: the transaction was rejected.
@@ -291,17 +294,19 @@ class Store:
         update = _Update(function, reason, loop.create_future(), in_thread)
         self._waiting.append(update)
         self._work.set()
-        timer = loop.call_later(timeout_s, self._expire, update, timeout_s)
+        update.timer = loop.call_later(timeout_s, self._expire, update, timeout_s)
         try:
             result: R = await update.done
         finally:
-            timer.cancel()
+            update.timer.cancel()
         if update.wrote:
             record_write()
         return result
 
     def _expire(self, update: _Update, timeout_s: float) -> None:
-        if update in self._waiting:
+        if update.is_running:  # its caller may share data with the thread, and must not go on
+            update.timer = asyncio.get_running_loop().call_later(timeout_s, self._expire, update, timeout_s)
+        elif update in self._waiting:
             _fail(update, StoreBusy(f"the write was still queued after {timeout_s:g} s"))
         else:
             _fail(update, ProposalOutcomeUnknown(f"it was not committed within {timeout_s:g} s"))
@@ -342,6 +347,7 @@ class Store:
         work = partial(_encoded_changes, update, transaction)
         try:
             if update.in_thread and frozen is not None:
+                update.is_running = True
                 result, data = await self._workers.run("", partial(self._seeing, frozen, work))
             else:
                 result, data = work()
@@ -349,7 +355,9 @@ class Store:
             transaction.roll_back()
             batch.answer(update, None, error)
             return True
-        if not data or update.done.done():  # a caller that has timed out was told that nothing is written
+        finally:
+            update.is_running = False
+        if not data or update.done.done():  # the caller may have been cancelled meanwhile
             transaction.roll_back()
             batch.answer(update, result)
             return True

@@ -7,6 +7,7 @@ read the state again.
 import asyncio
 from collections import deque
 from collections.abc import AsyncIterator, Callable, Iterable
+from contextlib import suppress
 from dataclasses import dataclass
 from types import TracebackType
 from typing import Self
@@ -22,6 +23,10 @@ class Resync:
 
     #: The next read sees at least this log index.
     index: int
+
+
+#: One entry can change thousands of objects. A watcher lets other tasks run after this many.
+EVENTS_PER_TURN = 200
 
 
 class Watch(AsyncIterator[Event | Resync]):
@@ -61,6 +66,8 @@ class Watch(AsyncIterator[Event | Resync]):
         self._feed.watches.discard(self)
 
     async def __anext__(self) -> Event | Resync:
+        if self._queue and not len(self._queue) % EVENTS_PER_TURN:
+            await asyncio.sleep(0)
         while not self._queue:
             if self._closed:
                 raise StopAsyncIteration
@@ -68,10 +75,17 @@ class Watch(AsyncIterator[Event | Resync]):
             await self._wake.wait()
         return self._queue.popleft()
 
-    def drain(self) -> list[Event | Resync]:
-        """Removes and returns all queued events without waiting."""
-        events = list(self._queue)
-        self._queue.clear()
+    @property
+    def queued(self) -> int:
+        """The number of events that are waiting."""
+        return len(self._queue)
+
+    def drain(self, limit: int | None = None) -> list[Event | Resync]:
+        """Removes and returns the queued events, or the first `limit` of them, without waiting."""
+        events: list[Event | Resync] = []
+        with suppress(IndexError):  # the event loop may clear the queue while another thread is here
+            while len(events) != limit:
+                events.append(self._queue.popleft())
         return events
 
     def offer(self, event: Event) -> None:

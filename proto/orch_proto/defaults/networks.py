@@ -27,7 +27,7 @@ NETWORK_SHARES: Final = _group.add(
 )
 HOSTNAME_BYTES: Final = _group.add("host name of a task", 64, "bytes", "limit", "HOST_NAME_MAX of Linux")
 HOSTNAME_TEMPLATE_LENGTH: Final = _group.add(
-    "characters in a host name template", 1024, "count", "limit", "the leader expands it for every node and task"
+    "characters in a host name template", 256, "count", "limit", "the leader expands it for every node and task"
 )
 DYNAMIC_PORT_FIRST: Final = _group.add("first dynamic published port", 30_000, "port", "default", "as in Swarm")
 DYNAMIC_PORT_LAST: Final = _group.add("last dynamic published port", 32_767, "port", "default", "as in Swarm")

@@ -38,9 +38,9 @@ LIST_ENTRIES: Final = _group.add(
     "labels, variables or arguments in one list", 10_000, "count", "limit", "far more than real services use"
 )
 STACK_OBJECTS: Final = _group.add(
-    "services of a stack", 5_000, "count", "limit", "likewise its networks, secrets, configs and volumes"
+    "services of a stack", 1_000, "count", "limit", "likewise its networks, secrets, configs and volumes"
 )
-SERVICE_PORTS: Final = _group.add("ports of a service", 16_384, "count", "limit", "the dynamic range (RFC 6335)")
+SERVICE_PORTS: Final = _group.add("ports of a service or stack", 8192, "count", "limit", "the port table of a node")
 FILTER_SEARCHES: Final = _group.add(
     "names and labels in a filter", 100, "count", "limit", "each is compared with every object and event"
 )

@@ -8,9 +8,6 @@ import threading
 from collections.abc import Awaitable, Callable
 from operator import methodcaller
 
-import pytest
-
-from orch_manager.store.errors import StoreBusy
 from orch_manager.store.store import Store
 from orch_manager.store.transaction import Transaction
 from orch_proto.objects_pb2 import Task
@@ -90,8 +87,8 @@ def test_an_owner_cannot_take_more_threads_by_cancelling() -> None:
     with_store(scenario)
 
 
-def test_a_write_that_times_out_in_its_thread_is_not_committed() -> None:
-    """Its caller was told that nothing is written."""
+def test_a_write_does_not_time_out_while_its_thread_runs() -> None:
+    """Otherwise its caller would go on while the thread still uses the caller's data."""
 
     async def scenario(store: Store) -> None:
         gate = Gate()
@@ -100,10 +97,11 @@ def test_a_write_that_times_out_in_its_thread_is_not_committed() -> None:
             transaction.create(Task(id="a"))
             gate.hold()
 
-        with pytest.raises(StoreBusy):
-            await store.update(write, reason="test", in_thread=True, timeout_s=0.05)
+        writing = asyncio.create_task(store.update(write, reason="test", in_thread=True))
+        await gate.reached()
+        store._expire(store._waiting[0], 20)
         gate.opened.set()
-        assert await store.update(methodcaller("all", Task), reason="test") == []
-        assert not store.all(Task)
+        await writing
+        assert store.all(Task)
 
     with_store(scenario)

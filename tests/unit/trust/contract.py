@@ -37,7 +37,9 @@ class StubHandler(grpc.GenericRpcHandler):
         request = message_factory.GetMessageClass(method.input_type)
         response = message_factory.GetMessageClass(method.output_type)
 
-        async def single(_request: Any, _context: Any) -> Any:
+        async def single(requests: Any, _context: Any) -> Any:
+            if method.client_streaming:
+                _ = [request async for request in requests]
             return response()
 
         async def stream(requests: Any, _context: Any) -> AsyncIterator[Any]:

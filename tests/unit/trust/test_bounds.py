@@ -80,7 +80,7 @@ def test_a_field_without_a_limit_is_noticed() -> None:
         ),
         ({"task": {"resources": {"limits": {"cpu_shares": 1}}}}, "cpu_shares is 1, but must be at least 2"),
         ({"task": {"container": {"env": ["A=secret\0"]}}}, "environment[0] contains a NUL character"),
-        ({"task": {"container": {"hostname": "a" * 2000}}}, "hostname has 2000 characters, but the limit is 1024"),
+        ({"task": {"container": {"hostname": "a" * 2000}}}, "hostname has 2000 characters, but the limit is 256"),
         ({"task": {"container": {"mounts": [{"type": 9}] * 501}}}, "volumes has 501 entries, but the limit is 500"),
         (
             {"task": {"container": {"sysctls": {"a" * 256: ""}}}},

@@ -68,6 +68,7 @@ class Orchestrator:
         self._wake_ms: dict[str, int] = {}
         #: Services that wait for others.
         self._waiting: set[str] = set()
+        self._dirty_waiting = False
 
     def reset(self, reader: StoreReader) -> None:
         """Queues every service for reconciliation."""
@@ -78,8 +79,8 @@ class Orchestrator:
 
     def observe(self, kind: Kind, object_id: str, old: StoreObject | None, new: StoreObject | None) -> None:
         """Queues the services that a change affects."""
-        if kind in (Task, Service):
-            self._dirty.update(dict.fromkeys(self._waiting))
+        if kind in (Task, Service) and self._waiting:
+            self._dirty_waiting = True
         task = new if isinstance(new, Task) else old
         if isinstance(task, Task):
             if _affects_decisions(old if isinstance(old, Task) else None, new if isinstance(new, Task) else None):
@@ -105,10 +106,13 @@ class Orchestrator:
 
     def has_work(self) -> bool:
         """Returns whether any service needs reconciling."""
-        return bool(self._dirty) or self._dirty_nodes
+        return bool(self._dirty) or self._dirty_nodes or self._dirty_waiting
 
     def step(self, transaction: Transaction) -> int | None:
         """Reconciles every service that has changed or has a timer due."""
+        if self._dirty_waiting:
+            self._dirty_waiting = False
+            self._dirty.update(dict.fromkeys(self._waiting))
         if self._dirty_nodes:
             self._dirty_nodes = False
             self._dirty.update(dict.fromkeys(service.id for service in transaction.all(Service)))
