@@ -1,0 +1,31 @@
+"""No value in a request crashes or stalls a manager, or stores something that the loops or an agent cannot process."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+_PARTS = 32
+
+
+def fuzz(*arguments: str) -> None:
+    """Runs the fuzzer in a child, where no other test's threads or garbage add to its CPU time."""
+    command = [sys.executable, "-m", "fuzz.request_fuzzer", *arguments]
+    done = subprocess.run(command, cwd=Path(__file__).parents[1], capture_output=True, text=True, check=False)
+    assert not done.returncode, done.stdout[-5000:] + done.stderr[-2000:]
+    assert "'OK'" in done.stdout, "no request was accepted, so the seeds are out of date"
+
+
+def test_a_sample_of_extreme_requests() -> None:
+    """One in 600 cases, without those that are large."""
+    fuzz("--parts", "600", "--only", "^(?!.*(most|many|replicas|chain))")
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("part", range(_PARTS))
+def test_all_extreme_requests(part: int) -> None:
+    """Every extreme value of every field, each from a role that may call the method and from one of any kind."""
+    fuzz("--parts", str(_PARTS), "--part", str(part))
