@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import ipaddress
 import json
+import posixpath
 import re
 import signal
 from collections.abc import Iterator
@@ -18,7 +19,7 @@ from orch_proto import defaults
 from orch_proto.specs_pb2 import ContainerSpec, TaskSpec
 from orch_proto.types_pb2 import Limits, LogDriver
 from orch_support.text import is_decimal
-from orch_support.units import parse_size_bytes
+from orch_support.units import MAX_UINT32, parse_size_bytes
 
 #: The names in capabilities(7), without their prefix.
 CAPABILITIES: Final = frozenset(
@@ -143,6 +144,11 @@ def setting_problems(task: TaskSpec) -> Iterator[str]:
 def _process_problems(container: ContainerSpec) -> Iterator[str]:
     if container.stop_signal and not signal_number(container.stop_signal):
         yield f"stop signal {container.stop_signal!r} is unknown; use a name such as SIGTERM"
+    if container.user.count(":") > 1:
+        yield f"{container.user!r} is not a valid user: write USER or USER:GROUP"
+    for group in container.groups:
+        if group.isdecimal() and int(group) >= MAX_UINT32:
+            yield f"group ID {group} is too large: the limit is {MAX_UINT32 - 1}"
     for name in (*container.cap_add, *container.cap_drop):
         if name.upper() != "ALL" and capability_name(name) not in CAPABILITIES:
             yield f"capability {name} does not exist; see capabilities(7) for the names"
@@ -202,6 +208,8 @@ def _isolation_problems(task: TaskSpec) -> Iterator[str]:
     if seccomp not in ("", "unconfined") and (reason := seccomp_problem(seccomp)):
         yield f"the seccomp profile is not valid: {reason}"
     for device in container.devices:
+        if not posixpath.normpath(device.host_path).strip("/"):
+            yield "/ is not a valid device: name a device, or a directory in /dev"
         if set(device.permissions) - set("rwm"):
             yield f"{device.permissions!r} is not a valid set of permissions for a device: write rwm"
 

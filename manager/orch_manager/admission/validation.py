@@ -281,7 +281,7 @@ def network(spec: NetworkSpec) -> Problems:
 
 
 def _pool(subnet: Subnet, pool: IpamPool) -> Problems:
-    for text in filter(None, (pool.gateway, *pool.auxiliary_addresses.values())):
+    for text in (*filter(None, [pool.gateway]), *pool.auxiliary_addresses.values()):
         if not _is_address(text, subnet.version) or ipaddress.ip_address(text) not in subnet:
             yield f"'{text}' is not an address in {subnet}"
     if pool.ip_range:

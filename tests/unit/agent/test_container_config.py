@@ -6,7 +6,7 @@ import pytest
 
 from orch_agent.errors import TaskFailure
 from orch_agent.task.setup import process
-from orch_agent.task.setup.container_config import capabilities, container_config, resources, rlimits
+from orch_agent.task.setup.container_config import capabilities, container_config, resources, rlimits, user_of
 from orch_images.model import ImageConfig
 from orch_model.templates.placeholders import NodeFacts, expand
 from orch_proto import objects_pb2 as objects
@@ -32,6 +32,13 @@ def test_arguments_follow_dockers_rules() -> None:
     assert process.arguments(specs.ContainerSpec(entrypoint=["/own"], entrypoint_set=True), IMAGE) == ("/own",)
     both = specs.ContainerSpec(entrypoint=["/own"], entrypoint_set=True, args=["a"], args_set=True)
     assert process.arguments(both, IMAGE) == ("/own", "a")
+
+
+def test_users_and_directories_are_read_as_in_docker() -> None:
+    """Unset variables leave parts of `user` empty, and the working directory may contain two dots."""
+    users = [user_of(specs.ContainerSpec(user=text), IMAGE) for text in (":", ":5", "5:", "5:6")]
+    assert users == [None, "0:5", "5", "5:6"]
+    assert container_config(task(working_dir="/a/../b"), IMAGE, ["x"], [], NODE)["process"]["cwd"] == "/b"
 
 
 def test_service_variables_override_the_image() -> None:

@@ -28,6 +28,10 @@ def _port(web: Any, **fields: Any) -> None:
     web.endpoint.ports.add(target_port=80, **fields)
 
 
+def _pad(web: Any) -> None:
+    web.task.container.env.append("A=" + "a" * 1_000_000)
+
+
 def _global_start_first(web: Any) -> None:
     getattr(web.mode, "global").SetInParent()
     web.update.order = UpdateOrder.UPDATE_ORDER_START_FIRST
@@ -59,6 +63,10 @@ def _global_start_first(web: Any) -> None:
         (lambda web: setattr(web.task.log_driver, "name", "gelf"), "log driver gelf is unknown"),
         (lambda web: setattr(web.task.container, "stop_signal", "SIGFOO"), "stop signal 'SIGFOO' is unknown"),
         (lambda web: setattr(web.task.container, "stop_signal", "RTMIN+99"), "stop signal 'RTMIN+99' is unknown"),
+        (lambda web: setattr(web.task.container, "user", "a:b:c"), "is not a valid user"),
+        (lambda web: web.task.container.groups.append("4294967295"), "group ID 4294967295 is too large"),
+        (lambda web: web.task.container.devices.add(host_path="/dev/.."), "/ is not a valid device"),
+        (lambda web: setattr(web.mode.replicated, "replicas", 300) or _pad(web), "the limit is 256 MiB"),
         (lambda web: web.task.container.cap_drop.append("CAP_FLY"), "capability CAP_FLY does not exist"),
         (lambda web: web.task.container.ulimits.add(name="files"), "ulimit 'files' does not exist"),
         (lambda web: web.task.container.ulimits.add(name="nofile", soft=2, hard=1), "soft limit is above"),
@@ -75,6 +83,15 @@ def test_each_mistake_is_named(change: Any, problem: str) -> None:
     spec = stack()
     change(spec.services[0])
     assert any(problem in item for item in validation.stack(spec)), list(validation.stack(spec))
+
+
+def test_an_auxiliary_address_cannot_be_empty() -> None:
+    """The allocator could not reserve it."""
+    spec = stack()
+    network = spec.networks.add()
+    network.annotations.name = "shop_net"
+    network.ipam.pools.add(subnet="10.9.0.0/24", auxiliary_addresses={"router": ""})
+    assert list(validation.stack(spec)) == ["network shop_net: '' is not an address in 10.9.0.0/24"]
 
 
 def test_all_problems_are_reported_together() -> None:

@@ -56,7 +56,7 @@ def container_config(
     config = default_config(
         args=list(arguments),
         env=process.environment(task, image, node),
-        cwd=posixpath.join("/", spec.working_dir or image.working_dir or ""),
+        cwd=posixpath.normpath(posixpath.join("/", spec.working_dir or image.working_dir or "")),
         hostname=task_hostname(task, node),
         readonly_rootfs=spec.read_only_root,
         capabilities=capabilities(["ALL"] if spec.privileges.privileged else spec.cap_add, spec.cap_drop),
@@ -184,8 +184,9 @@ def resources(limits: types.Limits, reservations: types.Resources) -> dict[str, 
 
 
 def user_of(spec: specs.ContainerSpec, image: ImageConfig) -> str | None:
-    """Returns the user to resolve inside the container, or None for root."""
-    return spec.user or image.user or None
+    """Returns the user to resolve inside the container, or None for root. As in Docker, either part may be empty."""
+    user = (spec.user or image.user).removesuffix(":")
+    return f"0{user}" if user.startswith(":") else user or None
 
 
 def _sysctls(spec: specs.ContainerSpec, *, host_network: bool) -> dict[str, str]:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Collection, Iterator
 from pathlib import Path
 from typing import Any
@@ -131,7 +132,7 @@ def _mapped(mapping: types.DeviceMapping) -> Iterator[dict[str, Any]]:
     target = mapping.container_path or mapping.host_path
     # Use the path that was checked: ".." after a link would resolve elsewhere.
     source = Path(privileges.normal_path(mapping.host_path))
-    if source.is_dir():
+    if os.path.isdir(source):  # noqa: PTH112 -- Path.is_dir raises if a name is too long
         for path in sorted(source.rglob("*"))[:MAX_DEVICES]:
             if (found := device_at(path, f"{target}/{path.relative_to(source)}")) is not None:
                 yield found
