@@ -34,6 +34,7 @@ from orch_rpc.errors import FailedPrecondition, InvalidArgument, OrchError, Unav
 _Context = Any
 #: The number of log batches buffered for a slow client.
 _QUEUE_BATCHES: Final = 64
+_LINES_PER_TURN: Final = 4000
 #: How often to check for new tasks while following logs.
 _POLL_S: Final = 0.5
 
@@ -128,7 +129,9 @@ class StreamApi:
                 async for output in relay.outputs():
                     kind = output.WhichOneof("output")
                     if kind == "log_lines":
-                        await queue.put((node_id, list(output.log_lines.lines)))
+                        for start in range(0, len(output.log_lines.lines), _LINES_PER_TURN):
+                            await asyncio.sleep(0)
+                            await queue.put((node_id, output.log_lines.lines[start : start + _LINES_PER_TURN]))
                     elif kind == "log_line":
                         await queue.put((node_id, [output.log_line]))
                     elif kind == "error":
