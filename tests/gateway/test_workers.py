@@ -76,12 +76,16 @@ def test_worker_enforces_roles_and_prefixes(pair: Playground) -> None:
         DockerCli(pair, node=2)("unpause", ids["shop_tool"])
         assert enter("shop_web", owner).result.exit_code == 3
         load = control.SendToNodeStart(call=calls.RelayCall(image_load=calls.ImageLoadCall()))
-        for attempt in (
+        for hidden in (
             lambda: enter("blog_web", owner),
+            lambda: list(stub.Logs(control.LogsRequest(targets=[ids["blog_web"]]), metadata=owner)),
+        ):
+            with pytest.raises(grpc.RpcError, match=r"(?s)NOT_FOUND.*not part of your stacks"):
+                hidden()
+        for attempt in (
             lambda: enter("shop_proxy", owner),
             lambda: enter("shop_tool", owner),
             lambda: enter("shop_web", reader),
-            lambda: list(stub.Logs(control.LogsRequest(targets=[ids["blog_web"]]), metadata=owner)),
             lambda: list(stub.SendToNode(iter([control.SendToNodeRequest(start=load)]), metadata=owner)),
             lambda: daemon.LeaveCluster(LeaveClusterRequest(), metadata=act_as("dora", UserRole.DEPLOY)),
         ):
