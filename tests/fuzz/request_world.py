@@ -29,7 +29,8 @@ from orch_manager.clock import IdSource
 from orch_manager.dispatcher.session import END_OF_STREAM
 from orch_manager.observability.object_events import record_object_events
 from orch_manager.server.process import Manager, ManagerOptions
-from orch_manager.store.schema import KINDS, unwrap
+from orch_manager.state.faults import faulted_objects
+from orch_manager.store.schema import unwrap
 from orch_model.access.certificate_roles import CertificateRole
 from orch_model.access.paths import path_problems
 from orch_model.templates.placeholders import NodeFacts, hostname_problem
@@ -174,12 +175,8 @@ class World:
 
     async def stop(self) -> None:
         """Stops everything, and notes what has crashed or was marked as faulted."""
-        self.problems += [
-            f"{kind.__name__} is marked: {fault[:200]}"
-            for kind in KINDS
-            for item in self.store.all(kind)
-            if (fault := getattr(item, "fault", ""))
-        ]
+        with not_counted():
+            self.problems += [f"{type(item).__name__} is marked: {item.fault}" for item in faulted_objects(self.store)]
         for task in self._tasks:
             task.cancel()
         for result in await asyncio.gather(*self._tasks, return_exceptions=True):
@@ -282,7 +279,8 @@ class World:
 
     def fail_tasks(self) -> None:
         """Reports that the tasks have failed, so that the restart policies apply."""
-        self._report(dict.fromkeys(self._assigned, types.TASK_STATE_FAILED))
+        with not_counted():
+            self._report(dict.fromkeys(self._assigned, types.TASK_STATE_FAILED))
 
     def _compile(self, task: Task) -> None:
         if (task.service_id, task.spec_version) not in self._compiled:
