@@ -15,7 +15,7 @@ _LOGGED: Final = RateLimit(1 / 60, 1)
 
 
 @dataclass(frozen=True, slots=True)
-class Confined:
+class FaultBoundary:
     """A context manager that logs an exception in its block, and goes on after the block."""
 
     #: The task, service or network that the block works on.

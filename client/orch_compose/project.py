@@ -13,6 +13,7 @@ from orch_compose.syntax.budget import Budget
 from orch_compose.syntax.nodes import MapNode, Node, ScalarNode
 from orch_compose.syntax.report import Report
 from orch_compose.syntax.view import MappingView
+from orch_model.labels import NAMESPACE_LABEL
 from orch_model.network.features import (
     CLOUD_METADATA,
     DIRECT_DRIVERS,
@@ -30,7 +31,6 @@ from orch_proto import defaults
 from orch_proto.specs_pb2 import ConfigSpec, NetworkSpec, SecretSpec, VolumeSpec
 from orch_proto.types_pb2 import Annotations, Ipam, IpamPool, VolumeDriverConfig
 
-NAMESPACE_LABEL: Final = "com.docker.stack.namespace"
 DEFAULT_NETWORK: Final = "default"
 
 _OBJECT_NAME = re.compile(r"[A-Za-z0-9](?:[A-Za-z0-9_.-]*[A-Za-z0-9])?")

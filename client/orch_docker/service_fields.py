@@ -11,8 +11,8 @@ from orch_docker.fields import JsonField, child, children, choice, duration, fla
 from orch_proto import defaults
 from orch_proto import types_pb2 as types
 from orch_proto.specs_pb2 import ContainerSpec, ServiceSpec
+from orch_support.units import MAX_UINT32
 
-_UINT32: Final = 2**32 - 1
 _UNCONFINED: Final = "unconfined"
 _MODES: Final = ("Replicated", "Global", "ReplicatedJob", "GlobalJob")
 
@@ -117,7 +117,7 @@ def _references(kind: str) -> JsonField:
         text("Name", "path"),
         _owner("UID", "uid"),
         _owner("GID", "gid"),
-        fields.defaulted("Mode", "mode", 0o444, _UINT32),
+        fields.defaulted("Mode", "mode", 0o444, MAX_UINT32),
     )
     return children(
         f"{kind}s",
@@ -184,7 +184,7 @@ _MOUNT: Final = (
         text("Subpath", "subpath"),
         child("DriverConfig", "driver", text("Name", "name"), mapping("Options", "options")),
     ),
-    child("TmpfsOptions", "tmpfs", integer("SizeBytes", "size_bytes"), integer("Mode", "mode", 0, _UINT32)),
+    child("TmpfsOptions", "tmpfs", integer("SizeBytes", "size_bytes"), integer("Mode", "mode", 0, MAX_UINT32)),
     child("ImageOptions", "image", text("Subpath", "subpath")),
 )
 _CONTAINER: Final = (
@@ -213,7 +213,7 @@ _CONTAINER: Final = (
         duration("Timeout", "timeout_ms"),
         duration("StartPeriod", "start_period_ms"),
         duration("StartInterval", "start_interval_ms"),
-        integer("Retries", "retries", 0, _UINT32),
+        integer("Retries", "retries", 0, MAX_UINT32),
     ),
     JsonField("Hosts", lambda spec: [f"{host.address} {host.hostname}" for host in spec.hosts] or None, _read_hosts),
     child(

@@ -18,7 +18,7 @@ from enum import Flag, auto
 from typing import Any, Final
 
 from orch_model.access.stack_prefix import prefix_covers
-from orch_model.access.task_access import PREFIX_LABEL, api_grant
+from orch_model.access.task_access import PREFIX_LABEL, socket_access
 from orch_model.nodes import READ_ONLY_CALLS
 from orch_proto import control_pb2 as control
 from orch_proto.specs_pb2 import ContainerSpec
@@ -283,23 +283,23 @@ def describe_allowed_callers(callers: Callers) -> str:
     return ", ".join(word for flag, word in names.items() if flag in callers) or "nobody"
 
 
-def require_grantable(caller: Caller, container: ContainerSpec, failure: str) -> None:
+def require_socket_access(caller: Caller, container: ContainerSpec, failure: str) -> None:
     """Checks that controlling a container cannot escalate a deploy user's privileges through its Docker socket.
 
     Raises:
         PermissionDenied: the socket has a higher role or a wider prefix. `failure` says what was tried.
     """
-    grant = api_grant(container)
-    if grant is None or caller.user_role is not UserRole.DEPLOY:
+    access = socket_access(container)
+    if access is None or caller.user_role is not UserRole.DEPLOY:
         return
-    if grant.role == UserRole.ADMIN:
+    if access.role == UserRole.ADMIN:
         raise PermissionDenied(
             failure,
             f"its Docker socket has the admin role, and you are {caller}",
             "ask an admin",
             denial=Denial.PRIVILEGES,
         )
-    if not prefix_covers(caller.stack_prefix, grant.stack_prefix):
+    if not prefix_covers(caller.stack_prefix, access.stack_prefix):
         raise PermissionDenied(
             failure,
             "its Docker socket reaches stacks other than yours",

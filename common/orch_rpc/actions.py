@@ -19,7 +19,7 @@ from orch_proto.objects_pb2 import Cluster, Node, Service, Stack, Task
 
 
 @dataclass(frozen=True, slots=True)
-class Action:
+class AuditAction:
     """What a caller did or tried to do."""
 
     #: For example "scale shop_web to 3".
@@ -32,7 +32,7 @@ class Action:
 
 #: Returns the stored object of a kind that a reference names, or None.
 Finder = Callable[[types.ObjectKind.ValueType, str], Any]
-_Describer = Callable[[Any, Finder], Action]
+_Describer = Callable[[Any, Finder], AuditAction]
 
 #: How many services the description of one request names.
 _MOST_NAMES: Final = 10
@@ -101,13 +101,13 @@ def kind_name(kind: types.ObjectKind.ValueType) -> str:
     return enum_word(types.ObjectKind, kind) if kind in types.ObjectKind.values() else f"kind {kind}"
 
 
-def node_action(text: str, node: Node) -> Action:
+def node_action(text: str, node: Node) -> AuditAction:
     """Returns an action on a node. Its name replaces ``{}`` in the text."""
     name = _name(node) or node.id
-    return Action(text.format(name), f"node {name}", node.id)
+    return AuditAction(text.format(name), f"node {name}", node.id)
 
 
-def task_action(start: control.ExecStart, task: Task | None = None, hostname: str = "") -> Action:
+def task_action(start: control.ExecStart, task: Task | None = None, hostname: str = "") -> AuditAction:
     """Describes a call to a task. Without `task`, it names the target as the caller wrote it."""
     call = start.task_call
     kind = call.WhichOneof("call") or "exec"
@@ -117,25 +117,25 @@ def task_action(start: control.ExecStart, task: Task | None = None, hostname: st
     elif kind == "kill" and call.kill.stop:
         verb = "stop"
     if task is None:
-        return Action(f"{verb} {start.target}", f"task {start.target}")
-    return Action(f"{verb} {slot_name(task)} on {hostname}", f"task {slot_name(task)}", task.id)
+        return AuditAction(f"{verb} {start.target}", f"task {start.target}")
+    return AuditAction(f"{verb} {slot_name(task)} on {hostname}", f"task {slot_name(task)}", task.id)
 
 
-def node_call_action(call: Any, hostname: str, node_id: str = "") -> Action:
+def node_call_action(call: Any, hostname: str, node_id: str = "") -> AuditAction:
     """Describes a `NodeCall`, or a `RelayCall` about images."""
     kind = call.WhichOneof("call")
     text = _NODE_CALLS[kind].format(getattr(call, kind)) if kind in _NODE_CALLS else "send a request"
-    return Action(f"{text.strip()} on {hostname}", f"node {hostname}" if node_id else "", node_id)
+    return AuditAction(f"{text.strip()} on {hostname}", f"node {hostname}" if node_id else "", node_id)
 
 
-def describe(method: str, request: Any, find: Finder = find_nothing) -> Action:
+def describe(method: str, request: Any, find: Finder = find_nothing) -> AuditAction:
     """Describes a call, such as "Control/Update", by its request or the first message of its stream."""
     describer = ACTIONS.get(method, f"call {method}")
     if not isinstance(describer, str):
         return describer(request, find)
     subject = describer.partition("[")[2].partition("]")[0]
     text = describer.replace("[", "").replace("]", "")
-    return Action(text.format(request).strip(), subject.format(request).strip())
+    return AuditAction(text.format(request).strip(), subject.format(request).strip())
 
 
 def _name(item: Any) -> str:
@@ -146,30 +146,30 @@ def _name(item: Any) -> str:
     return str((item if isinstance(item, Stack) else item.spec).annotations.name)
 
 
-def _on_object(verb: str, kind: types.ObjectKind.ValueType, reference: str, item: Any) -> Action:
+def _on_object(verb: str, kind: types.ObjectKind.ValueType, reference: str, item: Any) -> AuditAction:
     is_container = isinstance(item, Service) and item.spec.task.HasField("standalone")
     subject = f"{'container' if is_container else kind_name(kind)} {reference if item is None else _name(item)}".strip()
-    return Action(f"{verb} {subject}", subject, "" if item is None else item.id)
+    return AuditAction(f"{verb} {subject}", subject, "" if item is None else item.id)
 
 
-def _get(request: control.GetRequest, find: Finder) -> Action:
+def _get(request: control.GetRequest, find: Finder) -> AuditAction:
     return _on_object("inspect", request.kind, request.reference, find(request.kind, request.reference))
 
 
-def _create(request: control.CreateRequest, _find: Finder) -> Action:
+def _create(request: control.CreateRequest, _find: Finder) -> AuditAction:
     if (kind := request.spec.WhichOneof("spec")) is None:
-        return Action("create an object")
+        return AuditAction("create an object")
     noun = "container" if request.spec.service.task.HasField("standalone") else kind
     subject = f"{noun} {getattr(request.spec, kind).annotations.name}"
-    return Action(f"create {subject}", subject)
+    return AuditAction(f"create {subject}", subject)
 
 
-def _remove(request: control.RemoveRequest, find: Finder) -> Action:
+def _remove(request: control.RemoveRequest, find: Finder) -> AuditAction:
     verb = "remove the container of" if request.container_only else "remove"
     return _on_object(verb, request.kind, request.reference, find(request.kind, request.reference))
 
 
-def _update(request: control.UpdateRequest, find: Finder) -> Action:
+def _update(request: control.UpdateRequest, find: Finder) -> AuditAction:
     item = find(request.kind, request.id)
     verb = "restart" if request.restart else "roll back" if request.rollback else "update"
     plain = _on_object(verb, request.kind, request.id, item)
@@ -183,7 +183,7 @@ def _update(request: control.UpdateRequest, find: Finder) -> Action:
         text = f"change the cluster's {settings}" if settings else "update the cluster"
         if settings == _setting_names(["policy"]):
             text = _grant_change(item.spec.policy, request.spec.cluster.policy) or text
-    return Action(text or plain.text, plain.subject, plain.object_id)
+    return AuditAction(text or plain.text, plain.subject, plain.object_id)
 
 
 def _grant_change(old: specs.PolicyRules, new: specs.PolicyRules) -> str:
@@ -229,7 +229,7 @@ def _service_change(old: specs.ServiceSpec, new: specs.ServiceSpec) -> str:
     return ""
 
 
-def _scale(request: control.ScaleServicesRequest, find: Finder) -> Action:
+def _scale(request: control.ScaleServicesRequest, find: Finder) -> AuditAction:
     scales = request.scales[:_MOST_NAMES]
     found = [find(types.OBJECT_KIND_SERVICE, scale.service) for scale in scales]
     names = [scale.service if item is None else _name(item) for scale, item in zip(scales, found, strict=True)]
@@ -237,21 +237,23 @@ def _scale(request: control.ScaleServicesRequest, find: Finder) -> Action:
     if more := len(request.scales) - len(scales):
         parts.append(f"{more} more")
     object_id = found[0].id if len(found) == 1 and found[0] is not None else ""
-    return Action(f"scale {', '.join(parts) or 'services'}", ", ".join(f"service {name}" for name in names), object_id)
+    return AuditAction(
+        f"scale {', '.join(parts) or 'services'}", ", ".join(f"service {name}" for name in names), object_id
+    )
 
 
-def _share(request: control.ShareNetworkRequest, find: Finder) -> Action:
+def _share(request: control.ShareNetworkRequest, find: Finder) -> AuditAction:
     kind = types.OBJECT_KIND_NETWORK
     plain = _on_object("unshare" if request.unshare else "share", kind, request.network, find(kind, request.network))
-    return Action(f"{plain.text} with {request.stack_prefix}", plain.subject, plain.object_id)
+    return AuditAction(f"{plain.text} with {request.stack_prefix}", plain.subject, plain.object_id)
 
 
-def _logs(request: control.LogsRequest, _find: Finder) -> Action:
+def _logs(request: control.LogsRequest, _find: Finder) -> AuditAction:
     subject = f"stack {request.stack}" if request.stack else ", ".join(request.targets[:_MOST_NAMES])
-    return Action(f"read the logs of {subject or 'tasks'}", subject)
+    return AuditAction(f"read the logs of {subject or 'tasks'}", subject)
 
 
-def _on_node(call: Any, reference: str, find: Finder, default: str) -> Action:
+def _on_node(call: Any, reference: str, find: Finder, default: str) -> AuditAction:
     node = find(types.OBJECT_KIND_NODE, reference) if reference else None
     return (
         node_call_action(call, reference or default) if node is None else node_call_action(call, _name(node), node.id)
@@ -261,21 +263,21 @@ def _on_node(call: Any, reference: str, find: Finder, default: str) -> Action:
 def _on_named_node(text: str) -> _Describer:
     """Returns the describer for requests with the field `node_id`."""
 
-    def describer(request: Any, find: Finder) -> Action:
+    def describer(request: Any, find: Finder) -> AuditAction:
         return node_action(text, find(types.OBJECT_KIND_NODE, request.node_id) or Node(id=request.node_id))
 
     return describer
 
 
-def _add_user(request: ca.IssueUserCertificateRequest, _find: Finder) -> Action:
+def _add_user(request: ca.IssueUserCertificateRequest, _find: Finder) -> AuditAction:
     role = enum_word(ca.UserRole, request.role) if request.role in ca.UserRole.values() else "unknown"
     scope = f" and the stack prefix {request.stack_prefix}" if request.stack_prefix else ""
-    return Action(f"add user {request.user} with the role {role}{scope}", f"user {request.user}")
+    return AuditAction(f"add user {request.user} with the role {role}{scope}", f"user {request.user}")
 
 
-def _join_tokens(request: ca.JoinTokensRequest, _find: Finder) -> Action:
+def _join_tokens(request: ca.JoinTokensRequest, _find: Finder) -> AuditAction:
     rotated = " and ".join(role for role in ("worker", "manager") if getattr(request, f"rotate_{role}"))
-    return Action(f"rotate the {rotated} join token" if rotated else "show the join tokens")
+    return AuditAction(f"rotate the {rotated} join token" if rotated else "show the join tokens")
 
 
 #: Every method of the access table. A text is a template for the request, with the object in square brackets.
@@ -284,7 +286,7 @@ ACTIONS: Final[Mapping[str, str | _Describer]] = {
     "Control/PlanStack": "plan [stack {0.spec.name}]",
     "Control/RemoveStack": "remove [stack {0.name}]",
     "Control/Get": _get,
-    "Control/List": lambda request, _: Action(f"list {kind_name(request.kind) if request.kind else 'object'}s"),
+    "Control/List": lambda request, _: AuditAction(f"list {kind_name(request.kind) if request.kind else 'object'}s"),
     "Control/Create": _create,
     "Control/Update": _update,
     "Control/Remove": _remove,
@@ -297,13 +299,13 @@ ACTIONS: Final[Mapping[str, str | _Describer]] = {
     "Control/ReportRefusal": "report a refusal",
     "Control/ClusterInfo": "show the cluster's status",
     "Control/Backup": "back up the cluster, keys and secrets included",
-    "Control/UnlockKey": lambda request, _: Action(_UNLOCK_KEY_ACTIONS.get(request.action, "show the unlock key")),
+    "Control/UnlockKey": lambda request, _: AuditAction(_UNLOCK_KEY_ACTIONS.get(request.action, "show the unlock key")),
     "Control/CallNodes": lambda request, find: _on_node(request.call, request.node, find, "all nodes"),
     "Control/Logs": _logs,
     "Control/Exec": lambda request, _: task_action(request.start),
     "Control/SendToNode": lambda request, find: _on_node(request.start.call, request.start.node, find, "this node"),
     "CA/GetRootCertificate": "read the root certificate",
-    "CA/IssueNodeCertificate": lambda request, _: Action(
+    "CA/IssueNodeCertificate": lambda request, _: AuditAction(
         f"join {request.hostname or 'a node'} with a token" if request.token else "renew a node's certificate"
     ),
     "CA/NodeCertificateStatus": "check a node's certificate",

@@ -10,7 +10,7 @@ from dataclasses import astuple, dataclass, replace
 from typing import Final
 
 from orch_proto import defaults
-from orch_rpc.actions import Action
+from orch_rpc.actions import AuditAction
 from orch_rpc.callers import Caller
 from orch_rpc.errors import Denial, OrchError
 from orch_support import loggers
@@ -29,7 +29,7 @@ class AuditEntry:
     #: For example "Control/ApplyStack".
     method: str
     caller: Caller
-    action: Action
+    action: AuditAction
     #: The name of a gRPC status code, or STARTED, REJECTED or SUPPRESSED.
     outcome: str
     #: Why the call was denied, or None if it was allowed.
@@ -39,7 +39,7 @@ class AuditEntry:
     duration_s: float = 0.0
 
 
-def entry_for(method: str, caller: Caller, action: Action, error: BaseException | None) -> AuditEntry:
+def entry_for(method: str, caller: Caller, action: AuditAction, error: BaseException | None) -> AuditEntry:
     """Returns the entry for a call that ended with `error`, or successfully if that is None."""
     if isinstance(error, OrchError):
         return AuditEntry(method, caller, action, error.code.name, error.denial)
@@ -80,14 +80,14 @@ def recording_to(sink: Callable[[AuditEntry], None]) -> Iterator[None]:
 
 def record(entry: AuditEntry) -> None:
     """Records an entry. Text that a caller can choose is shortened, made printable and stripped of credentials."""
-    action = Action(*map(_clean, astuple(entry.action)))
+    action = AuditAction(*map(_clean, astuple(entry.action)))
     privileges = tuple(map(_clean, entry.privileges[: defaults.AUDIT_PRIVILEGES]))
     if more := len(entry.privileges) - len(privileges):
         privileges += (f"{more} more",)
     _sinks[-1](replace(entry, action=action, privileges=privileges))
 
 
-def record_refusal(method: str, caller: Caller, action: Action, denial: Denial) -> None:
+def record_refusal(method: str, caller: Caller, action: AuditAction, denial: Denial) -> None:
     """Records a refusal that does not end a call. Managers limit the rate, so a flood is safe.
 
     A call that ends with an error that has a `denial` is recorded automatically.

@@ -24,7 +24,7 @@ import grpc.aio
 from orch_proto import defaults
 from orch_proto.node_pb2 import RelayOutput
 from orch_rpc.access import RULES, AccessRule, Callers, category_of, describe_allowed_callers
-from orch_rpc.actions import Action, Finder, describe, find_nothing
+from orch_rpc.actions import AuditAction, Finder, describe, find_nothing
 from orch_rpc.audit import AuditEntry, entry_for, record
 from orch_rpc.authentication import caller_of, peer_of
 from orch_rpc.callers import ANONYMOUS, Caller, CallerKind, UserRole
@@ -58,7 +58,7 @@ class Call:
     #: The original caller, even if the call was forwarded.
     caller: Caller
     #: What the call does, for the audit log. A handler sets it if it knows more than the request says.
-    action: Action | None = None
+    action: AuditAction | None = None
     #: For the audit log: the privileges that the call grants or, if it is denied, lacks.
     privileges: tuple[str, ...] = ()
 
@@ -138,7 +138,7 @@ class ServerPolicy:
     check_scope: Callable[[Caller, str, Any], None] = _no_scope
     #: Raises PermissionDenied if a deploy user's request involves a task whose Docker API socket has more privileges
     #: than the user.
-    check_grants: Callable[[Caller, Any], None] = lambda _caller, _request: None
+    check_socket_access: Callable[[Caller, Any], None] = lambda _caller, _request: None
     #: Looks up the objects that requests refer to, so that audit entries can name them.
     find: Finder = find_nothing
     #: Runs the three functions above for the current call. A manager does so in another thread.
@@ -423,7 +423,7 @@ class _Guard:
         if caller.stack_prefix:
             self._policy.check_scope(caller, self._method, request)
         if caller.user_role is UserRole.DEPLOY:
-            self._policy.check_grants(caller, request)
+            self._policy.check_socket_access(caller, request)
 
     def _observe(self, call: Call, output: RelayOutput) -> None:
         """Records a relayed call when it starts, since it may last for hours, and when the node reports its outcome."""
@@ -435,7 +435,7 @@ class _Guard:
             self._has_started = True
             self._policy.audit(AuditEntry(call.method, call.caller, self._action(call), "STARTED"))
 
-    def _action(self, call: Call) -> Action:
+    def _action(self, call: Call) -> AuditAction:
         return call.action or describe(call.method, self._request, self._policy.find)
 
     def _audit(self, call: Call, error: BaseException | None = None) -> None:

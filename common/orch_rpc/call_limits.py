@@ -18,7 +18,7 @@ import grpc.aio
 
 from orch_proto import defaults
 from orch_rpc.access import RULES, category_of
-from orch_rpc.actions import Action
+from orch_rpc.actions import AuditAction
 from orch_rpc.audit import record_refusal
 from orch_rpc.authentication import peer_of
 from orch_rpc.callers import Caller, CallerKind
@@ -181,7 +181,7 @@ class CallLimits(_Interceptor):
         if not self._reports.delay_s(call.owner, now_s := time.monotonic()):
             self._reports.charge(call.owner, now_s)
             record_refusal(
-                call.method, call.caller, Action("send too many, too large or too slow requests"), Denial.LIMIT
+                call.method, call.caller, AuditAction("send too many, too large or too slow requests"), Denial.LIMIT
             )
         raise error
 

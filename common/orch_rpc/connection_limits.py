@@ -21,7 +21,7 @@ from typing import Final
 from urllib.parse import unquote
 
 from orch_proto import defaults
-from orch_rpc.actions import Action
+from orch_rpc.actions import AuditAction
 from orch_rpc.audit import record_refusal
 from orch_rpc.callers import ANONYMOUS, Caller
 from orch_rpc.errors import Denial
@@ -165,7 +165,7 @@ class ConnectionLimiter:
         if hosts and not self._reports.delay_s(None, now_s):
             self._reports.charge(None, now_s)
             host, count = hosts.most_common(1)[0]
-            action = Action(f"open {count} connections too many to port {self._port}", f"port {self._port}")
+            action = AuditAction(f"open {count} connections too many to port {self._port}", f"port {self._port}")
             record_refusal("Connect", replace(ANONYMOUS, address=host), action, Denial.LIMIT)
 
     def _close(self, connections: list[Connection]) -> None:

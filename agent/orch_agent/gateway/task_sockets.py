@@ -9,7 +9,7 @@ from typing import Any, Final
 
 from orch_agent.errors import TaskFailure
 from orch_agent.gateway.activation import GatewayActivator
-from orch_model.access.task_access import api_grant, is_api_socket
+from orch_model.access.task_access import is_api_socket, socket_access
 from orch_model.gateway_listeners import GatewayListener
 from orch_model.templates.placeholders import NodeFacts, expand, task_name
 from orch_proto.objects_pb2 import Task
@@ -37,10 +37,10 @@ class TaskSockets:
         Raises:
             TaskFailure: the socket cannot be created.
         """
-        if (grant := api_grant(task.spec.container)) is None:
+        if (access := socket_access(task.spec.container)) is None:
             return
         directory = self._directory_of(task.id) / _DIRECTORY
-        listener = GatewayListener("task", task.id, task_name(task), grant.role, grant.stack_prefix)
+        listener = GatewayListener("task", task.id, task_name(task), access.role, access.stack_prefix)
         try:
             directory.mkdir(exist_ok=True)
             directory.chmod(0o755)

@@ -20,7 +20,7 @@ from orch_model.volumes.drivers import ANONYMOUS_PREFIX
 from orch_proto.node_pb2 import NodeCallResult
 from orch_proto.objects_pb2 import Config, Network, Node, Secret, Task
 from orch_proto.types_pb2 import MOUNT_TYPE_VOLUME
-from orch_rpc.access import is_admin, require_grantable
+from orch_rpc.access import is_admin, require_socket_access
 from orch_rpc.authorization import current_call
 from orch_rpc.callers import Caller
 from orch_rpc.errors import Denial, PermissionDenied
@@ -84,7 +84,7 @@ def require_confined(controller: TaskController) -> None:
         PermissionDenied: the container has privileges or wider API rights, or uses objects of other stacks.
     """
     name, container, uses = controller.task.service_name, controller.task.spec.container, controller.dependencies
-    require_grantable(current_call().caller, container, f"cannot access {name}")
+    require_socket_access(current_call().caller, container, f"cannot access {name}")
     if not current_call().caller.stack_prefix:
         return
     for privilege in escalations(controller.task.spec):

@@ -12,7 +12,7 @@ from orch_agent.session.calls import NodeCallHandler
 from orch_agent.session.relay import RelayServer
 from orch_agent.task.controller import TaskController
 from orch_model.access.node_policy import Policy
-from orch_model.references import Names, best_matches, current_tasks, task_names
+from orch_model.name_resolution import Names, best_matches, current_tasks, task_names
 from orch_model.templates.placeholders import slot_name
 from orch_model.volumes.drivers import redact
 from orch_proto import types_pb2 as types

@@ -14,7 +14,7 @@ from dataclasses import replace
 
 from orch_agent.assignments import AssignedObjects, AssignmentDelta
 from orch_agent.errors import LinkLost, LinkRefused
-from orch_agent.faults import Confined
+from orch_agent.faults import FaultBoundary
 from orch_agent.network.desired_state import (
     LocalNode,
     desired_network,
@@ -179,7 +179,7 @@ class NetworkSync:
         return True
 
     def _desired_network(self, network: objects.Network) -> protocol.Network | None:
-        with Confined(network.id):
+        with FaultBoundary(network.id):
             return desired_network(network, self._local_node)
         return None
 
@@ -222,7 +222,7 @@ class NetworkSync:
         direct = {
             network.id for network in self._assigned_objects.networks.values() if network.spec.driver in DIRECT_DRIVERS
         }
-        with Confined(service.service_id):
+        with FaultBoundary(service.service_id):
             return services_on_networks(service, self._local_node, self._spanning(), direct)
         return {}
 
@@ -379,7 +379,7 @@ class NetworkSync:
         service = self._assigned_objects.services.get(service_id)
         if self._ports_closed or service is None or service.ingress_network_id not in self._assigned_objects.networks:
             return {}
-        with Confined(service_id):
+        with FaultBoundary(service_id):
             ports = published_ports(service, self._local_node, self._spanning())
             at_addresses = (replace(port, host_ip=address) for port in ports for address in addresses_at(port.host_ip))
             return {port.key: port for port in at_addresses}

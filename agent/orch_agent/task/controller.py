@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import Any, TypeVar
 
 from orch_agent.errors import LinkLost, LinkRefused, TaskFailure
-from orch_agent.faults import Confined
+from orch_agent.faults import FaultBoundary
 from orch_agent.network.port_conflicts import ports_in_host_mode
 from orch_agent.runtime import ContainerExit, ContainerView, Runtime
 from orch_agent.task.connection_draining import ConnectionDrain
@@ -193,7 +193,7 @@ class TaskController:
             self.status.error, self.status.reason = f"the agent failed: {error!r}", types.FAILURE_REASON_START
             self.tracker.advance(types.TASK_STATE_FAILED, "failed")
             self._context.records.try_write_status(self.task.id, self.status)
-        with Confined(self.task.id):
+        with FaultBoundary(self.task.id):
             await self._context.runtime.delete(self.task.id)
         await self._context.preparer.release(self.task)
         self.is_cleaned_up = True

@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Mapping
 
 from orch_agent.errors import TaskFailure
-from orch_agent.faults import Confined
+from orch_agent.faults import FaultBoundary
 from orch_agent.task.controller import TaskController
 from orch_images.layers.size_limit import CHECK_INTERVAL_S, LayerLimit
 from orch_images.layers.snapshots import Snapshots
@@ -35,7 +35,7 @@ def _limit_of(controller: TaskController, snapshots: Snapshots) -> LayerLimit:
 def _violations(limits: Mapping[TaskController, LayerLimit]) -> dict[TaskController, str]:
     found = {}
     for controller, limit in limits.items():
-        with Confined(controller.task.id):
+        with FaultBoundary(controller.task.id):
             if violation := limit.violation():
                 found[controller] = violation
     return found

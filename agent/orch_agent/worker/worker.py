@@ -9,7 +9,7 @@ from collections.abc import Callable, Collection, Iterable, Mapping
 
 from orch_agent.assignments import AssignedObjects, Assignments
 from orch_agent.errors import LinkLost, LinkRefused
-from orch_agent.faults import Confined
+from orch_agent.faults import FaultBoundary
 from orch_agent.network.sync import NetworkSync
 from orch_agent.packet_client import JsonObject
 from orch_agent.runtime import ContainerView, exit_from_event
@@ -171,7 +171,7 @@ class Worker:
             await self._wait_for_abandoned(controller)
             await controller.run()
         except Exception as error:
-            with Confined(controller.task.id):
+            with FaultBoundary(controller.task.id):
                 await controller.give_up(error)
         finally:
             self._run_finished.set()
@@ -205,12 +205,12 @@ class Worker:
         if task_id in self.assigned.tasks:
             return  # The task was assigned again in the meantime.
         if (controller := self.controllers.pop(task_id, None)) is not None:
-            with Confined(task_id):
+            with FaultBoundary(task_id):
                 self.on_removed(controller.task)
         self._runs.pop(task_id, None)
         self._acknowledged.discard(task_id)
         self._reporter.forget(task_id)
-        with Confined(task_id):
+        with FaultBoundary(task_id):
             await asyncio.to_thread(self._remove_files, task_id)
 
     def _remove_files(self, task_id: str) -> None:
@@ -241,7 +241,7 @@ class Worker:
                 log.warning("worker.offline" if was_offline else "worker.online", tasks=len(self.controllers))
             if was_offline:
                 for service_id in dict.fromkeys(each.task.service_id for each in self.controllers.values()):
-                    with Confined(service_id):
+                    with FaultBoundary(service_id):
                         self._replace_finished(service_id)
                         self._start_due_tasks(service_id)
             with contextlib.suppress(TimeoutError):
@@ -358,7 +358,7 @@ class Worker:
         """
         for record in sorted(self._records.load(), key=lambda record: record.task.meta.created_at_unix_ms):
             if record.task.id not in self.controllers:
-                with Confined(record.task.id):
+                with FaultBoundary(record.task.id):
                     self._adopt(record, containers.get(record.task.id))
         await self._remove_leftovers(containers)
         self._adopted.set()

@@ -17,7 +17,7 @@ from orch_images.registry.credentials import encode_login
 from orch_proto import dispatcher_pb2 as dispatcher
 from orch_proto import dispatcher_pb2_grpc
 from orch_rpc import servers
-from orch_rpc.actions import Action
+from orch_rpc.actions import AuditAction
 from orch_rpc.audit import LOCAL_BUILD, record_refusal
 from orch_rpc.callers import Caller, CallerKind
 from orch_rpc.errors import Denial, from_status
@@ -67,7 +67,7 @@ class BuildCallbacks:
         if "image" in request:
             return await self._login(request["image"])
         record_refusal(
-            LOCAL_BUILD, Caller(CallerKind.LOCAL), Action(f"build an image as UID {request['uid']}"), Denial.POLICY
+            LOCAL_BUILD, Caller(CallerKind.LOCAL), AuditAction(f"build an image as UID {request['uid']}"), Denial.POLICY
         )
         return {}
 

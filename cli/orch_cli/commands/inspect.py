@@ -25,7 +25,7 @@ from orch_docker.nodes import node_document
 from orch_docker.secrets_configs import data_document
 from orch_docker.service_to_docker import service_document, task_document
 from orch_docker.volumes import volume_document
-from orch_model.references import SHORTEST_PREFIX
+from orch_model.name_resolution import SHORTEST_PREFIX
 from orch_model.templates.placeholders import NodeFacts, container_id, slot_name, task_name
 from orch_proto.objects_pb2 import Config, Node, Secret, Service, Task
 

@@ -7,7 +7,7 @@ from typing import Final
 
 from orch_compose.project import Project
 from orch_compose.syntax.view import MappingView
-from orch_model.access.task_access import API_ROLES, api_grant
+from orch_model.access.task_access import API_ROLES, socket_access
 from orch_model.services.container_settings import CAPABILITIES, NAMESPACED_SYSCTL, capability_name, seccomp_problem
 from orch_proto.specs_pb2 import ContainerSpec
 from orch_proto.types_pb2 import Privileges
@@ -53,7 +53,7 @@ def read_docker_api(service: MappingView, container: ContainerSpec) -> None:
     container.docker_api = extension.choice("docker_api", API_ROLES) or ""
     container.docker_api_prefix = extension.text("docker_api_prefix") or ""
     for key in filter(extension.has, ("docker_api", "docker_api_prefix")):
-        if api_grant(container) is None:
+        if socket_access(container) is None:
             hint = "add /var/run/docker.sock:/var/run/docker.sock to its volumes"
             extension.warn(key, "has no effect", "the service does not mount the Docker socket", hint)
 

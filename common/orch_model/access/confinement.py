@@ -123,7 +123,7 @@ _CONTAINERS: Final[_Table] = {
         **_allowed("working_dir user groups hostname domainname tty open_stdin read_only_root init dns hosts"),
         **_allowed("stop_signal stop_grace_ms stop_delay_ms healthcheck post_start pre_stop shm_size_bytes"),
         **_allowed("secrets configs cap_drop ulimits privileges namespaces"),
-        **_allowed("docker_api docker_api_prefix"),  # see `require_grantable`
+        **_allowed("docker_api docker_api_prefix"),  # see `require_socket_access`
         **_forbidden("cap_add", "additional capabilities"),
         **_forbidden("devices device_cgroup_rules", "devices of the node"),
         **_forbidden("mac_address", "a mac_address"),

@@ -19,9 +19,10 @@ from orch_proto.objects_pb2 import Task
 from orch_proto.specs_pb2 import ContainerSpec
 from orch_proto.types_pb2 import MOUNT_TYPE_BIND, MOUNT_TYPE_VOLUME, Mount
 from orch_support.text import is_decimal
+from orch_support.units import MAX_UINT32
 
 #: chown(2) takes the next number to mean "unchanged".
-_HIGHEST_ID: Final = 2**32 - 2
+_HIGHEST_ID: Final = MAX_UINT32 - 1
 _PERMISSION_BITS: Final = 0o7777
 #: The parts of /dev that hold, or lead to, files of other programs.
 _NOT_DEVICES: Final = ("/dev/shm", "/dev/mqueue", "/dev/fd", "/dev/stdin", "/dev/stdout", "/dev/stderr")  # noqa: S108

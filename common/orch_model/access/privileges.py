@@ -10,7 +10,7 @@ import posixpath
 from collections.abc import Iterable
 from typing import Final
 
-from orch_model.access.task_access import API_ROLES, api_grant, is_api_socket
+from orch_model.access.task_access import API_ROLES, is_api_socket, socket_access
 from orch_model.network.features import CLOUD_METADATA, DIRECT_DRIVERS
 from orch_model.services.container_settings import capability_name
 from orch_model.volumes.drivers import DISK_TYPES, NETWORK_TYPES, FileSystem, file_system_of
@@ -114,8 +114,8 @@ def required_by_container(container: ContainerSpec, network_needs: Iterable[str]
         for mount in container.mounts
         if mount.type == MountType.MOUNT_TYPE_BIND and not is_api_socket(mount)
     ]
-    if grant := api_grant(container):
-        required.append(DOCKER_API + grant.role)
+    if access := socket_access(container):
+        required.append(DOCKER_API + access.role)
     for file_system in filter(None, map(file_system_of, container.mounts)):
         required += required_to_mount(file_system)
     return tuple(dict.fromkeys(required))

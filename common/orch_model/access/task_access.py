@@ -15,7 +15,7 @@ PREFIX_LABEL: Final = "orch.docker_api_prefix"
 _SOCKET_PATHS: Final = ("var/run/docker.sock", "run/docker.sock", "run/orch/docker.sock")
 
 
-class ApiGrant(NamedTuple):
+class SocketAccess(NamedTuple):
     """What a task may do through its socket."""
 
     role: str
@@ -28,11 +28,11 @@ def is_api_socket(mount: Mount) -> bool:
     return mount.type == MountType.MOUNT_TYPE_BIND and posixpath.normpath(mount.source).lstrip("/") in _SOCKET_PATHS
 
 
-def api_grant(container: ContainerSpec) -> ApiGrant | None:
+def socket_access(container: ContainerSpec) -> SocketAccess | None:
     """Returns the permissions that a container requests, or None if it does not mount the socket."""
     if not any(map(is_api_socket, container.mounts)):
         return None
-    return ApiGrant(
+    return SocketAccess(
         container.docker_api or container.labels.get(ROLE_LABEL, "read"),
         container.docker_api_prefix or container.labels.get(PREFIX_LABEL, ""),
     )

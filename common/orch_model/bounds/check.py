@@ -11,9 +11,9 @@ from typing import Any, Final, NamedTuple
 
 from google.protobuf.message import DecodeError, Message
 
+from orch_model.bounds.keys import with_key
 from orch_model.bounds.kinds import Choice, Many, Scalar
 from orch_model.bounds.table import BOUNDS
-from orch_model.field_names import with_key
 from orch_proto import defaults
 
 _VALUES_PER_STEP: Final = 2000

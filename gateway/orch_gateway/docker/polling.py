@@ -15,7 +15,7 @@ from orch_gateway.backend import Backend
 from orch_gateway.docker.routing import ApiRequest, Handler
 from orch_gateway.docker.versions import API_HEADERS
 from orch_gateway.mirror import Mirror, MirroredState
-from orch_model.references import Names, best_matches
+from orch_model.name_resolution import Names, best_matches
 from orch_proto import defaults
 
 T = TypeVar("T")

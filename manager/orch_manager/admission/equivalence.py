@@ -8,7 +8,8 @@ from typing import Any, Final
 
 from google.protobuf.message import Message
 
-from orch_manager.state.objects import NAMESPACE_LABEL, copy_spec
+from orch_manager.state.objects import copy_spec
+from orch_model.labels import NAMESPACE_LABEL
 from orch_model.services.container_settings import capability_name
 from orch_model.volumes.drivers import is_local_driver
 from orch_proto import defaults

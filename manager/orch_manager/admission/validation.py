@@ -20,7 +20,7 @@ from orch_manager.admission.hostnames import SAMPLE_NODE, sample_task
 from orch_manager.control_loops.allocator.addresses import AllocationError, check_subnet
 from orch_manager.control_loops.scheduler.constraints import ConstraintSyntaxError, parse, preference_problem
 from orch_model.access.paths import path_problems
-from orch_model.access.task_access import API_ROLES, api_grant
+from orch_model.access.task_access import API_ROLES, socket_access
 from orch_model.generic_resources import reservation_problems
 from orch_model.images.registries import login_name, stack_of
 from orch_model.limits import STACK_NAME, spec_size_problems, stack_size_problems
@@ -215,13 +215,13 @@ def _task(task: TaskSpec) -> Problems:
 
 
 def _docker_api(container: ContainerSpec) -> Problems:
-    if (grant := api_grant(container)) is None:
+    if (access := socket_access(container)) is None:
         return
-    if grant.role not in API_ROLES:
-        yield f"docker_api must be read, deploy or admin, not '{grant.role}'"
-    if grant.stack_prefix and not STACK_PREFIX.fullmatch(grant.stack_prefix):
+    if access.role not in API_ROLES:
+        yield f"docker_api must be read, deploy or admin, not '{access.role}'"
+    if access.stack_prefix and not STACK_PREFIX.fullmatch(access.stack_prefix):
         yield "docker_api_prefix must have at most 63 characters from a-z, 0-9, _ and -"
-    if grant.stack_prefix and grant.role == "admin":
+    if access.stack_prefix and access.role == "admin":
         yield "docker_api_prefix can limit only the roles read and deploy"
 
 

@@ -1,4 +1,4 @@
-"""Finds the object that a caller means, among those that the caller may see. `orch_model.references` has the rule."""
+"""Finds the object that a caller means, among those that the caller may see. See `orch_model.name_resolution`."""
 
 from __future__ import annotations
 
@@ -7,12 +7,12 @@ from functools import partial
 from typing import Any, Final
 
 from orch_manager.authorization.ownership import is_visible, not_shared
-from orch_manager.state.objects import NAMESPACE_LABEL
 from orch_manager.state.queries import kind_of, label_of, name_of
 from orch_manager.store.schema import Kind, StoreObject
 from orch_manager.store.tables import StoreReader
 from orch_model.access.stack_prefix import covered_stacks, prefix_covers
-from orch_model.references import SHORTEST_PREFIX, Names, best_matches, current_tasks, may_be_id
+from orch_model.labels import NAMESPACE_LABEL
+from orch_model.name_resolution import SHORTEST_PREFIX, Names, best_matches, current_tasks, may_be_id
 from orch_model.services.modes import is_standalone, slot_of
 from orch_model.templates.placeholders import short_id, task_name
 from orch_proto.objects_pb2 import Cluster, Network, Node, Service, Task

@@ -16,13 +16,13 @@ from typing import Any, Final, TypeVar
 
 from google.protobuf.message import Message
 
-from orch_manager.authorization.api_grants import check_api_grants
 from orch_manager.authorization.lookup import find_target, resolve
 from orch_manager.authorization.ownership import is_shared, not_shared, out_of_scope, owns, owns_name
 from orch_manager.authorization.protection import NodePolicies, Protection, stack_label
+from orch_manager.authorization.socket_access import check_socket_access
 from orch_manager.control_loops.allocator.planning import cluster_range_check
 from orch_manager.state import task_states
-from orch_manager.state.objects import NAMESPACE_LABEL, cluster_rules
+from orch_manager.state.objects import cluster_rules
 from orch_manager.state.queries import kind_of, label_of, name_of
 from orch_manager.state.quotas import all_quotas
 from orch_manager.store.schema import Kind, StoreObject
@@ -35,6 +35,7 @@ from orch_model.access.port_ranges import port_refusal_reason
 from orch_model.access.privileges import DOCKER_API, required_by_container
 from orch_model.access.stack_prefix import prefix_covers
 from orch_model.ids import ID_LENGTH
+from orch_model.labels import NAMESPACE_LABEL
 from orch_model.network.features import DIRECT_DRIVERS
 from orch_model.network.published_ports import PortIndex, host_port_of
 from orch_model.volumes.drivers import ANONYMOUS_PREFIX
@@ -89,7 +90,7 @@ def rechecked(request: Any, write: Callable[[Transaction], _Result]) -> Callable
     def checked(transaction: Transaction) -> _Result:
         if call.caller.stack_prefix:
             StackScope(transaction)(call.caller, call.method, request)
-        check_api_grants(transaction, call.caller, request)
+        check_socket_access(transaction, call.caller, request)
         protection = Protection(transaction, call.caller)
         result = write(transaction)
         written: Iterable[tuple[Any, str]] = transaction.written

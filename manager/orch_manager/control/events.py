@@ -6,12 +6,12 @@ from collections.abc import AsyncIterator
 
 from orch_manager.authorization.ownership import visible_matches
 from orch_manager.state import task_states
-from orch_manager.state.objects import NAMESPACE_LABEL
 from orch_manager.state.queries import labels_of, name_of
 from orch_manager.store.changes import Action, Event
 from orch_manager.store.schema import SCHEMA
 from orch_manager.store.store import Store
 from orch_manager.store.watch import Resync
+from orch_model.labels import NAMESPACE_LABEL
 from orch_model.nodes import node_problems, node_status
 from orch_proto.control_pb2 import ClusterEvent, EventsRequest
 from orch_proto.objects_pb2 import Node, Service, Task

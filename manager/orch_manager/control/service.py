@@ -35,7 +35,7 @@ from orch_proto.control_pb2_grpc import ControlServicer
 from orch_proto.node_pb2 import LogLines, RelayOutput
 from orch_proto.objects_pb2 import Node
 from orch_rpc.access import Callers, category_of
-from orch_rpc.actions import Action
+from orch_rpc.actions import AuditAction
 from orch_rpc.audit import record_refusal
 from orch_rpc.authorization import current_call
 from orch_rpc.callers import CallerKind
@@ -202,7 +202,7 @@ class ControlService(ControlServicer):
         del context
         call = current_call()
         record_refusal(
-            call.method, call.caller, Action(request.action, request.object), Denial.reported(request.reason)
+            call.method, call.caller, AuditAction(request.action, request.object), Denial.reported(request.reason)
         )
         return control.ReportRefusalResponse()
 

@@ -15,8 +15,8 @@ from orch_manager.control.log_targets import LogTargets
 from orch_manager.control.threads import in_thread
 from orch_manager.dispatcher.session import END_OF_STREAM
 from orch_manager.relay.broker import Relay, RelayBroker
-from orch_manager.relay.grants import NodeGrants
 from orch_manager.relay.merge import LineMerger
+from orch_manager.relay.permits import NodePermits
 from orch_manager.state import task_states
 from orch_manager.state.image_sources import record_source
 from orch_manager.state.queries import name_of
@@ -45,14 +45,14 @@ class StreamApi:
     Args:
         store: the cluster state.
         broker: opens relays to nodes.
-        grants: records the temporary grants of nodes.
+        permits: records the temporary permits of nodes.
         node_id: this manager's node.
     """
 
-    def __init__(self, store: Store, broker: RelayBroker, grants: NodeGrants, node_id: str) -> None:
+    def __init__(self, store: Store, broker: RelayBroker, permits: NodePermits, node_id: str) -> None:
         self._store = store
         self._broker = broker
-        self._grants = grants
+        self._permits = permits
         self._node_id = node_id
 
     # ---- logs ----------------------------------------------------------------------------------------
@@ -211,7 +211,7 @@ class StreamApi:
         await record_source(self._store, node_id, first.start.call)
         if (kind := first.start.call.WhichOneof("call") or "") in ("image_pull", "image_push"):
             add_credentials(self._store, getattr(first.start.call, kind))
-        with self._grants.granted(node_id, first.start.call):
+        with self._permits.permitting(node_id, first.start.call):
             async for output in self._pipe(context, node_id, first.start.call):
                 yield output
 

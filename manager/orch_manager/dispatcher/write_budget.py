@@ -12,7 +12,7 @@ from orch_manager.store.store import Store
 from orch_proto import defaults
 from orch_proto.dispatcher_pb2 import Replacement, TaskStatusUpdate
 from orch_proto.objects_pb2 import NodeDescription, Task
-from orch_rpc.actions import Action
+from orch_rpc.actions import AuditAction
 from orch_rpc.audit import record_refusal
 from orch_rpc.authorization import current_call
 from orch_rpc.errors import Denial
@@ -53,7 +53,7 @@ class WriteBudget:
         while delay_s := self._rate.delay_s((node_id, kind), now_s := self._clock.monotonic_s()):
             if not self._reports.delay_s(node_id, now_s):
                 self._reports.charge(node_id, now_s)
-                action = Action(f"send too many {kind}, which are delayed", object_id=node_id)
+                action = AuditAction(f"send too many {kind}, which are delayed", object_id=node_id)
                 record_refusal("Dispatcher/Attach", current_call().caller, action, Denial.LIMIT)
             await asyncio.sleep(max(delay_s, 0.01))
         self._rate.charge((node_id, kind), now_s, cost_bytes)

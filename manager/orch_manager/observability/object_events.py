@@ -7,7 +7,6 @@ from contextlib import closing
 from typing import Final
 
 from orch_manager.errors import translate_errors
-from orch_manager.state.objects import NAMESPACE_LABEL
 from orch_manager.state.queries import labels_of, name_of
 from orch_manager.store.changes import Event
 from orch_manager.store.schema import SCHEMA, StoreObject
@@ -15,7 +14,7 @@ from orch_manager.store.store import Store
 from orch_manager.store.watch import Resync
 from orch_model.enums import enum_word
 from orch_model.event_history import EventHistory
-from orch_model.labels import is_listed
+from orch_model.labels import NAMESPACE_LABEL, is_listed
 from orch_model.nodes import node_availability, node_role, node_state
 from orch_model.services.modes import is_standalone
 from orch_proto.control_pb2 import ObjectEvent

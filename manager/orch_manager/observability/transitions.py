@@ -14,7 +14,7 @@ from orch_model.nodes import node_problems, node_status
 from orch_model.services.restart import error_without_output
 from orch_proto import types_pb2 as types
 from orch_proto.objects_pb2 import Node, Task
-from orch_rpc.actions import Action
+from orch_rpc.actions import AuditAction
 from orch_rpc.audit import record_refusal
 from orch_rpc.callers import Caller, CallerKind
 from orch_rpc.errors import Denial
@@ -100,7 +100,7 @@ def _audit_rejection(store: Store, event: Event) -> None:
         ("Node/DiskLimit", "run") if reason == types.FAILURE_REASON_DISK_LIMIT else ("Node/StartTask", "start")
     )
     name = name_of(task)
-    action = Action(f"{verb} task {name} on {name_of(node) if node else task.node_id}", f"task {name}", task.id)
+    action = AuditAction(f"{verb} task {name} on {name_of(node) if node else task.node_id}", f"task {name}", task.id)
     record_refusal(method, caller, action, (_DENIALS | _REJECTIONS).get(reason, Denial.START))
 
 

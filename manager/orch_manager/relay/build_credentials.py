@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from orch_manager.relay.grants import NodeGrants
+from orch_manager.relay.permits import NodePermits
 from orch_manager.state.registry_credentials import credentials_for
 from orch_manager.store.tables import StoreReader
 from orch_model.images.registries import registry_of
@@ -18,7 +18,7 @@ from orch_rpc.errors import InvalidArgument, PermissionDenied
 _REFERENCE_CHARACTERS: Final = 512
 
 
-def build_credentials(reader: StoreReader, grants: NodeGrants, request: BuildLoginRequest) -> RegistryLogin:
+def build_credentials(reader: StoreReader, permits: NodePermits, request: BuildLoginRequest) -> RegistryLogin:
     """Returns the cluster's credentials for an image's registry, or an empty message.
 
     Manager nodes always have access. A worker has access only during a build that a manager relayed to it, and
@@ -35,7 +35,7 @@ def build_credentials(reader: StoreReader, grants: NodeGrants, request: BuildLog
     node = reader.get(Node, request.node_id)
     is_manager = node is not None and node.role == NodeRole.NODE_ROLE_MANAGER
     registry = registry_of(request.reference)
-    if not is_manager and not grants.may_log_in(request.node_id, registry):
+    if not is_manager and not permits.may_log_in(request.node_id, registry):
         advice = "build on a manager, or store the credentials on the node with docker login"
         raise PermissionDenied(what, f"no manager has requested a build that uses {registry} on this worker", advice)
     return credentials_for(reader, request.reference) or RegistryLogin()

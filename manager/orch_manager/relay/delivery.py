@@ -9,7 +9,7 @@ from typing import Final
 
 from orch_manager.dispatcher.calls import NodeCallClient
 from orch_manager.relay.broker import RelayBroker
-from orch_manager.relay.grants import NodeGrants
+from orch_manager.relay.permits import NodePermits
 from orch_manager.state import task_states
 from orch_manager.store.store import Store
 from orch_model.images.image_mounts import all_images
@@ -34,14 +34,14 @@ class ImageDelivery:
         store: the cluster state.
         broker: opens a relay to the source node.
         calls: finds the nodes that have an image.
-        grants: the fetches that nodes have been granted.
+        permits: the fetches that nodes may make.
     """
 
-    def __init__(self, store: Store, broker: RelayBroker, calls: NodeCallClient, grants: NodeGrants) -> None:
+    def __init__(self, store: Store, broker: RelayBroker, calls: NodeCallClient, permits: NodePermits) -> None:
         self._store = store
         self._broker = broker
         self._calls = calls
-        self._grants = grants
+        self._permits = permits
 
     async def fetch(self, request: FetchImageRequest) -> AsyncIterator[FetchImagePart]:
         """Streams an image archive from the first node that can supply it.
@@ -90,7 +90,7 @@ class ImageDelivery:
     def _check(self, what: str, request: FetchImageRequest) -> None:
         if not _PINNED.fullmatch(request.image_id):
             raise InvalidArgument(what, f"{request.image_id[:80]!r} is not an image ID or a name with a digest")
-        if self._grants.may_fetch(request.node_id, request.image_id):
+        if self._permits.may_fetch(request.node_id, request.image_id):
             return
         for task in self._store.find(Task, node_id=request.node_id):
             digests = [source.image_digest for source in all_images(task.spec.container)]

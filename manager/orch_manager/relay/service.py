@@ -9,8 +9,8 @@ from typing import Any
 from orch_manager.relay.broker import RelayBroker
 from orch_manager.relay.build_credentials import build_credentials
 from orch_manager.relay.delivery import ImageDelivery
-from orch_manager.relay.grants import NodeGrants
 from orch_manager.relay.images_in_use import images_in_use
+from orch_manager.relay.permits import NodePermits
 from orch_manager.state.queries import name_of
 from orch_manager.store.store import Store
 from orch_proto.dispatcher_pb2 import (
@@ -25,7 +25,7 @@ from orch_proto.dispatcher_pb2 import (
 from orch_proto.dispatcher_pb2_grpc import RelayServicer
 from orch_proto.node_pb2 import RegistryLogin
 from orch_proto.objects_pb2 import Node
-from orch_rpc.actions import Action
+from orch_rpc.actions import AuditAction
 from orch_rpc.audit import LOCAL_BUILD, record_refusal
 from orch_rpc.authorization import current_call
 from orch_rpc.errors import Denial
@@ -38,14 +38,14 @@ class RelayService(RelayServicer):
         store: the cluster state.
         broker: serves `Open`.
         delivery: serves `FetchImage`.
-        grants: the builds that nodes have been granted.
+        permits: the builds that nodes are running.
     """
 
-    def __init__(self, store: Store, broker: RelayBroker, delivery: ImageDelivery, grants: NodeGrants) -> None:
+    def __init__(self, store: Store, broker: RelayBroker, delivery: ImageDelivery, permits: NodePermits) -> None:
         self._store = store
         self._broker = broker
         self._delivery = delivery
-        self._grants = grants
+        self._permits = permits
 
     async def Open(self, request_iterator: Any, context: Any) -> None:  # type: ignore[override]  # grpc.aio serves coroutines too
         """Connects an agent's stream to the waiting caller."""
@@ -65,7 +65,7 @@ class RelayService(RelayServicer):
     async def BuildLogin(self, request: BuildLoginRequest, context: Any) -> RegistryLogin:
         """Returns registry credentials for a build."""
         del context
-        return build_credentials(self._store, self._grants, request)
+        return build_credentials(self._store, self._permits, request)
 
     async def ReportNodeRefusal(self, request: NodeRefusal, context: Any) -> NodeRefusalResponse:
         """Records a refusal under the node's own name, because the manager cannot verify it."""
@@ -76,5 +76,5 @@ class RelayService(RelayServicer):
         method = LOCAL_BUILD if request.method == LOCAL_BUILD else "Node/Request"
         node = self._store.get(Node, request.node_id)
         text = f"{request.action}, by {request.caller} on {name_of(node) if node else request.node_id}"
-        record_refusal(method, call.caller, Action(text, request.object), Denial.reported(request.reason))
+        record_refusal(method, call.caller, AuditAction(text, request.object), Denial.reported(request.reason))
         return NodeRefusalResponse()

@@ -15,9 +15,9 @@ import grpc.aio
 from orch_manager.audit.files import AuditFiles
 from orch_manager.audit.log import AuditLog
 from orch_manager.audit.reader import AuditReader
-from orch_manager.authorization.api_grants import check_api_grants
 from orch_manager.authorization.lookup import find_for_audit
 from orch_manager.authorization.scope import StackScope
+from orch_manager.authorization.socket_access import check_socket_access
 from orch_manager.ca.revocation import CertificateCheck, DemotedManagers, RemovedNodes
 from orch_manager.ca.service import CAService
 from orch_manager.clock import Clock, IdSource, SystemClock
@@ -49,7 +49,7 @@ from orch_manager.observability.metrics import ManagerMetrics, RaftObserver, Sta
 from orch_manager.observability.object_events import record_object_events
 from orch_manager.relay.broker import RelayBroker
 from orch_manager.relay.delivery import ImageDelivery
-from orch_manager.relay.grants import NodeGrants
+from orch_manager.relay.permits import NodePermits
 from orch_manager.relay.service import RelayService
 from orch_manager.server.bootstrap import write_initial_objects
 from orch_manager.server.leader_services import LeaderServices
@@ -153,9 +153,9 @@ class Manager:
         calls = NodeCallClient(self.registry)
         self._certificates = CertificateCheck(self.store, self._clock)
         broker = RelayBroker(self.registry, self._certificates.is_revoked_user)
-        grants = NodeGrants()
-        delivery = ImageDelivery(self.store, broker, calls, grants)
-        self._relays = RelayService(self.store, broker, delivery, grants)
+        permits = NodePermits()
+        delivery = ImageDelivery(self.store, broker, calls, permits)
+        self._relays = RelayService(self.store, broker, delivery, permits)
         self._scope = StackScope(self.store)
         self.control = ControlService(
             self.store,
@@ -164,7 +164,7 @@ class Manager:
             objects=ObjectApi(
                 self.store, calls, NodeRules(self._roles, self._changes), clock=self._clock, ids=self._ids
             ),
-            streams=StreamApi(self.store, broker, grants, options.node_id),
+            streams=StreamApi(self.store, broker, permits, options.node_id),
             calls=calls,
             cluster=ClusterApi(
                 self.store,
@@ -220,7 +220,7 @@ class Manager:
             admit_certificate=self._certificates.admit,
             check_scope=self._scope,
             find=partial(find_for_audit, self.store),
-            check_grants=partial(check_api_grants, self.store),
+            check_socket_access=partial(check_socket_access, self.store),
             run_lookups=partial(in_thread, self.store),
         )
 

@@ -1,7 +1,6 @@
-"""Helpers for reading stored objects: well-known labels, the cluster policy and references between objects."""
+"""Helpers for reading stored objects: the cluster policy and references between objects."""
 
 from collections.abc import Sequence
-from typing import Final
 
 from orch_manager.store.tables import StoreReader
 from orch_model.access.stack_prefix import prefix_covers
@@ -9,9 +8,6 @@ from orch_model.network.ingress import INGRESS_NAME, uses_ingress
 from orch_proto.objects_pb2 import Cluster, Config, Network, Secret, Service, Stack
 from orch_proto.specs_pb2 import PolicyRules, ServiceSpec, TaskSpec
 from orch_proto.types_pb2 import NetworkAttachmentConfig
-
-#: The stack that an object belongs to, as in Docker.
-NAMESPACE_LABEL: Final = "com.docker.stack.namespace"
 
 
 def cluster_rules(reader: StoreReader) -> PolicyRules:

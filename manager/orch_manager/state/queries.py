@@ -6,11 +6,11 @@ from collections.abc import Callable, Iterable, Mapping
 from typing import Final
 
 from orch_manager.state import task_states
-from orch_manager.state.objects import NAMESPACE_LABEL
 from orch_manager.state.volume_options import hide_passwords
 from orch_manager.store.schema import SCHEMA, Kind, StoreObject, copy_of, kind_of_number
 from orch_manager.store.tables import StoreReader
 from orch_model.access.stack_prefix import prefix_covers, prefixes_overlap
+from orch_model.labels import NAMESPACE_LABEL
 from orch_model.services.modes import is_standalone
 from orch_model.templates.placeholders import slot_name
 from orch_proto import defaults

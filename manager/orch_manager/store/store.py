@@ -23,7 +23,7 @@ from orch_manager.store.errors import StoreBusy, TransactionError, TransactionTo
 from orch_manager.store.schema import AnyKind, Kind, T
 from orch_manager.store.snapshot import read_snapshot, snapshot_writer
 from orch_manager.store.tables import State, StoreReader
-from orch_manager.store.threads import FrozenState, Workers
+from orch_manager.store.threads import FrozenState, ThreadPools
 from orch_manager.store.transaction import PendingState, Transaction
 from orch_manager.store.watch import ChangeFeed, ChangeSignal, Watch
 from orch_manager.store.writes import record_write
@@ -122,7 +122,7 @@ class Store:
         self._work = asyncio.Event()
         self._stopping = False
         self._writer: asyncio.Task[None] | None = None
-        self._workers = Workers()
+        self._threads = ThreadPools()
         self._view = _ThreadView()
         self._frozen: set[FrozenState] = set()
         #: Guards the state, its index and `_frozen` against other threads.
@@ -209,7 +209,7 @@ class Store:
             with self._frozen_state() as state:
                 return self._seeing(state, function)
 
-        return await self._workers.run(owner, partial(contextvars.copy_context().run, read))
+        return await self._threads.run(owner, partial(contextvars.copy_context().run, read))
 
     @contextmanager
     def _frozen_state(self) -> Iterator[FrozenState]:
@@ -348,7 +348,7 @@ class Store:
         try:
             if update.in_thread and frozen is not None:
                 update.is_running = True
-                result, data = await self._workers.run("", partial(self._seeing, frozen, work))
+                result, data = await self._threads.run("", partial(self._seeing, frozen, work))
             else:
                 result, data = work()
         except Exception as error:

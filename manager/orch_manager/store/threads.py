@@ -48,7 +48,7 @@ class FrozenState(PendingState):
                 self.set(event.kind, event.object_id, event.old)
 
 
-class Workers:
+class ThreadPools:
     """Threads of which each owner uses one at a time. Work without an owner has its own threads and does not wait."""
 
     def __init__(self) -> None:

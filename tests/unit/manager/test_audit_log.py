@@ -10,7 +10,7 @@ from orch_manager.audit.log import AuditLog
 from orch_proto import defaults
 from orch_proto.control_pb2 import AuditRecord
 from orch_rpc import audit
-from orch_rpc.actions import Action
+from orch_rpc.actions import AuditAction
 from orch_rpc.callers import ANONYMOUS, LOCAL, Caller, CallerKind, UserRole
 from orch_rpc.errors import Denial, InvalidArgument, PermissionDenied
 
@@ -19,7 +19,7 @@ DAVE = Caller(CallerKind.USER, "dave", user_role=UserRole.DEPLOY)
 
 def entry(caller: Caller, subject: str, *, denied: bool = False) -> audit.AuditEntry:
     return audit.entry_for(
-        "Control/Create", caller, Action(subject, subject), PermissionDenied("no") if denied else None
+        "Control/Create", caller, AuditAction(subject, subject), PermissionDenied("no") if denied else None
     )
 
 
@@ -74,10 +74,10 @@ def test_a_restart_after_a_crash(tmp_path: Path) -> None:
 def test_records_hold_no_credentials(tmp_path: Path) -> None:
     """Errors that quote a request, tokens, passwords and control characters stay out, and length is bounded."""
     with audit.recording_to(open_log(tmp_path).record):
-        audit.record(audit.entry_for("Control/Create", DAVE, Action(""), InvalidArgument("bad", "env =hunter2")))
-        audit.record(audit.entry_for("Control/Create", DAVE, Action(""), PermissionDenied("hunter2", "hunter2")))
+        audit.record(audit.entry_for("Control/Create", DAVE, AuditAction(""), InvalidArgument("bad", "env =hunter2")))
+        audit.record(audit.entry_for("Control/Create", DAVE, AuditAction(""), PermissionDenied("hunter2", "hunter2")))
         text = "ORCHTKN-1-a-hunter2 o=user=a,password=hunter2 https://a:hunter2@localhost/x"
-        audit.record_refusal("Node/StartTask", DAVE, Action(text, "\x1b\n" * 10_000), Denial.reported("hunter2"))
+        audit.record_refusal("Node/StartTask", DAVE, AuditAction(text, "\x1b\n" * 10_000), Denial.reported("hunter2"))
     records = stored(tmp_path)
     assert "hunter2" not in str(records)
     assert records[2].object == "?" * defaults.AUDIT_TEXT_CHARACTERS

@@ -7,7 +7,7 @@ import contextvars
 import pytest
 
 from orch_manager.relay.build_credentials import build_credentials
-from orch_manager.relay.grants import NodeGrants
+from orch_manager.relay.permits import NodePermits
 from orch_manager.store.tables import State
 from orch_model.images.registries import login_name
 from orch_proto.dispatcher_pb2 import BuildLoginRequest
@@ -35,35 +35,38 @@ def state() -> State:
     return created
 
 
-def query(state: State, grants: NodeGrants, node_id: str, *, by: str = "", image: str = "base:1") -> str:
+def query(state: State, permits: NodePermits, node_id: str, *, by: str = "", image: str = "base:1") -> str:
     def ask() -> str:
         calling_as(Caller(CallerKind.WORKER, by or node_id, "cluster1"))
         return build_credentials(
-            state, grants, BuildLoginRequest(node_id=node_id, reference=f"{HOST}/{image}")
+            state, permits, BuildLoginRequest(node_id=node_id, reference=f"{HOST}/{image}")
         ).username
 
     return contextvars.copy_context().run(ask)
 
 
 def test_worker_gets_credentials_only_during_build(state: State) -> None:
-    """A worker gets credentials only while it has a build grant. A manager node always gets them."""
-    grants = NodeGrants()
-    assert query(state, grants, "boss") == "ann"
+    """A worker gets credentials only while it has a build permit. A manager node always gets them."""
+    permits = NodePermits()
+    assert query(state, permits, "boss") == "ann"
     with (
-        grants.granted("hand", RelayCall(image_fetch=ImageFetchCall(image_id="sha256:1"))),
+        permits.permitting("hand", RelayCall(image_fetch=ImageFetchCall(image_id="sha256:1"))),
         pytest.raises(PermissionDenied, match="no manager has requested"),
     ):
-        query(state, grants, "hand")
-    with grants.granted("hand", RelayCall(image_build=ImageBuildCall(registries=[HOST]))):
-        assert query(state, grants, "hand") == "ann"
+        query(state, permits, "hand")
+    with permits.permitting("hand", RelayCall(image_build=ImageBuildCall(registries=[HOST]))):
+        assert query(state, permits, "hand") == "ann"
         with pytest.raises(PermissionDenied):
-            query(state, grants, "hand", by="other")
+            query(state, permits, "hand", by="other")
     with pytest.raises(PermissionDenied):
-        query(state, grants, "hand")
+        query(state, permits, "hand")
 
 
 def test_worker_gets_no_credentials_for_other_registries(state: State) -> None:
-    """A build grants only the registries that the client has named."""
-    grants = NodeGrants()
-    with grants.granted("hand", RelayCall(image_build=ImageBuildCall())), pytest.raises(PermissionDenied, match=HOST):
-        query(state, grants, "hand")
+    """A build permits only the registries that the client has named."""
+    permits = NodePermits()
+    with (
+        permits.permitting("hand", RelayCall(image_build=ImageBuildCall())),
+        pytest.raises(PermissionDenied, match=HOST),
+    ):
+        query(state, permits, "hand")

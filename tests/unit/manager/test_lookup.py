@@ -7,9 +7,9 @@ from contextvars import copy_context
 import pytest
 
 from orch_manager.authorization.lookup import find_target, resolve
-from orch_manager.state.objects import NAMESPACE_LABEL
 from orch_manager.state.queries import predicate
 from orch_manager.store.tables import State
+from orch_model.labels import NAMESPACE_LABEL
 from orch_proto.control_pb2 import Filter
 from orch_proto.objects_pb2 import Service, Task
 from orch_rpc.authorization import calling_as

@@ -9,8 +9,8 @@ from typing import Any
 
 import pytest
 
-from orch_manager.state.objects import NAMESPACE_LABEL
 from orch_manager.state.queries import redacted
+from orch_model.labels import NAMESPACE_LABEL
 from orch_proto import control_pb2 as control
 from orch_proto import types_pb2 as types
 from orch_proto.objects_pb2 import Cluster

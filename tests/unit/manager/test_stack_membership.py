@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from orch_manager.control.stacks.history import DeployStep, SeriesTracker
-from orch_manager.state.objects import NAMESPACE_LABEL
+from orch_model.labels import NAMESPACE_LABEL
 from orch_proto import control_pb2 as control
 from orch_proto import defaults
 from orch_proto import types_pb2 as types

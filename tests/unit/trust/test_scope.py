@@ -12,10 +12,10 @@ import pytest
 
 from orch_manager.authorization.ownership import hide_other_stacks
 from orch_manager.authorization.scope import StackScope, rechecked
-from orch_manager.state.objects import NAMESPACE_LABEL
 from orch_manager.state.task_states import RUNNING
 from orch_manager.store.tables import State
 from orch_manager.store.transaction import PendingState, Transaction
+from orch_model.labels import NAMESPACE_LABEL
 from orch_proto import control_pb2 as control
 from orch_proto.node_pb2 import NodeCallResult
 from orch_proto.objects_pb2 import Network, Node, Secret, Service, Stack, Task, Volume

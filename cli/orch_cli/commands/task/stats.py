@@ -14,7 +14,7 @@ from orch_cli.handler import CommandHandler
 from orch_cli.output.escaping import write_control
 from orch_cli.output.listing import Listing, add_list_options, natural_key, print_listing, short_id
 from orch_cli.output.units import format_memory, format_size
-from orch_model.references import Names, best_matches
+from orch_model.name_resolution import Names, best_matches
 from orch_model.templates.placeholders import slot_name
 from orch_proto.node_pb2 import TaskStats
 from orch_proto.objects_pb2 import Node, Task

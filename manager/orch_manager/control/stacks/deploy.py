@@ -73,7 +73,7 @@ class Deployment:
         self.changes.append(ObjectChange(change=kind, kind=schema.number, id=item.id, name=name, fields=fields))
 
 
-class Deployer:
+class DeploymentPlanner:
     """The computation of a single deployment.
 
     Args:

@@ -6,12 +6,12 @@ from typing import Any, Final
 
 from orch_manager.clock import Clock, IdSource
 from orch_manager.control.stacks.history import DeployStep, SeriesTracker, push_version
-from orch_manager.state.objects import NAMESPACE_LABEL, copy_spec
+from orch_manager.state.objects import copy_spec
 from orch_manager.state.queries import label_of, name_of
 from orch_manager.store.schema import StoreObject, copy_of
 from orch_manager.store.tables import StoreReader
 from orch_manager.store.transaction import Transaction
-from orch_model.labels import is_listed
+from orch_model.labels import NAMESPACE_LABEL, is_listed
 from orch_model.limits import STACK_LABEL, stack_size_problems
 from orch_proto import defaults
 from orch_proto.objects_pb2 import Config, Network, Secret, Service, Stack, StackVersion

@@ -12,7 +12,7 @@ from orch_manager.admission.quotas import check_quotas
 from orch_manager.authorization.protection import Protection
 from orch_manager.authorization.scope import rechecked
 from orch_manager.clock import Clock, IdSource
-from orch_manager.control.stacks.deploy import Deployer, Deployment
+from orch_manager.control.stacks.deploy import Deployment, DeploymentPlanner
 from orch_manager.control.stacks.dry_run import DryRun
 from orch_manager.control.stacks.images import Pin, ResolvedImages, pins_of, resolve_images
 from orch_manager.control.stacks.masking import masked
@@ -37,7 +37,7 @@ from orch_proto.control_pb2 import (
 )
 from orch_proto.objects_pb2 import Service, Stack
 from orch_proto.types_pb2 import ObjectKind
-from orch_rpc.actions import Action
+from orch_rpc.actions import AuditAction
 from orch_rpc.audit import record_refusal
 from orch_rpc.authorization import current_call
 from orch_rpc.errors import Denial, InvalidArgument, NotFound
@@ -75,7 +75,7 @@ class StackApi:
             deployment = self._compute(transaction, request, facts)
             if request.confirm_grants and any(grant.needs_confirmation for grant in deployment.grants):
                 name = request.spec.name
-                call.action = Action(f"check the privileges of stack {name}", f"stack {name}")
+                call.action = AuditAction(f"check the privileges of stack {name}", f"stack {name}")
                 return Deployment("", 0, grants=deployment.grants)
             for kind, object_id in deployment.deletes:
                 transaction.delete(kind, object_id)
@@ -197,7 +197,9 @@ class StackApi:
         if read_only:
             if ports:
                 numbers = ", ".join(str(port.published_port) for _, port in ports)
-                action = Action(f"test ports for stack {request.spec.name}: {numbers}", f"stack {request.spec.name}")
+                action = AuditAction(
+                    f"test ports for stack {request.spec.name}: {numbers}", f"stack {request.spec.name}"
+                )
                 record_refusal("Control/PlanStack", current_call().caller, action, Denial.ROLE)
             facts.warnings.append(
                 "with the read role, a plan does not compare secrets or passwords, query registries, or test ports"
@@ -240,7 +242,7 @@ class StackApi:
 
     def _compute(self, reader: StoreReader, request: ApplyStackRequest, facts: ResolvedImages) -> Deployment:
         now_ms = self._clock.unix_ms()
-        deployment = Deployer(reader, request, facts.pins, ids=self._ids, now_ms=now_ms).compute()
+        deployment = DeploymentPlanner(reader, request, facts.pins, ids=self._ids, now_ms=now_ms).compute()
         name = request.spec.name
         check_quotas(reader, [*deployment.updates, *deployment.creates], f"cannot deploy stack {name}", stack=name)
         return deployment

@@ -12,7 +12,7 @@ from orch_docker.container_state import is_running
 from orch_gateway.backend import Backend
 from orch_gateway.docker.errors import ApiError
 from orch_gateway.docker.routing import ApiRequest
-from orch_model.references import Names, best_matches, may_be_id
+from orch_model.name_resolution import Names, best_matches, may_be_id
 from orch_model.services.modes import is_standalone
 from orch_model.templates.placeholders import container_id, task_name
 from orch_proto.objects_pb2 import Task

@@ -7,8 +7,8 @@ from dataclasses import replace
 
 import pytest
 
-from orch_manager.authorization.api_grants import check_api_grants
 from orch_manager.authorization.scope import StackScope
+from orch_manager.authorization.socket_access import check_socket_access
 from orch_proto import control_pb2 as control
 from orch_proto.objects_pb2 import Service, Task
 from orch_proto.types_pb2 import MOUNT_TYPE_BIND, OBJECT_KIND_SERVICE, TASK_STATE_RUNNING
@@ -48,5 +48,5 @@ def test_every_way_into_a_container(own_prefix: str, role: str, prefix: str, *, 
         control.ExecRequest(start={"target": "task"}),
     ):
         with nullcontext() if allowed else pytest.raises(PermissionDenied):
-            check_api_grants(state, caller, request)
+            check_socket_access(state, caller, request)
     StackScope(state)(LIMITED, "Control/ApplyStack", apply_request("shop", spec))

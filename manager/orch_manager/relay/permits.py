@@ -1,4 +1,4 @@
-"""Temporary grants that let a node fetch an image or credentials while it serves a client's call."""
+"""Temporary permits that let a node fetch an image or credentials while it serves a client's call."""
 
 from __future__ import annotations
 
@@ -8,15 +8,15 @@ from contextlib import contextmanager
 from orch_proto.node_pb2 import RelayCall
 
 
-class NodeGrants:
-    """The active grants. They are kept in the leader's memory, because it relays every such call."""
+class NodePermits:
+    """The active permits. They are kept in the leader's memory, because it relays every such call."""
 
     def __init__(self) -> None:
         self._active: list[tuple[str, RelayCall]] = []
 
     @contextmanager
-    def granted(self, node_id: str, call: RelayCall) -> Iterator[None]:
-        """Grants a node the access that a call needs, for the duration of the context."""
+    def permitting(self, node_id: str, call: RelayCall) -> Iterator[None]:
+        """Gives a node the access that a call needs, for the duration of the context."""
         self._active.append((node_id, call))
         try:
             yield
@@ -24,7 +24,7 @@ class NodeGrants:
             self._active.remove((node_id, call))
 
     def may_fetch(self, node_id: str, image_id: str) -> bool:
-        """Returns whether a node has a grant to fetch an image."""
+        """Returns whether a node may fetch an image."""
         return any(node == node_id and call.image_fetch.image_id == image_id for node, call in self._active)
 
     def may_log_in(self, node_id: str, registry: str) -> bool:
