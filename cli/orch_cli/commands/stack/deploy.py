@@ -62,7 +62,7 @@ def _configure_plan(parser: argparse.ArgumentParser) -> None:
     _add_shared_options(parser)
     parser.add_argument("--prune", action="store_true", help="as if deployed with --prune")
     parser.add_argument("--build", action="store_true", help="as if deployed with --build")
-    parser.add_argument("--grant", action="store_true", help="accepted for deploy's sake; a plan never asks")
+    parser.add_argument("--grant", action="store_true", help="has no effect, because a plan never asks")
     parser.add_argument("--format", choices=("text", "json"), default="text", help="output format")
 
 
