@@ -17,13 +17,13 @@ def test_the_option_needs_the_node_policy(clean: Playground, tmp_path: Path) -> 
     (tmp_path / "stack.yml").write_text(STACK)
     with clean.strict_policy():
         refused = clean.orch("stack", "deploy", "-c", str(tmp_path / "stack.yml"), "cloud", ok=False)
-    assert refused.status != 0
-    assert "--allow cloud-metadata" in refused.stderr
-    clean.orch("cluster", "update", "--allow", "cloud-metadata")
-    try:
-        clean.deploy("cloud", STACK)
-        stored = Path(clean.node.manager_socket).parent.glob("net*/wanted/**/*")
-        assert any(b'"cloud_metadata":true' in path.read_bytes() for path in stored if path.is_file())
-        clean.orch("stack", "rm", "cloud")
-    finally:
-        clean.orch("cluster", "update", "--policy-rm", "cloud-metadata")
+        assert refused.status != 0
+        assert "--allow cloud-metadata" in refused.stderr
+        clean.orch("cluster", "update", "--allow", "cloud-metadata")
+        try:
+            clean.deploy("cloud", STACK)
+            stored = Path(clean.node.manager_socket).parent.glob("net*/wanted/**/*")
+            assert any(b'"cloud_metadata":true' in path.read_bytes() for path in stored if path.is_file())
+            clean.orch("stack", "rm", "cloud")
+        finally:
+            clean.orch("cluster", "update", "--policy-rm", "cloud-metadata")

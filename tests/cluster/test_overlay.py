@@ -225,8 +225,8 @@ def test_macvlan_tasks_join_the_node_subnet(three: Playground) -> None:
     stack = LAN.replace("SUBNET", str(subnet)).replace("RANGE", str(upper))
     with three.strict_policy():
         assert "--allow macvlan" in three.deploy("lan", stack, ok=False).stderr
-    three.orch("cluster", "update", "--allow", "macvlan")
-    three.deploy("lan", stack)
+        three.orch("cluster", "update", "--allow", "macvlan")
+        three.deploy("lan", stack)
     tasks = by_node(three, "lan_lan")
     found = set(map(address, tasks.values()))
     assert len(found) == len(tasks) == 3
