@@ -195,7 +195,7 @@ class ReceivedContext:
             if stat.S_ISDIR(entry[1]):
                 os.fchmod(root.directory(_parts(entry[0]), create=True), stat.S_IMODE(entry[1]) | 0o700)
             elif len(entry) == 4 and self._old.get(entry[0]) != entry:
-                parent, name = _clear(root, entry[0])
+                parent, name = root.clear(entry[0])
                 os.symlink(entry[3], name, dir_fd=parent)
                 os.utime(name, ns=(entry[2], entry[2]), dir_fd=parent, follow_symlinks=False)
 
@@ -273,14 +273,6 @@ def _parts(path: str) -> tuple[str, ...]:
     return tuple(path.split("/"))
 
 
-def _clear(root: SafeRoot, path: str) -> tuple[int, str]:
-    """Removes a file or link if it exists, and returns its directory's descriptor and its name."""
-    parent, name = root.parent(path)
-    with contextlib.suppress(FileNotFoundError):
-        os.unlink(name, dir_fd=parent)
-    return parent, name
-
-
 def _set_metadata(descriptor: int, entry: Entry) -> None:
     os.fchmod(descriptor, stat.S_IMODE(entry[1]))
     os.utime(descriptor, ns=(entry[2], entry[2]))
@@ -288,7 +280,7 @@ def _set_metadata(descriptor: int, entry: Entry) -> None:
 
 def _write(root: SafeRoot, entry: Entry, parts: Iterator[bytes], remaining_bytes: int) -> tuple[str, int]:
     """Replaces an entry with a new file and returns its digest and size."""
-    parent, name = _clear(root, entry[0])
+    parent, name = root.clear(entry[0])
     total = hashlib.sha256()
     size = 0
     descriptor = os.open(name, NEW_FILE, 0o600, dir_fd=parent)

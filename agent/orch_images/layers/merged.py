@@ -315,10 +315,7 @@ class LayerWriter:
     def _cleared(self, path: str) -> Iterator[tuple[int, str]]:
         """Removes a file from the upper layer if it exists. Yields its directory's descriptor and its name."""
         with SafeRoot(self._upper) as root:
-            parent, name = root.parent(path)
-            with contextlib.suppress(FileNotFoundError):
-                os.unlink(name, dir_fd=parent)
-            yield parent, name
+            yield root.clear(path)
 
     def _materialise(self, path: str, attributes: Attributes) -> None:
         """Creates the resolved directory `path` in the upper layer, with the attributes of its lower copy if any."""

@@ -93,6 +93,13 @@ class SafeRoot:
         _check_name(parts, len(parts) - 1)
         return self.directory(parts[:-1], create=False), parts[-1]
 
+    def clear(self, path: str) -> tuple[int, str]:
+        """Removes the file or link at `path` if there is one. Returns and raises the same as `parent`."""
+        parent, name = self.parent(path)
+        with contextlib.suppress(FileNotFoundError):
+            os.unlink(name, dir_fd=parent)
+        return parent, name
+
     def forget(self, parts: tuple[str, ...]) -> None:
         """Drops descriptors at or below `parts`, because that directory was replaced."""
         for key in [key for key in self._open if key[: len(parts)] == parts]:

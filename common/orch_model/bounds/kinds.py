@@ -15,7 +15,7 @@ def _in_largest_unit(value: float, units: tuple[tuple[int, str], ...], smallest:
 
 
 def as_duration(value_ms: float) -> str:
-    """Returns a duration as a stack file would have it, without rounding."""
+    """Formats a duration as in a stack file, without rounding."""
     return _in_largest_unit(value_ms, _DURATIONS, "s")
 
 

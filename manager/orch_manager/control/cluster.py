@@ -34,7 +34,8 @@ from orch_support import loggers
 _log = loggers.get("control")
 _PART_BYTES: Final = 1024 * 1024
 BACKUP_FORMAT: Final = 1
-_FAULT_WARNINGS = 10
+#: How many faulted objects the cluster's status names.
+_FAULT_WARNINGS: Final = 10
 
 
 class ClusterApi:

@@ -6,11 +6,13 @@ from orch_manager.authorization.lookup import resolve
 from orch_manager.authorization.ownership import owns
 from orch_manager.errors import translate_errors
 from orch_manager.state import task_states
-from orch_manager.state.objects import is_under, referenced_ids
+from orch_manager.state.objects import referenced_ids
 from orch_manager.state.queries import name_of
+from orch_manager.state.quotas import owner_name
 from orch_manager.store.store import Store
 from orch_manager.store.tables import StoreReader
 from orch_manager.store.transaction import Transaction
+from orch_model.access.stack_prefix import prefix_covers
 from orch_model.network.features import DIRECT_DRIVERS, allows_cloud_metadata
 from orch_proto import defaults
 from orch_proto.control_pb2 import ShareNetworkRequest
@@ -49,12 +51,12 @@ async def share_network(store: Store, request: ShareNetworkRequest) -> tuple[Net
         network.formerly_shared_with[:] = [
             former
             for former in sorted({*stored.shared_with, *stored.formerly_shared_with} - shared)
-            if any(is_under(transaction, former, service) for service in members)
+            if any(prefix_covers(former, owner_name(transaction, service)) for service in members)
         ]
         if network != stored:
             transaction.update(network)
         attached = (item for item in members if network.id in referenced_ids(item.spec.task))
-        names = sorted(name_of(item) for item in attached if is_under(transaction, prefix, item))
+        names = sorted(name_of(item) for item in attached if prefix_covers(prefix, owner_name(transaction, item)))
         return network, [_warning(request, name_of(stored), names)] if names and network != stored else []
 
     with translate_errors(what):

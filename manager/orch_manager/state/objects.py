@@ -2,10 +2,11 @@
 
 from collections.abc import Sequence
 
+from orch_manager.state.quotas import owner_name
 from orch_manager.store.tables import StoreReader
 from orch_model.access.stack_prefix import prefix_covers
 from orch_model.network.ingress import INGRESS_NAME, uses_ingress
-from orch_proto.objects_pb2 import Cluster, Config, Network, Secret, Service, Stack
+from orch_proto.objects_pb2 import Cluster, Config, Network, Secret, Service
 from orch_proto.specs_pb2 import PolicyRules, ServiceSpec, TaskSpec
 from orch_proto.types_pb2 import NetworkAttachmentConfig
 
@@ -33,15 +34,10 @@ def joined_networks(reader: StoreReader, spec: TaskSpec) -> Sequence[NetworkAtta
     return spec.networks if ingress is None else [NetworkAttachmentConfig(target=ingress.id)]
 
 
-def is_under(reader: StoreReader, prefix: str, service: Service) -> bool:
-    """Returns whether a prefix covers a service's stack or, outside a stack, its name."""
-    stack = reader.get(Stack, service.stack_id)
-    return prefix_covers(prefix, (service.spec if stack is None else stack).annotations.name)
-
-
 def is_guest(reader: StoreReader, service: Service, network: Network) -> bool:
     """Returns whether a network is or was shared with a service's prefix, so that its names there are not trusted."""
-    return any(is_under(reader, prefix, service) for prefix in (*network.shared_with, *network.formerly_shared_with))
+    name = owner_name(reader, service)
+    return any(prefix_covers(prefix, name) for prefix in (*network.shared_with, *network.formerly_shared_with))
 
 
 def referenced_ids(spec: TaskSpec) -> set[str]:
