@@ -6,6 +6,7 @@ import asyncio
 import copy
 from collections.abc import Awaitable, Callable
 from typing import Any
+from unittest import mock
 
 import pytest
 
@@ -13,13 +14,14 @@ from orch_manager.authorization.lookup import resolve
 from orch_manager.authorization.protection import Protection
 from orch_model.labels import NAMESPACE_LABEL
 from orch_proto import control_pb2 as control
+from orch_proto import defaults
 from orch_proto import types_pb2 as types
 from orch_proto.node_pb2 import NodeCall
 from orch_proto.objects_pb2 import Service, Task
 from orch_proto.specs_pb2 import ServiceSpec, StackSpec
 from orch_rpc.authorization import calling_as, current_call
 from orch_rpc.callers import LOCAL, Caller, CallerKind, UserRole
-from orch_rpc.errors import PermissionDenied, PolicyRefusal
+from orch_rpc.errors import InvalidArgument, PermissionDenied, PolicyRefusal
 from simulation.cluster import SimulatedCluster, service, stack
 from simulation.virtual_time import run
 
@@ -286,3 +288,52 @@ async def test_sources_are_created_only_on_the_only_node(cluster: GrantCluster) 
     await cluster.deploy(DEPLOYER, stack(anywhere, pinned))
     await cluster.converge()
     assert [cluster.task(name).is_on_only_node for name in ("shop_anywhere", "shop_pinned")] == [False, True]
+
+
+@pytest.mark.parametrize(
+    "source",
+    [
+        '/srv/other/{{index .Service.Labels "path"}}',
+        '/srv/other/{{index .Service.Labels "path"}}/../x',
+        'shop_d {{- index .Service.Labels "rest"}}',
+        "/srv/agent/conf/control.sock",
+    ],
+)
+def test_no_spelling_reaches_protected_data(source: str) -> None:
+    """A placeholder cannot undo the text before it, and a socket is protected like any other file."""
+
+    async def scenario(cluster: GrantCluster) -> None:
+        await cluster.deploy(LOCAL, shop())
+        spec = mounting("other", source)
+        spec.annotations.labels.update({"path": "../agent/conf/y", "rest": "ata"})
+        with pytest.raises((InvalidArgument, PermissionDenied)):
+            await cluster.call(DEPLOYER, "Create", control.CreateRequest(spec={"service": spec}))
+
+    simulated(scenario)()
+
+
+@simulated
+async def test_an_edit_does_not_grant_what_a_deployer_put_into_a_volume(cluster: GrantCluster) -> None:
+    """A mount inherits the options that its volume got later, but an administrator's edit does not grant them."""
+    await cluster.deploy(DEPLOYER, stack(mounting("web", "disk")))
+    volume: Any = {"annotations": {"name": "disk"}, "driver_options": {"type": "ext4", "device": "/dev/sda1"}}
+    await cluster.call(DEPLOYER, "Create", control.CreateRequest(spec={"volume": volume}))
+    edited = cluster.stored("shop_web")
+    edited.task.container.env.append("A=1")
+    with pytest.raises(PolicyRefusal, match="device:/dev/sda1"):
+        await cluster.update(LOCAL, "shop_web", spec={"service": edited})
+
+
+@simulated
+async def test_removing_a_stack_takes_nothing_protected_with_it(cluster: GrantCluster) -> None:
+    """The control loops finish a removal, so what they would delete counts too."""
+    padding = [mounting(f"pad{number}") for number in range(2)]
+    await cluster.deploy(DEPLOYER, stack(*padding))
+    await cluster.deploy(LOCAL, StackSpec(name="keys", secrets=shop().secrets))
+    spec = stack(*padding, shop().services[0])
+    spec.external_secrets.append("shop_key")
+    await cluster.deploy(LOCAL, spec)
+    with mock.patch.object(defaults, "STACK_BYTES", 1):  # the request itself marks only the first service
+        for name in ("keys", "shop"):
+            with pytest.raises(PermissionDenied, match=f"cannot remove stack {name}"):
+                await cluster.call(DEPLOYER, "RemoveStack", control.RemoveStackRequest(name=name))

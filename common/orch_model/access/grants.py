@@ -19,6 +19,7 @@ from orch_model.access.privileges import (
     DEVICE_RULES,
     PRIVILEGED,
     is_below,
+    normal_path,
     split_path,
 )
 
@@ -59,14 +60,16 @@ def amounts_to_root(privilege: str) -> bool:
         return not path.startswith(_PERIPHERALS)
     if not path:
         return privilege in _ROOT or privilege.startswith(CAPABILITY)
-    guarded, exempt = (_SYSTEM_PATHS, _DATA_PATHS) if kind == BIND else (_SECRET_PATHS, _PUBLIC_PATHS)
+    is_socket = path.endswith((".sock", ".socket")) and not any(is_below(path, folder) for folder in _DATA_PATHS)
+    return is_socket or exposes_system(path, read_only=kind == BIND_READ_ONLY)
+
+
+def exposes_system(path: str, *, read_only: bool) -> bool:
+    """Returns whether mounting a path in normal form exposes the node's own files, rather than an application's."""
+    guarded, exempt = (_SECRET_PATHS, _PUBLIC_PATHS) if read_only else (_SYSTEM_PATHS, _DATA_PATHS)
     if any(is_below(path, directory) for directory in exempt):
         return False
-    return (
-        path.endswith((".sock", ".socket"))
-        or _exposes_home(path)
-        or any(is_below(path, directory) or is_below(directory, path) for directory in guarded)
-    )
+    return _exposes_home(path) or any(is_below(path, folder) or is_below(folder, path) for folder in guarded)
 
 
 def _exposes_home(path: str) -> bool:
@@ -81,6 +84,11 @@ def rule_for(privilege: str) -> str:
     kind, path = split_path(privilege)
     start, placeholder, _ = path.partition("{{")
     return kind + (posixpath.dirname(start) or "/") if placeholder else privilege
+
+
+def source_folder(source: str) -> str:
+    """Returns a bind source in normal form or, if it has a placeholder, the folder that contains that."""
+    return rule_for(BIND + normal_path(source)).removeprefix(BIND)
 
 
 def lineage(path: str) -> list[str]:

@@ -10,6 +10,7 @@ from collections.abc import Callable, Iterator
 from functools import partial
 from typing import Final
 
+from orch_model.access.grants import source_folder
 from orch_model.access.privileges import is_below, normal_path
 from orch_model.services.container_settings import HOSTNAME, NAMESPACED_SYSCTL, tmpfs_option
 from orch_model.templates.placeholders import NodeFacts, expand
@@ -74,6 +75,11 @@ def _mount_problems(mount: Mount, filled: Callable[[str], str]) -> Iterator[str]
         yield "nothing can be mounted over /"
     if mount.type == MOUNT_TYPE_BIND and not source.startswith("/"):
         yield f"bind mount source '{mount.source}' must be absolute"
+    # Access is decided by the text before the first placeholder, which ".." or "{{-" could undo.
+    if mount.type == MOUNT_TYPE_BIND and not is_below(normal_path(source), folder := source_folder(mount.source)):
+        yield f"the placeholders in bind mount source '{mount.source}' must not lead out of {folder}"
+    if mount.type == MOUNT_TYPE_VOLUME and not source.startswith(start := mount.source.partition("{{")[0]):
+        yield f"volume name '{mount.source}' must still start with {start!r} once its placeholders are filled in"
     if mount.type == MOUNT_TYPE_VOLUME and source and not VOLUME_NAME.match(source):
         yield f"{source!r} is not a valid volume name: use up to 255 letters, digits and . - _, a letter or digit first"
     options = {name: filled(value) for name, value in mount.volume.driver.options.items()}

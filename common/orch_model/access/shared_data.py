@@ -4,8 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from orch_model.access.grants import amounts_to_root, lineage, rule_for
-from orch_model.access.privileges import BIND, bind_privilege, split_path
+from orch_model.access.grants import exposes_system, lineage, source_folder
 from orch_model.access.task_access import is_api_socket
 from orch_proto.specs_pb2 import ContainerSpec
 from orch_proto.types_pb2 import MOUNT_TYPE_BIND, MOUNT_TYPE_VOLUME
@@ -29,7 +28,8 @@ class SharedData:
         for path, read_only in _bind_sources(container):
             folders = lineage(path)
             self._parents.update({(folder, read_only): owner for folder in folders})
-            if folders and not amounts_to_root(BIND + path):  # a view of the whole system claims nothing inside it
+            # A view of the whole system claims nothing inside it.
+            if folders and not exposes_system(path, read_only=False):
                 self._sources[folders[-1], read_only] = owner
 
     def add_volume(self, owner: str, name: str) -> None:
@@ -59,7 +59,7 @@ class SharedData:
                 owners = (self._parents.get((folders[-1], mode)), *(self._sources.get((f, mode)) for f in folders))
                 owner = next(filter(None, owners), "")
                 # A policy that allows such a mount trusts deployers with the node.
-                if owner and not amounts_to_root(bind_privilege(path, read_only=read_only)):
+                if owner and not exposes_system(path, read_only=read_only):
                     return f"the files in {path}", owner
         return None
 
@@ -71,4 +71,4 @@ def _volume_names(container: ContainerSpec) -> Iterator[str]:
 def _bind_sources(container: ContainerSpec) -> Iterator[tuple[str, bool]]:
     for mount in container.mounts:
         if mount.type == MOUNT_TYPE_BIND and not is_api_socket(mount):
-            yield split_path(rule_for(bind_privilege(mount.source, read_only=False)))[1], mount.read_only
+            yield source_folder(mount.source), mount.read_only

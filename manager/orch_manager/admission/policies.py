@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping
+from contextlib import suppress
 
 from orch_manager.authorization.protection import NodePolicies, stack_label
-from orch_manager.state.objects import cluster_rules
+from orch_manager.state.objects import cluster_rules, copy_spec
+from orch_manager.state.volume_options import inherit_drivers
 from orch_manager.store.tables import StoreReader
 from orch_model.access import privileges
 from orch_model.access.grants import amounts_to_root, fewest_rules, rule_for
@@ -18,7 +20,7 @@ from orch_proto.objects_pb2 import Network, Service
 from orch_proto.specs_pb2 import NetworkSpec, ServiceSpec, TaskSpec
 from orch_rpc.access import is_admin
 from orch_rpc.authorization import current_call
-from orch_rpc.errors import PolicyRefusal
+from orch_rpc.errors import InvalidArgument, PolicyRefusal
 
 
 class PolicyCheck:
@@ -63,7 +65,9 @@ class PolicyCheck:
             return stored if is_enough else sorted(set(map(rule_for, required)))
         # Editing, restarting or rolling back what a deployer wrote does not adopt it.
         is_rollback = not is_unchanged and _comparable(spec.task) == _comparable(current.previous_spec.task)
-        base = current.previous_spec if is_rollback else current.spec
+        base = copy_spec(current.previous_spec if is_rollback else current.spec)
+        with suppress(InvalidArgument):
+            inherit_drivers(self._reader, base.task.container)  # a deployer may have given its volumes options since
         ungranted = set(map(rule_for, self._required(base))) - set(base.task.grants)
         return sorted(set(map(rule_for, required)) - ungranted)
 

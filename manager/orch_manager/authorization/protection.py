@@ -24,7 +24,7 @@ from orch_model.images.image_mounts import all_images
 from orch_model.labels import NAMESPACE_LABEL
 from orch_model.volumes.drivers import ANONYMOUS_PREFIX, is_local_driver
 from orch_proto.node_pb2 import NodeCall
-from orch_proto.objects_pb2 import Config, Node, Secret, Service, Task, Volume
+from orch_proto.objects_pb2 import Config, Node, Secret, Service, Stack, Task, Volume
 from orch_proto.specs_pb2 import ContainerSpec, ServiceSpec
 from orch_rpc.callers import Caller, UserRole
 from orch_rpc.errors import Denial, PermissionDenied
@@ -92,7 +92,7 @@ class Protection:
         #: The stack of each protected service and the grants that deployers lack, by the service's name.
         self._services: dict[str, tuple[str, set[str]]] = {}
         #: The protected services, secrets and configs by ID, each with the name of the service.
-        self._objects: dict[str, tuple[StoreObject, str]] = {}
+        self._objects: dict[str, tuple[Service | Secret | Config, str]] = {}
         #: The services that share data with a protected one, and the records of protected volumes, by ID.
         self._related: dict[str, Service | Volume] = {}
         self._data = SharedData()
@@ -149,6 +149,12 @@ class Protection:
                 if _essence(old) != _essence(new):
                     verb = "remove" if new is None or getattr(new, "pending_delete", False) else "change"
                     raise self._denial(f"cannot {verb} {label_of(type(old))} {name_of(old)}", owner, _hint(old, new))
+            elif isinstance(new, Stack) and new.pending_delete:
+                # The control loops will delete whatever the request itself has left.
+                for item, owner in self._objects.values():
+                    if item.stack_id == object_id:
+                        what = f"cannot remove stack {name_of(new)} with {label_of(type(item))} {name_of(item)}"
+                        raise self._denial(what, owner)
             elif isinstance(new, Task) and new.service_id in self._objects:
                 raise self._denial(f"cannot change task {name_of(new)}", new.service_name)
             elif _essence(before := self._related.get(object_id)) == _essence(new):
