@@ -11,7 +11,7 @@ from unittest import mock
 import pytest
 
 from orch_manager.authorization.lookup import resolve
-from orch_manager.authorization.protection import Protection
+from orch_manager.authorization.protection import NodePolicies, Protection
 from orch_model.labels import NAMESPACE_LABEL
 from orch_proto import control_pb2 as control
 from orch_proto import defaults
@@ -337,3 +337,24 @@ async def test_removing_a_stack_takes_nothing_protected_with_it(cluster: GrantCl
         for name in ("keys", "shop"):
             with pytest.raises(PermissionDenied, match=f"cannot remove stack {name}"):
                 await cluster.call(DEPLOYER, "RemoveStack", control.RemoveStackRequest(name=name))
+
+
+@simulated
+async def test_exec_is_authorised_for_the_task_that_it_reaches(cluster: GrantCluster) -> None:
+    """The interceptor judges an earlier state, in which the target may have had no task."""
+    await cluster.deploy(LOCAL, stack(mounting("web", "/srv/web")))
+    await cluster.converge()
+    context = mock.AsyncMock(**{"read.return_value": control.ExecRequest(start={"target": "shop_web"})})
+    calling_as(LIMITED, "Control/Exec")
+    with pytest.raises(PermissionDenied, match="a bind mount"):
+        await anext(cluster.manager.control.Exec(None, context))
+
+
+@simulated
+async def test_a_write_without_shared_data_judges_only_its_own_service(cluster: GrantCluster) -> None:
+    """Its cost does not depend on how many services have grants."""
+    await cluster.deploy(LOCAL, shop())
+    with mock.patch.object(NodePolicies, "protected_specs", return_value=[]) as judged:
+        await cluster.update(DEPLOYER, "shop_web", spec={"service": cluster.stored("shop_web")})
+        await cluster.update(DEPLOYER, "shop_web", restart=True)
+    assert {call.args[0].spec.annotations.name for call in judged.call_args_list} == {"shop_web"}

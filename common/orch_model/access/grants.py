@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import posixpath
 from collections.abc import Iterable
+from functools import lru_cache
 from itertools import accumulate
 from typing import Final
 
@@ -64,6 +65,7 @@ def amounts_to_root(privilege: str) -> bool:
     return is_socket or exposes_system(path, read_only=kind == BIND_READ_ONLY)
 
 
+@lru_cache(maxsize=4096)
 def exposes_system(path: str, *, read_only: bool) -> bool:
     """Returns whether mounting a path in normal form exposes the node's own files, rather than an application's."""
     guarded, exempt = (_SECRET_PATHS, _PUBLIC_PATHS) if read_only else (_SYSTEM_PATHS, _DATA_PATHS)

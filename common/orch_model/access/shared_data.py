@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from bisect import bisect_left
 from collections.abc import Iterator
 
 from orch_model.access.grants import exposes_system, lineage, source_folder
@@ -17,6 +18,9 @@ class SharedData:
         self._volumes: dict[str, str] = {}
         #: The starts of volume names that end with a placeholder.
         self._patterns: dict[str, str] = {}
+        self._pattern_lengths: set[int] = set()
+        #: The keys of both, in order. Empty until a query needs them.
+        self._sorted: list[str] = []
         #: By path and whether it is mounted read-only.
         self._sources: dict[tuple[str, bool], str] = {}
         self._parents: dict[tuple[str, bool], str] = {}
@@ -36,14 +40,20 @@ class SharedData:
         """Adds a volume. Its name may contain a placeholder."""
         start, placeholder, _ = name.partition("{{")
         (self._patterns if placeholder else self._volumes)[start] = owner
+        if placeholder:
+            self._pattern_lengths.add(len(start))
+        self._sorted = []
 
     def volume_owner(self, name: str) -> str:
         """Returns who uses a volume, or an empty string. A placeholder can expand to anything."""
         start, placeholder, _ = name.partition("{{")
-        owners = [owner for pattern, owner in self._patterns.items() if start.startswith(pattern)]
+        owners = [self._volumes.get(name), *(self._patterns.get(start[:length]) for length in self._pattern_lengths)]
         if placeholder:
-            owners += [owner for known, owner in (self._volumes | self._patterns).items() if known.startswith(start)]
-        return self._volumes.get(name) or next(iter(owners), "")
+            self._sorted = self._sorted or sorted([*self._volumes, *self._patterns])
+            index = bisect_left(self._sorted, start)
+            if index < len(self._sorted) and (known := self._sorted[index]).startswith(start):
+                owners.append(self._volumes.get(known) or self._patterns[known])
+        return next(filter(None, owners), "")
 
     def first_shared(self, container: ContainerSpec) -> tuple[str, str] | None:
         """Returns the first thing that a container shares, such as "volume db", and its owner.

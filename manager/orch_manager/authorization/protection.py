@@ -7,7 +7,7 @@ volumes and bind sources. Writes are judged by their result, so the rule holds f
 from __future__ import annotations
 
 from collections.abc import Iterable
-from functools import cached_property
+from functools import cached_property, lru_cache
 from typing import Any, Final
 
 from orch_manager.control_loops.orchestrator.rolling_update import UNFINISHED
@@ -25,7 +25,7 @@ from orch_model.labels import NAMESPACE_LABEL
 from orch_model.volumes.drivers import ANONYMOUS_PREFIX, is_local_driver
 from orch_proto.node_pb2 import NodeCall
 from orch_proto.objects_pb2 import Config, Node, Secret, Service, Stack, Task, Volume
-from orch_proto.specs_pb2 import ContainerSpec, ServiceSpec
+from orch_proto.specs_pb2 import ContainerSpec, ServiceSpec, TaskSpec
 from orch_rpc.callers import Caller, UserRole
 from orch_rpc.errors import Denial, PermissionDenied
 
@@ -35,6 +35,11 @@ _CONFINED_ROLES: Final = (UserRole.READ, UserRole.DEPLOY)
 def stack_label(spec: ServiceSpec) -> str:
     """Returns the stack whose grants apply to a service. Only users who may deploy that stack can set the label."""
     return spec.annotations.labels.get(NAMESPACE_LABEL, "")
+
+
+@lru_cache(maxsize=4096)
+def _refused(policy: Policy, grants: tuple[str, ...]) -> tuple[str, ...]:
+    return tuple(policy.refused(grants))
 
 
 class NodePolicies:
@@ -68,9 +73,8 @@ class NodePolicies:
         """Returns the grants of a service that deployers lack on one of the nodes where it can run."""
         if not spec.task.grants:
             return set()
-        refused = {
-            policy: set(policy.with_grants(stack_label(spec)).refused(spec.task.grants)) for policy in self.nodes
-        }
+        stack, grants = stack_label(spec), tuple(spec.task.grants)
+        refused = {policy: _refused(policy.with_grants(stack), grants) for policy in self.nodes}
         relevant = list(refused)
         if allowing := [policy for policy in refused if not refused[policy]]:
             constraints = tuple(spec.task.placement.constraints)
@@ -79,60 +83,70 @@ class NodePolicies:
                 for policy in refused.keys() - allowing
                 if not policy.is_strict and not all(first_violated(constraints, node) for node in self.nodes[policy])
             ]
-        always = {ADMIN_SOCKET}.intersection(spec.task.grants)
+        always = {ADMIN_SOCKET}.intersection(grants)
         return always | {privilege for policy in relevant for privilege in refused[policy]}
 
 
 class Protection:
-    """What a caller must not touch, as of now. Nothing is protected from administrators."""
+    """What a caller must not touch, as of now. Nothing is protected from administrators.
+
+    Most requests concern one service and no shared data, so each index is built only when a check needs it.
+    """
 
     def __init__(self, reader: StoreReader, caller: Caller) -> None:
         self._reader = reader
         self._applies = caller.user_role in _CONFINED_ROLES
-        #: The stack of each protected service and the grants that deployers lack, by the service's name.
-        self._services: dict[str, tuple[str, set[str]]] = {}
-        #: The protected services, secrets and configs by ID, each with the name of the service.
-        self._objects: dict[str, tuple[Service | Secret | Config, str]] = {}
-        #: The services that share data with a protected one, and the records of protected volumes, by ID.
-        self._related: dict[str, Service | Volume] = {}
-        self._data = SharedData()
-        #: The images of protected and related services, each with the name of the protected service.
-        self._images: list[tuple[ContainerSpec, str]] = []
-        if self._applies:
-            self._collect()
+        self._policies = NodePolicies(reader)
+        kinds: tuple[Any, ...] = (Service, Secret, Config, Volume) if self._applies else ()
+        #: The objects by ID, before the request has changed any. Deployers cannot change the policies.
+        self._before: dict[str, Any] = {item.id: item for kind in kinds for item in reader.all(kind)}
+        self._services = reader.all(Service) if self._applies else []
 
-    def _collect(self) -> None:
-        policies, services = NodePolicies(self._reader), self._reader.all(Service)
-        for service in services:
-            for spec, grants in policies.protected_specs(service):
-                self._protect(service, spec, grants)
-        if not self._services:
-            return
-        for service in services:
-            container = service.spec.task.container
-            if service.id not in self._objects and (shared := self._data.first_shared(container)):
-                self._related[service.id] = service
-                self._protect_inputs(service.spec, shared[1])
-        self._related |= {item.id: item for item in self._reader.all(Volume) if self._data.volume_owner(name_of(item))}
+    def _is_protected(self, service_id: str) -> bool:
+        service = self._before.get(service_id)
+        return isinstance(service, Service) and bool(self._policies.protected_specs(service))
 
-    def _protect(self, service: Service, spec: ServiceSpec, grants: set[str]) -> None:
-        name, container = name_of(service), spec.task.container
-        self._services.setdefault(name, (stack_label(spec), set()))[1].update(grants)
-        self._objects[service.id] = (service, name)
-        self._protect_inputs(spec, name)
-        self._data.add(name, container)
-        for task in self._reader.find(Task, service_id=service.id):
-            self._data.add_volume(name, f"{ANONYMOUS_PREFIX}{task.id}{{{{")
+    @cached_property
+    def _protected(self) -> list[tuple[Service, ServiceSpec, set[str]]]:
+        """Each protected version of a service, with the grants that deployers lack."""
+        return [(each, *version) for each in self._services for version in self._policies.protected_specs(each)]
 
-    def _protect_inputs(self, spec: ServiceSpec, owner: str) -> None:
-        for object_id in referenced_ids(spec.task):
-            if item := self._reader.get(Secret, object_id) or self._reader.get(Config, object_id):
-                self._objects[object_id] = (item, owner)
-        self._images += [(image, owner) for image in all_images(spec.task.container)]
+    @cached_property
+    def _data(self) -> SharedData:
+        data = SharedData()
+        for service, spec, _ in self._protected:
+            data.add(name := name_of(service), spec.task.container)
+            for task in self._reader.find(Task, service_id=service.id):
+                data.add_volume(name, f"{ANONYMOUS_PREFIX}{task.id}{{{{")
+        return data
+
+    @cached_property
+    def _guarded(self) -> list[tuple[TaskSpec, str]]:
+        """The templates of protected services and of those that share their data, each with the protected service."""
+        guarded = [(spec.task, name_of(service)) for service, spec, _ in self._protected]
+        protected = {service.id for service, _, _ in self._protected}
+        others = (service.spec.task for service in self._services if protected and service.id not in protected)
+        return guarded + [(task, shared[1]) for task in others if (shared := self._data.first_shared(task.container))]
+
+    @cached_property
+    def _inputs(self) -> dict[str, str]:
+        """The IDs of the secrets and configs of those templates, each with the name of the protected service."""
+        ids = ((object_id, owner) for task, owner in self._guarded for object_id in referenced_ids(task))
+        return {object_id: owner for object_id, owner in ids if object_id in self._before}
+
+    @cached_property
+    def _images(self) -> list[tuple[ContainerSpec, str]]:
+        return [(image, owner) for task, owner in self._guarded for image in all_images(task.container)]
+
+    def _owner(self, item: StoreObject | None) -> str:
+        """Returns the name of the protected service that a stored object is, or that uses it."""
+        if isinstance(item, Service):
+            return name_of(item) if self._is_protected(item.id) else ""
+        return self._inputs.get(item.id, "") if isinstance(item, Secret | Config) else ""
 
     def is_frozen(self, service: Service) -> bool:
         """Returns whether the caller may not even run a service again as it is."""
-        return service.id in self._objects or service.id in self._related
+        return self._is_protected(service.id) or self._data.first_shared(service.spec.task.container) is not None
 
     @property
     def image_names(self) -> set[str]:
@@ -143,25 +157,24 @@ class Protection:
 
     def check_writes(self, writes: Iterable[tuple[str, StoreObject | None]]) -> None:
         """Checks the objects that a request writes, each given by its ID and its new version or None."""
-        for object_id, new in writes if self._services else ():
-            if object_id in self._objects:
-                old, owner = self._objects[object_id]
-                if _essence(old) != _essence(new):
-                    verb = "remove" if new is None or getattr(new, "pending_delete", False) else "change"
-                    raise self._denial(f"cannot {verb} {label_of(type(old))} {name_of(old)}", owner, _hint(old, new))
-            elif isinstance(new, Stack) and new.pending_delete:
+        for object_id, new in writes if self._applies else ():
+            old = self._before.get(object_id)
+            if isinstance(new, Stack) and new.pending_delete:
                 # The control loops will delete whatever the request itself has left.
-                for item, owner in self._objects.values():
-                    if item.stack_id == object_id:
+                for item in self._before.values():
+                    if item.stack_id == object_id and (owner := self._owner(item)):
                         what = f"cannot remove stack {name_of(new)} with {label_of(type(item))} {name_of(item)}"
                         raise self._denial(what, owner)
-            elif isinstance(new, Task) and new.service_id in self._objects:
+            elif isinstance(new, Task) and self._is_protected(new.service_id):
                 raise self._denial(f"cannot change task {name_of(new)}", new.service_name)
-            elif _essence(before := self._related.get(object_id)) == _essence(new):
+            elif _essence(old) == _essence(new):
                 continue
+            elif old is not None and (owner := self._owner(old)):
+                verb = "remove" if new is None or getattr(new, "pending_delete", False) else "change"
+                raise self._denial(f"cannot {verb} {label_of(type(old))} {name_of(old)}", owner, _hint(old, new))
             elif isinstance(new, Service) and not new.pending_delete:
                 self._check_mounts(new.spec.task.container, f"cannot deploy service {name_of(new)}")
-            elif isinstance(volume := before or new, Volume):
+            for volume in (item for item in (old, new) if isinstance(item, Volume)):
                 self._check_volume(name_of(volume), "change")
 
     def check_entry(self, task: Task) -> None:
@@ -169,7 +182,7 @@ class Protection:
         if not self._applies:
             return
         what = f"cannot access task {name_of(task)}"
-        if task.service_id in self._objects:
+        if self._is_protected(task.service_id):
             raise self._denial(what, task.service_name)
         self._check_mounts(task.spec.container, what)
         # The task may be older than its service's spec, or than the policy.
@@ -200,34 +213,35 @@ class Protection:
 
     def check_pins(self, container: ContainerSpec, stored: ContainerSpec) -> None:
         """Checks the pins that a client chose. A node that fetches a pinned image gives it the name in the spec."""
-        known = {(tagged_name(item.image), item.image_digest) for item, _ in self._images}
-        known |= {(tagged_name(item.image), item.image_digest) for item in all_images(stored)}
-        for image in all_images(container):
-            is_from_registry = "@" in image.image_digest and repository_of(image.image_digest) == repository_of(
-                image.image
-            )
-            if (
-                image.image_digest
-                and not is_from_registry
-                and (tagged_name(image.image), image.image_digest) not in known
-            ):
-                self.check_image(image.image, "replace")
+        chosen = _local_pins(all_images(container)) - _local_pins(all_images(stored))
+        for name, _ in sorted(chosen and chosen - _local_pins(image for image, _ in self._images)):
+            self.check_image(name, "replace")
 
     def _check_volume(self, name: str, verb: str) -> None:
         if owner := self._data.volume_owner(name):
             raise self._denial(f"cannot {verb} volume {name}", owner)
 
     def _check_mounts(self, container: ContainerSpec, what: str) -> None:
-        if shared := self._data.first_shared(container):
+        if container.mounts and (shared := self._data.first_shared(container)):
             raise self._denial(f"{what}, which mounts {shared[0]}", shared[1])
 
     def _denial(self, what: str, owner: str, hint: str = "") -> PermissionDenied:
-        stack, grants = self._services[owner]
+        versions = [(stack_label(spec), more) for each, spec, more in self._protected if name_of(each) == owner]
+        stack, grants = versions[0][0], {grant for _, more in versions for grant in more}
         subject = "it" if what.endswith(f"service {owner}") else f"it belongs to service {owner}, which"
         why = f"{subject} has privileges that only an admin may use: {', '.join(sorted(grants))}"
-        in_stack = (item for other, more in self._services.values() if stack and other == stack for item in more)
+        in_stack = (item for _, spec, more in self._protected if stack and stack_label(spec) == stack for item in more)
         advice = hint + how_to_grant({*grants, *in_stack}, stack)
         return PermissionDenied(what, why, advice, denial=Denial.PRIVILEGES)
+
+
+def _local_pins(images: Iterable[ContainerSpec]) -> set[tuple[str, str]]:
+    """Returns the tag and the pin of each pinned image, unless the pin refers to the image's own registry."""
+    return {
+        (tagged_name(item.image), pin)
+        for item in images
+        if (pin := item.image_digest) and not ("@" in pin and repository_of(pin) == repository_of(item.image))
+    }
 
 
 def _essence(item: Any) -> object:

@@ -4,7 +4,7 @@ A request may refer only to objects that the user owns (see `ownership`). This i
 because mounting a secret reveals it. It may have only the settings that `orch_model.access.confinement` allows.
 Methods without a check here are denied.
 
-Each check resolves references exactly as its handler does. Handlers that wait before resolving them use `rechecked`.
+Each check resolves references exactly as its handler does. Handlers that resolve them later use `check_again`.
 """
 
 from __future__ import annotations
@@ -80,6 +80,14 @@ _UNSCOPED: Final = (
 )
 
 
+def check_again(reader: StoreReader, request: Any) -> None:
+    """Authorises the current call's request on the state that its handler uses. The interceptor saw an earlier one."""
+    call = current_call()
+    if call.caller.stack_prefix:
+        StackScope(reader)(call.caller, call.method, request)
+    check_socket_access(reader, call.caller, request)
+
+
 def rechecked(request: Any, write: Callable[[Transaction], _Result]) -> Callable[[Transaction], _Result]:
     """Wraps a write so that it runs as the current call, and is authorised again inside its transaction.
 
@@ -88,9 +96,7 @@ def rechecked(request: Any, write: Callable[[Transaction], _Result]) -> Callable
     call, context = current_call(), contextvars.copy_context()
 
     def checked(transaction: Transaction) -> _Result:
-        if call.caller.stack_prefix:
-            StackScope(transaction)(call.caller, call.method, request)
-        check_socket_access(transaction, call.caller, request)
+        check_again(transaction, request)
         protection = Protection(transaction, call.caller)
         result = write(transaction)
         written: Iterable[tuple[Any, str]] = transaction.written

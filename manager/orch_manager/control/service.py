@@ -227,7 +227,8 @@ class ControlService(ControlServicer):
         if request.call.HasField("image_resolve"):
             add_credentials(self._store, request.call.image_resolve)
         if request.call.WhichOneof("call") not in READ_ONLY_CALLS:
-            Protection(self._store, current_call().caller).check_node_call(request.call)
+            caller = current_call().caller
+            await in_thread(self._store, lambda: Protection(self._store, caller).check_node_call(request.call))
         await self._volumes.prepare(request.call, nodes)
         responses = await self._calls.call_all(nodes, request.call)
         await self._volumes.complete(request.call, responses)

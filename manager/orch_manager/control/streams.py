@@ -11,6 +11,7 @@ from typing import Any, Final
 from orch_manager.authorization.image_scope import confine_image_call
 from orch_manager.authorization.lookup import find_target, resolve
 from orch_manager.authorization.protection import Protection
+from orch_manager.authorization.scope import check_again
 from orch_manager.control.log_targets import LogTargets
 from orch_manager.control.threads import in_thread
 from orch_manager.dispatcher.session import END_OF_STREAM
@@ -167,9 +168,15 @@ class StreamApi:
         if first is END_OF_STREAM or first.WhichOneof("message") != "start":
             raise InvalidArgument("cannot run a command", "the first message must be `start`")
         kind = first.start.task_call.WhichOneof("call")
-        task = self._running_task(first.start.target, exactly_one=kind in ("pause", "kill", "copy_in"))
-        current_call().action = task_action(first.start, task, self._hostname(task.node_id))
-        Protection(self._store, current_call().caller).check_entry(task)
+
+        def admitted_task() -> Task:
+            task = self._running_task(first.start.target, exactly_one=kind in ("pause", "kill", "copy_in"))
+            current_call().action = task_action(first.start, task, self._hostname(task.node_id))
+            check_again(self._store, first)
+            Protection(self._store, current_call().caller).check_entry(task)
+            return task
+
+        task = await in_thread(self._store, admitted_task)
         call = RelayCall(exec=first.start.call)
         if kind is not None:
             call = first.start.task_call
@@ -207,7 +214,7 @@ class StreamApi:
         own_id = call.caller.forwarded_by or self._node_id
         node_id = resolve(self._store, Node, reference).id if reference else own_id
         call.action = node_call_action(first.start.call, self._hostname(node_id), node_id)
-        confine_image_call(self._store, call.caller, first.start.call)
+        await in_thread(self._store, lambda: confine_image_call(self._store, call.caller, first.start.call))
         await record_source(self._store, node_id, first.start.call)
         if (kind := first.start.call.WhichOneof("call") or "") in ("image_pull", "image_push"):
             add_credentials(self._store, getattr(first.start.call, kind))
