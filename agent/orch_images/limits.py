@@ -48,6 +48,12 @@ class ArchiveLimits:
     #: The size of a manifest, config or index. The distribution specification suggests this limit for manifests.
     document_bytes: int = 4 * MEBIBYTE
 
+    #: The number of labels of one image. Each list of the node's images includes them.
+    labels: int = 1_000
+
+    #: The number of volumes that one image declares. The node creates them for each task.
+    volumes: int = 250
+
     #: The number of indexes and manifests to read while looking for one platform's image.
     index_documents: int = 64
 

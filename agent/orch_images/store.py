@@ -33,6 +33,7 @@ from orch_images.errors import (
     ImageError,
     ImageInUse,
     InvalidReference,
+    LimitExceeded,
     NotPermitted,
     StoreCorrupt,
 )
@@ -306,9 +307,17 @@ class ImageStore:
             tagged_at_unix_ms: when the names were assigned on the node that sent the image; None means now.
 
         Raises:
+            LimitExceeded: the config is too large.
             StoreCorrupt: a layer is missing.
         """
-        document = read_config(config_raw)
+        document, limits = read_config(config_raw), self._archive_limits
+        for what, count, limit in (
+            ("bytes of configuration", len(config_raw), limits.document_bytes),
+            ("labels", len(document.config.labels), limits.labels),
+            ("volumes", len(document.config.volumes), limits.volumes),
+        ):
+            if count > limit:
+                raise LimitExceeded(f"the image has {count} {what} and the limit is {limit}; build it with fewer")
         chains = digests.chain_ids(document.diff_ids)
         size_bytes = 0
         for chain_id in chains:

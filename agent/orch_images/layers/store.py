@@ -128,6 +128,9 @@ class LayerStore:
         present = self.get(chain_id)
         if present:
             return present
+        if parents and (base := self.get(parents[0])) and base.diff_id != base.chain_id:
+            # The result depends on the lower layers, and other images with this chain ID would use it.
+            raise ArchiveRefused(f"the image's first layer {parents[0]} is not a base layer; create the image again")
         below_bytes = sum(layer.size_bytes for layer in map(self.get, parents) if layer)
         limits = replace(limits, unpacked_bytes=max(0, min(limits.unpacked_bytes, limits.image_bytes - below_bytes)))
         stage = self.stage()

@@ -2,22 +2,24 @@
 
 import gzip
 import io
+import json
 import lzma
 import os
 from collections.abc import Callable
+from contextlib import suppress
 from pathlib import Path
 
 import pytest
 import zstandard
 
 from orch_images.digests import chain_ids, of_bytes
-from orch_images.errors import LimitExceeded
+from orch_images.errors import ArchiveRefused, LimitExceeded
 from orch_images.limits import UnpackLimits
 from orch_images.registry.pull import name_to_pull, pull
 from orch_images.store import ImageStore
 from orch_images.tar import compression
 from orch_model.access.image_scope import ImageScope
-from unit.images.archives import entry, tar
+from unit.images.archives import config_of, directory_entry, docker_save, entry, tar
 from unit.images.registries import FaultyRegistry, image
 
 
@@ -79,3 +81,29 @@ def test_layers_count_towards_the_image_limit(store: ImageStore) -> None:
     store.layers.unpack(io.BytesIO(raw), diff_id=first, chain_id=first, limits=limits)
     with pytest.raises(LimitExceeded):
         store.layers.unpack(io.BytesIO(raw), diff_id=first, chain_id=second, parents=[first], limits=limits)
+
+
+def test_a_layer_is_unpacked_only_above_its_real_parents(store: ImageStore) -> None:
+    """An image that gives a chain ID as its first layer cannot store a later layer of others without its base."""
+    layers = [tar(directory_entry("private", mode=0o700)), tar(entry("other")), tar(entry("private/key"))]
+    chains = store.load(io.BytesIO(docker_save((layers[:2], ["bank_base"]))))[0].chain_ids
+    alias = json.dumps({"rootfs": {"diff_ids": [chains[1], of_bytes(layers[2])]}}).encode()
+    with suppress(ArchiveRefused):
+        store.load(io.BytesIO(docker_save((layers[1:], ["shop_alias"]), config=alias)))
+    (victim,) = store.load(io.BytesIO(docker_save((layers, ["bank_web"]))))
+    assert Path(store.lower_dirs(victim)[0], "private").stat().st_mode & 0o777 == 0o700
+
+
+@pytest.mark.parametrize(
+    "settings",
+    [
+        {"Labels": dict.fromkeys(map(str, range(1001)), "")},
+        {"Volumes": {f"/{number}": {} for number in range(251)}},
+        {"Cmd": ["x" * (4 << 20)]},
+    ],
+    ids=["labels", "volumes", "size"],
+)
+def test_configuration_is_limited(store: ImageStore, settings: dict[str, object]) -> None:
+    """No pull, load or build stores an image that would break the node's list of images or flood it with volumes."""
+    with pytest.raises(LimitExceeded, match="the image has"):
+        store.register(config_of([], **settings))
