@@ -89,6 +89,17 @@ def parse(text: str) -> Reference:
     return Reference(registry, repository, tag or None, digest or None)
 
 
+def of_registry(registry: str) -> Reference:
+    """Returns a reference to a whole registry.
+
+    Raises:
+        InvalidReference: the text is not a host with an optional port.
+    """
+    if not _REGISTRY.match(registry):
+        raise InvalidReference(f"{registry[:300]!r} is not a valid registry; write HOST or HOST:PORT")
+    return Reference(registry, "", None)
+
+
 def _split_registry(path: str) -> tuple[str, str]:
     """Splits off the registry: a first component that is `localhost` or has a dot, port or capital letter."""
     first, slash, rest = path.partition("/")

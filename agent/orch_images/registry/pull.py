@@ -72,9 +72,10 @@ def check_login(login: Login, settings: Settings | None = None) -> None:
     """Verifies credentials with their registry.
 
     Raises:
+        InvalidReference: the registry's name is malformed.
         RegistryError: the registry rejected them or is unreachable.
     """
-    name = Reference(login.registry, "", None)
+    name = reference.of_registry(login.registry)
     client = RegistryClient(name, settings or read_settings(), credentials.preferring(login))
     try:
         client.check()

@@ -14,10 +14,12 @@ from typing import Any
 import pytest
 
 from orch_images import reference
+from orch_images.errors import InvalidReference
 from orch_images.registry import addresses
 from orch_images.registry.client import RegistryClient
-from orch_images.registry.credentials import Credentials
+from orch_images.registry.credentials import Credentials, Login
 from orch_images.registry.errors import RegistryError
+from orch_images.registry.pull import check_login
 from orch_images.registry.settings import RegistrySettings, Settings, read_settings
 from unit.images.archives import digest
 from unit.images.registries import image
@@ -121,6 +123,14 @@ def test_other_server_named_as_a_registry(response: bytes) -> None:
             with pytest.raises(RegistryError, match=rf"^127.0.0.1:{port} is on the node itself and does not answer"):
                 call()
     assert {request.split()[0] for request in seen} == {"GET"}
+
+
+@pytest.mark.parametrize("name", ["127.0.0.1:PORT/admin/stop?", "127.0.0.1:1@127.0.0.1:PORT"])
+def test_login_names_only_a_host(name: str) -> None:
+    """The registry of a login cannot choose a path, or pass another host off as the loopback to avoid TLS."""
+    with server(lambda _path: answer(200)) as (port, seen), pytest.raises(InvalidReference):
+        check_login(Login(name.replace("PORT", str(port)), Credentials("a", "b")), Settings())
+    assert seen == []
 
 
 def test_static_registry_on_the_loopback() -> None:
