@@ -60,9 +60,14 @@ def plan_health(
             return float(getattr(config, field)) / 1000
         return from_image if from_image is not None else default_ms / 1000
 
+    def interval(field: str, from_image: float | None, default_ms: int) -> float:
+        # As in Docker, 0 is the default. Anyone can write an image, so it has the minimum of a limited user.
+        inherited_s = max(from_image or default_ms / 1000, defaults.LIMITED_USER_PROBE_MS / 1000)
+        return float(getattr(config, field)) / 1000 or inherited_s
+
     return HealthPlan(
         command=command,
-        interval_s=seconds("interval_ms", image.interval_s if image else None, defaults.HEALTH_INTERVAL_MS),
+        interval_s=interval("interval_ms", image.interval_s if image else None, defaults.HEALTH_INTERVAL_MS),
         timeout_s=seconds("timeout_ms", image.timeout_s if image else None, defaults.HEALTH_TIMEOUT_MS),
         retries=(
             config.retries
@@ -73,7 +78,7 @@ def plan_health(
         start_period_s=seconds(
             "start_period_ms", image.start_period_s if image else None, defaults.HEALTH_START_PERIOD_MS
         ),
-        start_interval_s=seconds(
+        start_interval_s=interval(
             "start_interval_ms", image.start_interval_s if image else None, defaults.HEALTH_START_INTERVAL_MS
         ),
     )

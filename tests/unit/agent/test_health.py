@@ -64,6 +64,15 @@ def test_the_output_of_a_probe_is_bounded() -> None:
     assert view.last_output.endswith("end")
 
 
+def test_probes_cannot_run_without_a_pause() -> None:
+    """Neither an image nor an interval of 0, which means the default, evades the minimum for limited users."""
+    least_s, image = defaults.LIMITED_USER_PROBE_MS / 1000, HealthCheck(("CMD", "true"), 1e-9, start_interval_s=1e-9)
+    for config in (types.HealthConfig(), types.HealthConfig(interval_ms=0, start_interval_ms=0)):
+        plan = plan_health(config, image, None)
+        assert plan is not None
+        assert (plan.interval_s, plan.start_interval_s) == (least_s, least_s)
+
+
 def test_service_check_overrides_the_image() -> None:
     """A service's test replaces the image's, timing options alone keep the image's test, and NONE disables it."""
     image = HealthCheck(test=("CMD", "/image-check"), interval_s=7.0, retries=5)
