@@ -17,6 +17,7 @@ import contextlib
 import gc
 import json
 import os
+import resource
 import signal
 import socket
 import sys
@@ -59,6 +60,10 @@ CLEANUP_TIMEOUT_S = 5.0
 #: How long a client may stay silent while a build waits for its files.
 UPLOAD_TIMEOUT_S = 300.0
 SETTINGS_BYTES_MAX = 65536
+#: The limit for a job's own process, which no quota's cgroup holds, and for each program that it starts.
+MEMORY_BYTES_MAX = 2 << 30
+#: An error can quote a user's input. Encoded as JSON, it must fit into what the agent reads at once.
+_MESSAGE_CHARACTERS_MAX = 65536
 
 
 def _on_sigterm(_number: int, _frame: FrameType | None) -> None:
@@ -81,6 +86,19 @@ def _is_refusal(error: BaseException | None) -> bool:
 
 def _parse_scope(request: dict[str, Any]) -> ImageScope:
     return ImageScope(request.get("stack_prefix", ""), tuple(request.get("reserved_images", "").split()))
+
+
+def _message(error: Exception) -> str:
+    if isinstance(error, MemoryError):
+        return f"the image job needs more than {MEMORY_BYTES_MAX >> 30} GiB of memory; give it less input"
+    return str(error)[:_MESSAGE_CHARACTERS_MAX]
+
+
+def _limit_memory() -> None:
+    Path("/proc/self/oom_score_adj").write_text("1000", encoding="ascii")  # killed before any task or daemon
+    _, hard = resource.getrlimit(resource.RLIMIT_DATA)
+    if not 0 <= hard <= MEMORY_BYTES_MAX:
+        resource.setrlimit(resource.RLIMIT_DATA, (MEMORY_BYTES_MAX, hard))
 
 
 def _status_code(error: Exception) -> str:
@@ -118,8 +136,8 @@ def serve_job(connection: socket.socket, daemon_dirs: Collection[str] = ()) -> N
             threading.Thread(target=_terminate_on_disconnect, args=(connection,), name="caller", daemon=True).start()
             images = _execute(ImageStore(root, scope=_parse_scope(request)), request, emit)
             emit(images=[image.id for image in images])
-        except (ImageError, BuildError, OSError) as error:
-            emit(error=str(error), code=_status_code(error))
+        except (ImageError, BuildError, OSError, MemoryError) as error:
+            emit(error=_message(error), code=_status_code(error))
 
 
 def _terminate_on_disconnect(connection: socket.socket) -> None:
@@ -214,11 +232,11 @@ def build(
                 build_session.serve(session, environment, secrets_dir, terminate)
     except SessionBroken:
         return
-    except (ImageError, BuildError, OSError) as error:
+    except (ImageError, BuildError, OSError, MemoryError) as error:
         if environment.local_uid and _is_refusal(error):
             report_refusal(environment.callback_socket, environment.local_uid)
         with contextlib.suppress(SessionBroken):
-            session.send_json(protocol.FAILURE, {"code": _status_code(error), "message": str(error)})
+            session.send_json(protocol.FAILURE, {"code": _status_code(error), "message": _message(error)})
 
 
 # ---- fork server -----------------------------------------------------------------------------------
@@ -262,6 +280,7 @@ def _child(settings: dict[str, str], connection: socket.socket, *, is_overloaded
     try:
         signal.signal(signal.SIGCHLD, signal.SIG_DFL)
         signal.signal(signal.SIGTERM, _on_sigterm)
+        _limit_memory()
         if settings:
             environment = build_session.BuildEnvironment(
                 Path(settings["images"]).resolve(),

@@ -130,6 +130,7 @@ class _Expander:
     def _double_quoted(self) -> str:
         self._at += 1
         out: list[str] = []
+        length = 0
         while self._at < len(self._text):
             character = self._text[self._at]
             if character == '"':
@@ -137,6 +138,8 @@ class _Expander:
                 return "".join(out)
             if character == "$":
                 out.append(self._variable())
+                if (length := length + len(out[-1])) > EXPANDED_CHARACTERS_MAX:
+                    raise _too_long()
                 continue
             following = self._text[self._at + 1 : self._at + 2]
             if character == self._escape and following and following in f'"${self._escape}':

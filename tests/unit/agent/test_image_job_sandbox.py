@@ -77,3 +77,28 @@ def test_worker_reaches_only_the_image_store(tmp_path: Path, kind: str) -> None:
     expected = {"read": readable, "read by a child": readable, "written": [str(stored)], "can create": False}
     assert json.loads(result.stdout) == expected
     assert [path.name for path in (run / "runtime").iterdir()] == ["another-build"]
+
+
+GREEDY_WORKER = """
+import socket
+from orch_agent.image_jobs import process
+
+def greedy_work(*_):
+    print(process.outside(lambda: open("/proc/self/oom_score_adj").read()))
+    bytes(3 << 30)  # its pages are never touched
+    return []
+
+process._execute = greedy_work
+process._child({}, socket.socket(fileno=0), is_overloaded=False)
+"""
+
+
+def test_worker_cannot_take_the_memory_of_the_node(tmp_path: Path) -> None:
+    """No quota holds a job's own process, so it has a limit, and the kernel kills it before a task or a daemon."""
+    ours, theirs = socket.socketpair()
+    with ours, theirs:
+        ours.sendall(json.dumps({"root": str(tmp_path)}).encode() + b"\n")
+        command = [sys.executable, "-Pu", "-c", GREEDY_WORKER]
+        result = subprocess.run(command, stdin=theirs, capture_output=True, text=True, timeout=60, check=True)
+        assert "more than 2 GiB of memory" in ours.recv(1000).decode()
+    assert result.stdout.strip() == "1000"

@@ -83,3 +83,9 @@ def test_any_word_is_expanded_or_rejected(word: str) -> None:
         return
     if not set(word) & set("$'\"\\"):
         assert value == word
+
+
+def test_quoted_text_is_limited_while_it_grows() -> None:
+    """A short line that repeats a long variable in quotes is refused before it takes gigabytes."""
+    with pytest.raises(ExpansionError, match="longer than"):
+        expand('"$A$A$A${B:?was reached}"', {"A": "x" * 200_000})
