@@ -25,8 +25,9 @@ from orch_proto import defaults, dispatcher_pb2_grpc
 from orch_proto import dispatcher_pb2 as dispatcher
 from orch_proto import node_pb2 as node_calls
 from orch_proto import objects_pb2 as objects
-from orch_rpc.errors import OrchError
+from orch_rpc.errors import InvalidArgument, OrchError
 from orch_rpc.identity import REJOIN
+from orch_rpc.requests import parse_request
 from orch_support import loggers
 
 log = loggers.get("session")
@@ -343,13 +344,22 @@ class SessionClient:
 
     async def _handle_call(self, call: node_calls.NodeCall, outgoing: asyncio.Queue[dispatcher.AgentMessage]) -> None:
         message = dispatcher.AgentMessage(call_result=await self._calls.handle(call))
-        if message.ByteSize() > defaults.REQUEST_BYTES:  # sending it would end the session
-            reason = (
-                f"the node's response has {message.ByteSize()} bytes and the limit is {defaults.REQUEST_BYTES} bytes"
-            )
+        if reason := await _refusal_reason(message):  # sending it would end the session
             error = node_calls.CallError(code="RESOURCE_EXHAUSTED", message=reason)
             message.call_result.CopyFrom(node_calls.NodeCallResult(call_id=call.call_id, error=error))
         await outgoing.put(message)
+
+
+async def _refusal_reason(message: dispatcher.AgentMessage) -> str:
+    """Returns why the manager would refuse a response, or an empty string."""
+    data = message.SerializeToString()
+    if len(data) > defaults.REQUEST_BYTES:
+        return f"the node's response has {len(data)} bytes and the limit is {defaults.REQUEST_BYTES} bytes"
+    try:
+        await parse_request("Dispatcher/Attach", dispatcher.AgentMessage, data)
+    except InvalidArgument as error:
+        return f"the node's response exceeds a limit ({error.why}); remove unused images and volumes"
+    return ""
 
 
 class _SessionBroken(Exception):  # noqa: N818 -- named for the condition

@@ -298,7 +298,7 @@ class RelayServer:
         if "@" not in call.reference:
             # The user chose this image, so it replaces even one that was tagged later on this node.
             await asyncio.to_thread(self._images.tag, call.image_id, call.reference, call.tagged_at_unix_ms)
-        fetched = image_summary(self._images.resolve(call.image_id), self._node)
+        fetched = image_summary(await asyncio.to_thread(self._images.resolve, call.image_id), self._node)
         await _send(stream, calls.RelayOutput(result=calls.RelayResult(images=[fetched])))
 
     async def _serve_prune(self, call: calls.ImagePruneCall, stream: Stream) -> None:
@@ -337,7 +337,8 @@ class RelayServer:
         elif "images" in event:
             ids = event["images"]
             assert isinstance(ids, list)
-            images = [image_summary(self._images.resolve(str(image_id)), self._node) for image_id in ids]
+            summaries = (image_summary(self._images.resolve(str(image_id)), self._node) for image_id in ids)
+            images = await asyncio.to_thread(list, summaries)
             await _send(stream, calls.RelayOutput(result=calls.RelayResult(images=images)))
 
 

@@ -120,16 +120,23 @@ class FailureFinder:
 
     def __init__(self) -> None:
         self._buffer = bytearray()
+        #: What has yet to arrive of a frame that is not kept.
+        self._skipped_bytes = 0
         #: The frame's `code` and `message`; empty unless the build has failed.
         self.failure: dict[str, str] = {}
 
     def feed(self, data: bytes) -> None:
         """Consumes the next bytes of the stream."""
         buffer = self._buffer
-        buffer += data
-        while len(buffer) >= (end := _HEADER_BYTES + int.from_bytes(buffer[1:_HEADER_BYTES], "big")):
-            if buffer[:1] == FAILURE:
+        buffer += data[self._skipped_bytes :]
+        self._skipped_bytes = max(self._skipped_bytes - len(data), 0)
+        while len(buffer) >= _HEADER_BYTES:
+            end = _HEADER_BYTES + int.from_bytes(buffer[1:_HEADER_BYTES], "big")
+            if buffer[:1] == FAILURE and end <= PART_BYTES:
+                if len(buffer) < end:
+                    return
                 self.failure = parse_json(bytes(buffer[_HEADER_BYTES:end]))
+            self._skipped_bytes = max(end - len(buffer), 0)
             del buffer[:end]
 
 

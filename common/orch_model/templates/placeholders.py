@@ -35,6 +35,8 @@ SHORT_ID_LENGTH: Final = 12
 _DNS_LABEL_BYTES: Final = 63
 #: Stopping at the next brace keeps the search linear.
 _ANY = re.compile(r"\{\{[^{}\n]*+\}\}")
+#: An action that is not closed takes the rest of the text, which keeps the search linear.
+_ACTION = re.compile(r"\{\{(?:[^}]++|\}(?!\}))*+")
 _ORCH_FIELD = re.compile(r"[{\s(]\.(?:Node|Service|Task)\b")
 _PLACEHOLDER = re.compile(r"\{\{\s*\.([A-Za-z.]+)\s*\}\}")
 _LABEL = re.compile(r"""\{\{\s*index\s+\.Service\.Labels\s+["']([^"']+)["']\s*\}\}""")
@@ -95,14 +97,28 @@ def first_unknown_placeholder(text: str) -> str:
     return ""
 
 
+def action_length(text: str) -> int:
+    """Returns the number of characters in a template's actions, which decides how long it takes to render."""
+    return sum(map(len, _ACTION.findall(text)))
+
+
+def placeholder_length(spec: ServiceSpec) -> int:
+    """Returns the number of characters in the actions that `expand` renders for one task."""
+    return sum(map(action_length, filter(_ORCH_FIELD.search, _expanded_texts(spec))))
+
+
 def inserted_label_bytes(spec: ServiceSpec) -> int:
     """Returns an upper bound for the label text that `expand` inserts into one task, whichever branches it takes."""
+    longest = max((len(value.encode()) for value in spec.annotations.labels.values()), default=0)
+    return longest * sum(text.count(".Service.Labels") for text in _expanded_texts(spec))
+
+
+def _expanded_texts(spec: ServiceSpec) -> list[str]:
     container = spec.task.container
     texts = [container.hostname, *container.env]
     for mount in container.mounts:
         texts += [mount.source, mount.target, *mount.volume.driver.options.values()]
-    longest = max((len(value.encode()) for value in spec.annotations.labels.values()), default=0)
-    return longest * sum(text.count(".Service.Labels") for text in texts)
+    return texts
 
 
 def short_id(task_id: str) -> str:

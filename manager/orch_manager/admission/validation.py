@@ -30,7 +30,7 @@ from orch_model.nodes import NODE_ATTRIBUTES
 from orch_model.services.container_settings import SECRETS_DIRECTORY, setting_problems
 from orch_model.services.modes import JOB_MODES
 from orch_model.templates.files import template_problem
-from orch_model.templates.placeholders import first_unknown_placeholder, inserted_label_bytes
+from orch_model.templates.placeholders import first_unknown_placeholder, inserted_label_bytes, placeholder_length
 from orch_model.volumes.drivers import VOLUME_NAME
 from orch_proto import defaults
 from orch_proto.node_pb2 import RegistryLogin
@@ -129,6 +129,8 @@ def service(spec: ServiceSpec) -> Problems:
     yield from _task(spec.task)
     if inserted_label_bytes(spec) > defaults.TEMPLATE_INSERTED_BYTES:
         yield f"templates may insert more than {defaults.TEMPLATE_INSERTED_BYTES} bytes: shorten the longest label"
+    elif (length := placeholder_length(spec)) > (limit := defaults.SERVICE_PLACEHOLDER_LENGTH):
+        yield f"its placeholders have {length} characters and the limit is {limit}: use a templated config"
     else:
         yield from path_problems(sample_task(spec), SAMPLE_NODE)
     unsupported = {

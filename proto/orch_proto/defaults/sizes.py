@@ -13,6 +13,15 @@ CONFIG_BYTES: Final = _group.add("config", 1000 * KIB, "bytes", "limit", "as in 
 TEMPLATE_INSERTED_BYTES: Final = _group.add(
     "text that templates insert", 2 * MIB, "bytes", "limit", "per service, secret or config; it is held in memory"
 )
+SERVICE_PLACEHOLDER_LENGTH: Final = _group.add(
+    "characters in the placeholders of a service", 4 * KIB, "count", "limit", "they are rendered for each task"
+)
+TASK_TEMPLATE_LENGTH: Final = _group.add(
+    "characters in the actions of a task's templated files", 128 * KIB, "count", "limit", "the agent renders them"
+)
+TASK_FILES_BYTES: Final = _group.add(
+    "secrets and configs of a task", 32 * MIB, "bytes", "limit", "the node holds them in memory, outside any quota"
+)
 NODE_CLAIMS_BYTES: Final = _group.add(
     "volume claims of a node", 256 * KIB, "bytes", "limit", "about 6,000; the node fits into one log entry"
 )

@@ -5,19 +5,27 @@ from __future__ import annotations
 import asyncio
 import os
 import stat
+import threading
 from collections.abc import Iterator
 from pathlib import Path
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 
 from orch_agent.containers import processes
 from orch_agent.errors import TaskFailure
 from orch_agent.observability import log_reader
+from orch_agent.session.client import SessionClient
+from orch_agent.session.relay import RelayServer
 from orch_agent.task.setup.templates import FileRenderer
 from orch_agent.volumes.store import VolumeStore
 from orch_images.layers.merged import MergedTree, Node
+from orch_images.model import ImageConfig, ImageInfo
+from orch_model.builds.session import PART_BYTES, FailureFinder
 from orch_model.templates.placeholders import NodeFacts
 from orch_proto import defaults
+from orch_proto.dispatcher_pb2 import AgentMessage
+from orch_proto.node_pb2 import NodeCall, NodeCallResult
 from orch_proto.objects_pb2 import Config, Task
 from orch_proto.specs_pb2 import ConfigSpec
 from unit.agent.test_logs import line, options, read_records
@@ -69,6 +77,46 @@ def test_a_file_template_cannot_fill_the_memory() -> None:
     task.spec.container.configs.add(config_id="c", config_name="c")
     with pytest.raises(TaskFailure, match="inserts more than"):
         FileRenderer(task, NodeFacts("n", "n"), {}, {"c": config}).render(config)
+
+
+@pytest.mark.parametrize("data", [b"x" * 900_000, b'{{""}}' * 700 + b"x"], ids=["large", "many actions"])
+def test_the_files_of_a_task_are_limited_in_total(data: bytes) -> None:
+    """One config at 250 targets fills neither the node's run directory nor minutes of the agent's time."""
+    config = Config(spec=ConfigSpec(templated=True, data=data))
+    renderer = FileRenderer(Task(), NodeFacts("n", "n"), {}, {})
+    with pytest.raises(TaskFailure, match="in total"):
+        list(map(renderer.render, [config] * 250))
+
+
+def test_a_response_that_the_manager_would_refuse_becomes_an_error() -> None:
+    """Labels that users gave to images or volumes cannot end the node's session when someone lists them."""
+    result = NodeCallResult(call_id="c")
+    result.image_inspect.layer_bytes.extend([1] * defaults.REQUEST_VALUES)
+    client, outgoing = Mock(_calls=Mock(handle=AsyncMock(return_value=result))), asyncio.Queue[AgentMessage]()
+    asyncio.run(SessionClient._handle_call(client, NodeCall(call_id="c"), outgoing))
+    assert outgoing.get_nowait().call_result.error.code == "RESOURCE_EXHAUSTED"
+
+
+def test_loaded_images_are_read_outside_the_event_loop() -> None:
+    """An archive can list a configuration of 4 MiB a thousand times, which would stop the heartbeats for minutes."""
+    image, threads = ImageInfo("i", (), ImageConfig(), (), (), 0, ""), []
+
+    def resolve(_image_id: str) -> ImageInfo:
+        threads.append(threading.current_thread())
+        return image
+
+    relay = Mock(_images=Mock(resolve=resolve), _node=NodeFacts("n", "n"))
+    asyncio.run(RelayServer._forward_image_event(relay, AsyncMock(), {"images": ["i"]}))
+    assert threads != [threading.current_thread()]
+
+
+def test_the_agent_holds_no_large_frame_of_a_build() -> None:
+    """A build can quote 128 MiB of its request, and the agent only looks for a failure to audit."""
+    finder = FailureFinder()
+    finder.feed(b"F" + (2 * PART_BYTES).to_bytes(4, "big") + bytes(PART_BYTES))
+    assert not finder._buffer
+    finder.feed(bytes(PART_BYTES) + b"F\0\0\0\x0c" + b'{"code":"C"}')
+    assert finder.failure == {"code": "C"}
 
 
 def test_an_endless_line_is_not_held_in_memory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

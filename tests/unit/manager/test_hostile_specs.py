@@ -66,6 +66,17 @@ def test_template_bombs_are_refused(field: str) -> None:
     assert any("templates may insert" in problem for problem in validation.service(spec))
 
 
+def test_the_placeholders_of_a_service_are_limited_in_total() -> None:
+    """The scheduler and the agent render them for each task, which would take seconds for a MiB of them."""
+    spec = ServiceSpec()
+    spec.task.container.env.append("FOR_THE_PROGRAM=" + "{{.Level}}" * 1000)
+    assert not any("its placeholders" in problem for problem in validation.service(spec))
+    for number in range(10):
+        source = f"v{number}{{{{.Task.Slot}}}}" + '{{""}}' * 100
+        spec.task.container.mounts.add(type=MOUNT_TYPE_VOLUME, source=source, target=f"/{number}")
+    assert any("its placeholders" in problem for problem in validation.service(spec))
+
+
 def test_templates_do_not_depend_on_the_call_stack() -> None:
     """The policy check and the mount expand a template separately, and must get the same text."""
 

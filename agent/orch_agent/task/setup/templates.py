@@ -7,7 +7,7 @@ from pathlib import PurePosixPath
 
 from orch_agent.errors import TaskFailure
 from orch_model.templates import files
-from orch_model.templates.placeholders import NodeFacts, expand, facts_of
+from orch_model.templates.placeholders import NodeFacts, action_length, expand, facts_of
 from orch_model.templates.syntax import TemplateError
 from orch_proto import defaults
 from orch_proto import objects_pb2 as objects
@@ -30,7 +30,7 @@ class FileRenderer:
         configs: Mapping[str, objects.Config],
     ) -> None:
         spec = task.spec.container
-        self._task = task
+        self._size_bytes = self._action_length = 0
         self._values: dict[str, dict[str, str]] = {
             "fact": facts_of(task, node),
             "label": dict(task.service_labels),
@@ -53,9 +53,15 @@ class FileRenderer:
         Raises:
             TaskFailure: the template is not valid, is too large, or refers to something that the task does not use.
         """
-        if not stored.spec.templated:
-            return stored.spec.data
         name = stored.spec.annotations.name
+        data = self._filled(name, _text(stored.spec.data)) if stored.spec.templated else stored.spec.data
+        self._size_bytes += len(data)
+        _check_total(name, self._size_bytes, defaults.TASK_FILES_BYTES, "bytes")
+        return data
+
+    def _filled(self, name: str, template: str) -> bytes:
+        self._action_length += action_length(template)
+        _check_total(name, self._action_length, defaults.TASK_TEMPLATE_LENGTH, "characters of template actions")
         inserted = 0
 
         def value_of(kind: str, key: str) -> str:
@@ -74,12 +80,18 @@ class FileRenderer:
             return value
 
         try:
-            return files.fill(_text(stored.spec.data), value_of).encode(errors="surrogateescape")
+            return files.fill(template, value_of).encode(errors="surrogateescape")
         except TemplateError as error:
             raise TaskFailure(
                 f"{name}: unknown placeholder {error}; this node may need an upgrade",
                 types.FAILURE_REASON_DEPENDENCY,
             ) from error
+
+
+def _check_total(name: str, total: int, limit: int, unit: str) -> None:
+    if total > limit:
+        reason = f"the task's secrets and configs have more than {limit} {unit} in total"
+        raise TaskFailure(f"{name}: {reason}; move some of them into the image", types.FAILURE_REASON_DEPENDENCY)
 
 
 def _file_name(path: str) -> str:
