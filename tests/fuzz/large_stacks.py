@@ -55,7 +55,7 @@ def replicas_with_templates(stack: StackSpec) -> None:
     service.task.container.hostname = "{{if .Task.ID}}{{end}}" * 11 + "web"
     service.task.placement.constraints.extend(f"node.labels.l{number} != a" for number in range(256))
     for number in range(20):
-        source = f"shop_{number}{'{{if .Task.Slot}}{{end}}' * 20}"
+        source = f"shop_{number}{'{{if .Task.Slot}}{{end}}' * 9}"
         service.task.container.mounts.add(type=MOUNT_TYPE_VOLUME, source=source, target=f"/{number}")
 
 
