@@ -86,7 +86,7 @@ ROWS = QUICK | {
         "--restart-delay 2000000h",
         None,
         f"task {{ restart {{ delay_ms: {2**63 - 1} }} }}",
-        "delay",
+        "must be at most 36525d",
     ),
     "huge reservation": Row(
         "deploy: {resources: {reservations: {memory: 900G}}}",
@@ -100,7 +100,7 @@ ROWS = QUICK | {
         "--limit-memory 1k",
         "-m 1k",
         "task { resources { limits { memory_bytes: 1024 } } }",
-        "memory",
+        "must be at least 4 MiB",
     ),
     "relative directory": same_flags("working_dir: w", "-w w", "working_dir: 'w'", "'w' is not an absolute path"),
     "hostname": same_flags("hostname: a b", "--hostname 'a b'", "hostname: 'a b'", "'a b' is not a valid hostname"),
