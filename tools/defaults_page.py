@@ -14,6 +14,7 @@ from orch_proto.defaults import KIB, MIB, TABLE, Setting
 
 PAGE = Path(__file__).resolve().parents[1] / "docs" / "defaults.md"
 
+_DAY_MS = 86_400_000
 HEAD = """\
 # Defaults and limits
 
@@ -24,7 +25,7 @@ Where orch differs from Docker Swarm, the last column says why.
 
 
 def _format_bytes(value: float) -> str:
-    for size, name in ((MIB, "MiB"), (KIB, "KiB")):
+    for size, name in ((MIB << 30, "PiB"), (MIB << 10, "GiB"), (MIB, "MiB"), (KIB, "KiB")):
         if value >= size and value % size == 0:
             return f"{value / size:,g} {name}"
     return f"{value:,} bytes"
@@ -37,6 +38,8 @@ def format_value(entry: Setting) -> str:
         return f"`{value}`"
     formatted = f"{value:,g}" if isinstance(value, float) else f"{value:,}"
     match entry.unit:
+        case "ms" if value > _DAY_MS and value % _DAY_MS == 0:
+            formatted = f"{value // _DAY_MS:,} days"
         case "ms" if value and value % 1000 == 0:
             formatted = f"{value / 1000:,g} s"
         case "bytes":

@@ -6,7 +6,7 @@ from orch_proto.defaults.table import KIB, MIB, SettingGroup
 
 _group = SettingGroup("Trust")
 NODE_CERTIFICATE_LIFETIME_MS: Final = _group.add(
-    "node certificate lifetime", 7_776_000_000, "ms", "default", "as in Swarm: 90 days"
+    "node certificate lifetime", 7_776_000_000, "ms", "default", "as in Swarm"
 )
 NODE_CERTIFICATE_MIN_LIFETIME_MS: Final = _group.add(
     "shortest node certificate lifetime", 3_600_000, "ms", "limit", "as in Swarm: an hour"
@@ -24,7 +24,7 @@ RENEWAL_LATEST: Final = _group.add(
     "latest renewal, as a fraction of the lifetime", 0.8, "ratio", "default", "as in Swarm: spreads out renewals"
 )
 USER_CERTIFICATE_LIFETIME_MS: Final = _group.add(
-    "user certificate lifetime", 2_592_000_000, "ms", "default", "30 days, so that unused access lapses"
+    "user certificate lifetime", 2_592_000_000, "ms", "default", "unused access lapses"
 )
 USER_CERTIFICATE_MAX_LIFETIME_MS: Final = _group.add(
     "longest user certificate lifetime", 31_622_400_000, "ms", "limit", "a leap year"

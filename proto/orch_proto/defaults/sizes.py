@@ -60,7 +60,7 @@ TASK_COPIES_BYTES: Final = _group.add(
 DURATION_MAX_MS: Final = _group.add(
     "longest duration", 36_525 * 86_400_000, "ms", "limit", "100 years; a date that far ahead still fits every field"
 )
-SIZE_MAX_BYTES: Final = _group.add("largest size", 1 << 50, "bytes", "limit", "1 PiB of memory or disk space")
+SIZE_MAX_BYTES: Final = _group.add("largest size", 1 << 50, "bytes", "limit", "of memory or disk space")
 RESPONSE_BYTES: Final = _group.add("gRPC response", 128 * MIB, "bytes", "limit", "plans, and responses from all nodes")
 LIST_PAGE_BYTES: Final = _group.add("page of a list", 3 * MIB, "bytes", "limit", "below gRPC's default limit")
 ENTRY_BYTES: Final = _group.add("Raft log entry", 1_572_864, "bytes", "limit", "Swarm's 1.5 MiB")

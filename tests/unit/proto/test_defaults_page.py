@@ -27,6 +27,8 @@ def test_every_entry_is_on_the_page_once() -> None:
         (5000, "ms", "5 s"),
         (1500, "ms", "1,500 ms"),
         (0, "ms", "0 ms"),
+        (2_592_000_000, "ms", "30 days"),
+        (1 << 50, "bytes", "1 PiB"),
         (10 * 1024 * 1024, "bytes", "10 MiB"),
         (4096, "bytes", "4 KiB"),
         (1450, "bytes", "1,450 bytes"),
