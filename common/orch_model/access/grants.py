@@ -61,7 +61,7 @@ def amounts_to_root(privilege: str) -> bool:
         return not path.startswith(_PERIPHERALS)
     if not path:
         return privilege in _ROOT or privilege.startswith(CAPABILITY)
-    is_socket = path.endswith((".sock", ".socket")) and not any(is_below(path, folder) for folder in _DATA_PATHS)
+    is_socket = path.endswith((".sock", ".socket")) and not any(is_below(path, directory) for directory in _DATA_PATHS)
     return is_socket or exposes_system(path, read_only=kind == BIND_READ_ONLY)
 
 
@@ -71,44 +71,44 @@ def exposes_system(path: str, *, read_only: bool) -> bool:
     guarded, exempt = (_SECRET_PATHS, _PUBLIC_PATHS) if read_only else (_SYSTEM_PATHS, _DATA_PATHS)
     if any(is_below(path, directory) for directory in exempt):
         return False
-    return _exposes_home(path) or any(is_below(path, folder) or is_below(folder, path) for folder in guarded)
+    return _exposes_home(path) or any(is_below(path, directory) or is_below(directory, path) for directory in guarded)
 
 
 def _exposes_home(path: str) -> bool:
-    """Returns whether a path holds a user's keys or start-up files. Other folders in a home directory do not."""
+    """Returns whether a path holds a user's keys or start-up files. Other directories in a home directory do not."""
     names = path.split("/", 4)[1:]
     depth = {"root": 1, "home": 2}.get(names[0])
     return depth is not None and (len(names) <= depth or names[depth].startswith(".") or names[depth] == "bin")
 
 
 def rule_for(privilege: str) -> str:
-    """Returns the rule that covers a privilege: a path with a placeholder needs the folder that contains it."""
+    """Returns the rule that covers a privilege: a path with a placeholder needs the directory that contains it."""
     kind, path = split_path(privilege)
     start, placeholder, _ = path.partition("{{")
     return kind + (posixpath.dirname(start) or "/") if placeholder else privilege
 
 
-def source_folder(source: str) -> str:
-    """Returns a bind source in normal form or, if it has a placeholder, the folder that contains that."""
+def source_directory(source: str) -> str:
+    """Returns a bind source in normal form or, if it has a placeholder, the directory that contains that."""
     return rule_for(BIND + normal_path(source)).removeprefix(BIND)
 
 
-def lineage(path: str) -> list[str]:
-    """Returns the folders that lead to an absolute path, from the top one to the path itself. It omits ``/``."""
+def ancestors(path: str) -> list[str]:
+    """Returns the directories above an absolute path, without ``/``, from the top down, and then the path itself."""
     return list(accumulate(f"/{name}" for name in path.split("/", _DEPTH + 1)[1 : _DEPTH + 1] if name))
 
 
 def fewest_rules(privileges: Iterable[str]) -> list[str]:
     """Returns a short, sorted list of rules that covers the privileges.
 
-    Bind mounts are merged into their common folder, unless that is a top-level one or amounts to root.
+    Bind mounts are merged into their common directory, unless that is a top-level one or amounts to root.
     """
     groups: dict[str, list[str]] = {}
     for rule in set(map(rule_for, privileges)):
         kind, path = split_path(rule)
         is_mergeable = kind in (BIND, BIND_READ_ONLY) and not amounts_to_root(rule)
-        folders = (kind + folder for folder in lineage(path)[1:] if is_mergeable)
-        groups.setdefault(next((item for item in folders if not amounts_to_root(item)), rule), []).append(path)
+        directories = (kind + directory for directory in ancestors(path)[1:] if is_mergeable)
+        groups.setdefault(next((item for item in directories if not amounts_to_root(item)), rule), []).append(path)
     rules = {
         split_path(key)[0] + (posixpath.commonpath(paths) if len(paths) > 1 else paths[0])
         for key, paths in groups.items()
@@ -119,7 +119,7 @@ def fewest_rules(privileges: Iterable[str]) -> list[str]:
 def _wider_rules(rule: str) -> set[str]:
     kind, path = split_path(rule)
     kinds = (kind, BIND) if kind == BIND_READ_ONLY else (kind,)
-    return {each + folder for each in kinds for folder in ("/", *lineage(path)) if path} - {rule}
+    return {each + directory for each in kinds for directory in ("/", *ancestors(path)) if path} - {rule}
 
 
 def risk_of(rules: Iterable[str]) -> str:
@@ -128,7 +128,7 @@ def risk_of(rules: Iterable[str]) -> str:
     if dangerous := [rule for rule in rules if amounts_to_root(rule)]:
         return f"become root on the nodes (through {', '.join(dangerous)})"
     if any(rule.startswith(BIND) for rule in rules):
-        return "read and change all files in those folders, and leave setuid programs there"
+        return "read and change all files in those directories, and leave setuid programs there"
     if any(rule.startswith(BIND_READ_ONLY) for rule in rules):
-        return "read all files in those folders"
+        return "read all files in those directories"
     return "use those privileges in any container"

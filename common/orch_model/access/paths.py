@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterator
 from functools import partial
 from typing import Final
 
-from orch_model.access.grants import source_folder
+from orch_model.access.grants import source_directory
 from orch_model.access.privileges import is_below, normal_path
 from orch_model.services.container_settings import HOSTNAME, NAMESPACED_SYSCTL, tmpfs_option
 from orch_model.templates.placeholders import NodeFacts, expand
@@ -76,8 +76,8 @@ def _mount_problems(mount: Mount, filled: Callable[[str], str]) -> Iterator[str]
     if mount.type == MOUNT_TYPE_BIND and not source.startswith("/"):
         yield f"bind mount source '{mount.source}' must be absolute"
     # Access is decided by the text before the first placeholder, which ".." or "{{-" could undo.
-    if mount.type == MOUNT_TYPE_BIND and not is_below(normal_path(source), folder := source_folder(mount.source)):
-        yield f"the placeholders in bind mount source '{mount.source}' must not lead out of {folder}"
+    if mount.type == MOUNT_TYPE_BIND and not is_below(normal_path(source), directory := source_directory(mount.source)):
+        yield f"the placeholders in bind mount source '{mount.source}' must not lead out of {directory}"
     if mount.type == MOUNT_TYPE_VOLUME and not source.startswith(start := mount.source.partition("{{")[0]):
         yield f"volume name '{mount.source}' must still start with {start!r} once its placeholders are filled in"
     if mount.type == MOUNT_TYPE_VOLUME and source and not VOLUME_NAME.match(source):

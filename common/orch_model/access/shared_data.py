@@ -5,7 +5,7 @@ from __future__ import annotations
 from bisect import bisect_left
 from collections.abc import Iterator
 
-from orch_model.access.grants import exposes_system, lineage, source_folder
+from orch_model.access.grants import ancestors, exposes_system, source_directory
 from orch_model.access.task_access import is_api_socket
 from orch_proto.specs_pb2 import ContainerSpec
 from orch_proto.types_pb2 import MOUNT_TYPE_BIND, MOUNT_TYPE_VOLUME
@@ -30,11 +30,11 @@ class SharedData:
         for name in _volume_names(container):
             self.add_volume(owner, name)
         for path, read_only in _bind_sources(container):
-            folders = lineage(path)
-            self._parents.update({(folder, read_only): owner for folder in folders})
+            directories = ancestors(path)
+            self._parents.update({(directory, read_only): owner for directory in directories})
             # A view of the whole system claims nothing inside it.
-            if folders and not exposes_system(path, read_only=False):
-                self._sources[folders[-1], read_only] = owner
+            if directories and not exposes_system(path, read_only=False):
+                self._sources[directories[-1], read_only] = owner
 
     def add_volume(self, owner: str, name: str) -> None:
         """Adds a volume. Its name may contain a placeholder."""
@@ -58,15 +58,18 @@ class SharedData:
     def first_shared(self, container: ContainerSpec) -> tuple[str, str] | None:
         """Returns the first thing that a container shares, such as "volume db", and its owner.
 
-        A folder that both sides only read is not shared.
+        A directory that both sides only read is not shared.
         """
         for name in _volume_names(container):
             if owner := self.volume_owner(name):
                 return f"volume {name}", owner
         for path, read_only in _bind_sources(container):
-            folders = lineage(path) or ["/"]
+            directories = ancestors(path) or ["/"]
             for mode in (False,) if read_only else (False, True):
-                owners = (self._parents.get((folders[-1], mode)), *(self._sources.get((f, mode)) for f in folders))
+                owners = (
+                    self._parents.get((directories[-1], mode)),
+                    *(self._sources.get((each, mode)) for each in directories),
+                )
                 owner = next(filter(None, owners), "")
                 # A policy that allows such a mount trusts deployers with the node.
                 if owner and not exposes_system(path, read_only=read_only):
@@ -81,4 +84,4 @@ def _volume_names(container: ContainerSpec) -> Iterator[str]:
 def _bind_sources(container: ContainerSpec) -> Iterator[tuple[str, bool]]:
     for mount in container.mounts:
         if mount.type == MOUNT_TYPE_BIND and not is_api_socket(mount):
-            yield source_folder(mount.source), mount.read_only
+            yield source_directory(mount.source), mount.read_only

@@ -167,7 +167,7 @@ class Protection:
                         raise self._denial(what, owner)
             elif isinstance(new, Task) and self._is_protected(new.service_id):
                 raise self._denial(f"cannot change task {name_of(new)}", new.service_name)
-            elif _essence(old) == _essence(new):
+            elif _protected_part(old) == _protected_part(new):
                 continue
             elif old is not None and (owner := self._owner(old)):
                 verb = "remove" if new is None or getattr(new, "pending_delete", False) else "change"
@@ -244,7 +244,7 @@ def _local_pins(images: Iterable[ContainerSpec]) -> set[tuple[str, str]]:
     }
 
 
-def _essence(item: Any) -> object:
+def _protected_part(item: Any) -> object:
     """Returns the part of an object that a write must not change. Clients rewrite unchanged objects."""
     if isinstance(item, Service):
         return item.spec, item.spec_version, item.previous_spec, item.pending_delete, item.update_status.state

@@ -51,7 +51,7 @@ def test_what_amounts_to_root() -> None:
     ],
 )
 def test_rules_are_merged_without_becoming_dangerous(privileges: str, rules: str) -> None:
-    """The common folder replaces its paths, unless it is a system, home or top-level directory."""
+    """The common directory replaces its paths, unless it is a system, home or top-level directory."""
     assert fewest_rules(privileges.split()) == rules.split()
 
 
@@ -90,7 +90,7 @@ def test_another_stacks_link_does_not_extend_a_grant(tmp_path: Path) -> None:
 
 
 def test_a_link_does_not_reach_a_neighbour(tmp_path: Path) -> None:
-    """In a shared directory, a link may point only into the folder that holds it."""
+    """In a shared directory, a link may point only into the directory that holds it."""
     (tmp_path / "mine").mkdir()
     (tmp_path / "mine/current").symlink_to("v2")
     (tmp_path / "mine/escape").symlink_to("../protected")
