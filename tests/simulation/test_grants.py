@@ -18,7 +18,7 @@ from orch_proto import defaults
 from orch_proto import types_pb2 as types
 from orch_proto.node_pb2 import NodeCall
 from orch_proto.objects_pb2 import Service, Task
-from orch_proto.specs_pb2 import ServiceSpec, StackSpec
+from orch_proto.specs_pb2 import ServiceSpec, StackSpec, VolumeSpec
 from orch_rpc.authorization import calling_as, current_call
 from orch_rpc.callers import LOCAL, Caller, CallerKind, UserRole
 from orch_rpc.errors import InvalidArgument, PermissionDenied, PolicyRefusal
@@ -28,6 +28,7 @@ from simulation.virtual_time import run
 DEPLOYER = Caller(CallerKind.USER, "dave", user_role=UserRole.DEPLOY)
 LIMITED = Caller(CallerKind.USER, "lim", user_role=UserRole.DEPLOY, stack_prefix="shop")
 SERVICE = types.OBJECT_KIND_SERVICE
+DISK = VolumeSpec(annotations={"name": "disk"}, driver_options={"type": "ext4", "device": "/dev/sda1"})
 
 
 def mounting(name: str, *sources: str, stack_name: str = "shop") -> ServiceSpec:
@@ -316,12 +317,29 @@ def test_no_spelling_reaches_protected_data(source: str) -> None:
 async def test_an_edit_does_not_grant_what_a_deployer_put_into_a_volume(cluster: GrantCluster) -> None:
     """A mount inherits the options that its volume got later, but an administrator's edit does not grant them."""
     await cluster.deploy(DEPLOYER, stack(mounting("web", "disk")))
-    volume: Any = {"annotations": {"name": "disk"}, "driver_options": {"type": "ext4", "device": "/dev/sda1"}}
-    await cluster.call(DEPLOYER, "Create", control.CreateRequest(spec={"volume": volume}))
+    await cluster.set_policy(allow=["device:/dev/sda1"])
+    await cluster.call(DEPLOYER, "Create", control.CreateRequest(spec={"volume": DISK}))
+    await cluster.set_policy()
     edited = cluster.stored("shop_web")
     edited.task.container.env.append("A=1")
     with pytest.raises(PolicyRefusal, match="device:/dev/sda1"):
         await cluster.update(LOCAL, "shop_web", spec={"service": edited})
+
+
+@simulated
+async def test_the_policy_covers_every_definition_of_a_volume(cluster: GrantCluster) -> None:
+    """A deployer cannot prepare a volume that would give an administrator's service the node's disk."""
+    with pytest.raises(PolicyRefusal, match="volume disk needs device:/dev/sda1"):
+        await cluster.call(DEPLOYER, "Create", control.CreateRequest(spec={"volume": DISK}))
+    await cluster.call(DEPLOYER, "Create", control.CreateRequest(spec={"volume": {"annotations": DISK.annotations}}))
+    for method, request in (
+        ("Update", control.UpdateRequest(kind=types.OBJECT_KIND_VOLUME, id="disk", spec={"volume": DISK})),
+        ("ApplyStack", control.ApplyStackRequest(spec={"name": "shop", "volumes": [DISK]})),
+    ):
+        with pytest.raises(PolicyRefusal, match="volume disk needs"):
+            await cluster.call(DEPLOYER, method, request)
+    for caller in (LOCAL, DEPLOYER):
+        await cluster.deploy(caller, StackSpec(name="shop", volumes=[DISK]))
 
 
 @simulated

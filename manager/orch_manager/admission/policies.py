@@ -13,11 +13,12 @@ from orch_model.access import privileges
 from orch_model.access.grants import amounts_to_root, fewest_rules, rule_for
 from orch_model.access.node_policy import DEFAULT_RULES, how_to_allow, how_to_grant
 from orch_model.images.image_mounts import image_mounts
+from orch_model.labels import NAMESPACE_LABEL
 from orch_model.network.features import required_features
-from orch_model.volumes.drivers import file_system_of
+from orch_model.volumes.drivers import FileSystem, file_system_of, is_local_driver
 from orch_proto.control_pb2 import Grant
 from orch_proto.objects_pb2 import Network, Service
-from orch_proto.specs_pb2 import NetworkSpec, ServiceSpec, TaskSpec
+from orch_proto.specs_pb2 import NetworkSpec, ServiceSpec, TaskSpec, VolumeSpec
 from orch_rpc.access import is_admin
 from orch_rpc.authorization import current_call
 from orch_rpc.errors import InvalidArgument, PolicyRefusal
@@ -124,6 +125,26 @@ class PolicyCheck:
         return privileges.required_by_container(
             spec.task.container, (need for network in networks for need in required_features(network))
         )
+
+
+def check_volume(reader: StoreReader, spec: VolumeSpec, stored: VolumeSpec, what: str) -> None:
+    """Refuses a deployer's new options that no node allows. An administrator's service would inherit them.
+
+    Raises:
+        PolicyRefusal: it names what is missing.
+    """
+    is_same = (spec.driver_options, is_local_driver(spec.driver)) == (
+        stored.driver_options,
+        is_local_driver(stored.driver),
+    )
+    if is_same or not spec.driver_options or not is_local_driver(spec.driver) or is_admin(current_call().caller):
+        return
+    required = privileges.required_to_mount(FileSystem.parse(spec.driver_options))
+    stack = spec.annotations.labels.get(NAMESPACE_LABEL, "")
+    policies = (policy.with_grants(stack) for policy in NodePolicies(reader).nodes)
+    if refused := min((policy.refused(required) for policy in policies), key=len, default=required):
+        why = f"volume {spec.annotations.name} needs {', '.join(refused)}, which no node's policy allows"
+        raise PolicyRefusal(what, why, how_to_grant(refused, stack))
 
 
 def describe_grants(reader: StoreReader, services: Iterable[tuple[ServiceSpec, Service | None]]) -> Iterator[Grant]:

@@ -9,7 +9,7 @@ from typing import Any, Final
 
 from orch_manager.admission import validation
 from orch_manager.admission.network_drivers import check_data_path_port
-from orch_manager.admission.policies import audit_grants, describe_grants
+from orch_manager.admission.policies import audit_grants, check_volume, describe_grants
 from orch_manager.admission.ports import check_host_ports, ports_to_try
 from orch_manager.admission.quotas import check_new_quotas, check_quotas
 from orch_manager.admission.services import ServiceWrite, admit_services, completed_spec, respelled
@@ -57,7 +57,7 @@ from orch_proto.objects_pb2 import (
     Task,
     Volume,
 )
-from orch_proto.specs_pb2 import SecretSpec, ServiceSpec
+from orch_proto.specs_pb2 import SecretSpec, ServiceSpec, VolumeSpec
 from orch_proto.types_pb2 import UpdateState
 from orch_rpc.authorization import current_call
 from orch_rpc.errors import AlreadyExists, FailedPrecondition, InvalidArgument, OutOfDate
@@ -149,6 +149,8 @@ class ObjectApi:
                 SubnetPlan(transaction).take(spec)
             except AllocationError as error:
                 raise FailedPrecondition(what, str(error), error.advice) from error
+        if label == "volume":
+            check_volume(transaction, spec, VolumeSpec(), what)
         if label == "service":
             _check_name_is_free(transaction, spec, what)
             check_not_removed(transaction, spec, ServiceSpec(), what)
@@ -259,6 +261,8 @@ class ObjectApi:
             old = transaction.get(kind, current.id)
             item: Any = transaction.edit(kind, current.id)
             warnings = apply_availability(transaction, item, spec, force=request.force) if kind is Node else []
+            if kind is Volume:
+                check_volume(transaction, spec, item.spec, what)
             new = self._write_update(transaction, request, item, spec=spec, what=what)
             self._membership.record(transaction, old, new, author)
             self._write_credentials(transaction, request.credentials, what)

@@ -12,7 +12,7 @@ from dataclasses import dataclass, field
 from functools import cached_property, partial
 from typing import Any, Final
 
-from orch_manager.admission.policies import describe_grants
+from orch_manager.admission.policies import check_volume, describe_grants
 from orch_manager.admission.services import ServiceWrite, admit_services, completed_spec, respelled
 from orch_manager.authorization.protection import Protection
 from orch_manager.clock import IdSource
@@ -127,6 +127,9 @@ class DeploymentPlanner:
             self._volume(volume)
         writes = [self._service_write(spec) for spec in in_dependency_order(self._spec.services)]
         self._result.warnings += admit_services(self._reader, writes, self._what, self._new_networks)
+        for volume in self._spec.volumes:  # after the services, whose refusal covers the whole stack
+            stored = next(iter(self._reader.find(Volume, name=volume.annotations.name)), Volume())
+            check_volume(self._reader, volume, stored.spec, self._what)
         self._result.grants += describe_grants(self._reader, ((write.spec, write.current) for write in writes))
         for write in writes:
             self._service(write.spec, write.current)
